@@ -9,7 +9,7 @@ use std::process::Command;
 
 /// The layers, low to high. A module imports its own layer or a lower one.
 const LAYERS: &[&[&str]] = &[
-    &["close", "fields", "hist", "ids", "limits", "report", "stats", "subject", "work"],
+    &["api", "close", "fields", "hist", "ids", "limits", "report", "stats", "subject", "work"],
     &["proto", "transport"],
     &["journal", "jwt", "outbound", "permissions", "replica", "slot_index", "sublist", "timer"],
     &["account", "auth"],

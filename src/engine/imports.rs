@@ -12,6 +12,7 @@ use std::time::Duration;
 use ring::{Time, Token};
 
 use crate::account::imports::Answers;
+use crate::api::{self, JsOp};
 use crate::ids::{AccountId, ConnSlot};
 use crate::router::{Delivery, Message, Origin};
 
@@ -46,20 +47,23 @@ pub(super) struct Imports {
 }
 
 /// Whether a subject of a client is for JetStream's interface in the system account.
+///
+/// Administrative requests are not: forwarding them would lend a tenant the system account's rights.
 pub(super) fn is_imported(subject: &[u8]) -> bool {
-    subject.strip_prefix(PREFIX).is_some_and(|rest| {
-        let in_account: [&[u8]; 3] = [b"CONSUMER.MSG.NEXT.", b"CONSUMER.RESET.", b"DIRECT.GET"];
-        !in_account.iter().any(|subject| rest.starts_with(subject))
-    })
+    tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
+}
+
+fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
+    api::resolve(AccountId::GLOBAL, subject)?.jetstream()
 }
 
 impl Engine {
     /// Whether servers that store answer what clients of an account publish there.
     pub(super) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
-        is_imported(subject)
-            && account != AccountId::SYSTEM
+        account != AccountId::SYSTEM
             && self.options.accounts.get(account).jetstream
             && !self.options.answers_jetstream()
+            && is_imported(subject)
     }
 
     /// Takes a client's message to the other accounts that want it: to the system account, if it is a request to
@@ -114,7 +118,7 @@ impl Engine {
             && !self.options.answers_jetstream()
             && !self.routes.registered().is_empty();
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
-        if is_imported(message.subject)
+        if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
             || message.traced.is_some()
             || self.imports.deferred.len() >= DEFERRED_MAX
         {
@@ -190,6 +194,8 @@ mod tests {
         check("$JS.API.CONSUMER.RESET.S.C", false);
         check("$JS.API.DIRECT.GET.S", false);
         check("$JS.ACK.S.C.1.1.1.1.1", false);
+        check("$JS.API.SERVER.REMOVE", false);
+        check("$JS.API.STREAM.DELETE.S.x", false);
         check("orders", false);
     }
 }

@@ -12,6 +12,7 @@ use super::headers::number;
 use super::json::{self, is_default};
 use super::{Account, JetStream, Outside, Stream};
 use crate::account::StorageLimits;
+use crate::api::{self, Call, JsOp, Scope};
 use crate::ids::AccountId;
 use crate::proto::headers;
 use crate::router::Delivered;
@@ -19,17 +20,16 @@ use crate::router::Delivered;
 /// A request that was taken apart.
 pub(super) struct Request<'a> {
     pub(super) message: &'a Delivered,
-    /// The tokens behind the name of the call.
-    pub(super) names: &'a str,
+    pub(super) call: Call<'a>,
     pub(super) body: &'a [u8],
     /// Tells the stream from others of its name, where the answer must say so.
     pub(super) identity: RefCell<String>,
 }
 
 impl Request<'_> {
-    /// The first token of the names.
+    /// The stream named in the subject.
     pub(super) fn stream(&self) -> &str {
-        self.names.split('.').next().unwrap_or_default()
+        self.call.names[0].unwrap_or_default()
     }
 
     /// The client that asks, as far as it is known.
@@ -38,9 +38,9 @@ impl Request<'_> {
         Client { id: asker.cid, user: asker.user, kind: "Client" }
     }
 
-    /// The second token of the names.
+    /// The consumer named in the subject; empty if there is none.
     pub(super) fn consumer(&self) -> &str {
-        self.names.split('.').nth(1).unwrap_or_default()
+        self.call.names[1].unwrap_or_default()
     }
 }
 
@@ -98,29 +98,51 @@ pub(super) fn identity_block(identity: &str) -> Vec<u8> {
 }
 
 impl JetStream {
-    /// Answers a request; one that no call is for is not answered.
+    /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
     pub(super) fn on_request(&mut self, message: &Delivered, out: &mut dyn Outside) {
-        let subject = String::from_utf8_lossy(&message.subject);
-        let Some(call) = subject.strip_prefix("$JS.API.") else { return };
-        let header_len = message.header_len as usize;
-        let body = &message.body[header_len..message.body.len() - 2];
-        let Some((name, names)) = split_call(call) else { return };
-        let request = Request { message, names, body, identity: RefCell::default() };
-        let Some(kind) = kind_of(name) else { return };
-        if name == "STREAM.MSG.GET"
-            && let Some(stored) = self.missing_message(&request)
+        let Some(call) = api::resolve(message.account, &message.subject) else { return };
+        let Some(op) = call.jetstream() else { return };
+        let body = &message.body[message.header_len as usize..message.body.len() - 2];
+        let request = Request { message, call, body, identity: RefCell::default() };
+        match op {
+            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, out),
+            JsOp::DirectGet => self.on_direct_get(&request, out),
+            _ if call.endpoint.scope == Scope::System => self.on_admin_request(op, &request, out),
+            _ => self.on_tenant_request(op, &request, out),
+        }
+    }
+
+    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+        let message = request.message;
+        let block = &message.body[..message.header_len as usize];
+        if !originates_in(block, self.core.accounts.name(AccountId::SYSTEM)) {
+            return;
+        }
+        let answer = self.call(op, request, out);
+        if let Some(reply) = &message.reply {
+            self.core.reply(out, message.account, reply, &write_answer(response_type(op), &answer));
+        }
+    }
+
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+        let message = request.message;
+        if op == JsOp::MessageGet
+            && let Some(stored) = self.missing_message(request)
         {
             return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
         }
-        let answer = match self.admit(&request) {
-            Ok(()) => self.call(name, &request, out),
-            Err(error) => Err(error),
-        };
+        let answer = self.admit(request).and_then(|()| self.call(op, request, out));
+        let response = write_answer(response_type(op), &answer);
+        self.respond(request, answer.is_ok(), &response, out);
+        // An audit advisory would disclose the message to subscribers that may not read the stream.
+        if op == JsOp::MessageGet && answer.is_ok() {
+            return;
+        }
         if let Some(account) = self.accounts.get_mut(message.account.index()) {
             account.requests += 1;
             account.refusals += u64::from(answer.is_err());
         }
-        self.respond(&request, kind, answer, out);
+        self.audit(request, &response[..response.len() - 2], out);
     }
 
     /// Refuses who may not ask, or asks for more than there is.
@@ -133,54 +155,50 @@ impl JetStream {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
-    fn call(&mut self, name: &str, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
-        match name {
-            "INFO" => self.account_info(request),
-            "STREAM.CREATE" => self.create_stream(request, out),
-            "STREAM.UPDATE" => self.update_stream(request, out),
-            "STREAM.NAMES" => self.stream_names(request),
-            "STREAM.LIST" => self.stream_list(request),
-            "STREAM.INFO" => self.stream_info(request),
-            "STREAM.DELETE" => self.delete_stream(request, out),
-            "STREAM.PURGE" => self.purge_stream(request),
-            "STREAM.MSG.GET" => self.get_message(request),
-            "STREAM.MSG.DELETE" => self.delete_message(request),
-            "CONSUMER.CREATE" => self.create_consumer(request, false, out),
-            "CONSUMER.DURABLE.CREATE" => self.create_consumer(request, true, out),
-            "CONSUMER.NAMES" => self.consumer_names(request),
-            "CONSUMER.LIST" => self.consumer_list(request, out),
-            "CONSUMER.INFO" => self.consumer_info(request, out),
-            "CONSUMER.DELETE" => self.delete_consumer(request, out),
-            "CONSUMER.PAUSE" => self.pause_consumer(request, out),
-            "CONSUMER.UNPIN" => self.unpin_consumer(request, out),
-            "STREAM.SNAPSHOT" => self.snapshot_stream(request, out),
-            "STREAM.RESTORE" => self.restore_stream(request, out),
-            "STREAM.LEADER.STEPDOWN" | "CONSUMER.LEADER.STEPDOWN" => self.step_down(request),
+    fn call(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        match op {
+            JsOp::AccountInfo => self.account_info(request),
+            JsOp::StreamCreate => self.create_stream(request, out),
+            JsOp::StreamUpdate => self.update_stream(request, out),
+            JsOp::StreamNames => self.stream_names(request),
+            JsOp::StreamList => self.stream_list(request),
+            JsOp::StreamInfo => self.stream_info(request),
+            JsOp::StreamDelete => self.delete_stream(request, out),
+            JsOp::StreamPurge => self.purge_stream(request),
+            JsOp::MessageGet => self.get_message(request),
+            JsOp::MessageDelete => self.delete_message(request),
+            JsOp::ConsumerCreate => self.create_consumer(request, false, out),
+            JsOp::DurableCreate => self.create_consumer(request, true, out),
+            JsOp::ConsumerNames => self.consumer_names(request),
+            JsOp::ConsumerList => self.consumer_list(request, out),
+            JsOp::ConsumerInfo => self.consumer_info(request, out),
+            JsOp::ConsumerDelete => self.delete_consumer(request, out),
+            JsOp::ConsumerPause => self.pause_consumer(request, out),
+            JsOp::ConsumerUnpin => self.unpin_consumer(request, out),
+            JsOp::StreamSnapshot => self.snapshot_stream(request, out),
+            JsOp::StreamRestore => self.restore_stream(request, out),
+            JsOp::StreamStepDown | JsOp::ConsumerStepDown => self.step_down(request),
+            JsOp::MetaStepDown => self.meta_step_down(request),
+            JsOp::ServerRemove => self.remove_server(request),
             _ => Err(NOT_CLUSTERED),
         }
     }
 
-    /// Sends an answer with its type in front.
     fn respond(
         &mut self,
         request: &Request<'_>,
-        kind: &str,
-        answer: Answer,
+        is_ok: bool,
+        response: &[u8],
         out: &mut dyn Outside,
     ) {
-        let mut text = Vec::with_capacity(512);
-        let identity = request.identity.borrow();
-        if !identity.is_empty() && answer.is_ok() {
-            text.extend_from_slice(&identity_block(&identity));
-        }
-        let header_len = text.len();
-        text.extend_from_slice(&write_answer(kind, &answer));
         let message = request.message;
-        if let Some(reply) = &message.reply {
-            let len = u32::try_from(header_len).unwrap_or(0);
-            self.core.reply_with_headers(out, (message.account, reply), len, &text);
-        }
-        self.audit(request, &text[header_len..text.len() - 2], out);
+        let Some(reply) = &message.reply else { return };
+        let identity = request.identity.borrow();
+        let mut text =
+            if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
+        let header_len = u32::try_from(text.len()).unwrap_or(0);
+        text.extend_from_slice(response);
+        self.core.reply_with_headers(out, (message.account, reply), header_len, &text);
     }
 
     /// Tells who listens what was asked and answered.
@@ -288,53 +306,65 @@ fn fields_of_refusal(kind: &str) -> &'static str {
     }
 }
 
-/// Splits `STREAM.INFO.S` into the call and what it is about.
-fn split_call(call: &str) -> Option<(&str, &str)> {
-    if call == "INFO" {
-        return Some((call, ""));
+/// Whether a request was published in `account` rather than imported into it.
+///
+/// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole block
+/// is searched and every occurrence must agree, so neither a duplicate nor a malformed preceding
+/// line can hide the server's header.
+fn originates_in(block: &[u8], account: &str) -> bool {
+    const HEADER: &[u8] = b"Nats-Request-Info:";
+    #[derive(serde::Deserialize)]
+    struct RequestInfo {
+        acc: String,
     }
-    const LONG: [&str; 4] = ["STREAM.MSG.", "CONSUMER.DURABLE.", "STREAM.LEADER.", "STREAM.PEER."];
-    const LONG_TOO: [&str; 2] = ["CONSUMER.LEADER.", "CONSUMER.PEER."];
-    let is_long = LONG.iter().chain(&LONG_TOO).any(|prefix| call.starts_with(prefix));
-    let tokens = if is_long { 3 } else { 2 };
-    let end = call.match_indices('.').nth(tokens - 1).map(|(at, _)| at);
-    Some(match end {
-        Some(end) => (&call[..end], &call[end + 1..]),
-        None => (call, ""),
+    memchr::memmem::find_iter(block, HEADER).all(|at| {
+        let value = block[at + HEADER.len()..].split(|byte| *byte == b'\n').next();
+        serde_json::from_slice::<RequestInfo>(value.unwrap_or_default())
+            .is_ok_and(|info| info.acc == account)
     })
 }
 
-/// How answers to a call are called.
-fn kind_of(name: &str) -> Option<&'static str> {
-    Some(match name {
-        "INFO" => "account_info",
-        "STREAM.CREATE" => "stream_create",
-        "STREAM.UPDATE" => "stream_update",
-        "STREAM.NAMES" => "stream_names",
-        "STREAM.LIST" => "stream_list",
-        "STREAM.INFO" => "stream_info",
-        "STREAM.DELETE" => "stream_delete",
-        "STREAM.PURGE" => "stream_purge",
-        "STREAM.MSG.GET" => "stream_msg_get",
-        "STREAM.MSG.DELETE" => "stream_msg_delete",
-        "STREAM.SNAPSHOT" => "stream_snapshot",
-        "STREAM.RESTORE" => "stream_restore",
-        "STREAM.LEADER.STEPDOWN" => "stream_leader_stepdown",
-        "STREAM.PEER.REMOVE" => "stream_remove_peer",
-        "STREAM.PEER.EVACUATE" => "stream_evacuate_peer",
-        "STREAM.CANCEL_MOVE" => "stream_cancel_move",
-        "CONSUMER.CREATE" | "CONSUMER.DURABLE.CREATE" => "consumer_create",
-        "CONSUMER.NAMES" => "consumer_names",
-        "CONSUMER.LIST" => "consumer_list",
-        "CONSUMER.INFO" => "consumer_info",
-        "CONSUMER.DELETE" => "consumer_delete",
-        "CONSUMER.PAUSE" => "consumer_pause",
-        "CONSUMER.UNPIN" => "consumer_unpin",
-        "CONSUMER.LEADER.STEPDOWN" => "consumer_leader_stepdown",
-        "CONSUMER.PEER.REMOVE" => "consumer_remove_peer",
-        "CONSUMER.PEER.EVACUATE" => "consumer_evacuate_peer",
-        _ => return None,
-    })
+/// The schema name in the `type` field of a response.
+fn response_type(op: JsOp) -> &'static str {
+    match op {
+        JsOp::AccountInfo => "account_info",
+        JsOp::StreamCreate => "stream_create",
+        JsOp::StreamUpdate => "stream_update",
+        JsOp::StreamNames => "stream_names",
+        JsOp::StreamList => "stream_list",
+        JsOp::StreamInfo => "stream_info",
+        JsOp::StreamDelete => "stream_delete",
+        JsOp::StreamPurge => "stream_purge",
+        JsOp::MessageGet => "stream_msg_get",
+        JsOp::MessageDelete => "stream_msg_delete",
+        JsOp::StreamSnapshot => "stream_snapshot",
+        JsOp::StreamRestore => "stream_restore",
+        JsOp::StreamStepDown => "stream_leader_stepdown",
+        JsOp::StreamPeerRemove => "stream_remove_peer",
+        JsOp::StreamPeerEvacuate => "stream_evacuate_peer",
+        JsOp::StreamCancelMove => "stream_cancel_move",
+        JsOp::ConsumerCreate => "consumer_create",
+        JsOp::DurableCreate => "consumer_create",
+        JsOp::ConsumerNames => "consumer_names",
+        JsOp::ConsumerList => "consumer_list",
+        JsOp::ConsumerInfo => "consumer_info",
+        JsOp::ConsumerDelete => "consumer_delete",
+        JsOp::ConsumerPause => "consumer_pause",
+        JsOp::ConsumerUnpin => "consumer_unpin",
+        JsOp::ConsumerStepDown => "consumer_leader_stepdown",
+        JsOp::ConsumerPeerRemove => "consumer_remove_peer",
+        JsOp::ConsumerPeerEvacuate => "consumer_evacuate_peer",
+        JsOp::MetaStepDown => "meta_leader_stepdown",
+        JsOp::MetaRescue => "meta_rescue",
+        JsOp::ServerRemove => "meta_server_remove",
+        JsOp::ServerEvacuate => "meta_server_evacuate",
+        JsOp::AccountPurge => "account_purge",
+        JsOp::AccountStreamMove => "stream_update",
+        JsOp::AccountStreamCancelMove => "stream_update",
+        JsOp::ConsumerNext | JsOp::ConsumerReset | JsOp::DirectGet => {
+            unreachable!("streams and consumers write their own responses")
+        }
+    }
 }
 
 #[derive(Serialize)]
@@ -413,17 +443,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_told_from_what_they_are_about() {
-        for (call, name, names) in [
-            ("INFO", "INFO", ""),
-            ("STREAM.NAMES", "STREAM.NAMES", ""),
-            ("STREAM.INFO.S", "STREAM.INFO", "S"),
-            ("STREAM.MSG.GET.S", "STREAM.MSG.GET", "S"),
-            ("CONSUMER.CREATE.S.C.a.>", "CONSUMER.CREATE", "S.C.a.>"),
-            ("CONSUMER.DURABLE.CREATE.S.C", "CONSUMER.DURABLE.CREATE", "S.C"),
-        ] {
-            assert_eq!(split_call(call), Some((name, names)), "{call}");
-            assert!(kind_of(name).is_some(), "{name}");
+    fn a_forged_header_does_not_hide_the_importing_account() {
+        let info = |account: &str| format!("Nats-Request-Info: {{\"acc\":\"{account}\"}}\r\n");
+        let check =
+            |lines: &str| originates_in(format!("NATS/1.0\r\n{lines}\r\n").as_bytes(), "SYS");
+        assert!(check("") && check(&info("SYS")));
+        for prefix in ["", "X", "\r\n", "Nats-Request-Info:", &info("SYS")] {
+            assert!(!check(&format!("{prefix}{}", info("A"))), "{prefix}");
         }
     }
 }

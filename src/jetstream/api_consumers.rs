@@ -187,7 +187,7 @@ fn name_consumer(
         return Err(NAME_IS_NOT_SUBJECTS);
     }
     name.clone_into(&mut config.name);
-    if let Some(filter) = request.names.splitn(3, '.').nth(2) {
+    if let Some(filter) = request.call.tail {
         if !config.filter_subjects.is_empty() {
             return Err(FILTERS_WITH_SUBJECT);
         }
@@ -330,6 +330,12 @@ impl JetStream {
                 if action == Action::Create {
                     return Err(CONSUMER_EXISTS);
                 }
+                // Permissions protect a durable consumer by its name in the subject. Only mirrors
+                // and sources resume theirs without it.
+                let is_durable = !consumer.config.durable_name.is_empty();
+                if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
+                    return Err(CONSUMER_NAME_IN_USE);
+                }
                 self.update_consumer(place, slot, config, out)?;
                 slot
             }
@@ -396,7 +402,7 @@ impl JetStream {
     }
 
     /// The places of the stream and the consumer that a request names.
-    fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
+    pub(super) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
         let place = self.stream_of(request)?;
         let names = &self.streams[place as usize].names;
         Ok((place, names.get(request.consumer()).copied().ok_or(CONSUMER_NOT_FOUND)?))

@@ -105,8 +105,6 @@ const CONSUMER_ID: u32 = FIRST_ID + 4;
 const DIRECT_ID: u32 = FIRST_ID + 5;
 /// Letters of other servers that have copies of the streams.
 const GROUP_ID: u32 = FIRST_ID + 6;
-/// Requests of operators about the servers with copies.
-const OPERATOR_ID: u32 = FIRST_ID + 7;
 
 /// Reads of a mirror's origin that the mirror answers; the place of its stream is added.
 const READERS: u32 = FIRST_ID + 0x2000_0000;
@@ -116,7 +114,8 @@ const RESTORES: u32 = FIRST_ID + 0x1800_0000;
 /// Messages of other streams for those that copy them; the number of the link is added.
 const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
 
-/// Requests to the whole account, below `$JS.API.`. Requests for messages go to their consumer.
+/// Each account's interest under `$JS.API.`. It is coarser than [`crate::api::ENDPOINTS`], which
+/// decides what is served, to keep the number of subscriptions per account low.
 const REQUESTS: &[&str] = &[
     "*",
     "STREAM.>",
@@ -379,9 +378,7 @@ impl JetStream {
             DOMAIN_ID => self.on_domain_request(message, out),
             ACK_ID => self.on_ack(&message, out),
             FLOW_ID => self.on_flow_answer(&message, out),
-            OPERATOR_ID => self.on_operator(&message, out),
-            CONSUMER_ID => self.on_consumer_request(&message, out),
-            DIRECT_ID => self.on_direct_get(&message, None, out),
+            CONSUMER_ID | DIRECT_ID => self.on_request(&message, out),
             UPSTREAMS.. => {
                 let number = message.subscription - UPSTREAMS;
                 let place = self.core.numbers.get(number as usize).copied();
@@ -390,7 +387,7 @@ impl JetStream {
                 }
             }
             SNAPSHOTS..READERS => self.on_job_message(message, out),
-            READERS.. => self.on_direct_get(&message, Some(message.subscription - READERS), out),
+            READERS.. => self.on_request(&message, out),
             id => {
                 let Some(place) = id.checked_sub(STREAMS) else { return };
                 if let Some(stream) = self.streams.get_mut(place as usize) {

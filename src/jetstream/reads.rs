@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
+use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use super::JetStream;
 use super::api::{Answer, Request, answer, success};
 use super::bodies::{Found, Read, Reader};
 use super::core::{Core, Outside, message};
@@ -13,8 +13,8 @@ use super::json::{self, Stamp};
 use super::messages::Stored;
 use super::publish::{extend_headers, line, origin_lines};
 use super::stream::Stream;
+use super::{JetStream, READERS};
 use crate::ids::AccountId;
-use crate::router::Delivered;
 use crate::subject;
 
 /// Which messages are wanted.
@@ -314,8 +314,8 @@ impl JetStream {
             message: FoundMessage {
                 subject: &String::from_utf8_lossy(&stored.subject),
                 seq,
-                hdrs: base64(headers),
-                data: base64(found.payload()),
+                hdrs: BASE64.encode(headers),
+                data: BASE64.encode(found.payload()),
                 time: Stamp(stored.time),
             },
         })
@@ -347,31 +347,29 @@ impl JetStream {
         }
     }
 
-    /// A request to `$JS.API.DIRECT.GET.`, with the stream and perhaps a subject behind it. `mirror` is a
-    /// mirror that answers where the stream is elsewhere.
-    pub(super) fn on_direct_get(
-        &mut self,
-        request: &Delivered,
-        mirror: Option<u32>,
-        out: &mut dyn Outside,
-    ) {
-        let (Some(reply), Some(names)) =
-            (&request.reply, request.subject.strip_prefix(b"$JS.API.DIRECT.GET."))
-        else {
-            return;
-        };
-        let (name, key) = match memchr::memchr(b'.', names) {
-            Some(dot) => (&names[..dot], Some(&names[dot + 1..])),
-            None => (names, None),
-        };
-        let name = String::from_utf8_lossy(name);
-        let Some(place) = self.find(request.account, &name).or(mirror) else { return };
-        let Some(stream) = self.streams.get(place as usize) else { return };
-        let body = request.body[request.header_len as usize..].trim_ascii();
+    fn direct_get_target(&self, request: &Request<'_>) -> Option<&Stream> {
+        let named = self.stream_of(request).ok().map(|index| &self.streams[index as usize]);
+        named.filter(|stream| stream.config.allow_direct).or_else(|| {
+            // The slot may have been reused, even by another account, since the request was queued.
+            let index = request.message.subscription.checked_sub(READERS)?;
+            self.streams.get(index as usize).filter(|stream| {
+                stream.account == request.message.account
+                    && stream.config.mirror_direct
+                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == request.stream())
+            })
+        })
+    }
+
+    /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's reads.
+    pub(super) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn Outside) {
+        let Some(reply) = &request.message.reply else { return };
+        let Some(stream) = self.direct_get_target(request) else { return };
+        let key = request.call.tail.map(str::as_bytes);
+        let body = request.body.trim_ascii();
         let wish = serde_json::from_slice::<serde_json::Value>(body)
             .ok()
             .and_then(|_| json::parse(body).and_then(json::from_value::<GetRequest>).ok());
-        let to = (request.account, &**reply);
+        let to = (request.message.account, &**reply);
         let wish = match (key, wish) {
             (_, None) if !body.is_empty() => {
                 self.core.send_status(out, to, "408 Malformed Request", "");
@@ -398,35 +396,5 @@ impl JetStream {
                 self.core.send_status(out, to, status, "");
             }
         }
-    }
-}
-
-/// Standard base64 with padding.
-fn base64(bytes: &[u8]) -> String {
-    const DIGITS: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
-    let mut text = String::with_capacity(bytes.len().div_ceil(3) * 4);
-    for chunk in bytes.chunks(3) {
-        let byte = |place: usize| u32::from(chunk.get(place).copied().unwrap_or(0));
-        let bits = byte(0) << 16 | byte(1) << 8 | byte(2);
-        for place in 0..4 {
-            let digit = DIGITS[(bits >> (18 - 6 * place)) as usize & 63];
-            text.push(if place <= chunk.len() { char::from(digit) } else { '=' });
-        }
-    }
-    text
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn bytes_are_shown_in_base64() {
-        for (bytes, text) in
-            [("", ""), ("f", "Zg=="), ("fo", "Zm8="), ("foo", "Zm9v"), ("foob", "Zm9vYg==")]
-        {
-            assert_eq!(base64(bytes.as_bytes()), text);
-        }
-        assert_eq!(base64(&[0xff, 0xfe, 0xfd]), "//79");
     }
 }

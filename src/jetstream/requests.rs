@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::api::{has_level, identity_block};
+use super::api::{Request, has_level, identity_block};
 use super::consumer::Consumer;
 use super::consumer_config::{DeliverPolicy, PriorityPolicy};
 use super::core::{Core, Outside};
@@ -10,7 +10,8 @@ use super::error::{API_LEVEL, ApiError};
 use super::json;
 use super::pull::{Pull, PullRequest};
 use super::stream::Stream;
-use super::{API_ID, CONSUMER_ID, DIRECT_ID, JetStream, config};
+use super::{API_ID, JetStream, config};
+use crate::api::JsOp;
 use crate::proto::headers;
 use crate::router::Delivered;
 
@@ -22,19 +23,17 @@ struct ResetRequest {
 
 impl JetStream {
     /// A request to `$JS.API.CONSUMER.MSG.NEXT.` or `$JS.API.CONSUMER.RESET.`, with both names behind it.
-    pub(super) fn on_consumer_request(&mut self, request: &Delivered, out: &mut dyn Outside) {
-        let subject = String::from_utf8_lossy(&request.subject);
-        let Some(call) = subject.strip_prefix("$JS.API.CONSUMER.") else { return };
-        let (names, is_reset) = match call.strip_prefix("MSG.NEXT.") {
-            Some(names) => (names, false),
-            None => (call.strip_prefix("RESET.").unwrap_or_default(), true),
-        };
-        let Some((stream, consumer)) = names.split_once('.') else { return };
-        let Some(place) = self.find(request.account, stream) else { return };
+    pub(super) fn on_consumer_request(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) {
+        let Ok((place, slot)) = self.consumer_of(request) else { return };
         let stream = &mut self.streams[place as usize];
-        let Some(slot) = stream.names.get(consumer).copied() else { return };
+        let request = request.message;
         let Some(reply) = &request.reply else { return };
-        if is_reset {
+        if op == JsOp::ConsumerReset {
             stream.reset_consumer(&mut self.core, out, slot, request, reply);
             return;
         }
@@ -58,13 +57,7 @@ impl JetStream {
             request.subject = rest.into();
             return self.republish(&request, out);
         }
-        request.subscription = if rest.starts_with(b"DIRECT.GET.") {
-            DIRECT_ID
-        } else if rest.starts_with(b"CONSUMER.MSG.NEXT.") || rest.starts_with(b"CONSUMER.RESET.") {
-            CONSUMER_ID
-        } else {
-            API_ID
-        };
+        request.subscription = API_ID;
         request.subject = [b"$JS.API.", rest].concat().into();
         self.handle(request, out);
     }

@@ -9,9 +9,10 @@ use ring::file::Disk;
 
 use super::super::core::{Core, Outside};
 use super::super::records::{Recovery, Replay};
-use super::super::{JetStream, JetStreamOptions, OPERATOR_ID};
-use super::{Group, Phase, view};
+use super::super::{API_ID, JetStream, JetStreamOptions};
+use super::{Group, Phase};
 use crate::account::Accounts;
+use crate::api::JsOp;
 use crate::ids::AccountId;
 use crate::journal::{
     self, Found, Journal, JournalError, JournalOptions, Position, Recovered, Visit,
@@ -66,10 +67,11 @@ impl JetStream {
         (self.core.view.since, self.core.view.leader) = (self.core.now, None);
         self.take_over();
         self.serve(true, out);
-        for subject in [view::STEP_DOWN, view::REMOVE] {
+        for subject in [JsOp::MetaStepDown, JsOp::ServerRemove].into_iter().flat_map(JsOp::patterns)
+        {
             let account = AccountId::SYSTEM;
             let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-            let id = out.subscribe(want, OPERATOR_ID);
+            let id = out.subscribe(want, API_ID);
             self.accounts[account.index()].subscriptions.push(id);
         }
     }

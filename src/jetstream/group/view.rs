@@ -8,14 +8,13 @@ use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::super::JetStream;
-use super::super::api::{Answer, Request, success, write_answer};
+use super::super::api::{Answer, Request, success};
 use super::super::config::{Storage, StreamConfig};
-use super::super::core::{CHARACTERS, Core, Outside, SECOND};
+use super::super::core::{CHARACTERS, Core, SECOND};
 use super::super::error::{ApiError, NOT_CLUSTERED, REPLICAS, UNAVAILABLE};
 use super::super::json::{self, Stamp, is_default};
 use super::{Group, LAG_MAX, Peer};
 use crate::ids::AccountId;
-use crate::router::Delivered;
 
 /// A server that is silent for this time counts as lost.
 const LOST_AFTER: u64 = 3 * SECOND;
@@ -236,6 +235,9 @@ impl JetStream {
             return Err(NOT_CLUSTERED);
         }
         let place = self.stream_of(request)?;
+        if !request.consumer().is_empty() {
+            self.consumer_of(request)?;
+        }
         let has_copies = self.streams[place as usize].config.num_replicas > 1;
         let wish = json::read_if_any(request.body)?;
         if has_copies { self.choose_leader(&wish) } else { success() }
@@ -260,23 +262,14 @@ impl JetStream {
         success()
     }
 
-    /// Takes a request of an operator, who asks in the system account.
-    pub(in super::super) fn on_operator(&mut self, message: &Delivered, out: &mut dyn Outside) {
-        let body = &message.body[message.header_len as usize..message.body.len() - 2];
-        let is_step_down = *message.subject == *STEP_DOWN.as_bytes();
-        let answer = if is_step_down {
-            json::read_if_any(body).and_then(|wish| self.choose_leader(&wish))
-        } else {
-            json::read_if_any(body).and_then(|wish| self.remove_server(&wish))
-        };
-        let kind = if is_step_down { "meta_leader_stepdown" } else { "meta_server_remove" };
-        if let Some(reply) = &message.reply {
-            self.core.reply(out, message.account, reply, &write_answer(kind, &answer));
-        }
+    /// Handles `META.LEADER.STEPDOWN`.
+    pub(in super::super) fn meta_step_down(&mut self, request: &Request<'_>) -> Answer {
+        self.choose_leader(&json::read_if_any(request.body)?)
     }
 
     /// Has a server leave the group that is gone for good, so that it does not count any more.
-    fn remove_server(&mut self, wish: &Removal) -> Answer {
+    pub(in super::super) fn remove_server(&mut self, request: &Request<'_>) -> Answer {
+        let wish: Removal = json::read_if_any(request.body)?;
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
         let is_it = |peer: &Peer| *peer.name == *wish.peer || peer_name(&peer.name) == wish.peer_id;
         let found = group.peers.iter().find(|(id, peer)| **id != group.id && is_it(peer));
@@ -287,10 +280,6 @@ impl JetStream {
         if is_removed { success() } else { Err(UNAVAILABLE) }
     }
 }
-
-/// Requests of operators, in the system account.
-pub(super) const STEP_DOWN: &str = "$JS.API.META.LEADER.STEPDOWN";
-pub(super) const REMOVE: &str = "$JS.API.SERVER.REMOVE";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
