@@ -132,8 +132,6 @@ impl Reading {
             "sync_interval" | "sync" => {}
             // Messages that are not stored yet wait at their publisher.
             "max_buffered_size" | "max_buffered_msgs" => {}
-            // Every member has a copy of each stream, and is given what it lacks in small pieces.
-            "unique_tag" | "max_outstanding_catchup" => {}
             "limits" if matches!(node.value, Value::Map(_)) => {
                 for (key, value) in node.entries() {
                     self.consumer_limit(key, value);

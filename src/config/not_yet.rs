@@ -125,6 +125,8 @@ pub(super) const LEAF_REMOTES: &[NotYet] = &[
 /// In the `jetstream` block.
 pub(super) const JETSTREAM: &[NotYet] = &[
     not_yet(&["tpm"], "give the key itself, by a variable of the environment"),
+    not_yet(&["unique_tag"], "remove it, every member of a cluster stores every stream"),
+    not_yet(&["max_outstanding_catchup"], "remove it, the catch-up window is fixed"),
     not_yet(&["extension_hint"], "remove it, no leaf node shares streams"),
     not_even_empty(&["strict"], "remove it, unknown fields are refused"),
     not_yet(

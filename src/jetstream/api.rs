@@ -17,6 +17,11 @@ use crate::ids::AccountId;
 use crate::proto::headers;
 use crate::router::Delivered;
 
+/// JSON that costs as much to parse and validate, or to build, as one subject visit.
+const JSON_BYTES_A_VISIT: usize = 2;
+/// A page ends with the entry that reaches this size.
+const PAGE_BYTES: usize = 4 << 20;
+
 /// A request that was taken apart.
 pub(super) struct Request<'a> {
     pub(super) message: &'a Delivered,
@@ -90,6 +95,25 @@ impl Page {
         list.truncate(self.limit);
         list
     }
+
+    /// Collects the page's entries up to [`PAGE_BYTES`]. A page that ends early reports its length
+    /// as `limit`, because some clients advance by that.
+    pub(super) fn fill<T>(
+        &mut self,
+        entries: impl Iterator<Item = T>,
+        size: impl Fn(&T) -> usize,
+    ) -> Vec<T> {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for entry in entries {
+            bytes += size(&entry);
+            page.push(entry);
+            if bytes >= PAGE_BYTES {
+                self.limit = page.len();
+                break;
+            }
+        }
+        page
+    }
 }
 
 /// The headers of an answer that tell which stream it is about.
@@ -104,6 +128,7 @@ impl JetStream {
         let Some(op) = call.jetstream() else { return };
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let request = Request { message, call, body, identity: RefCell::default() };
+        self.core.charge(body.len() / JSON_BYTES_A_VISIT);
         match op {
             JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, out),
             JsOp::DirectGet => self.on_direct_get(&request, out),
@@ -133,6 +158,7 @@ impl JetStream {
         }
         let answer = self.admit(request).and_then(|()| self.call(op, request, out));
         let response = write_answer(response_type(op), &answer);
+        self.core.charge(response.len() / JSON_BYTES_A_VISIT);
         self.respond(request, answer.is_ok(), &response, out);
         // An audit advisory would disclose the message to subscribers that may not read the stream.
         if op == JsOp::MessageGet && answer.is_ok() {
@@ -226,6 +252,7 @@ impl JetStream {
     fn account_info(&self, request: &Request<'_>) -> Answer {
         let id = request.message.account;
         let account = &self.accounts[id.index()];
+        self.core.charge(self.streams.len());
         let shares = &self.core.shares;
         let tiers = shares.tiers(id).into_iter().flatten().map(|(copies, limits)| {
             let has = |stream: &Stream| stream.config.num_replicas == *copies;

@@ -15,12 +15,12 @@ use super::error::{
     NAME_IS_NOT_SUBJECTS, NOT_EMPTY, STREAM_NAME_MISMATCH, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL,
     WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
 };
+use super::filters::OverlapIndex;
 use super::group::ClusterInfo;
 use super::json::{self, Stamp, is_default};
 use super::stream::Stream;
 use super::{CONSUMER_ID, JetStream};
 use crate::router::InterestKey;
-use crate::subject;
 
 /// Consumers of a stream that says nothing of them.
 const CONSUMERS_A_STREAM: usize = 100_000;
@@ -210,6 +210,7 @@ impl Stream {
         let is_bound = consumer.has_recipient(out, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
         // Clients wait for their own requests to go from this number after they have left.
+        core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
         info.num_waiting = waiting.filter(|pull| pull.is_wanted(out, self.account)).count();
         info.cluster = core.options.is_grouped.then(|| core.cluster_info('C', &self.config));
@@ -228,6 +229,7 @@ impl Stream {
             return Err(WORKQUEUE_DELIVER_ALL);
         }
         let filters = config.filters();
+        let index = OverlapIndex::new(&filters);
         let others = self.consumers.iter().map(|(_, it)| it);
         let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
         for other in others {
@@ -237,9 +239,8 @@ impl Stream {
             if other.filters.is_empty() {
                 return Err(WORKQUEUE_FILTERS);
             }
-            let overlaps =
-                |filter: &[u8]| other.filters.iter().any(|theirs| subject::overlap(theirs, filter));
-            if filters.iter().any(|filter| overlaps(filter)) {
+            self.messages.charge(other.filters.len());
+            if index.overlaps(&other.filters)? {
                 return Err(WORKQUEUE_FILTERS);
             }
         }
@@ -248,6 +249,7 @@ impl Stream {
 
     /// The names and places of the consumers that clients may know.
     fn shown_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.messages.charge(self.names.len());
         let names = self.names.iter().map(|(name, slot)| (&**name, *slot));
         names.filter(|(_, slot)| !self.consumers[*slot as usize].config.direct)
     }
@@ -433,13 +435,13 @@ impl JetStream {
         let wish: PageRequest = json::read_if_any(request.body)?;
         let stream = &self.streams[self.stream_of(request)? as usize];
         let slots: Vec<_> = stream.shown_consumers().map(|(_, slot)| slot).collect();
-        let page = Page::new(slots.len(), wish.offset, INFOS_A_PAGE);
+        let mut page = Page::new(slots.len(), wish.offset, INFOS_A_PAGE);
         let slots = page.of(slots).into_iter();
         let consumers = slots.map(|slot| ConsumerInfo {
             config: (*stream.consumers[slot as usize].config).clone(),
             ..stream.consumer_info(&self.core, out, slot)
         });
-        let consumers = consumers.collect();
+        let consumers = page.fill(consumers, json::encoded_len);
         answer(&List { page, consumers })
     }
 

@@ -9,8 +9,9 @@ use super::config::{Storage, StreamConfig};
 use super::core::Core;
 use super::error::{
     ApiError, BAD_REQUEST, MEMORY_MAX, MIRROR_CHANGED, NOT_EMPTY, SEALED, STORAGE_MAX,
-    STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND, STREAMS_MAX,
+    STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND, STREAMS_MAX, SUBJECTS_OVERLAP,
 };
+use super::filters::OverlapIndex;
 use super::group::ClusterInfo;
 use super::json::{self, Stamp, is_default};
 use super::stream::Stream;
@@ -23,6 +24,8 @@ use crate::subject;
 pub(super) const NAMES_A_PAGE: usize = 1024;
 pub(super) const INFOS_A_PAGE: usize = 256;
 const SUBJECTS_A_PAGE: usize = 100_000;
+/// Sequences listed for `deleted_details`; `num_deleted` is always exact.
+const DELETED_MAX: usize = 100_000;
 /// Streams of an account; each takes some kilobytes.
 const STREAMS_MAX_COUNT: usize = 100_000;
 
@@ -170,6 +173,7 @@ impl Stream {
                     || is_over(consumer.config.max_ack_pending, new.max_ack_pending)
             })
             .map(|consumer| &*consumer.name)
+            .take(NAMES_A_PAGE)
             .collect();
         if wrong.is_empty() {
             return Ok(());
@@ -178,16 +182,12 @@ impl Stream {
         Err(ApiError::new(500, 10069, text))
     }
 
-    /// The sequences between the first and the last message that are not there.
+    /// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
     fn deleted(&self) -> Vec<u64> {
-        let mut expected = self.messages.first_seq();
-        let mut holes = Vec::new();
-        for seq in self.messages.seqs_from(0) {
-            holes.extend(expected..seq);
-            expected = seq + 1;
-        }
-        holes.extend(expected..=self.messages.last_seq);
-        holes
+        let messages = &self.messages;
+        let ends = messages.seqs_from(0).skip(1).map(|next| next - 1).chain([messages.last_seq]);
+        let gaps = messages.seqs_from(0).zip(ends).inspect(|_| messages.charge(1));
+        gaps.flat_map(|(seq, end)| (seq..end).map(|it| it + 1)).take(DELETED_MAX).collect()
     }
 }
 
@@ -266,7 +266,10 @@ impl JetStream {
 
     /// The configuration of an account's stream.
     pub(super) fn config_of(&self, account: AccountId, name: &str) -> Option<&StreamConfig> {
-        self.find(account, name).map(|place| &self.streams[place as usize].config)
+        let config = &self.streams[self.find(account, name)? as usize].config;
+        // Source validation walks these lists.
+        self.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
+        Some(config)
     }
 
     /// Refuses subjects that are taken, and bytes that are not there. `before` are bytes that the stream
@@ -279,8 +282,13 @@ impl JetStream {
     ) -> Result<(), ApiError> {
         self.check_share(account, config)?;
         let others = self.streams.iter().map(|(_, stream)| stream);
-        let mut others = others.filter(|it| it.account == account && it.config.name != config.name);
-        others.try_for_each(|other| config.check_overlap(&other.config))?;
+        let others = others.filter(|it| it.account == account && it.config.name != config.name);
+        let index = OverlapIndex::new(&config.subjects);
+        let overlaps = index.overlaps(others.flat_map(|other| &other.config.subjects));
+        self.core.charge(self.streams.len() + index.budget.visits());
+        if overlaps? {
+            return Err(SUBJECTS_OVERLAP);
+        }
         let wanted = config.reserved().saturating_sub(before);
         let same = self.streams.iter().filter(|(_, it)| it.config.storage == config.storage);
         let reserved: u64 = same.map(|(_, it)| it.config.reserved()).sum();
@@ -375,6 +383,7 @@ impl JetStream {
     ) -> impl Iterator<Item = (&'a str, &'a Stream)> {
         let streams = self.accounts[account.index()].streams.iter();
         let has = move |stream: &Stream| {
+            self.core.charge(1 + stream.config.subjects.len() * filter.len().div_ceil(64));
             let overlaps =
                 |subject: &String| subject::overlap(subject.as_bytes(), filter.as_bytes());
             filter.is_empty() || stream.config.subjects.iter().any(overlaps)
@@ -409,11 +418,11 @@ impl JetStream {
         let wish: PageRequest = json::read_if_any(request.body)?;
         let all: Vec<_> =
             self.streams_with(request.message.account, &wish.subject).map(|(_, it)| it).collect();
-        let page = Page::new(all.len(), wish.offset, INFOS_A_PAGE);
+        let mut page = Page::new(all.len(), wish.offset, INFOS_A_PAGE);
         let streams = page.of(all).into_iter();
         let streams = streams
             .map(|stream| StreamInfo { config: stream.config.clone(), ..stream.info(&self.core) });
-        let streams = streams.collect();
+        let streams = page.fill(streams, json::encoded_len);
         answer(&List { page, streams })
     }
 
@@ -426,7 +435,10 @@ impl JetStream {
         let is_mirror = |it: &StreamConfig| it.mirror.as_ref().is_some_and(|it| it.name == name);
         let same = streams.filter(|it| it.name == name || is_mirror(it));
         let (domain, cluster) = (&*self.core.options.domain, &*self.core.view.cluster);
-        let all: Vec<_> = same.map(|it| Alternate { name: &it.name, domain, cluster }).collect();
+        let all: Vec<_> = same
+            .map(|it| Alternate { name: &it.name, domain, cluster })
+            .take(NAMES_A_PAGE)
+            .collect();
         if all.len() > 1 { all } else { Vec::new() }
     }
 
@@ -445,9 +457,9 @@ impl JetStream {
             let found: Vec<_> = stream.messages.matching(filter).collect();
             if !found.is_empty() && usize::try_from(wish.offset).unwrap_or(0) < found.len() {
                 page = Page::new(found.len(), wish.offset, SUBJECTS_A_PAGE);
-                let shown = page.of(found).into_iter();
-                info.state.subjects =
-                    shown.map(|(name, seqs)| (name.clone(), seqs.len())).collect();
+                let shown =
+                    page.of(found).into_iter().map(|(name, seqs)| (name.clone(), seqs.len()));
+                info.state.subjects = page.fill(shown, |(name, _)| name.len());
             }
         }
         info.page = Some(page);

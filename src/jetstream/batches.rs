@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::config::{Discard, LEVEL};
-use super::core::{Core, Outside, SECOND};
+use super::core::{Core, Outside, SECOND, VISITS_A_REQUEST};
 use super::counters::Count;
 use super::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
@@ -311,7 +311,13 @@ impl Stream {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
         self.ids.expire(core.now, self.config.duplicate_window.unsigned_abs());
+        let visits_max =
+            core.visited.get() + VISITS_A_REQUEST + self.messages.subject_count() as u64;
         for mut message in messages {
+            // Each wildcard in a condition or roll-up scans the subject index.
+            if core.visited.get() > visits_max {
+                return Err(INSUFFICIENT);
+            }
             if let Some(subject) =
                 self.transform.as_ref().and_then(|it| it.apply(&message.subject, &mut core.random))
             {

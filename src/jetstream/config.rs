@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::error::{ApiError, REPLICAS_NEGATIVE, STREAM_PATH, SUBJECTS_OVERLAP};
+use super::error::{ApiError, REPLICAS_NEGATIVE, STREAM_PATH};
+use super::filters::OverlapIndex;
 use super::json::is_default;
 use super::sources::{Lookup, Source};
 use crate::proto::info::{API_LEVEL, COMPATIBLE_VERSION};
@@ -299,6 +300,7 @@ impl StreamConfig {
         if self.subjects.is_empty() && self.mirror.is_none() && self.sources.is_empty() {
             self.subjects = vec![self.name.clone()];
         }
+        let index = OverlapIndex::new(&self.subjects);
         for (place, subject) in self.subjects.iter().enumerate() {
             let behind = &self.subjects[place + 1..];
             if !subject::is_valid_filter(subject.as_bytes()) {
@@ -310,7 +312,9 @@ impl StreamConfig {
                 return Err(ApiError::config(text));
             }
             let overlaps = |other: &&String| subject::overlap(other.as_bytes(), subject.as_bytes());
-            if let Some(other) = behind.iter().find(overlaps) {
+            if index.count(subject.as_bytes())? > 1
+                && let Some(other) = behind.iter().find(overlaps)
+            {
                 return Err(ApiError::config(format!(
                     "subject \"{subject}\" overlaps with \"{other}\""
                 )));
@@ -332,10 +336,8 @@ impl StreamConfig {
             republish.src = ">".into();
         }
         let (src, dest) = (&republish.src, &republish.dest);
-        let is_cycle = |subject: &String| {
-            subject::overlap(subject.as_bytes(), Transform::filter_of(dest).as_bytes())
-        };
-        if self.subjects.iter().any(is_cycle) {
+        let published = Transform::filter_of(dest);
+        if OverlapIndex::new(&self.subjects).count(published.as_bytes())? > 0 {
             return Err(ApiError::config(
                 "stream configuration for republish destination forms a cycle",
             ));
@@ -370,7 +372,7 @@ impl StreamConfig {
             "stream configuration update can not change persist mode"
         } else {
             self.first_seq = before.first_seq;
-            if self.sealed && !before.sealed {
+            if self.sealed {
                 self.max_age = 0;
                 self.discard = Discard::New;
                 (self.deny_delete, self.deny_purge) = (true, true);
@@ -384,16 +386,6 @@ impl StreamConfig {
     /// The bytes that the stream may fill, and that others cannot have; none are kept for one without a limit.
     pub(super) fn reserved(&self) -> u64 {
         u64::try_from(self.max_bytes).unwrap_or(0)
-    }
-
-    /// Refuses subjects that another stream has.
-    pub(super) fn check_overlap(&self, other: &Self) -> Result<(), ApiError> {
-        let overlaps = |subject: &String| {
-            let is_there =
-                |theirs: &String| subject::overlap(subject.as_bytes(), theirs.as_bytes());
-            other.subjects.iter().any(is_there)
-        };
-        if self.subjects.iter().any(overlaps) { Err(SUBJECTS_OVERLAP) } else { Ok(()) }
     }
 
     /// Returns the configuration that clients are shown: with what this server is.

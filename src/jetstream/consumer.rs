@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::core::{Core, Due};
+use super::filters::any_matches;
 use super::json::Stamp;
 use super::messages::{Messages, Stored};
 use super::pace::Pace;
@@ -18,7 +19,6 @@ use super::pull::{Pin, Pull};
 use super::push::Push;
 use crate::ids::SubscriptionId;
 use crate::journal::Position;
-use crate::subject;
 
 /// A place in a stream, and the number of the delivery that led there.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -49,7 +49,7 @@ pub(super) struct Consumer {
     pub(super) name: Rc<str>,
     pub(super) config: Box<ConsumerConfig>,
     pub(super) created: u64,
-    /// Filters for the subjects that it wants; none for everything.
+    /// Subject filters, sorted; empty if it receives everything.
     pub(super) filters: Vec<Box<[u8]>>,
     /// The sequence from which on messages are new to it.
     pub(super) next: u64,
@@ -259,8 +259,7 @@ impl Consumer {
     }
 
     pub(super) fn wants(&self, subject: &[u8]) -> bool {
-        self.filters.is_empty()
-            || self.filters.iter().any(|filter| subject::matches(filter, subject))
+        self.filters.is_empty() || any_matches(&self.filters, subject)
     }
 
     /// Whether a client would take a message now.
@@ -285,7 +284,7 @@ impl Consumer {
         let is_open = seq >= self.next
             || self.pending.contains_key(&seq)
             || self.exhausted.contains(&seq)
-            || self.listed.contains(&seq);
+            || self.listed.binary_search(&seq).is_ok();
         is_open && self.wants(subject)
     }
 

@@ -18,7 +18,8 @@ use super::error::{
     PULL_HEARTBEAT, PULL_RATE, PULL_WORKQUEUE_ACK, PUSH_MAX_WAITING, REPLICAS, REPLICAS_NEGATIVE,
     TWO_FILTER_FORMS, TWO_NAMES,
 };
-use super::json::{Stamp, is_default};
+use super::filters::{OverlapIndex, check_scans};
+use super::json::{LIST_MAX, Stamp, check_len, is_default};
 use crate::subject;
 
 /// With which message a consumer begins.
@@ -146,6 +147,8 @@ const PIN_TIMEOUT: i64 = 120_000_000_000;
 const HEARTBEAT_OF_FLOW_ACKS: i64 = 1_000_000_000;
 const HEARTBEAT_MIN: i64 = 100_000_000;
 const MILLISECOND: i64 = 1_000_000;
+const PRIORITY_GROUPS_MAX: usize = 64;
+const SAMPLE_FREQ_MAX: usize = 64;
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
 impl ConsumerConfig {
@@ -154,16 +157,30 @@ impl ConsumerConfig {
         !self.deliver_subject.is_empty()
     }
 
-    /// Returns filters for the subjects that the consumer wants of its stream; none for everything.
+    /// The consumer's subject filters, sorted; empty if it receives everything.
     pub(super) fn filters(&self) -> Vec<Box<[u8]>> {
         let one = std::iter::once(&self.filter_subject).filter(|filter| !filter.is_empty());
-        one.chain(&self.filter_subjects).map(|filter| filter.as_bytes().into()).collect()
+        let mut filters: Vec<Box<[u8]>> =
+            one.chain(&self.filter_subjects).map(|filter| filter.as_bytes().into()).collect();
+        filters.sort_unstable();
+        filters
     }
 
     /// Fills in the defaults and refuses what does not fit together, or does not fit the stream.
     pub(super) fn check(mut self, stream: &StreamConfig, pedantic: bool) -> Result<Self, ApiError> {
+        // A configuration from a backup has not passed the request parser.
+        check_len("filter_subjects", self.filter_subjects.len(), LIST_MAX)?;
+        check_len("backoff", self.backoff.len(), LIST_MAX)?;
+        check_len("priority_groups", self.priority_groups.len(), PRIORITY_GROUPS_MAX)?;
+        check_len("sample_freq", self.sample_freq.len(), SAMPLE_FREQ_MAX)?;
         unlimited("max_deliver", &mut self.max_deliver, pedantic)?;
-        for number in [&mut self.max_batch, &mut self.max_expires, &mut self.max_bytes] {
+        for number in [
+            &mut self.max_batch,
+            &mut self.max_expires,
+            &mut self.max_bytes,
+            &mut self.inactive_threshold,
+            &mut self.priority_timeout,
+        ] {
             *number = (*number).max(0);
         }
         self.check_names(stream)?;
@@ -354,11 +371,13 @@ impl ConsumerConfig {
             return Err(FILTER_EMPTY);
         }
         let filters = self.filters();
-        for (place, filter) in filters.iter().enumerate() {
+        check_scans(&filters)?;
+        let index = OverlapIndex::new(&filters);
+        for filter in &filters {
             if !subject::is_valid_filter(filter) {
                 return Err(ApiError::config("invalid subject"));
             }
-            if filters[..place].iter().any(|other| subject::overlap(filter, other)) {
+            if index.count(filter)? > 1 {
                 return Err(FILTERS_OVERLAP);
             }
         }

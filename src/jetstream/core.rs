@@ -85,6 +85,8 @@ pub(super) struct Core {
     pub(super) now: u64,
     pub(super) random: fastrand::Rng,
     pub(super) timers: Wheel<Due>,
+    /// Expired timers that did not fit into their turn.
+    pub(super) expired: VecDeque<Due>,
     /// Consumers that may have something to deliver, each once.
     pub(super) ready: Vec<(u32, u32)>,
     /// Push consumers without a recipient.
@@ -123,6 +125,10 @@ pub(super) struct Core {
 
 /// Subjects that are looked at for consumers in a turn.
 const VISITS_A_TURN: u64 = 20_000;
+/// Subject visits after which a request that searches once per message starts no further search.
+pub(super) const VISITS_A_REQUEST: u64 = 1_000_000;
+/// The cost of sending or removing a message, in subject visits.
+pub(super) const MESSAGE_VISITS: usize = 4;
 
 /// An answer that waits for the disk.
 struct Held {
@@ -143,6 +149,11 @@ impl Core {
         self.visited.get() > VISITS_A_TURN
     }
 
+    /// Charges work to the current turn. The unit is one subject visit, [`crate::work::SUBJECT`].
+    pub(super) fn charge(&self, visits: usize) {
+        self.visited.set(self.visited.get() + visits as u64);
+    }
+
     pub(super) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
         let shares = Shares::new(options.consumer_limits);
         Self {
@@ -150,6 +161,7 @@ impl Core {
             now: now.nanos(),
             random: fastrand::Rng::with_seed(seed),
             timers: Wheel::new(now),
+            expired: VecDeque::new(),
             ready: Vec::new(),
             asleep: Vec::new(),
             accounts: Arc::default(),

@@ -7,6 +7,7 @@
 
 use std::collections::BTreeMap;
 
+use num_bigint::BigInt;
 use serde::Deserialize;
 
 use super::error::{
@@ -14,13 +15,15 @@ use super::error::{
     MESSAGE_TOO_LARGE,
 };
 use super::headers::Wishes;
-use super::integer::Integer;
 use super::json;
 use super::messages::Incoming;
 use super::publish::{Finished, Way};
 use super::sequences::Sequences;
 use super::stream::Stream;
 use crate::proto::headers;
+
+/// Characters of an increment or a sum. Decimal conversion takes quadratic time.
+const NUMBER_LEN_MAX: usize = 1024;
 
 /// Sums by sequence.
 pub(super) type Counters = BTreeMap<u64, Count>;
@@ -31,8 +34,9 @@ type Sources = BTreeMap<String, BTreeMap<String, String>>;
 /// A counter as one message left it.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Count {
-    sum: Integer,
-    sources: Sources,
+    sum: BigInt,
+    /// [`Sources`] as JSON, which takes a fraction of the memory of the maps; empty for none.
+    sources: Box<[u8]>,
 }
 
 /// The payload of a message.
@@ -46,7 +50,10 @@ impl Count {
     /// Reads the state that a stored message tells; none if it is not a counter's.
     fn of(wishes: &Wishes<'_>, payload: &[u8]) -> Option<Self> {
         let sources = wishes.counter_sources.map(serde_json::from_slice).transpose().ok()?;
-        Some(Self { sum: read_sum(payload)?, sources: sources.unwrap_or_default() })
+        Some(Self {
+            sum: read_sum(payload)?,
+            sources: encode_sources(&sources.unwrap_or_default()),
+        })
     }
 
     /// The sum, as publishers are told it.
@@ -55,10 +62,27 @@ impl Count {
     }
 }
 
+fn encode_sources(sources: &Sources) -> Box<[u8]> {
+    let mut text = Vec::new();
+    if !sources.is_empty() {
+        json::write(&mut text, sources);
+    }
+    text.into()
+}
+
+/// Parses decimal digits after an optional sign, at most [`NUMBER_LEN_MAX`] bytes in all.
+fn parse_integer(text: &[u8]) -> Option<BigInt> {
+    let ([b'+' | b'-', digits @ ..] | digits) = text;
+    // `BigInt` would also accept underscores.
+    let is_valid = text.len() <= NUMBER_LEN_MAX && digits.iter().all(u8::is_ascii_digit);
+    is_valid.then(|| BigInt::parse_bytes(text, 10)).flatten()
+}
+
 /// Reads a sum; one that is not there, or is no number, counts as nothing.
-fn read_sum(payload: &[u8]) -> Option<Integer> {
+fn read_sum(payload: &[u8]) -> Option<BigInt> {
     let payload: Payload = serde_json::from_slice(payload).ok()?;
-    Some(Integer::parse(payload.val.as_bytes()).unwrap_or_default())
+    let text = payload.val.as_bytes();
+    (text.len() <= NUMBER_LEN_MAX).then(|| parse_integer(text).unwrap_or_default())
 }
 
 impl Stream {
@@ -77,7 +101,7 @@ impl Stream {
             wishes.last_seq,
             wishes.last_subject_seq,
         ];
-        if Integer::parse(increment).is_none() {
+        if parse_integer(increment).is_none() {
             Err(COUNTER_INVALID)
         } else if !self.config.allow_msg_counter {
             Err(COUNTER_DISABLED)
@@ -108,24 +132,28 @@ impl Stream {
     ) -> Result<Finished, ApiError> {
         let (headers, payload) = body[..body.len() - 2].split_at(header_len as usize);
         let increment = wishes.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
-        let mut increment = Integer::parse(increment).ok_or(COUNTER_INVALID)?;
+        let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
         let before = before.map_or_else(|| self.last_count(subject), |before| Ok(Some(before)))?;
         let before = before.cloned().unwrap_or_default();
         let mut sources = before.sources;
         let mut block = headers.to_vec();
         if let Some(source) = wishes.source.filter(|_| way == Way::Source) {
             let sum = read_sum(payload).ok_or(COUNTER_BROKEN)?;
-            increment = sum.minus(&note_source(&mut sources, source, subject, &sum));
+            let mut decoded = serde_json::from_slice(&sources).unwrap_or_default();
+            increment = &sum - note_source(&mut decoded, source, subject, &sum);
+            sources = encode_sources(&decoded);
             headers::set(&mut block, "Nats-Incr", increment.to_string().as_bytes());
         }
-        let count = Count { sum: before.sum.plus(&increment), sources };
+        let count = Count { sum: before.sum + increment, sources };
+        let sum = count.text();
+        if sum.len() > NUMBER_LEN_MAX {
+            return Err(COUNTER_INVALID);
+        }
         if !count.sources.is_empty() {
-            let mut text = Vec::new();
-            json::write(&mut text, &count.sources);
-            headers::set(&mut block, "Nats-Counter-Sources", &text);
+            headers::set(&mut block, "Nats-Counter-Sources", &count.sources);
         }
         let header_len = u32::try_from(block.len()).map_err(|_| MESSAGE_TOO_LARGE)?;
-        block.extend_from_slice(format!("{{\"val\":\"{}\"}}\r\n", count.sum).as_bytes());
+        block.extend_from_slice(format!("{{\"val\":\"{sum}\"}}\r\n").as_bytes());
         self.check_shape(header_len, block.len() - 2)?;
         Ok(Finished { header_len, body: block.into(), count: Some(count) })
     }
@@ -147,14 +175,14 @@ impl Stream {
 }
 
 /// Notes the new sum of another counter, and returns the one before.
-fn note_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &Integer) -> Integer {
+fn note_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
     let header = String::from_utf8_lossy(header);
     let mut fields = header.split(' ');
     let stream = fields.next().unwrap_or_default().to_owned();
     let own = String::from_utf8_lossy(subject);
     let subject = fields.nth(3).unwrap_or(&own).to_owned();
     let before = sources.entry(stream).or_default().insert(subject, sum.to_string());
-    before.and_then(|sum| Integer::parse(sum.as_bytes())).unwrap_or_default()
+    before.and_then(|sum| parse_integer(sum.as_bytes())).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -167,6 +195,18 @@ mod tests {
     use super::*;
     use crate::ids::AccountId;
     use crate::journal::Place;
+
+    #[test]
+    fn integers_are_signed_decimals_of_bounded_length() {
+        let read = |text: &str| parse_integer(text.as_bytes()).map(|it| it.to_string());
+        assert_eq!(read("+007"), Some("7".into()));
+        assert_eq!(read("-0"), Some("0".into()));
+        let longest = "9".repeat(NUMBER_LEN_MAX);
+        assert_eq!(read(&longest).as_ref(), Some(&longest));
+        for text in ["", "-", "+-1", "1.5", "1 ", "0x1", "1_000", &format!("{longest}9")] {
+            assert_eq!(read(text), None, "{text:?}");
+        }
+    }
 
     #[test]
     fn a_start_keeps_sums_of_counters_only() {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::bodies::{Found, Read, Reader};
 use super::consumer::{Consumer, Pick};
 use super::consumer_config::{AckPolicy, PriorityPolicy};
-use super::core::{Core, Outside, Sent, message};
+use super::core::{Core, MESSAGE_VISITS, Outside, Sent, message};
 use super::messages::Stored;
 use super::publish::{extend_headers, line};
 use super::pull::Pin;
@@ -76,6 +76,7 @@ impl Stream {
             let mut served = 0;
             while self.deliver_one(slot, core, out, &mut settled) == Went::On {
                 served += 1;
+                core.charge(1 + self.consumers[slot as usize].waiting.len() / 32);
                 if served == SERVED_A_TURN || core.is_turn_over() {
                     self.consumers[slot as usize].wake(core, place, slot as usize);
                     break;
@@ -410,6 +411,7 @@ impl Consumer {
     /// Sees to it that the consumer is looked at when something is due.
     pub(super) fn arm(&mut self, core: &mut Core, stream: u32) {
         let mut at = self.next_due().unwrap_or(u64::MAX).min(self.next_beat());
+        core.charge(self.waiting.len() / 8);
         for pull in &self.waiting {
             at = at.min(pull.deadline());
         }
@@ -478,6 +480,7 @@ impl Consumer {
     /// Ends requests whose time is over, or whose client has gone, and says to the others that the consumer
     /// is alive.
     fn expire_pulls(&mut self, core: &mut Core, out: &mut dyn Outside, account: AccountId) {
+        core.charge(self.waiting.len() * MESSAGE_VISITS);
         let last = self.last_lines();
         let active_at = &mut self.active_at;
         // Requests that wait for acknowledgements, and for nothing else, end as soon as any request has a timer due:

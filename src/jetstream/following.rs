@@ -38,6 +38,7 @@ impl Stream {
         let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
         let sources = self.config.sources.iter().map(|source| (false, source.clone()));
         let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
+        core.charge(wanted.len() * wanted.len());
         let is_wanted = |it: &Upstream| wanted.iter().any(|(_, source)| *source == it.source);
         let all = std::mem::take(&mut self.upstreams).into_iter();
         let (kept, gone) = all.partition(|(_, upstream)| is_wanted(upstream));
@@ -152,6 +153,10 @@ impl Stream {
         message: Delivered,
     ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        if upstream.account != message.account {
+            // The link's number was reused since the message was queued.
+            return;
+        }
         let is_answer = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
             Phase::Asked if is_answer => return self.on_answer(core, out, number, &message),

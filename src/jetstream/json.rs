@@ -10,6 +10,13 @@ use serde_json::Value;
 
 use super::error::{ApiError, BAD_REQUEST};
 
+/// Bytes of a request body, whatever `max_payload` allows.
+const BODY_MAX: usize = 1 << 20;
+/// Entries of any list or map in a request.
+pub(super) const LIST_MAX: usize = 4096;
+/// Bytes of any string in a request, except metadata, which is bounded as a whole.
+const STRING_MAX: usize = 16 << 10;
+
 /// Reads a body that must be there.
 pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if body.trim_ascii().is_empty() {
@@ -23,8 +30,9 @@ pub(super) fn read_if_any<T: DeserializeOwned + Default>(body: &[u8]) -> Result<
     if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) { read(body) } else { Ok(T::default()) }
 }
 
-/// Parses a body, without what says nothing.
+/// Parses and normalizes a body. Every request passes here, so the bounds also cover new fields.
 pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
+    check_len("request body", body.len(), BODY_MAX)?;
     let mut value: Value = serde_json::from_slice(body).map_err(|error| {
         if error.is_eof() {
             return ApiError::json("unexpected EOF");
@@ -37,7 +45,36 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
         ))
     })?;
     tidy(&mut value);
+    check_bounds("request", &value)?;
     Ok(value)
+}
+
+/// Rejects a list, map or string that is longer than `max`.
+pub(super) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiError> {
+    if len <= max {
+        return Ok(());
+    }
+    let text = format!("bad request: {field:.64} is too long, maximum allowed is {max}");
+    Err(ApiError::new(400, 10003, text))
+}
+
+/// The recursion is bounded by the nesting limit of `serde_json`.
+fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
+    match value {
+        // A restore request echoes the stream's state, whose lists are not read.
+        Value::Object(_) if field == "state" => Ok(()),
+        Value::Object(map) if field == "metadata" => check_len(field, map.len(), LIST_MAX),
+        Value::Object(map) => {
+            check_len(field, map.len(), LIST_MAX)?;
+            map.iter().try_for_each(|(name, value)| check_bounds(name, value))
+        }
+        Value::Array(items) => {
+            check_len(field, items.len(), LIST_MAX)?;
+            items.iter().try_for_each(|item| check_bounds(field, item))
+        }
+        Value::String(text) => check_len(field, text.len(), STRING_MAX),
+        Value::Null | Value::Bool(_) | Value::Number(_) => Ok(()),
+    }
 }
 
 /// Reads what was parsed.
@@ -68,6 +105,13 @@ pub(super) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
             }
         }
     }
+}
+
+/// The length of a value as JSON.
+pub(super) fn encoded_len(value: &impl Serialize) -> usize {
+    let mut out = Vec::new();
+    write(&mut out, value);
+    out.len()
 }
 
 /// Whether a field says nothing, and is left out.
@@ -121,6 +165,13 @@ impl std::fmt::Display for Stamp {
     }
 }
 
+impl From<Timestamp> for Stamp {
+    /// Saturates, so that a time after the year 2554 stays in the future.
+    fn from(time: Timestamp) -> Self {
+        Self(u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX))
+    }
+}
+
 impl Serialize for Stamp {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_str(self)
@@ -133,7 +184,7 @@ impl<'de> Deserialize<'de> for Stamp {
         let time: Timestamp = text.parse().map_err(|_| {
             D::Error::custom(format!("parsing time \"{text}\" as \"2006-01-02T15:04:05Z07:00\""))
         })?;
-        Ok(Self(u64::try_from(time.as_nanosecond()).unwrap_or(0)))
+        Ok(time.into())
     }
 }
 

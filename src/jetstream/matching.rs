@@ -48,7 +48,7 @@ impl<'a, T> Iterator for Matching<'a, T> {
         let mut passed = 0;
         loop {
             let (subject, value) = self.rest.next()?;
-            self.visited.set(self.visited.get() + 1);
+            self.visited.set(self.visited.get() + 1 + subject.len() as u64 / 64);
             if !subject.starts_with(self.prefix) {
                 return None;
             }

@@ -15,8 +15,10 @@ use slab::Slab;
 
 use super::chunks::{Chunk, Chunks, Entry};
 use super::config::Storage;
+use super::filters::any_matches;
 use super::matching::Matching;
 use super::sequences::Sequences;
+use super::stream::NEVER;
 use crate::journal::{Place, Position};
 use crate::subject;
 
@@ -103,6 +105,8 @@ pub(super) struct Messages {
     names: Slab<Rc<[u8]>>,
     /// The ends of messages that have one of their own.
     ends: BTreeMap<u64, u64>,
+    /// Every message below this sequence has `Nats-TTL: never`.
+    aging_from: u64,
     /// Older records of messages that were moved when the server ended. A start finds them as well.
     pub(super) copies: BTreeMap<u64, Position>,
     /// The last sequence that was given away.
@@ -243,6 +247,7 @@ impl Messages {
         if expires != 0 {
             self.ends.insert(seq, expires);
         }
+        self.aging_from = self.aging_from.min(seq);
         self.len += 1;
         if seq > self.last_seq {
             (self.last_seq, self.last_time) = (seq, time);
@@ -319,6 +324,19 @@ impl Messages {
         self.entries_from(seq).map(|(seq, entry)| (seq, self.stored(seq, entry)))
     }
 
+    /// The messages that `max_age` applies to, oldest first. Exempt messages accumulate at the
+    /// front of a stream, so they are skipped once rather than on every publish.
+    pub(super) fn aging(&mut self) -> impl Iterator<Item = (u64, Stored)> {
+        let first = self.seqs_from(self.aging_from).find(|seq| self.ends.get(seq) != Some(&NEVER));
+        self.aging_from = first.unwrap_or(self.last_seq);
+        Self::from(self, self.aging_from).filter(|(_, stored)| stored.expires != NEVER)
+    }
+
+    /// Charges work to the current turn, like [`Core::charge`](super::core::Core::charge).
+    pub(super) fn charge(&self, visits: usize) {
+        self.visited.set(self.visited.get() + visits as u64);
+    }
+
     /// The sequences of all messages from one on.
     pub(super) fn seqs_from(&self, seq: u64) -> impl DoubleEndedIterator<Item = u64> {
         self.entries_from(seq).map(|(seq, _)| seq)
@@ -344,6 +362,7 @@ impl Messages {
         &'a self,
         filter: &'a [u8],
     ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a Sequences)> {
+        self.charge(1);
         let all = Matching::new(&self.subjects, filter, &self.visited);
         all.map(|(subject, known)| (subject, &known.seqs))
     }
@@ -365,7 +384,7 @@ impl Messages {
         self.matching(filter).map(|(_, seqs)| seqs.last()).max()
     }
 
-    /// The first message from a sequence on that any of the filters matches; without a filter all match.
+    /// The first message from a sequence on that any of the sorted filters matches; without a filter all match.
     pub(super) fn next_matching(&self, seq: u64, filters: &[Box<[u8]>]) -> Option<(u64, Stored)> {
         if filters.is_empty() {
             return self.get(seq).map(|stored| (seq, stored)).or_else(|| self.from(seq).next());
@@ -378,7 +397,7 @@ impl Messages {
         let mut last = seq;
         for (seq, entry) in self.entries_from(seq).take(SCANNED_MAX) {
             let subject = &self.names[entry.subject as usize];
-            if filters.iter().any(|filter| subject::matches(filter, subject)) {
+            if any_matches(filters, subject) {
                 return Some((seq, self.stored(seq, entry)));
             }
             last = seq + 1;
@@ -509,6 +528,17 @@ mod tests {
         assert_eq!((all.first_at(0), all.first_at(40), all.first_at(41)), (1, 4, 5));
         (2..8).for_each(|seq| drop(all.remove(seq)));
         assert_eq!((all.first_at(25), all.first_at(91)), (8, 10));
+    }
+
+    #[test]
+    fn messages_that_never_expire_are_skipped_once() {
+        let mut all = messages(&["a"; 6]);
+        all.ends.extend([1, 2, 3, 5].map(|seq| (seq, NEVER)));
+        assert_eq!(all.aging().map(|(seq, _)| seq).collect::<Vec<_>>(), [4, 6]);
+        assert_eq!(all.aging_from, 4);
+        all.remove(4);
+        assert_eq!(all.aging().count(), 1);
+        assert_eq!(all.aging_from, 6);
     }
 
     #[test]

@@ -32,11 +32,11 @@ mod error;
 mod fast_batches;
 mod features;
 mod feeding;
+mod filters;
 mod following;
 mod group;
 mod headers;
 mod ids;
-mod integer;
 mod jobs;
 mod json;
 mod limits;
@@ -75,7 +75,7 @@ pub use group::{Home, Part};
 pub use options::{ConsumerLimits, JetStreamOptions};
 pub use records::Recovery;
 
-use self::core::{Core, Due};
+use self::core::{Core, Due, MESSAGE_VISITS};
 use acks::AckSubject;
 use group::Group;
 use jobs::Jobs;
@@ -323,6 +323,7 @@ impl JetStream {
     /// A turn begins.
     pub fn begin_turn(&mut self, now: Time) {
         self.core.now = now.nanos();
+        self.core.visited.set(0);
     }
 
     /// Returns the work since the last call that no recipient shows: subjects that were looked at.
@@ -345,6 +346,7 @@ impl JetStream {
         let has_loaded =
             self.core.journal.as_ref().is_some_and(crate::journal::Journal::has_loaded);
         self.core.ready.is_empty()
+            && (self.core.expired.is_empty() || !self.is_serving)
             && !has_loaded
             && self.core.leaving.is_empty()
             && self.jobs.is_at_rest()
@@ -390,7 +392,10 @@ impl JetStream {
             READERS.. => self.on_request(&message, out),
             id => {
                 let Some(place) = id.checked_sub(STREAMS) else { return };
-                if let Some(stream) = self.streams.get_mut(place as usize) {
+                // Another account's stream may have taken the slot since the message was queued.
+                if let Some(stream) = self.streams.get_mut(place as usize)
+                    && stream.account == message.account
+                {
                     stream.ingest(&mut self.core, out, message);
                 }
             }
@@ -437,10 +442,15 @@ impl JetStream {
         }
     }
 
+    /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
     fn expire(&mut self, out: &mut dyn Outside) {
-        let mut due = std::mem::take(&mut self.due);
-        self.core.timers.advance(Time::from_nanos(self.core.now), &mut due);
-        for due in due.drain(..) {
+        self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
+        self.core.expired.extend(self.due.drain(..));
+        let visited = self.core.visited.take();
+        while !self.core.is_turn_over()
+            && let Some(due) = self.core.expired.pop_front()
+        {
+            self.core.charge(MESSAGE_VISITS);
             let Self { core, streams, .. } = self;
             match due {
                 Due::Stream { stream, life } => {
@@ -461,7 +471,7 @@ impl JetStream {
                 }
             }
         }
-        self.due = due;
+        self.core.visited.set(visited);
     }
 
     fn on_consumer_due(&mut self, place: u32, slot: u32, life: u32, out: &mut dyn Outside) {

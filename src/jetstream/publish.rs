@@ -294,8 +294,9 @@ impl Stream {
 
     /// Whether a message of that subject is kept: streams that live by interest keep what consumers want.
     pub(super) fn is_wanted(&self, subject: &[u8]) -> bool {
+        let mut consumers = self.consumers.iter().inspect(|_| self.messages.charge(1));
         self.config.retention != Retention::Interest
-            || self.consumers.iter().any(|(_, consumer)| consumer.wants(subject))
+            || consumers.any(|(_, consumer)| consumer.wants(subject))
     }
 
     /// Stores a message that was checked, and does what follows from that.
@@ -499,9 +500,10 @@ impl Stream {
             Some(true) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
             // Publishers may name many subjects by a wildcard, which is stored like any other.
             Some(false) if subject::has_wildcard(subject) => {
-                let older = self.messages.from(0).take_while(|(it, _)| *it < seq);
-                let matching = older.filter(|(_, it)| subject::matches(subject, &it.subject));
-                matching.map(|(seq, _)| seq).collect()
+                let seqs = self.messages.matching(subject).flat_map(|(_, seqs)| seqs.iter());
+                let mut older: Vec<u64> = seqs.filter(|it| *it < seq).collect();
+                older.sort_unstable();
+                older
             }
             Some(false) => {
                 let seqs = self.messages.of_subject(subject).into_iter().flat_map(Sequences::iter);

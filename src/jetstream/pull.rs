@@ -9,6 +9,11 @@ use super::json;
 use crate::ids::AccountId;
 use crate::router::InterestKey;
 
+/// Bytes of a priority group or pin id. Valid ones are much shorter.
+const NAME_MAX: usize = 64;
+/// The shortest heartbeat interval, in nanoseconds, so that an idle pull cannot keep a shard busy.
+const HEARTBEAT_MIN: u64 = 10_000_000;
+
 /// The fields of a request for messages. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
@@ -33,8 +38,11 @@ impl PullRequest {
             let request = json::parse(text).and_then(json::from_value::<Self>);
             let request = request.map_err(|error| {
                 let text = error.description;
-                text.strip_prefix("invalid JSON: ").unwrap_or(&text).to_owned()
+                text.strip_prefix("invalid JSON: ").unwrap_or(&text).replace(char::is_control, " ")
             })?;
+            if request.group.len().max(request.id.len()) > NAME_MAX {
+                return Err("group or id is too long".into());
+            }
             return Ok(request);
         }
         let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
@@ -82,7 +90,10 @@ impl Pull {
             expires: if expires > 0 { now.saturating_add(expires) } else { 0 },
             no_wait: request.no_wait,
             at_once: request.no_wait && expires == 0,
-            heartbeat: nanos(request.idle_heartbeat),
+            heartbeat: match nanos(request.idle_heartbeat) {
+                0 => 0,
+                interval => interval.max(HEARTBEAT_MIN),
+            },
             heard: now,
             group: request.group.into(),
             min_pending: request.min_pending,

@@ -1,14 +1,15 @@
 //! Reading and deleting single messages: by requests, and directly.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use super::api::{Answer, Request, answer, success};
 use super::bodies::{Found, Read, Reader};
-use super::core::{Core, Outside, message};
+use super::core::{Core, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, message};
 use super::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
+use super::filters::check_scans;
 use super::json::{self, Stamp};
 use super::messages::Stored;
 use super::publish::{extend_headers, line, origin_lines};
@@ -63,7 +64,7 @@ impl GetRequest {
 #[serde(default, deny_unknown_fields)]
 struct DeleteRequest {
     seq: u64,
-    no_erase: bool,
+    no_erase: Option<bool>,
 }
 
 #[derive(Serialize)]
@@ -105,6 +106,8 @@ struct Batch {
 
 /// Messages of one direct read, and subjects of one that asks for the last of each.
 const RESULTS_MAX: usize = 1024;
+/// Messages of one direct read, whatever its `batch`.
+const BATCH_MAX: usize = 32_768;
 /// Bytes of one direct read, unless it says otherwise.
 const BYTES_MAX: usize = 16 << 20;
 
@@ -155,7 +158,10 @@ impl Stream {
         let mut next = if time > 0 { self.messages.first_at(time) } else { wish.seq };
         let mut found = VecDeque::new();
         let (most, mut room) = limits(wish);
+        // A short batch is valid: the client continues while `Nats-Num-Pending` is not 0.
+        let visits_max = self.messages.visited.get() + VISITS_A_REQUEST;
         while found.len() < most
+            && self.messages.visited.get() < visits_max
             && room > 0
             && let Some((seq, stored)) = self.messages.next_matching(next, &filters)
         {
@@ -179,16 +185,19 @@ impl Stream {
         } else {
             self.messages.last_seq
         };
-        let lists = wish.multi_last.iter().flat_map(|it| self.messages.matching(it.as_bytes()));
-        let mut all: Vec<u64> = lists.filter_map(|(_, seqs)| seqs.last_up_to(up_to)).collect();
-        all.retain(|seq| *seq >= wish.seq);
-        all.sort_unstable();
-        all.dedup();
+        let mut filters: Vec<&String> = wish.multi_last.iter().collect();
+        filters.sort_unstable();
+        filters.dedup();
+        check_scans(&filters).map_err(|_| "408 Too Many Wildcards")?;
+        let mut all = BTreeSet::new();
+        for (_, seqs) in filters.iter().flat_map(|it| self.messages.matching(it.as_bytes())) {
+            all.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= wish.seq));
+            if all.len() > RESULTS_MAX {
+                return Err("413 Too Many Results");
+            }
+        }
         if all.is_empty() {
             return Err("404 No Results");
-        }
-        if all.len() > RESULTS_MAX {
-            return Err("413 Too Many Results");
         }
         let (most, mut room) = limits(wish);
         let mut found = VecDeque::new();
@@ -244,7 +253,7 @@ fn counted(stored: &Stored) -> usize {
 
 fn limits(wish: &GetRequest) -> (usize, usize) {
     let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
-    let most = positive(wish.batch).unwrap_or(RESULTS_MAX);
+    let most = positive(wish.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
     (most, positive(wish.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
 }
 
@@ -278,6 +287,7 @@ impl JetStream {
                     Read::Damaged => {}
                 }
             }
+            core.charge(MESSAGE_VISITS);
             reading.seqs.pop_front();
             if let Some(batch) = &mut reading.batch {
                 batch.before = seq;
@@ -337,8 +347,11 @@ impl JetStream {
         if wish.seq > stream.messages.last_seq && stream.is_kept {
             return Err(ApiError::new(500, 10057, "stream store EOF"));
         }
-        // In memory there is nothing to overwrite, so that both ways are the same.
-        let _ = wish.no_erase;
+        // The payload stays in the journal until compaction. Most clients omit `no_erase` from an
+        // ordinary delete, so only an explicit request to erase can be rejected.
+        if wish.no_erase == Some(false) && stream.is_kept {
+            return Err(ApiError::new(500, 10057, "secure erase is not supported, set no_erase"));
+        }
         let taken = stream.take(&mut self.core, wish.seq);
         stream.log_new_first(&mut self.core);
         match taken {
@@ -366,9 +379,7 @@ impl JetStream {
         let Some(stream) = self.direct_get_target(request) else { return };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
-        let wish = serde_json::from_slice::<serde_json::Value>(body)
-            .ok()
-            .and_then(|_| json::parse(body).and_then(json::from_value::<GetRequest>).ok());
+        let wish = json::read::<GetRequest>(body).ok();
         let to = (request.message.account, &**reply);
         let wish = match (key, wish) {
             (_, None) if !body.is_empty() => {

@@ -82,6 +82,7 @@ impl Stream {
         let account = self.account;
         let consumer = &mut self.consumers[slot as usize];
         consumer.active_at = core.now;
+        core.charge(body.len() / 16);
         let refused = match PullRequest::parse(body) {
             Err(text) => Err(format!("400 Bad Request - {text}")),
             Ok(request) => {
@@ -161,6 +162,8 @@ impl Stream {
     }
 }
 
+/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
+const WAITING_MAX: usize = 65_536;
 const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
 
 impl Consumer {
@@ -182,7 +185,8 @@ impl Consumer {
         }
         self.check_group(core, request)?;
         if request.no_wait {
-            let asked: u64 = self.waiting.iter().map(|pull| pull.left).sum();
+            core.charge(self.waiting.len() / 8);
+            let asked = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
             let available = self.available();
             if available == 0 && request.expires == 0 {
                 return Err("404 No Messages".into());
@@ -191,7 +195,7 @@ impl Consumer {
                 return Err("408 Requests Pending".into());
             }
         }
-        let most = usize::try_from(self.config.max_waiting).unwrap_or(0);
+        let most = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
         if self.waiting.len() >= most { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
     }
 

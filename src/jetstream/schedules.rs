@@ -88,7 +88,7 @@ impl Pattern {
     fn parse(text: &str, zone: Option<TimeZone>) -> Option<Self> {
         if let Some(time) = text.strip_prefix("@at ") {
             let time: Timestamp = time.parse().ok().filter(|_| zone.is_none())?;
-            return Some(Self::At(u64::try_from(time.as_nanosecond()).unwrap_or(0)));
+            return Some(Self::At(Stamp::from(time).0));
         }
         if let Some(text) = text.strip_prefix("@every ") {
             let pause = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
@@ -179,6 +179,7 @@ impl Stream {
             return Ok(());
         }
         let config = &self.config;
+        self.messages.charge(config.subjects.len());
         let is_ours = |name: &[u8]| {
             config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
@@ -274,10 +275,14 @@ impl Stream {
             .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
             .collect();
         due.sort_unstable();
-        for (_, name) in due {
+        for (index, (_, name)) in due.into_iter().enumerate() {
+            if index > 0 && core.is_turn_over() {
+                break;
+            }
             let Some(Due { target, header_len, body, next }) = self.scheduled(core, &name) else {
                 continue;
             };
+            core.charge(body.len() / 64);
             let arrival =
                 Arrival { subject: &target, header_len, body, way: Way::Schedule, is_probe: false };
             // The message tells the same, but it is not kept if no consumer wants it.
@@ -296,6 +301,7 @@ impl Stream {
     fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Due> {
         let schedule = self.schedules.by_subject.get(name)?;
         let block = &schedule.body[..schedule.header_len as usize];
+        core.charge(block.len() / 4);
         let wishes = Wishes::of(block);
         let times = Pattern::of(&wishes).ok().flatten();
         let next = times.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));

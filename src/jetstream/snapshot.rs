@@ -48,6 +48,7 @@ pub(super) struct Snapshot {
     next: u64,
     last: u64,
     is_written: bool,
+    fails_on_corruption: bool,
     /// The disk has not brought the next message yet.
     waits: bool,
     encoder: Encoder,
@@ -67,7 +68,7 @@ struct SnapshotRequest {
     no_consumers: bool,
     chunk_size: i64,
     window_size: i64,
-    /// Messages are checked whenever they are read.
+    /// Fail instead of skipping a message whose checksum is wrong.
     jsck: bool,
 }
 
@@ -124,7 +125,6 @@ impl JetStream {
         if self.jobs.snapshots.len() >= JOBS_MAX {
             return Err(TOO_MANY_REQUESTS);
         }
-        let _ = wish.jsck;
         let stream = &self.streams[place as usize];
         let entry = self.jobs.snapshots.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
@@ -212,6 +212,7 @@ impl Snapshot {
             next: state.first_seq,
             last: state.last_seq,
             is_written: false,
+            fails_on_corruption: wish.jsck,
             waits: false,
             encoder: Encoder::new(),
             plain,
@@ -236,7 +237,7 @@ impl Snapshot {
             return if is_late { Err("408 No Interest") } else { Ok(Step::Waits(next)) };
         }
         if self.sealed.len() < self.chunk && !self.is_written {
-            self.read(core, stream);
+            self.read(core, stream)?;
         }
         let mut used = 0;
         while self.sealed.len() - used >= self.chunk && self.room > 0 {
@@ -273,13 +274,13 @@ impl Snapshot {
     }
 
     /// Compresses the next consumers and messages.
-    fn read(&mut self, core: &mut Core, stream: &Stream) {
+    fn read(&mut self, core: &mut Core, stream: &Stream) -> Result<(), &'static str> {
         let mut work = 0;
         self.waits = false;
         while work < PIECE {
             if let Some((name, config, state)) = self.consumers.pop() {
                 archive::write_consumer(&mut self.plain, core.now, &name, config, state);
-                work += MESSAGE * 4;
+                work = self.plain.len().max(work + MESSAGE * 4);
                 continue;
             }
             let next = stream.messages.from(self.next).next();
@@ -299,6 +300,7 @@ impl Snapshot {
                     self.waits = true;
                     break;
                 }
+                Read::Damaged if self.fails_on_corruption => return Err("500 corrupt message"),
                 Read::Damaged => {}
             }
             work += stored.body_len as usize + MESSAGE;
@@ -308,6 +310,7 @@ impl Snapshot {
             self.encoder.seal(Level::Fast, [&*self.plain], &mut self.sealed);
             self.plain.clear();
         }
+        Ok(())
     }
 
     /// Says that there is no more, and why if not all is there.

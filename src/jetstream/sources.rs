@@ -12,6 +12,7 @@ use super::error::{
     MIRROR_SOURCES, MIRROR_SUBJECTS, SOURCE_CONSUMER, SOURCE_CONSUMER_TWICE, SOURCE_FILTERS,
     SOURCE_FILTERS_OVERLAP, SOURCE_MESSAGE_SIZE, SOURCE_NAME, SOURCE_SCHEDULES, SOURCE_TWICE,
 };
+use super::filters::{Budget, check_scans};
 use super::json::{Stamp, is_default};
 use crate::journal::{Position, Span};
 use crate::subject;
@@ -133,6 +134,7 @@ impl Source {
                 })?;
             }
         }
+        check_scans(&self.filters())?;
         for (place, rule) in rules.iter().enumerate() {
             let overlaps = |other: &SubjectTransform| {
                 subject::overlap(other.src.as_bytes(), rule.src.as_bytes())
@@ -175,7 +177,7 @@ impl StreamConfig {
             }
         }
         self.check_prefixes(find)?;
-        if self.is_in_circle(find) {
+        if self.is_in_circle(find)? {
             return Err(ApiError::config("detected cycle"));
         }
         Ok(())
@@ -249,6 +251,7 @@ impl StreamConfig {
 
     /// Looks at the subjects by which other accounts and domains are reached.
     fn check_prefixes(&self, find: Lookup<'_>) -> Result<(), ApiError> {
+        let budget = Budget::new();
         for External { deliver, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
             if deliver.is_empty() {
                 continue;
@@ -260,7 +263,7 @@ impl StreamConfig {
             }
             let near = self.origins().filter(|it| it.external.is_none());
             for taken in near.filter_map(|it| find(&it.name)).flat_map(|it| &it.subjects) {
-                if subject::overlap(taken.as_bytes(), format!("{deliver}.{taken}").as_bytes()) {
+                if budget.overlap(taken.as_bytes(), format!("{deliver}.{taken}").as_bytes())? {
                     let text = format!(
                         "stream external delivery prefix {deliver} overlaps with stream subject {taken}"
                     );
@@ -286,7 +289,8 @@ impl StreamConfig {
     }
 
     /// Whether messages of the stream would come back to it. Each stream is looked at once.
-    fn is_in_circle(&self, find: Lookup<'_>) -> bool {
+    fn is_in_circle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
+        let budget = Budget::new();
         let mut ahead = VecDeque::from([self]);
         let mut seen = BTreeSet::new();
         while let Some(stream) = ahead.pop_front() {
@@ -295,21 +299,28 @@ impl StreamConfig {
             }
             for source in stream.sources.iter().filter(|source| source.external.is_none()) {
                 let filter = source.filter_subject.as_bytes();
-                let overlaps = |subject: &String| subject::overlap(subject.as_bytes(), filter);
+                budget.spend(source.name.len())?;
                 if !seen.contains(&*source.name) {
                     ahead.extend(find(&source.name));
-                } else if filter.is_empty() || stream.subjects.iter().any(overlaps) {
-                    return true;
+                    continue;
+                }
+                if filter.is_empty() {
+                    return Ok(true);
+                }
+                for subject in &stream.subjects {
+                    if budget.overlap(subject.as_bytes(), filter)? {
+                        return Ok(true);
+                    }
                 }
             }
             if let Some(mirror) = stream.mirror.as_ref().filter(|it| it.external.is_none()) {
                 if seen.contains(&*mirror.name) {
-                    return true;
+                    return Ok(true);
                 }
                 ahead.extend(find(&mirror.name));
             }
         }
-        false
+        Ok(false)
     }
 }
 
@@ -452,7 +463,7 @@ mod tests {
             stream(r#"{"name":"D","sources":[{"name":"E"},{"name":"E"}]}"#),
         ];
         let find = |name: &str| others.iter().find(|other| other.name == name);
-        let is_in_circle = |json: &str| stream(json).is_in_circle(&find);
+        let is_in_circle = |json: &str| stream(json).is_in_circle(&find).unwrap();
         assert!(is_in_circle(r#"{"name":"A","sources":[{"name":"B"}]}"#));
         assert!(is_in_circle(r#"{"name":"A","mirror":{"name":"A"}}"#));
         assert!(!is_in_circle(r#"{"name":"A","sources":[{"name":"D"}]}"#));

@@ -263,6 +263,7 @@ impl Stream {
         if message.expires != 0 && message.expires != NEVER {
             self.expiring.insert((message.expires, seq));
         }
+        self.messages.charge(self.consumers.len() + message.header_len as usize / 16);
         self.note_count(seq, &message);
         self.note_schedule(seq, &message);
         self.messages.push(seq, message);
@@ -282,6 +283,7 @@ impl Stream {
     /// Removes a message, and tells the consumers.
     pub(super) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Stored> {
         let stored = self.unindex(seq)?;
+        core.charge(1 + self.consumers.len());
         self.log_removed(core, seq, stored.place.at);
         core.shares.remove(self.account, &self.config, stored.size(self.config.storage));
         if let Some((key, progress)) = self.progresses.forget(seq) {
@@ -368,9 +370,8 @@ impl Stream {
         let age = self.config.max_age.unsigned_abs();
         if age > 0 {
             let old =
-                self.messages.from(0).take_while(|(_, it)| it.time.saturating_add(age) <= now);
-            let old = old.filter(|(_, it)| it.expires != NEVER).map(|(seq, _)| seq);
-            ended.extend(old.take(ENDED_A_TURN));
+                self.messages.aging().take_while(|(_, it)| it.time.saturating_add(age) <= now);
+            ended.extend(old.map(|(seq, _)| seq).take(ENDED_A_TURN));
         }
         let own = self.expiring.iter().take_while(|(at, _)| *at <= now).map(|(_, seq)| *seq);
         ended.extend(own.take(ENDED_A_TURN));
@@ -422,7 +423,7 @@ impl Stream {
         at = at.min(self.schedules.deadline());
         let age = self.config.max_age.unsigned_abs();
         if age > 0
-            && let Some((_, first)) = self.messages.from(0).find(|(_, it)| it.expires != NEVER)
+            && let Some((_, first)) = self.messages.aging().next()
         {
             at = at.min(first.time.saturating_add(age));
         }
@@ -441,6 +442,7 @@ impl Stream {
         if self.config.retention == Retention::Limits {
             return;
         }
+        core.charge(seqs.len() * self.consumers.len());
         for seq in seqs {
             let Some(stored) = self.messages.get(*seq) else { continue };
             let is_needed = |consumer: &Consumer| consumer.needs(*seq, &stored.subject);
@@ -474,9 +476,10 @@ impl Stream {
         let mut gone: Vec<u64> = if matches!(filter, b"" | b">") {
             self.messages.seqs_from(0).take_while(|seq| *seq < below).collect()
         } else {
-            let lists = self.messages.matching(filter).flat_map(|(_, seqs)| seqs.iter());
-            lists.filter(|seq| *seq < below).collect()
+            let lists = self.messages.matching(filter);
+            lists.flat_map(|(_, seqs)| seqs.iter().take_while(|seq| *seq < below)).collect()
         };
+        core.charge(gone.len());
         if keep > 0 {
             gone.sort_unstable();
             let kept = usize::try_from(keep).unwrap_or(usize::MAX);

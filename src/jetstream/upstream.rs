@@ -357,7 +357,7 @@ impl Upstream {
         };
         let source = &self.source;
         let (deliver_policy, opt_start_seq, opt_start_time) = if self.seq > 0 {
-            (DeliverPolicy::ByStartSequence, self.seq + 1, None)
+            (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
         } else if source.opt_start_seq > 0 {
             (DeliverPolicy::ByStartSequence, source.opt_start_seq, None)
         } else if source.opt_start_time != Stamp::default() {

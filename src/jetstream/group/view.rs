@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::super::JetStream;
 use super::super::api::{Answer, Request, success};
-use super::super::config::{Storage, StreamConfig};
+use super::super::config::{Placement, Storage, StreamConfig};
 use super::super::core::{CHARACTERS, Core, SECOND};
 use super::super::error::{ApiError, NOT_CLUSTERED, REPLICAS, UNAVAILABLE};
 use super::super::json::{self, Stamp, is_default};
@@ -215,6 +215,11 @@ impl JetStream {
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
         self.core.shares.limits_of(account, config)?;
+        // A stream that already has the placement stays updatable.
+        let current = self.config_of(account, &config.name).and_then(|it| it.placement.as_ref());
+        if let Some(placement) = config.placement.as_ref().filter(|it| Some(*it) != current) {
+            self.check_placement(placement)?;
+        }
         let wanted = usize::try_from(config.num_replicas).unwrap_or(1);
         match &self.group {
             None if wanted > 1 => Err(REPLICAS),
@@ -227,6 +232,16 @@ impl JetStream {
             }
             _ => Ok(()),
         }
+    }
+
+    /// Rejects placement in another cluster. As in nats-server, a standalone server ignores it.
+    fn check_placement(&self, placement: &Placement) -> Result<(), ApiError> {
+        let is_here = placement.cluster.is_empty() || *placement.cluster == *self.core.view.cluster;
+        if is_here || self.group.is_none() {
+            return Ok(());
+        }
+        let text = "no suitable peers for placement, other clusters are not supported";
+        Err(ApiError::new(400, 10005, text))
     }
 
     /// Has another server lead, at the end of the turn, if others have copies of the stream.
@@ -244,9 +259,13 @@ impl JetStream {
     }
 
     fn choose_leader(&mut self, wish: &StepDown) -> Answer {
+        self.check_placement(&wish.placement)?;
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
         let preferred = &wish.placement.preferred;
         let refused = |text: String| Err(ApiError::new(400, 10005, text));
+        if !wish.placement.tags.is_empty() {
+            return refused("choosing a leader by tags is not supported".into());
+        }
         if *preferred == *group.name {
             return refused(format!("preferred server {preferred:?} is already leader"));
         }
@@ -285,12 +304,6 @@ impl JetStream {
 #[serde(default)]
 struct StepDown {
     placement: Placement,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Placement {
-    preferred: String,
 }
 
 #[derive(Default, Deserialize)]
