@@ -7,8 +7,6 @@
 #![allow(clippy::print_stderr, reason = "what allocates is named")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-mod skipped;
-
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::io::{ErrorKind, Read, Write};
@@ -80,7 +78,7 @@ impl Rig {
     /// A server of one shard; none where the kernel does not allow it.
     fn start() -> Option<Self> {
         if let Err(error) = ring::uring::probe() {
-            skipped::skipped(&format!("what counts allocations: {error}"));
+            support::skipped(&format!("what counts allocations: {error}"));
             return None;
         }
         let (listener, address) = ring::socket::listen(([127, 0, 0, 1], 0).into()).unwrap();

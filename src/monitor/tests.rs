@@ -25,8 +25,6 @@ use crate::stats::Counters;
 
 mod cluster;
 mod options;
-#[path = "../../tests/tools/mod.rs"]
-mod tools;
 
 /// A server that stands still: its lists are whole in the reports, and are sliced when asked for.
 #[derive(Clone, Debug)]
@@ -462,15 +460,14 @@ impl Peer {
         let directory = tempfile::tempdir().unwrap();
         let config = directory.path().join("peer.conf");
         std::fs::write(&config, PEER_CONFIG).unwrap();
-        let mut process =
-            Command::new(tools::tool("server").expect("scripts/tools makes nats-server"))
-                .arg("-c")
-                .arg(&config)
-                .arg("--ports_file_dir")
-                .arg(directory.path())
-                .stderr(Stdio::null())
-                .spawn()
-                .unwrap();
+        let mut process = Command::new(support::nats_server())
+            .arg("-c")
+            .arg(&config)
+            .arg("--ports_file_dir")
+            .arg(directory.path())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
         let ports = await_ports(directory.path(), &mut process);
         let url = |kind: &str, scheme: &str| {
             let url = ports[kind][0].as_str().unwrap().strip_prefix(scheme).unwrap();

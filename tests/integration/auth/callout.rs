@@ -1,0 +1,530 @@
+//! Log-ins that a service decides about (`auth_callout`): every scene on the real nats-server first, then here.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::sync::{Arc, Mutex};
+
+use data_encoding::BASE64URL_NOPAD;
+use nkeys::{KeyPair, KeyPairType, XKey};
+use serde_json::{Value, json};
+
+use support::Listener;
+use support::http;
+use support::jwt::now;
+use support::{Broker, Kind, on_each_kind, poll};
+
+/// That of `hashed`.
+const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
+
+/// The keys that a service has.
+#[derive(Clone)]
+struct Keys {
+    issuer: [u8; 32],
+    sealing: Option<[u8; 32]>,
+}
+
+impl Keys {
+    const PLAIN: Self = Self { issuer: [1; 32], sealing: None };
+    const SEALED: Self = Self { issuer: [1; 32], sealing: Some([2; 32]) };
+
+    fn issuer(&self) -> KeyPair {
+        KeyPair::new_from_raw(KeyPairType::Account, self.issuer).unwrap()
+    }
+
+    /// The configuration of a server that asks the service, and gives it this time.
+    fn config(&self, seconds: u32, more: &str) -> String {
+        let xkey = self.sealing.map(XKey::new_from_raw).map(|key| key.public_key());
+        let xkey = xkey.map_or_else(String::new, |key| format!("xkey: {key}"));
+        format!(
+            "http: 127.0.0.1:-1
+accounts {{
+  AUTH {{ users: [
+    {{user: auth, password: auth}}, {{user: other, password: other}}
+  ] }}
+  APP {{ users: [{{user: app, password: app}}, {{user: hashed, password: \"{HASH}\"}}] }}
+}}
+websocket {{ port: -1, no_tls: true }}
+authorization {{
+  timeout: {seconds}
+  auth_callout {{ issuer: {}, account: AUTH, auth_users: [auth], {xkey} {more} }}
+}}
+",
+            self.issuer().public_key()
+        )
+    }
+}
+
+/// A service that runs until its connection ends, and the JWTs that it has had.
+pub(crate) struct Service {
+    pub(crate) requests: Arc<Mutex<Vec<String>>>,
+}
+
+impl Service {
+    fn start(broker: &Broker, keys: &Keys) -> Self {
+        let own = keys.clone();
+        Self::run(
+            broker,
+            |_| login("auth", "auth"),
+            keys.sealing,
+            move |request| answer(&own, request),
+        )
+    }
+
+    /// A service that logs in with these fields of CONNECT, made for a nonce, and answers so.
+    pub(crate) fn run(
+        broker: &Broker,
+        fields: impl Fn(&str) -> String,
+        sealing: Option<[u8; 32]>,
+        answer: impl Fn(&Value) -> Option<String> + Send + 'static,
+    ) -> Self {
+        let requests = Arc::new(Mutex::new(Vec::new()));
+        let mut stream = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+        let mut reader = BufReader::new(stream.try_clone().unwrap());
+        let mut line = String::new();
+        reader.read_line(&mut line).unwrap();
+        let nonce =
+            line.split_once("\"nonce\":\"").map(|(_, rest)| rest.split('"').next().unwrap());
+        let fields = fields(nonce.unwrap_or_default());
+        let connect = format!("CONNECT {{\"verbose\":false,\"headers\":true{fields}}}");
+        write!(stream, "{connect}\r\nSUB $SYS.REQ.USER.AUTH q 1\r\nPING\r\n").unwrap();
+        while line != "PONG\r\n" {
+            line.clear();
+            assert!(reader.read_line(&mut line).unwrap() > 0, "the service may not log in");
+        }
+        let heard = Arc::clone(&requests);
+        std::thread::spawn(move || {
+            while let Some((reply, head, body)) = next_message(&mut reader, &mut stream) {
+                let sender = head.lines().find_map(|line| line.strip_prefix("Nats-Server-Xkey: "));
+                let sender = sender.map(|key| XKey::from_public_key(key).unwrap());
+                let own = sealing.map(XKey::new_from_raw);
+                let jwt = match (&own, &sender) {
+                    (Some(own), Some(sender)) => own.open(&body, sender).unwrap(),
+                    _ => body,
+                };
+                let jwt = String::from_utf8(jwt).unwrap();
+                let answer = answer(&decode(&jwt));
+                heard.lock().unwrap().push(jwt);
+                let Some(answer) = answer else { continue };
+                let answer = match (&own, &sender) {
+                    (Some(own), Some(sender)) => own.seal(answer.as_bytes(), sender).unwrap(),
+                    _ => answer.into_bytes(),
+                };
+                let mut message = format!("PUB {reply} {}\r\n", answer.len()).into_bytes();
+                message.extend(answer);
+                message.extend(b"\r\n");
+                let _ = stream.write_all(&message);
+            }
+        });
+        Self { requests }
+    }
+}
+
+/// The reply, the headers and the payload of the next message.
+fn next_message(
+    reader: &mut BufReader<TcpStream>,
+    stream: &mut TcpStream,
+) -> Option<(String, String, Vec<u8>)> {
+    loop {
+        let mut line = String::new();
+        if reader.read_line(&mut line).ok()? == 0 {
+            return None;
+        }
+        let words: Vec<&str> = line.split_whitespace().collect();
+        let (head_len, whole) = match *words.as_slice() {
+            ["MSG", _, _, _, len] => (0, len.parse().unwrap()),
+            ["HMSG", _, _, _, head, len] => (head.parse().unwrap(), len.parse::<usize>().unwrap()),
+            ["PING"] => {
+                stream.write_all(b"PONG\r\n").unwrap();
+                continue;
+            }
+            _ => continue,
+        };
+        let mut bytes = vec![0; whole + 2];
+        reader.read_exact(&mut bytes).ok()?;
+        let head = String::from_utf8(bytes[..head_len].to_vec()).unwrap();
+        return Some((words[3].to_owned(), head, bytes[head_len..whole].to_vec()));
+    }
+}
+
+pub(crate) fn decode(jwt: &str) -> Value {
+    let body = jwt.split('.').nth(1).unwrap();
+    serde_json::from_slice(&BASE64URL_NOPAD.decode(body.as_bytes()).unwrap()).unwrap()
+}
+
+pub(crate) fn sign(issuer: &KeyPair, claims: &Value) -> String {
+    let encode = |value: &Value| BASE64URL_NOPAD.encode(value.to_string().as_bytes());
+    let header = json!({"typ": "JWT", "alg": "ed25519-nkey"});
+    let signed = format!("{}.{}", encode(&header), encode(claims));
+    format!("{signed}.{}", BASE64URL_NOPAD.encode(&issuer.sign(signed.as_bytes()).unwrap()))
+}
+
+/// The service's answer to a request; the user's name says which one.
+fn answer(keys: &Keys, request: &Value) -> Option<String> {
+    let (issuer, stranger) = (keys.issuer(), stranger(KeyPairType::Account));
+    let name = request["nats"]["connect_opts"]["user"].as_str().unwrap_or_default();
+    let key = &request["nats"]["user_nkey"];
+    let mut user = json!({
+        "iss": issuer.public_key(), "sub": key, "aud": "APP", "name": "dyn", "iat": now(),
+        "nats": {"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1},
+    });
+    let mut all = json!({
+        "iss": issuer.public_key(), "sub": key, "aud": request["iss"], "iat": now(),
+        "nats": {"type": "authorization_response", "version": 2},
+    });
+    change_user(name, &mut user);
+    change_answer(name, &mut all);
+    let [mut user_signer, mut signer] = [&issuer; 2];
+    match name {
+        "silent" => return None,
+        "empty" => return Some(String::new()),
+        "noise" => return Some("noise".to_owned()),
+        "three parts" => return Some("a.b.c".to_owned()),
+        "user by a stranger" | "forged user" => user_signer = &stranger,
+        "answer by a stranger" | "forged answer" => signer = &stranger,
+        _ => {}
+    }
+    match name {
+        "refused" | "neither" => {}
+        "no user" => all["nats"]["jwt"] = json!("noise"),
+        _ => all["nats"]["jwt"] = json!(sign(user_signer, &user)),
+    }
+    Some(sign(signer, &all))
+}
+
+/// A key that no party here has.
+fn stranger(kind: KeyPairType) -> KeyPair {
+    KeyPair::new_from_raw(kind, [9; 32]).unwrap()
+}
+
+/// Changes the claims of the user that a client becomes.
+fn change_user(name: &str, user: &mut Value) {
+    match name {
+        "rights" => {
+            user["nats"]["pub"] = json!({"allow": ["may.>"], "deny": ["may.not"]});
+            user["nats"]["sub"] = json!({"allow": ["may.>", "_INBOX.>"]});
+        }
+        "few" => (user["nats"]["subs"], user["nats"]["payload"]) = (json!(1), json!(3)),
+        "no limits" => user["nats"] = json!({"type": "user", "version": 2}),
+        "unnamed" => user["name"] = json!(""),
+        "answers" => user["nats"]["resp"] = json!({"max": 1, "ttl": 0}),
+        "short" => user["exp"] = json!(now() + 1),
+        "over" => user["exp"] = json!(now() - 9),
+        "early" => user["nbf"] = json!(now() + 99),
+        "nowhere" => user["aud"] = json!("NOPE"),
+        "no account" => user["aud"] = json!(""),
+        "global" => user["aud"] = json!("$G"),
+        "system" => user["aud"] = json!("$SYS"),
+        "to auth" => user["aud"] = json!("AUTH"),
+        "by websocket" => user["nats"]["allowed_connection_types"] = json!(["WEBSOCKET"]),
+        "by nothing" => user["nats"]["allowed_connection_types"] = json!(["FOO"]),
+        "elsewhere" => user["nats"]["src"] = json!(["10.0.0.0/8"]),
+        "bad subject" => user["nats"]["pub"] = json!({"allow": ["a b"]}),
+        "bearer" => user["nats"]["bearer_token"] = json!(true),
+        "issuer account" => {
+            user["nats"]["issuer_account"] = json!(stranger(KeyPairType::Account).public_key());
+        }
+        "user by a stranger" => user["iss"] = json!(stranger(KeyPairType::Account).public_key()),
+        "of another" => user["sub"] = json!(stranger(KeyPairType::User).public_key()),
+        _ => {}
+    }
+}
+
+/// Changes the claims of the answer around it.
+fn change_answer(name: &str, all: &mut Value) {
+    match name {
+        "answer by a stranger" => all["iss"] = json!(stranger(KeyPairType::Account).public_key()),
+        "answer over" => all["exp"] = json!(now() - 9),
+        "to nobody" => all["aud"] = json!(""),
+        "to an account" => all["aud"] = all["iss"].clone(),
+        "to another server" => all["aud"] = json!(stranger(KeyPairType::Server).public_key()),
+        "for another" => all["sub"] = json!(stranger(KeyPairType::User).public_key()),
+        "for an account" => all["sub"] = all["iss"].clone(),
+        "a user's own" => all["nats"]["type"] = json!("user"),
+        "refused" | "both" => all["nats"]["error"] = json!("nope sorry"),
+        _ => {}
+    }
+}
+
+const USERS: [&str; 43] = [
+    "ok",
+    "rights",
+    "few",
+    "no limits",
+    "unnamed",
+    "answers",
+    "over",
+    "early",
+    "nowhere",
+    "no account",
+    "global",
+    "system",
+    "to auth",
+    "by websocket",
+    "by nothing",
+    "elsewhere",
+    "bad subject",
+    "bearer",
+    "issuer account",
+    "user by a stranger",
+    "forged user",
+    "answer by a stranger",
+    "forged answer",
+    "answer over",
+    "to nobody",
+    "to an account",
+    "to another server",
+    "for another",
+    "of another",
+    "for an account",
+    "a user's own",
+    "refused",
+    "neither",
+    "both",
+    "no user",
+    "empty",
+    "noise",
+    "three parts",
+    "silent",
+    "app",
+    "other",
+    "auth",
+    "hashed",
+];
+
+/// Logs in with these fields of CONNECT, and tries some things; all answers in one line.
+pub(crate) fn scene(broker: &Broker, fields: &str) -> String {
+    let mut client = broker.connect(Listener::Client);
+    let connect = format!("CONNECT {{\"verbose\":false{fields}}}");
+    let mut answer = client.first_response(&connect);
+    if !answer.contains("closed") {
+        for line in [
+            "SUB _INBOX.a 1\nPUB $SYS.REQ.USER.INFO _INBOX.a 0\n",
+            "SUB may.a 2\nPUB may.a 1\nx",
+            "SUB b 3\nPUB b 4\nlong",
+            "PUB may.not 0\n",
+            "PUB $SYS.REQ.USER.AUTH 0\n",
+        ] {
+            let said = client.exchange(line).replace("\r\n", " ");
+            let said = said.split_once("\"data\":").map_or(&*said, |(_, data)| data);
+            answer.push_str(&format!(" / {said}"));
+        }
+    }
+    answer
+}
+
+/// The answers to all clients, and the requests to the service.
+fn scenes(kind: Kind, keys: &Keys, more: &str) -> (Vec<String>, Vec<Value>) {
+    let server = Broker::with_config(kind, &keys.config(1, more));
+    let service = Service::start(&server, keys);
+    let mut answers = Vec::new();
+    for name in USERS {
+        let is_known = ["app", "other", "hashed", "auth"].contains(&name);
+        let fields = login(name, if is_known { name } else { "secret" });
+        answers.push(format!("{name}: {}", scene(&server, &fields)));
+    }
+    for fields in [
+        login("auth", "wrong"),
+        login("other", "wrong"),
+        login("hashed", "wrong"),
+        r#","auth_token":"token""#.to_owned(),
+        String::new(),
+        r#","jwt":"x","nkey":"UX","sig":"AA","name":"n","lang":"l","version":"1","protocol":1"#
+            .into(),
+    ] {
+        answers.push(format!("{fields}: {}", scene(&server, &fields)));
+    }
+    let mut page = server.connect(Listener::WebSocket);
+    let connect = format!("CONNECT {{\"verbose\":false{}}}", login("by websocket", "x"));
+    answers.push(page.first_response(&connect));
+    let requests = service.requests.lock().unwrap();
+    (answers, requests.iter().map(|jwt| decode(jwt)).collect())
+}
+
+pub(crate) fn login(user: &str, pass: &str) -> String {
+    format!(r#","user":"{user}","pass":"{pass}""#)
+}
+
+/// Requests without what is each server's, or each request's, own.
+pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
+    for request in &mut requests {
+        let id = request["iss"].clone();
+        assert_eq!(request["nats"]["server_id"]["id"], id);
+        let lasts = request["exp"].as_i64().unwrap() - request["iat"].as_i64().unwrap();
+        request["exp"] = lasts.into();
+        for own in ["iss", "iat", "jti"] {
+            request[own].take();
+        }
+        let nats = &mut request["nats"];
+        assert!(nats["user_nkey"].take().as_str().unwrap().starts_with('U'));
+        for own in ["id", "name", "xkey"] {
+            nats["server_id"].get_mut(own).map(Value::take);
+        }
+        for own in ["id", "nonce"] {
+            nats["client_info"].get_mut(own).map(Value::take);
+        }
+        // It says when it was made.
+        nats["connect_opts"].get_mut("jwt").map(Value::take);
+    }
+    requests
+}
+
+/// Their JWTs do not allow how these clients come. nats-server lets them in all the same.
+const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
+
+#[test]
+fn every_answer_has_the_outcome_that_it_has_at_the_real_server() {
+    for (keys, more) in
+        [(Keys::PLAIN, ""), (Keys::SEALED, ""), (Keys::PLAIN, "allowed_accounts: [AUTH]")]
+    {
+        let (real, real_requests) = scenes(Kind::NatsServer, &keys, more);
+        let (ours, our_requests) = scenes(Kind::Ringmesh { shards: 2 }, &keys, more);
+        let mut wrong = Vec::new();
+        for (real, ours) in real.iter().zip(&ours) {
+            let is_stricter = STRICTER.iter().any(|name| real.starts_with(name));
+            if is_stricter {
+                assert!(ours.ends_with("-ERR 'Authorization Violation' <closed>"), "{ours}");
+            } else if real != ours {
+                wrong.push(format!("nats-server {real}\nringmesh    {ours}"));
+            }
+        }
+        assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), real.len(), wrong.join("\n"));
+        assert_eq!(without_keys(our_requests), without_keys(real_requests), "{more}");
+    }
+}
+
+on_each_kind! {
+    a_service_decides_about_leaf_nodes_too
+    a_service_that_is_silent_delays_nobody_else
+    a_client_has_to_go_when_its_jwt_ends
+}
+
+fn a_service_that_is_silent_delays_nobody_else(kind: Kind) {
+    let server = Broker::with_config(kind, &Keys::PLAIN.config(60, ""));
+    let _service = Service::start(&server, &Keys::PLAIN);
+    let connect = |user| format!("CONNECT {{\"verbose\":false{}}}\nPING", login(user, "x"));
+    let mut waiting = Vec::new();
+    for _ in 0..50 {
+        let mut client = server.connect(Listener::Client);
+        client.send_lines(&connect("silent"));
+        waiting.push(client);
+    }
+    let mut exempt = server.bare_client(&login("auth", "auth")[1..]);
+    assert_eq!(exempt.exchange("SUB x 1\nPUB x 1\nx"), "MSG x 1 1\r\nx\r\n");
+    // A client's first messages wait until it is let in.
+    let mut client = server.connect(Listener::Client);
+    client.send_lines(&(connect("ok") + "\nSUB x 1\nPUB x 1\nx"));
+    assert_eq!(client.read_until("PONG\r\n"), "");
+    assert_eq!(client.ping(), "MSG x 1 1\r\nx\r\n");
+    let stream = TcpStream::connect(server.monitor_address()).unwrap();
+    let connz = http::get(stream, "/connz?auth=1&user=dyn").unwrap();
+    let shown = ["account", "authorized_user", "name_tag", "issuer_key"];
+    let shown = shown.map(|key| connz["connections"][0][key].as_str());
+    assert_eq!(shown, [Some("APP"), Some("dyn"), Some("APP"), Some("APP")], "{connz}");
+}
+
+fn a_service_decides_about_leaf_nodes_too(kind: Kind) {
+    let leafnodes = "leafnodes { listen: \"127.0.0.1:-1\" }\n";
+    let server = Broker::with_config(kind, &(Keys::PLAIN.config(60, "") + leafnodes));
+    let service = Service::start(&server, &Keys::PLAIN);
+    server.await_log("Listening for leafnode connections on ");
+    let answer = |name: &str| {
+        let at = server.address(Listener::Leaf);
+        let mut stream = TcpStream::connect(at).unwrap();
+        let fields = login(name, "x");
+        let connect = format!("CONNECT {{\"name\":\"L\",\"server_id\":\"L\"{fields}}}\r\nPING\r\n");
+        stream.write_all(connect.as_bytes()).unwrap();
+        let lines = BufReader::new(stream).lines().map_while(Result::ok);
+        lines.into_iter().find(|line| line == "PONG" || line.starts_with("-ERR"))
+    };
+    assert_eq!(answer("ok").as_deref(), Some("PONG"));
+    assert_eq!(answer("refused").as_deref(), Some("-ERR 'Authorization Violation'"));
+    let requests = service.requests.lock().unwrap();
+    assert_eq!(decode(&requests[0])["nats"]["client_info"]["kind"], "Leafnode");
+}
+
+fn a_client_has_to_go_when_its_jwt_ends(kind: Kind) {
+    let server = Broker::with_config(kind, &Keys::SEALED.config(60, ""));
+    let _service = Service::start(&server, &Keys::SEALED);
+    let mut client = server.bare_client(&login("short", "x")[1..]);
+    assert_eq!(client.read_until("'\r\n"), "-ERR 'User Authentication Expired");
+    assert_eq!(client.read_until("\r\n"), "<closed>");
+}
+
+#[test]
+fn a_reload_keeps_clients_as_long_as_there_is_their_account() {
+    let keys = Keys::PLAIN;
+    let config = keys.config(60, "");
+    let server = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
+    let _service = Service::start(&server, &keys);
+    let mut client = server.bare_client(&login("rights", "x")[1..]);
+    server.reload(&config);
+    let denied = "-ERR 'Permissions Violation for Publish to \"other\"'\r\n";
+    assert_eq!(client.exchange("PUB other 0\n"), denied);
+    server.reload(&config.replace("APP {", "ELSE {"));
+    assert_eq!(client.ping(), "<closed>");
+    std::fs::write(server.config_path(), keys.config(60, "allowed_accounts: [APP]")).unwrap();
+    server.signal("HUP");
+    server.await_log("config reload not supported for AuthCallout: old=&{");
+}
+
+#[test]
+fn the_log_shows_nothing_that_clients_have_shown() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("x.conf");
+    std::fs::write(&path, Keys::PLAIN.config(60, "")).unwrap();
+    for shards in [1, 2] {
+        let args = ["-VV".as_ref(), "-D".as_ref(), "-c".as_ref(), path.as_os_str()];
+        let broker = Broker::start(Kind::Ringmesh { shards }, &args);
+        let service = Service::start(&broker, &Keys::PLAIN);
+        let _client = broker.bare_client(&login("ok", "hunter2")[1..]);
+        broker.await_log("$SYS.REQ.USER.AUTH $SYS._INBOX.");
+        broker.await_log("[PUB $SYS._INBOX.");
+        let log = broker.log();
+        let requests = service.requests.lock().unwrap();
+        assert!(requests.len() == 1 && !log.contains(&requests[0]), "{log}");
+        assert!(!log.contains("hunter2"), "{log}");
+    }
+}
+
+#[test]
+fn so_many_clients_wait_for_the_service_and_no_more() {
+    const MOST: usize = 1024;
+    let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAIN.config(60, ""));
+    let service = Service::start(&server, &Keys::PLAIN);
+    let connect = format!("CONNECT {{\"verbose\":false{}}}", login("silent", "x"));
+    let mut waiting = Vec::new();
+    for _ in 0..MOST {
+        let mut client = server.connect(Listener::Client);
+        client.send_lines(&connect);
+        waiting.push(client);
+    }
+    poll(|| (service.requests.lock().unwrap().len() == MOST).then_some(())).unwrap();
+    let mut client = server.connect(Listener::Client);
+    assert_eq!(client.first_response(&connect), "-ERR 'Authentication Timeout' <closed>");
+    let mut exempt = server.bare_client(&login("auth", "auth")[1..]);
+    assert_eq!(exempt.exchange("SUB x 1\nPUB x 1\nx"), "MSG x 1 1\r\nx\r\n");
+}
+
+/// The service runs at one server of a cluster, and decides about clients of the other.
+#[test]
+fn a_service_hears_of_clients_of_other_servers() {
+    let ours = Kind::Ringmesh { shards: 2 };
+    for (one, other) in [(ours, ours), (ours, Kind::NatsServer), (Kind::NatsServer, ours)] {
+        let config = |routes: &str| {
+            let config = Keys::SEALED.config(1, "");
+            let cluster = "cluster { name: C, listen: \"127.0.0.1:-1\", routes: [";
+            format!("{config}{cluster}{routes}] }}\n")
+        };
+        let one = Broker::with_config(one, &config(""));
+        one.await_log("Listening for route connections on ");
+        let at = one.address(Listener::Route);
+        let other = Broker::with_config(other, &config(&format!("\"nats://{at}\"")));
+        let _service = Service::start(&one, &Keys::SEALED);
+        // The other server hears of the service when their routes are there.
+        let entered = poll(|| {
+            let answer = scene(&other, &login("ok", "x"));
+            (!answer.contains("closed")).then_some(answer)
+        });
+        assert!(entered.unwrap().contains(r#""user":"dyn","account":"APP""#));
+    }
+}

@@ -1,0 +1,134 @@
+//! Line ends inside of names: whoever reads a line that was made of them must not see two.
+
+use support::Broker;
+use support::Listener;
+use support::{Kind, on_each_kind};
+
+on_each_kind! { a_name_with_line_ends_begins_no_line }
+
+/// Lines that a server and a client would take, as JSON has them.
+const LINES: &str = r"\r\nRMSG $G evil 4\r\npwnd\r\nMSG evil 1 4\r\npwnd\r\nPUB evil 4\r\npwnd\r\nSUB evil 9\r\n[1] evil";
+
+/// Goes through all that a client has heard, operation by operation; the subjects of its messages.
+fn subjects(mut heard: &str) -> Vec<String> {
+    let mut subjects = Vec::new();
+    while !heard.is_empty() {
+        let (line, rest) =
+            heard.split_once("\r\n").unwrap_or_else(|| panic!("half a line: {heard:?}"));
+        let words: Vec<_> = line.split(' ').collect();
+        heard = rest;
+        if matches!(words[0], "MSG" | "HMSG") {
+            let size: usize = words.last().unwrap().parse().expect(line);
+            heard = rest[size..].strip_prefix("\r\n").expect("the end of a message");
+            subjects.push(words[1].to_owned());
+        } else {
+            assert!(["INFO", "-ERR", "PING", "+OK"].contains(&words[0]), "{line:?}");
+        }
+    }
+    subjects
+}
+
+fn a_name_with_line_ends_begins_no_line(kind: Kind) {
+    let home = tempfile::tempdir().unwrap();
+    // Alone in its domain this server stores by itself. The real one would look for others first.
+    let stores = format!("jetstream {{ domain: one, store_dir: {:?} }}", home.path());
+    let stores = if kind == Kind::NatsServer { "" } else { &stores };
+    let cluster = |routes: &str| {
+        format!(
+            "cluster {{ name: c, listen: \"127.0.0.1:-1\", routes: [{routes}] }}\ndebug: true\n"
+        )
+    };
+    let one = Broker::with_config(kind, &format!("server_name: one\n{}{stores}", cluster("")));
+    // nats-server accepts clients before it accepts routes.
+    let address = support::poll(|| {
+        let log = one.log();
+        let (_, rest) = log.split_once("Listening for route connections on ")?;
+        rest.split_once('\n').map(|(address, _)| address.trim().to_owned())
+    })
+    .expect("a log line with the address");
+    let route = format!("\"nats://{address}\"");
+    let other = Broker::with_config(kind, &format!("server_name: other\n{}", cluster(&route)));
+    let mut witnesses = [&one, &other].map(|server| {
+        let mut client = server.bare_client("\"headers\":true");
+        assert_eq!(client.exchange("SUB > 1"), "");
+        client
+    });
+    // The routes carry interest before the first bad name does.
+    let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");
+    support::poll(|| {
+        client.exchange("PUB ready 0\n");
+        witnesses[1].ping().contains("MSG ready ").then_some(())
+    });
+    for message in bad_names(kind) {
+        let mut stranger = one.connect(Listener::Client);
+        stranger.send_lines("CONNECT {\"verbose\":false}");
+        stranger.send_lines(&message);
+        stranger.ping();
+    }
+    // What was made of them may still be on its way.
+    client.exchange("PUB done 0\n");
+    for witness in &mut witnesses {
+        let heard = witness.read_until("MSG done 1 0\r\n\r\n");
+        let subjects = subjects(&heard);
+        assert!(subjects.len() > 5, "{heard}");
+        assert!(!subjects.iter().any(|subject| subject == "evil"), "{heard}");
+    }
+    for log in [one.log(), other.log()] {
+        let forged =
+            log.lines().find(|line| line.starts_with("[1] evil") || !line.starts_with('['));
+        assert_eq!(forged, None);
+    }
+}
+
+/// Operations with line ends where a name should be.
+fn bad_names(kind: Kind) -> Vec<String> {
+    let mut all: Vec<String> =
+        ["name", "lang", "version", "user", "pass", "auth_token", "nkey", "jwt"]
+            .iter()
+            .map(|field| format!("CONNECT {{\"verbose\":false,\"{field}\":\"x{LINES}\"}}"))
+            .collect();
+    // A lone CR ends no line, but parts names between servers. The real one sends it on, and loses the route.
+    let lines = ["PUB a\rb 2\nhi", "PUB a r\rs 2\nhi", "SUB a\rb 1", "SUB a q\rr 1", "UNSUB 1\r2"];
+    all.extend(lines.iter().filter(|_| kind != Kind::NatsServer).map(|line| (*line).to_owned()));
+    let mut ask = |subject: &str, json: String| {
+        all.push(format!("SUB _INBOX.x 5\nPUB {subject} _INBOX.x {}\n{json}", json.len()));
+    };
+    ask("$JS.API.STREAM.CREATE.S", "{\"name\":\"S\",\"subjects\":[\"s.*\"]}".to_owned());
+    for fields in [
+        format!("\"name\":\"T{LINES}\",\"subjects\":[\"t\"]"),
+        format!("\"name\":\"T\",\"subjects\":[\"t{LINES}\"]"),
+        format!(
+            "\"name\":\"T\",\"subjects\":[\"t\"],\"republish\":{{\"src\":\"t\",\"dest\":\"x{LINES}\"}}"
+        ),
+        format!(
+            "\"name\":\"T\",\"subjects\":[\"t\"],\"subject_transform\":{{\"src\":\"t\",\"dest\":\"x{LINES}\"}}"
+        ),
+        format!("\"name\":\"T\",\"subjects\":[\"t\"],\"description\":\"{LINES}\""),
+    ] {
+        ask("$JS.API.STREAM.CREATE.T", format!("{{{fields}}}"));
+    }
+    for (name, fields) in [
+        ("c", format!("\"durable_name\":\"c{LINES}\",\"deliver_subject\":\"d\"")),
+        ("c", format!("\"durable_name\":\"c\",\"deliver_subject\":\"d{LINES}\"")),
+        (
+            "c",
+            format!(
+                "\"durable_name\":\"c\",\"deliver_subject\":\"d\",\"deliver_group\":\"g{LINES}\""
+            ),
+        ),
+        ("c", format!("\"durable_name\":\"c\",\"filter_subject\":\"s.a{LINES}\"")),
+        (
+            "e",
+            format!("\"durable_name\":\"e\",\"deliver_subject\":\"e\",\"description\":\"{LINES}\""),
+        ),
+    ] {
+        let config = format!(
+            "{{\"stream_name\":\"S\",\"config\":{{{fields},\"ack_policy\":\"explicit\"}}}}"
+        );
+        ask(&format!("$JS.API.CONSUMER.DURABLE.CREATE.S.{name}"), config);
+    }
+    ask("$JS.API.DIRECT.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
+    ask("$JS.API.STREAM.MSG.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
+    all.push("PUB s.a 2\nhi".to_owned());
+    all
+}

@@ -1,0 +1,11 @@
+//! Log-ins and permissions, beside the real nats-server.
+
+mod callout;
+mod callout_jwt;
+mod denied;
+mod injection;
+mod matrix;
+mod nkey;
+mod operator;
+mod permissions;
+mod tiers;

@@ -1,0 +1,71 @@
+//! Limits of JetStream that an account has by the number of copies of its streams.
+
+use nkeys::KeyPairType;
+use serde_json::{Value, json};
+
+use super::operator::greet;
+use support::Broker;
+use support::Kind;
+use support::client::Client;
+use support::jwt::{Operator, jwt, key};
+
+const REQUESTS: [(&str, &str); 14] = [
+    ("INFO", ""),
+    ("STREAM.CREATE.A", r#"{"name":"A"}"#),
+    ("STREAM.CREATE.A", r#"{"name":"A","max_bytes":801}"#),
+    ("STREAM.CREATE.A", r#"{"name":"A","max_bytes":700}"#),
+    ("STREAM.CREATE.B", r#"{"name":"B","max_bytes":400}"#),
+    ("STREAM.CREATE.B", r#"{"name":"B","max_bytes":100,"storage":"memory"}"#),
+    ("STREAM.CREATE.B", r#"{"name":"B","max_bytes":300}"#),
+    ("STREAM.CREATE.C", r#"{"name":"C","max_bytes":10}"#),
+    ("STREAM.CREATE.C", r#"{"name":"C","max_bytes":10,"num_replicas":3}"#),
+    ("CONSUMER.CREATE.A.X", r#"{"stream_name":"A","config":{"name":"X","ack_policy":"explicit"}}"#),
+    (
+        "CONSUMER.CREATE.A.Y",
+        r#"{"stream_name":"A","config":{"name":"Y","ack_policy":"explicit","max_ack_pending":9}}"#,
+    ),
+    ("CONSUMER.CREATE.A.Z", r#"{"stream_name":"A","config":{"name":"Z","ack_policy":"none"}}"#),
+    ("STREAM.PURGE.A", ""),
+    ("INFO", ""),
+];
+
+/// The answers to all requests, without times.
+fn answers(kind: Kind) -> Vec<Value> {
+    let tree = Operator::new();
+    let one = json!({
+        "mem_storage": 0, "disk_storage": 1000, "streams": 2, "consumer": 2, "max_ack_pending": 8,
+        "mem_max_stream_bytes": 0, "disk_max_stream_bytes": 800, "max_bytes_required": true,
+    });
+    let limits = json!({"limits": {"tiered_limits": {"R1": one}}});
+    let account = key(KeyPairType::Account, 9);
+    let store = tempfile::tempdir().unwrap();
+    let config = tree.config(&[(&account, tree.account_jwt(&account, "T", &limits))])
+        + &format!("server_name: one\njetstream {{ store_dir: {:?} }}\n", store.path());
+    let server = Broker::with_config(kind, &config);
+    let rights = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
+    let user = jwt(&account, &tree.user, "ann", &json!({}), &rights);
+    let (mut client, connect) = greet(&server, &user, Some(&tree.user));
+    client.send_lines(&connect);
+    client.send_lines("SUB in 1");
+    client.ping();
+    REQUESTS.iter().map(|(call, body)| ask(&mut client, call, body)).collect()
+}
+
+fn ask(client: &mut Client, call: &str, body: &str) -> Value {
+    client.send_lines(&format!("PUB $JS.API.{call} in {}\n{body}", body.len()));
+    client.read_until("MSG in 1 ");
+    client.read_until("\r\n");
+    let mut answer: Value = serde_json::from_str(&client.read_until("\r\n")).unwrap();
+    for time in ["created", "ts"] {
+        answer.as_object_mut().unwrap().remove(time);
+    }
+    answer
+}
+
+#[test]
+fn limits_by_copies_hold_as_at_the_real_server() {
+    let (real, ours) = (answers(Kind::NatsServer), answers(Kind::Ringmesh { shards: 1 }));
+    for ((request, real), ours) in REQUESTS.iter().zip(real).zip(ours) {
+        assert_eq!(ours, real, "{request:?}");
+    }
+}

@@ -1,0 +1,5 @@
+//! Official clients, unmodified: async-nats, nats-py and the `nats` CLI.
+
+mod plain;
+mod rust;
+mod tls;

@@ -1,0 +1,120 @@
+//! Official clients through TLS and WebSockets, as applications use them: nats-py, async-nats and the `nats` command.
+
+use std::process::{Command, Stdio};
+
+use async_nats::{ConnectError, ConnectOptions};
+use futures_util::StreamExt;
+use support::tls::Authority;
+use support::{Broker, Kind, TIMEOUT, nats_cli, on_each_kind, run_nats_py};
+
+on_each_kind! {
+    nats_py_speaks_tls
+    async_nats_speaks_tls
+    the_nats_command_speaks_tls
+}
+
+/// Clients must show a certificate; the password counts as well.
+fn start(kind: Kind, authority: &Authority, inside: &str) -> Broker {
+    authority.sign("ann", Vec::new());
+    let (block, path) = (authority.block("verify: true"), authority.path("server.conf"));
+    let text = format!(
+        "{}authorization {{ users: [ {{ user: ann, password: secret }} ] }}\n\
+         websocket {{ listen: \"127.0.0.1:-1\"\n{block} }}\n",
+        authority.block(&format!("verify: true, {inside}"))
+    );
+    std::fs::write(&path, text).unwrap();
+    Broker::start(kind, &["-c", path.to_str().unwrap()])
+}
+
+/// Where clients connect by WebSocket: `wss://127.0.0.1:port`.
+fn websocket(broker: &Broker) -> String {
+    let log = broker.log();
+    let (_, rest) = log.split_once("Listening for websocket clients on ").unwrap();
+    rest.lines().next().unwrap().trim().to_owned()
+}
+
+fn nats_py_speaks_tls(kind: Kind) {
+    let authority = Authority::new();
+    let broker = start(kind, &authority, "");
+    let first = start(kind, &authority, "handshake_first: true");
+    let [secure, first] =
+        [&broker, &first].map(|it| format!("tls://ann:secret@127.0.0.1:{}", it.port));
+    let more = [
+        ("SECURE", secure.as_ref()),
+        ("TLS_FIRST", first.as_ref()),
+        ("CERTIFICATES", authority.home.path().as_os_str()),
+    ];
+    run_nats_py(kind, &["test_tls"], &more);
+}
+
+fn async_nats_speaks_tls(kind: Kind) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let authority = Authority::new();
+        let broker = start(kind, &authority, "");
+        let first = start(kind, &authority, "handshake_first: true");
+        let own = || {
+            let options = ConnectOptions::with_user_and_password("ann".into(), "secret".into());
+            options.add_root_certificates(authority.path("ca.pem"))
+        };
+        let known =
+            || own().add_client_certificate(authority.path("ann.pem"), authority.path("ann.key"));
+        let tls = |broker: &Broker| format!("tls://127.0.0.1:{}", broker.port);
+        talk(known().connect(tls(&broker)).await).await;
+        talk(known().tls_first().connect(tls(&first)).await).await;
+        talk(known().connect(websocket(&broker)).await).await;
+        assert!(own().connect(tls(&broker)).await.is_err(), "it has no certificate");
+    });
+}
+
+/// Many messages and a large one, there and back.
+async fn talk(connected: Result<async_nats::Client, ConnectError>) {
+    let client = connected.unwrap();
+    let mut subscription = client.subscribe("talk").await.unwrap();
+    for number in 0..1000 {
+        client.publish("talk", number.to_string().into()).await.unwrap();
+    }
+    client.publish("talk", vec![b'x'; 1_000_000].into()).await.unwrap();
+    for number in 0..1000 {
+        let message = tokio::time::timeout(TIMEOUT, subscription.next()).await.unwrap().unwrap();
+        assert_eq!(message.payload, number.to_string());
+    }
+    let large = tokio::time::timeout(TIMEOUT, subscription.next()).await.unwrap().unwrap();
+    assert_eq!(large.payload.len(), 1_000_000);
+}
+
+fn the_nats_command_speaks_tls(kind: Kind) {
+    let Some(program) = nats_cli() else {
+        support::skipped(&format!("the nats command through TLS with {kind}: Go is not installed"));
+        return;
+    };
+    let authority = Authority::new();
+    let broker = start(kind, &authority, "");
+    let first = start(kind, &authority, "handshake_first: true");
+    let home = tempfile::tempdir().unwrap();
+    let run = |server: &str, more: &[&str]| {
+        let mut command = Command::new(&program);
+        let [ca, cert, key] = ["ca.pem", "ann.pem", "ann.key"].map(|name| authority.path(name));
+        command.args(["--server", server, "--user", "ann", "--password", "secret"]);
+        command
+            .arg("--tlsca")
+            .arg(ca)
+            .arg("--tlscert")
+            .arg(cert)
+            .arg("--tlskey")
+            .arg(key)
+            .args(more);
+        command.env("HOME", home.path()).env("XDG_CONFIG_HOME", home.path()).stdin(Stdio::null());
+        let output = command.output().unwrap();
+        let said = [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat();
+        assert!(output.status.success(), "nats {server} {more:?}: {said}");
+        said
+    };
+    let tls = |broker: &Broker| format!("tls://127.0.0.1:{}", broker.port);
+    let check = ["server", "check", "connection"];
+    assert!(run(&tls(&broker), &check).contains("OK Connection OK"));
+    assert!(run(&websocket(&broker), &check).contains("OK Connection OK"));
+    assert!(run(&tls(&first), &["--tlsfirst", "rtt", "1"]).contains("tls://127.0.0.1"));
+    let bench = ["bench", "pub", "a", "--msgs", "5000", "--size", "1024", "--no-progress"];
+    assert!(run(&tls(&broker), &bench).contains("msgs/sec"));
+}

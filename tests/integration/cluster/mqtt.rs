@@ -1,0 +1,58 @@
+//! Clients of MQTT in a cluster: their sessions are there on every server.
+
+use support::layout::{Layout, on_each, ours};
+use support::mqtt::{Client, Options, dial};
+use support::{Cluster, Plan};
+use support::{Kind, poll};
+
+/// Connects as soon as the streams can be reached.
+#[track_caller]
+fn enter(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
+    let connected = poll(|| {
+        let mut client = Client { stream: dial(&cluster.nodes[node]) };
+        client.send(&Options::persistent(id).packet());
+        let answer = client.receive();
+        answer.ends_with(" 0").then_some((client, answer == "CONNACK 1 0"))
+    });
+    connected.unwrap_or_else(|| panic!("node {node} lets nobody in"))
+}
+
+#[test]
+fn sessions_move_between_servers() {
+    let real = Kind::NatsServer;
+    let layouts = [
+        Layout(vec![real; 3]),
+        Layout((0..3).map(ours).collect()),
+        Layout(vec![ours(0), real, real, real]),
+    ];
+    on_each(&layouts, |layout| {
+        let home = tempfile::tempdir().unwrap();
+        let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
+        let plan = Plan::new(layout).each(|index, node| {
+            let directory = home.path().join(index.to_string());
+            node.routes = routes.to_vec();
+            node.top = format!(
+                "jetstream {{ store_dir: {directory:?} }}\nmqtt {{ listen: \"127.0.0.1:-1\" }}\n"
+            );
+        });
+        let cluster = plan.start();
+        let (mut subscriber, was_there) = enter(&cluster, 0, "s");
+        assert!(!was_there);
+        subscriber.subscribe("a/#", 1);
+        subscriber.disconnect();
+        let (mut publisher, _) = enter(&cluster, 1, "p");
+        publisher.publish("a/b", "while away", (1, 1));
+        publisher.expect("PUBACK 1");
+        let (mut subscriber, was_there) = enter(&cluster, 2, "s");
+        assert!(was_there, "{layout}");
+        subscriber.expect("PUBLISH a/b while away qos 1 id 1");
+        subscriber.acknowledge(0x40, 1);
+        // One of the two connections of a client ends, wherever they are.
+        let (mut again, was_there) = enter(&cluster, 0, "s");
+        assert!(was_there, "{layout}");
+        subscriber.expect("END");
+        publisher.publish("a", "to one", (1, 2));
+        publisher.expect("PUBACK 2");
+        again.expect("PUBLISH a to one qos 1 id 1");
+    });
+}

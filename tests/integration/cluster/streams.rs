@@ -1,0 +1,164 @@
+//! Streams in a cluster: all members have copies, and clients reach them from every one.
+
+use serde_json::{Value, json};
+
+use support::layout::{Layout, layouts, on_each, ours};
+use support::{Client, Cluster, Plan};
+use support::{Kind, poll};
+
+/// Nodes that may all store streams, each in a directory of its own.
+fn plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
+    Plan::new(layout).each(|index, node| {
+        let directory = home.path().join(index.to_string());
+        node.top = format!("jetstream {{ store_dir: {directory:?} }}\n");
+    })
+}
+
+/// Three such nodes that dial each other. nats-server does not start streams without routes, and any node may be lost.
+fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
+    let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
+    plan(layout, home).each(|_, node| node.routes = routes.to_vec())
+}
+
+/// Asks until a request is answered with that text.
+#[track_caller]
+fn ask(client: &mut Client, subject: &str, payload: &str, text: &str) -> String {
+    let mut last = String::new();
+    let found = poll(|| {
+        last = client.request(subject, payload).text();
+        last.contains(text).then_some(())
+    });
+    assert!(found.is_some(), "{subject}: no {text} in {last:?}");
+    last
+}
+
+/// The node that leads the stream, as another one tells it once it is not `before`.
+#[track_caller]
+fn leader(cluster: &Cluster, asked: usize, before: Option<usize>) -> usize {
+    let found = poll(|| {
+        let streams = cluster.nodes[asked].try_monitor("/jsz?streams=true")?;
+        let leader = &streams["account_details"][0]["stream_detail"][0]["cluster"]["leader"];
+        let is_it = |node: &usize| *leader == *cluster.nodes[*node].plan.name;
+        (0..cluster.nodes.len()).find(is_it).filter(|leader| Some(*leader) != before)
+    });
+    found.expect("a leader")
+}
+
+/// Waits until a node has everything that the others have, and a leader.
+#[track_caller]
+fn await_health(cluster: &Cluster, node: usize) {
+    let health = || cluster.nodes[node].try_monitor("/healthz").filter(|it| it["status"] == "ok");
+    assert!(poll(health).is_some(), "node {node} is not healthy");
+}
+
+const REPLICATED: &str = r#"{"name":"S","subjects":["s.>"],"num_replicas":3}"#;
+
+#[test]
+fn clients_of_every_member_use_the_same_streams() {
+    on_each(&[Layout((0..3).map(ours).collect())], |layout| {
+        let home = tempfile::tempdir().unwrap();
+        let cluster = plan(layout, &home).start();
+        let mut clients = cluster.clients();
+        let config = r#"{"name":"S","subjects":["s.>"]}"#;
+        ask(&mut clients[1], "$JS.API.STREAM.CREATE.S", config, "\"name\":\"S\"");
+        for (seq, client) in (1..).zip(&mut clients) {
+            ask(client, "s.a", "x", &format!("\"seq\":{seq}"));
+            ask(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
+        }
+    });
+}
+
+#[test]
+fn another_member_goes_on_with_replicated_streams() {
+    // Beside nats-server no other server stores.
+    let is_alike = |layout: &Layout| {
+        layout.0.iter().all(|kind| (*kind == Kind::NatsServer) == (layout.0[0] == Kind::NatsServer))
+    };
+    let layouts: Vec<_> = layouts(3).into_iter().filter(is_alike).collect();
+    on_each(&layouts, |layout| {
+        let home = tempfile::tempdir().unwrap();
+        let mut cluster = linked_plan(layout, &home).start();
+        // Before they have a leader, servers may leave requests without an answer.
+        (0..3).for_each(|node| await_health(&cluster, node));
+        let mut client = cluster.client(0);
+        ask(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
+        let consumer =
+            r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+        ask(&mut client, "$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer, "\"name\":\"C\"");
+        for seq in 1..=20 {
+            ask(&mut client, "s.a", &format!("message {seq}"), &format!("\"seq\":{seq}"));
+        }
+        // Each of the three is lost once, without a warning.
+        for seq in 21..=23 {
+            let lost = leader(&cluster, 0, None);
+            cluster.kill(lost);
+            let other = (lost + 1) % 3;
+            leader(&cluster, other, Some(lost));
+            client = cluster.client(other);
+            ask(&mut client, "s.b", "more", &format!("\"seq\":{seq}"));
+            cluster.restart(lost);
+            await_health(&cluster, lost);
+            // nats-server elects a leader for the consumer, too.
+            let info = ask(&mut client, "$JS.API.CONSUMER.INFO.S.C", "", "\"num_pending\"");
+            assert!(info.contains(&format!("\"num_pending\":{seq}")), "{info}");
+        }
+        let before = leader(&cluster, 0, None);
+        ask(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", "", "\"success\":true");
+        leader(&cluster, 0, Some(before));
+        ask(&mut client, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":20}"#, "bWVzc2FnZSAyMA==");
+    });
+}
+
+/// Every server, and every group of copies, has a name of its own.
+fn without_names(mut info: Value) -> Value {
+    let cluster = &mut info["cluster"];
+    for name in ["leader", "raft_group", "leader_since"] {
+        assert!(cluster[name].take().is_string(), "no {name} in {info}");
+    }
+    cluster["replicas"] = json!(cluster["replicas"].as_array().map(Vec::len));
+    json!([cluster, info["alternates"]])
+}
+
+#[test]
+fn information_tells_of_copies_and_mirrors() {
+    let layouts = [ours(0), Kind::NatsServer].map(|kind| Layout(vec![kind; 3]));
+    on_each(&layouts, |layout| {
+        let home = tempfile::tempdir().unwrap();
+        let cluster = linked_plan(layout, &home).start();
+        (0..3).for_each(|node| await_health(&cluster, node));
+        let mut client = cluster.client(0);
+        ask(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
+        let mirror = r#"{"name":"M","mirror":{"name":"S"}}"#;
+        ask(&mut client, "$JS.API.STREAM.CREATE.M", mirror, "\"name\":\"M\"");
+        let info = ask(&mut client, "$JS.API.STREAM.INFO.S", "", "\"replicas\":[");
+        let mut info = without_names(serde_json::from_str(&info).unwrap());
+        // They come in any order.
+        info[1].as_array_mut().unwrap().sort_by_key(|it| it["name"].to_string());
+        let name = &info[0]["name"];
+        let cluster = json!({
+            "name": name, "leader": null, "raft_group": null, "leader_since": null,
+            "system_account": true, "traffic_account": "$SYS", "replicas": 2,
+        });
+        let same = ["M", "S"].map(|it| json!({ "name": it, "cluster": name }));
+        assert_eq!(info, json!([cluster, same]));
+        let info = ask(&mut client, "$JS.API.STREAM.INFO.M", "", "\"name\":\"M\"");
+        assert!(!info.contains("alternates"), "{info}");
+    });
+}
+
+#[test]
+fn streams_are_left_to_nats_server_members() {
+    on_each(
+        &[Layout(vec![ours(0), Kind::NatsServer, Kind::NatsServer, Kind::NatsServer])],
+        |layout| {
+            let home = tempfile::tempdir().unwrap();
+            let cluster = plan(layout, &home).start();
+            cluster.nodes[0].await_log("JetStream is off here");
+            // Until they have a leader they answer nothing at all.
+            (1..4).for_each(|node| cluster.nodes[node].await_log("metadata leader"));
+            let mut client = cluster.client(0);
+            let config = r#"{"name":"S","num_replicas":3}"#;
+            ask(&mut client, "$JS.API.STREAM.CREATE.S", config, "\"num_replicas\":3");
+        },
+    );
+}

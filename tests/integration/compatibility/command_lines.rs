@@ -1,0 +1,89 @@
+//! Command lines that people use, from compose files and scripts.
+
+use std::net::TcpListener;
+use std::path::Path;
+
+use super::run::{OURS, Server};
+use support::certificates::Authority;
+use support::{Kind, poll};
+
+/// Arguments of the official image; `DIR` stands for a directory of the test.
+const LINES: &[&str] = &[
+    "-js",
+    "-js -m -1",
+    "--debug --js",
+    "-js -sd DIR -m -1",
+    "--jetstream --store_dir=DIR --http_port=-1",
+    "-sd DIR",
+    "--store_dir=DIR/none -p -1",
+    "--auth secret",
+    "--user ann --pass secret",
+    "--jetstream --user=ann --pass=secret",
+    "-c DIR/server.conf",
+    "--config DIR/server.conf",
+    "-config DIR/server.conf --server_name one",
+    "-js --config DIR/server.conf",
+    "-c DIR/server.conf -DV",
+    "-c DIR/server.conf --http_port -1",
+    "--user ann --pass secret -c DIR/server.conf",
+    "-D -js -sd DIR -n one -c DIR/server.conf --http_port -1",
+    "-D -m -1 -cluster nats://127.0.0.1:-1 -routes nats://127.0.0.1:1",
+    "--cluster nats://127.0.0.1:-1 -DV --routes=nats://ruser:secret@127.0.0.1:1",
+    "--server_name one --cluster_name demo --cluster nats://127.0.0.1:-1 --http_port -1 -p -1 -c DIR/server.conf",
+    "-c=DIR/server.conf --jetstream -sd=DIR --cluster_name=demo --cluster=nats://127.0.0.1:-1/ \
+     --routes=nats://ruser:secret@127.0.0.1:1/",
+    "--debug --name=one --cluster_name=demo --cluster=nats://127.0.0.1:-1 \
+     --routes=nats-route://127.0.0.1:1,nats-route://127.0.0.1:2 --http_port=-1 --js",
+    "-js -m -1 --tls --tlscert=DIR/server-cert.pem --tlskey=DIR/server-key.pem --tlscacert=DIR/ca.pem \
+     --tlsverify",
+];
+
+#[test]
+fn command_lines_that_people_use_start_the_same_server() {
+    let mut differences = Vec::new();
+    for line in LINES {
+        let dir = tempfile::tempdir().unwrap();
+        let home = dir.path().to_str().unwrap();
+        std::fs::write(dir.path().join("server.conf"), "max_payload: 2MB\n").unwrap();
+        Authority::new(dir.path(), "ca").tls(dir.path(), "server", &["127.0.0.1"]);
+        let args: Vec<_> = line.split_whitespace().map(|arg| arg.replace("DIR", home)).collect();
+        let [real, ours] =
+            [Kind::NatsServer, OURS].map(|kind| Server::start(kind, &args, dir.path()));
+        // The cluster's part of INFO may come a moment later.
+        let seen = || [&real, &ours].map(|server| server.as_ref().map(seen).map_err(Clone::clone));
+        if poll(|| (seen()[0] == seen()[1]).then_some(())).is_none() {
+            differences.push(format!("{line}: {:#?}", seen()));
+        }
+    }
+    assert!(differences.is_empty(), "{}", differences.join("\n"));
+}
+
+/// The view that people have of a running server.
+fn seen(server: &Server) -> impl PartialEq + std::fmt::Debug + use<> {
+    let log = server.log();
+    let levels = ["[DBG]", "[TRC]"].map(|level| log.contains(level));
+    (server.info(), server.is_monitored(), levels)
+}
+
+/// A broker that is there already, or any other program.
+#[test]
+fn a_port_that_is_taken_ends_the_start_with_the_same_words() {
+    let dir = tempfile::tempdir().unwrap();
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let broker =
+        Server::start(Kind::NatsServer, &[], dir.path()).unwrap_or_else(|why| panic!("{why}"));
+    for port in [silent.local_addr().unwrap().port(), broker.connect().peer_addr().unwrap().port()]
+    {
+        let [real, ours] = [Kind::NatsServer, OURS].map(|kind| refusal(kind, port, dir.path()));
+        assert_eq!(ours, real);
+        assert!(real.contains("address already in use"), "{real}");
+    }
+}
+
+fn refusal(kind: Kind, port: u16, dir: &Path) -> String {
+    let output = kind.run(&["-a", "127.0.0.1", "-p", &port.to_string()], dir);
+    assert_eq!(output.status.code(), Some(1), "{kind}");
+    let said = String::from_utf8(output.stderr).unwrap();
+    let (_, fatal) = said.split_once("[FTL]").expect("a fatal line");
+    fatal.to_owned()
+}

@@ -1,0 +1,268 @@
+//! Gateways: clusters of the real nats-server and of Ringmesh, joined in every mix.
+
+mod peers;
+mod supercluster;
+
+use std::net::TcpStream;
+
+use support::client::{Client, await_interest};
+use support::{Broker, Kind, on_each_kind, poll};
+
+on_each_kind! {
+    messages_and_requests_cross_in_both_directions
+    a_request_that_nobody_answers_is_told_so
+    a_queue_group_is_served_once_and_near
+    a_large_message_crosses
+    accounts_stay_apart
+    answers_of_other_accounts_cross
+    a_cluster_comes_back
+    monitoring_shows_both_directions
+}
+
+/// A cluster, and the directory of its configuration.
+struct Site {
+    broker: Broker,
+    _home: tempfile::TempDir,
+}
+
+impl Site {
+    /// One server. It knows the other clusters that are named, and learns of those that come.
+    fn start(kind: Kind, name: &str, others: &[&Self], more: &str) -> Self {
+        Self::start_with(kind, name, "listen: \"127.0.0.1:-1\"", others, more)
+    }
+
+    fn start_with(kind: Kind, name: &str, inside: &str, others: &[&Self], more: &str) -> Self {
+        let urls: Vec<_> = others.iter().map(|other| other.remote("")).collect();
+        let list = format!("gateways: [ {} ]", urls.join(", "));
+        let text =
+            format!("server_name: {name}1\ngateway {{ name: {name}\n{inside}\n{list} }}\n{more}\n");
+        Self::run(kind, &text)
+    }
+
+    fn run(kind: Kind, text: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("server.conf");
+        std::fs::write(&path, text).unwrap();
+        let broker = Broker::start(kind, &["-m", "-1", "-c", path.to_str().unwrap()]);
+        Self { broker, _home: home }
+    }
+
+    /// The rest of the line behind a text in the log.
+    fn logged(&self, text: &str) -> String {
+        self.broker.await_log(text);
+        let log = self.broker.log();
+        let (_, rest) = log.split_once(text).unwrap();
+        rest.lines().next().unwrap().trim().to_owned()
+    }
+
+    fn name(&self) -> String {
+        self.logged("Gateway name is ")
+    }
+
+    fn address(&self) -> String {
+        self.logged("Listening for gateways connections on ")
+    }
+
+    /// The cluster as others list it; `login` stands in front of its address.
+    fn remote(&self, login: &str) -> String {
+        format!("{{ name: {}, url: \"nats://{login}{}\" }}", self.name(), self.address())
+    }
+
+    fn client(&self) -> Client {
+        self.client_as("")
+    }
+
+    fn client_as(&self, login: &str) -> Client {
+        Client::login(TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap(), login)
+    }
+
+    fn ask(&self, path: &str) -> serde_json::Value {
+        self.broker.monitor(path)
+    }
+}
+
+/// Two clusters that have met: one of the kind that is tested, and one of the other.
+fn pairs(kind: Kind) -> [[Kind; 2]; 3] {
+    [[kind, Kind::NatsServer], [Kind::NatsServer, kind], [kind, kind]]
+}
+
+fn two(kinds: [Kind; 2], more: &str) -> [Site; 2] {
+    let first = Site::start(kinds[0], "A", &[], more);
+    let second = Site::start(kinds[1], "B", &[&first], more);
+    meet(&first, &second);
+    [first, second]
+}
+
+/// Waits until each has dialled the other.
+fn meet(one: &Site, other: &Site) {
+    one.broker.await_log(&format!("Outbound gateway connection to \"{}\"", other.name()));
+    other.broker.await_log(&format!("Outbound gateway connection to \"{}\"", one.name()));
+}
+
+fn messages_and_requests_cross_in_both_directions(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, "");
+        let mut clients = [a.client(), b.client()];
+        for (from, to) in [(0, 1), (1, 0)] {
+            let [from, to] = clients.get_disjoint_mut([from, to]).unwrap();
+            let sid = to.subscribe("greet.*");
+            await_interest(from, to);
+            from.publish("greet.you", "hello");
+            from.publish_with_headers("greet.all", &["A: b"], "hi");
+            let message = to.message_of(sid);
+            assert_eq!((&*message.subject, &*message.text()), ("greet.you", "hello"));
+            let message = to.message_of(sid);
+            assert_eq!(message.headers.as_deref(), Some("NATS/1.0\r\nA: b\r\n\r\n"));
+            to.unsubscribe(sid);
+            let service = to.subscribe("service");
+            await_interest(from, to);
+            // The first answer is ahead of the interest in it; the others need not be.
+            let inbox = from.subscribe("_INBOX.mine");
+            for number in 0..20 {
+                from.publish_with_reply("service", "_INBOX.mine", number.to_string());
+                let question = to.message_of(service);
+                assert_eq!(question.reply.as_deref(), Some("_INBOX.mine"), "{kinds:?}");
+                to.publish("_INBOX.mine", question.payload);
+                assert_eq!(from.message_of(inbox).text(), number.to_string(), "{kinds:?}");
+            }
+            from.unsubscribe(inbox);
+            to.unsubscribe(service);
+            to.flush();
+        }
+    }
+}
+
+fn a_request_that_nobody_answers_is_told_so(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, "");
+        let (mut here, mut there) = (a.client(), b.client());
+        await_interest(&mut here, &mut there);
+        assert!(here.request("nobody", "?").is_no_responders());
+        assert!(there.request("nobody", "?").is_no_responders());
+    }
+}
+
+fn a_queue_group_is_served_once_and_near(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, "");
+        let (mut asker, mut far, mut plain) = (a.client(), b.client(), b.client());
+        far.queue_subscribe("work", "q");
+        plain.subscribe("work");
+        await_interest(&mut asker, &mut far);
+        await_interest(&mut asker, &mut plain);
+        (0..10).for_each(|_| asker.publish("work", "far"));
+        assert!(far.messages(10).iter().all(|message| message.text() == "far"));
+        assert_eq!(plain.messages(10).len(), 10);
+        let mut near = a.client();
+        near.queue_subscribe("work", "q");
+        await_interest(&mut asker, &mut near);
+        (0..10).for_each(|_| asker.publish("work", "near"));
+        assert!(near.messages(10).iter().all(|message| message.text() == "near"));
+        assert_eq!(plain.messages(10).len(), 10);
+        await_interest(&mut asker, &mut far);
+        assert!(far.take_all().is_empty(), "{kinds:?}: the group was served where it was asked");
+    }
+}
+
+fn a_large_message_crosses(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, "");
+        let (mut here, mut there) = (a.client(), b.client());
+        here.subscribe("up");
+        there.subscribe("down");
+        await_interest(&mut here, &mut there);
+        await_interest(&mut there, &mut here);
+        let body = "x".repeat(900_000);
+        here.publish("down", &body);
+        there.publish("up", &body);
+        assert!(here.message().text() == body && there.message().text() == body);
+    }
+}
+
+const ACCOUNTS: &str = "accounts {
+  A { users: [{ user: a, password: pa }], imports: [{ service: { account: B, subject: stock }, to: shop }] }
+  B { users: [{ user: b, password: pb }], exports: [{ service: stock }] }
+}";
+
+fn accounts_stay_apart(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, ACCOUNTS);
+        let mut from = a.client_as(r#""user":"a","pass":"pa""#);
+        let mut to = b.client_as(r#""user":"a","pass":"pa""#);
+        let mut stranger = b.client_as(r#""user":"b","pass":"pb""#);
+        stranger.subscribe("x");
+        to.subscribe("x");
+        await_interest(&mut from, &mut to);
+        from.publish("x", "for a");
+        assert_eq!(to.message().text(), "for a");
+        await_interest(&mut from, &mut to);
+        stranger.flush();
+        assert!(stranger.take_all().is_empty());
+    }
+}
+
+/// A service is in another account and another cluster than who asks.
+fn answers_of_other_accounts_cross(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, ACCOUNTS);
+        let mut asker = a.client_as(r#""user":"a","pass":"pa""#);
+        let mut service = b.client_as(r#""user":"b","pass":"pb""#);
+        service.subscribe("stock");
+        await_interest(&mut a.client_as(r#""user":"b","pass":"pb""#), &mut service);
+        for answer in ["seven", "eight"] {
+            let inbox = support::client::new_inbox();
+            let sid = asker.subscribe(&inbox);
+            asker.publish_with_reply("shop", &inbox, "?");
+            let question = service.message();
+            service.publish(question.reply.as_deref().unwrap(), answer);
+            assert_eq!(asker.message_of(sid).text(), answer, "{kinds:?}");
+        }
+    }
+}
+
+/// It is found again at the same place, and its interest is not left behind.
+fn a_cluster_comes_back(kind: Kind) {
+    for kinds in pairs(kind) {
+        let [a, b] = two(kinds, "");
+        let (mut here, mut there) = (a.client(), b.client());
+        there.subscribe("x");
+        await_interest(&mut here, &mut there);
+        drop((there, b));
+        let gone = poll(|| here.has_no_responders("x").then_some(()));
+        assert!(gone.is_some(), "{kinds:?}");
+        let b = Site::start(kinds[1], "B", &[&a], "");
+        let mut there = b.client();
+        await_interest(&mut here, &mut there);
+        await_interest(&mut there, &mut here);
+    }
+}
+
+fn monitoring_shows_both_directions(kind: Kind) {
+    let [a, b] = two([kind, Kind::NatsServer], "");
+    let (mut here, mut there) = (a.client(), b.client());
+    there.subscribe("x");
+    there.queue_subscribe("x", "q");
+    await_interest(&mut here, &mut there);
+    await_interest(&mut there, &mut here);
+    let all = a.ask("/gatewayz?accs=1");
+    assert_eq!((&all["name"], &all["host"]), (&"A".into(), &"127.0.0.1".into()), "{all}");
+    assert!(a.address().ends_with(&format!(":{}", all["port"])), "{all}");
+    let (out, inbound) = (&all["outbound_gateways"]["B"], &all["inbound_gateways"]["B"][0]);
+    assert_eq!((&out["configured"], &inbound["configured"]), (&false.into(), &false.into()));
+    for end in [out, inbound] {
+        assert_eq!(end["connection"]["kind"], "Gateway", "{all}");
+        assert!(end["connection"]["cid"].as_u64() > Some(0), "{all}");
+        let accounts = end["accounts"].as_array().unwrap();
+        let global = accounts.iter().find(|account| account["name"] == "$G").unwrap();
+        assert_eq!(global["interest_mode"], "Interest-Only", "{all}");
+    }
+    let accounts = out["accounts"].as_array().unwrap();
+    let global = accounts.iter().find(|account| account["name"] == "$G").unwrap();
+    assert_eq!((&global["num_subs"], &global["num_queue_subs"]), (&2.into(), &1.into()), "{all}");
+    assert!(a.ask("/gatewayz")["outbound_gateways"]["B"]["accounts"].is_null());
+    let none = a.ask("/gatewayz?gw_name=X");
+    assert!(none["outbound_gateways"]["B"].is_null() && none["inbound_gateways"]["B"].is_null());
+    let gateway = &a.ask("/varz")["gateway"];
+    assert_eq!((&gateway["name"], &gateway["host"]), (&"A".into(), &"127.0.0.1".into()));
+    assert_eq!(b.ask("/varz")["gateway"]["gateways"][0]["name"], "A");
+}

@@ -1,0 +1,365 @@
+//! Servers of other clusters that speak as the test says.
+
+use std::net::{TcpListener, TcpStream};
+use std::time::Duration;
+
+use super::{Site, meet, two};
+use support::client::{Client, await_interest};
+use support::ports::Port;
+use support::{Kind, on_each_kind};
+
+on_each_kind! {
+    a_gateway_is_told_what_its_cluster_wants
+    lines_of_a_gateway_name_the_queue_groups
+    an_answer_is_told_its_way
+    clients_and_strangers_are_turned_away
+    a_server_that_is_another_than_was_dialled_is_left
+    damaged_lines_end_only_their_connection
+    clients_may_not_use_the_subjects_of_answers
+    a_queue_group_far_away_is_served_by_the_nearest_cluster
+    others_are_told_the_advertised_address
+}
+
+/// The INFO of a server of the cluster `X`.
+const INFO: &str = r#"{"server_id":"NX","server_name":"X1","version":"2.15.1","proto":3,"go":"","host":"127.0.0.1","port":1,"headers":true,"max_payload":1048576,"gateway":"X","gateway_nrp":true,"gateway_iom":true}"#;
+
+/// Dials, and hears the INFO.
+fn dial(site: &Site) -> Client {
+    let mut peer = Client::new(TcpStream::connect(site.address()).unwrap());
+    let info = peer.await_text("\r\n");
+    assert!(info.starts_with("INFO {") && info.contains(r#""gateway":"A""#), "{info}");
+    assert!(info.contains(r#""gateway_iom":true"#), "{info}");
+    peer
+}
+
+/// The same, and introduces itself.
+fn join(site: &Site) -> Client {
+    let mut peer = dial(site);
+    peer.send(&format!("CONNECT {{\"name\":\"NX\",\"gateway\":\"X\"}}\r\nINFO {INFO}\r\n"));
+    peer
+}
+
+/// The same as a server of another cluster, which others reach at this address. Returns also what it is told.
+fn join_as(site: &Site, cluster: &str, at: &str) -> (Client, String) {
+    let mut peer = dial(site);
+    let info = INFO.replace("NX", &format!("N{cluster}"));
+    let info = info.replace("\"gateway\":\"X\"", &format!("\"gateway\":\"{cluster}\""));
+    let info =
+        info.replace('}', &format!(",\"gateway_url\":\"{at}\",\"gateway_urls\":[\"{at}\"]}}"));
+    peer.send(&format!(
+        "CONNECT {{\"name\":\"N{cluster}\",\"gateway\":\"{cluster}\"}}\r\nINFO {info}\r\n"
+    ));
+    let told = peer.drain();
+    (peer, told)
+}
+
+/// Accepts the server's own connection; it has heard the INFO then, and has introduced itself.
+fn accept(listener: &TcpListener) -> Client {
+    let mut peer = Client::new(listener.accept().unwrap().0);
+    peer.send(&format!("INFO {INFO}\r\n"));
+    let connect = peer.await_text("PING\r\n");
+    assert!(connect.starts_with("CONNECT {") && connect.contains(r#""gateway":"A""#));
+    peer.send("PONG\r\n");
+    peer
+}
+
+/// The cluster `A`, which dials the peer.
+fn site_beside(kind: Kind, listener: &TcpListener) -> Site {
+    let at = listener.local_addr().unwrap();
+    let inside =
+        format!("listen: \"127.0.0.1:-1\"\ngateways: [ {{ name: X, url: \"nats://{at}\" }} ]");
+    let text = format!("server_name: A1\ngateway {{ name: A\n{inside} }}\n");
+    Site::run(kind, &text)
+}
+
+fn a_gateway_is_told_what_its_cluster_wants(kind: Kind) {
+    let site = Site::start(kind, "A", &[], "");
+    let mut client = site.client();
+    client.subscribe("before");
+    client.queue_subscribe("bar", "q");
+    client.flush();
+    let mut peer = join(&site);
+    let heard = peer.await_text("RS+ $G before\r\n") + &peer.drain();
+    assert!(heard.contains("RS+ $G bar q 1\r\n"), "{heard}");
+    assert!(heard.contains(r#""gateway_cmd":2,"gateway_cmd_payload":"JEc=""#), "{heard}");
+    let sid = client.subscribe("baz");
+    client.flush();
+    peer.await_text("RS+ $G baz\r\n");
+    client.subscribe("baz");
+    client.unsubscribe(sid);
+    client.queue_subscribe("bar", "q");
+    let last = client.subscribe("last");
+    client.flush();
+    assert_eq!(peer.await_text("RS+ $G last\r\n"), "RS+ $G last\r\n");
+    client.unsubscribe(last);
+    client.flush();
+    peer.await_text("RS- $G last\r\n");
+}
+
+fn lines_of_a_gateway_name_the_queue_groups(kind: Kind) {
+    let site = Site::start(kind, "A", &[], "");
+    let mut client = site.client();
+    let plain = client.subscribe("bar");
+    let member = client.queue_subscribe("bar", "q");
+    client.flush();
+    let mut peer = join(&site);
+    peer.await_text("RS+ $G bar\r\n");
+    peer.send("RMSG $G bar 3\r\none\r\nRMSG $G bar | q 3\r\ntwo\r\n");
+    peer.send("HMSG $G bar + r q 12 15\r\nNATS/1.0\r\n\r\nred\r\nRMSG $X bar 2\r\nno\r\n");
+    peer.drain();
+    let texts = |client: &mut Client, sid, count| -> Vec<String> {
+        (0..count).map(|_| client.message_of(sid).text()).collect()
+    };
+    assert_eq!(texts(&mut client, plain, 3), ["one", "two", "red"]);
+    assert_eq!(texts(&mut client, member, 2), ["two", "red"]);
+    client.flush();
+    assert!(client.take_all().is_empty());
+}
+
+fn others_are_told_the_advertised_address(kind: Kind) {
+    let inside = "listen: \"127.0.0.1:-1\"\nadvertise: \"gate.example.com:5\"";
+    let site = Site::start_with(kind, "A", inside, &[], "");
+    let info = Client::new(TcpStream::connect(site.address()).unwrap()).await_text("\r\n");
+    assert!(info.contains(r#""gateway_url":"gate.example.com:5""#), "{info}");
+}
+
+/// A cluster that came by itself, and does not answer, is dialled three times and then forgotten.
+#[test]
+fn dials_are_as_many_and_as_far_apart_as_the_options_say() {
+    let (port, refused) = (Port::reserve(), Port::reserve());
+    let inside = "listen: \"127.0.0.1:-1\"\nconnect_retries: 2\nconnect_backoff: true";
+    let site = Site::start_with(Kind::Ringmesh { shards: 1 }, "A", inside, &[], "debug: true");
+    let since = support::now();
+    let (peer, _) = join_as(&site, "X", &port.address());
+    site.broker.await_log("(attempt 1)");
+    drop(peer);
+    site.broker.await_log("(attempt 3)");
+    // A second, and two more.
+    assert!(since.elapsed() >= Duration::from_secs(3));
+    let knows_x = || join_as(&site, "Y", &refused.address()).1.contains(r#""gateway":"X""#);
+    assert!(support::poll(|| (!knows_x()).then_some(())).is_some(), "{}", site.broker.log());
+    let to_x = format!("gateway \"X\" ({})", port.address());
+    let dials = site.broker.log().matches(&format!("Connecting to implicit {to_x}")).count();
+    assert_eq!(dials, 3, "{}", site.broker.log());
+}
+
+fn an_answer_is_told_its_way(kind: Kind) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let site = site_beside(kind, &listener);
+    let mut out = accept(&listener);
+    let mut back = join(&site);
+    let account = r#"{"gateway":"X","gateway_cmd":2,"gateway_cmd_payload":"JEc="}"#;
+    out.send(&format!("INFO {account}\r\nINFO {}\r\n", account.replace(":2", ":3")));
+    out.send("RS+ $G svc\r\nRS+ $G work\r\nRS+ $G work q 1\r\n");
+    out.drain();
+    let mut client = site.client();
+    client.subscribe("inb.*");
+    client.publish_with_reply("svc", "inb.1", "hi");
+    let line = out.await_text("hi\r\n");
+    let way = line.strip_prefix("RMSG $G svc ").unwrap().strip_suffix(" 2\r\nhi\r\n").unwrap();
+    // The first hash is that of the cluster.
+    assert!(way.starts_with("_GR_.NUmM6c.") && way.ends_with(".inb.1"), "{line}");
+    assert_eq!(way.len(), "_GR_.NUmM6c.P6govl.inb.1".len());
+    back.send(&format!("RMSG $G {way} 3\r\nyes\r\n"));
+    let answer = client.message();
+    assert_eq!((&*answer.subject, &*answer.text()), ("inb.1", "yes"));
+    client.publish("work", "hi");
+    client.publish_with_reply("work", "old", "hi");
+    out.await_text("RMSG $G work | q 2\r\nhi\r\nRMSG $G work + old q 2\r\nhi\r\n");
+    // The other way round: the client here answers, and sees a plain subject.
+    let service = client.subscribe("here");
+    client.flush();
+    back.await_text("RS+ $G here\r\n");
+    back.send("RMSG $G here _GR_.Dglu96.abcdef.ask.7 1\r\n?\r\n");
+    let question = client.message_of(service);
+    assert_eq!(question.reply.as_deref(), Some("ask.7"));
+    client.publish("ask.7", "well");
+    out.await_text("RMSG $G _GR_.Dglu96.abcdef.ask.7 4\r\nwell\r\n");
+}
+
+fn clients_and_strangers_are_turned_away(kind: Kind) {
+    let site = Site::start(kind, "A", &[], "");
+    let mut client = dial(&site);
+    client.send("CONNECT {\"lang\":\"go\",\"version\":\"1\"}\r\n");
+    let end = client.read_to_end();
+    assert!(end.contains("-ERR 'attempted to connect to gateway port'\r\n"), "{end}");
+    let inside = "listen: \"127.0.0.1:-1\"\nreject_unknown_cluster: true";
+    let closed = Site::start_with(kind, "A", inside, &[], "");
+    let end = join(&closed).read_to_end();
+    assert!(end.contains("-ERR 'Connection to gateway \"A\" rejected'\r\n"), "{end}");
+    let inside = "listen: \"127.0.0.1:-1\"\nauthorization { user: g, password: s3cret }";
+    let locked = Site::start_with(kind, "A", inside, &[], "");
+    let end = join(&locked).read_to_end();
+    assert!(end.contains("-ERR 'Authorization Violation'\r\n"), "{end}");
+    let mut peer = dial(&locked);
+    let connect = r#"{"user":"g","pass":"s3cret","name":"NX","gateway":"X"}"#;
+    peer.send(&format!("CONNECT {connect}\r\nINFO {INFO}\r\n"));
+    peer.drain();
+}
+
+fn a_server_that_is_another_than_was_dialled_is_left(kind: Kind) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let site = site_beside(kind, &listener);
+    for (info, error) in [
+        (
+            INFO.replace(r#""gateway":"X""#, r#""gateway":"Y""#),
+            r#"Connection from "A" rejected, wanted to connect to "X", this is "Y""#,
+        ),
+        (
+            r#"{"server_id":"NX","server_name":"X1"}"#.to_owned(),
+            r#"Attempt to connect to gateway "X" using wrong port"#,
+        ),
+        (INFO.replace("X1", "A1"), ""),
+    ] {
+        // It comes again each time.
+        let mut peer = Client::new(listener.accept().unwrap().0);
+        peer.send(&format!("INFO {info}\r\n"));
+        let end = peer.read_to_end();
+        assert!(end.contains(error), "{info}: {end}");
+        assert!(!error.is_empty() || !end.contains("CONNECT"), "{info}: {end}");
+    }
+    site.broker.await_log("Remote server has a duplicate name: \"A1\"");
+    accept(&listener).drain();
+}
+
+fn damaged_lines_end_only_their_connection(kind: Kind) {
+    let site = Site::start(kind, "A", &[], "");
+    let mut witness = site.client();
+    witness.subscribe("safe");
+    witness.flush();
+    for line in ["RS+ $G a\r\n", "RMSG $G a 2\r\nhi\r\n", "PING\r\n", "INFO {}\r\n"] {
+        let mut peer = dial(&site);
+        peer.send(line);
+        let end = peer.read_to_end();
+        assert!(end.contains("-ERR 'Authorization Violation'"), "{line}: {end}");
+    }
+    for line in [
+        "XYZ\r\n",
+        "RMSG $G a\r\n",
+        "RMSG $G a 2\r\nhigh\r\n",
+        "RMSG $G a | q 99999999999\r\n",
+        "HMSG $G a 9 2\r\nhi\r\n",
+        "RS+ $G a\r\n",
+        "INFO {\r\n",
+    ] {
+        let mut peer = join(&site);
+        peer.drain();
+        peer.send(line);
+        peer.read_to_end();
+    }
+    // Cut anywhere, a stream says the same.
+    let mut peer = join(&site);
+    peer.drain();
+    for byte in "RMSG $G safe + r q 5\r\nhello\r\nPONG\r\n".chars() {
+        peer.send(&byte.to_string());
+    }
+    peer.drain();
+    let message = witness.message();
+    assert_eq!((message.text(), message.reply.as_deref()), ("hello".to_owned(), Some("r")));
+}
+
+fn clients_may_not_use_the_subjects_of_answers(kind: Kind) {
+    let [a, _b] = two([kind, Kind::NatsServer], "");
+    let mut client = a.client();
+    client.publish("_GR_.b2oh2L.P6govl.x", "no");
+    assert!(client.errors()[0].contains("Permissions Violation"));
+    a.broker.await_log("Publish Violation - Subject \"_GR_.b2oh2L.P6govl.x\"");
+}
+
+/// Others go on, and what waits for it has a bound.
+#[test]
+fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let at = listener.local_addr().unwrap();
+    let list = format!("gateways: [ {{ name: X, url: \"nats://{at}\" }} ]");
+    let text = format!(
+        "server_name: A1\nwrite_deadline: 1s\ngateway {{ name: A, listen: \"127.0.0.1:-1\"\n{list} }}\n"
+    );
+    let site = Site::run(Kind::Ringmesh { shards: 2 }, &text);
+    let mut peer = accept(&listener);
+    peer.send("RS+ $G x\r\n");
+    peer.drain();
+    let mut clients = [site.client(), site.client()];
+    let [from, to] = &mut clients;
+    to.subscribe("x");
+    await_interest(from, to);
+    let closed = support::poll(|| {
+        from.publish("x", vec![b'x'; 500_000]);
+        assert_eq!(to.message().payload.len(), 500_000);
+        site.broker.log().contains("Slow Consumer Detected").then_some(())
+    });
+    assert!(closed.is_some(), "{}", site.broker.log());
+    // It is dialled again.
+    accept(&listener).drain();
+}
+
+/// Its messages wait, more of them than for a client.
+#[test]
+fn a_cluster_that_sleeps_for_a_moment_misses_nothing() {
+    const COUNT: usize = 40;
+    let kind = Kind::Ringmesh { shards: 2 };
+    let b = Site::start(kind, "B", &[], "");
+    let a = Site::start(kind, "A", &[&b], "max_pending: 2MB");
+    meet(&a, &b);
+    let (mut from, mut to) = (a.client(), b.client());
+    to.subscribe("x");
+    await_interest(&mut from, &mut to);
+    b.broker.signal("STOP");
+    (0..COUNT).for_each(|_| from.publish("x", vec![b'x'; 500_000]));
+    from.flush();
+    b.broker.signal("CONT");
+    assert!(to.messages(COUNT).iter().all(|message| message.payload.len() == 500_000));
+}
+
+/// The server that answers a PING later is the farther one.
+fn a_queue_group_far_away_is_served_by_the_nearest_cluster(kind: Kind) {
+    let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let urls = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
+    let text = format!(
+        "server_name: A1\ngateway {{ name: A, listen: \"127.0.0.1:-1\", gateways: [\n\
+         {{ name: X, url: \"nats://{}\" }}, {{ name: Y, url: \"nats://{}\" }} ] }}\n",
+        urls[0], urls[1]
+    );
+    let site = Site::run(kind, &text);
+    let [mut far, mut near] = listeners.each_ref().map(|it| Client::new(it.accept().unwrap().0));
+    far.send(&format!("INFO {INFO}\r\n"));
+    far.await_text("PING\r\n");
+    let since = support::now();
+    let info = INFO.replace("\"X\"", "\"Y\"").replace("X1", "Y1").replace("NX", "NY");
+    near.send(&format!("INFO {info}\r\n"));
+    near.await_text("PING\r\n");
+    near.send("PONG\r\n");
+    near.drain();
+    let taken = support::now() - since;
+    std::thread::park_timeout(taken + Duration::from_millis(20));
+    far.send("PONG\r\n");
+    for (peer, name) in [(&mut far, "X"), (&mut near, "Y")] {
+        let begins = r#""gateway_cmd":2,"gateway_cmd_payload":"JEc=""#;
+        peer.send(&format!("INFO {{\"gateway\":{name:?},{begins}}}\r\n"));
+        peer.send("RS+ $G work q 1\r\nRS+ $G work\r\n");
+        peer.drain();
+    }
+    let mut client = site.client();
+    for _ in 0..5 {
+        client.publish("work", "hi");
+        near.await_text("RMSG $G work | q 2\r\nhi\r\n");
+        far.await_text("RMSG $G work 2\r\nhi\r\n");
+    }
+}
+
+/// A server may tell of any number of clusters; few of them are dialled at a time.
+#[test]
+fn a_flood_of_news_keeps_no_client_waiting() {
+    let site = Site::start(Kind::Ringmesh { shards: 1 }, "A", &[], "");
+    let mut peer = join(&site);
+    peer.drain();
+    for number in 0..5000 {
+        let urls = r#""gateway_urls":["127.0.0.1:1"],"gateway_cmd":1"#;
+        peer.send(&format!("INFO {{\"server_id\":\"NX\",\"gateway\":\"N{number}\",{urls}}}\r\n"));
+    }
+    peer.drain();
+    let mut clients = [site.client(), site.client()];
+    let [from, to] = &mut clients;
+    await_interest(from, to);
+    assert_eq!(site.ask("/varz")["connections"], 2);
+}

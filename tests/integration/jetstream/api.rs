@@ -1,0 +1,431 @@
+//! Requests to JetStream, and what comes back: the same from Ringmesh as from the real nats-server.
+//!
+//! Each file in `tests/data/jetstream/` is a conversation that both servers have, side by side; their answers
+//! must be equal to the letter, but for times, names that a server makes up, and its version. A line
+//! `> subject body` is a request with one answer, `>3 …` one with three, and `>? …` one that is made until its answer
+//! is no error; `+ Name: value` before it is a header, and `= rest` the rest of its subject for answers. A file `.conf` of the same name is the servers' configuration.
+
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+
+use support::{Broker, Kind, TIMEOUT, on_each_kind, root};
+
+on_each_kind! {
+    every_answer_is_that_of_the_peer
+    limits_of_an_account_change_by_a_reload
+    a_client_that_waits_for_messages_hears_that_the_server_ends
+    a_push_consumer_that_nobody_hears_ends_though_messages_are_open
+    a_client_that_has_gone_is_not_pinned
+}
+
+fn every_answer_is_that_of_the_peer(kind: Kind) {
+    let mut files: Vec<_> = root().join("tests/data/jetstream").read_dir().unwrap().collect();
+    assert!(!files.is_empty(), "there are conversations");
+    let mut wrong = Vec::new();
+    files.sort_by_key(|file| file.as_ref().unwrap().path());
+    let paths = files.into_iter().map(|file| file.unwrap().path());
+    for path in paths.filter(|path| path.extension().is_some_and(|it| it == "txt")) {
+        let text = std::fs::read_to_string(&path).unwrap();
+        let config = Some(path.with_extension("conf")).filter(|path| path.exists());
+        let (theirs, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let mut peer = Conversation::configured(Kind::NatsServer, theirs.path(), config.as_deref());
+        let mut ours = Conversation::configured(kind, own.path(), config.as_deref());
+        for (number, request) in requests(&text) {
+            let (mut expected, mut found) = (peer.ask(&request), ours.ask(&request));
+            if found != expected && request.subject.contains(".INFO") && wrong.is_empty() {
+                // nats-server counts what is pending with some delay: it is asked again, and Ringmesh is not believed
+                // a second time. Both get each request, as they count those as well.
+                support::poll(|| {
+                    expected = peer.ask_once(&request);
+                    let again = ours.ask_once(&request);
+                    if kind == Kind::NatsServer {
+                        found = again;
+                    }
+                    (found == expected).then_some(())
+                });
+            }
+            let name = path.file_name().unwrap().to_string_lossy();
+            let Request { subject, body, .. } = &request;
+            if found != expected {
+                let request = format!("{kind}: {name}:{number}: {subject} {body}");
+                wrong.push(format!("{request}\n  found {found:?}\n  not   {expected:?}"));
+            }
+        }
+    }
+    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+}
+
+fn limits_of_an_account_change_by_a_reload(kind: Kind) {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("x.conf");
+    let write = |bytes: u32| {
+        let account = format!("users: [{{user: u}}], jetstream: {{ max_mem: {bytes} }}");
+        std::fs::write(
+            &file,
+            format!("server_name: one\nno_auth_user: u\naccounts {{ A {{ {account} }} }}"),
+        )
+        .unwrap();
+    };
+    write(50);
+    let mut client = Conversation::configured(kind, directory.path(), Some(&file));
+    let pid = client.broker.pid();
+    client.ask_all(r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}"#);
+    let mut stores =
+        |seq: &str| client.ask_all("> S 01234567890123456789").concat()[0].contains(seq);
+    assert!(stores("\"seq\":1}"));
+    assert!(stores("10002"));
+    write(100);
+    support::send_signal(pid, "HUP");
+    assert!(support::poll(|| stores("\"seq\":2}").then_some(())).is_some());
+}
+
+fn a_client_that_waits_for_messages_hears_that_the_server_ends(kind: Kind) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = Conversation::begin(kind, directory.path());
+    client.ask_all(
+        r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
+> $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#,
+    );
+    client.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.C in.pull 1\r\n5\r\n");
+    client.await_info("\"num_waiting\":1");
+    client.broker.signal("TERM");
+    let rest = "Nats-Pending-Messages: 5\r\nNats-Pending-Bytes: 0";
+    let expected = format!("MSG in.pull\nNATS/1.0 409 Server Shutdown\r\n{rest}\r\n\r\n\r\n");
+    assert_eq!(client.message(), expected);
+}
+
+fn a_push_consumer_that_nobody_hears_ends_though_messages_are_open(kind: Kind) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = Conversation::begin(kind, directory.path());
+    let mut listener =
+        BufReader::new(TcpStream::connect(("127.0.0.1", client.broker.port)).unwrap());
+    listener.get_mut().write_all(b"CONNECT {}\r\nSUB to 1\r\nPING\r\n").unwrap();
+    let mut lines = listener.by_ref().lines().map(Result::unwrap);
+    assert!(lines.any(|line| line == "PONG"));
+    client.ask_all(
+        r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
+> S 1
+> $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"name":"C","ack_policy":"explicit","deliver_subject":"to","inactive_threshold":100000000}}"#,
+    );
+    assert!(lines.any(|line| line.starts_with("MSG S ")));
+    drop(listener);
+    client.await_info("consumer not found");
+}
+
+fn a_client_that_has_gone_is_not_pinned(kind: Kind) {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = Conversation::begin(kind, directory.path());
+    client.ask_all(
+        r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
+> $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit","priority_policy":"pinned_client","priority_groups":["a"]}}"#,
+    );
+    client.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.C gone 13\r\n{\"group\":\"a\"}\r\n");
+    let found = client.ask_all("> S 1\n> $JS.API.CONSUMER.MSG.NEXT.S.C {\"group\":\"a\"}");
+    assert!(found[1][0].contains("Nats-Pin-Id: "), "{found:?}");
+}
+
+#[test]
+fn of_requests_that_come_together_the_first_by_priority_is_served() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut client = Conversation::begin(Kind::Ringmesh { shards: 2 }, directory.path());
+    client.ask_all(
+        r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
+> $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit","priority_policy":"prioritized","priority_groups":["a"]}}
+> S 1"#,
+    );
+    let request = |to: &str, priority: u8| {
+        let body = format!("{{\"group\":\"a\",\"priority\":{priority}}}");
+        format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.C {to} {}\r\n{body}\r\n", body.len())
+    };
+    client.send("SUB first first\r\nSUB second second\r\n");
+    client.send(&(request("second", 1) + &request("first", 0)));
+    let found = client.message();
+    assert!(found.starts_with("MSG S first "), "{found}");
+}
+
+#[test]
+fn what_was_acknowledged_is_there_after_a_kill() {
+    let directory = tempfile::tempdir().unwrap();
+    let kind = Kind::Ringmesh { shards: 2 };
+    let mut before = Conversation::begin(kind, directory.path());
+    before.ask_all(STORED);
+    let expected = before.ask_all(LOOKED_AT);
+    assert!(expected[0][0].contains("\"messages\":4,"), "{expected:?}");
+    before.broker.kill();
+    for _ in 0..2 {
+        let mut after = Conversation::begin(kind, directory.path());
+        assert_eq!(after.ask_all(LOOKED_AT), expected);
+        after.broker.kill();
+    }
+}
+
+#[test]
+fn messages_that_the_disk_has_damaged_are_named() {
+    let directory = tempfile::tempdir().unwrap();
+    let kind = Kind::Ringmesh { shards: 1 };
+    let mut client = Conversation::begin(kind, directory.path());
+    // Each is answered, and so on disk, before the next one comes.
+    client.ask_all(
+        r#"> $JS.API.STREAM.CREATE.S {"name":"S"}
+> $JS.API.STREAM.CREATE.T {"name":"T"}
+> S body 1
+> T body 1
+> S body 2
+> S body 3
+> T body 2"#,
+    );
+    client.broker.kill();
+    let journal = directory.path().join("jetstream/journal");
+    let damaged = journal.read_dir().unwrap().any(|file| {
+        let path = file.unwrap().path();
+        let mut bytes = std::fs::read(&path).unwrap();
+        let Some(at) = memchr::memmem::find(&bytes, b"body 2") else { return false };
+        bytes[at] = b'B';
+        std::fs::write(&path, bytes).is_ok()
+    });
+    assert!(damaged, "a journal has the message");
+    let mut client = Conversation::begin(kind, directory.path());
+    client.broker.await_log("Stream S of account $G has lost message 2");
+    let found = client.ask_all(
+        r#"> $JS.API.STREAM.MSG.GET.S {"seq":1}
+> $JS.API.STREAM.MSG.GET.S {"seq":2}
+> $JS.API.STREAM.MSG.GET.S {"seq":3}
+> $JS.API.STREAM.MSG.GET.T {"seq":2}"#,
+    );
+    let is_there: Vec<_> = found.iter().map(|it| it[0].contains("\"data\":")).collect();
+    assert_eq!(is_there, [true, false, true, true], "{found:?}");
+    assert!(!client.broker.log().contains("Stream T of account $G has lost"));
+}
+
+/// Requests that are made before the server is killed.
+const STORED: &str = r#"> $JS.API.STREAM.CREATE.F {"name":"F","subjects":["f.*"]}
+> $JS.API.STREAM.CREATE.GONE {"name":"GONE","subjects":["gone"]}
+> $JS.API.STREAM.CREATE.MEM {"name":"MEM","storage":"memory"}
+> gone 1
+> MEM 1
+> f.1 1
++ Nats-Msg-Id: two
+> f.2 2
+> f.3 3
+> f.4 4
+> f.5 5
+> f.6 6
+> $JS.API.CONSUMER.CREATE.F.C {"stream_name":"F","config":{"durable_name":"C","ack_policy":"explicit"}}
+>3 $JS.API.CONSUMER.MSG.NEXT.F.C {"batch":3}
+> $JS.ACK.F.C.1.1.1.1.0 +ACK
+> $JS.API.STREAM.MSG.DELETE.F {"seq":4}
+> $JS.API.STREAM.MSG.DELETE.F {"seq":6}
+> $JS.API.STREAM.DELETE.GONE"#;
+
+/// Requests whose answers must be the same afterwards. The last one was stored before.
+const LOOKED_AT: &str = r#"> $JS.API.STREAM.INFO.F {"deleted_details":true,"subjects_filter":">"}
+> $JS.API.STREAM.MSG.GET.F {"seq":2}
+> $JS.API.CONSUMER.INFO.F.C
+> $JS.API.STREAM.INFO.GONE
++ Nats-Msg-Id: two
+> f.2 again"#;
+
+#[derive(Default)]
+struct Request {
+    subject: String,
+    body: String,
+    headers: String,
+    /// The end of the subject for answers.
+    reply: String,
+    answers: usize,
+    /// It is made until its answer is no error.
+    is_patient: bool,
+}
+
+/// The requests of a file, each with the number of its line.
+fn requests(text: &str) -> Vec<(usize, Request)> {
+    let (mut requests, mut headers, mut reply) = (Vec::new(), String::new(), String::new());
+    for (number, line) in (1..).zip(text.lines()) {
+        if let Some(header) = line.strip_prefix("+ ") {
+            headers += &format!("{header}\r\n");
+        } else if let Some(rest) = line.strip_prefix("= ") {
+            reply = format!(".{rest}");
+        } else if let Some(rest) = line.strip_prefix('>') {
+            let (count, rest) = rest.split_once(' ').expect("a subject");
+            let (subject, body) = rest.split_once(' ').unwrap_or((rest, ""));
+            let is_patient = count == "?";
+            let answers = if is_patient || count.is_empty() { 1 } else { count.parse().unwrap() };
+            let (subject, body) = (subject.to_owned(), body.to_owned());
+            let (headers, reply) = (std::mem::take(&mut headers), std::mem::take(&mut reply));
+            let request = Request { subject, body, headers, reply, answers, is_patient };
+            requests.push((number, request));
+        } else {
+            assert!(line.is_empty() || line.starts_with('#'), "line {number}: {line}");
+        }
+    }
+    requests
+}
+
+/// A client of a server of its own.
+struct Conversation {
+    broker: Broker,
+    input: BufReader<TcpStream>,
+    asked: usize,
+}
+
+impl Conversation {
+    fn begin(kind: Kind, directory: &Path) -> Self {
+        Self::configured(kind, directory, None)
+    }
+
+    fn configured(kind: Kind, directory: &Path, config: Option<&Path>) -> Self {
+        let mut args = vec!["-js", "-sd", directory.to_str().unwrap(), "-n", "one"];
+        args.extend(config.iter().flat_map(|path| ["-c", path.to_str().unwrap()]));
+        let broker = Broker::start(kind, &args);
+        let socket = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut conversation = Self { broker, input: BufReader::new(socket), asked: 0 };
+        let connect =
+            r#"CONNECT {"verbose":false,"pedantic":false,"headers":true,"no_responders":true}"#;
+        conversation.send(&format!("{connect}\r\nSUB in.> 1\r\nPING\r\n"));
+        while conversation.line() != "PONG" {}
+        conversation
+    }
+
+    fn send(&mut self, text: &str) {
+        self.input.get_mut().write_all(text.as_bytes()).unwrap();
+    }
+
+    fn line(&mut self) -> String {
+        let mut line = String::new();
+        self.input.read_line(&mut line).unwrap();
+        line.trim_end().to_owned()
+    }
+
+    /// Sends all requests of a text, one after the other.
+    fn ask_all(&mut self, text: &str) -> Vec<Vec<String>> {
+        self.asked = 0;
+        requests(text).iter().map(|(_, request)| self.ask(request)).collect()
+    }
+
+    /// Sends a request and returns its answers, without what may differ.
+    fn ask(&mut self, request: &Request) -> Vec<String> {
+        self.asked += 1;
+        if !request.is_patient {
+            return self.ask_once(request);
+        }
+        let found = support::poll(|| {
+            let found = self.ask_once(request);
+            (!found[0].contains("\"error\"")).then_some(found)
+        });
+        found.unwrap_or_else(|| panic!("no answer to {} {}", request.subject, request.body))
+    }
+
+    /// Waits until the description of the consumer `C` of the stream `S` contains a text.
+    fn await_info(&mut self, text: &str) {
+        let request = requests("> $JS.API.CONSUMER.INFO.S.C").remove(0).1;
+        let found = support::poll(|| self.ask_once(&request)[0].contains(text).then_some(()));
+        assert!(found.is_some(), "no {text} in {:?}", self.ask_once(&request));
+    }
+
+    fn ask_once(&mut self, request: &Request) -> Vec<String> {
+        let Request { subject, body, headers, answers, .. } = request;
+        let reply = format!("in.{}{}", self.asked, request.reply);
+        if headers.is_empty() {
+            self.send(&format!("PUB {subject} {reply} {}\r\n{body}\r\n", body.len()));
+        } else {
+            let block = format!("NATS/1.0\r\n{headers}\r\n");
+            let (head, all) = (block.len(), block.len() + body.len());
+            self.send(&format!("HPUB {subject} {reply} {head} {all}\r\n{block}{body}\r\n"));
+        }
+        let mut found = Vec::new();
+        while found.len() < *answers {
+            let message = self.message();
+            // An earlier request may go on.
+            if !message.starts_with("MSG in.") || message.starts_with(&format!("MSG {reply}\n")) {
+                found.push(plain(&in_order(&message)));
+            }
+        }
+        found
+    }
+
+    /// The next message: its line without the sizes, and its content.
+    fn message(&mut self) -> String {
+        loop {
+            let line = self.line();
+            if line == "PING" {
+                self.send("PONG\r\n");
+            } else if let Some((head, size)) = line.rsplit_once(' ')
+                && head.contains("MSG ")
+            {
+                let mut content = vec![0; size.parse::<usize>().unwrap() + 2];
+                self.input.read_exact(&mut content).unwrap();
+                // The peer writes two spaces in some lines.
+                let fields = head.split(' ').filter(|it| !it.is_empty());
+                let head: Vec<_> = fields.filter(|it| it.parse::<u32>().is_err()).collect();
+                let head = head.join(" ");
+                let head = head.strip_prefix('H').unwrap_or(&head);
+                return format!("{head}\n{}", String::from_utf8(content).unwrap());
+            } else {
+                assert!(line.starts_with("INFO"), "{line:?}");
+            }
+        }
+    }
+}
+
+/// A message that lists what a stream copies by name, as the peer has no order for that.
+fn in_order(message: &str) -> String {
+    let (begin, end) = ("\"sources\":[{\"name\":", "}],\"ts\":");
+    let Some((head, rest)) = message.rsplit_once(begin) else { return message.to_owned() };
+    let Some((list, tail)) = rest.split_once(end) else { return message.to_owned() };
+    let mut sources: Vec<_> = list.split("},{\"name\":").collect();
+    sources.sort_unstable();
+    format!("{head}{begin}{}{end}{tail}", sources.join("},{\"name\":"))
+}
+
+/// A message without what may differ between two servers: times and made-up names.
+fn plain(message: &str) -> String {
+    let mut found = String::new();
+    let mut rest = message;
+    while let Some(character) = rest.chars().next() {
+        let skipped = varying(&found, rest);
+        if skipped > 0 {
+            found.push('~');
+            rest = &rest[skipped..];
+        } else {
+            found.push(character);
+            rest = &rest[character.len_utf8()..];
+        }
+    }
+    found
+}
+
+/// How many bytes at the beginning of `rest` may differ.
+fn varying(before: &str, rest: &str) -> usize {
+    let digits = rest.bytes().take_while(u8::is_ascii_digit).count();
+    let is_time = rest.starts_with("20") && rest.get(10..11) == Some("T");
+    if is_time {
+        return rest.find('Z').map_or(0, |end| end + 1);
+    }
+    // Nanoseconds of the wall clock, as in the subject of an acknowledgement.
+    if digits == 19 {
+        return digits;
+    }
+    // Behind it stands how many are left, which the peer counts with some delay, as it does refusals.
+    let fields = ["~.", "\"errors\":", "\"pause_remaining\":"];
+    if fields.iter().any(|field| before.ends_with(field)) {
+        return digits;
+    }
+    // How long nothing has come from another stream, and what tells that from a later one.
+    if before.ends_with("\"active\":") {
+        return digits;
+    }
+    let header = before.rsplit('\n').next().and_then(|it| it.strip_prefix("Nats-Stream-Source: "));
+    if header.is_some_and(|fields| fields.ends_with(' ') && fields.matches(' ').count() == 5) {
+        return rest.find('\r').unwrap_or(0);
+    }
+    // A client's pin, and what tells a stream from a later one.
+    let drawn = ["Nats-Pin-Id: ", "Nats-Stream-Identity: ", "\"pinned_client_id\":\""];
+    if drawn.iter().any(|field| before.ends_with(field)) {
+        return rest.bytes().take_while(u8::is_ascii_alphanumeric).count();
+    }
+    // Eight characters that a server has drawn for a consumer.
+    let is_drawn = before.ends_with("\"name\":\"") && rest.get(8..19) == Some("\",\"created\"");
+    if is_drawn { 8 } else { 0 }
+}

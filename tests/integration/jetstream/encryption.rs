@@ -1,0 +1,118 @@
+//! Streams that are encrypted on disk: nothing is readable there, and keys can be changed.
+
+use std::net::TcpStream;
+use std::path::Path;
+
+use support::client::Client;
+use support::{Broker, Kind};
+
+const OURS: Kind = Kind::Ringmesh { shards: 1 };
+const SECRET: &str = "the password of the vault";
+/// The line of the log that says when keys of earlier times are not needed any more.
+const DONE: &str = "everything stored is encrypted with the current key now";
+const MESSAGES: usize = 50;
+
+/// Writes a configuration with these lines about JetStream, and returns the arguments for it.
+fn configure(home: &Path, lines: &str) -> [String; 2] {
+    let path = home.join("server.conf");
+    let store = home.join("store");
+    std::fs::write(&path, format!("jetstream {{\nstore_dir: {store:?}\n{lines}\n}}")).unwrap();
+    ["-c".to_owned(), path.to_str().unwrap().to_owned()]
+}
+
+fn connect(broker: &Broker) -> Client {
+    Client::login(TcpStream::connect(("127.0.0.1", broker.port)).unwrap(), "")
+}
+
+fn store_messages(broker: &Broker) {
+    let mut client = connect(broker);
+    client.request("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s"]}"#);
+    for _ in 0..MESSAGES {
+        assert!(client.request("s", SECRET).text().contains("\"seq\":"));
+    }
+}
+
+#[track_caller]
+fn check_messages(broker: &Broker) {
+    let mut client = connect(broker);
+    let info = client.request("$JS.API.STREAM.INFO.S", "").text();
+    assert!(info.contains(&format!("\"messages\":{MESSAGES},")), "{info}");
+    let last = client.request("$JS.API.STREAM.MSG.GET.S", &format!("{{\"seq\":{MESSAGES}}}"));
+    let body = data_encoding::BASE64.encode(SECRET.as_bytes());
+    assert!(last.text().contains(&body), "{}", last.text());
+}
+
+/// Whether a message can be read in any file of the store.
+fn is_readable(home: &Path) -> bool {
+    let files = std::fs::read_dir(home.join("store/jetstream/journal")).unwrap();
+    let mut texts = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
+    texts.any(|text| memchr::memmem::find(&text, SECRET.as_bytes()).is_some())
+}
+
+#[test]
+fn messages_are_read_with_their_key_alone() {
+    for cipher in ["aes", "chachapoly"] {
+        let home = tempfile::tempdir().unwrap();
+        let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+        let lines = format!("key: one\ncipher: {cipher}");
+        let mut broker = start(&lines);
+        store_messages(&broker);
+        broker.kill();
+        assert!(!is_readable(home.path()), "{cipher}");
+        for (lines, reason) in [("key: two", "another key"), ("", "give its `key`")] {
+            let args = configure(home.path(), lines);
+            let output = OURS.run(&[&args[0], &args[1], "-p", "-1"], home.path());
+            let said = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(!output.status.success() && said.contains(reason), "{said}");
+            assert!(
+                !said.contains("two") || !said.contains("key: two"),
+                "keys are not told: {said}"
+            );
+        }
+        check_messages(&start(&lines));
+    }
+}
+
+#[test]
+fn stored_messages_are_encrypted_anew_when_keys_change() {
+    let home = tempfile::tempdir().unwrap();
+    let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+    let mut broker = start("");
+    store_messages(&broker);
+    broker.kill();
+    assert!(is_readable(home.path()), "the check finds what is not encrypted");
+    for lines in ["key: one", "key: two\nprev_key: one", "key: two\nprev_key: one\ncipher: aes"] {
+        let mut broker = start(lines);
+        broker.await_log(DONE);
+        check_messages(&broker);
+        broker.signal("TERM");
+        broker.wait_exit();
+        assert!(!is_readable(home.path()), "{lines}");
+    }
+    check_messages(&start("key: two\ncipher: aes"));
+}
+
+/// A stream with 70 MB of messages.
+fn fill(client: &mut Client, name: &str) {
+    let config = format!("{{\"name\":\"{name}\",\"subjects\":[\"{name}\"]}}");
+    client.request(&format!("$JS.API.STREAM.CREATE.{name}"), &config);
+    let payload = "x".repeat(1 << 20);
+    for _ in 0..70 {
+        assert!(client.request(name, &payload[..1_000_000]).text().contains("\"seq\":"));
+    }
+}
+
+/// Files between those that are needed have gone: a server that nobody uses must find its way across the gap.
+#[test]
+fn purged_messages_do_not_keep_others_from_being_encrypted_anew() {
+    let home = tempfile::tempdir().unwrap();
+    let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+    let mut broker = start("key: one");
+    let mut client = connect(&broker);
+    fill(&mut client, "A");
+    fill(&mut client, "B");
+    assert!(client.request("$JS.API.STREAM.PURGE.B", "").text().contains("\"success\":true"));
+    broker.signal("TERM");
+    broker.wait_exit();
+    start("key: two\nprev_key: one").await_log(DONE);
+}

@@ -1,0 +1,114 @@
+//! A journal of a real process, on a real disk, killed at any moment.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use ring::file::LocalDisk;
+use ring::uring::{Uring, UringOptions};
+use ring::{Outcome, Ring};
+use ringmesh::journal::{
+    Journal, JournalOptions, Lost, Place, Position, RecordKind, Visit, recover,
+};
+
+/// Names the directory for the process that writes.
+const DIRECTORY: &str = "RINGMESH_TEST_JOURNAL";
+
+/// Checks that records are there in order, each with the content that belongs to its place.
+#[derive(Default)]
+struct Check {
+    last: u64,
+}
+
+impl Visit for Check {
+    fn record(&mut self, place: Place, _: RecordKind, body: &[u8]) -> Result<(), String> {
+        let at = place.at;
+        assert_eq!(at.0, self.last + 1, "each is there once");
+        assert!(body == content(at.0), "record {} has changed", at.0);
+        self.last = at.0;
+        Ok(())
+    }
+
+    fn lost(&mut self, lost: Lost) {
+        panic!("{lost:?}");
+    }
+}
+
+fn content(place: u64) -> Vec<u8> {
+    let length = usize::try_from(place * 7919 % 3000).unwrap();
+    place.to_le_bytes().into_iter().cycle().take(length).collect()
+}
+
+fn open(directory: &Path) -> (Journal, Check) {
+    let mut options = JournalOptions::new(directory.to_owned(), 1);
+    options.segment_bytes = 1 << 20;
+    let mut check = Check::default();
+    let (journal, _) = recover(&LocalDisk, &options, &mut check).unwrap();
+    (journal, check)
+}
+
+/// Writes records without an end, and says how many are durable; only when the test below has started it.
+#[test]
+fn a_journal_writes_until_it_is_killed() {
+    let Some(directory) = std::env::var_os(DIRECTORY) else { return };
+    let (mut journal, _) = open(Path::new(&directory));
+    let mut ring = Uring::new(UringOptions::default()).unwrap();
+    let (mut ops, mut done, mut told) = (Vec::new(), Vec::new(), Position(0));
+    loop {
+        for _ in 0..journal.appended().0 % 40 + 1 {
+            let body = content(journal.appended().0 + 1);
+            journal.append(RecordKind(1), |into| into.extend_from_slice(&body));
+        }
+        journal.take_ops(ring.now(), &mut ops);
+        ops.drain(..).for_each(|(token, op)| ring.push(token, op));
+        ring.turn(Duration::from_millis(100), &mut done).unwrap();
+        for completion in done.drain(..) {
+            let Outcome::File(outcome) = completion.outcome else { panic!("no file") };
+            journal.complete(completion.token, outcome);
+        }
+        if journal.durable() > told {
+            told = journal.durable();
+            let mut out = std::io::stdout().lock();
+            // Past the test's own capturing of output.
+            writeln!(out, "durable {}", told.0).unwrap();
+            out.flush().unwrap();
+        }
+    }
+}
+
+#[test]
+fn records_that_a_killed_process_told_to_be_durable_are_there() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut before = 0;
+    for round in 1..=8 {
+        let mut writer = Command::new(std::env::current_exe().unwrap())
+            .args([
+                "--exact",
+                "jetstream::journal::a_journal_writes_until_it_is_killed",
+                "--nocapture",
+            ])
+            .env(DIRECTORY, directory.path())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let lines = BufReader::new(writer.stdout.take().unwrap()).lines();
+        let numbers = lines.map_while(Result::ok).filter_map(|line| {
+            line.rsplit_once("durable ").and_then(|(_, number)| number.parse::<u64>().ok())
+        });
+        let mut told = 0;
+        // The kill comes after a number of lines, and more may be said before it acts.
+        for (line, number) in numbers.enumerate() {
+            told = number;
+            if line == round * 17 {
+                writer.kill().unwrap();
+            }
+        }
+        writer.wait().unwrap();
+        assert!(told > before, "it has written");
+        let (journal, check) = open(directory.path());
+        assert!(check.last >= told, "{told} were told to be durable, {} are there", check.last);
+        assert_eq!(journal.appended(), Position(check.last));
+        before = check.last;
+    }
+}

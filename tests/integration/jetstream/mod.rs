@@ -1,0 +1,7 @@
+//! JetStream on a standalone server.
+
+mod api;
+mod backup;
+mod encryption;
+mod journal;
+mod options;

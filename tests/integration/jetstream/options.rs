@@ -1,0 +1,294 @@
+//! Options of streams and consumers that say when and from where messages come: each acts, with the real
+//! nats-server and with Ringmesh, as a client sees it.
+
+#![allow(clippy::disallowed_methods, reason = "real servers have the real time")]
+
+use std::time::{Duration, Instant};
+
+use async_nats::{Client, Subscriber};
+use futures_util::StreamExt;
+use serde_json::{Value, json};
+use support::{Broker, Kind, TIMEOUT, on_each_kind};
+
+on_each_kind! {
+    a_rate_limit_holds_messages_back
+    messages_are_replayed_in_their_rhythm
+    other_listeners_do_not_disturb_a_copy
+    a_source_takes_its_messages_from_a_work_queue
+}
+
+/// A server with streams, and a client of it.
+struct Site {
+    client: Client,
+    broker: Broker,
+    _store: tempfile::TempDir,
+}
+
+impl Site {
+    async fn start(kind: Kind) -> Self {
+        let store = tempfile::tempdir().unwrap();
+        let broker = Broker::start(kind, &["-js", "-sd", store.path().to_str().unwrap()]);
+        let client = within(async_nats::connect(broker.url())).await.unwrap();
+        Self { client, broker, _store: store }
+    }
+
+    /// Starts a member of a cluster with streams in a domain of its own; `peer` is the port of another one.
+    async fn start_member(domain: &str, peer: Option<u16>) -> Self {
+        let store = tempfile::tempdir().unwrap();
+        let (file, path) = (store.path().join("server.conf"), store.path().display());
+        let routes =
+            peer.map_or(String::new(), |port| format!("routes: [nats://127.0.0.1:{port}]"));
+        let config = format!(
+            "server_name: {domain}\njetstream {{\nstore_dir: \"{path}\"\ndomain: {domain}\n}}\n\
+             cluster {{\nname: c\nlisten: \"127.0.0.1:-1\"\n{routes}\n}}"
+        );
+        std::fs::write(&file, config).unwrap();
+        let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &["-c", file.to_str().unwrap()]);
+        let client = within(async_nats::connect(broker.url())).await.unwrap();
+        Self { client, broker, _store: store }
+    }
+
+    async fn request(&self, subject: &str, body: impl Into<Vec<u8>>) -> Value {
+        let body: Vec<u8> = body.into();
+        let answer = within(self.client.request(subject.to_owned(), body.into())).await.unwrap();
+        serde_json::from_slice(&answer.payload).unwrap()
+    }
+
+    /// Calls the interface, which must agree.
+    async fn call(&self, call: &str, body: Value) -> Value {
+        self.call_at("$JS.API", call, body).await
+    }
+
+    async fn call_domain(&self, domain: &str, call: &str, body: Value) -> Value {
+        self.call_at(&format!("$JS.{domain}.API"), call, body).await
+    }
+
+    async fn call_at(&self, api: &str, call: &str, body: Value) -> Value {
+        let answer = self.request(&format!("{api}.{call}"), body.to_string()).await;
+        assert!(answer.get("error").is_none(), "{call} {body}: {answer}");
+        answer
+    }
+
+    async fn publish(&self, subject: &str, body: &str) {
+        let answer = self.request(subject, body).await;
+        assert!(answer.get("error").is_none(), "{subject}: {answer}");
+    }
+
+    /// Waits until a stream has had this many messages.
+    async fn await_last(&self, stream: &str, seq: u64) {
+        let arrives = async {
+            let call = format!("STREAM.INFO.{stream}");
+            while self.call(&call, json!({})).await["state"]["last_seq"] != seq {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        if tokio::time::timeout(TIMEOUT, arrives).await.is_err() {
+            panic!("no {seq} in {}", self.call(&format!("STREAM.INFO.{stream}"), json!({})).await);
+        }
+    }
+
+    /// The bodies of a stream's messages up to a sequence.
+    async fn bodies(&self, stream: &str, last: u64) -> Vec<String> {
+        let mut subscriber = self.listen("look").await;
+        let config = json!({"deliver_subject": "look"});
+        let body = json!({"stream_name": stream, "config": config});
+        self.call(&format!("CONSUMER.CREATE.{stream}"), body).await;
+        read(&mut subscriber, usize::try_from(last).unwrap()).await
+    }
+
+    async fn listen(&self, subject: &str) -> Subscriber {
+        let subscriber = self.client.subscribe(subject.to_owned()).await.unwrap();
+        self.client.flush().await.unwrap();
+        subscriber
+    }
+}
+
+fn run(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(test);
+}
+
+async fn within<T>(future: impl Future<Output = T>) -> T {
+    tokio::time::timeout(TIMEOUT, future).await.expect("an answer")
+}
+
+/// The next messages' payloads, without heartbeats and the like, which have none.
+async fn read(subscriber: &mut Subscriber, count: usize) -> Vec<String> {
+    let mut found = Vec::new();
+    while found.len() < count {
+        let message = within(subscriber.next()).await.unwrap();
+        if !message.payload.is_empty() {
+            found.push(String::from_utf8(message.payload.to_vec()).unwrap());
+        }
+    }
+    found
+}
+
+fn a_rate_limit_holds_messages_back(kind: Kind) {
+    run(async {
+        let site = Site::start(kind).await;
+        // So many bytes may come ahead of their time, and a message with its subjects must be no longer.
+        let config =
+            json!({"name": "S", "subjects": ["s"], "storage": "memory", "max_msg_size": 1100});
+        site.call("STREAM.CREATE.S", config).await;
+        let expected: Vec<_> = (0..11).map(|number| format!("{number:0>1000}")).collect();
+        for body in &expected {
+            site.publish("s", body).await;
+        }
+        let mut subscriber = site.listen("out").await;
+        let begin = Instant::now();
+        let config = json!({"deliver_subject": "out", "rate_limit_bps": 80_000});
+        site.call("CONSUMER.CREATE.S", json!({"stream_name": "S", "config": config})).await;
+        assert_eq!(read(&mut subscriber, 11).await, expected);
+        let taken = begin.elapsed();
+        assert!(taken >= Duration::from_millis(900), "10,000 bytes at 10,000 a second: {taken:?}");
+    });
+}
+
+#[test]
+fn a_rate_limit_that_is_taken_away_no_longer_holds() {
+    run(async {
+        let site = Site::start(Kind::Ringmesh { shards: 1 }).await;
+        let config = json!({"name": "S", "subjects": ["s"], "storage": "memory"});
+        site.call("STREAM.CREATE.S", config).await;
+        site.publish("s", "1").await;
+        site.publish("s", "2").await;
+        let mut subscriber = site.listen("out").await;
+        // The second message would come after minutes.
+        for (rate, expected) in [(1, "1"), (0, "2")] {
+            let config =
+                json!({"durable_name": "C", "deliver_subject": "out", "rate_limit_bps": rate});
+            let body = json!({"stream_name": "S", "config": config});
+            site.call("CONSUMER.CREATE.S.C", body).await;
+            assert_eq!(read(&mut subscriber, 1).await, [expected]);
+        }
+    });
+}
+
+fn messages_are_replayed_in_their_rhythm(kind: Kind) {
+    const PAUSE: Duration = Duration::from_millis(300);
+    run(async {
+        let site = Site::start(kind).await;
+        let config = json!({"name": "S", "subjects": ["s"], "storage": "memory"});
+        site.call("STREAM.CREATE.S", config).await;
+        for body in ["1", "2", "3"] {
+            site.publish("s", body).await;
+            tokio::time::sleep(PAUSE).await;
+        }
+        let mut subscriber = site.listen("out").await;
+        let begin = Instant::now();
+        let config = json!({"deliver_subject": "out", "replay_policy": "original"});
+        site.call("CONSUMER.CREATE.S", json!({"stream_name": "S", "config": config})).await;
+        assert_eq!(read(&mut subscriber, 3).await, ["1", "2", "3"]);
+        let taken = begin.elapsed();
+        assert!(taken >= PAUSE * 2 - Duration::from_millis(10), "two pauses: {taken:?}");
+        site.publish("s", "4").await;
+        assert_eq!(read(&mut subscriber, 1).await, ["4"]);
+    });
+}
+
+/// nats-server 2.15.1 is left out: there, no message of one of the two sources came.
+#[test]
+fn sources_begin_at_their_times() {
+    run(async {
+        let site = Site::start(Kind::Ringmesh { shards: 2 }).await;
+        for name in ["A", "B"] {
+            let config = json!({"name": name, "subjects": [format!("{name}.*")]});
+            site.call(&format!("STREAM.CREATE.{name}"), config).await;
+        }
+        for subject in ["A.1", "B.1", "A.2", "B.2", "A.3", "B.3", "B.4"] {
+            site.publish(subject, subject).await;
+        }
+        let mut sources = Vec::new();
+        for (name, seq) in [("A", 2), ("B", 3)] {
+            let found = site.call(&format!("STREAM.MSG.GET.{name}"), json!({"seq": seq})).await;
+            sources.push(json!({"name": name, "opt_start_time": found["message"]["time"]}));
+        }
+        site.call("STREAM.CREATE.S", json!({"name": "S", "sources": sources})).await;
+        site.await_last("S", 4).await;
+        site.publish("A.4", "A.4").await;
+        site.await_last("S", 5).await;
+        site.publish("B.5", "B.5").await;
+        site.await_last("S", 6).await;
+        let bodies = site.bodies("S", 6).await;
+        let of =
+            |name| bodies.iter().filter(|it| it.starts_with(name)).cloned().collect::<Vec<_>>();
+        assert_eq!(
+            (of("A"), of("B")),
+            (texts(&["A.2", "A.3", "A.4"]), texts(&["B.3", "B.4", "B.5"]))
+        );
+    });
+}
+
+fn other_listeners_do_not_disturb_a_copy(kind: Kind) {
+    run(async {
+        let site = Site::start(kind).await;
+        let mut all = site.listen("$JS.S.>").await;
+        site.call("STREAM.CREATE.A", json!({"name": "A", "subjects": ["a"]})).await;
+        site.publish("a", "1").await;
+        site.call("STREAM.CREATE.S", json!({"name": "S", "sources": [{"name": "A"}]})).await;
+        assert_eq!(read(&mut all, 1).await, ["1"]);
+        site.await_last("S", 1).await;
+        assert_eq!(site.bodies("S", 1).await, ["1"]);
+    });
+}
+
+fn a_source_takes_its_messages_from_a_work_queue(kind: Kind) {
+    run(async {
+        let site = Site::start(kind).await;
+        let config = json!({"name": "Q", "subjects": ["q"], "retention": "workqueue"});
+        site.call("STREAM.CREATE.Q", config).await;
+        for body in ["1", "2", "3"] {
+            site.publish("q", body).await;
+        }
+        site.call("STREAM.CREATE.S", json!({"name": "S", "sources": [{"name": "Q"}]})).await;
+        site.await_last("S", 3).await;
+        site.publish("q", "4").await;
+        site.await_last("S", 4).await;
+        let leave = async {
+            while site.call("STREAM.INFO.Q", json!({})).await["state"]["messages"] != 0 {
+                tokio::time::sleep(Duration::from_millis(20)).await;
+            }
+        };
+        within(leave).await;
+        assert_eq!(site.bodies("S", 4).await, ["1", "2", "3", "4"]);
+    });
+}
+
+/// Streams of another domain are reached as `external`, by a member of the cluster that has none of them.
+#[test]
+fn streams_of_another_domain_are_copied() {
+    run(async {
+        let hub = Site::start_member("hub", None).await;
+        let log = hub.broker.log();
+        let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
+        let port = rest.lines().next().unwrap().rsplit(':').next().unwrap().trim().parse().unwrap();
+        let edge = Site::start_member("edge", Some(port)).await;
+        let config = json!({"name": "A", "subjects": ["a"]});
+        hub.call_domain("hub", "STREAM.CREATE.A", config).await;
+        for body in ["1", "2", "3"] {
+            hub.publish("a", body).await;
+        }
+        let external = json!({"api": "$JS.hub.API", "deliver": "to.edge"});
+        let source = json!({"name": "A", "external": external});
+        for (name, config) in [
+            ("M", json!({"name": "M", "mirror": source})),
+            ("S", json!({"name": "S", "sources": [source]})),
+        ] {
+            let mut delivered = edge.listen(&format!("to.edge.{name}.>")).await;
+            edge.call_domain("edge", &format!("STREAM.CREATE.{name}"), config).await;
+            assert_eq!(read(&mut delivered, 3).await, ["1", "2", "3"]);
+            let arrives = async {
+                let call = format!("STREAM.INFO.{name}");
+                while edge.call_domain("edge", &call, json!({})).await["state"]["messages"] != 3 {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            within(arrives).await;
+        }
+    });
+}
+
+fn texts(all: &[&str]) -> Vec<String> {
+    all.iter().map(|it| (*it).to_owned()).collect()
+}

@@ -1,0 +1,90 @@
+//! Leaf nodes and hubs that compress, in every mode and mix.
+
+use std::net::TcpStream;
+
+use ringmesh::transport::{Level, Scratch, Transport};
+
+use super::hubs::{HUBS, count};
+use super::{Hub, http};
+use support::client::await_interest;
+use support::{Kind, on_each_kind};
+
+on_each_kind! {
+    both_ends_agree_on_a_mode
+    what_is_compressed_may_follow_at_once
+    a_peer_that_cannot_compress_is_left
+}
+
+const FAR: &str = "{ mode: s2_auto, rtt_thresholds: [0s, 0s, 100s] }";
+
+/// The modes of the hub and of the leaf node, and what the hub does then.
+const MODES: [(&str, &str, &str); 8] = [
+    ("off", "s2_auto", "off"),
+    ("s2_fast", "accept", "s2_fast"),
+    ("accept", "s2_best", "s2_best"),
+    ("accept", "accept", "off"),
+    ("s2_auto", "s2_auto", "s2_uncompressed"),
+    ("true", "off", "off"),
+    (FAR, "s2_fast", "s2_better"),
+    ("not_supported", "s2_fast", "not supported"),
+];
+
+fn both_ends_agree_on_a_mode(kind: Kind) {
+    for of in HUBS {
+        for (theirs, own, expected) in MODES {
+            let hub = Hub::start(of, &format!("compression: {theirs}"), "");
+            let leaf = hub.leaf_of(kind, "SP", "", &format!("compression: {own}"), "");
+            let (mut here, mut there) = (hub.client(), leaf.client());
+            await_interest(&mut here, &mut there);
+            let ask =
+                || http::get(TcpStream::connect(hub.broker.monitor_address()).unwrap(), "/leafz");
+            let mode = ask().unwrap()["leafs"][0]["compression"].clone();
+            // The level of `s2_auto` depends on the round trip, and is none on the same host.
+            let is_auto = (theirs, own) == ("s2_auto", "s2_auto");
+            assert!(is_auto || mode == expected, "{mode} of {theirs} and {own} with {of}");
+            count(&mut here, &mut there, "x");
+            count(&mut there, &mut here, "x");
+            let body = "ten bytes ".repeat(90_000);
+            here.subscribe("large");
+            await_interest(&mut there, &mut here);
+            there.publish("large", &body);
+            assert!(here.message().text() == body);
+        }
+    }
+}
+
+/// A leaf node need not wait for the hub's answer before it sends compressed bytes. With nats-server it must.
+fn what_is_compressed_may_follow_at_once(kind: Kind) {
+    if kind == Kind::NatsServer {
+        return;
+    }
+    let hub = Hub::start(kind, "compression: s2_auto", "");
+    let mut client = hub.client();
+    client.subscribe("x");
+    client.flush();
+    let (mut near, mut scratch) = (Transport::plain(), Scratch::default());
+    let _ = near.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
+    let mut said = b"INFO {\"compression\":\"s2_fast\"}\r\n".to_vec();
+    let lines = b"CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\nLMSG x 2\r\nhi\r\n";
+    near.seal(&mut scratch, [&lines[..]], &mut said).unwrap();
+    for cut in [said.len(), said.len() / 2, 3] {
+        let mut raw = hub.greeted();
+        for piece in said.chunks(cut) {
+            raw.send(piece);
+        }
+        assert_eq!(client.message().text(), "hi");
+    }
+}
+
+fn a_peer_that_cannot_compress_is_left(kind: Kind) {
+    let hub = Hub::start(kind, "compression: s2_auto", "");
+    let agreed = "INFO {\"compression\":\"s2_fast\"}\r\n";
+    let mut plain = hub.greeted();
+    plain.send(agreed);
+    plain.await_text("S2sTwO");
+    plain.send("CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\n");
+    plain.read_to_end();
+    let mut unknown = hub.greeted();
+    unknown.send(&agreed.replace("s2_fast", "zstd"));
+    unknown.read_to_end();
+}

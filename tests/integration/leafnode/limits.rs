@@ -1,0 +1,78 @@
+//! Limits of leaf nodes: their version, and the times of dials and writes.
+
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
+
+use super::{Hub, start};
+use support::{Kind, on_each_kind, poll};
+
+on_each_kind! {
+    a_server_that_is_too_old_is_told_so
+    a_dial_takes_as_long_as_its_remote_says
+    a_leaf_node_has_a_write_deadline_of_its_own
+}
+
+fn a_server_that_is_too_old_is_told_so(kind: Kind) {
+    let hub = Hub::start(kind, "min_version: \"2.10.0\"", "");
+    for version in ["2.9.21", ""] {
+        let mut old = hub.raw(&format!(r#","name":"N","cluster":"N","version":"{version}""#));
+        old.await_text("\"connect_info\":true");
+        let end = old.read_to_end();
+        let error = "-ERR 'connection rejected since minimum version required is \"2.10.0\"'\r\n";
+        assert!(end.contains(error), "{version}: {end}");
+    }
+    hub.raw(r#","name":"N","cluster":"N","version":"2.10.0""#).drain();
+}
+
+/// A listener that answers no further dial, and the connections that fill it.
+fn full_listener() -> (TcpListener, Vec<TcpStream>) {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    rustix::net::listen(&listener, 0).unwrap();
+    let address: SocketAddr = listener.local_addr().unwrap();
+    let dial = || TcpStream::connect_timeout(&address, Duration::from_millis(200)).ok();
+    let fill = std::iter::from_fn(dial).collect();
+    (listener, fill)
+}
+
+fn a_dial_takes_as_long_as_its_remote_says(kind: Kind) {
+    let (slow, _fill) = full_listener();
+    let (quick, _more) = full_listener();
+    let [slow, quick] = [slow, quick].map(|listener| {
+        let address = listener.local_addr().unwrap();
+        (listener, address)
+    });
+    let text = format!(
+        "accounts {{ A {{}} }}\nconnect_error_reports: 1\n\
+         leafnodes {{ dial_timeout: 1h, reconnect: 10ms, remotes: [\n\
+         {{ url: \"nats-leaf://{}\" }},\n\
+         {{ url: \"nats-leaf://{}\", account: A, dial_timeout: 20ms }} ] }}\n",
+        slow.1, quick.1
+    );
+    let (broker, _home) = start(kind, &text, &[]);
+    // As many dials as would take a second each.
+    let failed = |at: SocketAddr| {
+        let log = broker.log();
+        let lines = log.lines().filter(|line| line.contains("Error trying to connect as leafnode"));
+        lines.filter(|line| line.contains(&at.to_string()) && line.contains("i/o timeout")).count()
+    };
+    assert!(poll(|| (failed(quick.1) >= 3).then_some(())).is_some(), "{}", broker.log());
+    assert_eq!(failed(slow.1), 0, "{}", broker.log());
+}
+
+/// That of clients is an hour.
+fn a_leaf_node_has_a_write_deadline_of_its_own(kind: Kind) {
+    let own = "write_deadline: 100ms\nwrite_timeout: close";
+    let hub = Hub::start(kind, own, "write_deadline: 1h\nmax_pending: 1GB");
+    let mut leaf = hub.raw(r#","name":"N","cluster":"N""#);
+    leaf.send("LS+ x\r\n");
+    leaf.drain();
+    let mut client = hub.client();
+    client.subscribe("x");
+    let closed = poll(|| {
+        client.publish("x", vec![b'x'; 500_000]);
+        assert_eq!(client.message().payload.len(), 500_000);
+        hub.broker.log().contains("Slow Consumer Detected: WriteDeadline of 100ms").then_some(())
+    });
+    assert!(closed.is_some(), "{}", hub.broker.log());
+    hub.broker.await_log("Leafnode connection closed: Slow Consumer (Write Deadline)");
+}

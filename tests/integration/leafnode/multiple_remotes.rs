@@ -1,0 +1,109 @@
+//! One account of a leaf node, and several hubs.
+
+use super::clusters::Cluster;
+use super::hubs::{HUBS, count};
+use super::{Hub, Leaf, start};
+use support::client::{Client, await_interest};
+use support::{Kind, on_each_kind, poll};
+
+on_each_kind! {
+    an_account_has_several_hubs
+    hubs_of_a_leaf_node_stay_strangers
+    two_remotes_of_a_cluster_bring_each_message_once
+    a_server_is_the_hub_of_those_that_it_dials
+}
+
+/// A leaf node with these remotes, once this number of them is connected.
+fn leaf(kind: Kind, remotes: &[String], connected: usize) -> Leaf {
+    let remotes = remotes.join(", ");
+    let text = format!("server_name: SP\nleafnodes {{ remotes: [ {remotes} ] }}\n");
+    let (broker, _home) = start(kind, &text, &[]);
+    let line = "JetStream using domains";
+    let is_there = || (broker.log().matches(line).count() >= connected).then_some(());
+    assert!(poll(is_there).is_some(), "{}", broker.log());
+    Leaf { broker, _home }
+}
+
+fn two_hubs(kind: Kind, of: Kind) -> ([Hub; 2], Leaf) {
+    let hubs = ["ONE", "TWO"].map(|name| Hub::start(of, "", &format!("server_name: {name}")));
+    let remotes =
+        hubs.each_ref().map(|hub| format!("{{ url: \"nats-leaf://{}\" }}", hub.leaf_address()));
+    let leaf = leaf(kind, &remotes, 2);
+    (hubs, leaf)
+}
+
+fn an_account_has_several_hubs(kind: Kind) {
+    for of in HUBS {
+        let (hubs, leaf) = two_hubs(kind, of);
+        let mut there = leaf.client();
+        for hub in &hubs {
+            count(&mut hub.client(), &mut there, "x");
+            count(&mut there, &mut hub.client(), "x");
+        }
+        let mut both = hubs.each_ref().map(Hub::client);
+        for client in &mut both {
+            client.subscribe("news");
+            await_interest(&mut there, client);
+        }
+        there.publish("news", "for both");
+        for client in &mut both {
+            await_interest(&mut there, client);
+            assert_eq!(client.take_all().len(), 1);
+        }
+    }
+}
+
+/// nats-server joins them where the leaf node itself has a subscriber.
+fn hubs_of_a_leaf_node_stay_strangers(kind: Kind) {
+    for of in HUBS {
+        let (hubs, leaf) = two_hubs(kind, of);
+        let mut there = leaf.client();
+        if kind != Kind::NatsServer {
+            there.subscribe("x");
+        }
+        let [mut one, mut two] = hubs.each_ref().map(Hub::client);
+        two.subscribe("x");
+        await_interest(&mut one, &mut there);
+        await_interest(&mut there, &mut two);
+        one.publish("x", "not for everyone");
+        await_interest(&mut one, &mut there);
+        await_interest(&mut there, &mut two);
+        assert!(two.take_all().is_empty());
+        assert_eq!(there.take_all().len(), usize::from(kind != Kind::NatsServer));
+    }
+}
+
+/// They reach each other, and leaf nodes of their own, by way of it.
+fn a_server_is_the_hub_of_those_that_it_dials(kind: Kind) {
+    for of in HUBS {
+        let below = ["ONE", "TWO"].map(|name| Hub::start(of, "", &format!("server_name: {name}")));
+        let remotes = below
+            .each_ref()
+            .map(|other| format!("{{ url: \"nats-leaf://{}\", hub: true }}", other.leaf_address()));
+        let _hub = leaf(kind, &remotes, 2);
+        let [mut one, mut two] = below.each_ref().map(Hub::client);
+        count(&mut one, &mut two, "x");
+        count(&mut two, &mut one, "x");
+        let far = below[0].leaf("FAR", "", "");
+        count(&mut far.client(), &mut two, "x");
+        count(&mut two, &mut far.client(), "x");
+    }
+}
+
+/// With nats-server each message comes twice.
+fn two_remotes_of_a_cluster_bring_each_message_once(kind: Kind) {
+    if kind == Kind::NatsServer {
+        return;
+    }
+    for of in HUBS {
+        let cluster = Cluster::start(&[of, of]);
+        let leaf = leaf(kind, &[cluster.remote(0), cluster.remote(1)], 1);
+        leaf.broker.await_log("this one is a reserve");
+        let mut there = leaf.client();
+        let all: &mut [Client] = &mut [cluster.client(0), cluster.client(1)];
+        for client in all {
+            count(client, &mut there, "x");
+            count(&mut there, client, "x");
+        }
+    }
+}

@@ -1,0 +1,17 @@
+//! Black-box tests of server processes. nats-server is the reference for their behaviour.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod auth;
+mod clients;
+mod cluster;
+mod compatibility;
+mod gateway;
+mod jetstream;
+mod leafnode;
+mod message_tracing;
+mod mqtt;
+mod process;
+mod protocol;
+mod tls;
+mod websocket;

@@ -1,0 +1,336 @@
+//! Ways of messages (`Nats-Trace-Dest`): the steps that servers tell, on the real nats-server and on Ringmesh.
+
+use std::net::TcpStream;
+
+use serde_json::Value;
+use support::client::{Client, await_interest};
+use support::{Broker, Kind, on_each_kind};
+
+on_each_kind! {
+    each_step_is_told
+    a_probe_reaches_nobody
+    streams_tell_what_becomes_of_a_message
+    senders_choose_messages_by_traceparent
+    ways_lead_through_leaf_nodes_routes_and_gateways
+}
+
+/// A server with these lines in its configuration, and their directory.
+struct Site {
+    broker: Broker,
+    _home: tempfile::TempDir,
+}
+
+impl Site {
+    fn start(kind: Kind, text: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let path = home.path().join("server.conf");
+        let store = home.path().to_str().unwrap();
+        std::fs::write(&path, text.replace("STORE", store)).unwrap();
+        let broker = Broker::start(kind, &["-c", path.to_str().unwrap()]);
+        Self { broker, _home: home }
+    }
+
+    fn client(&self, name: &str, user: &str) -> Client {
+        let stream = TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap();
+        let login = format!(
+            "\"name\":\"{name}\",\"user\":\"{user}\",\"pass\":\"x\",\"no_responders\":true"
+        );
+        Client::login(stream, &login)
+    }
+
+    /// The address behind a text in the log.
+    fn address(&self, text: &str) -> String {
+        self.broker.await_log(text);
+        let log = self.broker.log();
+        log.split_once(text).unwrap().1.lines().next().unwrap().trim().to_owned()
+    }
+}
+
+const ACCOUNTS: &str = "
+    server_name: one
+    jetstream { store_dir: \"STORE\" }
+    accounts {
+      A {
+        jetstream: enabled
+        users: [ { user: a, password: x }
+                 { user: few, password: x, permissions: { publish: { deny: [shh, to.no] }, subscribe: { deny: hid.den } } } ]
+        exports: [ {service: open, allow_trace: true}, {service: shut}, {stream: news}, {stream: more} ]
+        mappings: { old: new }
+        msg_trace: { dest: chosen, sampling: 100 }
+      }
+      B {
+        users: [ { user: b, password: x } ]
+        imports: [ {service: {account: A, subject: open}, to: ask.open}, {service: {account: A, subject: shut}, to: ask.shut}
+                   {stream: {account: A, subject: news}, to: in.news, allow_trace: true}, {stream: {account: A, subject: more}, to: in.more} ]
+      }
+    }
+";
+
+/// The steps of a way in short, and the hop by which the message came. Those behind the first have no order: shards tell them.
+fn way(event: &Value) -> String {
+    let hop = event["request"]["header"]["Nats-Trace-Hop"][0].as_str();
+    let mut steps: Vec<_> = event["events"].as_array().unwrap().iter().map(step).collect();
+    steps[1..].sort();
+    let hop = hop.map(|hop| format!("#{hop} ")).unwrap_or_default();
+    hop + &steps.join(", ")
+}
+
+fn step(step: &Value) -> String {
+    let names = [
+        "type", "name", "acc", "hop", "stream", "from", "to", "subj", "subject", "sub", "queue",
+        "error",
+    ];
+    let texts = names.iter().filter_map(|name| step[name].as_str());
+    let unwanted = step["nointerest"].as_bool().filter(|it| *it).map(|_| "unwanted");
+    texts.chain(unwanted).collect::<Vec<_>>().join(" ")
+}
+
+/// Publishes a message whose way is told to a client on `to.me`, and returns that.
+fn trace(from: &mut Client, heard_by: &mut Client, subject: &str, headers: &[&str]) -> String {
+    let headers = [&["Nats-Trace-Dest: to.me"], headers].concat();
+    from.publish_with_headers(subject, &headers, "hi");
+    let event = heard_by.message();
+    assert_eq!(event.subject, "to.me");
+    let event: Value = serde_json::from_str(&event.text()).unwrap();
+    let size =
+        headers.iter().map(|line| line.len() + 2).sum::<usize>() + "NATS/1.0\r\n\r\nhi".len();
+    assert_eq!(event["request"]["msgsize"], size);
+    assert_eq!(event["server"]["name"], "one");
+    way(&event)
+}
+
+fn each_step_is_told(kind: Kind) {
+    let site = Site::start(kind, ACCOUNTS);
+    let [mut a, mut few, mut listener] =
+        [("pub", "a"), ("few", "few"), ("ears", "a")].map(|(name, user)| site.client(name, user));
+    let mut importer = site.client("far", "b");
+    let mut subscriber = site.client("sub", "a");
+    for subject in ["foo", "new", "open", "shut"] {
+        subscriber.subscribe(subject);
+    }
+    subscriber.queue_subscribe("foo", "group");
+    few.subscribe("hid.*");
+    importer.subscribe("in.>");
+    listener.subscribe("to.*");
+    for client in [&mut few, &mut importer, &mut subscriber, &mut listener] {
+        client.flush();
+    }
+    for (subject, expected) in [
+        ("foo", "in pub A foo, eg sub foo, eg sub foo group"),
+        ("old", "in pub A old, eg sub new, sm new"),
+        ("nobody", "in pub A nobody"),
+        (
+            "hid.den",
+            "in pub A hid.den, eg few hid.* Not delivered because subscription denies this subject",
+        ),
+        ("news", "in pub A news, eg far B news, se B in.news"),
+        ("more", "in pub A more, se B in.more"),
+    ] {
+        assert_eq!(trace(&mut a, &mut listener, subject, &[]), expected, "{subject}");
+    }
+    let mut refused = Client::new(TcpStream::connect(("127.0.0.1", site.broker.port)).unwrap());
+    refused
+        .send("CONNECT {\"user\":\"few\",\"pass\":\"x\",\"headers\":true,\"verbose\":false}\r\n");
+    let say = |dest: &str, subject: &str| {
+        let headers = format!("NATS/1.0\r\nNats-Trace-Dest: {dest}\r\n\r\n");
+        let len = headers.len();
+        format!("HPUB {subject} {len} {len}\r\n{headers}\r\n")
+    };
+    refused.send(&say("to.me", "shh"));
+    let denied = "Permissions Violation for Publish to \"shh\"";
+    assert!(refused.drain().contains(denied));
+    let event = serde_json::from_str(&listener.message().text()).unwrap();
+    assert_eq!(way(&event), format!("in A shh {denied}"));
+    // The way of a message is told only where its publisher may publish.
+    refused.send(&say("to.no", "foo"));
+    assert!(refused.drain().contains("Permissions Violation for Publish to \"to.no\""));
+    assert_eq!(
+        trace(&mut a, &mut listener, "foo", &[]),
+        "in pub A foo, eg sub foo, eg sub foo group"
+    );
+
+    let mut ears = site.client("ears", "b");
+    ears.subscribe("to.me");
+    ears.flush();
+    let open = trace(&mut importer, &mut ears, "ask.open", &[]);
+    assert_eq!(open, "in far B ask.open, eg sub A open, si A ask.open open");
+    assert_eq!(
+        trace(&mut importer, &mut ears, "ask.shut", &[]),
+        "in far B ask.shut, si A ask.shut shut"
+    );
+    // Requests may come from another shard, behind what is told of them.
+    let mut dest = |subject: &str| {
+        let mut message = subscriber.message();
+        while message.subject != subject {
+            message = subscriber.message();
+        }
+        let headers = message.headers.unwrap();
+        headers.split_once("Nats-Trace-Dest: ").unwrap().1.lines().next().unwrap().to_owned()
+    };
+    assert!(dest("open").starts_with("_R_."), "the way back into the account that asks");
+    assert_eq!(dest("shut"), "trace disabled");
+}
+
+fn a_probe_reaches_nobody(kind: Kind) {
+    const PROBE: &[&str] = &["Nats-Trace-Only: true"];
+    let site = Site::start(kind, ACCOUNTS);
+    let [mut a, mut listener, mut subscriber] =
+        ["pub", "ears", "sub"].map(|name| site.client(name, "a"));
+    let mut importer = site.client("far", "b");
+    subscriber.subscribe(">");
+    listener.subscribe("to.me");
+    importer.subscribe("in.>");
+    for client in [&mut subscriber, &mut listener, &mut importer] {
+        client.flush();
+    }
+    assert_eq!(trace(&mut a, &mut listener, "foo", PROBE), "in pub A foo, eg sub >");
+    assert_eq!(
+        trace(&mut a, &mut listener, "news", PROBE),
+        "in pub A news, eg far B news, eg sub >, se B in.news"
+    );
+    // Neither does one whose way nobody can be told of.
+    a.publish_with_headers("foo", &["Nats-Trace-Dest: to.*", PROBE[0]], "hi");
+    a.publish("foo", "a real one");
+    await_interest(&mut a, &mut subscriber);
+    let heard = subscriber.take_all();
+    let heard: Vec<_> =
+        heard.iter().filter(|it| it.subject == "foo" || it.subject == "news").collect();
+    assert_eq!(heard.iter().map(|it| it.text()).collect::<Vec<_>>(), ["a real one"]);
+    importer.flush();
+    assert!(importer.take_all().is_empty());
+}
+
+fn streams_tell_what_becomes_of_a_message(kind: Kind) {
+    let site = Site::start(kind, ACCOUNTS);
+    let [mut a, mut listener] = ["pub", "ears"].map(|name| site.client(name, "a"));
+    listener.subscribe("to.me");
+    listener.flush();
+    for (name, more) in [
+        ("S", r#""subjects":["s.>"],"subject_transform":{"src":"s.old","dest":"s.new"}"#),
+        ("I", r#""subjects":["i.>"],"retention":"interest""#),
+    ] {
+        let config = format!("{{\"name\":\"{name}\",{more}}}");
+        let answer = a.request(&format!("$JS.API.STREAM.CREATE.{name}"), &config);
+        assert!(answer.text().contains("\"did_create\":true"), "{}", answer.text());
+    }
+    let probe = "Nats-Trace-Only: true";
+    let wrong = "Nats-Expected-Stream: other";
+    for (subject, headers, expected) in [
+        ("s.a", &[][..], "in pub A s.a, js S s.a"),
+        ("s.a", &[probe], "in pub A s.a, js S s.a"),
+        ("s.old", &[], "in pub A s.old, js S s.new"),
+        ("i.a", &[], "in pub A i.a, js I i.a unwanted"),
+        ("s.a", &["Nats-Msg-Id: 1"], "in pub A s.a, js S s.a"),
+        ("s.a", &["Nats-Msg-Id: 1"], "in pub A s.a, js S msgid is duplicate"),
+    ] {
+        assert_eq!(
+            trace(&mut a, &mut listener, subject, headers),
+            expected,
+            "{subject} {headers:?}"
+        );
+    }
+    // The words are those of the answer to the publisher here.
+    let refused = trace(&mut a, &mut listener, "s.a", &[wrong]);
+    assert!(refused.starts_with("in pub A s.a, js S ") && refused.contains("stream"), "{refused}");
+    let state = a.request("$JS.API.STREAM.INFO.S", "").text();
+    assert!(state.contains("\"messages\":3,"), "neither the probe nor the refused ones: {state}");
+    let stored = a.request("$JS.API.STREAM.MSG.GET.S", "{\"seq\":1}").text();
+    let stored: Value = serde_json::from_str(&stored).unwrap();
+    let headers =
+        data_encoding::BASE64.decode(stored["message"]["hdrs"].as_str().unwrap().as_bytes());
+    let headers = String::from_utf8(headers.unwrap()).unwrap();
+    assert_eq!(
+        headers, "NATS/1.0\r\nNats-Trace-Dest: trace disabled\r\n\r\n",
+        "nothing is told when it is read"
+    );
+}
+
+fn senders_choose_messages_by_traceparent(kind: Kind) {
+    let site = Site::start(kind, ACCOUNTS);
+    let [mut a, mut listener] = ["pub", "ears"].map(|name| site.client(name, "a"));
+    listener.subscribe("chosen");
+    listener.flush();
+    a.publish_with_headers("one", &["traceparent: 00-1-2-00"], "");
+    a.publish_with_headers("two", &["TraceParent: 00-1-2-01"], "");
+    a.publish_with_headers(
+        "three",
+        &["Nats-Trace-Dest: trace disabled", "traceparent: 00-1-2-01"],
+        "",
+    );
+    a.publish_with_headers("four", &["traceparent: 00-1-2-01"], "");
+    let ways = listener.messages(2);
+    let ways: Vec<_> =
+        ways.iter().map(|it| way(&serde_json::from_str(&it.text()).unwrap())).collect();
+    assert_eq!(ways, ["in pub A two", "in pub A four"]);
+}
+
+/// A leaf node, the two members of its hub's cluster, and a cluster behind a gateway.
+fn ways_lead_through_leaf_nodes_routes_and_gateways(kind: Kind) {
+    for [inner, outer] in [[kind, Kind::NatsServer], [Kind::NatsServer, kind], [kind, kind]] {
+        check_ways_through_many(inner, outer);
+    }
+}
+
+fn check_ways_through_many(inner: Kind, outer: Kind) {
+    const ANY: &str = "listen: \"127.0.0.1:-1\"";
+    const USERS: &str =
+        "system_account: S\naccounts { S {}, U { users: [ {user: u, password: x} ] } }\n";
+    let far =
+        Site::start(outer, &format!("server_name: far\n{USERS}gateway {{ name: FAR\n{ANY} }}"));
+    let gateway = far.address("Listening for gateways connections on ");
+    let hub = format!(
+        "server_name: hub\n{USERS}cluster {{ name: HUB\n{ANY} }}\nleafnodes {{ {ANY} }}\n\
+         gateway {{ name: HUB\n{ANY}\ngateways: [ {{ name: FAR, url: \"nats://{gateway}\" }} ] }}"
+    );
+    let hub = Site::start(inner, &hub);
+    let route = hub.address("Listening for route connections on ");
+    let member = format!(
+        "server_name: member\n{USERS}cluster {{ name: HUB\n{ANY}\nroutes: [ \"nats://{route}\" ] }}\nleafnodes {{ {ANY} }}\n\
+         gateway {{ name: HUB\n{ANY}\ngateways: [ {{ name: FAR, url: \"nats://{gateway}\" }} ] }}"
+    );
+    let member = Site::start(outer, &member);
+    let leafs = hub.address("Listening for leafnode connections on ");
+    let leaf = format!(
+        "server_name: leaf\n{USERS}leafnodes {{ remotes: [ {{ account: U, url: \"nats://u:x@{leafs}\" }} ] }}"
+    );
+    let leaf = Site::start(outer, &leaf);
+
+    let mut at_leaf = leaf.client("pub", "u");
+    let mut others =
+        [("h", &hub), ("m", &member), ("f", &far)].map(|(name, site)| site.client(name, "u"));
+    for other in &mut others {
+        other.subscribe("foo");
+        await_interest(&mut at_leaf, other);
+        other.take_all();
+    }
+    at_leaf.subscribe("to.me");
+    for other in &mut others {
+        await_interest(other, &mut at_leaf);
+    }
+    at_leaf.take_all();
+    for probe in [true, false] {
+        let only = format!("Nats-Trace-Only: {probe}");
+        at_leaf.publish_with_headers("foo", &["Nats-Trace-Dest: to.me", &only], "hi");
+        let mut ways: Vec<_> = at_leaf
+            .messages(4)
+            .iter()
+            .map(|event| way(&serde_json::from_str(&event.text()).unwrap()))
+            .collect();
+        ways.sort();
+        let (to_member, to_far) =
+            if ways[1].contains("eg far 1.1") { ("1.2", "1.1") } else { ("1.1", "1.2") };
+        let mut expected = [
+            "in pub U foo, eg hub 1".to_owned(),
+            format!("#1 in leaf U foo, eg far {to_far}, eg h foo, eg member {to_member}"),
+            format!("#{to_member} in hub U foo, eg m foo"),
+            format!("#{to_far} in hub U foo, eg f foo"),
+        ];
+        expected.sort();
+        assert_eq!(ways, expected, "{inner} between {outer}");
+        for other in &mut others {
+            await_interest(&mut at_leaf, other);
+            assert_eq!(other.take_all().len(), usize::from(!probe), "{inner} between {outer}");
+        }
+        at_leaf.take_all();
+    }
+}

@@ -1,0 +1,569 @@
+//! Clients that speak MQTT, on the real nats-server first and then on Ringmesh.
+
+use std::collections::BTreeSet;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpStream};
+
+use serde_json::Value;
+use support::mqtt::{Client, Options, dial, packet, text};
+use support::tls::{Authority, secure};
+use support::websocket::{frame, request};
+use support::{Broker, Kind, TIMEOUT, http, on_each_kind, poll, run_nats_py};
+use tempfile::TempDir;
+
+on_each_kind! {
+    paho_clients_work
+    topics_and_subjects_name_the_same_messages
+    clients_that_may_not_come_in_are_told_why
+    broken_packets_end_the_connection
+    messages_wait_for_a_client_that_is_away
+    messages_of_qos_2_arrive_once
+    those_who_subscribe_later_get_retained_messages
+    a_lost_client_leaves_its_will
+    a_client_takes_its_session_over
+    permissions_hold_in_subjects
+    acknowledged_messages_outlive_a_crash
+    a_subscription_has_as_many_open_messages_as_it_may
+    qos_2_can_be_switched_off
+    clients_come_by_tls_and_by_websocket
+    monitoring_tells_who_speaks_mqtt
+    a_silent_client_is_lost
+    options_reach_the_consumers
+    clients_hear_no_more_when_streams_cannot_be_reached
+    clients_without_credentials_may_be_another_user_here
+}
+
+/// A broker whose streams are in its directory.
+struct Server {
+    broker: Broker,
+    kind: Kind,
+    home: TempDir,
+}
+
+impl Server {
+    /// With these lines in the `mqtt` block, and behind it.
+    fn start(kind: Kind, inside: &str, behind: &str) -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let store = home.path().join("store");
+        let text = format!(
+            "server_name: M\njetstream {{ store_dir: {store:?}, max_file: 100MB }}\n\
+             mqtt {{ listen: \"127.0.0.1:-1\"\n{inside}\n}}\n{behind}\n"
+        );
+        std::fs::write(home.path().join("server.conf"), text).unwrap();
+        Self { broker: launch(kind, &home), kind, home }
+    }
+
+    fn connect(&self, id: &str) -> Client {
+        Client::connect(&self.broker, &Options::new(id))
+    }
+
+    fn nats(&self) -> support::client::Client {
+        self.nats_as("")
+    }
+
+    fn nats_as(&self, fields: &str) -> support::client::Client {
+        let stream = TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap();
+        support::client::Client::login(stream, fields)
+    }
+
+    fn crash(&mut self) {
+        self.broker.kill();
+        self.broker = launch(self.kind, &self.home);
+    }
+}
+
+fn launch(kind: Kind, home: &TempDir) -> Broker {
+    let path = home.path().join("server.conf");
+    Broker::start(kind, &["-c", path.to_str().unwrap(), "-m", "-1"])
+}
+
+fn paho_clients_work(kind: Kind) {
+    run_nats_py(kind, &["test_mqtt"], &[]);
+}
+
+fn topics_and_subjects_name_the_same_messages(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut mqtt = server.connect("m");
+    mqtt.subscribe("a/#", 0);
+    mqtt.subscribe("+", 0);
+    let mut nats = server.nats();
+    nats.subscribe("*.>");
+    nats.flush();
+    for (topic, subject) in [("a/b", "a.b"), ("a//x.y", "a./.x//y"), ("a/", "a./")] {
+        mqtt.publish(topic, "one", (0, 0));
+        mqtt.expect(&format!("PUBLISH {topic} one qos 0 id 0"));
+        let message = nats.message();
+        assert_eq!((&*message.subject, &*message.text()), (subject, "one"));
+        assert_eq!(message.headers.as_deref(), Some("NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n"));
+        nats.publish(subject, "two");
+        mqtt.expect(&format!("PUBLISH {topic} two qos 0 id 0"));
+        nats.message();
+    }
+    // Packets need not wait for the answers to those before them.
+    let mut hasty = Client { stream: dial(&server.broker) };
+    let subscribe = |id| packet(0x82, &[&[0, id][..], &text("h/x"), &[1]].concat());
+    let publish = packet(0x32, &[&text("h/x"), &[0, 3][..], b"x"].concat());
+    hasty.send(&[Options::new("h").packet(), subscribe(1), subscribe(2), publish].concat());
+    hasty.expect("CONNACK 0 0");
+    hasty.expect("SUBACK 1 [1]");
+    hasty.expect("SUBACK 2 [1]");
+    let mut heard = [hasty.receive(), hasty.receive()];
+    heard.sort();
+    assert_eq!(heard, ["PUBACK 3", "PUBLISH h/x x qos 1 id 1"]);
+    // `a/#` is about `a`, too, and so is `+`: both get it.
+    nats.publish_with_headers("a", &["X: y"], "top");
+    mqtt.expect("PUBLISH a top qos 0 id 0");
+    mqtt.expect("PUBLISH a top qos 0 id 0");
+    let large = "x".repeat(500_000);
+    mqtt.publish("a/large", &large, (0, 0));
+    mqtt.expect(&format!("PUBLISH a/large {large} qos 0 id 0"));
+    mqtt.unsubscribe("a/#");
+    mqtt.publish("a/b", "unseen", (0, 0));
+    mqtt.expect_nothing();
+}
+
+fn clients_that_may_not_come_in_are_told_why(kind: Kind) {
+    let users = "authorization { user: u, pass: p }";
+    let server = Server::start(kind, users, "");
+    let check = |options: Options<'_>, answer: &str| {
+        let mut client = Client { stream: dial(&server.broker) };
+        client.send(&options.packet());
+        client.expect(answer);
+        if !answer.ends_with(" 0") {
+            client.expect("END");
+        }
+    };
+    let login = Some(("u", "p"));
+    check(Options { login, ..Options::new("c") }, "CONNACK 0 0");
+    check(Options { login, ..Options::new("") }, "CONNACK 0 0");
+    check(Options { login, ..Options::new("a/b") }, "CONNACK 0 0");
+    check(Options { login, ..Options::persistent("") }, "CONNACK 0 2");
+    check(Options { login, ..Options::new("a.b") }, "CONNACK 0 2");
+    check(Options { login: Some(("", "p")), ..Options::new("c") }, "CONNACK 0 4");
+    check(Options { login: Some(("u", "x")), ..Options::new("c") }, "CONNACK 0 5");
+    check(Options::new("c"), "CONNACK 0 5");
+    let mut later = Client { stream: dial(&server.broker) };
+    later.send(&packet(0x10, &[&text("MQTT"), &[5, 2, 0, 0][..], &text("c")].concat()));
+    later.expect("CONNACK 0 1");
+    later.expect("END");
+}
+
+fn broken_packets_end_the_connection(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    for broken in [
+        packet(0x30, &text("a/+")),
+        packet(0x30, &text("a b")),
+        packet(0x82, &[&[0, 1][..], &text(""), &[0]].concat()),
+        packet(0x36, &text("a")),
+        packet(0x10, &[]),
+        packet(0xf0, &[]),
+    ] {
+        let mut client = server.connect("c");
+        client.send(&broken);
+        client.expect("END");
+    }
+    let mut silent = Client { stream: dial(&server.broker) };
+    silent.send(&[0xc0, 0]);
+    silent.expect("END");
+}
+
+fn messages_wait_for_a_client_that_is_away(kind: Kind) {
+    let server = Server::start(kind, "ack_wait: \"1s\"", "");
+    let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
+    assert!(!was_there);
+    subscriber.subscribe("a/#", 1);
+    let mut publisher = server.connect("p");
+    publisher.publish("a/1", "one", (1, 1));
+    publisher.expect("PUBACK 1");
+    subscriber.expect("PUBLISH a/1 one qos 1 id 1");
+    subscriber.acknowledge(0x40, 1);
+    publisher.publish("a", "open", (1, 2));
+    publisher.expect("PUBACK 2");
+    subscriber.expect("PUBLISH a open qos 1 id 2");
+    subscriber.disconnect();
+    publisher.publish("a/2", "missed", (1, 3));
+    publisher.expect("PUBACK 3");
+    publisher.publish("a/2", "gone", (0, 0));
+    publisher.expect_nothing();
+    // On a busy machine the peer may not be done with the earlier connection, and then ends this one, too.
+    let back = poll(|| {
+        let (mut client, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
+        assert!(was_there);
+        let said = client.receive();
+        (said != "END").then_some((client, said))
+    });
+    let (mut subscriber, mut said) = back.unwrap();
+    // The order is not that of the peer, which waits before it sends the open one again. More may come again meanwhile.
+    let mut heard = BTreeSet::new();
+    loop {
+        assert!(said.ends_with(" again") || said.contains("missed"), "{said}");
+        heard.insert(said.trim_end_matches(" again").to_owned());
+        if heard.len() == 2 {
+            break;
+        }
+        said = subscriber.receive();
+    }
+    let wanted = ["PUBLISH a open qos 1 id 2", "PUBLISH a/2 missed qos 1 id 3"];
+    assert!(heard.iter().eq(wanted), "{heard:?}");
+    subscriber.acknowledge(0x40, 2);
+    subscriber.acknowledge(0x40, 3);
+    subscriber.disconnect();
+    let (_, was_there) = Client::resume(&server.broker, &Options::new("s"));
+    assert!(!was_there, "a client that wants a new session gets one");
+    let (_, was_there) = Client::resume(&server.broker, &Options::persistent("t"));
+    assert!(!was_there);
+}
+
+fn messages_of_qos_2_arrive_once(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut subscriber = server.connect("s");
+    subscriber.subscribe("a", 2);
+    let mut publisher = server.connect("p");
+    publisher.publish("a", "once", (2, 7));
+    publisher.expect("PUBREC 7");
+    publisher.publish_with(0x0c, "a", "once", 7);
+    publisher.expect("PUBREC 7");
+    publisher.acknowledge(0x62, 7);
+    publisher.expect("PUBCOMP 7");
+    publisher.acknowledge(0x62, 7);
+    publisher.expect("PUBCOMP 7");
+    subscriber.expect("PUBLISH a once qos 2 id 1");
+    subscriber.acknowledge(0x50, 1);
+    subscriber.expect("PUBREL 1");
+    subscriber.acknowledge(0x70, 1);
+    publisher.publish("a", "less", (1, 8));
+    publisher.expect("PUBACK 8");
+    subscriber.expect("PUBLISH a less qos 1 id 2");
+}
+
+fn those_who_subscribe_later_get_retained_messages(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut publisher = server.connect("p");
+    publisher.publish_with(3, "r/1", "old", 1);
+    publisher.expect("PUBACK 1");
+    publisher.publish_with(3, "r/1", "new", 2);
+    publisher.expect("PUBACK 2");
+    publisher.publish_with(3, "r/gone", "gone", 3);
+    publisher.expect("PUBACK 3");
+    publisher.publish_with(3, "r/gone", "", 4);
+    publisher.expect("PUBACK 4");
+    publisher.publish_with(1, "r", "top", 0);
+    // The peer keeps it a moment later.
+    let mut nats = server.nats();
+    let kept = poll(|| {
+        let info = nats.request("$JS.API.STREAM.INFO.$MQTT_rmsgs", "").text();
+        let info: Value = serde_json::from_str(&info).unwrap();
+        (info["state"]["messages"] == 2).then_some(())
+    });
+    assert!(kept.is_some());
+    let mut subscriber = server.connect("s");
+    subscriber.subscribe("r/#", 1);
+    let mut heard = [subscriber.receive(), subscriber.receive()];
+    heard.sort();
+    assert_eq!(heard, ["PUBLISH r top qos 0 id 0 retained", "PUBLISH r/1 new qos 1 id 1 retained"]);
+    subscriber.acknowledge(0x40, 1);
+    publisher.publish_with(3, "r/1", "live", 5);
+    publisher.expect("PUBACK 5");
+    subscriber.expect("PUBLISH r/1 live qos 1 id 2");
+}
+
+fn a_lost_client_leaves_its_will(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut watcher = server.connect("w");
+    watcher.subscribe("will/+", 1);
+    let options = |will| Options { will: Some(will), ..Options::new("c") };
+    let mut polite = Client::connect(&server.broker, &options(("will/1", "no", 1, false)));
+    polite.send(&[0xe0, 0]);
+    polite.expect("END");
+    drop(Client::connect(&server.broker, &options(("will/2", "yes", 1, true))));
+    watcher.expect("PUBLISH will/2 yes qos 1 id 1");
+    let mut late = server.connect("l");
+    late.subscribe("will/2", 0);
+    late.expect("PUBLISH will/2 yes qos 0 id 0 retained");
+}
+
+fn a_client_takes_its_session_over(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut first = Client::connect(&server.broker, &Options::persistent("c"));
+    first.subscribe("a", 1);
+    let (mut second, was_there) = Client::resume(&server.broker, &Options::persistent("c"));
+    assert!(was_there);
+    first.expect("END");
+    // Two devices with one name do not throw each other out in a loop.
+    let mut third = Client { stream: dial(&server.broker) };
+    third.send(&Options::persistent("c").packet());
+    third.expect("END");
+    second.publish("a", "still here", (1, 1));
+    let mut heard = [second.receive(), second.receive()];
+    heard.sort();
+    assert_eq!(heard, ["PUBACK 1", "PUBLISH a still here qos 1 id 1"]);
+}
+
+fn permissions_hold_in_subjects(kind: Kind) {
+    let users = "authorization { users: [ {user: a, password: p}, {user: u, password: p, permissions: { \
+                 publish: \"out.>\", subscribe: { allow: [\"in.>\", \"ok\", \"ok.>\"], deny: \"in.secret\" } }} ] }";
+    let server = Server::start(kind, "", &format!("max_sub_tokens: 3\n{users}"));
+    let login = |user| Options { login: Some((user, "p")), ..Options::new(user) };
+    let mut client = Client::connect(&server.broker, &login("u"));
+    let wants = |client: &mut Client, filter: &str, answer: &str| {
+        client.send(&packet(0x82, &[&[0, 1][..], &text(filter), &[1]].concat()));
+        client.expect(&format!("SUBACK 1 [{answer}]"));
+    };
+    wants(&mut client, "other", "128");
+    wants(&mut client, "in/#", "128");
+    wants(&mut client, "ok/#", "1");
+    wants(&mut client, "in/+", "1");
+    wants(&mut client, "$MQTT/sub/x", "128");
+    wants(&mut client, "in/+/1", "1");
+    wants(&mut client, "in/+/1/2", "128");
+    let mut all = Client::connect(&server.broker, &login("a"));
+    all.subscribe("#", 1);
+    // A message that it may not publish is acknowledged, and goes nowhere.
+    client.publish("forbidden", "x", (1, 5));
+    client.expect("PUBACK 5");
+    client.publish("out/1", "x", (1, 6));
+    client.expect("PUBACK 6");
+    all.expect("PUBLISH out/1 x qos 1 id 1");
+    all.publish("in/secret", "x", (1, 7));
+    all.publish("in/open", "x", (1, 8));
+    client.expect("PUBLISH in/open x qos 1 id 1");
+}
+
+fn acknowledged_messages_outlive_a_crash(kind: Kind) {
+    let mut server = Server::start(kind, "", "");
+    let mut subscriber = Client::connect(&server.broker, &Options::persistent("s"));
+    subscriber.subscribe("a", 2);
+    subscriber.disconnect();
+    let mut publisher = Client::connect(&server.broker, &Options::persistent("p"));
+    publisher.publish("a", "first", (1, 1));
+    publisher.expect("PUBACK 1");
+    publisher.publish("a", "second", (2, 2));
+    publisher.expect("PUBREC 2");
+    publisher.publish_with(3, "kept", "third", 3);
+    publisher.expect("PUBACK 3");
+    server.crash();
+    let (mut publisher, was_there) = Client::resume(&server.broker, &Options::persistent("p"));
+    assert!(was_there);
+    publisher.acknowledge(0x62, 2);
+    publisher.expect("PUBCOMP 2");
+    let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
+    assert!(was_there);
+    subscriber.expect("PUBLISH a first qos 1 id 1");
+    subscriber.expect("PUBLISH a second qos 2 id 2");
+    publisher.subscribe("kept", 1);
+    publisher.expect("PUBLISH kept third qos 1 id 1 retained");
+}
+
+fn a_subscription_has_as_many_open_messages_as_it_may(kind: Kind) {
+    let server = Server::start(kind, "max_ack_pending: 2", "");
+    let mut client = server.connect("c");
+    client.subscribe("a", 1);
+    let mut publisher = server.connect("p");
+    for id in 1..=3 {
+        publisher.publish("a", &id.to_string(), (1, id));
+        publisher.expect(&format!("PUBACK {id}"));
+    }
+    client.expect("PUBLISH a 1 qos 1 id 1");
+    client.expect("PUBLISH a 2 qos 1 id 2");
+    client.expect_nothing();
+    client.acknowledge(0x40, 1);
+    client.expect("PUBLISH a 3 qos 1 id 3");
+}
+
+fn qos_2_can_be_switched_off(kind: Kind) {
+    let options = "reject_qos2_publish: true, downgrade_qos2_subscribe: true";
+    let server = Server::start(kind, options, "");
+    let mut client = server.connect("c");
+    client.send(&packet(0x82, &[&[0, 1][..], &text("a"), &[2]].concat()));
+    client.expect("SUBACK 1 [1]");
+    client.publish("a", "x", (2, 1));
+    client.expect("END");
+    let mut other = Client { stream: dial(&server.broker) };
+    let will = Some(("a", "x", 2, false));
+    other.send(&Options { will, ..Options::new("o") }.packet());
+    other.expect("CONNACK 0 16");
+    other.expect("END");
+}
+
+fn clients_come_by_tls_and_by_websocket(kind: Kind) {
+    let authority = Authority::new();
+    let websocket = "websocket { listen: \"127.0.0.1:-1\", no_tls: true }";
+    let users = "authorization { users: [ {user: t, password: p, allowed_connection_types: [MQTT]}, \
+                 {user: w, password: p, allowed_connection_types: [MQTT_WS]} ] }";
+    let server = Server::start(kind, &authority.block(""), &format!("{websocket}\n{users}"));
+    let login = |user| Options { login: Some((user, "p")), ..Options::new("c") }.packet();
+    for (user, answer) in [("t", "CONNACK 0 0"), ("w", "CONNACK 0 5")] {
+        let mut client = Client { stream: secure(dial(&server.broker), &authority.client(None)) };
+        client.send(&login(user));
+        client.expect(answer);
+    }
+    let log = server.broker.log();
+    let (_, rest) = log.split_once("Listening for websocket clients on ws://").unwrap();
+    for (user, answer) in [("w", [0x20, 2, 0, 0]), ("t", [0x20, 2, 0, 5])] {
+        let mut stream = TcpStream::connect(rest.lines().next().unwrap().trim()).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let request = request("GET", "").replacen("GET /", "GET /mqtt", 1);
+        stream.write_all(request.as_bytes()).unwrap();
+        let mut accepted = Vec::new();
+        while !accepted.ends_with(b"\r\n\r\n") {
+            let mut byte = [0];
+            stream.read_exact(&mut byte).unwrap();
+            accepted.extend(byte);
+        }
+        let accepted = String::from_utf8(accepted).unwrap().to_lowercase();
+        assert!(accepted.contains("sec-websocket-protocol: mqtt"), "{accepted}");
+        let mut client = Client { stream };
+        client.send(&frame(0x82, &login(user)));
+        let mut heard = [0; 6];
+        client.stream.read_exact(&mut heard).unwrap();
+        assert_eq!(heard[..2], [0x82, 4], "a frame of four bytes");
+        assert_eq!(heard[2..], answer, "{user}");
+    }
+}
+
+fn monitoring_tells_who_speaks_mqtt(kind: Kind) {
+    let server = Server::start(kind, "max_ack_pending: 7, ack_wait: \"30s\"", "");
+    let _client = server.connect("c");
+    let _other = server.connect("d");
+    let get = |path| {
+        let stream = TcpStream::connect(server.broker.monitor_address()).unwrap();
+        http::get(stream, path).unwrap()
+    };
+    let found = get("/connz?mqtt_client=c");
+    let [one] = &found["connections"].as_array().unwrap()[..] else { panic!("{found}") };
+    assert_eq!((&one["type"], &one["mqtt_client"]), (&"mqtt".into(), &"c".into()));
+    let mqtt = &get("/varz")["mqtt"];
+    assert_eq!((&mqtt["host"], &mqtt["max_ack_pending"]), (&"127.0.0.1".into(), &7.into()));
+    assert_eq!(mqtt["ack_wait"], 30_000_000_000_u64);
+}
+
+fn a_silent_client_is_lost(kind: Kind) {
+    let server = Server::start(kind, "", "");
+    let mut client =
+        Client::connect(&server.broker, &Options { keep_alive: 1, ..Options::new("c") });
+    client.expect("END");
+}
+
+fn options_reach_the_consumers(kind: Kind) {
+    let options = "ack_wait: \"7s\", max_ack_pending: 5, consumer_memory_storage: true, \
+                   consumer_inactive_threshold: \"1h\"";
+    let server = Server::start(kind, options, "");
+    server.connect("c").subscribe("a", 1);
+    let mut client = Client::connect(&server.broker, &Options::persistent("d"));
+    client.subscribe("a", 1);
+    let mut nats = server.nats();
+    let list = nats.request("$JS.API.CONSUMER.LIST.$MQTT_msgs", "").text();
+    let list: Value = serde_json::from_str(&list).unwrap();
+    let config = &list["consumers"][0]["config"];
+    assert_eq!(config["ack_wait"], 7_000_000_000_u64, "{list}");
+    assert_eq!((&config["max_ack_pending"], &config["mem_storage"]), (&5.into(), &true.into()));
+    assert_eq!(config["inactive_threshold"], 3_600_000_000_000_u64);
+}
+
+fn clients_hear_no_more_when_streams_cannot_be_reached(kind: Kind) {
+    let refused = |text: &str, why: &str| {
+        let home = tempfile::tempdir().unwrap();
+        std::fs::write(home.path().join("server.conf"), format!("server_name: M\n{text}")).unwrap();
+        let broker = launch(kind, &home);
+        let mut client = Client { stream: dial(&broker) };
+        client.send(&Options::new("c").packet());
+        client.expect("END");
+        broker.await_log(why);
+    };
+    let cluster = "cluster { name: c, listen: \"127.0.0.1:-1\" }";
+    let mqtt = "mqtt { listen: \"127.0.0.1:-1\"";
+    refused(&format!("{mqtt}, js_api_timeout: \"100ms\" }}\n{cluster}"), "timeout");
+    let store = tempfile::tempdir().unwrap();
+    let jetstream = format!("jetstream {{ store_dir: {:?} }}", store.path());
+    let why = "replicas > 1 not supported in non-clustered mode";
+    refused(&format!("{mqtt}, stream_replicas: 3 }}\n{jetstream}"), why);
+    let accounts = "accounts { A { users: [ {user: a} ] } }\nno_auth_user: a";
+    let why = "JetStream not enabled for account";
+    refused(&format!("{mqtt} }}\n{jetstream}\n{accounts}"), why);
+    let system = format!("system_account: A\n{accounts}");
+    refused(&format!("{mqtt} }}\n{jetstream}\n{system}"), why);
+}
+
+fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
+    let users = "authorization { users: [ {user: a, password: p}, \
+                 {user: guest, password: p, permissions: { subscribe: \"open\" }} ] }";
+    let server = Server::start(kind, "no_auth_user: guest", users);
+    let mut client = server.connect("c");
+    client.subscribe("open", 0);
+    client.send(&packet(0x82, &[&[0, 1][..], &text("closed"), &[0]].concat()));
+    client.expect("SUBACK 1 [128]");
+}
+
+/// Streams that a session could have, damaged: they end their own connection at the most.
+#[test]
+fn whatever_clients_send_the_broker_serves_on() {
+    let server = Server::start(Kind::Ringmesh { shards: 2 }, "", "max_payload: 16K");
+    let mut random = fastrand::Rng::with_seed(11);
+    for number in 0..3_000 {
+        let id = format!("c{}", number % 7);
+        let will = Some(("w", "gone", 1, true));
+        let mut stream =
+            Options { will, keeps_session: number % 2 == 0, ..Options::new(&id) }.packet();
+        for _ in 0..random.usize(1..6) {
+            stream.extend(match random.u8(..6) {
+                0 => packet(0x82, &[&[0, 1][..], &text("a/#"), &[random.u8(..3)]].concat()),
+                1 => packet(0xa2, &[&[0, 2][..], &text("a/#")].concat()),
+                2 => packet(0x33, &[&text("a/b"), &[0, 3][..], b"kept"].concat()),
+                3 => packet(0x34, &[&text("a"), &[0, 4][..], b"once"].concat()),
+                4 => vec![*random.choice(&[0x40, 0x50, 0x62, 0x70]).unwrap(), 2, 0, random.u8(..8)],
+                _ => {
+                    packet(0x30, &[&text("a/c"), &vec![b'x'; random.usize(..20_000)][..]].concat())
+                }
+            });
+        }
+        for _ in 0..random.usize(..3) {
+            support::mutate(&mut stream, &mut random);
+        }
+        let mut socket = dial(&server.broker);
+        let written = socket.write_all(&stream);
+        if written.is_ok() && number % 3 > 0 && socket.shutdown(Shutdown::Write).is_ok() {
+            // Everything that it says is heard, and its end.
+            let _ = std::io::copy(&mut socket, &mut std::io::sink());
+        }
+    }
+    let mut client = server.connect("fine");
+    client.subscribe("still/here", 2);
+    client.publish("still/here", "yes", (1, 1));
+    let mut heard = [client.receive(), client.receive()];
+    heard.sort();
+    assert_eq!(heard, ["PUBACK 1", "PUBLISH still/here yes qos 1 id 1"]);
+    assert!(!server.broker.log().contains("panicked"), "{}", server.broker.log());
+}
+
+/// Data can move from one to the other.
+#[test]
+fn streams_are_those_of_nats_server() {
+    let [real, ours] = [Kind::NatsServer, Kind::Ringmesh { shards: 1 }].map(|kind| {
+        let server = Server::start(kind, "", "");
+        let mut client = Client::connect(&server.broker, &Options::persistent("c"));
+        client.subscribe("a/#", 2);
+        let mut nats = server.nats();
+        ["$MQTT_sess", "$MQTT_msgs", "$MQTT_rmsgs", "$MQTT_qos2in", "$MQTT_out"].map(|stream| {
+            let info = nats.request(&format!("$JS.API.STREAM.INFO.{stream}"), "").text();
+            let info: Value = serde_json::from_str(&info).unwrap();
+            let mut config = info["config"].clone();
+            config.as_object_mut().unwrap().remove("metadata");
+            config
+        })
+    });
+    assert_eq!(real, ours);
+}
+
+/// Options that are missing end the start with their place and a remedy.
+#[test]
+fn options_that_are_missing_are_refused_with_their_place() {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("server.conf");
+    std::fs::write(&path, "jetstream: true\nmqtt { port: 1883\n js_domain: x }\n").unwrap();
+    let output = Kind::Ringmesh { shards: 1 }.run(&["-c", path.to_str().unwrap()], home.path());
+    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    assert!(
+        !output.status.success() && said.contains(":3:") && said.contains("remove it"),
+        "{said}"
+    );
+}

@@ -1,0 +1,124 @@
+//! Packages, the root file system of the container image, and the service, each made and tried.
+
+use std::io::BufReader;
+use std::net::TcpStream;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use support::{Client, skipped};
+use support::{Kind, Log, root, wait_exit};
+
+const OURS: Kind = Kind::Ringmesh { shards: 1 };
+
+#[test]
+fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut package = Command::new(root().join("scripts/package"));
+    package.arg("--binary").arg(OURS.binary()).arg("--out").arg(dir.path());
+    let made = succeed(&mut package);
+    assert!(made.contains("SHA256SUMS"), "{made}");
+    succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dir.path()));
+    let tarball = find(dir.path(), ".tar.gz").expect("a tarball");
+    let entries = succeed(Command::new("tar").arg("-tf").arg(tarball));
+    for wanted in ["/ringmesh\n", "/LICENSE\n", "/packaging/ringmesh.service\n"] {
+        assert!(entries.contains(wanted), "{entries}");
+    }
+    let list = std::fs::read(find(dir.path(), ".cdx.json").expect("a list")).unwrap();
+    let list: serde_json::Value = serde_json::from_slice(&list).unwrap();
+    let has =
+        |name: &str| list["components"].as_array().unwrap().iter().any(|it| it["name"] == name);
+    assert!(has("tokio") && has("ringmesh-ring") && !has("proptest"));
+    match find(dir.path(), ".deb") {
+        Some(package) => {
+            let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
+            assert!(entries.contains("./usr/bin/ringmesh\n"), "{entries}");
+        }
+        None => skipped("the Debian package: dpkg-deb is not installed"),
+    }
+}
+
+#[test]
+fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
+    let dir = tempfile::tempdir().unwrap();
+    // The others must be able to enter it.
+    let image = dir.path().join("image");
+    succeed(Command::new(root().join("packaging/image-root")).arg(OURS.binary()).arg(&image));
+    add_libraries(&image);
+    // The runtime of the container adds this file.
+    std::fs::write(image.join("etc/hosts"), "127.0.0.1 localhost\n").unwrap();
+    succeed(Command::new("chmod").arg("755").arg(dir.path()));
+    let inside = || {
+        let mut command = Command::new("chroot");
+        command.arg("--userspec=1000:1000").arg(&image).stdin(Stdio::null());
+        command.env_clear().env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin");
+        command
+    };
+    if !inside().args(["/nats-server", "--version"]).output().is_ok_and(|it| it.status.success()) {
+        return skipped("the container image: chroot is not allowed here");
+    }
+    let mut command = inside();
+    command.args(["/usr/local/bin/nats-server", "--config", "/etc/nats/nats-server.conf"]);
+    command.args(["-a", "127.0.0.1", "-p", "-1", "-m", "-1", "-P", "/var/run/nats/nats.pid"]);
+    command.args(["--cluster", "nats://127.0.0.1:-1", "--routes", "nats://localhost:1"]);
+    let mut server = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let log = Log::follow(BufReader::new(server.stderr.take().unwrap()));
+    assert!(log.await_text("Server is ready"), "{}", log.text());
+    let text = log.text();
+    let port = text.split("client connections on 127.0.0.1:").nth(1).unwrap();
+    let port: u16 = port.lines().next().unwrap().parse().unwrap();
+    drop(Client::login(TcpStream::connect(("127.0.0.1", port)).unwrap(), ""));
+    // As the chart ends a server, with the name alone.
+    succeed(
+        inside().args(["nats-server", "-sl=term=/var/run/nats/nats.pid"]).env("PATH", PATH_INSIDE),
+    );
+    assert!(wait_exit(&mut server).is_some_and(|status| status.success()), "{}", log.text());
+    // Names are found: the route's address refuses, and is not unknown.
+    assert!(log.text().contains("dial tcp 127.0.0.1:1: connect"), "{}", log.text());
+}
+
+/// The search path of the image, and that of `chroot` itself.
+const PATH_INSIDE: &str = "/usr/local/bin:/:/usr/sbin:/usr/bin";
+
+/// A binary for tests is not static: its libraries go with it.
+fn add_libraries(image: &Path) {
+    let told = Command::new("ldd").arg(OURS.binary()).output().unwrap();
+    let told = String::from_utf8(told.stdout).unwrap();
+    for library in told.split_whitespace().filter(|word| word.starts_with('/')) {
+        let target = image.join(library.trim_start_matches('/'));
+        std::fs::create_dir_all(target.parent().unwrap()).unwrap();
+        std::fs::copy(library, target).unwrap();
+    }
+}
+
+#[test]
+fn the_service_is_what_systemd_takes_and_well_confined() {
+    let Ok(version) = Command::new("systemd-analyze").arg("--version").output() else {
+        return skipped("the service: systemd-analyze is not installed");
+    };
+    assert!(version.status.success());
+    let dir = tempfile::tempdir().unwrap();
+    let unit = dir.path().join("ringmesh.service");
+    let text = std::fs::read_to_string(root().join("packaging/ringmesh.service")).unwrap();
+    // The program must be there when the unit is looked at.
+    let program = OURS.binary().display().to_string();
+    std::fs::write(&unit, text.replace("/usr/bin/ringmesh", &program)).unwrap();
+    let verified = Command::new("systemd-analyze").arg("verify").arg(&unit).output().unwrap();
+    assert_eq!(String::from_utf8_lossy(&verified.stderr), "", "{}", verified.status);
+    // The threshold is in tenths: up to 2.0 of 10 is what systemd calls OK.
+    let mut security = Command::new("systemd-analyze");
+    succeed(security.args(["security", "--offline=true", "--threshold=20"]).arg(&unit));
+}
+
+fn find(dir: &Path, end: &str) -> Option<PathBuf> {
+    let mut files = dir.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    files.find(|path| path.to_string_lossy().ends_with(end))
+}
+
+/// Runs a command that must go well, and returns what it prints.
+#[track_caller]
+fn succeed(command: &mut Command) -> String {
+    let Output { status, stdout, stderr } = command.output().unwrap();
+    let (stdout, stderr) = (String::from_utf8(stdout).unwrap(), String::from_utf8_lossy(&stderr));
+    assert!(status.success(), "{command:?}: {status}\n{stdout}{stderr}");
+    stdout
+}

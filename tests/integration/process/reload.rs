@@ -1,0 +1,179 @@
+//! A running server reads its configuration again.
+
+use super::{Client, on_each_broker, text};
+use support::{Broker, Kind};
+
+#[test]
+fn a_reload_needs_a_file() {
+    on_each_broker(|kind| {
+        let broker = Broker::start(kind, &[] as &[&str]);
+        broker.signal("HUP");
+        broker.await_log(
+            "[ERR] Failed to reload server configuration: can only reload config when a file is \
+             provided using -c or --config",
+        );
+    });
+}
+
+#[test]
+fn a_reload_acts_or_is_refused_whole() {
+    on_each_broker(|kind| {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        let write = |config: &str| std::fs::write(&path, config).unwrap();
+        write("max_payload: 100\n");
+        let broker = Broker::start(kind, &[text("-c"), text(&path)]);
+        let mut client = Client::connect(broker.port);
+
+        write("max_payload: 200\nmax_subscriptions: 5\n");
+        broker.signal("HUP");
+        broker.await_log(
+            "[ERR] Failed to reload server configuration: config reload not supported for \
+             MaxSubs: old=0, new=5",
+        );
+        write("max_payload: 200\nnonsense: 1\n");
+        broker.signal("HUP");
+        broker.await_log("x.conf:2:1: unknown field \"nonsense\"");
+        client.say("PUB a 50\r\n");
+        client.say(&format!("{}\r\nPING\r\n", "x".repeat(50)));
+        client.hear("PONG\r\n");
+
+        write("max_payload: 40\n");
+        broker.signal("HUP");
+        broker.await_log("[INF] Reloaded: max_payload = 40");
+        broker.await_log("[INF] Reloaded server configuration (sha256:");
+        client.say("PUB a 50\r\n");
+        client.hear("-ERR 'Maximum Payload Violation'\r\n");
+    });
+}
+
+#[test]
+fn a_reload_that_removes_a_user_or_changes_its_password_closes_it() {
+    on_each_broker(|kind| {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.conf");
+        let users = |list: &str| {
+            std::fs::write(&path, format!("authorization {{ users: [ {list} ] }}\n")).unwrap();
+        };
+        users("{user: ann, pass: a}, {user: bob, pass: b}");
+        let broker = Broker::start(kind, &[text("-c"), text(&path)]);
+        let mut ann = Client::connect(broker.port);
+        ann.say("CONNECT {\"verbose\":false,\"user\":\"ann\",\"pass\":\"a\"}\r\nPING\r\n");
+        ann.hear("PONG\r\n");
+        let mut bob = Client::connect(broker.port);
+        bob.say("CONNECT {\"verbose\":false,\"user\":\"bob\",\"pass\":\"b\"}\r\nPING\r\n");
+        bob.hear("PONG\r\n");
+
+        users("{user: ann, pass: a}");
+        broker.signal("HUP");
+        bob.hear_silent_end();
+        ann.say("PING\r\n");
+        ann.hear("PONG\r\n");
+        broker.await_log("[INF] Reloaded: authorization users");
+
+        users("{user: ann, pass: changed}");
+        broker.signal("HUP");
+        ann.hear("-ERR 'Authorization Violation'\r\n");
+        ann.hear_end();
+    });
+}
+
+#[test]
+#[expect(clippy::print_stderr, reason = "a failure shows the case")]
+fn a_reload_keeps_who_still_has_the_right_credentials() {
+    let named = ",\"user\":\"u\",\"pass\":\"p\"";
+    let token = ",\"auth_token\":\"t\"";
+    let user = |password: &str| format!("[ {{user: u, password: \"{password}\"}} ]");
+    let users = |password: &str| format!("authorization {{ users: {} }}", user(password));
+    let account = |name: &str, password: &str| {
+        format!("accounts {{ {name}: {{ users: {} }} }}", user(password))
+    };
+    let by_token = |token: &str| format!("authorization {{ token: \"{token}\" }}");
+    let open = || "max_payload: 1000".to_owned();
+    let single = || "authorization { user: u, password: p }".to_owned();
+    let anonymous = |config: String| format!("{config}\nno_auth_user: u");
+    let (stays, leaves, refused) = (After::Stays, After::Leaves, After::Refused);
+    let cases = [
+        (open(), by_token("t"), token, stays),
+        (open(), by_token("x"), token, refused),
+        (open(), users("p"), named, stays),
+        (open(), users("q"), named, refused),
+        (open(), users("p"), "", refused),
+        (open(), single(), named, leaves),
+        (open(), account("A", "p"), named, leaves),
+        (single(), users("p"), named, stays),
+        (single(), open(), named, leaves),
+        (users("p"), users(P_HASH), named, stays),
+        (users("p"), users(T_HASH), named, refused),
+        (users(P_HASH), users("p"), named, stays),
+        (users("p"), open(), named, leaves),
+        (users("p"), single(), named, stays),
+        (by_token("t"), by_token(T_HASH), token, stays),
+        (by_token("t"), by_token(P_HASH), token, refused),
+        (by_token(T_HASH), by_token("t"), token, stays),
+        (by_token("t"), open(), token, stays),
+        (account("A", "p"), account("A", P_HASH), named, stays),
+        (account("A", P_HASH), account("A", "p"), named, stays),
+        (account("A", "p"), account("B", "p"), named, leaves),
+        (account("A", "p"), open(), named, leaves),
+        (anonymous(account("A", "p")), anonymous(account("A", P_HASH)), "", stays),
+        (anonymous(account("A", "p")), anonymous(account("A", "q")), "", refused),
+        (anonymous(account("A", "p")), anonymous(account("B", "p")), "", leaves),
+    ];
+    on_each_broker(|kind| {
+        for (before, after, credentials, expected) in &cases {
+            eprintln!("{kind}: {before} to {after} with {credentials:?}");
+            reload_with_a_client(kind, [before, after], credentials, *expected);
+        }
+    });
+}
+
+/// The hashes of `p` and `t`, which cost little.
+const P_HASH: &str = "$2b$04$abcdefghijklmnopqrstuudMegMbPN37MbpdEfAtP66w1z0RBCtLG";
+const T_HASH: &str = "$2b$04$abcdefghijklmnopqrstuueS/Ms9iFHHLj0u1TUrroHJNenyIHvcm";
+
+/// The fate of a client when a reload comes.
+#[derive(Clone, Copy)]
+enum After {
+    Stays,
+    /// It is closed without a word.
+    Leaves,
+    Refused,
+}
+
+fn reload_with_a_client(
+    kind: Kind,
+    [before, after]: [&str; 2],
+    credentials: &str,
+    expected: After,
+) {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("x.conf");
+    std::fs::write(&path, before).unwrap();
+    let broker = Broker::start(kind, &[text("-c"), text(&path), "-D".to_owned()]);
+    let mut client = Client::connect(broker.port);
+    client.say(&format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
+    client.hear("PONG\r\n");
+    std::fs::write(&path, after).unwrap();
+    broker.signal("HUP");
+    broker.await_log("[INF] Reloaded server configuration (sha256:");
+    match expected {
+        After::Stays => {
+            // A log-in that needs a hash comes behind the hash that the reload needs.
+            let mut next = Client::connect(broker.port);
+            next.say(&format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
+            next.hear_either("PONG\r\n", "-ERR");
+            client.say("PING\r\n");
+            client.hear("PONG\r\n");
+        }
+        After::Leaves => {
+            client.hear_silent_end();
+            broker.await_log("Client connection closed: Client Closed");
+        }
+        After::Refused => {
+            client.hear("-ERR 'Authorization Violation'\r\n");
+            client.hear_silent_end();
+            broker.await_log("Client connection closed: Authentication Failure");
+        }
+    }
+}

@@ -1,0 +1,90 @@
+//! Hosts that forbid system calls, or do not know them: containers and older kernels.
+//!
+//! A test puts a filter on its own thread, which all that it starts inherits.
+
+use std::path::Path;
+
+use support::{Broker, Kind};
+
+const OURS: Kind = Kind::Ringmesh { shards: 1 };
+/// The three calls of io_uring.
+const IO_URING: (u32, u32) = (425, 427);
+/// The first call that came after Linux 4.18; earlier ones have lower numbers.
+const AFTER_4_18: (u32, u32) = (424, u32::MAX);
+
+#[test]
+fn every_transcript_passes_where_io_uring_is_forbidden() {
+    refuse(IO_URING, libc::EPERM);
+    crate::protocol::runner::play_all(OURS, "");
+}
+
+#[test]
+fn a_broker_says_once_that_it_uses_epoll_and_why() {
+    refuse(IO_URING, libc::EPERM);
+    let broker = Broker::start::<&str>(OURS, &["-m", "-1"]);
+    let log = broker.log();
+    let lines: Vec<_> = log.lines().filter(|line| line.contains("epoll")).collect();
+    assert_eq!(lines.len(), 1, "{log}");
+    let why = "Using epoll for sockets: a seccomp profile forbids io_uring";
+    assert!(lines[0].contains(why), "{log}");
+    assert!(!log.contains("[WRN]") && !log.contains("[ERR]"), "{log}");
+}
+
+#[test]
+fn a_broker_that_must_use_io_uring_does_not_start_without() {
+    refuse(IO_URING, libc::EPERM);
+    let ended = support::run(&OURS.binary(), &["-p", "-1", "--io", "uring"], Path::new("."));
+    let log = String::from_utf8(ended.stderr).unwrap();
+    assert_eq!(ended.status.code(), Some(1), "{log}");
+    assert!(log.contains("io: uring does not work here: a seccomp profile forbids"), "{log}");
+}
+
+#[test]
+fn the_doctor_names_a_filter_and_its_remedy() {
+    let examine = || {
+        let ended = support::run(&OURS.binary(), &["--doctor"], Path::new("."));
+        assert_eq!(ended.status.code(), Some(0));
+        String::from_utf8(ended.stdout).unwrap()
+    };
+    let free = examine();
+    assert!(free.contains("allows io_uring") && free.ends_with("can serve here.\n"), "{free}");
+    refuse(IO_URING, libc::EPERM);
+    let filtered = examine();
+    assert!(filtered.contains("so epoll serves") && filtered.contains("seccomp="), "{filtered}");
+    assert!(filtered.ends_with("can serve here.\n"), "{filtered}");
+}
+
+#[test]
+fn the_system_calls_of_linux_4_18_are_enough() {
+    refuse(AFTER_4_18, libc::ENOSYS);
+    crate::protocol::runner::play_all(OURS, "queues");
+    let ended = support::run(&OURS.binary(), &["--doctor"], Path::new("."));
+    assert_eq!(ended.status.code(), Some(0));
+}
+
+/// Lets system calls of these numbers fail, for this thread and all that it starts.
+fn refuse((first, last): (u32, u32), errno: i32) {
+    let step = |code: u32, jt: u8, jf: u8, k: u32| libc::sock_filter {
+        code: u16::try_from(code).unwrap(),
+        jt,
+        jf,
+        k,
+    };
+    let mut steps = [
+        // The number of the call is the first word.
+        step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, 0),
+        step(libc::BPF_JMP | libc::BPF_JGE | libc::BPF_K, 0, 2, first),
+        step(libc::BPF_JMP | libc::BPF_JGT | libc::BPF_K, 1, 0, last),
+        step(libc::BPF_RET | libc::BPF_K, 0, 0, libc::SECCOMP_RET_ERRNO | errno.cast_unsigned()),
+        step(libc::BPF_RET | libc::BPF_K, 0, 0, libc::SECCOMP_RET_ALLOW),
+    ];
+    let len = u16::try_from(steps.len()).unwrap();
+    let program = libc::sock_fprog { len, filter: steps.as_mut_ptr() };
+    // SAFETY: takes plain numbers.
+    let promised = unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) };
+    assert_eq!(promised, 0);
+    // SAFETY: the kernel copies the program, which outlives the call.
+    let set =
+        unsafe { libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) };
+    assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
+}

@@ -1,0 +1,278 @@
+//! Clients that come by WebSocket, on the real nats-server first and then on Ringmesh.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use support::tls::{Authority, secure};
+use support::websocket::{WebSocket, ask, deflated, frame};
+use support::{Broker, Kind, TIMEOUT, on_each_kind};
+
+on_each_kind! {
+    a_client_talks_in_frames
+    compressed_clients_get_compressed_answers
+    messages_that_compress_well_may_come_all_at_once
+    a_request_that_is_no_handshake_may_be_followed_by_one
+    cookies_log_in
+    a_last_frame_says_why
+    monitoring_tells_who_came_by_websocket
+    websockets_go_through_tls
+    clients_may_have_credentials_of_their_own
+    clients_without_credentials_may_be_another_user_here
+    pings_come_as_often_as_the_block_says
+    clients_are_told_where_else_they_can_connect
+    the_log_names_the_client_behind_a_proxy
+}
+
+type Client = WebSocket<TcpStream>;
+
+fn start(kind: Kind, inside: &str, behind: &str) -> (Broker, tempfile::TempDir) {
+    let home = tempfile::tempdir().unwrap();
+    let path = home.path().join("server.conf");
+    let text =
+        format!("websocket {{ listen: \"127.0.0.1:-1\", no_tls: true\n{inside}\n}}\n{behind}\n");
+    std::fs::write(&path, text).unwrap();
+    (Broker::start(kind, &["-c", path.to_str().unwrap()]), home)
+}
+
+fn dial(broker: &Broker) -> TcpStream {
+    let log = broker.log();
+    let (_, rest) = log.split_once("Listening for websocket clients on ").unwrap();
+    let (_, address) = rest.lines().next().unwrap().trim().split_once("://").unwrap();
+    let stream = TcpStream::connect(address).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    stream
+}
+
+fn connect(broker: &Broker, lines: &str) -> Client {
+    WebSocket::connect(dial(broker), lines)
+}
+
+fn a_client_talks_in_frames(kind: Kind) {
+    let (broker, _home) = start(kind, "", "");
+    let mut client = connect(&broker, "");
+    let info = client.await_text("\r\n");
+    assert!(info.starts_with("INFO {") && !info.contains("tls_required"), "{info}");
+    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPI");
+    client.say(0x81, b"NG\r\n");
+    client.await_text("PONG\r\n");
+    // A large message in three frames, with a ping between them.
+    let body = "x".repeat(100_000);
+    client.say(0x02, format!("PUB a {}\r\n", body.len()).as_bytes());
+    client.say(0x00, &body.as_bytes()[..50_000]);
+    client.say(0x89, b"still there?");
+    client.say(0x80, format!("{}\r\n", &body[50_000..]).as_bytes());
+    assert_eq!(client.await_text("still there?"), "still there?");
+    assert!(client.await_text(&format!("{body}\r\n")).starts_with("MSG a 1 100000\r\n"));
+    // From there to a client that comes by TCP, and its farewell is answered in kind.
+    let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    plain.write_all(b"CONNECT {}\r\nPUB a 2\r\nhi\r\n").unwrap();
+    client.await_text("MSG a 1 2\r\nhi\r\n");
+    client.say(0x88, &[3, 232, b'b', b'y', b'e']);
+    while client.read_frame() {}
+    assert_eq!(client.end, Some((1000, "bye".to_owned())));
+}
+
+fn compressed_clients_get_compressed_answers(kind: Kind) {
+    let (broker, _home) = start(kind, "compression: true", "");
+    let mut client = connect(
+        &broker,
+        "Sec-WebSocket-Extensions: permessage-deflate; client_max_window_bits\r\n",
+    );
+    client.await_text("\r\n");
+    assert!(client.was_compressed);
+    let body = "abc".repeat(30_000);
+    let text =
+        format!("CONNECT {{\"verbose\":false}}\r\nSUB a 1\r\nPUB a {}\r\n{body}\r\n", body.len());
+    client.say(0xc2, &deflated(text.as_bytes()));
+    client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
+}
+
+fn messages_that_compress_well_may_come_all_at_once(kind: Kind) {
+    let (broker, _home) = start(kind, "compression: true", "");
+    let mut client = connect(&broker, "Sec-WebSocket-Extensions: permessage-deflate\r\n");
+    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    let body = "x".repeat(100_000);
+    let message = deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes());
+    client.stream.write_all(&frame(0xc2, &message).repeat(100)).unwrap();
+    for _ in 0..100 {
+        client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
+    }
+}
+
+fn a_request_that_is_no_handshake_may_be_followed_by_one(kind: Kind) {
+    let (broker, _home) = start(kind, "allowed_origins: [\"http://a.test\"]", "");
+    let mut stream = dial(&broker);
+    for (method, lines, answer) in [
+        ("POST", "", "HTTP/1.1 405 Method Not Allowed"),
+        ("GET", "Origin: http://b.test\r\n", "HTTP/1.1 403 Forbidden"),
+    ] {
+        assert!(ask(&mut stream, method, lines).starts_with(answer), "{answer}");
+        let mut body = vec![0; answer.len() - "HTTP/1.1 405 ".len() + 1];
+        stream.read_exact(&mut body).unwrap();
+    }
+    let answer = ask(&mut stream, "GET", "Origin: http://A.test\r\n");
+    assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    broker.await_log("websocket handshake error: request method must be GET");
+}
+
+const USERS: &str = "authorization { users: [ { user: ann, password: secret } ] }";
+
+fn cookies_log_in(kind: Kind) {
+    let (broker, _home) = start(kind, "user_cookie: u, pass_cookie: p", USERS);
+    let mut client = connect(&broker, "Cookie: u=ann; p=secret\r\n");
+    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    assert!(!broker.log().contains("secret"));
+}
+
+fn a_last_frame_says_why(kind: Kind) {
+    let (broker, _home) = start(kind, "", USERS);
+    let mut client = connect(&broker, "");
+    client.say(0x82, b"CONNECT {\"user\":\"bob\"}\r\nPING\r\n");
+    client.await_text("-ERR 'Authorization Violation'\r\n");
+    while client.read_frame() {}
+    assert_eq!(client.end, Some((1008, "Authentication Failure".to_owned())));
+}
+
+fn monitoring_tells_who_came_by_websocket(kind: Kind) {
+    let (broker, _home) = start(kind, "compression: true", "http: \"127.0.0.1:-1\"");
+    let mut client = connect(&broker, "");
+    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    let ask = |path: &str| broker.monitor(path);
+    assert_eq!(ask("/connz")["connections"][0]["type"], "websocket");
+    let websocket = &ask("/varz")["websocket"];
+    assert_eq!((&websocket["no_tls"], &websocket["compression"]), (&true.into(), &true.into()));
+    assert_eq!(websocket["host"], "127.0.0.1");
+}
+
+fn websockets_go_through_tls(kind: Kind) {
+    let authority = Authority::new();
+    authority.sign("ann", Vec::new());
+    let path = authority.path("server.conf");
+    let users = "authorization { users: [ { user: \"CN=ann\" }, { user: bob, password: p } ] }";
+    let block = authority.block("verify_and_map: true");
+    std::fs::write(
+        &path,
+        format!("websocket {{ listen: \"127.0.0.1:-1\", compression: true\n{block} }}\n{users}"),
+    )
+    .unwrap();
+    let broker = Broker::start(kind, &["-c", path.to_str().unwrap()]);
+    broker.await_log("Listening for websocket clients on wss://");
+    let enter = |shows: Option<&str>, lines: &str| {
+        WebSocket::connect(secure(dial(&broker), &authority.client(shows)), lines)
+    };
+    let mut client = enter(Some("ann"), "Sec-WebSocket-Extensions: permessage-deflate\r\n");
+    let info = client.await_text("\r\n");
+    assert!(info.contains("\"tls_required\":true"), "{info}");
+    client.say(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nSUB a 1\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    let body = "abc".repeat(100_000);
+    client.say(0xc2, &deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes()));
+    client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
+    // A user that a certificate stands for has no password, and so cannot come without one.
+    let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    plain.write_all(b"CONNECT {\"user\":\"CN=ann\"}\r\nPING\r\n").unwrap();
+    let mut said = String::new();
+    plain.read_to_string(&mut said).unwrap();
+    assert!(said.ends_with("-ERR 'Authorization Violation'\r\n"), "{said}");
+}
+
+/// The answer to a CONNECT with these fields: an error, or nothing.
+fn log_in(stream: &mut (impl Read + Write), fields: &str) -> String {
+    write!(stream, "CONNECT {{\"verbose\":false{fields}}}\r\nPING\r\n").unwrap();
+    let mut said = Vec::new();
+    while !said.ends_with(b"PONG\r\n") && !said.ends_with(b"Violation'\r\n") {
+        let mut byte = [0];
+        stream.read_exact(&mut byte).unwrap();
+        said.extend(byte);
+    }
+    let said = String::from_utf8(said).unwrap();
+    let lines = said.lines().filter(|line| !line.starts_with("INFO ") && *line != "PONG");
+    lines.collect()
+}
+
+const REFUSED: &str = "-ERR 'Authorization Violation'";
+
+fn clients_may_have_credentials_of_their_own(kind: Kind) {
+    for (own, servers, by_websocket, by_tcp) in [
+        ("token: t", "", ",\"auth_token\":\"t\"", ""),
+        (
+            "user: u, password: p",
+            "token: s",
+            ",\"user\":\"u\",\"pass\":\"p\"",
+            ",\"auth_token\":\"s\"",
+        ),
+    ] {
+        let (broker, _home) = start(
+            kind,
+            &format!("authorization {{ {own}, timeout: 3 }}"),
+            &format!("authorization {{ {servers} }}"),
+        );
+        let tcp = || TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+        assert_eq!(log_in(&mut tcp(), by_tcp), "", "{own}");
+        assert_eq!(log_in(&mut connect(&broker, ""), by_websocket), "", "{own}");
+        assert_eq!(log_in(&mut connect(&broker, ""), by_tcp), REFUSED, "{own}");
+        let mut client = connect(&broker, "");
+        assert!(client.await_text("\r\n").contains("\"auth_required\":true"));
+    }
+}
+
+fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
+    let users = "authorization { users: [ { user: page, password: p, permissions: { publish: a } }, \
+                 { user: ann, password: p } ] }";
+    let (broker, _home) = start(kind, "no_auth_user: page", users);
+    let mut client = connect(&broker, "");
+    assert_eq!(log_in(&mut client, ""), "");
+    client.say(0x82, b"PUB b 0\r\n\r\n");
+    client.await_text("-ERR 'Permissions Violation for Publish to \"b\"'\r\n");
+    let mut tcp = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
+    assert_eq!(log_in(&mut tcp, ""), REFUSED, "it holds for WebSockets only");
+}
+
+fn pings_come_as_often_as_the_block_says(kind: Kind) {
+    let (broker, _home) = start(kind, "ping_interval: \"100ms\"", "");
+    let mut client = connect(&broker, "");
+    client.say(0x82, b"CONNECT {\"verbose\":false}\r\n");
+    for _ in 0..3 {
+        client.await_text("PING\r\n");
+        client.say(0x82, b"PONG\r\n");
+    }
+}
+
+fn clients_are_told_where_else_they_can_connect(kind: Kind) {
+    let cluster = |routes: &str| {
+        format!("cluster {{ name: c, listen: \"127.0.0.1:-1\", routes: [{routes}] }}")
+    };
+    let (one, _home) = start(kind, "", &cluster(""));
+    let mut client = connect(&one, "");
+    client.say(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    let log = one.log();
+    let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
+    let (other, _home) =
+        start(kind, "", &cluster(&format!("\"nats://{}\"", rest.lines().next().unwrap())));
+    let mut urls = [&one, &other].map(|broker| dial(broker).peer_addr().unwrap().to_string());
+    urls.sort();
+    let told = loop {
+        let info = client.await_text("\r\n");
+        if let Some((_, rest)) = info.split_once("\"connect_urls\":[") {
+            break rest.split(']').next().unwrap().replace('"', "");
+        }
+    };
+    let mut told: Vec<_> = told.split(',').collect();
+    told.sort_unstable();
+    assert_eq!(told, urls);
+}
+
+fn the_log_names_the_client_behind_a_proxy(kind: Kind) {
+    let (broker, _home) = start(kind, "", USERS);
+    // A list of addresses says nothing.
+    for address in ["192.0.2.8, 192.0.2.9", "192.0.2.7"] {
+        let mut client = connect(&broker, &format!("X-Forwarded-For: {address}\r\n"));
+        assert_eq!(log_in(&mut client, ",\"user\":\"x\""), REFUSED);
+    }
+    broker.await_log("192.0.2.7/127.0.0.1:");
+    assert!(!broker.log().contains("192.0.2.8"));
+}

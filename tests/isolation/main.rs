@@ -1,0 +1,6 @@
+//! Security tests: an account or an unauthenticated peer cannot read, modify or disrupt what
+//! belongs to another. They run against Ringmesh only.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod accounts;

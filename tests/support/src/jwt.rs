@@ -1,0 +1,141 @@
+//! Builders for operator, account and user JWTs.
+
+use std::path::Path;
+
+use data_encoding::BASE64URL_NOPAD;
+use nkeys::{KeyPair, KeyPairType};
+use serde_json::{Value, json};
+
+/// An operator with its accounts.
+pub struct Operator {
+    pub operator: KeyPair,
+    pub system: KeyPair,
+    pub account: KeyPair,
+    /// Signs users of the account.
+    pub signer: KeyPair,
+    /// The same, and says what they may do.
+    pub scope: KeyPair,
+    pub user: KeyPair,
+}
+
+impl Operator {
+    pub fn new() -> Self {
+        Self {
+            operator: key(KeyPairType::Operator, 1),
+            system: key(KeyPairType::Account, 2),
+            account: key(KeyPairType::Account, 3),
+            signer: key(KeyPairType::Account, 4),
+            scope: key(KeyPairType::Account, 5),
+            user: key(KeyPairType::User, 6),
+        }
+    }
+
+    /// The configuration, as `nsc generate config --mem-resolver` writes it.
+    pub fn config(&self, accounts: &[(&KeyPair, String)]) -> String {
+        let system = self.system.public_key();
+        let claims = json!({"type": "operator", "version": 2, "system_account": system});
+        let operator = jwt(&self.operator, &self.operator, "O", &json!({}), &claims);
+        let own = self.account_jwt(&self.system, "SYS", &json!({}));
+        let mut config = format!(
+            "// Operator \"O\"\noperator: {operator}\n\nsystem_account: {system}\n\n\
+             resolver: MEMORY\n\nresolver_preload: {{\n  // Account \"SYS\"\n  {system}: {own}\n"
+        );
+        for (account, jwt) in accounts {
+            config.push_str(&format!("\n  {}: {jwt}\n", account.public_key()));
+        }
+        config + "\n}\n"
+    }
+
+    /// The configuration, as `nsc generate config --nats-resolver` writes it.
+    pub fn with_directory(&self, directory: &Path, interval: &str) -> String {
+        let resolver = format!(
+            "resolver {{\n type: full\n dir: {directory:?}\n allow_delete: false\n interval: \"{interval}\"\n timeout: \"1.9s\"\n}}"
+        );
+        self.config(&[]).replace("resolver: MEMORY", &resolver)
+    }
+
+    /// The JWT of an account without limits, but for these claims.
+    pub fn account_jwt(&self, account: &KeyPair, name: &str, claims: &Value) -> String {
+        self.account_until(account, name, 0, claims)
+    }
+
+    pub fn account_until(&self, account: &KeyPair, name: &str, end: i64, claims: &Value) -> String {
+        let mut all = json!({
+            "type": "account", "version": 2, "default_permissions": {"pub": {}, "sub": {}},
+            "limits": {"subs": -1, "data": -1, "payload": -1, "imports": -1, "exports": -1,
+                       "wildcards": true, "conn": -1, "leaf": -1},
+        });
+        merge(&mut all, claims);
+        let end = if end == 0 { json!({}) } else { json!({ "exp": end }) };
+        jwt(&self.operator, account, name, &end, &all)
+    }
+
+    /// The account with both of its signing keys.
+    pub fn usual_account(&self, claims: &Value) -> String {
+        let template = json!({
+            "pub": {"allow": ["{{name()}}.{{tag(team)}}.>"]}, "sub": {"deny": ["{{account-name()}}.x"]},
+            "subs": 2, "data": -1, "payload": 100, "allowed_connection_types": ["STANDARD"],
+        });
+        let scope = json!({
+            "kind": "user_scope", "key": self.scope.public_key(), "role": "r", "template": template,
+        });
+        let mut all = json!({
+            "signing_keys": [self.signer.public_key(), scope],
+            "default_permissions": {"pub": {"deny": "secret"}, "sub": {}},
+        });
+        all["default_permissions"]["pub"]["deny"] = json!(["secret"]);
+        merge(&mut all, claims);
+        self.account_jwt(&self.account, "Acme", &all)
+    }
+
+    /// A user's JWT with these standard claims and rights, signed by this key.
+    pub fn user_jwt(&self, signer: &KeyPair, standard: &Value, rights: &Value) -> String {
+        let mut all = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
+        if signer.public_key() == self.scope.public_key() {
+            all = json!({"type": "user", "version": 2});
+        }
+        if signer.public_key() != self.account.public_key() {
+            all["issuer_account"] = json!(self.account.public_key());
+        }
+        merge(&mut all, rights);
+        jwt(signer, &self.user, "ann", standard, &all)
+    }
+}
+
+pub fn key(kind: KeyPairType, number: u8) -> KeyPair {
+    KeyPair::new_from_raw(kind, [number; 32]).unwrap()
+}
+
+/// Puts fields into an object, and into objects in it.
+pub fn merge(into: &mut Value, from: &Value) {
+    for (key, value) in from.as_object().unwrap() {
+        match into.get_mut(key) {
+            Some(inner) if inner.is_object() && value.is_object() => merge(inner, value),
+            Some(_) | None => into[key] = value.clone(),
+        }
+    }
+}
+
+pub fn jwt(
+    issuer: &KeyPair,
+    subject: &KeyPair,
+    name: &str,
+    standard: &Value,
+    nats: &Value,
+) -> String {
+    let mut claims = json!({
+        "jti": "X", "iat": now() - 60, "iss": issuer.public_key(), "name": name,
+        "sub": subject.public_key(), "nats": nats,
+    });
+    merge(&mut claims, standard);
+    let encode = |value: &Value| BASE64URL_NOPAD.encode(value.to_string().as_bytes());
+    let signed =
+        format!("{}.{}", encode(&json!({"typ": "JWT", "alg": "ed25519-nkey"})), encode(&claims));
+    format!("{signed}.{}", BASE64URL_NOPAD.encode(&issuer.sign(signed.as_bytes()).unwrap()))
+}
+
+#[allow(clippy::disallowed_methods, reason = "JWTs end by the real clock")]
+pub fn now() -> i64 {
+    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
+    i64::try_from(now.as_secs()).unwrap()
+}

@@ -1,0 +1,89 @@
+//! Test support: server processes, clusters, protocol clients, certificates and JWTs.
+//!
+//! Start a [`Broker`] or a [`Cluster`] from configuration text and talk to it through a [`Client`].
+//! Helpers panic on failure. They wait for events (a log line, bytes, process exit) rather than for
+//! time; [`TIMEOUT`] only turns a hang into a failure.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+#![allow(missing_docs, reason = "accessors and fields of fixtures are self-explanatory")]
+
+mod broker;
+pub mod certificates;
+pub mod client;
+mod cluster;
+mod config;
+pub mod http;
+pub mod jwt;
+pub mod layout;
+mod matrix;
+pub mod mqtt;
+mod mutate;
+pub mod netns;
+pub mod node;
+pub mod ports;
+mod process;
+pub mod relay;
+pub mod soak;
+pub mod tls;
+mod tools;
+pub mod websocket;
+
+use std::io::Write;
+use std::time::{Duration, Instant};
+
+pub use broker::{Broker, Listener};
+pub use client::{Client, Event, Message, await_interest, credentials};
+pub use cluster::{Cluster, Plan};
+pub use layout::{Layout, on_each_layout};
+pub use matrix::{Kind, is_full, scaled};
+pub use mutate::mutate;
+pub use node::NodePlan;
+pub use process::{Log, run, send_signal, wait_exit};
+pub use tools::{nats_cli, nats_server, python, root, run_nats_py};
+
+/// Deadline for an event that must occur. Generous, so that a loaded machine does not reach it.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Calls `probe` until it returns `Some`; `None` after [`TIMEOUT`].
+pub fn poll<T>(mut probe: impl FnMut() -> Option<T>) -> Option<T> {
+    const INTERVAL: Duration = Duration::from_millis(5);
+    let start = now();
+    loop {
+        if let Some(value) = probe() {
+            return Some(value);
+        }
+        if now().duration_since(start) > TIMEOUT {
+            return None;
+        }
+        std::thread::park_timeout(INTERVAL);
+    }
+}
+
+/// Polls until `condition` holds; panics with `what` after [`TIMEOUT`].
+#[track_caller]
+pub fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    assert!(poll(|| condition().then_some(())).is_some(), "timed out waiting for: {what}");
+}
+
+/// The monotonic clock.
+#[expect(clippy::disallowed_methods, reason = "tests wait for real processes, in real time")]
+pub fn now() -> Instant {
+    Instant::now()
+}
+
+/// Reports what this machine cannot test. Bypasses output capture, for `scripts/test` to collect.
+pub fn skipped(what: &str) {
+    std::io::stderr().write_all(format!("\nSKIPPED {what}\n").as_bytes()).unwrap();
+}
+
+/// Prints a message, such as the seed to replay, if it is dropped during a panic.
+pub struct OnPanic<F: Fn() -> String>(pub F);
+
+impl<F: Fn() -> String> Drop for OnPanic<F> {
+    #[expect(clippy::print_stderr, reason = "context for a failed test")]
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("{}", (self.0)());
+        }
+    }
+}

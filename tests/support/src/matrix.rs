@@ -1,0 +1,105 @@
+//! The test matrix: which servers a scenario runs on, and how many iterations it gets.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Output, Stdio};
+
+use crate::{nats_server, run};
+
+/// Whether `RINGMESH_TEST_FULL` is set, as by `scripts/test --full`.
+pub fn is_full() -> bool {
+    std::env::var_os("RINGMESH_TEST_FULL").is_some()
+}
+
+/// `full` in a full run, otherwise `default`.
+pub fn scaled<T>(default: T, full: T) -> T {
+    if is_full() { full } else { default }
+}
+
+/// A server implementation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    /// The reference implementation.
+    NatsServer,
+    /// The server under test.
+    Ringmesh {
+        /// The value of `--shards`.
+        shards: u8,
+    },
+}
+
+impl Kind {
+    /// The smallest server that exercises cross-shard paths.
+    pub const DEFAULT: Self = Self::Ringmesh { shards: 2 };
+
+    /// The executable. `RINGMESH_BIN` overrides the one that Cargo built with the test.
+    pub fn binary(self) -> PathBuf {
+        if self == Self::NatsServer {
+            return nats_server();
+        }
+        let named = ["RINGMESH_BIN", "CARGO_BIN_EXE_ringmesh"].iter().find_map(std::env::var_os);
+        named.map(PathBuf::from).unwrap_or_else(|| {
+            let test = std::env::current_exe().unwrap();
+            let mut candidates = test.ancestors().map(|dir| dir.join("ringmesh"));
+            candidates.find(|path| path.is_file()).expect("no ringmesh binary: set RINGMESH_BIN")
+        })
+    }
+
+    /// A command that runs this server. `RINGMESH_IO` selects Ringmesh's I/O backend.
+    pub fn command(self) -> Command {
+        let mut command = Command::new(self.binary());
+        command.stdin(Stdio::null());
+        if let Self::Ringmesh { shards } = self {
+            command.args(["--shards", &shards.to_string()]);
+            if let Some(io) = std::env::var_os("RINGMESH_IO") {
+                command.arg("--io").arg(io);
+            }
+        }
+        command
+    }
+
+    /// Runs the executable to completion (`-t`, `-v`, invalid flags).
+    pub fn run(self, args: &[&str], dir: &Path) -> Output {
+        run(&self.binary(), args, dir)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::NatsServer => write!(f, "nats-server"),
+            Self::Ringmesh { shards } => write!(f, "ringmesh with {shards} shards"),
+        }
+    }
+}
+
+/// Turns each `fn(Kind)` into one test per kind. `scripts/test` skips the variants in `full::`
+/// unless it is given `--full`.
+#[macro_export]
+macro_rules! on_each_kind {
+    ($($test:ident)*) => {$(
+        mod $test {
+            #[test]
+            fn two_shards() {
+                super::$test($crate::Kind::DEFAULT);
+            }
+
+            mod full {
+                #[test]
+                fn nats_server() {
+                    super::super::$test($crate::Kind::NatsServer);
+                }
+
+                #[test]
+                fn one_shard() {
+                    super::super::$test($crate::Kind::Ringmesh { shards: 1 });
+                }
+
+                #[test]
+                fn four_shards() {
+                    super::super::$test($crate::Kind::Ringmesh { shards: 4 });
+                }
+            }
+        }
+    )*};
+}

@@ -1,0 +1,35 @@
+//! Ports that a node can leave and come back to.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::os::fd::OwnedFd;
+
+use rustix::net::{
+    AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt,
+};
+
+/// A loopback port that the system chose and that no other process is given.
+///
+/// A bound socket that does not listen lets a server listen beside it, and keeps the system from
+/// lending the port to outgoing connections while that server is down.
+pub struct Port {
+    pub number: u16,
+    _holder: OwnedFd,
+}
+
+impl Port {
+    pub fn reserve() -> Self {
+        let holder =
+            socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
+                .unwrap();
+        bind(&holder, &SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0)).unwrap();
+        // Only now may others share it: before, two holders might have been given the same one.
+        sockopt::set_socket_reuseaddr(&holder, true).unwrap();
+        let address = SocketAddr::try_from(getsockname(&holder).unwrap()).unwrap();
+        Self { number: address.port(), _holder: holder }
+    }
+
+    /// `host:port`, as configurations name it.
+    pub fn address(&self) -> String {
+        format!("127.0.0.1:{}", self.number)
+    }
+}

@@ -1,0 +1,82 @@
+//! Child processes and their logs.
+
+use std::io::BufRead;
+use std::path::Path;
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::{Arc, Condvar, Mutex};
+
+use crate::{TIMEOUT, poll};
+
+/// Runs a program until it ends by itself.
+///
+/// # Panics
+/// When it does not: who serves instead of ending would hold the test forever.
+pub fn run(program: &Path, args: &[&str], dir: &Path) -> Output {
+    let mut command = Command::new(program);
+    command.args(args).current_dir(dir).stdin(Stdio::null());
+    let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    if wait_exit(&mut child).is_none() {
+        let _ = child.kill();
+        panic!("{} {args:?} did not end by itself", program.display());
+    }
+    child.wait_with_output().unwrap()
+}
+
+/// Sends a signal to a process that a test started.
+pub fn send_signal(pid: u32, name: &str) {
+    let status = Command::new("sh").args(["-c", &format!("kill -{name} {pid}")]).status().unwrap();
+    assert!(status.success(), "cannot send {name} to {pid}");
+}
+
+/// Waits for a process to end by itself; `None` after [`TIMEOUT`].
+pub fn wait_exit(child: &mut Child) -> Option<ExitStatus> {
+    poll(|| child.try_wait().unwrap())
+}
+
+/// The text that a broker has written to its standard error.
+pub struct Log {
+    state: Mutex<LogState>,
+    grown: Condvar,
+}
+
+#[derive(Default)]
+struct LogState {
+    text: String,
+    ended: bool,
+}
+
+impl Log {
+    /// Reads on until the source ends, on a thread of its own.
+    pub fn follow(source: impl BufRead + Send + 'static) -> Arc<Self> {
+        let log = Arc::new(Self { state: Mutex::default(), grown: Condvar::new() });
+        let writer = Arc::clone(&log);
+        std::thread::spawn(move || {
+            for line in source.split(b'\n').map_while(Result::ok) {
+                writer.change(|state| {
+                    state.text.push_str(&String::from_utf8_lossy(&line));
+                    state.text.push('\n');
+                });
+            }
+            writer.change(|state| state.ended = true);
+        });
+        log
+    }
+
+    /// Everything logged so far.
+    pub fn text(&self) -> String {
+        self.state.lock().unwrap().text.clone()
+    }
+
+    fn change(&self, change: impl FnOnce(&mut LogState)) {
+        change(&mut self.state.lock().unwrap());
+        self.grown.notify_all();
+    }
+
+    /// Waits until the log contains `text`; false when it ends or [`TIMEOUT`] passes without.
+    pub fn await_text(&self, text: &str) -> bool {
+        let waiting = |state: &mut LogState| !state.ended && !state.text.contains(text);
+        let state = self.state.lock().unwrap();
+        let (state, _) = self.grown.wait_timeout_while(state, TIMEOUT, waiting).unwrap();
+        state.text.contains(text)
+    }
+}

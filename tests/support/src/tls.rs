@@ -1,0 +1,89 @@
+//! TLS for tests: an authority, what it signs, and clients that trust it.
+
+use std::net::TcpStream;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, SanType};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
+use tempfile::TempDir;
+
+/// A client's end of a connection.
+pub type TlsStream<S = TcpStream> = StreamOwned<ClientConnection, S>;
+
+/// An authority with a directory for what it signs. A certificate for a server on this machine is there from
+/// the beginning.
+pub struct Authority {
+    issuer: CertifiedIssuer<'static, KeyPair>,
+    pub home: TempDir,
+}
+
+impl Authority {
+    pub fn new() -> Self {
+        let home = tempfile::tempdir().unwrap();
+        let mut params = CertificateParams::new(Vec::new()).unwrap();
+        params.distinguished_name.push(DnType::CommonName, "authority");
+        params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        std::fs::write(home.path().join("ca.pem"), issuer.pem()).unwrap();
+        let authority = Self { issuer, home };
+        authority.sign("server", vec![SanType::IpAddress([127, 0, 0, 1].into())]);
+        authority
+    }
+
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.home.path().join(name)
+    }
+
+    /// Writes `name.pem` and `name.key`.
+    pub fn sign(&self, name: &str, names: Vec<SanType>) -> CertificateDer<'static> {
+        let key = KeyPair::generate().unwrap();
+        let mut params = CertificateParams::default();
+        params.distinguished_name = rcgen::DistinguishedName::new();
+        params.distinguished_name.push(DnType::CommonName, name);
+        params.subject_alt_names = names;
+        let certificate = params.signed_by(&key, &self.issuer).unwrap();
+        std::fs::write(self.path(&format!("{name}.pem")), certificate.pem()).unwrap();
+        std::fs::write(self.path(&format!("{name}.key")), key.serialize_pem()).unwrap();
+        certificate.der().clone()
+    }
+
+    /// A `tls` block with the server's certificate, this authority, and these lines.
+    pub fn block(&self, inside: &str) -> String {
+        let [cert, key, ca] = ["server.pem", "server.key", "ca.pem"].map(|name| self.path(name));
+        format!(
+            "tls {{\n cert_file: {cert:?}\n key_file: {key:?}\n ca_file: {ca:?}\n {inside}\n}}\n"
+        )
+    }
+
+    /// A client's trust and its certificate.
+    pub fn client(&self, shows: Option<&str>) -> Arc<ClientConfig> {
+        let mut roots = RootCertStore::empty();
+        roots.add(self.issuer.der().clone()).unwrap();
+        let provider = rustls::crypto::ring::default_provider();
+        let builder = ClientConfig::builder_with_provider(provider.into())
+            .with_safe_default_protocol_versions()
+            .unwrap()
+            .with_root_certificates(roots);
+        Arc::new(match shows {
+            None => builder.with_no_client_auth(),
+            Some(name) => {
+                let chain =
+                    CertificateDer::from_pem_file(self.path(&format!("{name}.pem"))).unwrap();
+                let key = PrivateKeyDer::from_pem_file(self.path(&format!("{name}.key"))).unwrap();
+                builder.with_client_auth_cert(vec![chain], key).unwrap()
+            }
+        })
+    }
+}
+
+/// Speaks TLS on a stream; the handshake begins with the first byte read or written.
+pub fn secure<S: std::io::Read + std::io::Write>(
+    stream: S,
+    config: &Arc<ClientConfig>,
+) -> TlsStream<S> {
+    let name = "127.0.0.1".try_into().unwrap();
+    StreamOwned::new(ClientConnection::new(Arc::clone(config), name).unwrap(), stream)
+}

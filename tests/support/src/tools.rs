@@ -1,0 +1,64 @@
+//! Tools that tests need and that are not Rust, made by `scripts/tools` on first use.
+
+use std::ffi::OsStr;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+use crate::Kind;
+
+/// The path of a tool, by the word that `scripts/tools` knows it by; `None` where it cannot be made.
+fn tool(name: &str) -> Option<PathBuf> {
+    let script = root().join("scripts/tools");
+    let output = Command::new(script).arg(name).stderr(Stdio::inherit()).output().unwrap();
+    let path = String::from_utf8(output.stdout).unwrap();
+    output.status.success().then(|| PathBuf::from(path.trim()))
+}
+
+/// The real nats-server, made by `scripts/tools` on first use.
+pub fn nats_server() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| tool("server").expect("scripts/tools makes nats-server")).clone()
+}
+
+/// A Python that has nats-py.
+pub fn python() -> PathBuf {
+    static PATH: OnceLock<PathBuf> = OnceLock::new();
+    PATH.get_or_init(|| tool("python").expect("scripts/tools makes a Python")).clone()
+}
+
+/// Runs modules or classes of `tests/data/python`, which start the broker themselves. `more` are variables that they read.
+///
+/// # Panics
+/// When one of their tests fails, or there is none.
+#[track_caller]
+pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
+    let mut broker = vec![kind.binary().to_str().unwrap().to_owned()];
+    if let Kind::Ringmesh { shards } = kind {
+        broker.extend(["--shards".to_owned(), shards.to_string()]);
+    }
+    let output = Command::new(python())
+        .args(["-W", "ignore::ResourceWarning", "-m", "unittest", "-v"])
+        .args(names)
+        .current_dir(root().join("tests/data/python"))
+        .env("BROKER", serde_json::to_string(&broker).unwrap())
+        .envs(more.iter().copied())
+        .env("PYTHONDONTWRITEBYTECODE", "1")
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    let report = [&output.stderr[..], &output.stdout].map(String::from_utf8_lossy).concat();
+    assert!(output.status.success(), "{kind}:\n{report}");
+    assert!(!report.contains("Ran 0 tests"), "{kind}: no Python test was found\n{report}");
+}
+
+/// The `nats` command line client; `None` where Go is not installed.
+pub fn nats_cli() -> Option<PathBuf> {
+    static PATH: OnceLock<Option<PathBuf>> = OnceLock::new();
+    PATH.get_or_init(|| tool("cli")).clone()
+}
+
+/// The checkout.
+pub fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(2).unwrap()
+}

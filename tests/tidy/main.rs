@@ -1,0 +1,394 @@
+//! Rules that no compiler holds: which module may know which, what the data plane may not touch,
+//! and what every file must or must not contain.
+
+#![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+mod dependencies;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The layers, low to high. A module imports its own layer or a lower one.
+const LAYERS: &[&[&str]] = &[
+    &["api", "close", "fields", "hist", "ids", "limits", "report", "stats", "subject", "work"],
+    &["proto", "transport"],
+    &["journal", "jwt", "outbound", "permissions", "replica", "slot_index", "sublist", "timer"],
+    &["account", "auth"],
+    &["session"],
+    &["router"],
+    &["jetstream"],
+    &["mailbox"],
+    &["engine"],
+    &["shard"],
+    &["cluster", "config", "doctor", "events", "files", "logging", "monitor", "signals"],
+    &["server"],
+    &["main"],
+];
+
+/// From this layer up a module belongs to the control plane.
+const CONTROL_PLANE: &str = "config";
+
+#[test]
+fn a_module_imports_its_own_layer_or_a_lower_one() {
+    let mut broken = Vec::new();
+    for (path, text) in sources() {
+        let module = top_module(&path);
+        let own = layer(&module).unwrap_or_else(|| panic!("{module} stands in no layer"));
+        for (number, used) in crate_paths(&text) {
+            // A path that names no module is an item of lib.rs, which has none but modules.
+            match layer(&used) {
+                Some(theirs) if theirs <= own => {}
+                Some(_) => {
+                    broken.push(format!("{}:{number}: {module} uses {used}", path.display()))
+                }
+                None => {
+                    broken.push(format!("{}:{number}: {used} stands in no layer", path.display()))
+                }
+            }
+        }
+    }
+    assert!(broken.is_empty(), "{}", broken.join("\n"));
+}
+
+#[test]
+fn no_two_modules_import_each_other() {
+    let mut imports = BTreeSet::new();
+    for (path, text) in sources() {
+        let module = top_module(&path);
+        for (_, used) in crate_paths(&text) {
+            imports.insert((module.clone(), used));
+        }
+    }
+    let is_mutual = |(one, other): &&(String, String)| {
+        one < other && imports.contains(&(other.clone(), one.clone()))
+    };
+    let mutual: Vec<_> = imports.iter().filter(is_mutual).collect();
+    assert!(mutual.is_empty(), "{mutual:?}");
+}
+
+/// A file that no `mod` names is not compiled, so its faults stay unseen.
+#[test]
+fn every_file_is_a_module() {
+    let files: BTreeMap<_, _> = rust_files().collect();
+    for path in files.keys().filter(|path| !path.ends_with("lib.rs") && !path.ends_with("main.rs"))
+    {
+        let module = if path.ends_with("mod.rs") { path.parent().unwrap() } else { path };
+        let name = module.file_stem().unwrap().to_string_lossy();
+        let above = module.parent().unwrap();
+        let mut parents = vec![above.with_extension("rs")];
+        parents.extend(["lib.rs", "main.rs", "mod.rs"].map(|parent| above.join(parent)));
+        let mut texts = parents.iter().filter_map(|parent| files.get(parent));
+        let names_it = |line: &str| line.ends_with(&format!("mod {name};"));
+        assert!(texts.any(|text| text.lines().any(names_it)), "no mod names {}", path.display());
+    }
+}
+
+/// Long functions and files are where readers get lost.
+#[test]
+fn functions_and_files_are_short() {
+    const FUNCTION_LINES_MAX: usize = 70;
+    const FILE_LINES_MAX: usize = 900;
+    for (path, text) in rust_files().filter(|(path, _)| is_production(path)) {
+        let lines = text.lines().count();
+        assert!(lines <= FILE_LINES_MAX, "{} has {lines} lines", path.display());
+        for (number, lines) in functions(&text) {
+            assert!(
+                lines <= FUNCTION_LINES_MAX,
+                "{}:{number}: a function of {lines} lines",
+                path.display()
+            );
+        }
+    }
+}
+
+#[test]
+fn a_function_is_measured_from_its_name_to_its_end() {
+    let code = "impl A {\n    fn one() {}\n\n    pub(super) const fn two(\n        a: A,\n    ) {\n        a\n    }\n    \
+                fn none(\n        a: A,\n    ) -> B;\n}\nfn three() {\n    b\n}\n#[cfg(test)]\nfn no() {\n}\n";
+    assert_eq!(functions(code), [(2, 1), (4, 5), (9, 3), (13, 3)]);
+}
+
+#[test]
+fn the_layer_rule_reads_paths_in_every_form() {
+    let check = |code: &str, expected: &[&str]| {
+        let found: Vec<_> = crate_paths(code).into_iter().map(|(_, name)| name).collect();
+        assert_eq!(found, expected, "{code}");
+    };
+    check("use crate::ids::Sid;", &["ids"]);
+    check("use crate::{ids::{Sid, Cid}, limits};", &["ids", "limits"]);
+    check("use crate::{\n    ids::Sid,\n    proto,\n};", &["ids", "proto"]);
+    check("fn f(a: crate::ids::Sid) -> crate::stats::S {}", &["ids", "stats"]);
+    check("// crate::server is not known here", &[]);
+}
+
+#[test]
+fn only_the_ring_crate_may_be_unsafe() {
+    for root in ["src/lib.rs", "src/main.rs"] {
+        let text = std::fs::read_to_string(repository().join(root)).unwrap();
+        assert!(text.contains("#![forbid(unsafe_code)]"), "{root} does not forbid unsafe code");
+    }
+}
+
+#[test]
+fn the_data_plane_reads_no_clock_and_hashes_with_a_seed() {
+    // Simulations replay only when time and the order of maps come from the ring's seed.
+    let banned = ["Instant::now", "SystemTime::now", "RandomState::new", "thread_local!"];
+    for (path, text) in sources().into_iter().filter(|(path, _)| in_data_plane(path)) {
+        for (number, line) in code_lines(&text) {
+            for word in banned {
+                assert!(!line.contains(word), "{}:{number}: {word}", path.display());
+            }
+            let std_map = line.contains("std::collections") && line.contains("Hash");
+            assert!(!std_map, "{}:{number}: a std hash map has no seed", path.display());
+        }
+    }
+}
+
+#[test]
+fn nothing_is_left_to_do_and_no_test_is_switched_off() {
+    let marks = [
+        ["TO", "DO"],
+        ["FIX", "ME"],
+        ["XX", "X:"],
+        ["todo", "!("],
+        ["unimpl", "emented!("],
+        ["#[ign", "ore"],
+    ];
+    for (path, text) in tracked_text_files() {
+        for mark in marks.map(|halves| halves.concat()) {
+            assert!(!text.contains(&mark), "{}: {mark}", path.display());
+        }
+    }
+}
+
+#[test]
+fn every_markdown_file_has_one_title() {
+    for (path, text) in tracked_text_files() {
+        if path.extension().is_some_and(|extension| extension == "md") {
+            let titles = outside_code(&text).filter(|line| line.starts_with("# ")).count();
+            assert_eq!(titles, 1, "titles in {}", path.display());
+            assert!(text.starts_with("# "), "{} does not begin with its title", path.display());
+        }
+    }
+}
+
+/// A newcomer follows these steps from file to file.
+#[test]
+fn the_functions_that_the_architecture_names_are_there() {
+    let text = std::fs::read_to_string(repository().join("ARCHITECTURE.md")).unwrap();
+    let mut steps = 0;
+    for line in text.lines().filter(|line| line.starts_with("| ")) {
+        let cells: Vec<_> = line.split(" | ").collect();
+        let [_, file, functions] = cells[..] else { continue };
+        let file = file.trim_matches('`');
+        if !file.ends_with(".rs") {
+            continue;
+        }
+        let source = std::fs::read_to_string(repository().join(file)).expect(file);
+        for function in functions.split('`').skip(1).step_by(2) {
+            let is_there =
+                ["(", "<"].iter().any(|next| source.contains(&format!("fn {function}{next}")));
+            assert!(is_there, "ARCHITECTURE.md names {function} in {file}");
+            steps += 1;
+        }
+    }
+    assert!(steps > 10, "only {steps} functions are named");
+}
+
+#[test]
+fn every_direct_dependency_has_its_reason_in_contributing() {
+    let text = std::fs::read_to_string(repository().join("CONTRIBUTING.md")).unwrap();
+    let (_, section) = text.split_once("## Dependencies").expect("a section on dependencies");
+    let section = section.split("\n## ").next().unwrap();
+    let reasons: BTreeSet<_> = section
+        .lines()
+        .filter_map(|line| line.strip_prefix("| `")?.split_once('`'))
+        .inspect(|(name, reason)| assert!(reason.len() > 20, "no reason for {name}"))
+        .map(|(name, _)| name.to_owned())
+        .collect();
+    let mut used = BTreeSet::new();
+    for manifest in [
+        "Cargo.toml",
+        "ring/Cargo.toml",
+        "benches/load/Cargo.toml",
+        "fuzz/Cargo.toml",
+        "tests/support/Cargo.toml",
+    ] {
+        used.extend(dependencies(&std::fs::read_to_string(repository().join(manifest)).unwrap()));
+    }
+    assert_eq!(used.difference(&reasons).collect::<Vec<_>>(), [""; 0], "without a reason");
+    assert_eq!(reasons.difference(&used).collect::<Vec<_>>(), [""; 0], "not used");
+}
+
+#[test]
+fn no_file_names_a_machine_or_a_registry() {
+    let hosts = ["crates", "pypi", "npmjs", "pythonhosted", "proxy.golang", "deb.debian"];
+    let hosts = hosts.map(|host| ["io", "org", "com"].map(|end| format!("{host}.{end}"))).concat();
+    let homes = [["/ro", "ot/"], ["/ho", "me/"], ["/wo", "rk/"]].map(|halves| halves.concat());
+    for (path, text) in tracked_text_files() {
+        for (number, line) in text.lines().enumerate().map(|(index, line)| (index + 1, line)) {
+            // Cargo's lock file names Cargo's own index, which is what it means to be public.
+            let line = line.replace(&format!("github.com/rust-lang/{}-index", hosts[0]), "");
+            for named in hosts.iter().chain(&homes) {
+                assert!(!line.contains(named.as_str()), "{}:{number}: {named}", path.display());
+            }
+        }
+    }
+}
+
+fn repository() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR"))
+}
+
+/// The Rust files of `src`, by path below the repository.
+fn sources() -> Vec<(PathBuf, String)> {
+    tracked_text_files()
+        .into_iter()
+        .filter(|(path, _)| path.starts_with("src") && path.extension().is_some_and(|e| e == "rs"))
+        .filter(|(path, _)| path != Path::new("src/lib.rs"))
+        .collect()
+}
+
+/// All Rust files of the broker and its ring, by path below the repository.
+fn rust_files() -> impl Iterator<Item = (PathBuf, String)> {
+    tracked_text_files().into_iter().filter(|(path, _)| {
+        let is_rust = path.extension().is_some_and(|extension| extension == "rs");
+        is_rust && (path.starts_with("src") || path.starts_with("ring/src"))
+    })
+}
+
+/// Whether a file holds more than tests.
+fn is_production(path: &Path) -> bool {
+    let is_test = |part: std::path::Component<'_>| {
+        Path::new(&part).file_stem().is_some_and(|stem| stem == "tests")
+    };
+    !path.components().any(is_test)
+}
+
+/// The functions of a file without its test module: where each begins, and how many lines it has.
+fn functions(text: &str) -> Vec<(usize, usize)> {
+    let is_production = |line: &&str| !line.starts_with("#[cfg(test)]");
+    let lines: Vec<_> = text.lines().take_while(is_production).collect();
+    let mut found = Vec::new();
+    for (at, line) in lines.iter().enumerate() {
+        let code = line.trim_start();
+        let qualifiers = ["pub", "const", "async", "unsafe"];
+        let mut words = code
+            .split(' ')
+            .skip_while(|word| qualifiers.contains(word) || word.starts_with("pub("));
+        if words.next() != Some("fn") {
+            continue;
+        }
+        let indent = &line[..line.len() - code.len()];
+        let is_end = |line: &&str| {
+            line.strip_prefix(indent)
+                .is_some_and(|rest| rest == "}" || (rest.starts_with(')') && rest.ends_with(';')))
+        };
+        let is_one_line = code.ends_with('}') || code.ends_with(';');
+        let rest = if is_one_line { 0 } else { lines[at..].iter().position(is_end).unwrap_or(0) };
+        found.push((at + 1, rest + 1));
+    }
+    found
+}
+
+/// Files that git tracks or would track, as far as they are text.
+fn tracked_text_files() -> Vec<(PathBuf, String)> {
+    let list = ["ls-files", "--cached", "--others", "--exclude-standard"];
+    let output = Command::new("git").args(list).current_dir(repository()).output().unwrap();
+    assert!(output.status.success(), "git cannot list the files");
+    let names = String::from_utf8(output.stdout).unwrap();
+    let read = |name: &str| {
+        let text = std::fs::read_to_string(repository().join(name)).ok()?;
+        Some((PathBuf::from(name), text))
+    };
+    names.lines().filter_map(read).collect()
+}
+
+/// `src/proto/lex.rs` belongs to `proto`.
+fn top_module(path: &Path) -> String {
+    let first = path.strip_prefix("src").unwrap().components().next().unwrap();
+    Path::new(&first).file_stem().unwrap().to_string_lossy().into_owned()
+}
+
+fn layer(module: &str) -> Option<usize> {
+    LAYERS.iter().position(|modules| modules.contains(&module))
+}
+
+fn in_data_plane(path: &Path) -> bool {
+    layer(&top_module(path)) < layer(CONTROL_PLANE)
+}
+
+/// Lines that are code, numbered from 1; a test module at a file's end is not data plane.
+fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
+    text.lines()
+        .enumerate()
+        .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
+        .map(|(index, line)| (index + 1, line))
+        .filter(|(_, line)| !line.trim_start().starts_with("//"))
+}
+
+/// The modules that a file reaches through `crate::` (`ringmesh::` in `main`), with their lines.
+fn crate_paths(text: &str) -> Vec<(usize, String)> {
+    let mut found = Vec::new();
+    let code: Vec<_> = code_lines(text).collect();
+    for (index, (number, line)) in code.iter().enumerate() {
+        for root in ["crate::", "ringmesh::"] {
+            for (at, _) in line.match_indices(root) {
+                // A list in braces may go on for several lines.
+                let mut after = line[at + root.len()..].to_owned();
+                after.extend(code[index + 1..].iter().take(40).flat_map(|(_, more)| ["\n", more]));
+                found.extend(first_names(&after).into_iter().map(|name| (*number, name)));
+            }
+        }
+    }
+    found
+}
+
+/// `ids::Sid` gives `ids`; `{ids::Sid, limits}` gives both.
+fn first_names(after: &str) -> Vec<String> {
+    let name = |text: &str| -> String {
+        text.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
+    };
+    let Some(list) = after.strip_prefix('{') else { return vec![name(after)] };
+    let mut depth = 0;
+    let mut names = vec![String::new()];
+    for character in list.chars() {
+        match character {
+            '{' => depth += 1,
+            '}' if depth == 0 => break,
+            '}' => depth -= 1,
+            ',' if depth == 0 => names.push(String::new()),
+            other if depth == 0 => names.last_mut().unwrap().push(other),
+            _ => {}
+        }
+    }
+    names.iter().map(|text| name(text)).filter(|name| !name.is_empty()).collect()
+}
+
+/// The lines of a Markdown file that do not stand in a fenced block.
+fn outside_code(text: &str) -> impl Iterator<Item = &str> {
+    let mut fenced = false;
+    text.lines().filter(move |line| {
+        let fence = line.trim_start().starts_with("```");
+        fenced ^= fence;
+        !fenced && !fence
+    })
+}
+
+/// The crates that a manifest names, also for tests; our own members are no dependencies.
+fn dependencies(manifest: &str) -> Vec<String> {
+    let mut in_section = false;
+    let mut names = Vec::new();
+    for line in manifest.lines() {
+        if line.starts_with('[') {
+            in_section = line.ends_with("dependencies]");
+        } else if let Some((name, value)) = line.split_once('=').filter(|_| in_section) {
+            let name = name.trim().split('.').next().unwrap();
+            if !name.starts_with('#') && !value.contains("path =") {
+                names.push(name.to_owned());
+            }
+        }
+    }
+    names
+}
