@@ -16,6 +16,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use serde::Serialize;
 
 use crate::ids::AccountId;
+use crate::subject::{Name, NameBuf};
 use imports::{ServiceImport, StreamImport};
 use mapping::Mapping;
 
@@ -32,6 +33,7 @@ pub const NUMBERED_MAX: usize = 65_000;
 pub struct Account {
     /// Its name.
     pub name: Arc<str>,
+    wire_name: NameBuf,
     /// Its name for people, where that is another one.
     title: Option<Arc<str>>,
     /// Its clients may use the JetStream of other servers of the cluster.
@@ -171,16 +173,19 @@ impl Accounts {
     ///
     /// # Panics
     /// With more than 65,536 accounts: see [`has_room_for`](Self::has_room_for).
+    /// If `name` is not a valid [`Name`].
     pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
         if let Some(id) = self.by_name.get(name) {
             self.list[id.index()].jetstream = jetstream;
             return *id;
         }
         let id = AccountId(u16::try_from(self.list.len()).expect("accounts fit their numbers"));
+        let wire_name = NameBuf::new(name).expect("configuration and JWTs validate account names");
         let name: Arc<str> = name.into();
         self.by_name.insert(Arc::clone(&name), id);
         self.list.push(Account {
             name,
+            wire_name,
             title: None,
             jetstream,
             storage: StorageLimits::NONE,
@@ -272,6 +277,12 @@ impl Accounts {
     #[must_use]
     pub fn name(&self, id: AccountId) -> &str {
         &self.list[id.index()].name
+    }
+
+    /// The name of an account as routes and gateways carry it.
+    #[must_use]
+    pub fn wire_name(&self, id: AccountId) -> &Name {
+        &self.list[id.index()].wire_name
     }
 
     /// An account's name for people.

@@ -25,6 +25,7 @@ use crate::report::Step;
 use crate::router::{
     Delivered, LostRoute, Message, Origin, RemoteTarget, Traced, WeightedInterest,
 };
+use crate::subject::{Subject, SubjectBuf};
 
 pub use inbound::Inbound;
 
@@ -89,9 +90,9 @@ pub struct UnansweredRequest {
     /// The account that it was published in.
     pub account: AccountId,
     /// The subject that it was published to.
-    pub subject: Box<[u8]>,
+    pub subject: SubjectBuf,
     /// Where it wants its answer.
-    pub reply: Box<[u8]>,
+    pub reply: SubjectBuf,
     /// Its number at the publisher's shard.
     pub number: u32,
 }
@@ -200,7 +201,7 @@ impl MessageBatch {
         let is_probe = message.traced.is_some_and(|it| it.is_probe);
         let flags = [quiet, routed, passed_on, is_probe];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
-        let reply = message.reply.unwrap_or_default();
+        let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
         #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
         let head = [
             publisher.index,
@@ -219,7 +220,8 @@ impl MessageBatch {
         for word in head {
             self.bytes.extend_from_slice(&word.to_le_bytes());
         }
-        for part in [groups.routes, message.subject, reply, groups.clients, message.body] {
+        for part in [groups.routes, message.subject.as_bytes(), reply, groups.clients, message.body]
+        {
             self.bytes.extend_from_slice(part);
         }
         self.messages += 1;
@@ -254,6 +256,8 @@ impl MessageBatch {
         let route_groups = part(route_groups);
         let subject = part(subject);
         let reply = (reply != NONE).then(|| part(reply));
+        let (subject, reply) =
+            Subject::with_reply(subject, reply).expect("a batch holds valid messages");
         let groups = part(groups);
         let message = Message {
             account,

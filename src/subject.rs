@@ -6,22 +6,24 @@
 //! needs no preparation; the subscription table is tested against it.
 
 pub mod transform;
+mod types;
+#[cfg(test)]
+pub(crate) mod valid;
 
 use memchr::{memchr, memchr_iter, memchr2};
 
-/// Whether a subscription may ask for `filter`: no empty token, no whitespace, `>` only at the end.
-///
-/// Whitespace is space, tab, CR and LF. The other control characters are bytes like any other.
+pub use types::{
+    Bounds, Filter, FilterBuf, Name, NameBuf, SharedName, Subject, SubjectBuf, SubjectError,
+};
+
+/// Whether a tenant may supply `filter`; see [`Filter::parse`].
 pub fn is_valid_filter(filter: &[u8]) -> bool {
-    match shape(filter) {
-        Shape::Literal | Shape::Wildcard => true,
-        Shape::Invalid => false,
-    }
+    Filter::parse(filter).is_ok()
 }
 
 /// Whether `subject` names one subject only: a valid filter without wildcards.
 pub fn is_valid_literal(subject: &[u8]) -> bool {
-    shape(subject) == Shape::Literal
+    is_valid_filter(subject) && !has_wildcard(subject)
 }
 
 /// Whether `subject` has a token `*`, or ends in a token `>`.
@@ -186,33 +188,7 @@ fn split_acknowledgement(reply: &[u8]) -> Option<(&[u8], &[u8])> {
 }
 
 /// The queue group that only servers may join.
-pub const RESERVED_QUEUE: &[u8] = b"_sys_";
-
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Shape {
-    Literal,
-    Wildcard,
-    Invalid,
-}
-
-fn shape(subject: &[u8]) -> Shape {
-    if subject.iter().any(|&b| is_whitespace(b)) {
-        return Shape::Invalid;
-    }
-    let mut shape = Shape::Literal;
-    let mut rest = Some(subject);
-    while let Some(tail) = rest {
-        let (token, next) = split_token(tail);
-        match token {
-            b"" => return Shape::Invalid,
-            b">" if next.is_some() => return Shape::Invalid,
-            b">" | b"*" => shape = Shape::Wildcard,
-            _literal => {}
-        }
-        rest = next;
-    }
-    shape
-}
+pub const RESERVED_QUEUE: &Name = Name::from_static("_sys_");
 
 fn has_wildcard_token(subject: &[u8]) -> bool {
     let mut rest = Some(subject);
@@ -239,10 +215,6 @@ fn is_below_any(subject: &[u8], prefixes: &[&[u8]]) -> bool {
         && prefixes
             .iter()
             .any(|&prefix| subject.len() > prefix.len() && subject.starts_with(prefix))
-}
-
-const fn is_whitespace(byte: u8) -> bool {
-    matches!(byte, b' ' | b'\t' | b'\n' | b'\r')
 }
 
 #[cfg(test)]
@@ -279,10 +251,11 @@ mod tests {
     }
 
     #[test]
-    fn control_characters_other_than_whitespace_are_ordinary() {
-        for subject in ["a\0b", "a\x0bb", "a\x0cb", "\u{a0}"] {
-            check(subject, LITERAL);
+    fn control_characters_are_invalid_and_other_bytes_are_ordinary() {
+        for subject in ["a\0b", "a\x0bb", "a\x0cb", "a\x7f"] {
+            check(subject, INVALID);
         }
+        check("\u{a0}", LITERAL);
     }
 
     #[test]

@@ -4,14 +4,21 @@ use std::hint::black_box;
 
 use criterion::{BenchmarkGroup, Criterion, measurement::WallTime};
 use ringmesh::proto::encode::MsgHead;
-use ringmesh::proto::route::{Queues, RoutedHead};
+use ringmesh::proto::route::RoutedHead;
+use ringmesh::subject::{Name, Subject};
 
 use crate::throughput;
 
 pub(crate) fn bench(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("encode");
-    let msg = MsgHead { subject: b"orders.eu", sid: b"17", reply: None, header_len: 0, size: 128 };
-    let reply = Some(&b"_INBOX.4Zq0hVSdEdUmvhMVPm5yEV.1"[..]);
+    let msg = MsgHead {
+        subject: Subject::from_static("orders.eu"),
+        sid: b"17",
+        reply: None,
+        header_len: 0,
+        size: 128,
+    };
+    let reply = Some(Subject::from_static("_INBOX.4Zq0hVSdEdUmvhMVPm5yEV.1"));
     bench_head(&mut group, "msg", |out| black_box(&msg).encode(out));
     let request = MsgHead { reply, ..msg };
     bench_head(&mut group, "msg reply", |out| black_box(&request).encode(out));
@@ -20,16 +27,17 @@ pub(crate) fn bench(criterion: &mut Criterion) {
 
     let rmsg = RoutedHead {
         origin: None,
-        account: Some(b"$G"),
-        subject: b"orders.eu",
+        account: Some(Name::from_static("$G")),
+        subject: Subject::from_static("orders.eu"),
         reply: None,
-        queues: Queues::new(b"").iter(),
+        queues: None.into_iter(),
         queues_only: false,
         header_len: None,
         size: 128,
     };
     bench_head(&mut group, "rmsg", |out| black_box(&rmsg).encode(out));
-    let queue = RoutedHead { reply, queues: Queues::new(b"workers").iter(), ..rmsg };
+    let queue =
+        RoutedHead { reply, queues: Some(Name::from_static("workers")).into_iter(), ..rmsg };
     bench_head(&mut group, "rmsg queue", |out| black_box(&queue).encode(out));
 }
 

@@ -7,6 +7,7 @@
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use ringmesh::ids::{ConnSlot, SubscriptionId};
+use ringmesh::subject::{Filter, Name};
 use ringmesh::sublist::{Member, Seat, Sublist, Takers};
 
 /// The filter of a subscription that takes the subject `orders.<number>.new`.
@@ -69,7 +70,7 @@ fn member(number: u32) -> Member {
 fn table_of(filter: Filter, size: u32) -> Sublist {
     let mut table = Sublist::new(1);
     for id in 0..size {
-        table.insert(filter(id).as_bytes(), None, member(id));
+        table.insert(Filter::new(filter(id).as_bytes()).expect("a valid filter"), None, member(id));
     }
     table
 }
@@ -101,8 +102,9 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
 fn group_of(size: u32) -> Sublist {
     let mut table = Sublist::new(1);
     for id in 0..size {
-        let seat = Seat { group: b"workers", client: Some(ConnSlot::at(id as usize)) };
-        table.insert(b"orders.*.new", Some(seat), member(id));
+        let seat =
+            Seat { group: Name::from_static("workers"), client: Some(ConnSlot::at(id as usize)) };
+        table.insert(Filter::from_static("orders.*.new"), Some(seat), member(id));
     }
     table
 }

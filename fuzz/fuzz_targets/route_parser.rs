@@ -8,6 +8,7 @@ use ringmesh::proto::route::{
     Interest, RouteError, RouteOp, Routed, RoutedHead, Step, encode_interest, interest_len_max,
     next, payload_end,
 };
+use ringmesh::subject::{Filter, Name};
 use ringmesh_fuzz::{Next, check_cuts, message};
 
 fuzz_target!(|stream: &[u8]| {
@@ -34,12 +35,17 @@ fn operation(bytes: &[u8], accounts: bool) -> Next<RouteError> {
 }
 
 fn check_message(routed: &Routed<'_>, accounts: bool) {
+    let Some((subject, reply)) = routed.subjects() else { return };
+    let Ok(account) = routed.account.map(Name::new).transpose() else { return };
+    let Ok(queues) = routed.queues.iter().map(Name::new).collect::<Result<Vec<_>, _>>() else {
+        return;
+    };
     let head = RoutedHead {
         origin: None,
-        account: routed.account,
-        subject: routed.subject,
-        reply: routed.reply,
-        queues: routed.queues.iter(),
+        account,
+        subject,
+        reply,
+        queues: queues.iter().copied(),
         queues_only: routed.queues_only,
         header_len: routed.header_len,
         size: routed.size,
@@ -47,6 +53,9 @@ fn check_message(routed: &Routed<'_>, accounts: bool) {
     let mut line = Vec::new();
     head.encode(&mut line);
     assert!(line.len() <= head.len_max());
+    if head.overflow().is_some() {
+        return;
+    }
     // Where a message came through is not written, and an empty list is none.
     let has_queue_list = !routed.queues.is_empty();
     let queues_only = has_queue_list && routed.queues_only;
@@ -57,6 +66,10 @@ fn check_message(routed: &Routed<'_>, accounts: bool) {
 
 fn check_interest(interest: &Interest<'_>, accounts: bool) {
     let Interest { add, account, subject, queue, weight, .. } = *interest;
+    let [account, queue] = [account, queue].map(|name| name.map(Name::new).transpose());
+    let (Ok(account), Ok(subject), Ok(queue)) = (account, Filter::new(subject), queue) else {
+        return;
+    };
     let mut line = Vec::new();
     encode_interest(&mut line, add, None, account, subject, queue, weight);
     assert!(line.len() <= interest_len_max(None, account, subject, queue));

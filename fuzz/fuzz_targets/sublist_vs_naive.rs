@@ -50,7 +50,10 @@ fn client_of(id: SubscriptionId) -> Option<ConnSlot> {
 }
 
 fn seat(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
-    queue.map(|group| Seat { group, client: client_of(id) })
+    queue.map(|group| Seat {
+        group: subject::Name::new(group).expect("a valid name"),
+        client: client_of(id),
+    })
 }
 
 fn queue_name(number: u8) -> &'static [u8] {
@@ -75,12 +78,10 @@ fn apply(op: &Op, list: &mut Sublist, naive: &mut Naive) {
     match op {
         Op::Insert { filter, queue, id, weight } => {
             let (filter, queue, id) = (filter.text(), queue.name(), subscription(id % 8));
-            if !subject::is_valid_filter(&filter) {
-                return;
-            }
+            let Ok(valid) = subject::Filter::parse(&filter) else { return };
             let is_clients = queue.is_some() && client_of(id).is_some();
             let weight = if is_clients { 1 } else { u32::from(*weight) };
-            list.insert(&filter, seat(queue, id), Member { id, weight });
+            list.insert(valid, seat(queue, id), Member { id, weight });
             naive.0.insert((filter, queue, id), weight);
         }
         Op::Remove { filter, queue, id } => {
@@ -116,8 +117,7 @@ fn sorted((matches, groups): (&Matches, &mut Groups)) -> Sorted {
         pairs.sort_unstable();
         pairs
     };
-    let queue =
-        |queue: &QueueMatch| (Some(queue.name.to_vec()), pairs(&mut groups.members(queue)));
+    let queue = |queue: &QueueMatch| (Some(queue.name.to_vec()), pairs(&mut groups.members(queue)));
     let queues = matches.queues.iter().map(queue);
     let plain = [(None, pairs(&mut matches.plain.iter().copied()))];
     queues.chain(plain).filter(|(_, members)| !members.is_empty()).collect()

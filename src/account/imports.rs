@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::subject;
 use crate::subject::transform::Transform;
+use crate::subject::{self, FilterBuf, SubjectBuf};
 
 /// How an account answers requests of others.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,15 +63,16 @@ impl StreamImport {
 
     /// The exporter's subjects that a subscription of the importing account is for, if any.
     #[must_use]
-    pub fn wanted_by(&self, filter: &[u8]) -> Option<Vec<u8>> {
+    pub fn wanted_by(&self, filter: &[u8]) -> Option<FilterBuf> {
         let both = subject::intersection(filter, self.local().as_bytes())?;
-        Some(self.outward.rename(&both))
+        FilterBuf::new(self.outward.rename(&both).ok()?.as_bytes()).ok()
     }
 
     /// The name that a message of the stream has in the importing account.
+    /// `None` if it would exceed the bounds of a subject.
     #[must_use]
-    pub fn rename(&self, subject: &[u8]) -> Vec<u8> {
-        self.inward.rename(subject)
+    pub fn rename(&self, subject: &[u8]) -> Option<SubjectBuf> {
+        self.inward.rename(subject).ok()
     }
 }
 
@@ -135,9 +136,9 @@ impl ServiceImport {
 
     /// The subject under which the exporter gets a request; `None` for a message that is none.
     #[must_use]
-    pub fn request(&self, subject: &[u8]) -> Option<Vec<u8>> {
+    pub fn request(&self, subject: &[u8]) -> Option<SubjectBuf> {
         let is_request = subject::matches(self.local().as_bytes(), subject);
-        is_request.then(|| self.outward.rename(subject))
+        is_request.then(|| self.outward.rename(subject))?.ok()
     }
 }
 
@@ -169,7 +170,7 @@ mod tests {
             ("lit", ""),
         ] {
             let wanted = imports.iter().filter_map(|import| import.wanted_by(filter.as_bytes()));
-            let wanted: Vec<_> = wanted.map(|it| String::from_utf8(it).unwrap()).collect();
+            let wanted: Vec<_> = wanted.map(|it| String::from_utf8(it.to_vec()).unwrap()).collect();
             assert_eq!(wanted.join(" "), expected, "{filter}");
         }
     }
@@ -177,9 +178,9 @@ mod tests {
     #[test]
     fn a_stream_that_ends_in_any_tokens_keeps_them() {
         let import = StreamImport::new("E", "a.*.>", "b.$1.c.>").unwrap();
-        assert_eq!(import.rename(b"a.x.y.z"), b"b.x.c.y.z");
-        assert_eq!(import.wanted_by(b"b.*.c.y.>").as_deref(), Some(&b"a.*.y.>"[..]));
-        assert_eq!(import.wanted_by(b">").as_deref(), Some(&b"a.*.>"[..]));
+        assert_eq!(import.rename(b"a.x.y.z").unwrap().as_bytes(), b"b.x.c.y.z");
+        assert_eq!(import.wanted_by(b"b.*.c.y.>").unwrap().as_bytes(), b"a.*.y.>");
+        assert_eq!(import.wanted_by(b">").unwrap().as_bytes(), b"a.*.>");
         assert_eq!(import.wanted_by(b"b.x.c"), None);
     }
 }

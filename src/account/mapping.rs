@@ -4,8 +4,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::subject;
 use crate::subject::transform::Transform;
+use crate::subject::{self, Subject, SubjectBuf, SubjectError};
 
 /// A mapping of one source, to one or several destinations by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,14 +79,17 @@ impl Mapping {
         &self.source
     }
 
-    /// Returns the subject that a message is published under instead of its own, which the source covers; the
-    /// empty subject for one that is to be lost. `None`: it keeps its own.
+    /// Returns the subject that a message is published under instead of its own, which the source covers;
+    /// [`Subject::UNROUTABLE`] for one that is to be lost. `None`: it keeps its own.
+    ///
+    /// # Errors
+    /// If the result is not a valid subject.
     pub fn apply(
         &self,
         subject: &[u8],
         cluster: &str,
         random: &mut fastrand::Rng,
-    ) -> Option<Vec<u8>> {
+    ) -> Result<Option<SubjectBuf>, SubjectError> {
         let destinations = self.by_cluster.get(cluster).unwrap_or(&self.destinations);
         let mut drawn = match &destinations[..] {
             [Destination { weight: 100, .. }, ..] => 0,
@@ -94,11 +97,11 @@ impl Mapping {
         };
         for Destination { weight, rule } in destinations {
             if drawn < *weight {
-                return rule.as_ref().map(|rule| rule.write(subject, random));
+                return rule.as_ref().map(|rule| rule.write(subject, random)).transpose();
             }
             drawn -= weight;
         }
-        Some(Vec::new())
+        Ok(Some(Subject::UNROUTABLE.into()))
     }
 }
 
@@ -127,7 +130,9 @@ mod tests {
         let mut found = BTreeMap::new();
         for _ in 0..10_000 {
             let subject = find(&mapping, b"a").unwrap().apply(b"a", cluster, &mut random);
-            let subject = subject.map_or_else(|| "a".into(), |it| String::from_utf8(it).unwrap());
+            let subject = subject
+                .unwrap()
+                .map_or_else(|| "a".into(), |it| String::from_utf8(it.to_vec()).unwrap());
             *found.entry(subject).or_default() += 1;
         }
         found
@@ -149,7 +154,7 @@ mod tests {
         check(&shares("a", &[to("b", 20, "")], ""), &[("a", 80), ("b", 20)]);
         check(
             &shares("a", &[to("b", 20, ""), to("a", 50, "")], ""),
-            &[("", 30), ("a", 50), ("b", 20)],
+            &[(".", 30), ("a", 50), ("b", 20)],
         );
         check(&shares("a", &[], ""), &[("a", 100)]);
     }

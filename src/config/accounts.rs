@@ -18,6 +18,7 @@ use crate::account::imports::{ServiceImport, StreamImport};
 use crate::account::mapping::Mapping;
 use crate::account::{MsgTrace, StorageLimits, Tiers};
 use crate::auth::JwtAccount;
+use crate::subject::Name;
 
 /// An account of the file. The global account and the system account are there without one.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -85,8 +86,8 @@ impl Reading {
     fn account_name(&mut self, node: &Node) {
         let Some(name) = self.take(decode::<String>(node)) else { return };
         let accounts = &mut self.settings.accounts;
-        if name == GLOBAL_ACCOUNT {
-            self.errors.push(reserved(&name, node));
+        if let Err(error) = check_name(&name, node) {
+            self.errors.push(error);
         } else if accounts.iter().any(|account| account.name == name) {
             self.errors.push(node.error(format!("Duplicate Account Entry: {name}")));
         } else {
@@ -99,8 +100,8 @@ impl Reading {
             self.errors.push(node.error("Expected map entries for accounts"));
             return;
         }
-        if name == GLOBAL_ACCOUNT {
-            self.errors.push(reserved(name, node));
+        if let Err(error) = check_name(name, node) {
+            self.errors.push(error);
             return;
         }
         let mut account = AccountOptions { name: name.to_owned(), ..AccountOptions::default() };
@@ -180,8 +181,12 @@ impl Settings {
     }
 }
 
-fn reserved(name: &str, node: &Node) -> ConfigError {
-    node.error(format!("{} is a Reserved Account", quote(name)))
+fn check_name(name: &str, node: &Node) -> Result<(), ConfigError> {
+    if name == GLOBAL_ACCOUNT {
+        return Err(node.error(format!("{} is a Reserved Account", quote(name))));
+    }
+    let invalid = |error| node.error(format!("account name {} {error}: rename it", quote(name)));
+    Name::parse(name.as_bytes()).map(drop).map_err(invalid)
 }
 
 /// A user whose name or key stands more than once.

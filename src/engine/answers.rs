@@ -14,6 +14,7 @@ use ring::Time;
 use crate::account::imports::Answers;
 use crate::ids::AccountId;
 use crate::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
+use crate::subject::{Subject, SubjectBuf};
 
 use super::Engine;
 
@@ -53,13 +54,13 @@ struct Waiting {
 #[derive(Clone)]
 pub(super) struct Question {
     pub(super) account: AccountId,
-    pub(super) subject: Box<[u8]>,
-    pub(super) reply: Box<[u8]>,
+    pub(super) subject: SubjectBuf,
+    pub(super) reply: SubjectBuf,
 }
 
 impl Question {
     /// A message that wants answers for `reply`.
-    pub(super) fn of(message: &Message<'_>, reply: &[u8]) -> Self {
+    pub(super) fn of(message: &Message<'_>, reply: &Subject) -> Self {
         let (account, subject) = (message.account, message.subject.into());
         Self { account, subject, reply: reply.into() }
     }
@@ -97,7 +98,7 @@ impl Engine {
         from: AccountId,
         answers: Answers,
         asked: Question,
-    ) -> Vec<u8> {
+    ) -> SubjectBuf {
         let shard = match self.answers.shard {
             Some(shard) => shard,
             None => self.random_name(),
@@ -106,7 +107,7 @@ impl Engine {
         if !self.answers.heard_in.contains(&from) {
             self.answers.heard_in.push(from);
             let subject = [PREFIX, &shard, b".>"].concat();
-            let key = InterestKey { account: from, subject: &subject, queue: None };
+            let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
             self.announce(key, 1);
             self.subscribe_internal(ANSWERS, key);
         }
@@ -116,7 +117,7 @@ impl Engine {
         let waiting = Waiting { from, asked, answers, due };
         self.answers.order.push_back(request);
         self.answers.waiting.insert(request, waiting);
-        [PREFIX, &shard, b".", &request].concat()
+        SubjectBuf::new([PREFIX, &shard, b".", &request].concat()).expect("names are alphanumeric")
     }
 
     /// An answer has come: it goes where it was asked for.
@@ -137,7 +138,7 @@ impl Engine {
         }
         // Such a reply is no client's. To follow it could take as many steps as requests wait.
         let back = answer.reply.as_deref().filter(|back| !back.starts_with(PREFIX));
-        let back = back.map(|back| self.reply_to_answer(answer, account, back));
+        let back = back.and_then(|back| self.reply_to_answer(answer, account, back));
         let body = [&answer.body[..], b"\r\n"].concat();
         self.publish_internal(&Message {
             account,
@@ -152,14 +153,20 @@ impl Engine {
     }
 
     /// The subject by which an account that got an answer can answer in its turn.
-    fn reply_to_answer(&mut self, answer: &Delivered, asker: AccountId, back: &[u8]) -> Vec<u8> {
+    fn reply_to_answer(
+        &mut self,
+        answer: &Delivered,
+        asker: AccountId,
+        back: &[u8],
+    ) -> Option<SubjectBuf> {
+        let back = Subject::new(back).ok()?;
         // Messages of streams are acknowledged by the subject that they bring.
         if back.starts_with(b"$JS.ACK.") {
-            return back.to_vec();
+            return Some(back.into());
         }
-        let (account, subject) = (answer.account, answer.subject.clone());
+        let (account, subject) = (answer.account, SubjectBuf::new(&*answer.subject).ok()?);
         let asked = Question { account, subject, reply: back.into() };
-        self.expect_answer(asker, Answers::default(), asked)
+        Some(self.expect_answer(asker, Answers::default(), asked))
     }
 
     fn random_name(&mut self) -> Name {
@@ -178,8 +185,8 @@ mod tests {
 
     fn ask(answers: &mut AwaitedAnswers, number: usize, now: Time) {
         answers.make_room(now);
-        let (account, reply) = (AccountId::GLOBAL, Box::default());
-        let asked = Question { account, subject: Box::default(), reply };
+        let (account, reply) = (AccountId::GLOBAL, Subject::from_static("a").into());
+        let asked = Question { account, subject: Subject::from_static("a").into(), reply };
         let due = now + Answers::default().threshold;
         let waiting = Waiting { from: account, asked, answers: Answers::default(), due };
         answers.order.push_back(name(number));

@@ -147,6 +147,7 @@ impl Engine {
         match error {
             ParseError::UnknownOperation | ParseError::ControlLineTooLong { .. } => {}
             ParseError::BadArguments
+            | ParseError::InvalidSubject(_)
             | ParseError::HeadersNotSupported
             | ParseError::PayloadTooLarge { .. } => self.trace_line(slot, bytes),
         }

@@ -19,7 +19,7 @@ use crate::proto::gateway_handshake::encode_account;
 use crate::proto::route::{Interest, encode_interest, interest_len_max};
 use crate::router::{InterestKey, LocalInterest, Part, Sum, stays_in_cluster};
 use crate::session::Door;
-use crate::subject::{self, WAY_HASH_LEN};
+use crate::subject::{self, FilterBuf, NameBuf, SubjectError, WAY_HASH_LEN};
 use crate::sublist::Owner;
 
 use super::announcements::ENTRIES_A_TURN;
@@ -117,11 +117,15 @@ impl Engine {
         // An account that is not known here has no publishers here either.
         let account = interest.account.and_then(|name| self.options.accounts.find(name));
         let Some(account) = account else { return Ok(()) };
-        if !subject::is_valid_filter(subject) {
-            self.refuse(slot, ErrorText::InvalidSubscription);
-            return Ok(());
-        }
-        let key = InterestKey { account, subject, queue };
+        let key = match InterestKey::new(account, subject, queue) {
+            Ok(key) => key,
+            Err(SubjectError::Token) => {
+                self.refuse(slot, ErrorText::InvalidSubscription);
+                return Ok(());
+            }
+            // The peer may have laxer limits, and an error would make it close the gateway.
+            Err(_) => return Ok(()),
+        };
         if is_told(&key) {
             self.set_gateway_interest(slot, key, add);
             self.touch_shards(slot, self.mail.others());
@@ -165,7 +169,7 @@ impl Engine {
         };
         let Some(slot) = self.router.gateways.iter().copied().find(is_it) else { return };
         let subject = [&reply[..ANSWERS.len() + WAY_HASH_LEN], b".>"].concat();
-        let key = InterestKey { account, subject: &subject, queue: None };
+        let Ok(key) = InterestKey::plain(account, &subject) else { return };
         self.set_gateway_interest(slot, key, true);
     }
 
@@ -213,7 +217,7 @@ impl Engine {
         if is_new {
             encode_account(&mut bytes, &rules.info.gateway, account);
         }
-        let account = Some(account.as_bytes());
+        let account = Some(self.options.accounts.wire_name(key.account));
         let room = bytes.len() + interest_len_max(None, account, key.subject, key.queue);
         link.queue.write(pool, room, |out| {
             out.extend_from_slice(&bytes);
@@ -238,11 +242,12 @@ impl Engine {
             .range(part)
             .filter(|(key, sum)| is_told(key) && self.gateways.heard(*key, *sum) > 0);
         let wanted: Vec<_> = wanted
-            .map(|(key, _)| (key.account, Box::from(key.subject), key.queue.map(Box::from)))
+            .map(|(key, _)| {
+                (key.account, FilterBuf::from(key.subject), key.queue.map(NameBuf::from))
+            })
             .collect();
         self.counters.interest_announced += wanted.len() as u64;
         for (account, subject, queue) in wanted {
-            let (subject, queue): (Box<[u8]>, Option<Box<[u8]>>) = (subject, queue);
             let key = InterestKey { account, subject: &subject, queue: queue.as_deref() };
             self.write_to_gateway(slot, key, true);
         }

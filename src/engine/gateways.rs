@@ -29,7 +29,7 @@ use crate::proto::route::{self, RouteOp, Routed, Step, node_hash};
 use crate::proto::route_info::{MESSAGE_TRACES, RouteConnect};
 use crate::router::{Message, Origin, stays_in_cluster};
 use crate::session::{Client, Door, Gateway, Introduction, Phase};
-use crate::subject::{self, WAY_HASH_LEN};
+use crate::subject::{self, Subject, WAY_HASH_LEN};
 use crate::work;
 
 use super::timers::Timer;
@@ -466,13 +466,14 @@ impl Engine {
         // An account that is not known here has no clients here either.
         let account = routed.account.and_then(|name| self.options.accounts.find(name));
         let Some(account) = account else { return };
-        if !subject::is_valid_literal(routed.subject) || stays_in_cluster(account, routed.subject) {
+        let Some((subject, reply)) = routed.subjects() else { return };
+        if !subject::is_valid_literal(subject) || stays_in_cluster(account, subject) {
             return;
         }
         let message = Message {
             account,
-            subject: routed.subject,
-            reply: routed.reply,
+            subject,
+            reply,
             header_len: routed.header_len.filter(|len| *len > 0),
             body,
             block,
@@ -501,6 +502,7 @@ impl Engine {
         }
         let way = subject::way(message.subject).zip(subject::without_way(message.subject));
         let Some(((cluster, server), subject)) = way else { return false };
+        let Ok(subject) = Subject::new(subject) else { return false };
         let Some(rules) = &self.options.gateways else { return false };
         if short_name(&rules.info.gateway).as_bytes() != cluster {
             // A leaf node or a client of this cluster answers another one.

@@ -27,6 +27,7 @@ use crate::proto::leaf_handshake::LeafConnect;
 use crate::proto::route::{RouteOp, Step, next_of_leaf};
 use crate::proto::route_info::{MESSAGE_TRACES, SubjectRules};
 use crate::session::{Client, Door, Introduction, Leaf, Phase};
+use crate::subject::Name;
 use crate::transport::tls::{Tls, TlsConnector};
 use crate::transport::websocket::upgrade::{Key, Wishes};
 use crate::transport::{Compression, Transport};
@@ -348,8 +349,7 @@ impl Engine {
         self.set_permissions(slot, permissions);
         let cluster = if is_below {
             let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
-            let is_usable = !name.contains(char::is_whitespace);
-            self.leafs.enter_cluster(if is_usable { name } else { UNNAMED })
+            self.leafs.enter_cluster(Name::parse(name.as_bytes()).unwrap_or(UNNAMED))
         } else {
             self.leafs.enter_hub()
         };

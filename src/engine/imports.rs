@@ -15,6 +15,7 @@ use crate::account::imports::Answers;
 use crate::api::{self, JsOp};
 use crate::ids::{AccountId, ConnSlot};
 use crate::router::{Delivery, Message, Origin};
+use crate::subject::SubjectBuf;
 
 use super::Engine;
 use super::answers::Question;
@@ -32,8 +33,8 @@ const PREFIX: &[u8] = b"$JS.API.";
 struct Deferred {
     client: Token,
     account: AccountId,
-    subject: Box<[u8]>,
-    reply: Box<[u8]>,
+    subject: SubjectBuf,
+    reply: SubjectBuf,
     header_len: Option<u32>,
     body: Box<[u8]>,
     tries: u32,

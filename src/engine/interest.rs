@@ -17,7 +17,7 @@ use crate::outbound::{Link, Pool};
 use crate::proto::route::{Interest, encode_interest, interest_len_max};
 use crate::router::{InterestKey, LocalInterest, Part, WeightedInterest, must_announce};
 use crate::session::{RoutePhase, note_interest};
-use crate::subject;
+use crate::subject::{Name, SubjectError};
 use crate::sublist::Owner;
 
 use super::Engine;
@@ -117,7 +117,7 @@ impl Engine {
     /// Tells the servers that are concerned how many want something here: clients, or the leaf nodes of a cluster.
     pub(super) fn announce_to_routes(
         &mut self,
-        leafs: Option<&str>,
+        leafs: Option<&Name>,
         key: InterestKey<'_>,
         before: u32,
         after: u32,
@@ -146,9 +146,14 @@ impl Engine {
         }
         // An account that is not known here has no clients here either.
         let Some(account) = self.account_of(slot, interest.account) else { return };
-        if !subject::is_valid_filter(interest.subject) {
-            return self.send_error(slot, ErrorText::InvalidSubscription);
-        }
+        let key = match InterestKey::new(account, interest.subject, interest.queue) {
+            Ok(key) => key,
+            Err(SubjectError::Token) => {
+                return self.send_error(slot, ErrorText::InvalidSubscription);
+            }
+            // The peer may have laxer limits, and an error would make it close the route.
+            Err(_) => return,
+        };
         if !self.options.routes.export.permits(interest.subject) {
             return;
         }
@@ -157,7 +162,6 @@ impl Engine {
             (true, None) => 1,
             (true, Some(_)) => interest.weight,
         };
-        let key = InterestKey { account, subject: interest.subject, queue: interest.queue };
         if interest.leaf {
             let before = self.set_interest_of_routed_leafs(slot, interest.origin, key, weight);
             self.note_route_interest(slot, before, weight);
@@ -212,12 +216,11 @@ pub(super) fn write_interest(
     link: &mut Link,
     pool: &mut Pool,
     accounts: &Accounts,
-    leafs: Option<&str>,
+    leafs: Option<&Name>,
     key: &InterestKey<'_>,
     weight: u32,
 ) {
-    let account = link.names_accounts.then(|| accounts.name(key.account).as_bytes());
-    let leafs = leafs.map(str::as_bytes);
+    let account = link.names_accounts.then(|| accounts.wire_name(key.account));
     let room = interest_len_max(leafs, account, key.subject, key.queue);
     link.control_queue().write(pool, room, |out| {
         encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);

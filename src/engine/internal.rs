@@ -6,6 +6,7 @@ use ring::Token;
 
 use crate::ids::{AccountId, ConnSlot};
 use crate::router::{Delivery, InterestKey, Message, Origin, Requester};
+use crate::subject::Subject;
 
 use super::{Engine, answers};
 
@@ -53,7 +54,12 @@ impl Engine {
     pub(super) fn on_internal_command(&mut self, command: InternalCommand) {
         match command {
             InternalCommand::Subscribe { id, account, subject, queue, scope } => {
-                let key = InterestKey { account, subject: &subject, queue: queue.as_deref() };
+                let key = match InterestKey::new(account, &subject, queue.as_deref()) {
+                    Ok(key) => key,
+                    Err(error) => {
+                        return tracing::warn!("System subscription skipped: subject {error}");
+                    }
+                };
                 match scope {
                     Scope::Cluster => {
                         self.trace_own_subscription(id, key);
@@ -64,10 +70,14 @@ impl Engine {
                 self.subscribe_internal(id, key);
             }
             InternalCommand::Publish { account, subject, reply, header_len, body } => {
+                let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {
+                    Ok(subjects) => subjects,
+                    Err(error) => return tracing::warn!("System message dropped: subject {error}"),
+                };
                 let message = Message {
                     account,
-                    subject: &subject,
-                    reply: reply.as_deref(),
+                    subject,
+                    reply,
                     header_len: Some(header_len).filter(|len| *len > 0),
                     body: &body,
                     block: None,

@@ -9,7 +9,6 @@
 //! Invariant: a leaf node hears of the sum of what is wanted, without the part of its own cluster.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::rc::Rc;
 use std::sync::Arc;
 
 use ring::Token;
@@ -24,7 +23,7 @@ use crate::proto::encode::{self, Violation};
 use crate::proto::route::{Interest, encode_leaf_interest, interest_len_max};
 use crate::router::{InterestKey, LocalInterest, Part, Sum, must_announce};
 use crate::session::{Leaf, note_interest};
-use crate::subject;
+use crate::subject::{self, FilterBuf, Name, SharedName};
 use crate::sublist::Owner;
 
 use super::announcements::ENTRIES_A_TURN;
@@ -42,20 +41,19 @@ pub(super) struct Leafs {
     by_leafs: LocalInterest,
     clusters: Slab<Cluster>,
     /// The places of clusters by their names.
-    numbers: BTreeMap<Rc<str>, u32>,
+    numbers: BTreeMap<Box<[u8]>, u32>,
     /// Subjects that accounts map, or import services under: they are wanted whatever clients do.
-    imports: Vec<(AccountId, Box<[u8]>)>,
+    imports: Vec<(AccountId, FilterBuf)>,
     /// The subject of each account by which loops are noticed.
-    loops: Vec<(AccountId, Box<[u8]>)>,
+    loops: Vec<(AccountId, FilterBuf)>,
     announcements: VecDeque<Announcement>,
     seed: u64,
 }
 
 /// Leaf nodes of one cluster: none of them hears of the interest of another.
 struct Cluster {
-    name: Rc<str>,
-    /// It is a hub of this server: other members of this cluster have connections of their own to it.
-    is_hub: bool,
+    /// `None` for the hubs of this server, which count as one cluster and are never announced.
+    name: Option<SharedName>,
     /// Those that are connected here, and the subjects that others want behind routes.
     members: usize,
     /// That of this server's leaf nodes, and that of others behind routes.
@@ -63,8 +61,12 @@ struct Cluster {
 }
 
 impl Cluster {
-    fn new(name: &str, seed: u64) -> Self {
-        Self { name: name.into(), is_hub: false, members: 0, wanted: LocalInterest::new(seed) }
+    const fn is_hub(&self) -> bool {
+        self.name.is_none()
+    }
+
+    fn new(name: Option<&Name>, seed: u64) -> Self {
+        Self { name: name.map(Into::into), members: 0, wanted: LocalInterest::new(seed) }
     }
 }
 
@@ -85,10 +87,10 @@ pub(super) enum Source {
 }
 
 /// The cluster of leaf nodes that name none. No cluster may have this name.
-pub(super) const UNNAMED: &str = "_";
+pub(super) const UNNAMED: &Name = Name::from_static("_");
 
-/// The name for all hubs of this server. No cluster may have it either.
-const HUBS: &str = " hubs";
+/// The key of the hubs among the clusters; no name is empty.
+const HUBS: &[u8] = b"";
 
 /// Interest that a leaf node must still be told of.
 struct Announcement {
@@ -142,12 +144,17 @@ impl Leafs {
     }
 
     /// One more leaf node of a cluster; returns the cluster's number.
-    pub(super) fn enter_cluster(&mut self, name: &str) -> u32 {
-        let number = self.cluster_named(name).unwrap_or_else(|| {
+    pub(super) fn enter_cluster(&mut self, name: &Name) -> u32 {
+        self.enter(Some(name))
+    }
+
+    fn enter(&mut self, name: Option<&Name>) -> u32 {
+        let key = name.map_or(HUBS, Name::as_bytes);
+        let number = self.cluster_named(key).unwrap_or_else(|| {
             let number = self.clusters.insert(Cluster::new(name, self.seed));
             let number = u32::try_from(number);
             let number = number.expect("there are fewer clusters than connections and subjects");
-            self.numbers.insert(name.into(), number);
+            self.numbers.insert(key.into(), number);
             number
         });
         self.clusters[number as usize].members += 1;
@@ -156,9 +163,7 @@ impl Leafs {
 
     /// The same for a hub of this server. All of them are like one cluster: this server does not join them to each other.
     pub(super) fn enter_hub(&mut self) -> u32 {
-        let number = self.enter_cluster(HUBS);
-        self.clusters[number as usize].is_hub = true;
-        number
+        self.enter(None)
     }
 
     /// A leaf node is gone, with all that it wanted.
@@ -167,28 +172,28 @@ impl Leafs {
         cluster.members -= 1;
         if cluster.members == 0 {
             let cluster = self.clusters.remove(number as usize);
-            self.numbers.remove(&cluster.name);
+            self.numbers.remove(cluster.name.as_deref().map_or(HUBS, Name::as_bytes));
         }
     }
 
     /// The number of a cluster of which something is known.
-    pub(super) fn cluster_named(&self, name: &str) -> Option<u32> {
+    pub(super) fn cluster_named(&self, name: &[u8]) -> Option<u32> {
         self.numbers.get(name).copied()
     }
 
     /// The name of a cluster.
-    pub(super) fn cluster_name(&self, number: u32) -> Rc<str> {
-        self.clusters.get(number as usize).map(|it| Rc::clone(&it.name)).unwrap_or_default()
+    pub(super) fn cluster_name(&self, number: u32) -> Option<SharedName> {
+        self.clusters.get(number as usize)?.name.clone()
     }
 
     /// The name of a cluster, and what its leaf nodes want: those of this server, and others.
-    pub(super) fn wanted_by(&self, number: u32) -> Option<(&str, &LocalInterest)> {
-        self.clusters.get(number as usize).map(|it| (&*it.name, &it.wanted))
+    pub(super) fn wanted_by(&self, number: u32) -> Option<(&Name, &LocalInterest)> {
+        self.clusters.get(number as usize).and_then(|it| Some((it.name.as_deref()?, &it.wanted)))
     }
 
     /// The numbers of the clusters of which other members of this server's cluster are told.
     pub(super) fn clusters(&self) -> impl Iterator<Item = u32> {
-        self.numbers.values().copied().filter(|number| !self.clusters[*number as usize].is_hub)
+        self.numbers.values().copied().filter(|number| !self.clusters[*number as usize].is_hub())
     }
 
     /// How many want something, of those that a leaf node hears of. A hub hears of this server alone.
@@ -196,7 +201,7 @@ impl Leafs {
         let cluster = &self.clusters[leaf.cluster as usize];
         let unheard =
             if leaf.connect.isolate { self.by_leafs.sum(key) } else { cluster.wanted.sum(key) };
-        if cluster.is_hub {
+        if cluster.is_hub() {
             wanted.own.saturating_sub(unheard.own)
         } else {
             wanted.all().saturating_sub(unheard.all())
@@ -233,14 +238,14 @@ impl Engine {
     /// Accounts may map and import other subjects than before.
     pub(super) fn renew_leaf_imports(&mut self) {
         let accounts = Arc::clone(&self.options.accounts);
-        let now: Vec<(AccountId, Box<[u8]>)> = accounts
+        let now: Vec<(AccountId, FilterBuf)> = accounts
             .iter()
             .flat_map(|(id, account)| {
                 let services = account.services.iter().map(|service| service.local());
                 let mapped = account.mappings.iter().map(|mapping| mapping.source());
                 let answers = self.options.has_gateways().then_some("_GR_.>");
                 let subjects = services.chain(mapped).chain(answers);
-                subjects.map(move |subject| (id, subject.as_bytes().into()))
+                subjects.filter_map(move |subject| Some((id, FilterBuf::new(subject).ok()?)))
             })
             .collect();
         if self.leafs.imports == now {
@@ -255,13 +260,14 @@ impl Engine {
     }
 
     /// The subject of an account that comes back to this server only if servers form a loop.
-    fn loop_subject(&mut self, account: AccountId) -> Box<[u8]> {
+    fn loop_subject(&mut self, account: AccountId) -> FilterBuf {
         const ID_LEN: usize = 22;
         if let Some((_, subject)) = self.leafs.loops.iter().find(|(of, _)| *of == account) {
             return subject.clone();
         }
         let id = std::iter::repeat_with(|| self.random.alphanumeric()).take(ID_LEN);
-        let subject: Box<[u8]> = [LOOP_PREFIX, id.collect::<String>().as_bytes()].concat().into();
+        let subject = [LOOP_PREFIX, id.collect::<String>().as_bytes()].concat();
+        let subject = FilterBuf::new(subject).expect("the id is alphanumeric");
         self.leafs.loops.push((account, subject.clone()));
         subject
     }
@@ -278,10 +284,10 @@ impl Engine {
         let Some(leaf) = &client.leaf else { return Ok(()) };
         let (cluster, count) = (leaf.cluster, leaf.subscriptions);
         let Interest { add, subject, queue, .. } = *interest;
-        if !subject::is_valid_filter(subject) {
+        let Ok(key) = InterestKey::new(account, subject, queue) else {
             self.refuse(slot, ErrorText::InvalidSubject);
             return Ok(());
-        }
+        };
         if add {
             self.check_leaf_interest(slot, account, subject, queue)?;
         }
@@ -289,7 +295,7 @@ impl Engine {
             return Ok(());
         }
         let weight = weight_of(interest);
-        let key = InterestKey { account, subject, queue };
+
         let before = self.router.set_interest(Owner::Leaf(slot), key, weight);
         self.announce_leaf(cluster, key, weight.cast_signed() - before.cast_signed());
         self.touch_shards(slot, self.mail.others());
@@ -320,7 +326,7 @@ impl Engine {
         queue: Option<&[u8]>,
     ) -> Result<(), Disconnect> {
         if subject.starts_with(LOOP_PREFIX) {
-            if *subject != *self.loop_subject(account) {
+            if *self.loop_subject(account) != *subject {
                 return Ok(());
             }
             return self.end_for_loop(slot, account);
@@ -355,8 +361,7 @@ impl Engine {
         }
         if let Some(known) = self.leafs.clusters.get_mut(cluster as usize) {
             let (before, after) = known.wanted.change(Part::Own, key, change);
-            if !known.is_hub {
-                let name = Rc::clone(&known.name);
+            if let Some(name) = known.name.clone() {
                 self.announce_to_routes(Some(&*name), key, before.own, after.own);
             }
         }
@@ -375,9 +380,9 @@ impl Engine {
         key: InterestKey<'_>,
         weight: u32,
     ) -> u32 {
-        let name = origin.map(String::from_utf8_lossy);
+        let name = origin.and_then(|name| Name::new(name).ok());
         // Each subject that is wanted keeps the cluster known, and so does this change until it is told.
-        let cluster = self.leafs.enter_cluster(name.as_deref().unwrap_or(UNNAMED));
+        let cluster = self.leafs.enter_cluster(name.unwrap_or(UNNAMED));
         let before = self.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
         self.announce_routed_leafs(cluster, key, weight.cast_signed() - before.cast_signed());
         let (was_wanted, is_wanted) = (before > 0, weight > 0);

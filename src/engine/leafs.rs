@@ -9,7 +9,6 @@
 //! All of them are served by the first shard, so that what one of them must not hear of another is decided
 //! in one place.
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use crate::auth::{Authenticator, Identity};
@@ -27,7 +26,7 @@ use crate::router::{
     Message, Origin, SESSIONS, is_of_sessions, is_of_streams, subjects_of_streams,
 };
 use crate::session::{Leaf, Phase};
-use crate::subject;
+use crate::subject::{self, Name, SharedName};
 use crate::transport::{Compression, Mode};
 use crate::work;
 
@@ -198,7 +197,7 @@ impl Engine {
         leaf.cluster = if leaf.connect.is_hub {
             self.leafs.enter_hub()
         } else {
-            self.leafs.enter_cluster(if cluster.is_empty() { UNNAMED } else { cluster })
+            self.leafs.enter_cluster(Name::parse(cluster.as_bytes()).unwrap_or(UNNAMED))
         };
         leaf.has_joined = true;
         leaf.keeps_sessions = self.options.jetstream.is_some() && leaf.connect.jetstream;
@@ -256,6 +255,9 @@ impl Engine {
         // Other servers are told the name in lines of their own.
         if connect.cluster.contains(|c: char| c.is_whitespace() || c.is_control()) {
             return Err((CloseReason::ProtocolViolation, "cluster name cannot contain spaces"));
+        }
+        if !connect.cluster.is_empty() && Name::parse(connect.cluster.as_bytes()).is_err() {
+            return Err((CloseReason::ProtocolViolation, "cluster name is too long"));
         }
         if !connect.cluster.is_empty() && *connect.cluster == *self.options.cluster_name {
             let text = "remote leafnode has same cluster name";
@@ -328,9 +330,13 @@ impl Engine {
         block: Option<&Arc<Vec<u8>>>,
     ) -> Result<(), Disconnect> {
         self.count_in(slot, 1, routed.size.into());
+        let Some((subject, reply)) = routed.subjects() else {
+            self.refuse(slot, ErrorText::InvalidPublishSubject);
+            return Ok(());
+        };
         let has_rules = self.options.accounts.has_rules();
         let mapped = if has_rules { self.map_subject(slot, routed.subject) } else { None };
-        let subject = mapped.as_deref().unwrap_or(routed.subject);
+        let subject = mapped.as_deref().unwrap_or(subject);
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
         let account = client.account;
         let is_apart = client.leaf.as_ref().is_some_and(|leaf| keeps_apart(leaf, account, subject));
@@ -351,7 +357,7 @@ impl Engine {
         let message = Message {
             account,
             subject,
-            reply: routed.reply,
+            reply,
             header_len: routed.header_len.filter(|len| *len > 0),
             body,
             block,
@@ -384,7 +390,11 @@ pub(super) fn keeps_apart(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bo
 }
 
 /// The messages that a leaf node does not get, whatever it subscribes to.
-pub(super) fn link_rules(leaf: &Leaf, account: AccountId, cluster_name: Rc<str>) -> LeafLink {
+pub(super) fn link_rules(
+    leaf: &Leaf,
+    account: AccountId,
+    cluster_name: Option<SharedName>,
+) -> LeafLink {
     let sessions = SESSIONS.iter().filter(|_| leaf.keeps_sessions);
     let denied = subjects_of_streams(account).chain(sessions.copied()).map(str::to_owned);
     LeafLink {

@@ -19,7 +19,7 @@ use crate::proto::encode::{self, CRLF, Violation};
 use crate::proto::headers;
 use crate::report::{MessageTrace, Peer, Step};
 use crate::router::{Message, Origin, Refusal, Traced};
-use crate::subject;
+use crate::subject::{self, Name};
 use crate::sublist::Owner;
 
 use super::{Engine, ShardEvent};
@@ -280,7 +280,7 @@ impl Engine {
                 hop: String::new(),
                 acc,
                 sub: text(&subscription.subject),
-                queue: text(subscription.queue.as_deref().unwrap_or_default()),
+                queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
                 error: offer.refusal.map_or("", Refusal::as_str),
             });
         }

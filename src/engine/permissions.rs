@@ -5,6 +5,7 @@ use std::sync::Arc;
 use crate::ids::{AccountId, ConnSlot};
 use crate::permissions::{Guard, Permissions, Publishing};
 use crate::proto::encode::Violation;
+use crate::subject::Name;
 use crate::sublist::Subscription;
 
 use super::Engine;
@@ -63,9 +64,9 @@ impl Engine {
             let Some(subscription) = self.router.subscriptions.get(id.index()) else { continue };
             let Subscription { subject, queue, sid, .. } = subscription;
             let (subject, queue, sid) = (subject.clone(), queue.clone(), sid.clone());
-            if !self.may_subscribe(slot, &subject, queue.as_deref()) {
+            let (subject, queue) = (subject.as_bytes(), queue.as_deref().map(Name::as_bytes));
+            if !self.may_subscribe(slot, subject, queue) {
                 self.end_subscription(slot, id);
-                let (subject, queue) = (&*subject, queue.as_deref());
                 self.deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
             }
         }

@@ -110,7 +110,7 @@ impl Engine {
             route::Step::Op { op: RouteOp::Message(routed), .. }
                 if route.phase == RoutePhase::Registered =>
             {
-                let Routed { subject, reply, .. } = routed;
+                let (subject, reply) = routed.subjects()?;
                 Some(PublishTemplate { account, subject, reply, except: None, routed: true })
             }
             route::Step::Op { .. } | route::Step::Incomplete | route::Step::Failed(_) => None,
@@ -281,14 +281,14 @@ impl Engine {
             return;
         }
         let Some(account) = self.account_of(slot, routed.account) else { return };
+        let Some((subject, reply)) = routed.subjects() else { return };
         let groups = routed.queues.raw();
         let leafs = routed.origin.filter(|_| self.options.has_leafs());
-        let leaf_cluster =
-            leafs.and_then(|name| self.leafs.cluster_named(&String::from_utf8_lossy(name)));
+        let leaf_cluster = leafs.and_then(|name| self.leafs.cluster_named(name));
         let message = Message {
             account,
-            subject: routed.subject,
-            reply: routed.reply,
+            subject,
+            reply,
             header_len: routed.header_len.filter(|len| *len > 0),
             body,
             block,
@@ -487,7 +487,7 @@ impl Engine {
         let Some(client) = self.sessions.client(slot) else { return };
         let is_reserved = publish.subject.starts_with(b"$")
             || subject::is_reserved(publish.subject)
-            || publish.reply.is_some_and(subject::is_reserved_reply);
+            || publish.reply.is_some_and(|reply| subject::is_reserved_reply(reply));
         let is_plain = !client.options.verbose
             && !client.options.pedantic
             && publish.header_len.is_none()

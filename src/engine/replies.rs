@@ -9,6 +9,7 @@ use crate::proto::encode::{self, Violation};
 use crate::proto::info::{ConnectInfo, InfoExtra};
 use crate::proto::quote::Plain;
 use crate::session::{Client, Introduction, PauseReason, round_trip};
+use crate::subject::Subject;
 use crate::work;
 
 use super::barrier::BarrierWaiter;
@@ -136,8 +137,8 @@ impl Engine {
         &mut self,
         slot: ConnSlot,
         account: AccountId,
-        reply: &[u8],
-        subject: &[u8],
+        reply: &Subject,
+        subject: &Subject,
     ) {
         let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
         if let Some((link, pool)) = self.links.writer(slot) {

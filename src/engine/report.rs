@@ -8,6 +8,7 @@ use crate::report::{
 };
 use crate::session::{Client, Door};
 use crate::stats::Counters;
+use crate::subject::Name;
 use crate::sublist::{self, Owner, Subscription};
 use crate::transport::{Mode, Transport};
 
@@ -164,7 +165,7 @@ impl Engine {
         SubscriptionReport {
             account: self.options.accounts.name(subscription.account).to_owned(),
             subject: text(&subscription.subject),
-            queue: text(subscription.queue.as_deref().unwrap_or_default()),
+            queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
             sid: text(&subscription.sid),
             msgs: subscription.delivered,
             max: subscription.max,

@@ -20,6 +20,7 @@ use crate::mailbox::ShardMessage;
 use crate::proto::route::{Digest, RouteError, digest_len_max, encode_differs, encode_digest};
 use crate::router::{LostRoute, RetainedInterest};
 use crate::session::{Registration, Route};
+use crate::subject::Name;
 use crate::sublist::Subscription;
 
 use super::timers::Timer;
@@ -106,12 +107,12 @@ impl Engine {
         for (key, sum) in self.interest.local().iter() {
             if route.carries(key.account) && import.permits(key.subject) {
                 let digest = digests.entry(key.account).or_insert_with(|| Digest::new(seed));
-                digest.add(key.subject, key.queue, sum.all());
+                digest.add(key.subject, key.queue.map(Name::as_bytes), sum.all());
             }
         }
         let Some((link, pool)) = self.links.writer(slot) else { return };
         for (account, digest) in digests {
-            let name = self.options.accounts.name(account).as_bytes();
+            let name = self.options.accounts.wire_name(account);
             let name = link.names_accounts.then_some(name);
             let room = digest_len_max(name);
             link.control_queue().write(pool, room, |out| encode_digest(out, name, &digest));
@@ -141,7 +142,9 @@ impl Engine {
             publisher.active_at = self.now;
         }
         let Some(same) = same else {
-            self.write(slot, |out| encode_differs(out, named));
+            let accounts = Arc::clone(&self.options.accounts);
+            let name = named.map(|_| accounts.wire_name(account));
+            self.write(slot, |out| encode_differs(out, name));
             return Ok(());
         };
         for interest in same {

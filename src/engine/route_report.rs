@@ -81,7 +81,7 @@ fn route_sid(route: &Route, subscription: &Subscription, account: &str) -> Strin
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     let mut sid = "R".to_owned();
     let account = route.names_accounts().then(|| account.to_owned());
-    let queue = subscription.queue.as_deref().map(text);
+    let queue = subscription.queue.as_deref().map(|queue| text(queue));
     for part in account.into_iter().chain([text(&subscription.subject)]).chain(queue) {
         sid.push(' ');
         sid.push_str(&part);

@@ -15,6 +15,7 @@ use crate::outbound::{AccountQueues, Link, Wire};
 use crate::proto::encode;
 use crate::router::InterestKey;
 use crate::session::{ReadState, Registration, Route, RoutePhase, SubjectRule};
+use crate::subject::{FilterBuf, NameBuf};
 use crate::sublist::Owner;
 use crate::transport::tls::{Tls, TlsError};
 use crate::transport::{Compression, Progress, Transport};
@@ -63,7 +64,7 @@ impl Routes {
 }
 
 /// An account, a subject and a queue group.
-type OwnedKey = (AccountId, Box<[u8]>, Option<Box<[u8]>>);
+type OwnedKey = (AccountId, FilterBuf, Option<NameBuf>);
 
 /// Plain bytes that a compressed stream may bring before its server is known.
 const UNTRUSTED_BYTES_MAX: usize = 1 << 20;

@@ -9,6 +9,7 @@ use crate::account::imports::{Answers, ServiceImport};
 use crate::ids::{AccountId, ConnSlot};
 use crate::proto::headers;
 use crate::router::{Delivery, Message, Origin, Traced};
+use crate::subject::{Subject, SubjectBuf};
 
 use super::Engine;
 use super::answers::Question;
@@ -38,7 +39,7 @@ impl Engine {
         let accounts = Arc::clone(&self.options.accounts);
         let request = Request { slot, message, wants_responders };
         let mut used: Vec<&Arc<ServiceImport>> = Vec::new();
-        let mut next = vec![(message.account, message.subject.to_vec())];
+        let mut next = vec![(message.account, SubjectBuf::from(message.subject))];
         while let Some((account, subject)) = next.pop() {
             for service in &accounts.get(account).services {
                 if used.iter().any(|other| Arc::ptr_eq(other, service)) {
@@ -72,8 +73,10 @@ impl Engine {
     ) -> Vec<u8> {
         let block = &message.body[..message.header_len.unwrap_or(0) as usize];
         let dest = headers::trace_dest(block).filter(|_| traced.is_some());
+        let dest = dest.and_then(|dest| Subject::parse(dest).ok());
         let answers = Answers { are_many: true, ..Answers::default() };
-        let expect = |dest| self.expect_answer(exporter, answers, Question::of(message, dest));
+        let expect =
+            |dest| self.expect_answer(exporter, answers, Question::of(message, dest)).to_vec();
         dest.map_or_else(|| headers::TRACE_DISABLED.to_vec(), expect)
     }
 
@@ -82,7 +85,7 @@ impl Engine {
         &mut self,
         request: &Request<'_>,
         (importer, service): (AccountId, &ServiceImport),
-        (exporter, subject): (AccountId, &[u8]),
+        (exporter, subject): (AccountId, &Subject),
     ) -> Delivery {
         let Request { slot, message, wants_responders } = *request;
         self.note_step(message.traced, |it| it.asked(exporter, message.subject, subject));

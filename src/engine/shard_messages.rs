@@ -200,11 +200,12 @@ impl Engine {
     /// may not have it.
     fn report_unanswered(&mut self, batched: &BatchedMessage<'_>, number: u32) {
         let BatchedMessage { source, message } = batched;
+        let Some(reply) = message.reply else { return };
         let request = UnansweredRequest {
             publisher: source.publisher,
             account: message.account,
             subject: message.subject.into(),
-            reply: message.reply.unwrap_or_default().into(),
+            reply: reply.into(),
             number,
         };
         if source.home == self.mail.shard {

@@ -171,8 +171,8 @@ impl Outside for Engine {
         }
     }
 
-    fn is_wanted(&mut self, key: InterestKey<'_>) -> bool {
-        self.router.has_interest_in(key)
+    fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        self.router.has_interest_in(account, subject, queue)
     }
 
     fn is_named(&self, account: AccountId, subject: &[u8]) -> bool {

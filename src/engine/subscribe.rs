@@ -5,7 +5,7 @@ use crate::ids::{ConnSlot, SubscriptionId};
 use crate::proto::encode::Violation;
 use crate::router::InterestKey;
 use crate::session::Client;
-use crate::subject;
+use crate::subject::{self, Filter, Name};
 use crate::sublist::{Owner, Subscription};
 
 use super::Engine;
@@ -21,7 +21,7 @@ impl Engine {
         let Some(client) = self.sessions.client_mut(slot) else { return };
         client.publisher.active_at = self.now;
         let (account, is_restricted) = (client.account, client.permissions.is_some());
-        if queue == Some(subject::RESERVED_QUEUE)
+        if queue == Some(subject::RESERVED_QUEUE.as_bytes())
             || (is_restricted && !self.may_subscribe(slot, subject, queue))
         {
             return self.deny(slot, Violation::Subscription { subject, queue }, sid);
@@ -35,9 +35,10 @@ impl Engine {
             return self.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
         }
         if self.find_subscription(slot, sid).is_none() {
-            if !subject::is_valid_filter(subject) {
+            let queue = queue.map(Name::parse).transpose();
+            let (Ok(subject), Ok(queue)) = (Filter::parse(subject), queue) else {
                 return self.refuse(slot, ErrorText::InvalidSubject);
-            }
+            };
             self.subscribe_client(slot, InterestKey { account, subject, queue }, sid);
         }
         self.acknowledge(slot);

@@ -14,7 +14,7 @@ use crate::proto::quote::{Plain, Quoted};
 use crate::proto::redact;
 use crate::router::{InterestKey, Message};
 use crate::session::Client;
-use crate::subject;
+use crate::subject::{self, Name, Subject};
 use crate::sublist::Owner;
 
 use super::Engine;
@@ -125,7 +125,8 @@ impl Engine {
     /// Logs what the server itself subscribes to.
     pub(super) fn trace_own_subscription(&self, id: u32, key: InterestKey<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let (subject, queue) = (Plain(key.subject), Plain(key.queue.unwrap_or_default()));
+            let (subject, queue) =
+                (Plain(key.subject), Plain(key.queue.map(Name::as_bytes).unwrap_or_default()));
             tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Way::In);
         }
     }
@@ -133,8 +134,10 @@ impl Engine {
     /// Logs what the server itself publishes.
     pub(super) fn trace_own_message(&self, message: &Message<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
-            let (subject, reply) =
-                (Plain(message.subject), Plain(message.reply.unwrap_or_default()));
+            let (subject, reply) = (
+                Plain(message.subject),
+                Plain(message.reply.map(Subject::as_bytes).unwrap_or_default()),
+            );
             let size = message.body.len() - encode::CRLF.len();
             tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Way::In);
             if !has_secrets(message) {
@@ -175,7 +178,8 @@ impl Engine {
         let shown_len = if headers { header_len } else { 0 };
         let body = if headers { message.body } else { &message.body[header_len as usize..] };
         let size = body.len() - encode::CRLF.len();
-        let (subject, reply) = subject::delivered_as(message.subject, message.reply);
+        let (subject, reply) =
+            subject::delivered_as(message.subject, message.reply.map(Subject::as_bytes));
         let words: Vec<&[u8]> = [subject, sid].into_iter().chain(reply).collect();
         let words = words.join(&b' ');
         let (words, out) = (Plain(&words), Way::Out);

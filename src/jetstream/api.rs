@@ -230,12 +230,7 @@ impl JetStream {
     /// Tells who listens what was asked and answered.
     fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn Outside) {
         let message = request.message;
-        let want = crate::router::InterestKey {
-            account: message.account,
-            subject: b"$JS.EVENT.ADVISORY.API",
-            queue: None,
-        };
-        if !out.is_wanted(want) {
+        if !out.is_wanted(message.account, b"$JS.EVENT.ADVISORY.API", None) {
             return;
         }
         let audit = Audit {

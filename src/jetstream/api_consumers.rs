@@ -7,7 +7,7 @@ use super::api_streams::{INFOS_A_PAGE, NAMES_A_PAGE};
 use super::config::{Retention, require_level};
 use super::consumer::{Consumer, Place};
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
-use super::core::{Core, Outside};
+use super::core::{Core, Outside, subscribe};
 use super::error::{
     ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
     CONSUMER_NOT_FOUND, CONSUMERS_MAX, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET,
@@ -20,7 +20,6 @@ use super::group::ClusterInfo;
 use super::json::{self, Stamp, is_default};
 use super::stream::Stream;
 use super::{CONSUMER_ID, JetStream};
-use crate::router::InterestKey;
 
 /// Consumers of a stream that says nothing of them.
 const CONSUMERS_A_STREAM: usize = 100_000;
@@ -283,9 +282,13 @@ impl Stream {
         let is_asked = !core.options.is_clustered && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| is_asked) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
-            let want =
-                InterestKey { account: self.account, subject: subject.as_bytes(), queue: None };
-            consumer.subscriptions.push(out.subscribe(want, CONSUMER_ID));
+            consumer.subscriptions.extend(subscribe(
+                out,
+                self.account,
+                &subject,
+                None,
+                CONSUMER_ID,
+            ));
         }
         if consumer.has_recipient(out, self.account) {
             consumer.wake_up(core, self.place);

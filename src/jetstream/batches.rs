@@ -318,10 +318,8 @@ impl Stream {
             if core.visited.get() > visits_max {
                 return Err(INSUFFICIENT);
             }
-            if let Some(subject) =
-                self.transform.as_ref().and_then(|it| it.apply(&message.subject, &mut core.random))
-            {
-                message.subject = subject.into();
+            if let Some(subject) = self.stored_subject(core, &message.subject)? {
+                message.subject = subject.as_bytes().into();
             }
             checked.push(self.check_in_batch(core, &mut draft, message)?);
         }

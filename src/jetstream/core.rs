@@ -23,6 +23,7 @@ use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Journal, Position, RecordKind};
 use crate::report::Step;
 use crate::router::{InterestKey, Message, Origin};
+use crate::subject::{Name, Subject};
 use crate::timer::Wheel;
 
 /// A second in nanoseconds, the unit of all times here.
@@ -47,7 +48,7 @@ pub trait Outside {
     /// Ends a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
     /// Whether that subject has a subscriber; with a queue group, whether the group has a member.
-    fn is_wanted(&mut self, want: InterestKey<'_>) -> bool;
+    fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
     /// Whether a subscriber named just this subject, and no wildcard that matches it.
     fn is_named(&self, account: AccountId, subject: &[u8]) -> bool;
     /// A number that changes with an account's subscriptions.
@@ -294,7 +295,7 @@ impl Core {
                 return;
             }
         }
-        out.publish(&message(account, subject, None, header_len, body));
+        publish(out, account, subject, None, header_len, body);
     }
 
     /// Sends the answers that waited for the disk and need not any more.
@@ -304,7 +305,7 @@ impl Core {
             && let Some(held) = self.held.pop_front()
         {
             let Held { account, subject, header_len, body, .. } = held;
-            out.publish(&message(account, &subject, None, header_len, &body));
+            publish(out, account, &subject, None, header_len, &body);
         }
     }
 
@@ -330,7 +331,7 @@ impl Core {
         subject: &[u8],
         body: &[u8],
     ) -> Sent {
-        out.publish(&message(account, subject, None, 0, body))
+        publish(out, account, subject, None, 0, body)
     }
 
     /// Sends a status: a first line without `NATS/1.0 `, and further headers.
@@ -357,7 +358,7 @@ impl Core {
         }
         let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);
         self.scratch.extend_from_slice(b"\r\n");
-        out.publish(&message(account, subject, reply, len, &self.scratch))
+        publish(out, account, subject, reply, len, &self.scratch)
     }
 
     /// Tells who listens that something has happened; `kind` is the type behind `advisory.v1.`.
@@ -369,8 +370,7 @@ impl Core {
         what: &impl serde::Serialize,
     ) {
         let subject = format!("$JS.EVENT.{subject}");
-        let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-        if !out.is_wanted(want) {
+        if !out.is_wanted(account, subject.as_bytes(), None) {
             return;
         }
         let id = self.random_name(22);
@@ -399,15 +399,38 @@ struct Advisory<'a, T> {
     domain: &'a str,
 }
 
-/// A message of the server's own.
-pub(super) fn message<'a>(
+/// Subscribes to a filter that JetStream composed. Requests are validated, so only a record that an
+/// earlier version stored can make it invalid; that is logged and yields `None`.
+pub(super) fn subscribe(
+    out: &mut dyn Outside,
     account: AccountId,
-    subject: &'a [u8],
-    reply: Option<&'a [u8]>,
+    filter: &str,
+    queue: Option<&Name>,
+    id: u32,
+) -> Option<SubscriptionId> {
+    let key = InterestKey::plain(account, filter.as_bytes())
+        .inspect_err(|error| tracing::warn!("JetStream subscription skipped: subject {error}"))
+        .ok()?;
+    Some(out.subscribe(InterestKey { queue, ..key }, id))
+}
+
+/// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
+pub(super) fn publish(
+    out: &mut dyn Outside,
+    account: AccountId,
+    subject: &[u8],
+    reply: Option<&[u8]>,
     header_len: u32,
-    body: &'a [u8],
-) -> Message<'a> {
-    Message {
+    body: &[u8],
+) -> Sent {
+    let (subject, reply) = match Subject::with_reply(subject, reply) {
+        Ok(subjects) => subjects,
+        Err(error) => {
+            tracing::warn!("JetStream message dropped: subject {error}");
+            return Sent::Nobody;
+        }
+    };
+    out.publish(&Message {
         account,
         subject,
         reply,
@@ -416,5 +439,5 @@ pub(super) fn message<'a>(
         block: None,
         origin: Origin::Internal,
         traced: None,
-    }
+    })
 }

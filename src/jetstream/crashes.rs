@@ -13,13 +13,12 @@ use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring, Token};
 
 use super::bodies::{Found, Read};
-use super::{
-    ConsumerLimits, Delivered, InterestKey, JetStream, JetStreamOptions, Outside, Recovery, Sent,
-};
+use super::{ConsumerLimits, Delivered, JetStream, JetStreamOptions, Outside, Recovery, Sent};
 use crate::account::{Accounts, GLOBAL};
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Algorithm, Encryption, JournalOptions, recover};
 use crate::report::Step;
+use crate::router::InterestKey;
 use crate::router::Message;
 
 /// The rest of a server: it notes who listens, and which requests were answered.
@@ -43,8 +42,8 @@ impl Outside for World {
         self.subscriptions[id.index()] = None;
     }
 
-    fn is_wanted(&mut self, want: InterestKey<'_>) -> bool {
-        want.subject.starts_with(b"in.")
+    fn is_wanted(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        subject.starts_with(b"in.")
     }
 
     fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {

@@ -8,7 +8,7 @@ use serde::Serialize;
 use super::bodies::{Found, Read, Reader};
 use super::consumer::{Consumer, Pick};
 use super::consumer_config::{AckPolicy, PriorityPolicy};
-use super::core::{Core, MESSAGE_VISITS, Outside, Sent, message};
+use super::core::{Core, MESSAGE_VISITS, Outside, Sent, publish};
 use super::messages::Stored;
 use super::publish::{extend_headers, line};
 use super::pull::Pin;
@@ -248,7 +248,7 @@ impl Consumer {
         let headers_only = self.config.headers_only;
         if !headers_only && pin.is_none() {
             let header_len = found.stored.header_len;
-            return out.publish(&message(account, to, Some(reply), header_len, found.body));
+            return publish(out, account, to, Some(reply), header_len, found.body);
         }
         let mut body = Vec::with_capacity(found.body.len() + 64);
         let payload = found.payload();
@@ -262,7 +262,7 @@ impl Consumer {
         });
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
-        out.publish(&message(account, to, Some(reply), header_len, &body))
+        publish(out, account, to, Some(reply), header_len, &body)
     }
 
     /// A request has had a message: it goes behind the others, or is over.

@@ -9,16 +9,16 @@
 use std::collections::BTreeMap;
 
 use super::consumer_config::AckPolicy;
-use super::core::{Core, Outside, SECOND, Sent, message};
+use super::core::{Core, Outside, SECOND, Sent, publish};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
-use super::publish::{Arrival, Way};
+use super::publish::{Arrival, Way, invalid_subject};
 use super::sources::{Source, SourceProgress, hash, write_header};
 use super::stream::Stream;
 use super::upstream::{CreateAnswer, Delivery, News, Phase, Upstream};
 use crate::journal::Position;
 use crate::proto::headers;
 use crate::router::Delivered;
-use crate::subject;
+use crate::subject::{self, Subject};
 
 /// An answer that has not come then will not come.
 const PATIENCE: u64 = 5 * SECOND;
@@ -73,7 +73,7 @@ impl Stream {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
             let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
             let (account, to) = upstream.call(core, self.account, &call);
-            out.publish(&message(account, &to, None, 0, b"\r\n"));
+            publish(out, account, &to, None, 0, b"\r\n");
         }
     }
 
@@ -121,7 +121,7 @@ impl Stream {
         upstream.account = account;
         upstream.listen(out);
         let reply = upstream.inbox.as_bytes();
-        if out.publish(&message(account, &to, Some(reply), header_len, &body)) == Sent::Nobody {
+        if publish(out, account, &to, Some(reply), header_len, &body) == Sent::Nobody {
             // A server that has just started may not know its neighbours yet.
             upstream.fail(core, out, None);
         }
@@ -261,9 +261,12 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
         let (block, payload) = message.body.split_at(message.header_len as usize);
-        let transformed =
-            upstream.rules.iter().find_map(|rule| rule.apply(subject, &mut core.random));
-        let stored = transformed.as_deref().unwrap_or(subject);
+        let transformed = upstream
+            .rules
+            .iter()
+            .find_map(|rule| rule.apply(subject, &mut core.random).transpose());
+        let transformed = transformed.transpose().map_err(invalid_subject)?;
+        let stored = transformed.as_deref().map_or(subject, Subject::as_bytes);
         let (is_mirror, seq) = (upstream.is_mirror, delivery.stream_seq);
         let source = if is_mirror {
             None

@@ -88,7 +88,7 @@ impl Jobs {
     pub(super) fn abandon(self, out: &mut dyn Outside) {
         let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
         let restores = self.restores.iter().map(|(_, job)| job.subscription);
-        snapshots.chain(restores).for_each(|id| out.unsubscribe(id));
+        snapshots.chain(restores).flatten().for_each(|id| out.unsubscribe(id));
     }
 
     pub(super) fn is_at_rest(&self) -> bool {

@@ -86,7 +86,7 @@ use stream::{STREAMS, Stream};
 use crate::account::Accounts;
 use crate::account::imports::ServiceImport;
 use crate::ids::{AccountId, SubscriptionId};
-use crate::router::{Delivered, InterestKey, WITH_LINE_END};
+use crate::router::{Delivered, WITH_LINE_END};
 use crate::work;
 
 /// The numbers of JetStream's subscriptions begin here.
@@ -303,8 +303,7 @@ impl JetStream {
                 continue;
             }
             let mut subscribe = |subject: &str, id| {
-                let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-                ours.subscriptions.push(out.subscribe(want, id));
+                ours.subscriptions.extend(core::subscribe(out, account, subject, None, id));
             };
             if !core.options.is_clustered {
                 for request in REQUESTS {

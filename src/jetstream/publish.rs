@@ -4,7 +4,7 @@
 
 use super::bodies::{Found, Read};
 use super::config::{Discard, Retention};
-use super::core::{Core, Outside, message};
+use super::core::{Core, Outside, publish};
 use super::counters::Count;
 use super::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, INSUFFICIENT, LAST_SUBJECT_WITHOUT_SEQUENCE,
@@ -20,7 +20,7 @@ use super::sources::{SourceProgress, read_header};
 use super::stream::{NEVER, Stream};
 use crate::journal::{Place, Position, Refusal};
 use crate::router::Delivered;
-use crate::subject;
+use crate::subject::{self, Subject, SubjectBuf, SubjectError};
 
 /// A message on its way into a stream.
 pub(super) struct Arrival<'a> {
@@ -82,7 +82,23 @@ fn is_schedule(wishes: &Wishes<'_>) -> bool {
 /// The longest block of headers that is stored.
 const HEADERS_MAX: u32 = 65_535;
 
+/// The error for a message whose subject cannot be stored.
+pub(super) fn invalid_subject(error: SubjectError) -> ApiError {
+    ApiError::new(400, 10003, format!("message subject {error}"))
+}
+
 impl Stream {
+    /// Validates the subject of a message, and returns its replacement if the transform applies.
+    pub(super) fn stored_subject(
+        &self,
+        core: &mut Core,
+        subject: &[u8],
+    ) -> Result<Option<SubjectBuf>, ApiError> {
+        Subject::parse(subject).map_err(invalid_subject)?;
+        let Some(rule) = &self.transform else { return Ok(None) };
+        rule.apply(subject, &mut core.random).map_err(invalid_subject)
+    }
+
     /// Stores a message that was published to one of the stream's subjects, and answers its publisher.
     pub(super) fn ingest(
         &mut self,
@@ -185,9 +201,8 @@ impl Stream {
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
         let Arrival { subject, header_len, body, way, is_probe } = arrival;
-        let transformed =
-            self.transform.as_ref().and_then(|rule| rule.apply(subject, &mut core.random));
-        let subject = transformed.as_deref().unwrap_or(subject);
+        let transformed = self.stored_subject(core, subject)?;
+        let subject = transformed.as_deref().map_or(subject, Subject::as_bytes);
         let wishes = Wishes::of(&body[..header_len as usize]);
         self.check_shape(header_len, body.len() - 2)?;
         if way == Way::Publisher {
@@ -529,7 +544,13 @@ impl Stream {
     /// Publishes a copy of what was stored, where that is wanted.
     fn send_copy(&self, core: &mut Core, out: &mut dyn Outside, seq: u64, before: u64) {
         let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
-        let Some(subject) = rule.apply(&stored.subject, &mut core.random) else { return };
+        let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
+            tracing::debug!(
+                "Message {seq} of {} not republished: subject {error}",
+                self.config.name
+            );
+        });
+        let Ok(Some(subject)) = subject else { return };
         let headers_only = self.config.republish.as_ref().is_some_and(|it| it.headers_only);
         if core.read_early(&self.messages, (seq, &stored)) != Read::Here {
             return;
@@ -546,7 +567,7 @@ impl Stream {
         });
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
-        out.publish(&message(self.account, &subject, None, header_len, &body));
+        publish(out, self.account, &subject, None, header_len, &body);
     }
 }
 

@@ -7,7 +7,6 @@ use super::consumer_config::PriorityPolicy;
 use super::core::Outside;
 use super::json;
 use crate::ids::AccountId;
-use crate::router::InterestKey;
 
 /// Bytes of a priority group or pin id. Valid ones are much shorter.
 const NAME_MAX: usize = 64;
@@ -122,7 +121,7 @@ impl Pull {
 
     /// Whether its client still listens.
     pub(super) fn is_wanted(&self, out: &mut dyn Outside, account: AccountId) -> bool {
-        out.is_wanted(InterestKey { account, subject: &self.reply, queue: None })
+        out.is_wanted(account, &self.reply, None)
     }
 
     /// The headers that say what it asked for and did not get.

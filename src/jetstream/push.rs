@@ -4,7 +4,6 @@ use super::consumer::Consumer;
 use super::consumer_config::AckPolicy;
 use super::core::{Core, Outside};
 use crate::ids::AccountId;
-use crate::router::InterestKey;
 
 /// The state of a push consumer's recipient, as far as the consumer knows it.
 #[derive(Debug)]
@@ -42,7 +41,7 @@ impl Consumer {
     pub(super) fn has_recipient(&self, out: &mut dyn Outside, account: AccountId) -> bool {
         let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
         let subject = self.config.deliver_subject.as_bytes();
-        self.push.is_some() && out.is_wanted(InterestKey { account, subject, queue: group })
+        self.push.is_some() && out.is_wanted(account, subject, group)
     }
 
     /// Counts what was sent, and asks for an answer when half of what may be open is.

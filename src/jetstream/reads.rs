@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{Answer, Request, answer, success};
 use super::bodies::{Found, Read, Reader};
-use super::core::{Core, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, message};
+use super::core::{Core, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, publish};
 use super::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
 use super::filters::check_scans;
 use super::json::{self, Stamp};
@@ -230,7 +230,7 @@ impl Stream {
         }
         body.extend_from_slice(found.payload());
         body.extend_from_slice(b"\r\n");
-        out.publish(&message(*account, reply, None, header_len, &body));
+        publish(out, *account, reply, None, header_len, &body);
     }
 }
 

@@ -65,7 +65,7 @@ impl JetStream {
     fn republish(&self, request: &Delivered, out: &mut dyn Outside) {
         let (subject, reply) = (&request.subject, request.reply.as_deref());
         let len = request.header_len;
-        out.publish(&super::core::message(request.account, subject, reply, len, &request.body));
+        super::core::publish(out, request.account, subject, reply, len, &request.body);
     }
 }
 

@@ -12,7 +12,7 @@ use super::api::{Answer, Client, Request, answer, write_answer};
 use super::archive::{Part, StoredConsumer, StoredMessage, StoredState};
 use super::config::StreamConfig;
 use super::consumer::Progress;
-use super::core::{Core, Outside, SECOND};
+use super::core::{Core, Outside, SECOND, subscribe};
 use super::error::{
     ApiError, BAD_REQUEST, NAME_TAKEN_FOR_RESTORE, STORAGE_MAX, STREAM_NAME_MISMATCH,
     TOO_MANY_REQUESTS,
@@ -27,7 +27,7 @@ use super::stream::{NEVER, Stream};
 use super::unpack::Unpacker;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Place, Position};
-use crate::router::{Delivered, InterestKey};
+use crate::router::Delivered;
 use crate::subject;
 
 /// A stream on its way back.
@@ -36,7 +36,7 @@ pub(super) struct Restore {
     /// The stream's place.
     stream: u32,
     client: Client,
-    pub(super) subscription: SubscriptionId,
+    pub(super) subscription: Option<SubscriptionId>,
     state: StoredState,
     unpacker: Unpacker,
     /// A message that the disk had no time for.
@@ -156,12 +156,11 @@ impl JetStream {
         let entry = self.jobs.restores.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
         let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
-        let want = InterestKey { account, subject: inbox.as_bytes(), queue: None };
         entry.insert(Restore {
             account,
             stream: place,
             client,
-            subscription: out.subscribe(want, super::RESTORES + slot),
+            subscription: subscribe(out, account, &inbox, None, super::RESTORES + slot),
             state,
             unpacker: Unpacker::new(),
             kept: None,
@@ -226,7 +225,9 @@ impl JetStream {
     /// Lets clients see the stream, or removes it.
     fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn Outside) {
         let mut restore = self.jobs.restores.remove(slot as usize);
-        out.unsubscribe(restore.subscription);
+        if let Some(id) = restore.subscription {
+            out.unsubscribe(id);
+        }
         let (place, account) = (restore.stream, restore.account);
         let name = self.streams[place as usize].config.name.clone();
         let text = result.as_ref().err().map_or("", |error| &*error.description).to_owned();

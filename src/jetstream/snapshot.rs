@@ -15,13 +15,13 @@ use super::archive::{self, ConsumerState, StoredState};
 use super::bodies::{Found, Read, Reader};
 use super::config::StreamConfig;
 use super::consumer_config::ConsumerConfig;
-use super::core::{Core, Outside, SECOND, Sent, message};
+use super::core::{Core, Outside, SECOND, Sent, publish, subscribe};
 use super::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
 use super::jobs::{JOBS_MAX, Job, MESSAGE, PIECE, Step};
 use super::json::{self, Stamp};
 use super::stream::Stream;
 use crate::ids::{AccountId, SubscriptionId};
-use crate::router::{Delivered, InterestKey};
+use crate::router::Delivered;
 use crate::subject;
 use crate::transport::Level;
 use crate::transport::s2::Encoder;
@@ -38,7 +38,7 @@ pub(super) struct Snapshot {
     deliver: Box<[u8]>,
     /// The beginning of the subjects of answers.
     answers: String,
-    pub(super) subscription: SubscriptionId,
+    pub(super) subscription: Option<SubscriptionId>,
     chunk: usize,
     /// Chunks that may be sent before an answer comes.
     room: usize,
@@ -183,8 +183,6 @@ impl Snapshot {
         let name = stream.config.name.clone();
         let answers = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
         let subject = format!("{answers}>");
-        let want =
-            InterestKey { account: stream.account, subject: subject.as_bytes(), queue: None };
         let consumers = if wish.no_consumers { Vec::new() } else { stream.stored_consumers() };
         let messages = &stream.messages;
         let state = StoredState {
@@ -204,7 +202,7 @@ impl Snapshot {
             client,
             deliver: wish.deliver_subject.as_bytes().into(),
             answers,
-            subscription: out.subscribe(want, super::SNAPSHOTS + slot),
+            subscription: subscribe(out, stream.account, &subject, None, super::SNAPSHOTS + slot),
             chunk: usize::try_from(chunk).unwrap_or(PIECE),
             room: usize::try_from(window / chunk).unwrap_or(1),
             sent: 0,
@@ -249,7 +247,7 @@ impl Snapshot {
             let reply = format!("{}{}.{}", self.answers, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
             let to = (self.account, &*self.deliver, Some(reply.as_bytes()));
-            if out.publish(&message(to.0, to.1, to.2, 0, &body)) == Sent::Slow {
+            if publish(out, to.0, to.1, to.2, 0, &body) == Sent::Slow {
                 self.sealed.drain(..used);
                 return Ok(Step::Waits(core.now + REST));
             }
@@ -315,7 +313,9 @@ impl Snapshot {
 
     /// Says that there is no more, and why if not all is there.
     fn end(self, core: &mut Core, out: &mut dyn Outside, status: &str) {
-        out.unsubscribe(self.subscription);
+        if let Some(id) = self.subscription {
+            out.unsubscribe(id);
+        }
         if status.is_empty() {
             core.send(out, self.account, &self.deliver, b"\r\n");
         } else {

@@ -11,7 +11,7 @@ use slab::Slab;
 use super::batches::Batches;
 use super::config::{Discard, Retention, Storage, StreamConfig};
 use super::consumer::Consumer;
-use super::core::{Core, Due, Outside};
+use super::core::{Core, Due, Outside, subscribe};
 use super::counters::Counters;
 use super::fast_batches::FastBatches;
 use super::ids::Ids;
@@ -22,7 +22,6 @@ use super::sources::Progresses;
 use super::upstream::Upstream;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Place, Position};
-use crate::router::InterestKey;
 use crate::subject::transform::Transform;
 
 /// See the module's documentation.
@@ -168,14 +167,18 @@ impl Stream {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
         for subject in &self.config.subjects {
-            let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-            self.subscriptions.push(out.subscribe(want, STREAMS + self.place));
+            self.subscriptions.extend(subscribe(out, account, subject, None, STREAMS + self.place));
         }
         if self.config.allow_direct && !is_clustered {
             for subject in read_subjects(&self.config.name) {
                 let queue = Some(crate::subject::RESERVED_QUEUE);
-                let want = InterestKey { account, subject: subject.as_bytes(), queue };
-                self.subscriptions.push(out.subscribe(want, super::DIRECT_ID));
+                self.subscriptions.extend(subscribe(
+                    out,
+                    account,
+                    &subject,
+                    queue,
+                    super::DIRECT_ID,
+                ));
             }
         }
         before.into_iter().for_each(|place| out.unsubscribe(place));
@@ -194,8 +197,13 @@ impl Stream {
         }
         for subject in read_subjects(&mirror.name) {
             let queue = Some(crate::subject::RESERVED_QUEUE);
-            let want = InterestKey { account: self.account, subject: subject.as_bytes(), queue };
-            self.reads.push(out.subscribe(want, super::READERS + self.place));
+            self.reads.extend(subscribe(
+                out,
+                self.account,
+                &subject,
+                queue,
+                super::READERS + self.place,
+            ));
         }
     }
 

@@ -19,9 +19,9 @@ impl Stream {
         is_probe: bool,
     ) {
         let Delivered { subject, header_len, body, .. } = &incoming;
-        let renamed =
-            self.transform.as_ref().and_then(|rule| rule.apply(subject, &mut core.random));
-        let stored_as = String::from_utf8_lossy(renamed.as_deref().unwrap_or(subject)).into_owned();
+        let renamed = self.stored_subject(core, subject).ok().flatten();
+        let stored_as = renamed.as_ref().map_or(&**subject, |renamed| renamed.as_bytes());
+        let stored_as = String::from_utf8_lossy(stored_as).into_owned();
         let arrival = Arrival {
             subject,
             header_len: *header_len,

@@ -8,14 +8,14 @@ use serde::{Deserialize, Serialize};
 use super::config::SubjectTransform;
 use super::consumer::Place;
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use super::core::{Core, Due, Outside};
+use super::core::{Core, Due, Outside, subscribe};
 use super::error::ApiError;
 use super::json::{self, Stamp, is_default};
 use super::sources::{External, Source};
 use crate::account::{Account, Accounts};
 use crate::ids::{AccountId, SubscriptionId};
 use crate::proto::headers;
-use crate::router::{Delivered, InterestKey};
+use crate::router::Delivered;
 use crate::subject;
 use crate::subject::transform::Transform;
 
@@ -215,9 +215,13 @@ impl Upstream {
     pub(super) fn listen(&mut self, out: &mut dyn Outside) {
         self.stop(out);
         for subject in [&self.inbox, &self.deliver] {
-            let want =
-                InterestKey { account: self.account, subject: subject.as_bytes(), queue: None };
-            self.subscriptions.push(out.subscribe(want, super::UPSTREAMS + self.number));
+            self.subscriptions.extend(subscribe(
+                out,
+                self.account,
+                subject,
+                None,
+                super::UPSTREAMS + self.number,
+            ));
         }
     }
 
@@ -295,9 +299,9 @@ impl Upstream {
         services.iter().find_map(|service| {
             let wanted = service.request(subject)?;
             let mut same = streams.iter().filter(|stream| stream.exporter == service.exporter);
-            same.any(|stream| stream.wanted_by(deliver).as_deref() == Some(deliver))
+            same.any(|stream| stream.wanted_by(deliver).is_some_and(|it| *it == *deliver))
                 .then_some(())?;
-            Some((accounts.find(service.exporter.as_bytes())?, wanted))
+            Some((accounts.find(service.exporter.as_bytes())?, wanted.to_vec()))
         })
     }
 

@@ -4,13 +4,13 @@
 //! knows no protocol. Links of a shard live in a [`LinkTable`]; a slot's index and generation are the
 //! connection's token.
 
-use std::rc::Rc;
 use std::time::Duration;
 
 use ring::{BULK_PIECE_MAX, Batch, Op, OwnedSocket, PIECE_MAX, Segment, Socket, Time, Token};
 
 use crate::ids::{AccountId, ConnSlot};
 use crate::permissions::Guard;
+use crate::subject::SharedName;
 use crate::transport::Transport;
 
 use super::account_queues::AccountQueues;
@@ -222,8 +222,8 @@ const PIECE_OF_LITTLE: usize = 8 << 10;
 pub struct LeafLink {
     /// The number of its cluster: a message does not go back to where it came from.
     pub cluster: u32,
-    /// Its name, as other servers are told.
-    pub cluster_name: Rc<str>,
+    /// Its name, as other servers are told; `None` for a hub.
+    pub cluster_name: Option<SharedName>,
     /// It is a hub of this server. Other members of this server's cluster have connections of their own to it.
     pub is_hub: bool,
     /// Filters of subjects that it does not want.

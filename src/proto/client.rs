@@ -18,6 +18,7 @@ use super::line::{
     parse_size, plain_size, plain_sizes, space_after_word,
 };
 use crate::close::{CloseReason, ErrorText};
+use crate::subject::{Subject, SubjectError};
 
 /// One operation of a client. All slices borrow the receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,9 +61,9 @@ pub enum ClientOp<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
     /// The subject, not validated: it may hold empty tokens and wildcards.
-    pub subject: &'a [u8],
+    pub subject: &'a Subject,
     /// Where answers go.
-    pub reply: Option<&'a [u8]>,
+    pub reply: Option<&'a Subject>,
     /// How many of the `size` bytes are headers; `None` is PUB, `Some(0)` an HPUB without any.
     pub header_len: Option<u32>,
     /// Bytes of headers and payload, without the CRLF behind them. Below 1,000,000,000.
@@ -82,14 +83,10 @@ impl Publish<'_> {
     /// Checks the message against the session's limits, before its payload is read.
     ///
     /// # Errors
-    /// [`ParseError::BadArguments`] for a CR in a name: on the way to other servers it would part the name in
-    /// two, [`ParseError::HeadersNotSupported`] for an HPUB of a client without headers,
+    /// [`ParseError::HeadersNotSupported`] for an HPUB of a client without headers,
     /// [`ParseError::PayloadTooLarge`] above `max_payload`.
     #[inline]
     pub fn check(&self, limits: &PublishLimits) -> Result<(), ParseError> {
-        if self.subject.contains(&b'\r') || self.reply.is_some_and(|reply| reply.contains(&b'\r')) {
-            return Err(ParseError::BadArguments);
-        }
         if self.header_len.is_some() && !limits.headers {
             return Err(ParseError::HeadersNotSupported);
         }
@@ -128,6 +125,8 @@ pub enum ParseError {
     },
     /// Too few or too many arguments, a size that is none, or JSON that is none.
     BadArguments,
+    /// The subject or reply subject of a message is invalid.
+    InvalidSubject(SubjectError),
     /// HPUB from a client that did not announce headers.
     HeadersNotSupported,
     /// The message is larger than `max_payload`.
@@ -143,9 +142,10 @@ impl ParseError {
     /// The reason under which the connection is reported as closed.
     pub const fn close_reason(self) -> CloseReason {
         match self {
-            Self::UnknownOperation | Self::BadArguments | Self::HeadersNotSupported => {
-                CloseReason::ProtocolViolation
-            }
+            Self::UnknownOperation
+            | Self::BadArguments
+            | Self::InvalidSubject(_)
+            | Self::HeadersNotSupported => CloseReason::ProtocolViolation,
             Self::ControlLineTooLong { .. } => CloseReason::MaxControlLineExceeded,
             Self::PayloadTooLarge { .. } => CloseReason::MaxPayloadExceeded,
         }
@@ -156,6 +156,7 @@ impl ParseError {
         match self {
             Self::UnknownOperation => Some(ErrorText::UnknownProtocolOperation),
             Self::BadArguments | Self::HeadersNotSupported => None,
+            Self::InvalidSubject(_) => Some(ErrorText::InvalidPublishSubject),
             Self::ControlLineTooLong { .. } => Some(ErrorText::MaxControlLineExceeded),
             Self::PayloadTooLarge { .. } => Some(ErrorText::MaxPayloadViolation),
         }
@@ -168,6 +169,7 @@ impl fmt::Display for ParseError {
             Self::UnknownOperation => f.write_str("unknown protocol operation"),
             Self::ControlLineTooLong { .. } => f.write_str("maximum control line exceeded"),
             Self::BadArguments => f.write_str("wrong number or form of arguments"),
+            Self::InvalidSubject(error) => write!(f, "publish subject or reply {error}"),
             Self::HeadersNotSupported => f.write_str("message headers not supported"),
             Self::PayloadTooLarge { size, max } => {
                 write!(f, "maximum payload exceeded: {size} vs {max}")
@@ -260,6 +262,7 @@ fn plain_arguments(
             (Some(&bytes[subject_end + 1..reply_end]), sizes_at(bytes, reply_end + 1)?)
         }
     };
+    let (subject, reply) = subjects(subject, reply).ok()?;
     Some((Publish { subject, reply, header_len, size }, start, line_len))
 }
 
@@ -331,6 +334,7 @@ fn publish(args: &[u8]) -> Result<ClientOp<'_>, ParseError> {
         _ => return Err(ParseError::BadArguments),
     };
     let size = parse_size(size).ok_or(ParseError::BadArguments)?;
+    let (subject, reply) = subjects(subject, reply).map_err(ParseError::InvalidSubject)?;
     Ok(ClientOp::Publish(Publish { subject, reply, header_len: None, size }))
 }
 
@@ -346,6 +350,7 @@ fn publish_with_headers(args: &[u8]) -> Result<ClientOp<'_>, ParseError> {
     if header_len > size {
         return Err(ParseError::BadArguments);
     }
+    let (subject, reply) = subjects(subject, reply).map_err(ParseError::InvalidSubject)?;
     Ok(ClientOp::Publish(Publish { subject, reply, header_len: Some(header_len), size }))
 }
 
@@ -373,6 +378,14 @@ fn unsubscribe(args: &[u8]) -> Result<ClientOp<'_>, ParseError> {
 /// keep it in the word.
 fn words(args: &[u8], is_separator: fn(&u8) -> bool) -> Result<Words<'_, 4>, ParseError> {
     Words::split(args, is_separator).ok_or(ParseError::BadArguments)
+}
+
+#[inline(always)]
+fn subjects<'a>(
+    subject: &'a [u8],
+    reply: Option<&'a [u8]>,
+) -> Result<(&'a Subject, Option<&'a Subject>), SubjectError> {
+    Ok((Subject::parse(subject)?, reply.map(Subject::parse).transpose()?))
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@
 
 use super::quote::quoted;
 use crate::close::ErrorText;
+use crate::subject::Subject;
 
 /// The server asks whether the client is alive.
 pub const PING: &[u8] = b"PING\r\n";
@@ -26,11 +27,11 @@ pub(super) const U32_DIGITS_MAX: usize = 10;
 #[derive(Clone, Copy, Debug)]
 pub struct MsgHead<'a> {
     /// The subject that was published to.
-    pub subject: &'a [u8],
+    pub subject: &'a Subject,
     /// The receiver's name for its subscription.
     pub sid: &'a [u8],
     /// Where answers go.
-    pub reply: Option<&'a [u8]>,
+    pub reply: Option<&'a Subject>,
     /// How many of the `size` bytes are headers; 0 makes a plain MSG.
     pub header_len: u32,
     /// Bytes of headers and payload, without the CRLF behind them.
@@ -63,7 +64,7 @@ impl MsgHead<'_> {
     #[inline]
     pub fn len_max(&self) -> usize {
         const FIXED: usize = "HMSG ".len() + 4 + 2 * U32_DIGITS_MAX + CRLF.len();
-        FIXED + self.subject.len() + self.sid.len() + self.reply.map_or(0, <[u8]>::len)
+        FIXED + self.subject.len() + self.sid.len() + self.reply.map_or(0, |reply| reply.len())
     }
 }
 
@@ -71,14 +72,14 @@ impl MsgHead<'_> {
 ///
 /// It goes to `reply` under `sid`, the requester's own subscription, and names the `subject` that
 /// had no responders.
-pub fn no_responders(out: &mut Vec<u8>, reply: &[u8], sid: &[u8], subject: &[u8]) {
+pub fn no_responders(out: &mut Vec<u8>, reply: &Subject, sid: &[u8], subject: &Subject) {
     const STATUS: &[u8] = b"NATS/1.0 503\r\nNats-Subject: ";
     const END: &[u8] = b"\r\n\r\n";
     let len = STATUS.len() + subject.len() + END.len();
     // A subject comes from a control line, whose length is far below 32 bits.
     let size = u32::try_from(len).unwrap_or(u32::MAX);
     MsgHead { subject: reply, sid, reply: None, header_len: size, size }.encode(out);
-    for part in [STATUS, subject, END, CRLF] {
+    for part in [STATUS, subject.as_bytes(), END, CRLF] {
         out.extend_from_slice(part);
     }
 }
@@ -176,6 +177,7 @@ pub fn decimal(out: &mut Vec<u8>, value: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::subject::valid;
 
     #[track_caller]
     fn check(encode: impl FnOnce(&mut Vec<u8>), expected: &str) {
@@ -186,9 +188,15 @@ mod tests {
 
     #[test]
     fn a_head_names_subject_sid_reply_and_sizes() {
-        let head = MsgHead { subject: b"foo", sid: b"9", reply: None, header_len: 0, size: 5 };
+        let head = MsgHead {
+            subject: valid::subject(b"foo"),
+            sid: b"9",
+            reply: None,
+            header_len: 0,
+            size: 5,
+        };
         check(|out| head.encode(out), "MSG foo 9 5\r\n");
-        let head = MsgHead { reply: Some(b"bar"), ..head };
+        let head = MsgHead { reply: Some(valid::subject(b"bar")), ..head };
         check(|out| head.encode(out), "MSG foo 9 bar 5\r\n");
         let head = MsgHead { header_len: 18, size: 20, ..head };
         check(|out| head.encode(out), "HMSG foo 9 bar 18 20\r\n");
@@ -200,7 +208,13 @@ mod tests {
     fn a_head_fits_the_room_it_asks_for() {
         for reply in [None, Some(&b"bar"[..])] {
             for (header_len, size) in [(0, 0), (0, u32::MAX), (u32::MAX, u32::MAX)] {
-                let head = MsgHead { subject: b"foo", sid: b"9", reply, header_len, size };
+                let head = MsgHead {
+                    subject: valid::subject(b"foo"),
+                    sid: b"9",
+                    reply: reply.map(valid::subject),
+                    header_len,
+                    size,
+                };
                 let mut out = Vec::new();
                 head.encode(&mut out);
                 assert!(out.len() <= head.len_max(), "{head:?}");
@@ -224,7 +238,7 @@ mod tests {
     #[test]
     fn a_request_without_responders_is_answered_with_status_503() {
         check(
-            |out| no_responders(out, b"r.x", b"2", b"nobody"),
+            |out| no_responders(out, valid::subject(b"r.x"), b"2", valid::subject(b"nobody")),
             "HMSG r.x 2 38 38\r\nNATS/1.0 503\r\nNats-Subject: nobody\r\n\r\n\r\n",
         );
     }

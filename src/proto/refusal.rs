@@ -40,6 +40,7 @@ pub fn of_line(error: ParseError, bytes: &[u8]) -> String {
         }
         ParseError::BadArguments => bad_arguments(bytes).unwrap_or_else(|| error.to_string()),
         ParseError::ControlLineTooLong { .. }
+        | ParseError::InvalidSubject(_)
         | ParseError::HeadersNotSupported
         | ParseError::PayloadTooLarge { .. } => error.to_string(),
     }

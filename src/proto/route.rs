@@ -20,6 +20,7 @@ use super::line::{
 };
 use crate::close::{CloseReason, ErrorText};
 use crate::limits::ROUTE_CONTROL_LINE_MAX;
+use crate::subject::Subject;
 
 mod digest;
 mod encode;
@@ -115,6 +116,16 @@ pub struct Routed<'a> {
     /// Bytes of headers and payload, without the CRLF behind them. Below 1,000,000,000, whatever
     /// `max_payload` says: the server where the message was published has checked it.
     pub size: u32,
+}
+
+impl<'a> Routed<'a> {
+    /// The validated subject and reply. If either is invalid the message is dropped, but the
+    /// connection stays: other accounts share it, and the peer may have laxer limits.
+    #[inline]
+    #[must_use]
+    pub fn subjects(&self) -> Option<(&'a Subject, Option<&'a Subject>)> {
+        Subject::with_reply(self.subject, self.reply).ok()
+    }
 }
 
 /// The outcome of one look at the buffer.

@@ -5,6 +5,7 @@
 
 use crate::ids::{AccountId, SubscriptionId};
 use crate::slot_index::hash_of;
+use crate::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
 use crate::sublist::{Member, Owner, Seat, Subscription};
 
 use super::Router;
@@ -15,9 +16,35 @@ pub struct InterestKey<'a> {
     /// The account.
     pub account: AccountId,
     /// The subject, possibly with wildcards.
-    pub subject: &'a [u8],
+    pub subject: &'a Filter,
     /// The queue group.
-    pub queue: Option<&'a [u8]>,
+    pub queue: Option<&'a Name>,
+}
+
+impl<'a> InterestKey<'a> {
+    /// Validates interest that this or another server composed.
+    ///
+    /// # Errors
+    /// If the filter or the queue group is invalid.
+    pub fn new(
+        account: AccountId,
+        subject: &'a [u8],
+        queue: Option<&'a [u8]>,
+    ) -> Result<Self, SubjectError> {
+        Ok(Self {
+            account,
+            subject: Filter::new(subject)?,
+            queue: queue.map(Name::new).transpose()?,
+        })
+    }
+
+    /// Like [`new`](Self::new), without a queue group.
+    ///
+    /// # Errors
+    /// If the filter is invalid.
+    pub fn plain(account: AccountId, subject: &'a [u8]) -> Result<Self, SubjectError> {
+        Self::new(account, subject, None)
+    }
 }
 
 /// How many want something now, as others see it.
@@ -26,9 +53,9 @@ pub struct WeightedInterest {
     /// The account.
     pub account: AccountId,
     /// The subject, possibly with wildcards.
-    pub subject: Box<[u8]>,
+    pub subject: FilterBuf,
     /// The queue group.
-    pub queue: Option<Box<[u8]>>,
+    pub queue: Option<NameBuf>,
     /// How many want it now; of plain subscriptions only whether any.
     pub weight: u32,
 }
@@ -163,6 +190,7 @@ mod tests {
     use super::*;
     use crate::ids::ConnSlot;
     use crate::router::tests::UNLIMITED;
+    use crate::subject::valid;
 
     fn router() -> Router {
         Router::new(UNLIMITED, Arc::default(), 7)
@@ -176,8 +204,9 @@ mod tests {
     fn what_others_want_is_found_again_by_owner_subject_and_group() {
         let mut router = router();
         let (account, plain) = (AccountId::GLOBAL, None);
-        let a = InterestKey { account, subject: b"a", queue: plain };
-        let q = InterestKey { account, subject: b"a", queue: Some(b"q") };
+        let a = InterestKey { account, subject: valid::filter(b"a"), queue: plain };
+        let q =
+            InterestKey { account, subject: valid::filter(b"a"), queue: Some(valid::name(b"q")) };
         assert_eq!(router.set_interest(route(1), a, 1), 0);
         assert_eq!(router.set_interest(route(1), a, 1), 1);
         assert_eq!(router.set_interest(route(2), a, 1), 0);

@@ -11,6 +11,7 @@ use foldhash::quality::FixedState;
 
 use crate::ids::{AccountId, InterestSlot};
 use crate::slot_index::{SlotIndex, hash_of};
+use crate::subject::{FilterBuf, NameBuf};
 
 use super::InterestKey;
 
@@ -26,8 +27,8 @@ pub struct LocalInterest {
 
 struct Entry {
     account: AccountId,
-    subject: Box<[u8]>,
-    queue: Option<Box<[u8]>>,
+    subject: FilterBuf,
+    queue: Option<NameBuf>,
     sum: Sum,
 }
 
@@ -178,11 +179,13 @@ pub const fn must_announce(key: &InterestKey<'_>, before: u32, after: u32) -> bo
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::subject::valid;
 
     #[test]
     fn sums_add_up_and_go_away() {
         let mut table = LocalInterest::new(7);
-        let key = InterestKey { account: AccountId::GLOBAL, subject: b"a", queue: None };
+        let key =
+            InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue: None };
         let sum = |own, others| Sum { own, others };
         assert_eq!(table.change(Part::Own, key, 1), (sum(0, 0), sum(1, 0)));
         assert_eq!(table.change(Part::Others, key, 2), (sum(1, 0), sum(1, 2)));
@@ -194,8 +197,12 @@ mod tests {
 
     #[test]
     fn a_subject_is_news_once_and_a_group_with_every_number() {
-        let key = |queue| InterestKey { account: AccountId::GLOBAL, subject: b"a", queue };
+        let key =
+            |queue| InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue };
         assert!(must_announce(&key(None), 0, 1) && !must_announce(&key(None), 1, 2));
-        assert!(must_announce(&key(Some(b"q")), 1, 2) && !must_announce(&key(Some(b"q")), 2, 2));
+        assert!(
+            must_announce(&key(Some(valid::name(b"q"))), 1, 2)
+                && !must_announce(&key(Some(valid::name(b"q"))), 2, 2)
+        );
     }
 }

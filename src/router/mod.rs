@@ -24,7 +24,6 @@ mod streams;
 mod tests;
 mod traced;
 
-use std::rc::Rc;
 use std::sync::Arc;
 
 use foldhash::quality::FixedState;
@@ -35,7 +34,7 @@ use crate::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
 use crate::outbound::{Link, PendingMarks};
 use crate::permissions::Permissions;
 use crate::slot_index::SlotIndex;
-use crate::subject;
+use crate::subject::{self, Name, SharedName, Subject};
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
 pub use interest::{InterestKey, WeightedInterest};
@@ -52,9 +51,9 @@ pub struct Message<'a> {
     /// The account in which it was published.
     pub account: AccountId,
     /// Where it was published.
-    pub subject: &'a [u8],
+    pub subject: &'a Subject,
     /// Where an answer is wanted.
-    pub reply: Option<&'a [u8]>,
+    pub reply: Option<&'a Subject>,
     /// How many bytes of the body are headers; `None` for a message without.
     pub header_len: Option<u32>,
     /// Headers, payload, and the line end after it.
@@ -117,11 +116,15 @@ pub enum Origin<'a> {
 
 /// Whether a list of queue groups names one.
 fn is_named(groups: &[u8], group: &[u8]) -> bool {
-    names(groups).any(|name| name == group)
+    words(groups).any(|name| name == group)
 }
 
-/// The names in a list of queue groups.
-pub fn names(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// The names in a list of queue groups. Invalid ones are skipped: no such group has a member.
+pub fn names(groups: &[u8]) -> impl Iterator<Item = &Name> {
+    words(groups).filter_map(|name| Name::new(name).ok())
+}
+
+fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
     groups.split(|byte| matches!(byte, b' ' | b'\t')).filter(|name| !name.is_empty())
 }
 
@@ -261,9 +264,9 @@ pub struct RemoteTargets {
     /// Routes, leaf nodes and gateways of this shard whose plain subscriptions want it, by their links' slots.
     pub routes: Vec<ConnSlot>,
     /// Queue groups that are served elsewhere.
-    pub groups: Vec<(RemoteTarget, Rc<[u8]>)>,
+    pub groups: Vec<(RemoteTarget, SharedName)>,
     /// Queue groups of a message that named some, of which a member took it.
-    pub served: Vec<Rc<[u8]>>,
+    pub served: Vec<SharedName>,
 }
 
 /// A place other than this shard that serves a queue group.
@@ -497,9 +500,14 @@ impl Router {
 
     /// Whether any subscriber wants messages of that subject; with a queue group, whether it has a member
     /// there.
-    pub fn has_interest_in(&mut self, key: InterestKey<'_>) -> bool {
-        let matches = self.sublists[key.account.index()].matches(key.subject);
-        match key.queue {
+    pub fn has_interest_in(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        let matches = self.sublists[account.index()].matches(subject);
+        match queue {
             None => !matches.is_empty(),
             Some(name) => matches.queues.iter().any(|queue| *queue.name == *name),
         }

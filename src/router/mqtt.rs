@@ -9,6 +9,7 @@ use crate::outbound::{Link, SHARE_BYTES_MIN};
 use crate::proto::encode::CRLF;
 use crate::proto::headers;
 use crate::proto::mqtt::{self, Answer, PublishHead, Qos, topic};
+use crate::subject::Subject;
 
 use super::Message;
 use super::publish::FanOut;
@@ -78,6 +79,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
     ) -> bool {
         let (subject, ack) = self.renamed.unwrap_or((message.subject, message.reply));
+        let ack = ack.map(Subject::as_bytes);
         let subscription = &self.subscriptions[id.index()];
         let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
         let is_wide = matches!(subscription.subject.first(), Some(b'*' | b'>'));

@@ -1,7 +1,5 @@
 //! One message to all subscribers that want it.
 
-use std::rc::Rc;
-
 use crate::account::Accounts;
 use crate::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 use crate::outbound::{
@@ -9,7 +7,7 @@ use crate::outbound::{
 };
 use crate::proto::encode::{CRLF, MsgHead};
 use crate::proto::route::RoutedHead;
-use crate::subject;
+use crate::subject::{self, Name, SharedName, Subject};
 use crate::sublist::{Chosen, Member, Owner, Subscription, Takers};
 use crate::work;
 
@@ -75,7 +73,7 @@ pub(super) struct FanOut<'a> {
     /// The cluster of the leaf node that it came from.
     pub(super) leaf_cluster: Option<u32>,
     /// The subject and the reply that clients get instead of the message's own.
-    pub(super) renamed: Option<(&'a [u8], Option<&'a [u8]>)>,
+    pub(super) renamed: Option<(&'a Subject, Option<&'a Subject>)>,
     /// Permissions were asked whether a client may get the message.
     is_checked: bool,
     pub(super) dropped: &'a mut u64,
@@ -96,8 +94,8 @@ impl Router {
     pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
         self.targets.clear();
         let heard = self.inbox.len();
-        let (subject, reply) = subject::delivered_as(message.subject, message.reply);
-        let is_renamed = reply.map(<[u8]>::len) != message.reply.map(<[u8]>::len);
+        let (subject, reply) = message.subject.delivered_as(message.reply);
+        let is_renamed = reply.map(|it| it.len()) != message.reply.map(|it| it.len());
         if is_renamed && let Some(reply) = message.reply {
             self.replies.expect(message.account, reply, self.now);
         }
@@ -167,6 +165,7 @@ impl Router {
     /// server behind it must serve.
     fn publish_to_routes(&mut self, links: &mut LinkTable, message: &Message<'_>) -> u32 {
         let RemoteTargets { routes, groups, .. } = &mut self.targets;
+        let with_plain = routes.len();
         for (target, _) in groups.iter() {
             if let RemoteTarget::Route(slot) = target
                 && !routes.contains(slot)
@@ -175,9 +174,9 @@ impl Router {
             }
         }
         let leafs = leaf_cluster_name(links, &message.origin);
-        let leafs = leafs.as_deref().map(str::as_bytes);
+        let leafs = leafs.as_deref();
         let mut written = 0;
-        for slot in routes.iter() {
+        for (index, slot) in routes.iter().enumerate() {
             let names = groups
                 .iter()
                 .filter(|(target, _)| *target == RemoteTarget::Route(*slot))
@@ -198,13 +197,15 @@ impl Router {
             };
             // Leaf nodes are told apart within their cluster alone.
             let leafs = leafs.filter(|_| !is_gateway);
-            let names = Names { accounts: &self.accounts, leafs, groups: names, only };
+            let has_plain = index < with_plain;
+            let names = Names { accounts: &self.accounts, leafs, groups: names, only, has_plain };
             written += u32::from(if is_leaf {
                 let limits = (&self.marks, &mut self.load, &mut self.overflowed);
-                write_to_leaf(links, *slot, message, names.groups, limits, self.now)
+                write_to_leaf(links, *slot, message, &names, limits, self.now)
             } else if is_gateway {
                 let (marks, load) = (&self.route_marks, &mut self.load);
-                let way = |reply| self.replies.with_prefix(message.account, reply, self.now);
+                let way =
+                    |reply: &Subject| self.replies.with_prefix(message.account, reply, self.now);
                 let way = message.reply.and_then(way);
                 let message = Message { reply: way.as_deref().or(message.reply), ..*message };
                 write_to_route(links, *slot, &message, &names, marks, load)
@@ -219,7 +220,8 @@ impl Router {
     /// Hands the answer to a request that crossed a gateway on to the server that asked, by the route in this slot.
     pub fn hand_on(&mut self, links: &mut LinkTable, slot: ConnSlot, answer: &Message<'_>) {
         let groups = std::iter::empty();
-        let names = Names { accounts: &self.accounts, leafs: None, groups, only: false };
+        let names =
+            Names { accounts: &self.accounts, leafs: None, groups, only: false, has_plain: true };
         write_to_route(links, slot, answer, &names, &self.route_marks, &mut self.load);
     }
 
@@ -229,19 +231,19 @@ impl Router {
         &mut self,
         links: &mut LinkTable,
         message: &Message<'_>,
-        group: &[u8],
+        group: &Name,
     ) -> Option<RemoteTarget> {
         let target = self.other_target(links, message, group)?;
         if let RemoteTarget::Route(slot) = target {
             let groups = std::iter::once(group);
+            let leafs = leaf_cluster_name(links, &message.origin);
+            let (accounts, leafs) = (&*self.accounts, leafs.as_deref());
+            let names = Names { accounts, leafs, groups, only: true, has_plain: false };
             if links.at(slot).is_some_and(|link| link.leaf.is_some()) {
                 let limits = (&self.marks, &mut self.load, &mut self.overflowed);
-                write_to_leaf(links, slot, message, groups, limits, self.now);
+                write_to_leaf(links, slot, message, &names, limits, self.now);
                 return Some(target);
             }
-            let leafs = leaf_cluster_name(links, &message.origin);
-            let leafs = leafs.as_deref().map(str::as_bytes);
-            let names = Names { accounts: &self.accounts, leafs, groups, only: true };
             write_to_route(links, slot, message, &names, &self.route_marks, &mut self.load);
         }
         Some(target)
@@ -253,7 +255,7 @@ impl Router {
         &mut self,
         links: &LinkTable,
         message: &Message<'_>,
-        group: &[u8],
+        group: &Name,
     ) -> Option<RemoteTarget> {
         let stays_here = self.stays_here(message.subject);
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
@@ -329,7 +331,7 @@ impl FanOut<'_> {
             && let Some(guard) = link.guard.as_ref().filter(|guard| guard.is_filtered())
         {
             self.is_checked = true;
-            if guard.withholds(subject, subscription.queue.as_deref()) {
+            if guard.withholds(subject, subscription.queue.as_deref().map(Name::as_bytes)) {
                 return self.refuse(id, Refusal::Denied);
             }
         }
@@ -457,14 +459,16 @@ impl FanOut<'_> {
 struct Names<'a, I> {
     accounts: &'a Accounts,
     /// The cluster of the leaf node that the message came from.
-    leafs: Option<&'a [u8]>,
+    leafs: Option<&'a Name>,
     groups: I,
     /// No other subscriber there may get it, if the server understands that.
     only: bool,
+    /// The server has plain subscribers, which a second line for more groups must not reach.
+    has_plain: bool,
 }
 
 /// Appends the message to a route's queue of its account, or to that of a gateway; says whether the server is there.
-fn write_to_route<'a, I: Iterator<Item = &'a [u8]> + Clone>(
+fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     links: &mut LinkTable,
     slot: ConnSlot,
     message: &Message<'a>,
@@ -476,8 +480,8 @@ fn write_to_route<'a, I: Iterator<Item = &'a [u8]> + Clone>(
     load.note_route(slot, link, message.account, marks);
     let (header_len, from) = headers_for(link, message);
     let size = size_of_body(&message.body[from as usize..]);
-    let account = names.accounts.name(message.account).as_bytes();
-    let head = RoutedHead {
+    let account = names.accounts.wire_name(message.account);
+    let mut head = RoutedHead {
         origin: names.leafs,
         account: link.names_accounts.then_some(account),
         subject: message.subject,
@@ -488,9 +492,13 @@ fn write_to_route<'a, I: Iterator<Item = &'a [u8]> + Clone>(
         size,
     };
     link.count_out(1, size.into());
-    let queue = link.queue_of(message.account);
-    write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
-    true
+    loop {
+        let queue = link.queue_of(message.account);
+        write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
+        let may_repeat = link.takes_passed_on || !names.has_plain;
+        let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
+        (head.queues, head.queues_only) = (queues, link.takes_passed_on);
+    }
 }
 
 /// The leaf node of this shard that has sent a message, if one has.
@@ -512,8 +520,8 @@ fn leaf_cluster(links: &LinkTable, origin: &Origin<'_>) -> Option<u32> {
 }
 
 /// The name of that cluster, where the leaf node is connected to this shard.
-fn leaf_cluster_name(links: &LinkTable, origin: &Origin<'_>) -> Option<Rc<str>> {
-    leaf_of(links, origin).map(|leaf| Rc::clone(&leaf.cluster_name))
+fn leaf_cluster_name(links: &LinkTable, origin: &Origin<'_>) -> Option<SharedName> {
+    leaf_of(links, origin)?.cluster_name.clone()
 }
 
 /// Whether a leaf node may get the message: not back into the cluster that it came from, nor what the
@@ -551,7 +559,7 @@ fn write_to_leaf<'a>(
     links: &mut LinkTable,
     slot: ConnSlot,
     message: &Message<'a>,
-    queues: impl Iterator<Item = &'a [u8]> + Clone,
+    names: &Names<'a, impl Iterator<Item = &'a Name> + Clone>,
     (marks, load, overflowed): (&PendingMarks, &mut RecipientLoad, &mut Vec<ConnSlot>),
     now: ring::Time,
 ) -> bool {
@@ -562,26 +570,29 @@ fn write_to_leaf<'a>(
     }
     load.note(slot, link, link.is_slow(message.account, marks));
     // The leaf node's clients answer to the reply subject that they see.
-    let (_, reply) = subject::delivered_as(message.subject, message.reply);
+    let (_, reply) = message.subject.delivered_as(message.reply);
     if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {
         guard.note_request(reply, now);
     }
     let (header_len, from) = headers_for(link, message);
     let size = size_of_body(&message.body[from as usize..]);
-    let head = RoutedHead {
+    let mut head = RoutedHead {
         origin: None,
         account: None,
         subject: message.subject,
         reply: message.reply,
-        queues,
+        queues: names.groups.clone(),
         queues_only: false,
         header_len: (header_len > 0).then_some(header_len),
         size,
     };
     link.count_out(1, size.into());
-    let write_head = |out: &mut Vec<u8>| head.encode_for_leaf(out);
-    write(&mut link.queue, pool, head.len_max(), write_head, from, message);
-    true
+    loop {
+        let write_head = |out: &mut Vec<u8>| head.encode_for_leaf(out);
+        write(&mut link.queue, pool, head.len_max(), write_head, from, message);
+        let Some(queues) = head.overflow().filter(|_| !names.has_plain) else { return true };
+        head.queues = queues;
+    }
 }
 
 /// How many bytes of headers a recipient is told of, and where its body begins.

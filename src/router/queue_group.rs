@@ -3,8 +3,6 @@
 //! Chosen by weight among those that may take it: a member that may not has no share, or its neighbour
 //! would get that, too.
 
-use std::rc::Rc;
-
 use crate::ids::ConnSlot;
 use crate::sublist::{Chosen, Groups, Member, Owner, QueueMatch, Takers};
 
@@ -92,10 +90,10 @@ impl FanOut<'_> {
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
         let Some(taker) = taken else { return false };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
-            self.targets.served.push(Rc::clone(&queue.name));
+            self.targets.served.push(queue.name.clone());
         }
         if let Taker::Remote(target) = taker {
-            self.targets.groups.push((target, Rc::clone(&queue.name)));
+            self.targets.groups.push((target, queue.name.clone()));
         }
         taker == Taker::Here
     }

@@ -11,7 +11,7 @@ use crate::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
 use crate::proto::encode::MsgHead;
 use crate::proto::route::RoutedHead;
 use crate::session::{CachedPublish, Recipient, RecipientGroup};
-use crate::subject;
+use crate::subject::Subject;
 use crate::sublist::Owner;
 use crate::work;
 
@@ -58,9 +58,9 @@ pub struct PublishTemplate<'a> {
     /// The account in which they are published.
     pub account: AccountId,
     /// Where they are published.
-    pub subject: &'a [u8],
+    pub subject: &'a Subject,
     /// Where answers are wanted.
-    pub reply: Option<&'a [u8]>,
+    pub reply: Option<&'a Subject>,
     /// The client that does not want its own messages.
     pub except: Option<ConnSlot>,
     /// Another server sent them: they go to clients only, and to no queue group.
@@ -100,7 +100,7 @@ impl Router {
         last: &mut CachedPublish,
         template: &PublishTemplate<'_>,
     ) -> bool {
-        let (subject, reply) = subject::delivered_as(template.subject, template.reply);
+        let (subject, reply) = template.subject.delivered_as(template.reply);
         let stays_here = template.routed || self.stays_here(template.subject);
         let is_kept = template.routed || stays_in_cluster(template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
@@ -172,8 +172,7 @@ impl Router {
             let (is_route, names_account, sid) = key(&chunk[0]);
             let size = last.size;
             if is_route {
-                let account =
-                    names_account.then(|| self.accounts.name(template.account).as_bytes());
+                let account = names_account.then(|| self.accounts.wire_name(template.account));
                 let (subject, reply) = (template.subject, template.reply);
                 let queues = std::iter::empty();
                 let (queues_only, header_len) = (false, None);
@@ -189,7 +188,7 @@ impl Router {
                 }
                 .encode(&mut last.heads);
             } else {
-                let (subject, reply) = subject::delivered_as(template.subject, template.reply);
+                let (subject, reply) = template.subject.delivered_as(template.reply);
                 MsgHead { subject, sid, reply, header_len: 0, size }.encode(&mut last.heads);
             }
             let members = from..from + chunk.len();

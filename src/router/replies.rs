@@ -13,7 +13,7 @@ use hashbrown::HashMap;
 use ring::Time;
 
 use crate::ids::AccountId;
-use crate::subject;
+use crate::subject::{self, Subject, SubjectBuf};
 
 /// Interest is known to all other clusters after this time, and an answer comes within it, or needs no prefix.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
@@ -37,7 +37,7 @@ pub struct Replies {
 }
 
 /// The subject of an answer with its prefix, and how long that holds.
-type Expected = (Box<[u8]>, Time);
+type Expected = (SubjectBuf, Time);
 
 impl Replies {
     pub(super) fn new(seed: u64) -> Self {
@@ -79,7 +79,7 @@ impl Replies {
         account: AccountId,
         reply: &[u8],
         now: Time,
-    ) -> Option<Vec<u8>> {
+    ) -> Option<SubjectBuf> {
         if self.recent.is_empty() && self.all_until <= now {
             return None;
         }
@@ -89,7 +89,7 @@ impl Replies {
         };
         let is_new = self.all_until > now || self.recent.iter().any(is_it);
         let has_prefix = subject::without_way(reply).is_some();
-        (is_new && !has_prefix).then(|| [&*self.prefix, reply].concat())
+        (is_new && !has_prefix).then(|| SubjectBuf::new([&*self.prefix, reply].concat()))?.ok()
     }
 
     /// A client may answer to a subject that has a prefix.
@@ -102,7 +102,7 @@ impl Replies {
         if self.order.len() == EXPECTED_MAX {
             self.forget_oldest();
         }
-        let reply = &reply[..subject::WAY_LEN + plain.len()];
+        let Ok(reply) = Subject::new(&reply[..subject::WAY_LEN + plain.len()]) else { return };
         let (key, until) = (key(account, plain), now + KNOWN_AFTER);
         self.order.push_back((until, key.clone()));
         self.expected.insert(key, (reply.into(), until));
@@ -130,7 +130,7 @@ impl Replies {
     }
 
     /// The subject that a client's answer must be published to, if it is not the plain one.
-    pub fn way_of(&mut self, account: AccountId, subject: &[u8], now: Time) -> Option<Box<[u8]>> {
+    pub fn way_of(&mut self, account: AccountId, subject: &[u8], now: Time) -> Option<SubjectBuf> {
         self.forget_old(now);
         self.expected.get(&key(account, subject)).map(|(reply, _)| reply.clone())
     }
@@ -157,7 +157,10 @@ mod tests {
         replies.set_prefix(WAY);
         assert_eq!(replies.with_prefix(G, b"in.1", at(0)), None);
         replies.note_interest(G, b"in.*", at(0));
-        assert_eq!(replies.with_prefix(G, b"in.1", at(1999)).unwrap(), [WAY, b"in.1"].concat());
+        assert_eq!(
+            replies.with_prefix(G, b"in.1", at(1999)).unwrap().to_vec(),
+            [WAY, b"in.1"].concat()
+        );
         assert_eq!(replies.with_prefix(AccountId::SYSTEM, b"in.1", at(1)), None);
         assert_eq!(replies.with_prefix(G, b"out.1", at(1)), None);
         assert_eq!(replies.with_prefix(G, b"in.1", at(2000)), None);
@@ -183,7 +186,7 @@ mod tests {
         assert!(replies.is_empty(), "it has no prefix");
         replies.expect(G, &way, at(0));
         replies.expect(G, &way, at(1000));
-        assert_eq!(replies.way_of(G, b"in.1", at(2500)).as_deref(), Some(&*way));
+        assert_eq!(replies.way_of(G, b"in.1", at(2500)).unwrap().to_vec(), way);
         assert_eq!(replies.way_of(AccountId::SYSTEM, b"in.1", at(2500)), None);
         assert_eq!(replies.way_of(G, b"in.1", at(3000)), None);
         assert!(replies.is_empty());

@@ -17,6 +17,7 @@ use ring::Time;
 use crate::ids::AccountId;
 use crate::proto::route::Digest;
 use crate::session::RouteLane;
+use crate::subject::Name;
 use crate::sublist::Subscription;
 
 use super::WeightedInterest;
@@ -84,7 +85,9 @@ impl LostRoute {
             return None;
         }
         let mut own = Digest::new(digest.seed);
-        wanted.iter().for_each(|one| own.add(&one.subject, one.queue.as_deref(), one.weight));
+        wanted.iter().for_each(|one| {
+            own.add(&one.subject, one.queue.as_deref().map(Name::as_bytes), one.weight)
+        });
         (own == *digest).then_some(wanted)
     }
 }
@@ -162,6 +165,7 @@ impl Entry {
 mod tests {
     use super::*;
     use crate::ids::ConnSlot;
+    use crate::subject::valid;
     use crate::sublist::Owner;
 
     const ACCOUNT: AccountId = AccountId::GLOBAL;
@@ -173,8 +177,8 @@ mod tests {
             account: ACCOUNT,
             weight,
             sid: Box::default(),
-            subject: subject.as_bytes().into(),
-            queue: queue.map(|queue| queue.as_bytes().into()),
+            subject: valid::filter(subject.as_bytes()).into(),
+            queue: queue.map(|queue| valid::name(queue.as_bytes()).into()),
             max: 0,
             delivered: 0,
         }

@@ -49,7 +49,7 @@ impl Router {
         let Owner::Client(slot) = own.owner else { return None };
         let subject = import.wanted_by(&own.subject)?;
         let account = self.accounts.find(import.exporter.as_bytes())?;
-        let (subject, queue) = (Box::<[u8]>::from(subject), own.queue.clone());
+        let queue = own.queue.clone();
         let interest = WeightedInterest { account, subject, queue, weight: 1 };
         let id = self.subscribe(Subscription {
             owner: Owner::Import(slot),
@@ -107,13 +107,13 @@ impl FanOut<'_> {
             return false;
         }
         let Some(shadow) = self.shadows.by_id.get(&id) else { return false };
-        let subject = shadow.import.rename(message.subject);
+        let Some(subject) = shadow.import.rename(message.subject) else { return false };
         let message = Message { subject: &subject, ..*message };
         let is_given = self.publish_to_client(shadow.of, slot, &message, false);
         if message.traced.is_some()
             && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
         {
-            (offer.subscription, offer.imported_as) = (id, Some(subject.into()));
+            (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
         }
         is_given
     }

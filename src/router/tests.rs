@@ -8,6 +8,7 @@ use super::{InterestKey, Message, Origin, RemoteTarget, Router};
 use crate::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use crate::outbound::{Closing, LeafLink, Link, LinkTable, PendingMarks};
 use crate::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
+use crate::subject::valid;
 use crate::sublist::{Owner, Subscription};
 
 /// Marks that nothing reaches.
@@ -58,8 +59,8 @@ impl Shard {
             account: AccountId::GLOBAL,
             weight: 1,
             sid: (*b"1").into(),
-            subject: subject.into(),
-            queue: queue.map(Into::into),
+            subject: valid::filter(subject).into(),
+            queue: queue.map(|queue| valid::name(queue).into()),
             max: 0,
             delivered: 0,
         })
@@ -67,7 +68,11 @@ impl Shard {
 
     /// Learns how many members another shard has.
     fn learn(&mut self, shard: ShardId, members: u32) {
-        let key = InterestKey { account: AccountId::GLOBAL, subject: SUBJECT, queue: Some(GROUP) };
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: Some(valid::name(GROUP)),
+        };
         self.router.set_interest(Owner::Shard(shard), key, members);
     }
 
@@ -83,7 +88,7 @@ impl Shard {
 fn message(origin: Origin<'_>) -> Message<'_> {
     Message {
         account: AccountId::GLOBAL,
-        subject: SUBJECT,
+        subject: valid::subject(SUBJECT),
         reply: None,
         header_len: None,
         body: b"x\r\n",
@@ -199,12 +204,16 @@ fn check_redirected(takes_passed_on: bool, expected: &str) {
     (link.names_accounts, link.takes_passed_on) = (true, takes_passed_on);
     let route = shard.links.insert(link);
     for queue in [None, Some(GROUP)] {
-        let key = InterestKey { account: AccountId::GLOBAL, subject: SUBJECT, queue };
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: queue.map(valid::name),
+        };
         shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     }
     let origin = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
     assert_eq!(shard.deliver(origin), 0);
-    let target = shard.router.redirect(&mut shard.links, &message(origin), GROUP);
+    let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
     assert_eq!(target, Some(RemoteTarget::Route(ConnSlot::of(route))));
     let (link, pool) = shard.links.writer(ConnSlot::of(route)).unwrap();
     let batch = link.queue.take(pool).unwrap();
@@ -233,7 +242,11 @@ fn what_no_member_may_have_goes_to_one_more_server_and_not_on_from_there() {
     let mut shard = Shard::new(7);
     shard.subscribe_by(denied("q.*"), Some(GROUP));
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
-    let key = InterestKey { account: AccountId::GLOBAL, subject: SUBJECT, queue: Some(GROUP) };
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     let shards = |passed_on| Origin::Shard {
         groups: GROUP,
@@ -247,7 +260,7 @@ fn what_no_member_may_have_goes_to_one_more_server_and_not_on_from_there() {
         [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
     {
         assert_eq!(shard.deliver(origin), 0, "{origin:?}");
-        let target = shard.router.redirect(&mut shard.links, &message(origin), GROUP);
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
         assert_eq!(target.is_some(), goes_on, "{origin:?}");
     }
 }
@@ -269,7 +282,11 @@ fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue
     for (rules, gets_it) in [(deny("q.share"), false), (deny("q.other"), true)] {
         let mut shard = Shard::new(7);
         let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
-        let key = InterestKey { account: AccountId::GLOBAL, subject: b">", queue: Some(GROUP) };
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(b">"),
+            queue: Some(valid::name(GROUP)),
+        };
         shard.router.set_interest(Owner::Leaf(slot), key, 1);
         // Another shard, whose publisher's message found no other member, leaves it to this one.
         let origin = Origin::Shard {
@@ -280,7 +297,7 @@ fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue
             except: None,
         };
         assert_eq!(shard.deliver(origin), 0);
-        let target = shard.router.redirect(&mut shard.links, &message(origin), GROUP);
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
         assert_eq!(target.is_some(), gets_it);
     }
 }
@@ -292,10 +309,11 @@ fn a_leaf_node_that_may_only_answer_can_acknowledge_a_message_of_a_stream() {
     let publish = Lists { deny: vec![">".to_owned()], ..Lists::default() };
     let rules = Rules { publish, responses, ..Rules::default() };
     let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
-    let key = InterestKey { account: AccountId::GLOBAL, subject: SUBJECT, queue: None };
+    let key =
+        InterestKey { account: AccountId::GLOBAL, subject: valid::filter(SUBJECT), queue: None };
     shard.router.set_interest(Owner::Leaf(slot), key, 1);
     let reply = &b"$JS.ACK.S.C.1.1.1.1.0@stored"[..];
-    let message = Message { reply: Some(reply), ..message(Origin::Internal) };
+    let message = Message { reply: Some(valid::subject(reply)), ..message(Origin::Internal) };
     assert_eq!(shard.router.publish(&mut shard.links, &message).routes, 1);
     let guard = shard.links.at_mut(slot).unwrap().guard.as_mut().unwrap();
     assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Answer);
@@ -323,7 +341,15 @@ fn what_is_kept_here_goes_to_no_other_server_and_to_none_of_its_queue_members() 
     let account = AccountId::GLOBAL;
     for owner in [Owner::Route(ConnSlot::of(route)), Owner::ShardRoutes(ShardId(1))] {
         for queue in [None, Some(GROUP)] {
-            shard.router.set_interest(owner, InterestKey { account, subject: b"q.*", queue }, 5);
+            shard.router.set_interest(
+                owner,
+                InterestKey {
+                    account,
+                    subject: valid::filter(b"q.*"),
+                    queue: queue.map(valid::name),
+                },
+                5,
+            );
         }
     }
     let origin = Origin::Client { slot: NOBODY, echo: true };
@@ -333,7 +359,10 @@ fn what_is_kept_here_goes_to_no_other_server_and_to_none_of_its_queue_members() 
     assert_ne!(shard.router.generation(account), generation, "kept lines are of no use any more");
     assert!(deliver(&mut shard).has_no_recipient());
     let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
-    assert_eq!(shard.router.redirect(&mut shard.links, &message(redirected), GROUP), None);
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
 
     shard.join();
     for _ in 0..100 {
@@ -350,14 +379,14 @@ fn repeated_messages_of_what_is_kept_here_go_to_clients_only() {
     shard.subscribe(None);
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
     let account = AccountId::GLOBAL;
-    let key = InterestKey { account, subject: b">", queue: None };
+    let key = InterestKey { account, subject: valid::filter(b">"), queue: None };
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     let mut recipients = |kept: &[String]| {
         shard.router.keep_here(kept);
         let mut last = crate::session::CachedPublish::default();
         let template = super::repeat::PublishTemplate {
             account,
-            subject: SUBJECT,
+            subject: valid::subject(SUBJECT),
             reply: None,
             except: None,
             routed: false,
@@ -375,7 +404,11 @@ fn a_group_passes_over_members_whose_connections_are_ending() {
     let mut shard = Shard::new(7);
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
     let route = ConnSlot::of(route);
-    let key = InterestKey { account: AccountId::GLOBAL, subject: SUBJECT, queue: Some(GROUP) };
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
     shard.router.set_interest(Owner::Route(route), key, 5);
     for _ in 0..3 {
         shard.join();
@@ -390,7 +423,10 @@ fn a_group_passes_over_members_whose_connections_are_ending() {
     assert_eq!(received[..2], [0, 0]);
     assert!(received[2..].iter().all(|share| (400..600).contains(share)), "{received:?}");
     let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
-    assert_eq!(shard.router.redirect(&mut shard.links, &message(redirected), GROUP), None);
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
 }
 
 #[test]

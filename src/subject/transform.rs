@@ -3,7 +3,7 @@
 //! Accounts map what their clients publish by such rules, streams what they store. The texts of errors are
 //! nats-server's.
 
-use super::{is_valid_filter, matches};
+use super::{Bounds, SubjectBuf, SubjectError, is_valid_filter, matches};
 
 /// A rule that maps the subjects of a filter. It allocates only what it returns.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -114,18 +114,31 @@ impl Transform {
     }
 
     /// Returns the subject that a subject becomes; `None` for one that the rule is not for.
-    pub fn apply(&self, subject: &[u8], random: &mut fastrand::Rng) -> Option<Vec<u8>> {
-        matches(self.src.as_bytes(), subject).then(|| self.write(subject, random))
+    ///
+    /// # Errors
+    /// If the result is empty or exceeds [`Bounds::INPUT`].
+    pub fn apply(
+        &self,
+        subject: &[u8],
+        random: &mut fastrand::Rng,
+    ) -> Result<Option<SubjectBuf>, SubjectError> {
+        matches(self.src.as_bytes(), subject).then(|| self.write(subject, random)).transpose()
     }
 
     /// Returns the subject, or the filter, that one becomes for which a [reversible](Self::reversible) rule is.
-    #[must_use]
-    pub fn rename(&self, subject: &[u8]) -> Vec<u8> {
+    ///
+    /// # Errors
+    /// If the result exceeds [`Bounds::INPUT`].
+    pub fn rename(&self, subject: &[u8]) -> Result<SubjectBuf, SubjectError> {
         self.write(subject, &mut fastrand::Rng::with_seed(0))
     }
 
     /// Returns the subject that one becomes for which the rule is.
-    pub(crate) fn write(&self, subject: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
+    pub(crate) fn write(
+        &self,
+        subject: &[u8],
+        random: &mut fastrand::Rng,
+    ) -> Result<SubjectBuf, SubjectError> {
         let token = |place| subject.split(|byte| *byte == b'.').nth(place).unwrap_or_default();
         let mut found = Vec::with_capacity(subject.len() + 16);
         for (place, piece) in self.dest.iter().enumerate() {
@@ -145,8 +158,13 @@ impl Transform {
                 Piece::Random(below) => write_number(random.u32(..(*below).max(1)), &mut found),
                 Piece::Rest => found.extend_from_slice(self.rest(subject)),
             }
+            // A template may repeat a token, so stop before the result multiplies.
+            if found.len() > Bounds::INPUT.bytes {
+                break;
+            }
         }
-        found
+        Bounds::INPUT.check(&found)?;
+        SubjectBuf::new(found)
     }
 
     /// The tokens of a subject that stand for the `>` at the end of the source.
@@ -324,12 +342,20 @@ fn inside(token: &str) -> Option<&str> {
 
 /// Refuses a destination that is no subject, functions aside.
 fn check_tokens(dest: &str) -> Result<(), String> {
+    // Each argument of a function costs as much per message as a token.
+    let Bounds { bytes, tokens } = Bounds::INPUT;
+    if dest.len() > bytes || dest.split(['.', ',']).count() > tokens {
+        return Err(format!(
+            "invalid mapping destination: exceeds {bytes} bytes or {tokens} tokens"
+        ));
+    }
     let tokens = dest.split('.');
     let last = tokens.clone().count() - 1;
     let is_wrong = |(place, token): (usize, &str)| {
         token.is_empty()
             || (token == ">" && place < last)
-            || (inside(token).is_none() && token.contains(['\t', '\n', '\x0c', '\r', ' ']))
+            || (inside(token).is_none() && token.contains(' '))
+            || token.contains(|c: char| c.is_ascii_control())
     };
     if tokens.enumerate().any(is_wrong) {
         return Err("invalid mapping destination: invalid transform".into());
@@ -399,7 +425,7 @@ mod tests {
     fn check(src: &str, dest: &str, subject: &str, expected: Option<&str>) {
         let transform = Transform::new(src, dest).expect("a valid rule");
         let found = transform.apply(subject.as_bytes(), &mut fastrand::Rng::with_seed(1));
-        let found = found.map(|found| String::from_utf8(found).unwrap());
+        let found = found.unwrap().map(|found| String::from_utf8(found.to_vec()).unwrap());
         assert_eq!(found.as_deref(), expected, "{src} to {dest}: {subject}");
     }
 
@@ -475,11 +501,11 @@ mod tests {
         for call in calls {
             let rule = Transform::new("*.*.>", &format!("a.{call}.>")).unwrap();
             for _ in 0..2000 {
-                let letters = b".-*>a\xff\0";
+                let letters = b".-*>a\xff";
                 let len = random.usize(..12);
                 let subject: Vec<u8> =
                     (0..len).map(|_| letters[random.usize(..letters.len())]).collect();
-                let found = rule.apply(&subject, &mut random);
+                let found = rule.apply(&subject, &mut random).unwrap();
                 assert_eq!(found.is_some(), matches(b"*.*.>", &subject), "{subject:?}");
                 assert!(found.is_none_or(|found| found.starts_with(b"a.")));
             }

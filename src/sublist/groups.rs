@@ -4,12 +4,11 @@
 //! of them by node and name. Names are interned: a match joins the groups of one name, whichever
 //! filter they come from, by a mark on the name instead of a search through the result.
 
-use std::rc::Rc;
-
 use slab::Slab;
 
 use crate::ids::{ConnSlot, SubscriptionId};
 use crate::slot_index::SlotIndex;
+use crate::subject::{self, SharedName};
 
 use super::hashing::{self, Hashing, NIL, slot};
 use super::shares::Shares;
@@ -35,7 +34,7 @@ struct Group {
 
 #[derive(Debug)]
 struct Name {
-    text: Rc<[u8]>,
+    text: SharedName,
     groups: u32,
     /// The match that met this name last, and the place the name has in its result.
     met: u64,
@@ -203,7 +202,7 @@ impl Groups {
         self.by_name.find(name_hash(hashing, text), is_it)
     }
 
-    fn name_or_add(&mut self, hashing: &Hashing, text: &[u8]) -> u32 {
+    fn name_or_add(&mut self, hashing: &Hashing, text: &subject::Name) -> u32 {
         if let Some(name) = self.name(hashing, text) {
             return name;
         }

@@ -22,13 +22,12 @@ pub use cache::Publishers;
 pub use groups::{Chosen, Groups, Takers};
 pub use subscription::{Owner, Subscription};
 
-use std::rc::Rc;
-
 use cache::{Cache, Probe};
 use hashing::Hashing;
 use trie::{Trie, Walk};
 
 use crate::ids::{ConnSlot, SubscriptionId};
+use crate::subject::{Filter, Name, SharedName};
 use crate::work;
 
 /// One receiver, as the caller numbers it.
@@ -44,7 +43,7 @@ pub struct Member {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seat<'a> {
     /// The group's name.
-    pub group: &'a [u8],
+    pub group: &'a Name,
     /// The client whose member it is, by its connection's slot. Its weight is 1.
     pub client: Option<ConnSlot>,
 }
@@ -68,7 +67,7 @@ pub struct Matches {
 #[derive(Debug)]
 pub struct QueueMatch {
     /// The queue group's name; unique within one [`Matches`].
-    pub name: Rc<[u8]>,
+    pub name: SharedName,
     /// One for each filter, never empty. A member that subscribed by two of them is there by two ids.
     groups: Vec<u32>,
     /// All members are [known](Sublist::sort_out) to be free to get it.
@@ -136,7 +135,7 @@ impl Sublist {
 
     /// Adds a member under `filter`, which `subject::is_valid_filter` has passed, as a plain
     /// subscriber or in a queue group. A member that is there already gets the new weight.
-    pub fn insert(&mut self, filter: &[u8], queue: Option<Seat<'_>>, member: Member) {
+    pub fn insert(&mut self, filter: &Filter, queue: Option<Seat<'_>>, member: Member) {
         let node = self.trie.find_or_add(&self.hashing, filter);
         let is_new = match queue {
             None => self.trie.node_mut(node).plain.insert(member),
@@ -347,7 +346,7 @@ impl Matches {
         }
         self.free = u32::try_from(free).ok();
         for queue in &mut self.queues {
-            let name = Some(&*queue.name);
+            let name = Some(queue.name.as_bytes());
             let mut members = groups.members(queue);
             let few_are_free = members.by_ref().take(ASKED_MAX).all(|member| is_free(member, name));
             let is_free = few_are_free && members.next().is_none();
@@ -374,9 +373,9 @@ impl Matches {
     }
 
     /// Adds a queue group and says where in `queues` it is.
-    fn open_queue(&mut self, name: &Rc<[u8]>) -> usize {
+    fn open_queue(&mut self, name: &SharedName) -> usize {
         let groups = self.spare.pop().unwrap_or_default();
-        self.queues.push(QueueMatch { name: Rc::clone(name), groups, is_free: false });
+        self.queues.push(QueueMatch { name: SharedName::clone(name), groups, is_free: false });
         self.queues.len() - 1
     }
 

@@ -1,6 +1,7 @@
 //! The subscriptions that the members of a subscription table stand for.
 
 use crate::ids::{AccountId, ConnSlot, ShardId};
+use crate::subject::{FilterBuf, NameBuf};
 
 /// The holder of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -49,9 +50,9 @@ pub struct Subscription {
     /// The client's own name for it.
     pub sid: Box<[u8]>,
     /// The subject that it wants.
-    pub subject: Box<[u8]>,
+    pub subject: FilterBuf,
     /// The queue group that it is a member of.
-    pub queue: Option<Box<[u8]>>,
+    pub queue: Option<NameBuf>,
     /// It ends with this message; 0 for never.
     pub max: u64,
     /// Messages delivered so far.

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ids::PermissionsId;
+use crate::subject::valid;
 
 /// The simplest thing that could be right: all subscriptions in a list.
 #[derive(Default)]
@@ -85,7 +86,7 @@ fn client_of(id: SubscriptionId) -> Option<ConnSlot> {
 }
 
 fn seat(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
-    queue.map(|group| Seat { group, client: client_of(id) })
+    queue.map(|group| Seat { group: valid::name(group), client: client_of(id) })
 }
 
 /// In a queue group a client's member counts once.
@@ -107,7 +108,7 @@ fn local(number: u32) -> Member {
 fn check(filters: &[&str], subject: &str, expected: &[u32]) {
     let mut list = Sublist::new(1);
     for (id, filter) in (0..).zip(filters) {
-        list.insert(filter.as_bytes(), None, local(id));
+        list.insert(valid::filter(filter.as_bytes()), None, local(id));
     }
     let expected: Vec<_> = expected.iter().map(|&id| (numbered(id), 1)).collect();
     for round in ["new", "seen", "cached"] {
@@ -158,10 +159,10 @@ fn a_subject_with_an_empty_token_matches_nothing() {
 #[test]
 fn queue_groups_of_one_name_are_one_group_whichever_filter_they_come_from() {
     let mut list = Sublist::new(1);
-    list.insert(b"a.b", seat(Some(b"q"), numbered(2)), local(2));
-    list.insert(b"a.*", seat(Some(b"q"), numbered(1)), local(1));
-    list.insert(b"a.>", seat(Some(b"r"), numbered(3)), local(3));
-    list.insert(b"a.b", None, local(4));
+    list.insert(valid::filter(b"a.b"), seat(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"a.*"), seat(Some(b"q"), numbered(1)), local(1));
+    list.insert(valid::filter(b"a.>"), seat(Some(b"r"), numbered(3)), local(3));
+    list.insert(valid::filter(b"a.b"), None, local(4));
     for _ in 0..3 {
         let (plain, queues) = sorted(list.search(b"a.b"));
         assert_eq!(plain, [(numbered(4), 1)]);
@@ -177,8 +178,8 @@ fn queue_groups_of_one_name_are_one_group_whichever_filter_they_come_from() {
 #[test]
 fn what_was_not_inserted_is_not_removed() {
     let mut list = Sublist::new(1);
-    list.insert(b"a.b", None, local(1));
-    list.insert(b"a.b", seat(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"a.b"), None, local(1));
+    list.insert(valid::filter(b"a.b"), seat(Some(b"q"), numbered(2)), local(2));
     let generation = list.generation();
     for (filter, queue, id) in [
         (&b"a.b"[..], None, 2),
@@ -205,19 +206,19 @@ fn what_was_not_inserted_is_not_removed() {
 #[test]
 fn a_deep_filter_and_a_long_subject_cost_no_recursion() {
     let mut list = Sublist::new(1);
-    let deep = vec!["x"; 2048].join(".");
-    let stars = vec!["*"; 2048].join(".");
+    let deep = vec!["x"; 511].join(".");
+    let stars = vec!["*"; 511].join(".");
     let rest = format!("{stars}.>");
     for (id, filter) in (0..).zip([&deep, &stars, &rest]) {
-        list.insert(filter.as_bytes(), None, local(id));
+        list.insert(valid::filter(filter.as_bytes()), None, local(id));
     }
-    for id in 0..2047 {
+    for id in 0..510 {
         let filter = format!("{}.>", vec!["*"; id + 1].join("."));
-        list.insert(filter.as_bytes(), None, local(10));
+        list.insert(valid::filter(filter.as_bytes()), None, local(10));
     }
-    assert_eq!(list.matches(deep.as_bytes()).plain.len(), 2 + 2047);
+    assert_eq!(list.matches(deep.as_bytes()).plain.len(), 2 + 510);
     let longer = format!("{deep}.x");
-    assert_eq!(list.matches(longer.as_bytes()).plain.len(), 2048);
+    assert_eq!(list.matches(longer.as_bytes()).plain.len(), 511);
 }
 
 #[test]
@@ -226,7 +227,7 @@ fn both_branches_at_every_level_cost_no_more_than_the_nodes_there_are() {
     for id in 0..1 << 10 {
         let token = |level: u32| if id >> level & 1_u32 == 0 { "a" } else { "*" };
         let filter: Vec<_> = (0..10).map(token).collect();
-        list.insert(filter.join(".").as_bytes(), None, local(id));
+        list.insert(valid::filter(filter.join(".").as_bytes()), None, local(id));
     }
     assert_eq!(list.matches(b"a.a.a.a.a.a.a.a.a.a").plain.len(), 1 << 10);
     assert_eq!(list.matches(b"a.a.a.a.b.a.a.a.a.a").plain.len(), 1 << 9);
@@ -237,7 +238,8 @@ fn both_branches_at_every_level_cost_no_more_than_the_nodes_there_are() {
 fn a_crowd_leaves_one_by_one_in_any_order() {
     for queue in [None, Some(&b"q"[..])] {
         let mut list = Sublist::new(1);
-        (0..10_000).for_each(|id| list.insert(b"a", seat(queue, numbered(id)), local(id)));
+        (0..10_000)
+            .for_each(|id| list.insert(valid::filter(b"a"), seat(queue, numbered(id)), local(id)));
         // 7 and 10,000 have no common factor: every id comes once.
         for step in 0..10_000 {
             let id = step * 7 % 10_000;
@@ -253,8 +255,8 @@ fn ten_thousand_queue_groups_of_one_filter_come_and_go() {
     let mut list = Sublist::new(1);
     let name = |id: u32| id.to_string().into_bytes();
     for id in 0..10_000 {
-        list.insert(b"a.b", seat(Some(&name(id)), numbered(id)), local(id));
-        list.insert(b"a.*", seat(Some(&name(id)), numbered(id)), local(id));
+        list.insert(valid::filter(b"a.b"), seat(Some(&name(id)), numbered(id)), local(id));
+        list.insert(valid::filter(b"a.*"), seat(Some(&name(id)), numbered(id)), local(id));
     }
     let (matches, groups) = list.search(b"a.b");
     assert_eq!(matches.queues.len(), 10_000);
@@ -269,7 +271,9 @@ fn ten_thousand_queue_groups_of_one_filter_come_and_go() {
 #[test]
 fn ten_thousand_idle_filters_take_less_than_200_bytes_each() {
     let mut list = Sublist::new(1);
-    (0..10_000).for_each(|id| list.insert(format!("idle.{id}").as_bytes(), None, local(id)));
+    (0..10_000).for_each(|id| {
+        list.insert(valid::filter(format!("idle.{id}").as_bytes()), None, local(id))
+    });
     let bytes = list.trie.heap_bytes();
     assert!(bytes < 10_000 * 200, "{bytes}");
     (0..10_000)
@@ -281,7 +285,7 @@ fn ten_thousand_idle_filters_take_less_than_200_bytes_each() {
 #[test]
 fn a_thousand_subjects_in_rotation_hit_the_cache() {
     let mut list = Sublist::new(1);
-    list.insert(b"rotation.>", None, local(1));
+    list.insert(valid::filter(b"rotation.>"), None, local(1));
     for _ in 0..10 {
         for id in 0..1000 {
             assert_eq!(list.matches(format!("rotation.{id}").as_bytes()).plain.len(), 1);
@@ -292,14 +296,14 @@ fn a_thousand_subjects_in_rotation_hit_the_cache() {
     assert!(stats.cache_hits > 7_900, "{stats:?}");
     assert!(stats.num_cache > 990, "{stats:?}");
     assert_eq!((stats.max_fanout, stats.avg_fanout()), (1, 1.0));
-    list.insert(b"other", None, local(2));
+    list.insert(valid::filter(b"other"), None, local(2));
     assert_eq!(list.stats().num_cache, 0, "a change makes every result invalid");
 }
 
 #[test]
 fn subjects_that_never_repeat_are_not_cached() {
     let mut list = Sublist::new(1);
-    list.insert(b"once.*", None, local(1));
+    list.insert(valid::filter(b"once.*"), None, local(1));
     for id in 0..100_000 {
         assert_eq!(list.matches(format!("once.{id}").as_bytes()).plain.len(), 1);
     }
@@ -309,7 +313,7 @@ fn subjects_that_never_repeat_are_not_cached() {
 #[test]
 fn the_cache_stays_within_its_bytes() {
     let mut list = Sublist::new(1);
-    (0..10_000).for_each(|id| list.insert(b"big.*", None, local(id)));
+    (0..10_000).for_each(|id| list.insert(valid::filter(b"big.*"), None, local(id)));
     for round in 0..3 {
         for id in 0..1000 {
             let matches = list.matches(format!("big.{id}").as_bytes());
@@ -331,7 +335,7 @@ fn a_result_that_takes_the_place_of_another_has_nothing_of_it() {
     for id in 0..60 {
         let filter = format!("{}.>", id % 20).into_bytes();
         let queue = (id % 3 > 0).then(|| vec![b'a' + rng.u8(..9)]);
-        list.insert(&filter, seat(queue.as_deref(), numbered(id)), local(id));
+        list.insert(valid::filter(&filter), seat(queue.as_deref(), numbered(id)), local(id));
         model.insert(&filter, queue.as_deref(), local(id));
     }
     for id in 0..20_000 {
@@ -352,7 +356,7 @@ fn who_may_publish_is_kept_for_subjects_that_repeat() {
     for subscribers in [0, 1] {
         let mut list = Sublist::new(1);
         if subscribers > 0 {
-            list.insert(b"a.*", None, local(1));
+            list.insert(valid::filter(b"a.*"), None, local(1));
         }
         // As a message does.
         let mut publish = |subject: &str, user: PermissionsId| {
@@ -369,7 +373,7 @@ fn who_may_publish_is_kept_for_subjects_that_repeat() {
         assert_eq!(known, [false, false, false, true], "{subscribers}");
         assert!(users[1..].iter().all(|user| !publish("a.b", *user) && publish("a.b", *user)));
         assert!(!publish("a.b", users[0]), "the first one had to leave");
-        list.insert(b"a.c", None, local(9));
+        list.insert(valid::filter(b"a.c"), None, local(9));
         let known = list.publishers(b"a.b").expect("a subject that repeats");
         assert!(known.contains(users[0]), "interest changes nothing");
         list.cache.check();
@@ -379,9 +383,9 @@ fn who_may_publish_is_kept_for_subjects_that_repeat() {
 #[test]
 fn stats_count_what_happened() {
     let mut list = Sublist::new(1);
-    list.insert(b"a", None, local(1));
-    list.insert(b"a", seat(Some(b"q"), numbered(2)), local(2));
-    list.insert(b"b", None, local(3));
+    list.insert(valid::filter(b"a"), None, local(1));
+    list.insert(valid::filter(b"a"), seat(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"b"), None, local(3));
     assert!(list.remove(b"b", None, numbered(3)));
     (0..4).for_each(|_| drop(sorted(list.search(b"a"))));
     let expected = SublistStats {
@@ -470,7 +474,7 @@ fn run(list: &mut Sublist, model: &mut Model, step: Step) {
     match step {
         Step::Insert { filter, queue, member } => {
             let member = counted(queue.as_deref(), member);
-            list.insert(&filter, seat(queue.as_deref(), member.id), member);
+            list.insert(valid::filter(&filter), seat(queue.as_deref(), member.id), member);
             model.insert(&filter, queue.as_deref(), member);
         }
         Step::Remove { place } => {
@@ -543,7 +547,7 @@ fn a_long_life_of_a_table_finds_what_a_list_finds() {
 fn without_a_cache_every_subject_is_matched_anew() {
     let mut sublist = Sublist::new(7);
     sublist.set_cached(false);
-    sublist.insert(b"a.*", None, local(1));
+    sublist.insert(valid::filter(b"a.*"), None, local(1));
     for _ in 0..3 {
         assert_eq!(sublist.matches(b"a.b").plain.len(), 1);
     }

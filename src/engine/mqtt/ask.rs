@@ -15,6 +15,7 @@ use crate::ids::{AccountId, ConnSlot};
 use crate::proto::route::node_hash;
 use crate::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 use crate::session::Mqtt;
+use crate::subject::Subject;
 
 use super::super::Engine;
 use super::super::answers::Question;
@@ -141,7 +142,8 @@ impl Engine {
         self.mqtt.heard_in.push(account);
         let own = format!("$MQTT.JSA.{}.AN.*", self.mqtt_name());
         for (subject, number) in [(&*own, ANSWERS), ("$MQTT.JSA.*.SP.*.*", TAKEN_OVER)] {
-            let key = InterestKey { account, subject: subject.as_bytes(), queue: None };
+            let key =
+                InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
             self.announce(key, 1);
             self.subscribe_internal(number, key);
         }
@@ -171,13 +173,13 @@ impl Engine {
     ) {
         let (subject, reply) = (format!("$JS.API.{call}"), reply.map(str::as_bytes));
         let body = [body.as_bytes(), b"\r\n"].concat();
-        let message = message(account, subject.as_bytes(), reply, &body);
+        let Some(message) = message(account, subject.as_bytes(), reply, &body) else { return };
         self.publish_internal(&message);
         if self.options.answers_jetstream() {
             return;
         }
         // Other servers hear such requests in the system account.
-        let reply = reply.map(|reply| {
+        let reply = message.reply.map(|reply| {
             let asked = Question::of(&message, reply);
             self.expect_answer(AccountId::SYSTEM, Answers::default(), asked)
         });
@@ -208,7 +210,9 @@ impl Engine {
         let mut body = std::mem::take(&mut self.mqtt.body);
         let header_len = write_message(&mut body, headers, payload);
         let message = message(account, subject.as_bytes(), reply.map(str::as_bytes), &body);
-        self.publish_internal(&Message { header_len, ..message });
+        if let Some(message) = message {
+            self.publish_internal(&Message { header_len, ..message });
+        }
         self.mqtt.body = body;
     }
 
@@ -260,7 +264,9 @@ impl Engine {
     /// Tells a stream what became of a message.
     pub(super) fn acknowledge_to(&mut self, account: AccountId, ack: &[u8], what: &[u8]) {
         let body = [what, b"\r\n"].concat();
-        self.publish_internal(&message(account, ack, None, &body));
+        if let Some(message) = message(account, ack, None, &body) {
+            self.publish_internal(&message);
+        }
     }
 
     /// Streams should have answered by now.
@@ -292,14 +298,26 @@ impl Engine {
 }
 
 /// A message of the server without headers.
-const fn message<'a>(
+fn message<'a>(
     account: AccountId,
     subject: &'a [u8],
     reply: Option<&'a [u8]>,
     body: &'a [u8],
-) -> Message<'a> {
+) -> Option<Message<'a>> {
+    let (subject, reply) = Subject::with_reply(subject, reply)
+        .inspect_err(|error| tracing::warn!("MQTT message dropped: subject {error}"))
+        .ok()?;
     let origin = Origin::Internal;
-    Message { account, subject, reply, header_len: None, body, block: None, origin, traced: None }
+    Some(Message {
+        account,
+        subject,
+        reply,
+        header_len: None,
+        body,
+        block: None,
+        origin,
+        traced: None,
+    })
 }
 
 /// Writes a message as other clients get it: headers, payload, and a line end. Returns how many bytes are headers.

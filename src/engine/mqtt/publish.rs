@@ -15,6 +15,7 @@ use crate::proto::mqtt::{self, Answer, Publish, Qos, Refusal, topic};
 use crate::proto::{client, headers};
 use crate::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
 use crate::session::{Arrival, Will};
+use crate::subject::Subject;
 
 use super::super::{Disconnect, Engine};
 use super::ask::{Purpose, Reply, write_message};
@@ -59,13 +60,16 @@ impl Engine {
     fn publish_packet(&mut self, slot: ConnSlot, message: &Outgoing<'_>, purpose: Purpose) -> bool {
         let (packet, named) = (message.packet, message.subject);
         let mapped = self.map_subject(slot, named.as_bytes());
-        let mapped = mapped.as_deref().map(String::from_utf8_lossy);
+        let mapped = mapped.as_deref().map(|mapped| String::from_utf8_lossy(mapped));
         let subject = mapped.as_deref().unwrap_or(named);
+        let Ok(validated) = Subject::parse(subject.as_bytes()) else {
+            self.log_error(slot, "invalid subject in a stored or mapped MQTT message");
+            return false;
+        };
         let mut body = std::mem::take(&mut self.mqtt.body);
         let header_len = write_message(&mut body, &level_of(packet.qos), packet.payload);
         let size = u32::try_from(body.len() - CRLF.len()).unwrap_or(u32::MAX);
-        let publish =
-            client::Publish { subject: subject.as_bytes(), reply: None, header_len, size };
+        let publish = client::Publish { subject: validated, reply: None, header_len, size };
         let is_allowed = self.publish_mapped(slot, named.as_bytes(), &publish, (&body, None), None);
         self.mqtt.body = body;
         let Some(client) = self.sessions.client(slot).filter(|_| is_allowed) else { return false };
@@ -81,7 +85,7 @@ impl Engine {
     /// Publishes the will of a client that is gone.
     pub(super) fn publish_will(&mut self, account: AccountId, will: &Will) {
         let mapped = self.map_in(account, will.subject.as_bytes());
-        let mapped = mapped.as_deref().map(String::from_utf8_lossy);
+        let mapped = mapped.as_deref().map(|mapped| String::from_utf8_lossy(mapped));
         let subject = mapped.as_deref().unwrap_or(&will.subject);
         self.publish_headed(account, subject, None, &level_of(will.qos), &will.payload);
         let Will { qos, is_retained, payload, .. } = will;

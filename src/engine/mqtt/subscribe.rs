@@ -94,7 +94,7 @@ impl Engine {
     /// Subscribes to what a filter means, and to what its consumers send.
     fn listen_to(&mut self, slot: ConnSlot, account: AccountId, filter: &str, qos: Qos) {
         for (source, subject) in self.listened(slot, filter) {
-            let key = InterestKey { account, subject: subject.as_bytes(), queue: None };
+            let Ok(key) = InterestKey::plain(account, subject.as_bytes()) else { continue };
             self.subscribe_client(slot, key, &source.sid(qos, &subject));
         }
     }
@@ -192,7 +192,7 @@ impl Engine {
     fn listen_to_releases(&mut self, slot: ConnSlot, account: AccountId) {
         let releases = self.mqtt_mut(slot).and_then(|mqtt| mqtt.record.releases.as_ref());
         let Some(subject) = releases.map(|it| it.deliver_subject.clone()) else { return };
-        let key = InterestKey { account, subject: subject.as_bytes(), queue: None };
+        let Ok(key) = InterestKey::plain(account, subject.as_bytes()) else { return };
         self.subscribe_client(slot, key, &Source::Releases.sid(Qos::default(), &subject));
     }
 

@@ -25,14 +25,14 @@ use bytes::Bytes;
 use ring::Time;
 use sha2::{Digest, Sha256};
 
-use super::core::{Core, Outside, SECOND};
+use super::core::{Core, Outside, SECOND, subscribe};
 use super::records::Kind;
 use super::{GROUP_ID, JetStream};
 use crate::fields::Reader;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Journal, Position, RecordKind, Span};
 use crate::replica::{self, Member, Peer, Peers, Refused, Vote, Work, Written};
-use crate::router::{Delivered, InterestKey};
+use crate::router::Delivered;
 use letters::{Letter, Text};
 use records::{EntryRecord, Mark, Marks, Milestones};
 use roles::Rereading;
@@ -389,8 +389,7 @@ impl JetStream {
         } else if group.subscriptions.is_empty() {
             for subject in [letters::ALL.to_owned(), letters::subject(group.id)] {
                 let account = AccountId::SYSTEM;
-                let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-                group.subscriptions.push(out.subscribe(want, GROUP_ID));
+                group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
             }
         }
     }

@@ -14,10 +14,10 @@ use super::{Group, Phase};
 use crate::account::Accounts;
 use crate::api::JsOp;
 use crate::ids::AccountId;
+use crate::jetstream::core::subscribe;
 use crate::journal::{
     self, Found, Journal, JournalError, JournalOptions, Position, Recovered, Visit,
 };
-use crate::router::InterestKey;
 
 /// Where streams are written down.
 pub struct Home {
@@ -70,9 +70,8 @@ impl JetStream {
         for subject in [JsOp::MetaStepDown, JsOp::ServerRemove].into_iter().flat_map(JsOp::patterns)
         {
             let account = AccountId::SYSTEM;
-            let want = InterestKey { account, subject: subject.as_bytes(), queue: None };
-            let id = out.subscribe(want, API_ID);
-            self.accounts[account.index()].subscriptions.push(id);
+            let id = subscribe(out, account, &subject, None, API_ID);
+            self.accounts[account.index()].subscriptions.extend(id);
         }
     }
 

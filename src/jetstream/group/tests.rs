@@ -16,7 +16,7 @@ use super::*;
 use crate::account::{Accounts, GLOBAL};
 use crate::journal::JournalOptions;
 use crate::report::Step;
-use crate::router::Message;
+use crate::router::{InterestKey, Message};
 
 /// An account, a subject, and the number of the subscription to it.
 type Subscribed = (AccountId, Box<[u8]>, u32);
@@ -43,8 +43,8 @@ impl Outside for World {
         self.subscriptions[id.index()] = None;
     }
 
-    fn is_wanted(&mut self, want: InterestKey<'_>) -> bool {
-        want.subject.starts_with(b"in.")
+    fn is_wanted(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        subject.starts_with(b"in.")
     }
 
     fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {

@@ -4,6 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::limits::{MAX_CONTROL_LINE_DEFAULT, control_line_bytes_max};
+use crate::subject::valid;
 
 const MAX: usize = MAX_CONTROL_LINE_DEFAULT;
 
@@ -40,6 +41,7 @@ fn publish<'a>(
     header_len: Option<u32>,
     size: u32,
 ) -> Result<ClientOp<'a>, ParseError> {
+    let (subject, reply) = (valid::subject(subject), reply.map(valid::subject));
     Ok(ClientOp::Publish(Publish { subject, reply, header_len, size }))
 }
 
@@ -71,11 +73,18 @@ fn verbs_come_in_any_case_with_any_blanks_and_either_line_end() {
 
 #[test]
 fn a_subject_is_any_bytes_but_blanks() {
-    for subject in [&b"a\x0bb"[..], b"a\0b", b"\xff\xfe", b"a\rb", b"a..b", ">.*".as_bytes()] {
+    for subject in [&b"\xff\xfe"[..], b"a..b", ">.*".as_bytes()] {
         let line = [b"PUB ", subject, b" 5\r\n"].concat();
         check(&line, publish(subject, None, None, 5));
     }
-    check(b"PUB foo\r 5\r\n", publish(b"foo\r", None, None, 5));
+}
+
+#[test]
+fn a_publish_with_a_control_character_is_rejected() {
+    for words in ["a\x0bb", "a\0b", "a\rb", "a\r", "a\x7f", "a r\rs"] {
+        let error = ParseError::InvalidSubject(SubjectError::Character);
+        check(format!("PUB {words} 5\r\n").as_bytes(), Err(error));
+    }
 }
 
 #[test]
@@ -291,15 +300,12 @@ fn a_payload_ends_in_crlf_and_nothing_else() {
 
 #[test]
 fn a_message_is_checked_before_its_payload_is_read() {
-    let plain = Publish { subject: b"a", reply: None, header_len: None, size: 10 };
+    let plain = Publish { subject: valid::subject(b"a"), reply: None, header_len: None, size: 10 };
     let with_headers = Publish { header_len: Some(2), ..plain };
     let limits = PublishLimits { max_payload: 10, headers: true };
     let too_large = Err(ParseError::PayloadTooLarge { size: 11, max: 10 });
     assert_eq!(plain.check(&limits), Ok(()));
     assert_eq!(with_headers.check(&limits), Ok(()));
-    for cut in [Publish { subject: b"a\rb", ..plain }, Publish { reply: Some(b"r\rs"), ..plain }] {
-        assert_eq!(cut.check(&limits), Err(ParseError::BadArguments));
-    }
     assert_eq!(Publish { size: 11, ..plain }.check(&limits), too_large);
     assert_eq!(Publish { size: 11, ..with_headers }.check(&limits), too_large);
     // Without headers an HPUB ends silently, whatever its size.
@@ -434,8 +440,8 @@ proptest! {
         let header_word = header_len.map(|len| format!(" {len}")).unwrap_or_default();
         let line = format!("{verb} {subject}{reply_word}{header_word} {size}\r\n");
         let expected = Publish {
-            subject: subject.as_bytes(),
-            reply: reply.as_ref().map(String::as_bytes),
+            subject: valid::subject(subject.as_bytes()),
+            reply: reply.as_ref().map(String::as_bytes).map(valid::subject),
             header_len,
             size,
         };

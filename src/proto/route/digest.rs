@@ -15,9 +15,10 @@ use std::hash::Hasher as _;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::RouteError;
-use super::encode::{word, word_len};
+use super::encode::{name_len, word};
 use crate::proto::encode::{CRLF, U32_DIGITS_MAX, decimal};
 use crate::proto::line::{Words, is_blank_or_cr, parse_size};
+use crate::subject::Name;
 
 /// A digest of some interest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +57,7 @@ impl Digest {
 /// Appends the line that says that interest has this digest.
 ///
 /// `account` is `None` on a connection whose lines carry none.
-pub fn encode_digest(out: &mut Vec<u8>, account: Option<&[u8]>, digest: &Digest) {
+pub fn encode_digest(out: &mut Vec<u8>, account: Option<&Name>, digest: &Digest) {
     out.reserve(digest_len_max(account));
     out.extend_from_slice(b"RI=");
     if let Some(account) = account {
@@ -72,7 +73,7 @@ pub fn encode_digest(out: &mut Vec<u8>, account: Option<&[u8]>, digest: &Digest)
 }
 
 /// Appends the line that asks for the interest itself.
-pub fn encode_differs(out: &mut Vec<u8>, account: Option<&[u8]>) {
+pub fn encode_differs(out: &mut Vec<u8>, account: Option<&Name>) {
     out.extend_from_slice(b"RI-");
     if let Some(account) = account {
         word(out, account);
@@ -81,9 +82,9 @@ pub fn encode_differs(out: &mut Vec<u8>, account: Option<&[u8]>) {
 }
 
 /// The most bytes that either line has.
-pub fn digest_len_max(account: Option<&[u8]>) -> usize {
+pub fn digest_len_max(account: Option<&Name>) -> usize {
     const FIXED: usize = "RI=".len() + 2 * (1 + HEX_DIGITS) + 1 + U32_DIGITS_MAX + CRLF.len();
-    FIXED + account.map_or(0, word_len)
+    FIXED + name_len(account)
 }
 
 /// Reads the arguments of `RI=`.
@@ -141,6 +142,7 @@ const HEX_DIGITS: usize = 32;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::subject::valid;
 
     type Entry = (&'static [u8], Option<&'static [u8]>, u32);
 
@@ -187,12 +189,12 @@ mod tests {
         let expected = digest(u128::MAX - 5, &[(b"a", None, 1), (b"b", Some(b"q"), 2)]);
         for account in [None, Some(&b"$G"[..])] {
             let mut line = Vec::new();
-            encode_digest(&mut line, account, &expected);
-            assert!(line.len() <= digest_len_max(account));
+            encode_digest(&mut line, account.map(valid::name), &expected);
+            assert!(line.len() <= digest_len_max(account.map(valid::name)));
             let args = line.strip_prefix(b"RI=").unwrap().strip_suffix(b"\r\n").unwrap();
             assert_eq!(parse_digest(args, account.is_some()), Ok((account, expected)));
             let mut line = Vec::new();
-            encode_differs(&mut line, account);
+            encode_differs(&mut line, account.map(valid::name));
             let args = line.strip_prefix(b"RI-").unwrap().strip_suffix(b"\r\n").unwrap();
             assert_eq!(parse_differs(args, account.is_some()), Ok(account));
         }

@@ -3,20 +3,32 @@
 //! As for clients, everything is appended to a buffer of the caller, which has its capacity already
 //! on the data plane.
 
+use crate::limits::ROUTE_CONTROL_LINE_MAX;
 use crate::proto::encode::{CRLF, U32_DIGITS_MAX, decimal};
+use crate::subject::{Bounds, Filter, Name, Subject};
+
+/// Bytes of a message line beside its subjects and names: verb, indicator, sizes and line end.
+const HEAD_FIXED: usize = "HMSG".len() + " ++".len() + 2 * (1 + U32_DIGITS_MAX) + CRLF.len();
+
+const _: () = assert!(
+    HEAD_FIXED + 2 * (1 + Bounds::WIRE.bytes) + 3 * (1 + Bounds::NAME.bytes)
+        <= ROUTE_CONTROL_LINE_MAX,
+    "a line holds any subject, reply, origin and account, and at least one queue group"
+);
 
 /// The line before a message: `RMSG`, or `HMSG` if there are headers.
 #[derive(Clone, Debug)]
 pub struct RoutedHead<'a, Q> {
     /// The cluster of the leaf node that the message came from: it makes an LMSG.
-    pub origin: Option<&'a [u8]>,
+    pub origin: Option<&'a Name>,
     /// The account; `None` on a connection whose lines carry none.
-    pub account: Option<&'a [u8]>,
+    pub account: Option<&'a Name>,
     /// The subject that was published to.
-    pub subject: &'a [u8],
+    pub subject: &'a Subject,
     /// Where answers go.
-    pub reply: Option<&'a [u8]>,
+    pub reply: Option<&'a Subject>,
     /// The queue groups of which the peer is to choose one member each.
+    /// Those beyond the line limit are left out; see [`overflow`](Self::overflow).
     pub queues: Q,
     /// Only they may get it; not for peers that are no Ringmesh. Without effect where no group is
     /// named.
@@ -27,7 +39,7 @@ pub struct RoutedHead<'a, Q> {
     pub size: u32,
 }
 
-impl<'a, Q: Iterator<Item = &'a [u8]> + Clone> RoutedHead<'a, Q> {
+impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
     /// Appends the head with its line end.
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
@@ -59,15 +71,17 @@ impl<'a, Q: Iterator<Item = &'a [u8]> + Clone> RoutedHead<'a, Q> {
             word(out, account);
         }
         word(out, self.subject);
-        let mut queues = self.queues.clone().peekable();
-        if queues.peek().is_some() {
+        let has_queues = self.queues.clone().next().is_some();
+        if has_queues {
             let indicator = if self.reply.is_some() { b"++" } else { b"||" };
             word(out, &indicator[..if self.queues_only { 2 } else { 1 }]);
         }
         if let Some(reply) = self.reply {
             word(out, reply);
         }
-        queues.for_each(|queue| word(out, queue));
+        if has_queues {
+            self.fitting().for_each(|queue| word(out, queue));
+        }
         if let Some(header_len) = header_len {
             out.push(b' ');
             decimal(out, header_len.into());
@@ -80,11 +94,31 @@ impl<'a, Q: Iterator<Item = &'a [u8]> + Clone> RoutedHead<'a, Q> {
     /// The most bytes that [`encode`](Self::encode) appends.
     #[inline]
     pub fn len_max(&self) -> usize {
-        const FIXED: usize = "HMSG".len() + " ++".len() + 2 * (1 + U32_DIGITS_MAX) + CRLF.len();
-        let words = self.origin.into_iter().chain(self.account).chain([self.subject]);
-        let words = words.chain(self.reply);
-        let words: usize = words.map(word_len).sum();
-        FIXED + words + self.queues.clone().map(word_len).sum::<usize>()
+        self.len_without_queues() + self.fitting().map(|queue| word_len(queue)).sum::<usize>()
+    }
+
+    /// The queue groups that do not fit this line and need another one.
+    #[inline]
+    pub fn overflow(&self) -> Option<Q> {
+        let mut rest = self.queues.clone();
+        rest.nth(self.fitting().count().checked_sub(1)?);
+        rest.clone().next().map(|_| rest)
+    }
+
+    /// The queue groups that fit the peer's line limit.
+    #[inline]
+    fn fitting(&self) -> impl Iterator<Item = &'a Name> {
+        let mut len = self.len_without_queues();
+        self.queues.clone().take_while(move |queue| {
+            len += word_len(queue);
+            len <= ROUTE_CONTROL_LINE_MAX
+        })
+    }
+
+    #[inline]
+    fn len_without_queues(&self) -> usize {
+        let reply = self.reply.map_or(0, |reply| word_len(reply));
+        HEAD_FIXED + name_len(self.origin) + name_len(self.account) + word_len(self.subject) + reply
     }
 }
 
@@ -95,10 +129,10 @@ impl<'a, Q: Iterator<Item = &'a [u8]> + Clone> RoutedHead<'a, Q> {
 pub fn encode_interest(
     out: &mut Vec<u8>,
     add: bool,
-    origin: Option<&[u8]>,
-    account: Option<&[u8]>,
-    subject: &[u8],
-    queue: Option<&[u8]>,
+    origin: Option<&Name>,
+    account: Option<&Name>,
+    subject: &Filter,
+    queue: Option<&Name>,
     weight: u32,
 ) {
     out.reserve(interest_len_max(origin, account, subject, queue));
@@ -114,14 +148,19 @@ pub fn encode_interest(
 }
 
 /// Appends the line that tells a leaf node how many want something now; for none, that it has ended.
-pub fn encode_leaf_interest(out: &mut Vec<u8>, subject: &[u8], queue: Option<&[u8]>, weight: u32) {
+pub fn encode_leaf_interest(
+    out: &mut Vec<u8>,
+    subject: &Filter,
+    queue: Option<&Name>,
+    weight: u32,
+) {
     out.reserve(interest_len_max(None, None, subject, queue));
     out.extend_from_slice(if weight > 0 { b"LS+" } else { b"LS-" });
     wanted(out, weight > 0, subject, queue, weight);
 }
 
 /// Appends the rest of a line about interest.
-fn wanted(out: &mut Vec<u8>, add: bool, subject: &[u8], queue: Option<&[u8]>, weight: u32) {
+fn wanted(out: &mut Vec<u8>, add: bool, subject: &Filter, queue: Option<&Name>, weight: u32) {
     word(out, subject);
     if let Some(queue) = queue {
         word(out, queue);
@@ -135,14 +174,18 @@ fn wanted(out: &mut Vec<u8>, add: bool, subject: &[u8], queue: Option<&[u8]>, we
 
 /// The most bytes that [`encode_interest`] appends.
 pub fn interest_len_max(
-    origin: Option<&[u8]>,
-    account: Option<&[u8]>,
-    subject: &[u8],
-    queue: Option<&[u8]>,
+    origin: Option<&Name>,
+    account: Option<&Name>,
+    subject: &Filter,
+    queue: Option<&Name>,
 ) -> usize {
     const FIXED: usize = "RS+".len() + 1 + U32_DIGITS_MAX + CRLF.len();
-    let words = origin.into_iter().chain(account).chain([subject]).chain(queue);
-    FIXED + words.map(word_len).sum::<usize>()
+    FIXED + name_len(origin) + name_len(account) + word_len(subject) + name_len(queue)
+}
+
+#[inline]
+pub(super) fn name_len(name: Option<&Name>) -> usize {
+    name.map_or(0, |name| word_len(name))
 }
 
 #[inline]
@@ -152,6 +195,6 @@ pub(super) fn word(out: &mut Vec<u8>, word: &[u8]) {
 }
 
 #[inline]
-pub(super) const fn word_len(word: &[u8]) -> usize {
+const fn word_len(word: &[u8]) -> usize {
     1 + word.len()
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::subject;
+use crate::subject::valid;
 
 const USERS: usize = 6;
 
@@ -106,7 +107,7 @@ impl Model {
         let (plain, grouped): (Vec<_>, Vec<_>) =
             self.subscriptions.iter().filter(wanted).partition(|it| it.3.is_none());
         let before: Vec<u64> = links.iter().map(|(_, link)| link.out_msgs).collect();
-        let message = Message { subject: bytes, ..message(Origin::Internal) };
+        let message = Message { subject: valid::subject(bytes), ..message(Origin::Internal) };
         let delivery = router.publish(links, &message);
         let expected = plain.len() + usize::from(!grouped.is_empty());
         assert_eq!(delivery.local as usize, expected, "{subject}");

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use crate::ids::{ConnSlot, SubscriptionId};
+use crate::subject::valid;
 use crate::sublist::{Member, Seat, Sublist, Takers};
 
 /// A member, the client that has it, and the filter by which it is one.
@@ -11,13 +12,13 @@ type Entry = (&'static [u8], Option<ConnSlot>, Member);
 /// A group of members of several filters, some of them no client's, after others have come and gone.
 fn group(rng: &mut fastrand::Rng, members: u32) -> (Sublist, Vec<Entry>) {
     let (mut list, mut entries) = (Sublist::new(rng.u64(..)), Vec::new());
-    let seat = |client| Some(Seat { group: b"q", client });
+    let seat = |client| Some(Seat { group: valid::name(b"q"), client });
     for number in 0..members as usize * 2 {
         let id = SubscriptionId::at(number);
         let filter = *rng.choice([&b"a.b"[..], b"a.*", b">"].iter()).unwrap();
         let client = rng.bool().then(|| ConnSlot::at(rng.usize(..members as usize)));
         let weight = if client.is_some() { 1 } else { rng.u32(..4) };
-        list.insert(filter, seat(client), Member { id, weight });
+        list.insert(valid::filter(filter), seat(client), Member { id, weight });
         entries.push((filter, client, Member { id, weight }));
         if entries.len() > members as usize {
             let (filter, client, member) = entries.swap_remove(rng.usize(..entries.len()));

@@ -3,6 +3,7 @@
 use std::iter;
 
 use super::*;
+use crate::subject::valid;
 
 /// Takes a stream that arrives in pieces as a caller does: returns the operations, and how it ends.
 fn run(pieces: &[&[u8]], accounts: bool) -> (Vec<String>, Option<RouteError>) {
@@ -106,11 +107,11 @@ fn stream() -> impl Strategy<Value = Vec<u8>> {
     prop::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
 }
 
+/// Any valid word, and often one that looks like another part of the line.
 fn name() -> impl Strategy<Value = Vec<u8>> {
-    let byte = any::<u8>().prop_filter("no blank", |b| !b" \t\r\n".contains(b));
     prop_oneof![
-        prop::collection::vec(byte, 1..20),
-        prop::sample::select(vec!["|", "+", "5", "_", "007", "12"]).prop_map(|s| s.into()),
+        "[+|]{1,2}|[0-9]{1,3}".prop_map(String::into_bytes),
+        prop::collection::vec(prop_oneof![b'!'..=b'~', 0x80_u8..], 1..24),
     ]
 }
 
@@ -158,10 +159,10 @@ proptest! {
         let size = payload_len + header_len.unwrap_or(0);
         let head = RoutedHead {
             origin: None,
-            account: account.as_deref(),
-            subject: &subject,
-            reply: reply.as_deref(),
-            queues: queues.iter().map(Vec::as_slice),
+            account: account.as_deref().map(valid::name),
+            subject: valid::subject(&subject),
+            reply: reply.as_deref().map(valid::subject),
+            queues: queues.iter().map(|queue| valid::name(queue)),
             queues_only,
             header_len,
             size,
@@ -188,25 +189,23 @@ proptest! {
         };
         prop_assert_eq!((routed, line_len), (expected, line.len()));
 
-        // Control characters are for the slow path; servers do not write them.
-        if line[..line.len() - 2].iter().all(|byte| *byte >= b' ') {
-            let plain = plain_message(&line, account.is_some());
-            prop_assert_eq!(plain, Some((expected, line.len())), "{}", line.escape_ascii());
-        }
+        let plain = plain_message(&line, account.is_some());
+        prop_assert_eq!(plain, Some((expected, line.len())), "{}", line.escape_ascii());
     }
 
     #[test]
     fn interest_that_was_written_is_read_again(
         add: bool,
         account in prop::option::of(name()),
-        subject in name(),
+        subject in name().prop_filter("a filter", |it| crate::subject::is_valid_filter(it)),
         queue in prop::option::of(name()),
         weight in 1_u32..1_000_000_000,
     ) {
         let (account, queue) = (account.as_deref(), queue.as_deref());
         let mut line = Vec::new();
-        encode_interest(&mut line, add, None, account, &subject, queue, weight);
-        prop_assert!(line.len() <= interest_len_max(None, account, &subject, queue));
+        let (name, group) = (account.map(valid::name), queue.map(valid::name));
+        encode_interest(&mut line, add, None, name, valid::filter(&subject), group, weight);
+        prop_assert!(line.len() <= interest_len_max(None, name, valid::filter(&subject), group));
         let weight = if add && queue.is_some() { weight } else { 0 };
         let (leaf, origin) = (false, None);
         let expected = Interest { add, leaf, origin, account, subject: &subject, queue, weight };
@@ -224,10 +223,10 @@ proptest! {
 fn lines_are_written_as_servers_write_them() {
     let head = RoutedHead {
         origin: None,
-        account: Some(&b"$G"[..]),
-        subject: b"m",
-        reply: Some(b"rep"),
-        queues: [&b"g1"[..], b"g2"].into_iter(),
+        account: Some(valid::name(b"$G")),
+        subject: valid::subject(b"m"),
+        reply: Some(valid::subject(b"rep")),
+        queues: [&b"g1"[..], b"g2"].into_iter().map(valid::name),
         queues_only: false,
         header_len: None,
         size: 2,
@@ -243,7 +242,7 @@ fn lines_are_written_as_servers_write_them() {
         origin: None,
         account: None,
         subject: head.subject,
-        reply: Some(b"rep"),
+        reply: Some(valid::subject(b"rep")),
         queues: iter::empty(),
         queues_only: false,
         header_len: Some(12),
@@ -251,16 +250,19 @@ fn lines_are_written_as_servers_write_them() {
     };
     check_written(|out| head.encode(out), "HMSG m rep 12 4294967295\r\n");
 
-    let (account, queue) = (Some(&b"$G"[..]), Some(&b"q"[..]));
+    let (account, queue) = (Some(valid::name(b"$G")), Some(valid::name(b"q")));
     check_written(
-        |out| encode_interest(out, true, None, account, b"a.*", queue, 3),
+        |out| encode_interest(out, true, None, account, valid::filter(b"a.*"), queue, 3),
         "RS+ $G a.* q 3\r\n",
     );
     check_written(
-        |out| encode_interest(out, false, None, account, b"a.*", queue, 3),
+        |out| encode_interest(out, false, None, account, valid::filter(b"a.*"), queue, 3),
         "RS- $G a.* q\r\n",
     );
-    check_written(|out| encode_interest(out, true, None, None, b"a.*", None, 3), "RS+ a.*\r\n");
+    check_written(
+        |out| encode_interest(out, true, None, None, valid::filter(b"a.*"), None, 3),
+        "RS+ a.*\r\n",
+    );
 }
 
 #[track_caller]
@@ -307,4 +309,32 @@ fn a_hundred_thousand_broken_streams_end_alike_however_they_are_cut() {
         if whole.1.is_some() { failed += 1 } else { stayed += 1 }
     }
     assert!(failed > 10_000 && stayed > 10_000, "{failed} failed, {stayed} did not");
+}
+
+#[test]
+fn the_longest_values_fit_a_line_and_further_queue_groups_overflow() {
+    use crate::subject::Bounds;
+    let (subject, name) = (vec![b's'; Bounds::WIRE.bytes], vec![b'n'; Bounds::NAME.bytes]);
+    let (subject, name) = (valid::subject(&subject), valid::name(&name));
+    let (mut rest, mut groups) = (Some(iter::repeat_n(name, 40)), 0);
+    while let Some(queues) = rest {
+        let head = RoutedHead {
+            origin: Some(name),
+            account: Some(name),
+            subject,
+            reply: Some(subject),
+            queues,
+            queues_only: true,
+            header_len: Some(999_999_999),
+            size: 999_999_999,
+        };
+        let mut line = Vec::new();
+        head.encode(&mut line);
+        let Step::Op { op: RouteOp::Message(routed), .. } = next(&line, true) else {
+            panic!("a line of {} bytes is rejected", line.len())
+        };
+        groups += routed.queues.iter().count();
+        rest = head.overflow();
+    }
+    assert_eq!(groups, 40);
 }
