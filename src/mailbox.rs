@@ -21,6 +21,7 @@ use ring::spsc::{self, Consumer, Producer};
 use ring::{Doorbell, OwnedSocket, Time, Token};
 
 use crate::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use crate::permissions::Principal;
 use crate::report::Step;
 use crate::router::{
     Delivered, LostRoute, Message, Origin, RemoteTarget, Traced, WeightedInterest,
@@ -202,6 +203,7 @@ impl MessageBatch {
         let flags = [quiet, routed, passed_on, is_probe];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
         let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
+        let flags = flags | (message.principal as u32) << 4;
         #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
         let head = [
             publisher.index,
@@ -264,6 +266,7 @@ impl MessageBatch {
             subject,
             reply,
             origin: Origin::Shard { groups, route_groups, passed_on, routed, except },
+            principal: Principal::ALL[usize::from(flags >> 4)],
             header_len: (header_len != NONE).then_some(header_len),
             body: part(body),
             block: None,

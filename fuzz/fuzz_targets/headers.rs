@@ -14,18 +14,9 @@ fuzz_target!(|block: &[u8]| {
     }
 });
 
-/// All lines that end, but the first one.
+/// All lines but the first one.
 fn naive<'a>(block: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
-    let mut lines = Vec::new();
-    let (mut start, mut at) = (0, 0);
-    while at + 1 < block.len() {
-        if &block[at..at + 2] == b"\r\n" {
-            lines.push(&block[start..at]);
-            start = at + 2;
-            at += 1;
-        }
-        at += 1;
-    }
+    let lines: Vec<_> = block.split(|byte| *byte == b'\n').collect();
     let with_colon = [key, b":"].concat();
     let line = lines.iter().skip(1).find(|line| line.starts_with(&with_colon))?;
     Some(line[with_colon.len()..].trim_ascii())

@@ -3,23 +3,27 @@
 //! A request that leaves its account takes a reply subject of this shard's making with it, `_R_.<shard>.<request>`,
 //! by which the answer finds its way back.
 //!
-//! Bounds: a fixed number of requests may wait for their answers; the oldest goes first.
+//! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
+//! of that pair fails with status 503; other accounts are not affected.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::Time;
+use ring::{Time, Token};
 
 use crate::account::imports::Answers;
-use crate::ids::AccountId;
+use crate::ids::{AccountId, ConnSlot};
+use crate::permissions::Principal;
 use crate::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 use crate::subject::{Subject, SubjectBuf};
 
 use super::Engine;
 
-/// Requests that may wait for their answers.
+/// Pending requests from one account to another, per shard.
 const WAITING_MAX: usize = 16_384;
+/// Bytes of their subjects and reply subjects.
+const WAITING_BYTES_MAX: usize = 8 << 20;
 /// The server's number for the subscriptions to which answers come.
 pub(super) const ANSWERS: u32 = WITH_LINE_END - 1;
 
@@ -38,8 +42,17 @@ pub(super) struct AwaitedAnswers {
     /// Accounts in which this shard listens for answers.
     heard_in: Vec<AccountId>,
     waiting: HashMap<Name, Waiting, FixedState>,
-    /// Requests in the order in which they were made. Some may have been answered.
+    /// Usage by requesting and responding account.
+    quotas: BTreeMap<(AccountId, AccountId), Quota>,
+}
+
+/// The pending requests from one account to another.
+#[derive(Default)]
+struct Quota {
+    /// Oldest first. Some may have been answered.
     order: VecDeque<Name>,
+    count: usize,
+    bytes: usize,
 }
 
 struct Waiting {
@@ -48,6 +61,18 @@ struct Waiting {
     asked: Question,
     answers: Answers,
     due: Time,
+    /// The client to notify if the request is evicted.
+    requester: Option<Token>,
+}
+
+impl Waiting {
+    const fn accounts(&self) -> (AccountId, AccountId) {
+        (self.asked.account, self.from)
+    }
+
+    fn bytes(&self) -> usize {
+        self.asked.subject.len() + self.asked.reply.len()
+    }
 }
 
 /// A request as the client sent it.
@@ -56,38 +81,59 @@ pub(super) struct Question {
     pub(super) account: AccountId,
     pub(super) subject: SubjectBuf,
     pub(super) reply: SubjectBuf,
+    /// The connection of this shard that sent it.
+    pub(super) client: Option<ConnSlot>,
 }
 
 impl Question {
     /// A message that wants answers for `reply`.
     pub(super) fn of(message: &Message<'_>, reply: &Subject) -> Self {
         let (account, subject) = (message.account, message.subject.into());
-        Self { account, subject, reply: reply.into() }
+        Self { account, subject, reply: reply.into(), client: message.origin.client() }
     }
 }
 
 impl AwaitedAnswers {
-    /// Makes room for one more request.
-    fn make_room(&mut self, now: Time) {
-        while let Some(oldest) = self.order.front()
-            && self.waiting.get(oldest).is_none_or(|it| it.due <= now || self.is_full())
-        {
-            self.waiting.remove(oldest);
-            self.order.pop_front();
+    /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
+    fn insert(&mut self, name: Name, request: Waiting, now: Time) -> Vec<Waiting> {
+        self.remove(name);
+        let quota = self.quotas.entry(request.accounts()).or_default();
+        let is_ours = |it: &&Waiting| it.accounts() == request.accounts();
+        let mut evicted = Vec::new();
+        while let Some(oldest) = quota.order.front() {
+            if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
+                let is_full = quota.count >= WAITING_MAX || quota.bytes >= WAITING_BYTES_MAX;
+                if waiting.due > now && !is_full {
+                    break;
+                }
+                quota.count -= 1;
+                quota.bytes -= waiting.bytes();
+                evicted.extend(self.waiting.remove(oldest).filter(|it| it.due > now));
+            }
+            quota.order.pop_front();
         }
-        if self.order.len() >= 2 * WAITING_MAX {
-            self.order.retain(|name| self.waiting.contains_key(name));
+        if quota.order.len() >= 2 * WAITING_MAX {
+            quota.order.retain(|name| self.waiting.contains_key(name));
         }
+        quota.order.push_back(name);
+        quota.count += 1;
+        quota.bytes += request.bytes();
+        self.waiting.insert(name, request);
+        evicted
     }
 
-    fn is_full(&self) -> bool {
-        self.waiting.len() >= WAITING_MAX
+    fn remove(&mut self, name: Name) -> Option<Waiting> {
+        let waiting = self.waiting.remove(&name)?;
+        let quota = self.quotas.get_mut(&waiting.accounts())?;
+        quota.count -= 1;
+        quota.bytes -= waiting.bytes();
+        Some(waiting)
     }
 
     /// Takes out a request that has found no subscriber, by the reply subject that it was given.
     pub(super) fn give_up(&mut self, reply: &[u8]) -> Option<Question> {
         let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
-        self.waiting.remove(name).map(|waiting| waiting.asked)
+        self.remove(*name).map(|waiting| waiting.asked)
     }
 }
 
@@ -111,12 +157,16 @@ impl Engine {
             self.announce(key, 1);
             self.subscribe_internal(ANSWERS, key);
         }
-        self.answers.make_room(self.now);
         let request = self.random_name();
         let due = self.now + answers.threshold;
-        let waiting = Waiting { from, asked, answers, due };
-        self.answers.order.push_back(request);
-        self.answers.waiting.insert(request, waiting);
+        let requester = asked.client.filter(|slot| self.wants_no_responders(*slot));
+        let requester = requester.map(|slot| self.links.token(slot));
+        let waiting = Waiting { from, asked, answers, due, requester };
+        for Waiting { asked, requester, .. } in self.answers.insert(request, waiting, self.now) {
+            if let Some(slot) = requester.filter(|it| self.links.is_live(*it)).map(ConnSlot::of) {
+                self.send_no_responders(slot, asked.account, &asked.reply, &asked.subject);
+            }
+        }
         SubjectBuf::new([PREFIX, &shard, b".", &request].concat()).expect("names are alphanumeric")
     }
 
@@ -128,10 +178,11 @@ impl Engine {
             return;
         }
         let is_late = waiting.due <= self.now;
+        waiting.requester = None;
         waiting.due = self.now + waiting.answers.threshold;
         let Question { account, reply, .. } = waiting.asked.clone();
         if is_late || answer.body.is_empty() || !waiting.answers.are_many {
-            self.answers.waiting.remove(name);
+            self.answers.remove(*name);
         }
         if is_late {
             return;
@@ -148,6 +199,11 @@ impl Engine {
             body: &body,
             block: None,
             origin: Origin::Internal,
+            principal: if answer.principal.may_be_stored() {
+                Principal::Delivery
+            } else {
+                Principal::Response
+            },
             traced: None,
         });
     }
@@ -165,7 +221,7 @@ impl Engine {
             return Some(back.into());
         }
         let (account, subject) = (answer.account, SubjectBuf::new(&*answer.subject).ok()?);
-        let asked = Question { account, subject, reply: back.into() };
+        let asked = Question { account, subject, reply: back.into(), client: None };
         Some(self.expect_answer(asker, Answers::default(), asked))
     }
 
@@ -184,13 +240,17 @@ mod tests {
     }
 
     fn ask(answers: &mut AwaitedAnswers, number: usize, now: Time) {
-        answers.make_room(now);
         let (account, reply) = (AccountId::GLOBAL, Subject::from_static("a").into());
-        let asked = Question { account, subject: Subject::from_static("a").into(), reply };
+        let asked =
+            Question { account, subject: Subject::from_static("a").into(), reply, client: None };
         let due = now + Answers::default().threshold;
-        let waiting = Waiting { from: account, asked, answers: Answers::default(), due };
-        answers.order.push_back(name(number));
-        answers.waiting.insert(name(number), waiting);
+        let waiting =
+            Waiting { from: account, asked, answers: Answers::default(), due, requester: None };
+        answers.insert(name(number), waiting, now);
+    }
+
+    fn queued(answers: &AwaitedAnswers) -> usize {
+        answers.quotas.values().map(|quota| quota.order.len()).sum()
     }
 
     #[test]
@@ -200,7 +260,7 @@ mod tests {
         assert_eq!(answers.waiting.len(), WAITING_MAX);
         assert!(!answers.waiting.contains_key(&name(9)) && answers.waiting.contains_key(&name(10)));
         ask(&mut answers, 0, Time::ZERO + Answers::default().threshold);
-        assert_eq!((answers.waiting.len(), answers.order.len()), (1, 1), "all others are late");
+        assert_eq!((answers.waiting.len(), queued(&answers)), (1, 1), "all others are late");
     }
 
     #[test]
@@ -211,7 +271,7 @@ mod tests {
             ask(&mut answers, number, Time::ZERO);
             let reply = [PREFIX, b"shard0.", &name(number)].concat();
             assert!(answers.give_up(&reply).is_some());
-            assert!(answers.order.len() <= 2 * WAITING_MAX);
+            assert!(queued(&answers) <= 2 * WAITING_MAX);
         }
         assert!(answers.waiting.contains_key(&name(0)));
     }

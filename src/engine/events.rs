@@ -5,7 +5,9 @@
 //! costs a connection one comparison. Accounts that changed are reported once a turn, however many clients
 //! it brought.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use crate::close::CloseReason;
 use crate::ids::{AccountId, ConnSlot, ShardId};
@@ -20,7 +22,7 @@ use super::{ClientCommand, Engine, EventSink, ShardEvent};
 const CLIENT_EVENT_BYTES: usize = 512;
 /// Bytes that a message takes beside its subject and body.
 const DELIVERED_BYTES: usize = 192;
-/// Messages, and clients, of one turn that are told; the others are not.
+/// Messages per account, and client events, that one turn reports. The rest are dropped.
 const TOLD_A_TURN: usize = 1024;
 
 /// A client came or went.
@@ -46,7 +48,9 @@ pub enum ClientChange {
 /// News that this turn has brought.
 #[derive(Default)]
 pub(super) struct PendingEvents {
-    deliveries: Vec<Delivered>,
+    deliveries: BTreeMap<AccountId, Vec<Delivered>>,
+    /// Bytes of each tenant's requests and traces that wait for the control plane.
+    backlogs: BTreeMap<AccountId, Arc<AtomicUsize>>,
     accounts: BTreeSet<AccountId>,
     clients: Vec<ClientEvent>,
     /// Whether subscribers listen, by account, as far as it is known.
@@ -86,14 +90,18 @@ impl Engine {
     }
 
     /// The server itself wanted these messages.
-    pub(super) fn note_deliveries(&mut self, mut deliveries: Vec<Delivered>) {
-        let room = TOLD_A_TURN - self.events.deliveries.len();
+    pub(super) fn note_deliveries(&mut self, deliveries: Vec<Delivered>) {
         if self.events.sink.is_none() {
             return;
         }
-        self.counters.unheard += u64::from(deliveries.len() > room);
-        deliveries.truncate(room);
-        self.events.deliveries.append(&mut deliveries);
+        for delivered in deliveries {
+            let list = self.events.deliveries.entry(delivered.account).or_default();
+            if list.len() < TOLD_A_TURN {
+                list.push(delivered);
+            } else {
+                self.counters.unheard += 1;
+            }
+        }
     }
 
     /// A client has logged in. Says whether its account may have one more.
@@ -203,15 +211,18 @@ impl Engine {
             self.emit(ShardEvent::Accounts(accounts));
         }
         let size = |one: &Delivered| DELIVERED_BYTES + one.subject.len() + one.body.len();
-        let deliveries = std::mem::take(&mut self.events.deliveries);
-        self.emit_inbound(deliveries, size, Self::pass_to_server);
+        while let Some((account, deliveries)) = self.events.deliveries.pop_first() {
+            self.emit_inbound(account, deliveries, size, Self::pass_to_server);
+        }
         let size = |event: &ClientEvent| {
             let client = &event.client;
             let texts = [&client.name, &client.lang, &client.version, &client.authorized_user];
             CLIENT_EVENT_BYTES + texts.iter().map(|text| text.len()).sum::<usize>()
         };
         let clients = std::mem::take(&mut self.events.clients);
-        self.emit_inbound(clients, size, |engine, list| engine.emit(ShardEvent::Clients(list)));
+        self.emit_inbound(AccountId::SYSTEM, clients, size, |engine, list| {
+            engine.emit(ShardEvent::Clients(list))
+        });
     }
 
     /// Messages for the server go by way of the shard that its answers come from.
@@ -223,9 +234,10 @@ impl Engine {
         }
     }
 
-    /// Tells the control plane a list, unless too much waits for it.
+    /// Sends a list to the control plane, unless the account's backlog is full.
     pub(super) fn emit_inbound<T>(
         &mut self,
+        account: AccountId,
         list: Vec<T>,
         size: impl Fn(&T) -> usize,
         tell: impl FnOnce(&mut Self, Inbound<T>),
@@ -234,7 +246,12 @@ impl Engine {
             return;
         }
         let bytes = list.iter().map(size).sum();
-        match Inbound::new(list, bytes, &self.shared.inbound_bytes) {
+        let backlog = if account == AccountId::SYSTEM {
+            &self.shared.inbound_bytes
+        } else {
+            &*self.events.backlogs.entry(account).or_default()
+        };
+        match Inbound::new(list, bytes, backlog) {
             Some(list) => tell(self, list),
             None => self.counters.unheard += 1,
         }

@@ -18,7 +18,7 @@ use ring::{OwnedSocket, Token};
 
 use crate::auth::Authenticator;
 use crate::close::{CloseReason, ErrorText};
-use crate::ids::ConnSlot;
+use crate::ids::{AccountId, ConnSlot};
 use crate::mailbox::{Inbound, ListenerKind};
 use crate::outbound::Link;
 use crate::proto::client::ParseError;
@@ -32,6 +32,7 @@ use crate::session::{Client, Door, Gateway, Introduction, Phase};
 use crate::subject::{self, Subject, WAY_HASH_LEN};
 use crate::work;
 
+use super::pipeline::Policy;
 use super::timers::Timer;
 use super::{ClientTls, Disconnect, Engine, HubTls, ShardEvent};
 
@@ -299,9 +300,14 @@ impl Engine {
         urls.truncate(URLS_MAX);
         if is_usable(&name) && !urls.is_empty() {
             let size = |heard: &Heard| heard.urls.iter().map(String::len).sum::<usize>() + TEXT_MAX;
-            self.emit_inbound(vec![Heard { name, urls, is_whole }], size, |engine, list| {
-                engine.emit(ShardEvent::Gateway(GatewayEvent::Heard(list)));
-            });
+            self.emit_inbound(
+                AccountId::SYSTEM,
+                vec![Heard { name, urls, is_whole }],
+                size,
+                |engine, list| {
+                    engine.emit(ShardEvent::Gateway(GatewayEvent::Heard(list)));
+                },
+            );
         }
     }
 
@@ -478,19 +484,10 @@ impl Engine {
             body,
             block,
             origin: Origin::Gateway { groups: routed.queues.raw() },
+            principal: Policy::GATEWAY.principal,
             traced: None,
         };
-        if self.take_answer(slot, &message) {
-            return;
-        }
-        let traced = self.trace_server(slot, &message);
-        let message = Message { traced, ..message };
-        let delivery = self.deliver(self.links.token(slot), false, &message);
-        self.close_trace(traced);
-        self.counters.routed_msgs += 1;
-        self.backpressure.note_shards(delivery.shards);
-        self.touch_shards(slot, delivery.shards);
-        self.pause_if_slow(slot);
+        self.ingest(slot, Policy::GATEWAY, &message);
     }
 
     /// Handles a message that crosses gateways as the answer to a request: it must go to the server that asked, and is

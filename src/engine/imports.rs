@@ -6,7 +6,7 @@
 //!
 //! Requests that come before what they are for are tried again a few times.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use ring::{Time, Token};
@@ -14,6 +14,8 @@ use ring::{Time, Token};
 use crate::account::imports::Answers;
 use crate::api::{self, JsOp};
 use crate::ids::{AccountId, ConnSlot};
+use crate::permissions::Principal;
+use crate::proto::headers;
 use crate::router::{Delivery, Message, Origin};
 use crate::subject::SubjectBuf;
 
@@ -22,7 +24,7 @@ use super::answers::Question;
 use super::request_info::Told;
 use super::timers::Timer;
 
-/// Requests that may wait to be tried again.
+/// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;
 /// How soon a request is tried again, and how often.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
@@ -45,6 +47,8 @@ struct Deferred {
 pub(super) struct Imports {
     /// Requests that are tried again, in the order in which they are due.
     deferred: VecDeque<(Time, Deferred)>,
+    /// How many of them each account has.
+    counts: BTreeMap<AccountId, usize>,
 }
 
 /// Whether a subject of a client is for JetStream's interface in the system account.
@@ -91,10 +95,12 @@ impl Engine {
             return Delivery::default();
         }
         let reply = message.reply.map(|reply| {
-            let asked = Question::of(message, reply);
+            // No 503 on eviction: JetStream may have responded in the account itself.
+            let asked = Question { client: None, ..Question::of(message, reply) };
             self.expect_answer(AccountId::SYSTEM, Answers::default(), asked)
         });
-        let (header_len, body) = self.with_request_info(slot, message, Told::Client);
+        let (header_len, body) =
+            self.export_request(slot, message, Told::Client, headers::TRACE_DISABLED);
         let imported = Message {
             account: AccountId::SYSTEM,
             reply: reply.as_deref(),
@@ -106,6 +112,9 @@ impl Engine {
             ..*message
         };
         let delivery = self.deliver(self.links.token(slot), false, &imported);
+        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+            self.answers.give_up(&reply);
+        }
         self.backpressure.note_shards(delivery.shards);
         delivery
     }
@@ -121,7 +130,7 @@ impl Engine {
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
         if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
             || message.traced.is_some()
-            || self.imports.deferred.len() >= DEFERRED_MAX
+            || self.imports.counts.get(&message.account).is_some_and(|it| *it >= DEFERRED_MAX)
         {
             return false;
         }
@@ -140,6 +149,7 @@ impl Engine {
 
     fn put_off(&mut self, deferred: Deferred) {
         let (due, client) = (self.now + AGAIN_AFTER, deferred.client);
+        *self.imports.counts.entry(deferred.account).or_default() += 1;
         self.imports.deferred.push_back((due, deferred));
         self.timers.schedule(due, client, Timer::Deferred);
     }
@@ -151,6 +161,7 @@ impl Engine {
             && let Some((_, mut deferred)) = self.imports.deferred.pop_front()
         {
             let Deferred { client, account, subject, reply, header_len, body, .. } = &deferred;
+            self.imports.counts.entry(*account).and_modify(|count| *count -= 1);
             let slot = ConnSlot::of(*client);
             if !self.links.is_live(*client) {
                 continue;
@@ -163,6 +174,7 @@ impl Engine {
                 body,
                 block: None,
                 origin: Origin::Client { slot, echo: true },
+                principal: Principal::User,
                 traced: None,
             };
             let delivery = self.deliver(*client, false, &message);

@@ -2,10 +2,9 @@
 //!
 //! The control plane is to the shard that serves it what a client is, without a socket.
 
-use ring::Token;
-
 use crate::ids::{AccountId, ConnSlot};
-use crate::router::{Delivery, InterestKey, Message, Origin, Requester};
+use crate::permissions::Principal;
+use crate::router::{InterestKey, Message, Origin, Requester};
 use crate::subject::Subject;
 
 use super::{Engine, answers};
@@ -28,6 +27,8 @@ pub enum InternalCommand {
     },
     /// It publishes a message.
     Publish {
+        /// On whose authority.
+        principal: Principal,
         /// The account.
         account: AccountId,
         /// The subject.
@@ -69,7 +70,7 @@ impl Engine {
                 }
                 self.subscribe_internal(id, key);
             }
-            InternalCommand::Publish { account, subject, reply, header_len, body } => {
+            InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
                 let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {
                     Ok(subjects) => subjects,
                     Err(error) => return tracing::warn!("System message dropped: subject {error}"),
@@ -82,17 +83,13 @@ impl Engine {
                     body: &body,
                     block: None,
                     origin: Origin::Internal,
+                    principal,
                     traced: None,
                 };
                 self.trace_own_message(&message);
                 self.publish_internal(&message);
             }
         }
-    }
-
-    /// Publishes a message of the server's own.
-    pub(super) fn publish_internal(&mut self, message: &Message<'_>) -> Delivery {
-        self.deliver(NO_PUBLISHER, false, message)
     }
 
     /// Sets aside the messages that the server itself will get when the turn ends: copies of this one.
@@ -123,6 +120,3 @@ impl Engine {
 
 /// The server's number for the subscription to answers about clients that want to log in.
 pub const CALLOUT_ANSWERS: u32 = answers::ANSWERS - 1;
-
-/// In place of a publisher: a token that names no link.
-const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);

@@ -3,7 +3,7 @@
 //! ```text
 //!  CONNECT ─▶ on_leaf_connect ─▶ log_in ─▶ join_leaf ─▶ INFO, LS+ of everything that is wanted here
 //!  LS+, LS- ─▶ on_leaf_interest, in `leaf_interest`
-//!  LMSG ─▶ publish_of_leaf ─▶ deliver ─▶ all subscribers but those of the cluster that it came from
+//!  LMSG ─▶ publish_of_leaf ─▶ ingest ─▶ all subscribers but those of the cluster that it came from
 //! ```
 //!
 //! All of them are served by the first shard, so that what one of them must not hear of another is decided
@@ -31,6 +31,7 @@ use crate::transport::{Compression, Mode};
 use crate::work;
 
 use super::leaf_interest::UNNAMED;
+use super::pipeline::{Ingested, Policy};
 use super::{ClientTls, Disconnect, Engine};
 
 /// How leaf nodes connect.
@@ -334,26 +335,12 @@ impl Engine {
             self.refuse(slot, ErrorText::InvalidPublishSubject);
             return Ok(());
         };
-        let has_rules = self.options.accounts.has_rules();
-        let mapped = if has_rules { self.map_subject(slot, routed.subject) } else { None };
-        let subject = mapped.as_deref().unwrap_or(subject);
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
         let account = client.account;
-        let is_apart = client.leaf.as_ref().is_some_and(|leaf| keeps_apart(leaf, account, subject));
-        if !subject::is_valid_literal(subject) || is_apart {
+        if !subject::is_valid_literal(subject) {
             return Ok(());
         }
-        // What a hub may send is told apart by the subjects that it uses, before mappings.
-        let is_of_hub = self.hubs.has(slot);
-        let judged = if is_of_hub { routed.subject } else { subject };
-        if !self.may_publish(slot, account, judged) {
-            if is_of_hub {
-                return Ok(());
-            }
-            return self.end_for_violation(slot, Violation::Publish(subject));
-        }
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        client.publisher.active_at = self.now;
+        let policy = if self.hubs.has(slot) { Policy::HUB } else { Policy::LEAF };
         let message = Message {
             account,
             subject,
@@ -362,18 +349,15 @@ impl Engine {
             body,
             block,
             origin: Origin::Leaf { slot, groups: routed.queues.raw() },
+            principal: policy.principal,
             traced: None,
         };
-        let traced = self.trace_server(slot, &message);
-        let message = Message { traced, ..message };
-        let imported = self.import(slot, false, &message);
-        let delivery = self.deliver(self.links.token(slot), false, &message);
-        self.close_trace(traced);
-        self.counters.routed_msgs += 1;
-        self.backpressure.note_shards(delivery.shards);
-        self.touch_shards(slot, delivery.shards | imported.shards);
-        self.pause_if_slow(slot);
-        Ok(())
+        match self.ingest(slot, policy, &message) {
+            Ingested::Published { .. } | Ingested::Dropped => Ok(()),
+            Ingested::Fatal => {
+                Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None })
+            }
+        }
     }
 
     /// The next PONG to a leaf node waits until these shards have done what it said.

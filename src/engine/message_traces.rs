@@ -10,21 +10,22 @@
 //!
 //! Bounds: a number of traces is open at most; the oldest is told as it is when there are more.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use crate::ids::{AccountId, ConnSlot, ShardId};
 use crate::mailbox::ShardMessage;
 use crate::proto::client::Publish;
-use crate::proto::encode::{self, CRLF, Violation};
+use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
 use crate::report::{MessageTrace, Peer, Step};
 use crate::router::{Message, Origin, Refusal, Traced};
 use crate::subject::{self, Name};
 use crate::sublist::Owner;
 
+use super::pipeline::{Policy, Sender, Trust};
 use super::{Engine, ShardEvent};
 
-/// Traces that may be open.
+/// Open traces per account.
 const OPEN_MAX: usize = 16_384;
 /// Clients of a shard that a trace names. Each takes some hundred bytes.
 const CLIENTS_MAX: usize = 4096;
@@ -38,6 +39,8 @@ const STEP_BYTES: usize = 256;
 #[derive(Default)]
 pub(super) struct MessageTraces {
     open: VecDeque<Open>,
+    /// Open traces by account.
+    counts: BTreeMap<AccountId, usize>,
     last: u32,
 }
 
@@ -59,14 +62,22 @@ enum Listener {
     Shard(ShardId, u32),
 }
 
-/// The decision about a client's message, before it goes anywhere.
-pub(super) enum Beginning {
-    /// Its way is told, if it has a mark.
+/// The parts of a message that its trace reports.
+pub(super) struct TraceRequest<'a> {
+    pub(super) subject: &'a [u8],
+    pub(super) headers: &'a [u8],
+    /// Bytes of headers and payload.
+    pub(super) size: u32,
+}
+
+/// Whether a message is traced.
+pub(super) enum TraceDecision {
+    /// Publish it, with this trace if there is one.
     Publish(Option<Traced>),
-    /// Its sender has chosen it to be traced, but the account's sampling has not: other servers are told so.
+    /// The account's sampling has skipped it, and other servers must skip it too.
     Unsampled,
-    /// The client may not publish to the subscriber, and has been told.
-    Refused,
+    /// The sender may not publish to this trace destination.
+    Denied(Box<[u8]>),
 }
 
 impl MessageTraces {
@@ -82,57 +93,37 @@ impl MessageTraces {
 }
 
 impl Engine {
-    /// Begins to tell the way of a client's message, if its headers ask for that.
-    pub(super) fn trace_client(
+    /// Starts a trace if the headers request one and the sender may publish to its destination.
+    pub(super) fn start_trace(
         &mut self,
-        slot: ConnSlot,
-        publish: &Publish<'_>,
-        headers: &[u8],
-    ) -> Beginning {
-        if headers.is_empty() {
-            return Beginning::Publish(None);
+        sender: Sender,
+        request: &TraceRequest<'_>,
+    ) -> TraceDecision {
+        let (Sender { slot, account, policy }, headers) = (sender, request.headers);
+        let mut named = headers::trace_dests(headers).filter(|it| subject::is_valid_literal(it));
+        if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
+            return TraceDecision::Denied(dest.into());
         }
-        let Some(client) = self.sessions.client(slot) else { return Beginning::Publish(None) };
-        let (account, is_restricted) = (client.account, client.permissions.is_some());
         let Some((dest, sampling)) = self.dest_of(account, headers) else {
-            return Beginning::Publish(None);
+            return TraceDecision::Publish(None);
         };
-        let dest = &*dest;
-        if !subject::is_valid_literal(dest) {
-            let dest = String::from_utf8_lossy(dest);
-            self.log_error(
-                slot,
-                format_args!("Destination {dest:?} is not valid, won't be able to trace events"),
-            );
-            return Beginning::Publish(unheard(headers));
+        let is_first_server = policy.trust == Trust::Client;
+        if !subject::is_valid_literal(&dest) {
+            if is_first_server {
+                let dest = String::from_utf8_lossy(&dest);
+                let problem = "is not valid, won't be able to trace events";
+                self.log_error(slot, format_args!("Destination {dest:?} {problem}"));
+            }
+            return TraceDecision::Publish(unheard(headers));
         }
-        if sampling < 100 && self.random.u8(..100) >= sampling {
-            return Beginning::Unsampled;
+        if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
+            return TraceDecision::Unsampled;
         }
-        let is_reserved = subject::is_reserved(dest);
-        if is_reserved || (is_restricted && !self.may_publish(slot, account, dest)) {
-            self.deny(slot, Violation::Publish(dest), b"");
-            return Beginning::Refused;
+        let is_account_default = headers::trace_dest(headers).is_none();
+        if is_account_default && !self.may_trace_to(sender, &dest) {
+            return TraceDecision::Denied(dest);
         }
-        let traced =
-            self.begin_trace(slot, account, dest, publish.subject, (headers, publish.size));
-        Beginning::Publish(Some(traced))
-    }
-
-    /// Begins to tell the way of another server's message, if its headers ask for that.
-    pub(super) fn trace_server(&mut self, slot: ConnSlot, message: &Message<'_>) -> Option<Traced> {
-        let Message { account, subject, body, .. } = *message;
-        let headers = &body[..message.header_len? as usize];
-        // The first server has decided whether it is one of a sample.
-        let (dest, _) = self.dest_of(account, headers)?;
-        let dest = &*dest;
-        let size = u32::try_from(body.len() - CRLF.len()).unwrap_or(u32::MAX);
-        let is_heard = subject::is_valid_literal(dest)
-            && (!self.is_leaf(slot) || self.may_publish(slot, account, dest));
-        if !is_heard {
-            return unheard(headers);
-        }
-        Some(self.begin_trace(slot, account, dest, subject, (headers, size)))
+        TraceDecision::Publish(Some(self.begin_trace(slot, account, &dest, request)))
     }
 
     /// The subject to which the way of a message with these headers is told, and for how many percent of such messages.
@@ -149,9 +140,9 @@ impl Engine {
         slot: ConnSlot,
         account: AccountId,
         dest: &[u8],
-        subject: &[u8],
-        (headers, size): (&[u8], u32),
+        request: &TraceRequest<'_>,
     ) -> Traced {
+        let TraceRequest { subject, headers, size } = *request;
         let peer = self.peer(slot);
         let hop = headers::value(headers, headers::TRACE_HOP.as_bytes());
         let hop = hop.filter(|_| peer.kind != Peer::CLIENT).map(text);
@@ -182,8 +173,11 @@ impl Engine {
     }
 
     fn open_trace(&mut self, account: AccountId, listener: Listener, steps: Vec<Step>) -> u32 {
-        if self.traces.open.len() >= OPEN_MAX
-            && let Some(oldest) = self.traces.open.pop_front()
+        let count = self.traces.counts.entry(account).or_default();
+        *count += 1;
+        if *count > OPEN_MAX
+            && let Some(index) = self.traces.open.iter().position(|it| it.account == account)
+            && let Some(oldest) = self.traces.open.remove(index)
         {
             self.tell_trace(oldest);
         }
@@ -210,7 +204,10 @@ impl Engine {
     /// Tells that a client's message is too large to go any further, if its headers have come.
     pub(super) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
         let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
-        if let Beginning::Publish(traced) = self.trace_client(slot, publish, headers) {
+        let Some(client) = self.sessions.client(slot) else { return };
+        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
+        let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
+        if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
             self.note_refusal(traced, "maximum payload exceeded".to_owned());
             self.close_trace(traced);
         }
@@ -321,6 +318,7 @@ impl Engine {
 
     fn tell_trace(&mut self, open: Open) {
         let Open { account, listener, mut steps, .. } = open;
+        self.traces.counts.entry(account).and_modify(|count| *count -= 1);
         match listener {
             Listener::Shard(shard, number) => {
                 self.mail.post(shard, ShardMessage::Traced { number, steps });
@@ -338,6 +336,7 @@ impl Engine {
                 let bytes = TRACE_BYTES + headers.len() + steps.len() * STEP_BYTES;
                 let trace = MessageTrace { account, dest, headers, size, steps };
                 self.emit_inbound(
+                    account,
                     vec![trace],
                     |_| bytes,
                     |engine, list| {

@@ -8,7 +8,7 @@
 //! |---|---|
 //! | `accept`, `proxied`, `handshakes`, `websocket`, `login`, `callouts` | a connection, until it may speak |
 //! | `receive`, `read`, `budget` | bytes, cut into operations and shared out over turns |
-//! | `publish`, `mappings` | a message on its way to its recipients |
+//! | `publish`, `pipeline`, `mappings` | a message on its way to its recipients |
 //! | `subscribe`, `shadows`, `interest`, `leaf_interest` | subscriptions, and what others are told of them |
 //! | `imports`, `services`, `request_info`, `answers` | requests to other accounts, and their answers |
 //! | `backpressure` | slow recipients, and the publishers that wait for them |
@@ -51,6 +51,7 @@ mod message_traces;
 mod mqtt;
 mod options;
 mod permissions;
+mod pipeline;
 mod proxied;
 mod publish;
 mod read;

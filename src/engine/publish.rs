@@ -1,10 +1,9 @@
-//! The way of a message through a shard.
+//! The publish path of clients and routes.
 //!
 //! ```text
-//!  PUB, HPUB ──▶ publish ──▶ publish_whole ──┐
-//!  RMSG ──▶ publish_routed ──▶ deliver_routed ─┴▶ deliver ──▶ Router::publish ──┐
-//!                                                                              ├──▶ queues ──▶ flush
-//!  the same line again ──▶ publish_repeated ─────▶ Router::publish_repeated ───┘
+//!  PUB, HPUB ──▶ publish ──▶ publish_whole ────┐
+//!  RMSG ──▶ publish_routed ──▶ deliver_routed ─┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
+//!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!
 //! Under load most messages repeat the control line before them. Their subject is not parsed and no
@@ -14,19 +13,18 @@ use std::sync::Arc;
 
 use ring::Token;
 
-use crate::close::ErrorText;
 use crate::ids::{AccountId, ConnSlot, ShardSet};
 use crate::mailbox::GroupLists;
+use crate::permissions::namespace::{self, Namespace};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
-use crate::proto::encode::{CRLF, Violation};
-use crate::proto::headers;
+use crate::proto::encode::CRLF;
 use crate::proto::route::{self, RouteOp, Routed};
 use crate::router::repeat::{PublishTemplate, Repeated};
-use crate::router::{Delivery, Message, Origin, Traced, names};
+use crate::router::{Delivery, Message, Origin, names};
 use crate::session::{CARRIED_MAX, HeaderSupport, RoutePhase};
 use crate::subject;
 
-use super::message_traces::Beginning;
+use super::pipeline::Policy;
 use super::trace::Way;
 use super::{Disconnect, Engine};
 
@@ -161,89 +159,19 @@ impl Engine {
     ) {
         self.trace_payload(slot, Way::In, body, publish.header_len.unwrap_or(0));
         self.count_in(slot, 1, publish.size.into());
-        let headers = &body[..publish.header_len.unwrap_or(0) as usize];
-        match self.trace_client(slot, publish, headers) {
-            Beginning::Publish(traced) => {
-                self.publish_counted(slot, publish, (body, block), traced);
-                self.close_trace(traced);
-            }
-            Beginning::Unsampled => {
-                let header_len = publish.header_len.unwrap_or(0);
-                let (name, value) = (headers::TRACE_DEST, headers::TRACE_DISABLED);
-                let (header_len, body) = headers::with(body, header_len, name, value);
-                let publish = Publish { header_len: Some(header_len), ..*publish };
-                self.publish_counted(slot, &publish, (&body, None), None);
-            }
-            Beginning::Refused => {}
-        }
-    }
-
-    /// Publishes a client's message under the subject that its account gives it.
-    fn publish_counted(
-        &mut self,
-        slot: ConnSlot,
-        publish: &Publish<'_>,
-        body: (&[u8], Option<&Arc<Vec<u8>>>),
-        traced: Option<Traced>,
-    ) {
-        if self.options.accounts.has_rules()
-            && let Some(subject) = self.map_subject(slot, publish.subject)
-        {
-            self.note_step(traced, |engine| engine.mapped(&subject));
-            let mapped = Publish { subject: &subject, ..*publish };
-            self.publish_mapped(slot, publish.subject, &mapped, body, traced);
-            return;
-        }
-        self.publish_mapped(slot, publish.subject, publish, body, traced);
-    }
-
-    /// Publishes a client's message under the subject that its account gives it, if the client may do that;
-    /// `named` is the one that the client gave it. Says whether it may.
-    pub(super) fn publish_mapped(
-        &mut self,
-        slot: ConnSlot,
-        named: &[u8],
-        publish: &Publish<'_>,
-        (body, block): (&[u8], Option<&Arc<Vec<u8>>>),
-        traced: Option<Traced>,
-    ) -> bool {
-        if let Err(violation) = self.check_publish(slot, named, publish) {
-            self.note_violation(traced, violation);
-            return false;
-        }
-        // Before its deliveries, as its own message may be among them.
-        self.acknowledge(slot);
-        let Some(client) = self.sessions.client(slot) else { return false };
-        let replies = &mut self.router.replies;
-        let way = (!replies.is_empty())
-            .then(|| replies.way_of(client.account, publish.subject, self.now))
-            .flatten();
+        let Some(client) = self.sessions.client(slot) else { return };
         let message = Message {
             account: client.account,
-            subject: way.as_deref().unwrap_or(publish.subject),
+            subject: publish.subject,
             reply: publish.reply,
             header_len: publish.header_len,
             body,
             block,
             origin: Origin::Client { slot, echo: client.options.echo },
-            traced,
+            principal: Policy::CLIENT.principal,
+            traced: None,
         };
-        let wants_responders =
-            client.options.headers == HeaderSupport::NoResponders && publish.reply.is_some();
-        let imported = self.import(slot, wants_responders, &message);
-        let asks = wants_responders && imported.has_no_recipient();
-        let delivery = self.deliver(self.links.token(slot), asks, &message);
-        self.counters.routed_msgs += 1;
-        if imported.has_no_recipient() && delivery.has_no_recipient() {
-            self.on_no_subscriber(slot, wants_responders, &message);
-        }
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.active_at = self.now;
-            publisher.touched_shards |= delivery.shards | imported.shards;
-        }
-        self.backpressure.note_shards(delivery.shards);
-        self.pause_if_slow(slot);
-        true
+        self.ingest(slot, Policy::CLIENT, &message);
     }
 
     /// Publishes the message of another server that `bytes` begin with, whose control line is `line_len` long.
@@ -293,26 +221,20 @@ impl Engine {
             body,
             block,
             origin: Origin::Route { groups, passed_on: routed.queues_only, leaf_cluster },
+            principal: Policy::ROUTE.principal,
             traced: None,
         };
-        if self.options.has_gateways() && self.take_answer(slot, &message) {
-            return;
-        }
-        let token = self.links.token(slot);
-        let traced = self.trace_server(slot, &message);
-        let message = Message { traced, ..message };
-        let delivery = self.deliver(token, false, &message);
-        self.close_trace(traced);
-        self.counters.routed_msgs += 1;
-        let shards = delivery.shards | self.redirect_routed(token, &message, groups);
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.touched_shards |= shards;
-        }
+        self.ingest(slot, Policy::ROUTE, &message);
     }
 
     /// Queue groups of another server's message whose last member here has just left are served by another
     /// shard or another server, if one has a member. Returns the shards that the message went to.
-    fn redirect_routed(&mut self, route: Token, message: &Message<'_>, groups: &[u8]) -> ShardSet {
+    pub(super) fn redirect_routed(
+        &mut self,
+        route: Token,
+        message: &Message<'_>,
+        groups: &[u8],
+    ) -> ShardSet {
         let mut shards = ShardSet::NONE;
         if message.traced.is_some_and(|it| it.is_probe) {
             return shards;
@@ -387,6 +309,9 @@ impl Engine {
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
+        if !message.principal.may_address(message.account, message.subject) {
+            return Delivery::default();
+        }
         // A large body that came in one piece is copied once, into a block that all recipients share.
         let block = message.block.is_none().then(|| self.share(message.body)).flatten();
         let delivery = match block {
@@ -419,37 +344,13 @@ impl Engine {
         delivery
     }
 
-    /// Whether a client's message may go out; if not, the client has been told.
-    fn check_publish<'a>(
+    /// No subscriber wanted a client's message: a client that wants to know of it is told.
+    pub(super) fn on_no_subscriber(
         &mut self,
         slot: ConnSlot,
-        named: &[u8],
-        publish: &Publish<'a>,
-    ) -> Result<(), Violation<'a>> {
-        let Some(client) = self.sessions.client(slot) else { return Ok(()) };
-        let (account, is_restricted) = (client.account, client.permissions.is_some());
-        let subject = publish.subject;
-        if client.options.pedantic && !subject::is_valid_literal(named) {
-            self.refuse(slot, ErrorText::InvalidPublishSubject);
-        }
-        // Clients of the system account may speak to consensus groups.
-        let is_reserved = subject::is_reserved(subject)
-            && !(account == AccountId::SYSTEM && subject::is_of_consensus(subject));
-        let reply = publish.reply.filter(|reply| subject::is_reserved_reply(reply));
-        let violation =
-            if is_reserved || (is_restricted && !self.may_publish(slot, account, subject)) {
-                Violation::Publish(subject)
-            } else if let Some(reply) = reply {
-                Violation::Reply(reply)
-            } else {
-                return Ok(());
-            };
-        self.deny(slot, violation, b"");
-        Err(violation)
-    }
-
-    /// No subscriber wanted a client's message: a client that wants to know of it is told.
-    fn on_no_subscriber(&mut self, slot: ConnSlot, wants_responders: bool, message: &Message<'_>) {
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) {
         if wants_responders && self.defer(slot, message) {
             return;
         }
@@ -485,13 +386,10 @@ impl Engine {
     /// Keeps the control line of a client's plain message, in case the next one has the same.
     fn remember_publish(&mut self, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
         let Some(client) = self.sessions.client(slot) else { return };
-        let is_reserved = publish.subject.starts_with(b"$")
-            || subject::is_reserved(publish.subject)
-            || publish.reply.is_some_and(|reply| subject::is_reserved_reply(reply));
         let is_plain = !client.options.verbose
             && !client.options.pedantic
             && publish.header_len.is_none()
-            && !is_reserved;
+            && !namespace::may_have_prefix(publish.subject);
         let account = is_plain.then_some(client.account);
         self.remember_line(slot, line, publish.size, account);
     }
@@ -501,7 +399,9 @@ impl Engine {
         let has_way = |subject: &[u8]| subject::without_way(subject).is_some();
         let crosses = has_way(routed.subject) || routed.reply.is_some_and(has_way);
         let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
-        let account = self.account_of(slot, routed.account).filter(|_| is_plain);
+        let account = self.account_of(slot, routed.account).filter(|account| {
+            is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
+        });
         self.remember_line(slot, line, routed.size, account);
     }
 

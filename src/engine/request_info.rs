@@ -5,12 +5,10 @@ use std::net::SocketAddr;
 use ring::Time;
 
 use crate::ids::{AccountId, ConnSlot};
+use crate::proto::headers;
 use crate::router::Message;
 
 use super::Engine;
-
-const HEADER: &[u8] = b"Nats-Request-Info";
-const VERSION_LINE: &[u8] = b"NATS/1.0\r\n";
 
 /// How much a service is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,24 +30,23 @@ impl Engine {
         message: &Message<'_>,
         told: Told,
     ) -> (u32, Vec<u8>) {
-        let (headers, payload) = message.body.split_at(message.header_len.unwrap_or(0) as usize);
-        let mut body = Vec::with_capacity(message.body.len() + 512);
-        let lines = headers.strip_prefix(VERSION_LINE);
-        body.extend_from_slice(VERSION_LINE);
-        for line in lines.unwrap_or_default().split_inclusive(|byte| *byte == b'\n') {
-            let is_ours = line.len() > HEADER.len()
-                && line[..HEADER.len()].eq_ignore_ascii_case(HEADER)
-                && line[HEADER.len()] == b':';
-            if !is_ours && line != b"\r\n" {
-                body.extend_from_slice(line);
-            }
+        let (header_len, info) = (message.header_len.unwrap_or(0), self.request_info(slot, told));
+        headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
+    }
+
+    /// The header length and body of a request in the account of its service. A trace destination
+    /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
+    pub(super) fn export_request(
+        &self,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        told: Told,
+        trace_dest: &[u8],
+    ) -> (u32, Vec<u8>) {
+        let (header_len, body) = self.with_request_info(slot, message, told);
+        if message.traced.is_some() || headers::requests_trace(message.headers()) {
+            return headers::with(&body, header_len, headers::TRACE_DEST, trace_dest);
         }
-        body.extend_from_slice(HEADER);
-        body.extend_from_slice(b": ");
-        body.extend_from_slice(&self.request_info(slot, told));
-        body.extend_from_slice(b"\r\n\r\n");
-        let header_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
-        body.extend_from_slice(payload);
         (header_len, body)
     }
 

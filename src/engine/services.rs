@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use crate::account::imports::{Answers, ServiceImport};
 use crate::ids::{AccountId, ConnSlot};
+use crate::permissions::Principal;
 use crate::proto::headers;
 use crate::router::{Delivery, Message, Origin, Traced};
-use crate::subject::{Subject, SubjectBuf};
+use crate::subject::{self, Subject, SubjectBuf};
 
 use super::Engine;
 use super::answers::Question;
@@ -21,6 +22,8 @@ struct Request<'a> {
     message: &'a Message<'a>,
     /// The client wants to be told when no subscriber takes it.
     wants_responders: bool,
+    /// The trace, unless an earlier import in the chain does not allow tracing.
+    traced: Option<Traced>,
 }
 
 impl Engine {
@@ -37,10 +40,10 @@ impl Engine {
             return all;
         }
         let accounts = Arc::clone(&self.options.accounts);
-        let request = Request { slot, message, wants_responders };
         let mut used: Vec<&Arc<ServiceImport>> = Vec::new();
-        let mut next = vec![(message.account, SubjectBuf::from(message.subject))];
-        while let Some((account, subject)) = next.pop() {
+        let mut next = vec![(message.account, SubjectBuf::from(message.subject), message.traced)];
+        while let Some((account, subject, traced)) = next.pop() {
+            let request = Request { slot, message, wants_responders, traced };
             for service in &accounts.get(account).services {
                 if used.iter().any(|other| Arc::ptr_eq(other, service)) {
                     continue;
@@ -50,7 +53,7 @@ impl Engine {
                 used.push(service);
                 let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
                 all.add(&self.ask(&request, (account, service), (exporter, &wanted)));
-                next.push((exporter, wanted));
+                next.push((exporter, wanted, traced.filter(|_| service.allow_trace)));
             }
         }
         if !used.is_empty()
@@ -70,14 +73,15 @@ impl Engine {
         exporter: AccountId,
         message: &Message<'_>,
         traced: Option<Traced>,
-    ) -> Vec<u8> {
-        let block = &message.body[..message.header_len.unwrap_or(0) as usize];
-        let dest = headers::trace_dest(block).filter(|_| traced.is_some());
-        let dest = dest.and_then(|dest| Subject::parse(dest).ok());
+    ) -> Option<SubjectBuf> {
+        let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
+        let dest = Subject::parse(dest.filter(|dest| subject::is_valid_literal(dest))?).ok()?;
         let answers = Answers { are_many: true, ..Answers::default() };
-        let expect =
-            |dest| self.expect_answer(exporter, answers, Question::of(message, dest)).to_vec();
-        dest.map_or_else(|| headers::TRACE_DISABLED.to_vec(), expect)
+        Some(self.expect_answer(
+            exporter,
+            answers,
+            Question { client: None, ..Question::of(message, dest) },
+        ))
     }
 
     /// Publishes a request in the account of a service, which another account has imported.
@@ -87,18 +91,16 @@ impl Engine {
         (importer, service): (AccountId, &ServiceImport),
         (exporter, subject): (AccountId, &Subject),
     ) -> Delivery {
-        let Request { slot, message, wants_responders } = *request;
-        self.note_step(message.traced, |it| it.asked(exporter, message.subject, subject));
-        let traced = message.traced.filter(|_| service.allow_trace);
+        let Request { slot, message, wants_responders, traced } = *request;
+        self.note_step(traced, |it| it.asked(exporter, message.subject, subject));
+        let traced = traced.filter(|_| service.allow_trace);
         if traced.is_none() && message.traced.is_some_and(|it| it.is_probe) {
             return Delivery::default();
         }
         let told = if service.is_informed { Told::Client } else { Told::Account { by: importer } };
-        let (mut header_len, mut body) = self.with_request_info(slot, message, told);
-        if message.traced.is_some() {
-            let dest = self.trace_dest_in(exporter, message, traced);
-            (header_len, body) = headers::with(&body, header_len, headers::TRACE_DEST, &dest);
-        }
+        let dest = self.trace_dest_in(exporter, message, traced);
+        let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
+        let (header_len, body) = self.export_request(slot, message, told, dest);
         let reply = message.reply.map(|reply| {
             self.expect_answer(exporter, service.answers, Question::of(message, reply))
         });
@@ -112,6 +114,7 @@ impl Engine {
             body: &body,
             block: None,
             origin: Origin::Client { slot, echo: true },
+            principal: Principal::User,
             traced,
         };
         let delivery = self.deliver(self.links.token(slot), asks, &asked);

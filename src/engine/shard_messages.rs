@@ -221,7 +221,7 @@ impl Engine {
             self.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
             match self.answers.give_up(reply) {
-                Some(Question { account, subject, reply }) => {
+                Some(Question { account, subject, reply, .. }) => {
                     self.send_no_responders(slot, account, &reply, &subject);
                 }
                 None => self.send_no_responders(slot, *account, reply, subject),

@@ -11,6 +11,7 @@ use ring::{FileOutcome, Time, Token};
 
 use crate::ids::{AccountId, ConnSlot, SubscriptionId};
 use crate::jetstream::{JetStream, Outside, Part, Sent};
+use crate::permissions::Principal;
 use crate::report::{JetStreamReport, JetStreamRequest, Step};
 use crate::router::{Delivered, InterestKey, Message, Requester, WITH_LINE_END};
 
@@ -172,11 +173,13 @@ impl Outside for Engine {
     }
 
     fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        self.router.has_interest_in(account, subject, queue)
+        Principal::Delivery.may_address(account, subject)
+            && self.router.has_interest_in(account, subject, queue)
     }
 
     fn is_named(&self, account: AccountId, subject: &[u8]) -> bool {
-        self.router.has_subscription_to(account, subject)
+        Principal::Delivery.may_address(account, subject)
+            && self.router.has_subscription_to(account, subject)
     }
 
     fn generation(&self, account: AccountId) -> u64 {
@@ -214,6 +217,7 @@ mod tests {
             header_len: 0,
             body: Box::default(),
             requester: None,
+            principal: Principal::User,
             traced: None,
         };
         let now = Time::from_nanos(1);

@@ -2,6 +2,7 @@
 
 use crate::close::ErrorText;
 use crate::ids::{ConnSlot, SubscriptionId};
+use crate::permissions::namespace::Namespace;
 use crate::proto::encode::Violation;
 use crate::router::InterestKey;
 use crate::session::Client;
@@ -22,6 +23,7 @@ impl Engine {
         client.publisher.active_at = self.now;
         let (account, is_restricted) = (client.account, client.permissions.is_some());
         if queue == Some(subject::RESERVED_QUEUE.as_bytes())
+            || Namespace::of(account, subject) == Namespace::Replication
             || (is_restricted && !self.may_subscribe(slot, subject, queue))
         {
             return self.deny(slot, Violation::Subscription { subject, queue }, sid);

@@ -10,6 +10,7 @@ use crate::account::Accounts;
 use crate::engine::{ClientCommand, ClientEvent, Scope};
 use crate::ids::AccountId;
 use crate::monitor::{Body, Refused};
+use crate::permissions::Principal;
 use crate::report::{AccountReport, MessageTrace};
 use crate::router::Delivered;
 use crate::stats::Counters;
@@ -90,6 +91,8 @@ pub enum Action {
     },
     /// Publish.
     Publish {
+        /// On whose authority.
+        principal: Principal,
         /// The account.
         account: AccountId,
         /// The subject.

@@ -11,6 +11,7 @@ use super::event::{Action, ClaimsAnswer, ClaimsRequest, Question};
 use super::presence::Events;
 use super::questions::Purpose;
 use crate::ids::AccountId;
+use crate::permissions::Principal;
 
 /// The end of the subject for answers.
 pub(super) const INBOX: &str = "accounts";
@@ -81,6 +82,7 @@ impl Events {
     pub(super) fn send_digest(&self, answer: ClaimsAnswer, out: &mut Vec<Action>) {
         let ClaimsAnswer::Texts(texts) = answer else { return };
         out.extend(texts.into_iter().map(|digest| Action::Publish {
+            principal: Principal::Server,
             account: AccountId::SYSTEM,
             subject: b"$SYS.REQ.CLAIMS.PACK".to_vec(),
             reply: Some(self.inbox(INBOX)),

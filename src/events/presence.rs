@@ -24,6 +24,7 @@ use crate::account::Accounts;
 use crate::engine::{ClientChange, ClientEvent, Scope};
 use crate::ids::AccountId;
 use crate::monitor::AccountStats;
+use crate::permissions::Principal;
 use crate::report::AccountReport;
 
 /// The first heartbeat comes so soon, and each later one after twice the time.
@@ -235,10 +236,11 @@ impl Events {
     ) {
         let statsz = Statsz::new(statistics, self.signer.facts.start, self.peers.len() + 1);
         let to_all = || vec![self.subject_of("STATSZ").into_bytes().into()];
+        let principal = if replies.is_some() { Principal::Response } else { Principal::Server };
         for reply in replies.unwrap_or_else(to_all) {
             let content = Content::Statistics { statsz: &statsz };
             let envelope = Envelope { server: self.signer.sign(now), content };
-            publish(&reply, json(&envelope), out);
+            publish_as(principal, &reply, json(&envelope), out);
         }
     }
 
@@ -249,7 +251,7 @@ impl Events {
 
     fn tell_leaving(&mut self, now: Time, what: &str, out: &mut Vec<Action>) {
         let subject = self.subject_of(what);
-        publish(subject.as_bytes(), json(&self.signer.sign(now)), out);
+        publish_as(Principal::Server, subject.as_bytes(), json(&self.signer.sign(now)), out);
     }
 
     fn on_changed(&mut self, now: Time, mut accounts: BTreeSet<AccountId>) {
@@ -304,7 +306,7 @@ impl Events {
             format!("$SYS.ACCOUNT.{name}.SERVER.CONNS"),
         ] {
             let body = self.count_of(now, report, id.clone());
-            publish(subject.as_bytes(), body, out);
+            publish_as(Principal::Server, subject.as_bytes(), body, out);
         }
     }
 
@@ -339,7 +341,7 @@ impl Events {
                 json(&Disconnected::new(client, id, time(at), server))
             }
         };
-        publish(subject.as_bytes(), body, out);
+        publish_as(Principal::Server, subject.as_bytes(), body, out);
     }
 
     /// A name that no other event has.
@@ -350,9 +352,14 @@ impl Events {
     }
 }
 
-/// Publishes something in the system account.
+/// Responds to a request in the system account.
 pub(super) fn publish(subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
+    publish_as(Principal::Response, subject, body, out);
+}
+
+fn publish_as(principal: Principal, subject: &[u8], body: Vec<u8>, out: &mut Vec<Action>) {
     out.push(Action::Publish {
+        principal,
         account: AccountId::SYSTEM,
         subject: subject.to_vec(),
         reply: None,

@@ -19,9 +19,12 @@ use super::topic::{self, ACCOUNT_TOKEN, AccountTopic, INBOX_TOKEN, SERVER_TOKEN,
 use crate::engine::ClientCommand;
 use crate::ids::AccountId;
 use crate::monitor::{Body, NOT_LEADER};
+use crate::permissions::Principal;
 use crate::report::AccountReport;
 use crate::router::Delivered;
 
+/// The largest tenant request that is relayed into the system account, whose backlog is shared.
+const RELAYED_BYTES_MAX: usize = 4096;
 /// The code of a request that cannot be read.
 const UNREADABLE: u16 = 400;
 /// The code of a request that makes no sense here.
@@ -77,6 +80,7 @@ impl Events {
         }
         match self.expected.arrive(name, payload) {
             Arrival::PassOn(account, subject) => out.push(Action::Publish {
+                principal: Principal::Response,
                 account,
                 subject: subject.into(),
                 reply: None,
@@ -99,6 +103,7 @@ impl Events {
         let content = Content::Data { data };
         let body = json(&Envelope { server: self.signer.sign(now), content });
         out.push(Action::Publish {
+            principal: Principal::Response,
             account: message.account,
             subject: reply.to_vec(),
             reply: None,
@@ -118,13 +123,14 @@ impl Events {
         // Clients of other servers ask there.
         let (Some(_), Some(reply)) = (&message.requester, &message.reply) else { return };
         let account = self.accounts.name(message.account);
-        if !is_token(account) {
+        if !is_token(account) || message.body.len() > RELAYED_BYTES_MAX {
             return;
         }
         let subject = format!("$SYS.REQ.ACCOUNT.{account}.{what}");
         let name = self.event_id();
         if self.expected.relay(&name, message.account, reply, now) {
             out.push(Action::Publish {
+                principal: Principal::Server,
                 account: AccountId::SYSTEM,
                 subject: subject.into_bytes(),
                 reply: Some(self.inbox(&name)),
@@ -311,6 +317,7 @@ impl Events {
         let name = self.event_id();
         if self.expected.add_up(&name, reply, self.peers.len() + 1, now) {
             out.push(Action::Publish {
+                principal: Principal::Server,
                 account: AccountId::SYSTEM,
                 subject: b"$SYS.REQ.ACCOUNT.NSUBS".to_vec(),
                 reply: Some(self.inbox(&name)),

@@ -97,6 +97,7 @@ impl World {
             header_len: 0,
             body: body.as_bytes().into(),
             requester: Some(requester.clone()),
+            principal: crate::permissions::Principal::User,
             traced: None,
         });
         let deliveries = Event::Deliveries(deliveries.collect());
@@ -598,6 +599,7 @@ fn whatever_comes_is_survived() {
             header_len: if random.u8(..10) == 0 { random.u32(..) } else { 0 },
             body: body.into(),
             requester: random.bool().then(Requester::default),
+            principal: crate::permissions::Principal::User,
             traced: None,
         };
         let out = world.handle(Event::Deliveries(vec![delivered]));

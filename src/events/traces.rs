@@ -9,6 +9,7 @@ use super::event::Action;
 use super::presence::Events;
 use super::request::json;
 use super::server_info::ServerInfo;
+use crate::permissions::Principal;
 use crate::proto::headers;
 use crate::report::{MessageTrace, Step};
 
@@ -50,6 +51,7 @@ impl Events {
             events: &trace.steps,
         };
         out.push(Action::Publish {
+            principal: Principal::Delivery,
             account: trace.account,
             subject: trace.dest.to_vec(),
             reply: None,

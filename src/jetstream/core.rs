@@ -21,6 +21,7 @@ use crate::account::Accounts;
 use crate::fields::Fields;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Journal, Position, RecordKind};
+use crate::permissions::Principal;
 use crate::report::Step;
 use crate::router::{InterestKey, Message, Origin};
 use crate::subject::{Name, Subject};
@@ -134,6 +135,7 @@ pub(super) const MESSAGE_VISITS: usize = 4;
 /// An answer that waits for the disk.
 struct Held {
     until: Position,
+    principal: Principal,
     account: AccountId,
     subject: Box<[u8]>,
     header_len: u32,
@@ -287,15 +289,27 @@ impl Core {
         header_len: u32,
         body: &[u8],
     ) {
+        self.send_when_durable(out, Destination::response(account, subject), header_len, body);
+    }
+
+    /// Sends a message once the effects of the current one are durable.
+    pub(super) fn send_when_durable(
+        &mut self,
+        out: &mut dyn Outside,
+        to: Destination<'_>,
+        header_len: u32,
+        body: &[u8],
+    ) {
         if let Some(journal) = &self.journal {
             let until = journal.appended();
             if until > self.mark && until > journal.safe() {
+                let Destination { principal, account, subject } = to;
                 let (subject, body) = (subject.into(), body.into());
-                self.held.push_back(Held { until, account, subject, header_len, body });
+                self.held.push_back(Held { until, principal, account, subject, header_len, body });
                 return;
             }
         }
-        publish(out, account, subject, None, header_len, body);
+        publish(out, to, None, header_len, body);
     }
 
     /// Sends the answers that waited for the disk and need not any more.
@@ -304,8 +318,8 @@ impl Core {
         while self.held.front().is_some_and(|held| held.until <= safe)
             && let Some(held) = self.held.pop_front()
         {
-            let Held { account, subject, header_len, body, .. } = held;
-            publish(out, account, &subject, None, header_len, &body);
+            let Held { principal, account, subject, header_len, body, .. } = held;
+            publish(out, Destination::new(principal, account, &subject), None, header_len, &body);
         }
     }
 
@@ -331,7 +345,13 @@ impl Core {
         subject: &[u8],
         body: &[u8],
     ) -> Sent {
-        publish(out, account, subject, None, 0, body)
+        publish(out, Destination::response(account, subject), None, 0, body)
+    }
+
+    /// Sends a replication message to other servers.
+    pub(super) fn replicate(&self, out: &mut dyn Outside, subject: &[u8], body: &[u8]) {
+        let to = Destination::new(Principal::Server, AccountId::SYSTEM, subject);
+        publish(out, to, None, 0, body);
     }
 
     /// Sends a status: a first line without `NATS/1.0 `, and further headers.
@@ -358,7 +378,7 @@ impl Core {
         }
         let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);
         self.scratch.extend_from_slice(b"\r\n");
-        publish(out, account, subject, reply, len, &self.scratch)
+        publish(out, Destination::response(account, subject), reply, len, &self.scratch)
     }
 
     /// Tells who listens that something has happened; `kind` is the type behind `advisory.v1.`.
@@ -384,7 +404,8 @@ impl Core {
         let mut body = Vec::new();
         json::write(&mut body, &advisory);
         body.extend_from_slice(b"\r\n");
-        self.send(out, account, subject.as_bytes(), &body);
+        let to = Destination::new(Principal::Delivery, account, subject.as_bytes());
+        publish(out, to, None, 0, &body);
     }
 }
 
@@ -414,15 +435,34 @@ pub(super) fn subscribe(
     Some(out.subscribe(InterestKey { queue, ..key }, id))
 }
 
+/// Where JetStream publishes a message, and on whose authority.
+#[derive(Clone, Copy)]
+pub(super) struct Destination<'a> {
+    principal: Principal,
+    account: AccountId,
+    subject: &'a [u8],
+}
+
+impl<'a> Destination<'a> {
+    pub(super) const fn new(principal: Principal, account: AccountId, subject: &'a [u8]) -> Self {
+        Self { principal, account, subject }
+    }
+
+    /// The reply subject of a request.
+    pub(super) const fn response(account: AccountId, subject: &'a [u8]) -> Self {
+        Self::new(Principal::Response, account, subject)
+    }
+}
+
 /// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
 pub(super) fn publish(
     out: &mut dyn Outside,
-    account: AccountId,
-    subject: &[u8],
+    to: Destination<'_>,
     reply: Option<&[u8]>,
     header_len: u32,
     body: &[u8],
 ) -> Sent {
+    let Destination { principal, account, subject } = to;
     let (subject, reply) = match Subject::with_reply(subject, reply) {
         Ok(subjects) => subjects,
         Err(error) => {
@@ -438,6 +478,7 @@ pub(super) fn publish(
         body,
         block: None,
         origin: Origin::Internal,
+        principal,
         traced: None,
     })
 }

@@ -165,6 +165,7 @@ impl Process {
             header_len: u32::try_from(headers.len()).unwrap(),
             body: format!("{headers}{body}\r\n").into_bytes().into(),
             requester: None,
+            principal: crate::permissions::Principal::User,
             traced: None,
         };
         let written = |it: &Self| it.jetstream.core.journal.as_ref().unwrap().appended();

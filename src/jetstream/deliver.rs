@@ -8,12 +8,13 @@ use serde::Serialize;
 use super::bodies::{Found, Read, Reader};
 use super::consumer::{Consumer, Pick};
 use super::consumer_config::{AckPolicy, PriorityPolicy};
-use super::core::{Core, MESSAGE_VISITS, Outside, Sent, publish};
+use super::core::{Core, Destination, MESSAGE_VISITS, Outside, Sent, publish};
 use super::messages::Stored;
 use super::publish::{extend_headers, line};
 use super::pull::Pin;
 use super::stream::Stream;
 use crate::ids::AccountId;
+use crate::permissions::Principal;
 
 /// Messages that a consumer delivers before others have their turn.
 const SERVED_A_TURN: usize = 256;
@@ -245,10 +246,12 @@ impl Consumer {
         found: Found<'_>,
         pin: Option<&str>,
     ) -> Sent {
+        let principal = if self.push.is_some() { Principal::Delivery } else { Principal::Response };
+        let dest = Destination::new(principal, account, to);
         let headers_only = self.config.headers_only;
         if !headers_only && pin.is_none() {
             let header_len = found.stored.header_len;
-            return publish(out, account, to, Some(reply), header_len, found.body);
+            return publish(out, dest, Some(reply), header_len, found.body);
         }
         let mut body = Vec::with_capacity(found.body.len() + 64);
         let payload = found.payload();
@@ -262,7 +265,7 @@ impl Consumer {
         });
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
-        publish(out, account, to, Some(reply), header_len, &body)
+        publish(out, dest, Some(reply), header_len, &body)
     }
 
     /// A request has had a message: it goes behind the others, or is over.

@@ -9,13 +9,15 @@
 use std::collections::BTreeMap;
 
 use super::consumer_config::AckPolicy;
-use super::core::{Core, Outside, SECOND, Sent, publish};
+use super::core::{Core, Destination, Outside, SECOND, Sent, publish};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::publish::{Arrival, Way, invalid_subject};
 use super::sources::{Source, SourceProgress, hash, write_header};
 use super::stream::Stream;
 use super::upstream::{CreateAnswer, Delivery, News, Phase, Upstream};
 use crate::journal::Position;
+use crate::permissions::Principal;
+use crate::permissions::namespace::Namespace;
 use crate::proto::headers;
 use crate::router::Delivered;
 use crate::subject::{self, Subject};
@@ -73,7 +75,8 @@ impl Stream {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
             let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
             let (account, to) = upstream.call(core, self.account, &call);
-            publish(out, account, &to, None, 0, b"\r\n");
+            let dest = Destination::new(Principal::Source, account, &to);
+            publish(out, dest, None, 0, b"\r\n");
         }
     }
 
@@ -121,7 +124,8 @@ impl Stream {
         upstream.account = account;
         upstream.listen(out);
         let reply = upstream.inbox.as_bytes();
-        if publish(out, account, &to, Some(reply), header_len, &body) == Sent::Nobody {
+        let dest = Destination::new(Principal::Source, account, &to);
+        if publish(out, dest, Some(reply), header_len, &body) == Sent::Nobody {
             // A server that has just started may not know its neighbours yet.
             upstream.fail(core, out, None);
         }
@@ -243,12 +247,12 @@ impl Stream {
         // All that came before must be on disk.
         core.mark = Position(0);
         let header_len = u32::try_from(block.len()).unwrap_or(0);
-        core.reply_with_headers(
-            out,
-            (upstream.account, to),
-            header_len,
-            (block + "\r\n").as_bytes(),
-        );
+        // The sender chose the reply subject, so it gets no access to the consumer API.
+        let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
+        let principal = if is_flow_control { Principal::Source } else { Principal::Response };
+        let body = block + "\r\n";
+        let dest = Destination::new(principal, upstream.account, to);
+        core.send_when_durable(out, dest, header_len, body.as_bytes());
     }
 
     /// Stores a message of another stream.

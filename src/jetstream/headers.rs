@@ -39,8 +39,7 @@ impl<'a> Wishes<'a> {
     /// Reads a block of headers once.
     pub(super) fn of(block: &'a [u8]) -> Self {
         let mut wishes = Self::default();
-        for line in block.split(|byte| *byte == b'\n').skip(1) {
-            let line = line.strip_suffix(b"\r").unwrap_or(line);
+        for line in crate::proto::headers::lines(block) {
             if let Some(operation) = line.strip_prefix(b"KV-Operation:") {
                 let purge = Some(operation.trim_ascii_start()).filter(|it| it == b"PURGE");
                 wishes.marker = wishes.marker.or(purge);
@@ -200,6 +199,7 @@ mod tests {
                 header_len: u32::try_from(block.len()).unwrap(),
                 body: format!("{block}hi\r\n").into_bytes().into(),
                 requester: None,
+                principal: crate::permissions::Principal::User,
                 traced: None,
             };
             forget_asker(&mut message);

@@ -4,7 +4,7 @@
 
 use super::bodies::{Found, Read};
 use super::config::{Discard, Retention};
-use super::core::{Core, Outside, publish};
+use super::core::{Core, Destination, Outside, publish};
 use super::counters::Count;
 use super::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, INSUFFICIENT, LAST_SUBJECT_WITHOUT_SEQUENCE,
@@ -19,6 +19,7 @@ use super::sequences::Sequences;
 use super::sources::{SourceProgress, read_header};
 use super::stream::{NEVER, Stream};
 use crate::journal::{Place, Position, Refusal};
+use crate::permissions::Principal;
 use crate::router::Delivered;
 use crate::subject::{self, Subject, SubjectBuf, SubjectError};
 
@@ -106,6 +107,9 @@ impl Stream {
         out: &mut dyn Outside,
         mut incoming: Delivered,
     ) {
+        if !incoming.principal.may_be_stored() {
+            return;
+        }
         forget_asker(&mut incoming);
         if let Some(traced) = incoming.traced {
             return self.ingest_traced(core, out, incoming, traced.is_probe);
@@ -567,7 +571,8 @@ impl Stream {
         });
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
-        publish(out, self.account, &subject, None, header_len, &body);
+        let dest = Destination::new(Principal::Delivery, self.account, &subject);
+        publish(out, dest, None, header_len, &body);
     }
 }
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::api::{Answer, Request, answer, success};
 use super::bodies::{Found, Read, Reader};
-use super::core::{Core, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, publish};
+use super::core::{Core, Destination, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, publish};
 use super::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
 use super::filters::check_scans;
 use super::json::{self, Stamp};
@@ -230,7 +230,8 @@ impl Stream {
         }
         body.extend_from_slice(found.payload());
         body.extend_from_slice(b"\r\n");
-        publish(out, *account, reply, None, header_len, &body);
+        let dest = Destination::response(*account, reply);
+        publish(out, dest, None, header_len, &body);
     }
 }
 

@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::api::{Request, has_level, identity_block};
 use super::consumer::Consumer;
 use super::consumer_config::{DeliverPolicy, PriorityPolicy};
-use super::core::{Core, Outside};
+use super::core::{Core, Destination, Outside};
 use super::error::{API_LEVEL, ApiError};
 use super::json;
 use super::pull::{Pull, PullRequest};
@@ -65,7 +65,8 @@ impl JetStream {
     fn republish(&self, request: &Delivered, out: &mut dyn Outside) {
         let (subject, reply) = (&request.subject, request.reply.as_deref());
         let len = request.header_len;
-        super::core::publish(out, request.account, subject, reply, len, &request.body);
+        let dest = Destination::new(request.principal, request.account, subject);
+        super::core::publish(out, dest, reply, len, &request.body);
     }
 }
 

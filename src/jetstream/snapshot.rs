@@ -15,7 +15,7 @@ use super::archive::{self, ConsumerState, StoredState};
 use super::bodies::{Found, Read, Reader};
 use super::config::StreamConfig;
 use super::consumer_config::ConsumerConfig;
-use super::core::{Core, Outside, SECOND, Sent, publish, subscribe};
+use super::core::{Core, Destination, Outside, SECOND, Sent, publish, subscribe};
 use super::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
 use super::jobs::{JOBS_MAX, Job, MESSAGE, PIECE, Step};
 use super::json::{self, Stamp};
@@ -247,7 +247,8 @@ impl Snapshot {
             let reply = format!("{}{}.{}", self.answers, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
             let to = (self.account, &*self.deliver, Some(reply.as_bytes()));
-            if publish(out, to.0, to.1, to.2, 0, &body) == Sent::Slow {
+            let dest = Destination::response(to.0, to.1);
+            if publish(out, dest, to.2, 0, &body) == Sent::Slow {
                 self.sealed.drain(..used);
                 return Ok(Step::Waits(core.now + REST));
             }

@@ -444,6 +444,7 @@ mod tests {
                 header_len: u32::try_from(status.len()).unwrap(),
                 body: format!("{status}\r\n").into_bytes().into(),
                 requester: None,
+                principal: crate::permissions::Principal::User,
                 traced: None,
             };
             let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bytes of all shards that may wait for the control plane; what comes on top is dropped. Some
+/// Bytes of one backlog that may wait for the control plane; what comes on top is dropped. Some
 /// hundred large requests, or ten thousand small ones.
 const INBOUND_BYTES_MAX: usize = 8 << 20;
 
@@ -17,8 +17,7 @@ pub struct Inbound<T> {
 }
 
 impl<T> Inbound<T> {
-    /// A list that takes about this many bytes; `None` if too much waits already. All shards count the bytes
-    /// that wait together.
+    /// A list that takes about this many bytes; `None` if too much waits already.
     pub fn new(list: Vec<T>, bytes: usize, waiting: &Arc<AtomicUsize>) -> Option<Self> {
         // Relaxed: the number only bounds; the channel orders what it counts.
         let before = waiting.fetch_add(bytes, Ordering::Relaxed);

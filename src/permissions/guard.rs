@@ -6,6 +6,7 @@ use ring::Time;
 
 use super::Permissions;
 use super::replies::Replies;
+use crate::subject;
 
 /// See the module's documentation.
 pub struct Guard {
@@ -53,7 +54,8 @@ impl Guard {
     /// Whether the connection may subscribe. If so, what is denied of it is withheld from now on.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let may = self.permissions.may_subscribe(filter, queue);
-        self.is_filtered |= may && self.permissions.overlaps_denied(filter);
+        let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>"].iter().any(|it| subject::overlap(it, filter));
+        self.is_filtered |= may && (is_aliased || self.permissions.overlaps_denied(filter));
         may
     }
 
@@ -66,7 +68,14 @@ impl Guard {
     /// Whether a message is not for a subscription of this connection, which stands in that queue group.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
-        self.is_filtered && self.permissions.withholds(subject, queue)
+        let permissions = &*self.permissions;
+        // MQTT session state and JetStream responses embed messages of any topic.
+        let is_mqtt_state =
+            || subject.starts_with(b"$MQTT.") && !permissions.rules().subscribe.deny.is_empty();
+        self.is_filtered
+            && (permissions.withholds(subject, queue)
+                || permissions.withholds_alias(subject, queue)
+                || is_mqtt_state())
     }
 
     /// Whether an answer to that reply subject needs a request that was [noted](Self::note_request).

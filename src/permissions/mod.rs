@@ -10,6 +10,8 @@
 
 mod filters;
 mod guard;
+pub mod namespace;
+mod principal;
 mod replies;
 #[cfg(test)]
 mod tests;
@@ -19,6 +21,7 @@ use crate::subject;
 use filters::Filters;
 
 pub use guard::{Guard, Publishing};
+pub use principal::Principal;
 
 /// Permissions as the configuration has them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -102,6 +105,20 @@ impl Permissions {
             && !self.publish.deny.find(subject, None).plain
     }
 
+    /// Whether the publish deny list matches a subject.
+    #[must_use]
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        self.publish.deny.find(subject, None).plain
+    }
+
+    /// Whether the user may publish to every subject that a filter matches.
+    #[must_use]
+    pub fn may_publish_to_all(&self, filter: &[u8]) -> bool {
+        let overlaps = |entry: &String| subject::overlap(entry.as_bytes(), filter);
+        self.publish.allow.as_ref().is_none_or(|allow| allow.find_covering(filter, None).plain)
+            && !self.rules.publish.deny.iter().any(overlaps)
+    }
+
     /// Whether the user may publish to a subject at least that a filter matches.
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
@@ -130,6 +147,19 @@ impl Permissions {
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let found = self.subscribe.deny.find(subject, queue);
         found.plain || found.names_queue
+    }
+
+    /// Whether a gateway or MQTT prefix hides a subject that the user may not receive.
+    #[must_use]
+    pub fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        if !namespace::may_have_prefix(subject) {
+            return false;
+        }
+        let subject = namespace::strip_gateway_prefix(subject);
+        match namespace::mqtt_topic(subject) {
+            Some(topic) => !self.may_subscribe(topic, queue),
+            None => self.withholds(subject, queue),
+        }
     }
 
     /// Whether a subscription can bring messages that have to be withheld.

@@ -3,8 +3,12 @@
 //! A block is `NATS/1.0[ status[ text]]`, then `Key: value` lines, then an empty line, each with a
 //! CRLF. The broker does not validate it: garbage of the right length passes through. So these
 //! functions answer `None` where a block is none, and never fail.
+//!
+//! This is the only header parser: a header that one reader sees and another misses escapes
+//! authorization. It is as lenient as any client. A bare LF ends a line, and so does the end of the
+//! block.
 
-use memchr::memmem;
+const VERSION_LINE: &[u8] = b"NATS/1.0";
 
 /// The value of the first header called `key`, without the white space around it.
 ///
@@ -19,11 +23,38 @@ pub const TRACE_DEST: &str = "Nats-Trace-Dest";
 pub const TRACE_DISABLED: &[u8] = b"trace disabled";
 /// The header that names the hop by which a message has come.
 pub const TRACE_HOP: &str = "Nats-Trace-Hop";
+/// The header that identifies the requester to a service in another account.
+pub const REQUEST_INFO: &str = "Nats-Request-Info";
+
+/// Whether a block may have a header that needs authorization or starts a trace. Most have none,
+/// so this is the only scan that they pay for.
+pub fn has_directives(block: &[u8]) -> bool {
+    const PREFIXES: [&[u8; 7]; 5] = [b"Nats-Tr", b"Nats-Re", b"Nats-Ro", b"Nats-Sc", b"tracepa"];
+    memchr::memchr_iter(b'\n', block)
+        .filter_map(|end| block[end + 1..].first_chunk::<7>())
+        .any(|start| PREFIXES.iter().any(|prefix| start.eq_ignore_ascii_case(*prefix)))
+}
+
+/// Whether a block has a header, ignoring case as some clients do.
+pub fn contains(block: &[u8], name: &str) -> bool {
+    lines(block).any(|line| is_named(line, name))
+}
+
+/// Every trace destination in a block. Servers need not agree on which duplicate counts.
+pub fn trace_dests(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    lines(block)
+        .filter_map(|line| line.strip_prefix(TRACE_DEST.as_bytes())?.strip_prefix(b":"))
+        .filter_map(|value| value.trim_ascii().split(|byte| *byte == b'\r').next())
+        .filter(|dest| !dest.is_empty() && *dest != TRACE_DISABLED)
+}
+
+/// Whether a block names a trace destination.
+pub fn requests_trace(block: &[u8]) -> bool {
+    trace_dests(block).next().is_some()
+}
 
 /// The subject that a message names for its way, if its headers name one.
 pub fn trace_dest(block: &[u8]) -> Option<&[u8]> {
-    // Most messages have none, so this is the one search that they pay for.
-    memmem::find(block, b"\nNats-Trace-Dest:")?;
     value(block, TRACE_DEST.as_bytes()).filter(|subject| !subject.is_empty())
 }
 
@@ -53,33 +84,63 @@ pub fn pairs(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// Gives a header another value, or adds it at the end.
+/// Replaces all headers of this name by one, or appends it.
 pub fn set(block: &mut Vec<u8>, name: &str, value: &[u8]) {
-    let begins = [b"\n", name.as_bytes(), b":"].concat();
-    match memmem::find(block, &begins) {
-        Some(at) => {
-            let mut from = at + begins.len();
-            from += usize::from(block.get(from) == Some(&b' '));
-            let end = memchr::memchr(b'\r', &block[from..]).map_or(block.len(), |len| from + len);
-            block.splice(from..end, value.iter().copied());
-        }
-        None => {
-            let end = block.len().saturating_sub(2);
-            let text = [name.as_bytes(), b": ", value, b"\r\n"].concat();
-            block.splice(end..end, text);
-        }
-    }
+    let mut out = Vec::with_capacity(block.len() + name.len() + value.len() + 4);
+    rewrite(&mut out, block, name, Some(value));
+    *block = out;
 }
 
-/// A message with another value of a header, and how many bytes of it are headers.
+/// The header length and body of a message after [`set`].
 pub fn with(body: &[u8], header_len: u32, name: &str, value: &[u8]) -> (u32, Vec<u8>) {
+    rewrite_message(body, header_len, name, Some(value))
+}
+
+/// The header length and body of a message without any header of this name.
+pub fn without(body: &[u8], header_len: u32, name: &str) -> (u32, Vec<u8>) {
+    rewrite_message(body, header_len, name, None)
+}
+
+fn rewrite_message(
+    body: &[u8],
+    header_len: u32,
+    name: &str,
+    value: Option<&[u8]>,
+) -> (u32, Vec<u8>) {
     let (block, payload) = body.split_at(header_len as usize);
-    let mut out = Vec::with_capacity(body.len() + name.len() + value.len() + 4);
-    out.extend_from_slice(block);
-    set(&mut out, name, value);
+    let mut out = Vec::with_capacity(body.len() + name.len() + value.map_or(0, <[u8]>::len) + 16);
+    rewrite(&mut out, block, name, value);
     let header_len = u32::try_from(out.len()).unwrap_or(u32::MAX);
     out.extend_from_slice(payload);
     (header_len, out)
+}
+
+/// Writes a well-formed block, which every parser reads the same way.
+fn rewrite(out: &mut Vec<u8>, block: &[u8], name: &str, mut value: Option<&[u8]>) {
+    let mut write_line = |parts: &[&[u8]]| {
+        parts.iter().for_each(|part| out.extend_from_slice(part));
+        out.extend_from_slice(b"\r\n");
+    };
+    let version = all_lines(block).next().filter(|line| line.starts_with(VERSION_LINE));
+    write_line(&[version.unwrap_or(VERSION_LINE)]);
+    for line in lines(block).filter(|line| !line.is_empty()) {
+        if !is_named(line, name) {
+            write_line(&[line]);
+        } else if let Some(value) = value.take() {
+            let has_space = line.get(name.len() + 1) == Some(&b' ');
+            write_line(&[name.as_bytes(), if has_space { b": " } else { b":" }, value]);
+        }
+    }
+    if let Some(value) = value {
+        write_line(&[name.as_bytes(), b": ", value]);
+    }
+    write_line(&[]);
+}
+
+fn is_named(line: &[u8], name: &str) -> bool {
+    line.split_at_checked(name.len()).is_some_and(|(key, rest)| {
+        key.eq_ignore_ascii_case(name.as_bytes()) && rest.trim_ascii_start().starts_with(b":")
+    })
 }
 
 /// The payload of a message whose first `header_len` bytes are headers, for a receiver that does
@@ -89,18 +150,17 @@ pub fn strip(message: &[u8], header_len: u32) -> &[u8] {
 }
 
 /// The lines behind the version line, without their ends.
-fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
-    let mut rest = after_line_end(block);
-    std::iter::from_fn(move || {
-        let text = rest?;
-        let end = memmem::find(text, b"\r\n")?;
-        rest = after_line_end(text);
-        Some(&text[..end])
-    })
+pub fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    all_lines(block).skip(1)
 }
 
-fn after_line_end(text: &[u8]) -> Option<&[u8]> {
-    memmem::find(text, b"\r\n").map(|end| &text[end + 2..])
+fn all_lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
+    let mut start = 0;
+    memchr::memchr_iter(b'\n', block).chain([block.len()]).map(move |end| {
+        let line = &block[start..end];
+        start = end + 1;
+        line.strip_suffix(b"\r").unwrap_or(line)
+    })
 }
 
 #[cfg(test)]
@@ -126,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_block_that_is_none_has_no_headers() {
-        for block in ["", "\r", "\r\n", "A: 1\r\n", "NATS/1.0\r\nA: 1", "NATS/1.0 503\r\n\r\n"] {
+        for block in ["", "\r", "\r\n", "A: 1\r\n", "NATS/1.0 503\r\n\r\n"] {
             check(block, "A", None);
         }
     }
@@ -154,6 +214,14 @@ mod tests {
         let expected = |text: &str, len| (len, text.as_bytes().to_vec());
         assert_eq!(set("A"), expected("NATS/1.0\r\nA: new\r\nB:2\r\n\r\nhi\r\n", 25));
         assert_eq!(set("C"), expected("NATS/1.0\r\nA: 1\r\nB:2\r\nC: new\r\n\r\nhi\r\n", 31));
+    }
+
+    #[test]
+    fn set_replaces_headers_hidden_by_malformed_lines() {
+        check("NATS/1.0\r\nA: 1", "A", Some("1"));
+        let mut block = b"NATS/1.0\r\nX: y\nA: 1\r\n\r\na: 2\r\nA: 3".to_vec();
+        set(&mut block, "A", b"new");
+        assert_eq!(block, b"NATS/1.0\r\nX: y\r\nA: new\r\n\r\n");
     }
 
     #[test]

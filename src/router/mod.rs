@@ -32,7 +32,7 @@ use slab::Slab;
 use crate::account::Accounts;
 use crate::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
 use crate::outbound::{Link, PendingMarks};
-use crate::permissions::Permissions;
+use crate::permissions::{Permissions, Principal};
 use crate::slot_index::SlotIndex;
 use crate::subject::{self, Name, SharedName, Subject};
 use crate::sublist::{Chosen, Sublist, SublistStats, Subscription};
@@ -62,8 +62,31 @@ pub struct Message<'a> {
     pub block: Option<&'a Arc<Vec<u8>>>,
     /// Where it came from.
     pub origin: Origin<'a>,
+    /// On whose authority it is published.
+    pub principal: Principal,
     /// Its way is told.
     pub traced: Option<Traced>,
+}
+
+impl<'a> Message<'a> {
+    /// The header block; empty for a message without headers.
+    #[must_use]
+    pub fn headers(&self) -> &'a [u8] {
+        &self.body[..self.header_len.unwrap_or(0) as usize]
+    }
+
+    /// The same message with another principal.
+    #[must_use]
+    pub const fn sent_by(self, principal: Principal) -> Self {
+        Self { principal, ..self }
+    }
+
+    /// The same message with another header length and body, if it has been rewritten.
+    #[must_use]
+    pub fn with_body(&self, rewritten: Option<&'a (u32, Vec<u8>)>) -> Self {
+        let Some((header_len, body)) = rewritten else { return *self };
+        Self { header_len: Some(*header_len).filter(|len| *len > 0), body, block: None, ..*self }
+    }
 }
 
 /// Where a message came from.
@@ -326,6 +349,8 @@ pub struct Delivered {
     pub body: Box<[u8]>,
     /// The client of the server that published it, where the shard that it came to serves it.
     pub requester: Option<Requester>,
+    /// On whose authority it was published.
+    pub principal: Principal,
     /// Its way is told.
     pub traced: Option<Traced>,
 }

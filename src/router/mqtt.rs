@@ -98,7 +98,11 @@ impl FanOut<'_> {
         let subject = subject.strip_prefix(prefix.as_bytes()).unwrap_or(subject);
         // Streams want to know of what arrives by `Source::Stream` alone.
         let ack = ack.filter(|_| source == Source::Stream);
-        let is_taken = self.write_mqtt(id, slot, message, subject, (qos, ack));
+        // A consumer's filter is tenant-controlled state, so each delivery is authorized.
+        let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
+        let is_allowed = source == Source::Publishers
+            || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
+        let is_taken = is_allowed && self.write_mqtt(id, slot, message, subject, (qos, ack));
         if let (Some(ack), false) = (ack, is_taken) {
             self.settled.push((message.account, ack.into()));
         }

@@ -5,6 +5,7 @@ use crate::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 use crate::outbound::{
     Closing, LeafLink, Link, LinkTable, PendingMarks, Pool, Queue, SHARE_BYTES_MIN,
 };
+use crate::permissions::namespace::{self, Namespace};
 use crate::proto::encode::{CRLF, MsgHead};
 use crate::proto::route::RoutedHead;
 use crate::subject::{self, Name, SharedName, Subject};
@@ -132,9 +133,11 @@ impl Router {
             offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
             is_probe: message.traced.is_some_and(|it| it.is_probe),
         };
+        let servers_only = is_replication(message);
         let mut local = 0;
         for (place, member) in plain.iter().enumerate() {
             local += u32::from(match fan_out.owner(*member) {
+                Some(Owner::Client(_) | Owner::Import(_)) if servers_only => false,
                 Some(Owner::Client(slot)) => {
                     fan_out.publish_to_client(member.id, slot, message, place < matches.free())
                 }
@@ -144,7 +147,7 @@ impl Router {
                 None => false,
             });
         }
-        for queue in &matches.queues {
+        for queue in matches.queues.iter().filter(|_| !servers_only) {
             // Drawn for every group, so that what is drawn next does not depend on who is asked.
             let random = self.random.u64(..);
             local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
@@ -449,10 +452,17 @@ impl FanOut<'_> {
             header_len: message.header_len.unwrap_or(0),
             body: body.into(),
             requester: None,
+            principal: message.principal,
             traced: message.traced.filter(|_| is_for_stream),
         });
         true
     }
+}
+
+/// Replication messages hold the data of all accounts, so no client receives them.
+fn is_replication(message: &Message<'_>) -> bool {
+    message.account == AccountId::SYSTEM
+        && Namespace::of(message.account, message.subject) == Namespace::Replication
 }
 
 /// The parts of the line to a server beside the message itself.
@@ -548,8 +558,11 @@ pub(super) fn may_go_to_leaf(
         return false;
     }
     let subject = message.subject;
-    let is_allowed =
-        link.guard.as_ref().is_none_or(|it| it.permissions().may_subscribe(subject, queue));
+    let is_allowed = link.guard.as_ref().is_none_or(|guard| {
+        let permissions = guard.permissions();
+        permissions.may_subscribe(subject, queue) && !permissions.withholds_alias(subject, queue)
+    });
+    let subject = namespace::strip_gateway_prefix(subject);
     is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
 }
 

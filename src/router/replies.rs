@@ -5,7 +5,7 @@
 //! `_GR_.<cluster>.<server>.`. The responder's client sees the plain subject. Its server remembers the other one
 //! for a while, and uses it when the client answers.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use foldhash::quality::FixedState;
@@ -19,7 +19,7 @@ use crate::subject::{self, Subject, SubjectBuf};
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
 /// Subjects that are looked through for each request. With more new ones than that, all requests get the prefix.
 const RECENT_MAX: usize = 64;
-/// Answers that are remembered.
+/// Prefixed replies that are remembered per account. Further responses are routed by interest.
 const EXPECTED_MAX: usize = 1 << 16;
 
 /// See the module's documentation.
@@ -33,7 +33,9 @@ pub struct Replies {
     /// Subjects with their prefix, by account and plain subject.
     expected: HashMap<Box<[u8]>, Expected, FixedState>,
     /// The same, the oldest first.
-    order: VecDeque<(Time, Box<[u8]>)>,
+    order: VecDeque<(Time, AccountId, Box<[u8]>)>,
+    /// Entries of `order` by account.
+    counts: BTreeMap<AccountId, usize>,
 }
 
 /// The subject of an answer with its prefix, and how long that holds.
@@ -47,6 +49,7 @@ impl Replies {
             all_until: Time::ZERO,
             expected: HashMap::with_hasher(FixedState::with_seed(seed)),
             order: VecDeque::new(),
+            counts: BTreeMap::new(),
         }
     }
 
@@ -99,26 +102,28 @@ impl Replies {
         let (_, plain) = subject::delivered_as(b"", Some(plain));
         let Some(plain) = plain else { return };
         self.forget_old(now);
-        if self.order.len() == EXPECTED_MAX {
-            self.forget_oldest();
+        let count = self.counts.entry(account).or_default();
+        if *count == EXPECTED_MAX {
+            return;
         }
         let Ok(reply) = Subject::new(&reply[..subject::WAY_LEN + plain.len()]) else { return };
+        *count += 1;
         let (key, until) = (key(account, plain), now + KNOWN_AFTER);
-        self.order.push_back((until, key.clone()));
+        self.order.push_back((until, account, key.clone()));
         self.expected.insert(key, (reply.into(), until));
     }
 
     fn forget_old(&mut self, now: Time) {
-        while self.order.front().is_some_and(|(until, _)| *until <= now) {
+        while self.order.front().is_some_and(|(until, ..)| *until <= now) {
             self.forget_oldest();
         }
     }
 
     fn forget_oldest(&mut self) {
-        if let Some((until, key)) = self.order.pop_front()
-            // It may have been renewed.
-            && self.expected.get(&key).is_some_and(|(_, now)| *now == until)
-        {
+        let Some((until, account, key)) = self.order.pop_front() else { return };
+        self.counts.entry(account).and_modify(|count| *count -= 1);
+        // It may have been renewed.
+        if self.expected.get(&key).is_some_and(|(_, now)| *now == until) {
             self.expected.remove(&key);
         }
     }
@@ -207,6 +212,8 @@ mod tests {
             replies.expect(G, &[WAY, format!("in.{number}").as_bytes()].concat(), at(0));
         }
         assert_eq!((replies.expected.len(), replies.order.len()), (EXPECTED_MAX, EXPECTED_MAX));
-        assert_eq!(replies.way_of(G, b"in.0", at(1)), None);
+        assert_eq!(replies.way_of(G, format!("in.{EXPECTED_MAX}").as_bytes(), at(1)), None);
+        replies.expect(AccountId::SYSTEM, &[WAY, b"in.0"].concat(), at(0));
+        assert!(replies.way_of(AccountId::SYSTEM, b"in.0", at(1)).is_some(), "it is per account");
     }
 }

@@ -94,6 +94,7 @@ fn message(origin: Origin<'_>) -> Message<'_> {
         body: b"x\r\n",
         block: None,
         origin,
+        principal: crate::permissions::Principal::User,
         traced: None,
     }
 }

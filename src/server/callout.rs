@@ -19,6 +19,7 @@ use crate::engine::{
 };
 use crate::ids::AccountId;
 use crate::monitor::Source;
+use crate::permissions::Principal;
 use crate::router::Delivered;
 
 use super::control::{Control, wall_clock};
@@ -190,6 +191,7 @@ impl Control {
         let mut body = std::mem::take(&mut question.body);
         body.extend_from_slice(b"\r\n");
         self.tell_first(ShardCommand::Internal(InternalCommand::Publish {
+            principal: Principal::Server,
             account,
             subject: SUBJECT.into(),
             reply: Some(format!("{}{name}", self.callouts.inbox).into_bytes()),

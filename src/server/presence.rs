@@ -132,10 +132,16 @@ impl Control {
                         Scope::Shard => self.tell_each(|| ShardCommand::Internal(command())),
                     }
                 }
-                Action::Publish { account, subject, reply, header_len, mut body } => {
+                Action::Publish { principal, account, subject, reply, header_len, mut body } => {
                     body.extend_from_slice(b"\r\n");
-                    let command =
-                        InternalCommand::Publish { account, subject, reply, header_len, body };
+                    let command = InternalCommand::Publish {
+                        principal,
+                        account,
+                        subject,
+                        reply,
+                        header_len,
+                        body,
+                    };
                     self.tell_first(ShardCommand::Internal(command));
                 }
                 Action::PeerLeaves { id } => {

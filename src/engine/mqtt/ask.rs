@@ -12,6 +12,8 @@ use serde_json::json;
 
 use crate::account::imports::Answers;
 use crate::ids::{AccountId, ConnSlot};
+use crate::permissions::Principal;
+use crate::permissions::namespace::Namespace;
 use crate::proto::route::node_hash;
 use crate::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 use crate::session::Mqtt;
@@ -25,6 +27,8 @@ use super::super::timers::Timer;
 /// servers get when they are written down.
 const ANSWERS: u32 = WITH_LINE_END - 3;
 const TAKEN_OVER: u32 = WITH_LINE_END - 4;
+/// Tokens of an acknowledgement subject that has no domain and account.
+const ACK_TOKENS: usize = 9;
 
 /// The use of an answer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -263,6 +267,13 @@ impl Engine {
 
     /// Tells a stream what became of a message.
     pub(super) fn acknowledge_to(&mut self, account: AccountId, ack: &[u8], what: &[u8]) {
+        // `ack` is the reply subject of a delivery, which a leaf node can choose freely.
+        let tokens: Vec<&[u8]> = ack.split(|byte| *byte == b'.').collect();
+        let stream = tokens.get(if tokens.len() > ACK_TOKENS { 4 } else { 2 });
+        let is_ours = stream.is_some_and(|name| name.starts_with(b"$MQTT_"));
+        if !is_ours || Namespace::of(account, ack) != Namespace::Ack {
+            return;
+        }
         let body = [what, b"\r\n"].concat();
         if let Some(message) = message(account, ack, None, &body) {
             self.publish_internal(&message);
@@ -298,7 +309,7 @@ impl Engine {
 }
 
 /// A message of the server without headers.
-fn message<'a>(
+pub(super) fn message<'a>(
     account: AccountId,
     subject: &'a [u8],
     reply: Option<&'a [u8]>,
@@ -316,6 +327,7 @@ fn message<'a>(
         body,
         block: None,
         origin,
+        principal: Principal::Mqtt,
         traced: None,
     })
 }

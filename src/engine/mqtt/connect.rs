@@ -270,7 +270,8 @@ impl Engine {
         let Some(mqtt) = self.mqtt_mut(slot) else { return };
         mqtt.saved_at = found.map_or(0, |message| message.seq);
         let mut is_known = false;
-        if let Some(earlier) = earlier {
+        if let Some(mut earlier) = earlier {
+            earlier.sanitize(&mqtt.hash);
             if earlier.id != mqtt.record.id {
                 return self.fail_mqtt(slot, "another client ID has the same hash");
             }
@@ -302,7 +303,8 @@ impl Engine {
     /// Lets a client in.
     fn greet_mqtt(&mut self, slot: ConnSlot, is_known: bool) {
         let Some(key) = self.session_key(slot) else { return };
-        let absent = self.mqtt.absent.remove(&key).filter(|_| is_known);
+        let absent = self.mqtt.absent.get_mut(&key.0).and_then(|it| it.remove(&key.1));
+        let absent = absent.filter(|_| is_known);
         if let Some(link) = self.links.at_mut(slot) {
             link.mqtt = Some(absent.unwrap_or_default());
         }

@@ -8,7 +8,7 @@ use crate::session::Mqtt;
 use super::super::Engine;
 use super::{SessionKey, Sessions};
 
-/// Sessions of absent clients whose packets keep their ids.
+/// Offline sessions per account whose packets keep their ids.
 const KEPT_MAX: usize = 4096;
 
 impl Sessions {
@@ -17,12 +17,11 @@ impl Sessions {
         if link.is_idle() {
             return;
         }
-        if self.absent.len() >= KEPT_MAX
-            && let Some(any) = self.absent.keys().next().cloned()
-        {
-            self.absent.remove(&any);
+        let absent = self.absent.entry(key.0).or_default();
+        if absent.len() >= KEPT_MAX {
+            absent.pop_first();
         }
-        self.absent.insert(key, link);
+        absent.insert(key.1, link);
     }
 }
 
@@ -48,11 +47,7 @@ impl Engine {
         }
         // Without it the client was never let in.
         let Some(link) = self.links.at_mut(slot).and_then(|link| link.mqtt.take()) else { return };
-        let is_allowed = mqtt
-            .will
-            .as_ref()
-            .is_some_and(|will| self.may_publish(slot, account, will.subject.as_bytes()));
-        mqtt.will = mqtt.will.filter(|_| is_allowed);
+        mqtt.will = mqtt.will.take().and_then(|will| self.authorize_will(slot, will));
         let acks = link.acks().map(Into::into).collect();
         if !mqtt.record.is_clean {
             self.mqtt.keep_ids(key, link);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  CONNECT ─▶ on_mqtt_connect ─▶ log_in ─▶ join_mqtt ─▶ CONNACK
-//!  PUBLISH ─▶ on_publish_packet ─▶ publish_mapped ─▶ all subscribers, as with any client
+//!  PUBLISH ─▶ on_publish_packet ─▶ ingest ─▶ all subscribers, as with any client
 //!  SUBSCRIBE ─▶ subscriptions of the router, which writes packets for such a link
 //! ```
 //!
@@ -16,6 +16,7 @@ mod publish;
 mod retained;
 mod subscribe;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -91,7 +92,7 @@ pub(super) struct Sessions {
     /// Answers that came in this turn.
     answers: Vec<Delivered>,
     /// Packets that absent clients have not answered.
-    absent: HashMap<SessionKey, Box<MqttLink>, FixedState>,
+    absent: HashMap<AccountId, BTreeMap<Box<str>, Box<MqttLink>>, FixedState>,
     /// Clients that have gone in this turn.
     left: Vec<leave::Left>,
 }

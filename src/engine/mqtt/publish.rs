@@ -10,15 +10,16 @@ use serde_json::json;
 
 use crate::close::CloseReason;
 use crate::ids::{AccountId, ConnSlot};
-use crate::proto::encode::CRLF;
+use crate::proto::headers;
 use crate::proto::mqtt::{self, Answer, Publish, Qos, Refusal, topic};
-use crate::proto::{client, headers};
 use crate::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
+use crate::router::{Message, Origin};
 use crate::session::{Arrival, Will};
 use crate::subject::Subject;
 
+use super::super::pipeline::{Ingested, Policy, Sender};
 use super::super::{Disconnect, Engine};
-use super::ask::{Purpose, Reply, write_message};
+use super::ask::{self, Purpose, Reply, write_message};
 
 /// A message on its way, under its subject. The id keeps it from being stored twice.
 #[derive(Clone, Copy)]
@@ -59,21 +60,31 @@ impl Engine {
     /// Publishes a message of a client, if the client may do that. Returns whether it is stored, and an answer comes.
     fn publish_packet(&mut self, slot: ConnSlot, message: &Outgoing<'_>, purpose: Purpose) -> bool {
         let (packet, named) = (message.packet, message.subject);
-        let mapped = self.map_subject(slot, named.as_bytes());
-        let mapped = mapped.as_deref().map(|mapped| String::from_utf8_lossy(mapped));
-        let subject = mapped.as_deref().unwrap_or(named);
-        let Ok(validated) = Subject::parse(subject.as_bytes()) else {
-            self.log_error(slot, "invalid subject in a stored or mapped MQTT message");
+        let Ok(subject) = Subject::parse(named.as_bytes()) else {
+            self.log_error(slot, "invalid subject in a stored MQTT message");
             return false;
         };
+        let Some(client) = self.sessions.client(slot) else { return false };
+        let (account, origin) =
+            (client.account, Origin::Client { slot, echo: client.options.echo });
         let mut body = std::mem::take(&mut self.mqtt.body);
         let header_len = write_message(&mut body, &level_of(packet.qos), packet.payload);
-        let size = u32::try_from(body.len() - CRLF.len()).unwrap_or(u32::MAX);
-        let publish = client::Publish { subject: validated, reply: None, header_len, size };
-        let is_allowed = self.publish_mapped(slot, named.as_bytes(), &publish, (&body, None), None);
+        let publish = Message {
+            account,
+            subject,
+            reply: None,
+            header_len,
+            body: &body,
+            block: None,
+            origin,
+            principal: Policy::CLIENT.principal,
+            traced: None,
+        };
+        let outcome = self.ingest(slot, Policy::CLIENT, &publish);
         self.mqtt.body = body;
-        let Some(client) = self.sessions.client(slot).filter(|_| is_allowed) else { return false };
-        let account = client.account;
+        let Ingested::Published { mapped } = outcome else { return false };
+        let mapped = mapped.as_ref().map(|it| String::from_utf8_lossy(it));
+        let subject = mapped.as_deref().unwrap_or(named);
         let is_stored = packet.qos > Qos::AtMostOnce;
         if is_stored || packet.is_retained {
             let reply = is_stored.then(|| self.reply_for(slot, purpose, packet.id));
@@ -82,12 +93,23 @@ impl Engine {
         is_stored
     }
 
-    /// Publishes the will of a client that is gone.
+    /// Maps and authorizes a will while its connection, and so its permissions, still exist.
+    pub(super) fn authorize_will(&mut self, slot: ConnSlot, mut will: Will) -> Option<Will> {
+        let account = self.account_at(slot)?;
+        if let Some(mapped) = self.map_in(account, will.subject.as_bytes()) {
+            will.subject = String::from_utf8_lossy(&mapped).into();
+        }
+        let (sender, subject) =
+            (Sender { slot, account, policy: Policy::CLIENT }, will.subject.as_bytes());
+        self.authorize_subject(sender, subject, subject).is_ok().then_some(will)
+    }
+
+    /// Publishes an authorized will.
     pub(super) fn publish_will(&mut self, account: AccountId, will: &Will) {
-        let mapped = self.map_in(account, will.subject.as_bytes());
-        let mapped = mapped.as_deref().map(|mapped| String::from_utf8_lossy(mapped));
-        let subject = mapped.as_deref().unwrap_or(&will.subject);
-        self.publish_headed(account, subject, None, &level_of(will.qos), &will.payload);
+        let (subject, mut body) = (&*will.subject, Vec::new());
+        let header_len = write_message(&mut body, &level_of(will.qos), &will.payload);
+        let Some(plain) = ask::message(account, subject.as_bytes(), None, &body) else { return };
+        self.publish_internal(&Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) });
         let Will { qos, is_retained, payload, .. } = will;
         let (qos, is_retained) = (*qos, *is_retained);
         let packet = &Publish { qos, is_retained, payload, ..Publish::default() };

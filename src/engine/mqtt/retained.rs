@@ -72,7 +72,8 @@ impl Engine {
     fn write_retained(&mut self, slot: ConnSlot, message: &Stored, most: Qos) {
         let Some(subject) = message.subject.strip_prefix(RETAINED) else { return };
         let Some((link, pool)) = self.links.writer(slot) else { return };
-        if link.guard.as_ref().is_some_and(|guard| guard.withholds(subject.as_bytes(), None)) {
+        let permissions = link.guard.as_ref().map(|guard| guard.permissions());
+        if permissions.is_some_and(|it| !it.may_subscribe(subject.as_bytes(), None)) {
             return;
         }
         let (block, payload, mut name) = (message.headers(), message.payload(), Vec::new());

@@ -54,23 +54,9 @@ impl Engine {
         asked: &mut u32,
     ) -> Option<Qos> {
         let subject = topic::filter(filter).ok().filter(|subject| !subject.starts_with("$MQTT"))?;
-        let client = self.sessions.client(slot)?;
-        let account = client.account;
-        if self.has_all_subscriptions(client) {
-            self.log_subscription_limit(slot);
+        let account = self.account_at(slot)?;
+        if !self.authorize_filter(slot, &subject) {
             return None;
-        }
-        let most = self.options.limits.max_sub_tokens;
-        if most > 0 && subject::token_count(subject.as_bytes()) > most {
-            let subject = subject.as_bytes();
-            self.log_violation(slot, Violation::TooManyTokens(subject), b"");
-            return None;
-        }
-        for subject in subjects(&subject).map(str::as_bytes) {
-            if !self.may_subscribe(slot, subject, None) {
-                self.log_violation(slot, Violation::Subscription { subject, queue: None }, b"");
-                return None;
-            }
         }
         let is_downgraded = self.options.mqtt.as_ref().is_some_and(|rules| rules.downgrades_qos2);
         let qos = if is_downgraded { qos.min(Qos::AtLeastOnce) } else { qos };
@@ -89,6 +75,26 @@ impl Engine {
         }
         self.want_retained(slot, &subject, qos);
         Some(qos)
+    }
+
+    /// Checks a new or restored subscription against the client's limits and permissions.
+    fn authorize_filter(&mut self, slot: ConnSlot, filter: &str) -> bool {
+        if self.sessions.client(slot).is_none_or(|client| self.has_all_subscriptions(client)) {
+            self.log_subscription_limit(slot);
+            return false;
+        }
+        let most = self.options.limits.max_sub_tokens;
+        if most > 0 && subject::token_count(filter.as_bytes()) > most {
+            self.log_violation(slot, Violation::TooManyTokens(filter.as_bytes()), b"");
+            return false;
+        }
+        for subject in subjects(filter).map(str::as_bytes) {
+            if !self.may_subscribe(slot, subject, None) {
+                self.log_violation(slot, Violation::Subscription { subject, queue: None }, b"");
+                return false;
+            }
+        }
+        true
     }
 
     /// Subscribes to what a filter means, and to what its consumers send.
@@ -203,7 +209,7 @@ impl Engine {
         let Some(mqtt) = &client.mqtt else { return };
         let record = mqtt.record.clone();
         for (filter, qos) in &record.filters {
-            let may = subjects(filter).all(|it| self.may_subscribe(slot, it.as_bytes(), None));
+            let may = self.authorize_filter(slot, filter);
             if let Some(qos) = Qos::from_bits(*qos).filter(|_| may) {
                 self.listen_to(slot, account, filter, qos);
             }

@@ -222,7 +222,7 @@ impl Group {
 
     fn send(&self, core: &Core, out: &mut dyn Outside, subject: &str, text: Text<'_>) {
         let body = Letter { group: self.number, from: self.id, text }.encode();
-        let _ = core.send(out, AccountId::SYSTEM, subject.as_bytes(), &body);
+        core.replicate(out, subject.as_bytes(), &body);
     }
 
     fn ask(&self, core: &Core, name: &str, out: &mut dyn Outside) {

@@ -133,6 +133,7 @@ impl Server {
                 header_len: 0,
                 body: body.into(),
                 requester: None,
+                principal: crate::permissions::Principal::User,
                 traced: None,
             };
             self.jetstream.handle(message, &mut self.world);

@@ -1,8 +1,10 @@
 //! Sessions of clients as JSON, as nats-server keeps them in the stream `$MQTT_sess`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+
+use crate::subject;
 
 /// A session.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +26,35 @@ pub struct Record {
     /// The consumer of packets that the client may forget.
     #[serde(rename = "pubrel", skip_serializing_if = "Option::is_none")]
     pub releases: Option<Consumer>,
+}
+
+impl Record {
+    /// Drops everything that a server would not have written for the session named `hash`.
+    ///
+    /// A stored session is untrusted: its stream belongs to the tenant, who can restore or
+    /// reconfigure it.
+    pub fn sanitize(&mut self, hash: &str) {
+        let is_id = |id: &str| {
+            (1..=64).contains(&id.len()) && id.bytes().all(|byte| byte.is_ascii_alphanumeric())
+        };
+        let is_filter =
+            |it: &str| subject::is_valid_filter(it.as_bytes()) && !it.starts_with("$MQTT");
+        self.filters.retain(|filter, _| is_filter(filter));
+        let (name_prefix, mut inboxes) = (format!("{hash}_"), BTreeSet::new());
+        self.consumers.retain(|key, consumer| {
+            let filter = key.strip_suffix(" fwc").unwrap_or(key);
+            is_filter(filter)
+                && consumer.filter_subject.strip_prefix("$MQTT.msgs.") == Some(filter)
+                && consumer.durable_name.strip_prefix(&name_prefix).is_some_and(is_id)
+                && consumer.deliver_subject.strip_prefix("$MQTT.sub.").is_some_and(is_id)
+                && inboxes.insert(consumer.deliver_subject.clone())
+        });
+        self.releases = self.releases.take().filter(|consumer| {
+            consumer.durable_name.strip_prefix("$MQTT_PUBREL_") == Some(hash)
+                && consumer.filter_subject.strip_prefix("$MQTT.out.pubrel.") == Some(hash)
+                && consumer.deliver_subject.strip_prefix("$MQTT.deliver.pubrel.") == Some(hash)
+        });
+    }
 }
 
 /// The settings of a consumer.
