@@ -162,7 +162,7 @@ fn check(subject: &str, side: Side) -> Result<(), String> {
     if is_valid_filter(subject.as_bytes()) {
         return Ok(());
     }
-    let words: Vec<&str> = subject.split_whitespace().collect();
+    let words: Vec<&str> = subject.split_ascii_whitespace().collect();
     match words.as_slice() {
         [subject, queue] if side.takes_queue() => {
             if !is_valid_filter(subject.as_bytes()) {

@@ -473,7 +473,7 @@ impl Engine {
         let account = routed.account.and_then(|name| self.options.accounts.find(name));
         let Some(account) = account else { return };
         let Some((subject, reply)) = routed.subjects() else { return };
-        if !subject::is_valid_literal(subject) || stays_in_cluster(account, subject) {
+        if !subject.is_literal() || stays_in_cluster(account, subject) {
             return;
         }
         let message = Message {

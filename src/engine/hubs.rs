@@ -27,7 +27,7 @@ use crate::proto::leaf_handshake::LeafConnect;
 use crate::proto::route::{RouteOp, Step, next_of_leaf};
 use crate::proto::route_info::{MESSAGE_TRACES, SubjectRules};
 use crate::session::{Client, Door, Introduction, Leaf, Phase};
-use crate::subject::Name;
+use crate::subject::{self, Name};
 use crate::transport::tls::{Tls, TlsConnector};
 use crate::transport::websocket::upgrade::{Key, Wishes};
 use crate::transport::{Compression, Transport};
@@ -244,6 +244,10 @@ impl Engine {
     pub(super) fn on_hub_info(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
         let Some(link) = self.hubs.at(slot) else { return Ok(()) };
         let Some(mut info) = HubInfo::parse(json) else { return Err(not_understood()) };
+        if ![&info.import, &info.export].into_iter().all(are_valid) {
+            self.log_error(slot, "Invalid subject in the permissions of the hub's INFO");
+            return Err(not_understood());
+        }
         let is_for_leafs = info.is_for_leafs();
         let urls = if link.hub.websocket.is_some() {
             std::mem::take(&mut info.ws_connect_urls)
@@ -428,4 +432,12 @@ fn permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissions>> {
         responses: None,
     };
     (rules != Rules::default()).then(|| Arc::new(Permissions::new(rules)))
+}
+
+/// Whether the subjects and queue groups of a hub's permissions are valid.
+fn are_valid(rules: &SubjectRules) -> bool {
+    let entries = rules.allow.iter().chain(&rules.deny);
+    entries
+        .flat_map(|entry| entry.split_ascii_whitespace())
+        .all(|word| subject::is_valid_filter(word.as_bytes()))
 }

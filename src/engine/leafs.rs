@@ -26,7 +26,7 @@ use crate::router::{
     Message, Origin, SESSIONS, is_of_sessions, is_of_streams, subjects_of_streams,
 };
 use crate::session::{Leaf, Phase};
-use crate::subject::{self, Name, SharedName};
+use crate::subject::{Name, SharedName};
 use crate::transport::{Compression, Mode};
 use crate::work;
 
@@ -337,7 +337,7 @@ impl Engine {
         };
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
         let account = client.account;
-        if !subject::is_valid_literal(subject) {
+        if !subject.is_literal() {
             return Ok(());
         }
         let policy = if self.hubs.has(slot) { Policy::HUB } else { Policy::LEAF };

@@ -195,12 +195,12 @@ impl StreamConfig {
         if self.name.contains(['/', '\\']) {
             return Err(STREAM_PATH);
         }
-        if !is_name(&self.name) {
+        if !has_name_syntax(&self.name) {
             return Err(ApiError::config(
                 "stream name is required and can not contain '.', '*', '>', '\\', '/'",
             ));
         }
-        if self.name.len() > 255 {
+        if self.name.len() > NAME_MAX {
             return Err(ApiError::config("stream name is too long, maximum allowed is 255"));
         }
         if self.description.len() > 4096 {
@@ -419,7 +419,16 @@ pub(super) fn metadata_len(metadata: &BTreeMap<String, String>) -> usize {
 
 /// Whether a stream or consumer may be called that.
 pub(super) fn is_name(name: &str) -> bool {
-    !name.is_empty() && !name.contains(['.', '*', '>', '/', '\\', ' ', '\t', '\r', '\n', '\x0c'])
+    has_name_syntax(name) && name.len() <= NAME_MAX
+}
+
+/// The longest name of a stream or consumer, in bytes.
+pub(super) const NAME_MAX: usize = 255;
+
+/// Like [`is_name`], whatever the length: that has error codes of its own.
+pub(super) fn has_name_syntax(name: &str) -> bool {
+    let is_invalid = |c: char| c.is_ascii_control() || " .*>/\\".contains(c);
+    !name.is_empty() && !name.contains(is_invalid)
 }
 
 pub(super) fn pedantic_error(text: &str) -> ApiError {

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::config::{
-    Retention, StreamConfig, is_name, metadata_len, pedantic_error, require_level, strip_metadata,
-    unlimited,
+    NAME_MAX, Retention, StreamConfig, has_name_syntax, metadata_len, pedantic_error,
+    require_level, strip_metadata, unlimited,
 };
 use super::error::{
     ACK_WAIT_NEGATIVE, ApiError, BACKOFF_LONG, BACKOFF_NEGATIVE, CONSUMER_PATH, CONSUMER_REPLICAS,
@@ -20,7 +20,7 @@ use super::error::{
 };
 use super::filters::{OverlapIndex, check_scans};
 use super::json::{LIST_MAX, Stamp, check_len, is_default};
-use crate::subject;
+use crate::subject::{self, Name};
 
 /// With which message a consumer begins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -210,12 +210,12 @@ impl ConsumerConfig {
             if name.contains(['/', '\\']) {
                 return Err(CONSUMER_PATH);
             }
-            if !is_name(name) {
+            if !has_name_syntax(name) {
                 return Err(ApiError::config(
                     "consumer name can not contain '.', '*', '>', '\\', '/'",
                 ));
             }
-            if name.len() > 255 {
+            if name.len() > NAME_MAX {
                 let text = "consumer name is too long, maximum allowed is 255";
                 return Err(ApiError::new(400, 10102, text));
             }
@@ -291,6 +291,10 @@ impl ConsumerConfig {
             Err(DELIVER_WILDCARD)
         } else if !subject::is_valid_literal(deliver) {
             Err(DELIVER_INVALID)
+        } else if !self.deliver_group.is_empty()
+            && let Err(error) = Name::parse(self.deliver_group.as_bytes())
+        {
+            Err(ApiError::new(400, 10003, format!("consumer deliver group {error}")))
         } else if stream.subjects.iter().any(is_captured) {
             Err(DELIVER_CYCLE)
         } else if self.max_waiting != 0 {

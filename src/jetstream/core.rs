@@ -22,6 +22,7 @@ use crate::fields::Fields;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Journal, Position, RecordKind};
 use crate::permissions::Principal;
+use crate::proto::encode::single_line;
 use crate::report::Step;
 use crate::router::{InterestKey, Message, Origin};
 use crate::subject::{Name, Subject};
@@ -373,7 +374,10 @@ impl Core {
         headers: &str,
     ) -> Sent {
         self.scratch.clear();
-        for part in ["NATS/1.0 ", status, "\r\n", headers, "\r\n"] {
+        self.scratch.extend_from_slice(b"NATS/1.0 ");
+        // The description of an error may quote the request.
+        single_line(&mut self.scratch, status.as_bytes());
+        for part in ["\r\n", headers, "\r\n"] {
             self.scratch.extend_from_slice(part.as_bytes());
         }
         let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);

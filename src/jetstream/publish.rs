@@ -20,6 +20,7 @@ use super::sources::{SourceProgress, read_header};
 use super::stream::{NEVER, Stream};
 use crate::journal::{Place, Position, Refusal};
 use crate::permissions::Principal;
+use crate::proto::encode::single_line;
 use crate::router::Delivered;
 use crate::subject::{self, Subject, SubjectBuf, SubjectError};
 
@@ -590,10 +591,11 @@ pub(super) fn extend_headers(
     u32::try_from(out.len() - from).unwrap_or(u32::MAX)
 }
 
-pub(super) fn line(out: &mut Vec<u8>, name: &str, value: &str) {
-    for part in [name, ": ", value, "\r\n"] {
-        out.extend_from_slice(part.as_bytes());
-    }
+pub(super) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    single_line(out, value.as_ref());
+    out.extend_from_slice(b"\r\n");
 }
 
 /// Writes where a message lies, and since when.
@@ -603,9 +605,7 @@ pub(super) fn origin_lines(
     (subject, seq, time): (&[u8], u64, u64),
 ) {
     line(out, "Nats-Stream", stream);
-    out.extend_from_slice(b"Nats-Subject: ");
-    out.extend_from_slice(subject);
-    out.extend_from_slice(b"\r\n");
+    line(out, "Nats-Subject", subject);
     line(out, "Nats-Sequence", &seq.to_string());
     line(out, "Nats-Time-Stamp", &Stamp(time).to_string());
 }

@@ -28,7 +28,7 @@ use super::unpack::Unpacker;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Place, Position};
 use crate::router::Delivered;
-use crate::subject;
+use crate::subject::Subject;
 
 /// A stream on its way back.
 pub(super) struct Restore {
@@ -352,7 +352,9 @@ impl Stream {
     fn put_back(&mut self, core: &mut Core, message: StoredMessage) -> Result<(), ApiError> {
         let StoredMessage { seq, time, subject, header_len, body } = message;
         // Publishers may name many subjects by a wildcard, which is stored like any other.
-        if seq <= self.messages.last_seq || !subject::is_valid_filter(&subject) {
+        Subject::parse(&subject)
+            .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
+        if seq <= self.messages.last_seq {
             return Err(failed(format!("message sequence {seq} out of order")));
         }
         let wishes = Wishes::of(&body[..header_len as usize]);

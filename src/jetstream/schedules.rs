@@ -322,15 +322,13 @@ impl Stream {
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
         let header_len = extend_headers(&mut body, &without_wishes(block), |lines| {
-            let text = |bytes| String::from_utf8_lossy(bytes);
-            // A start looks for the schedule by this name, which may be any bytes.
-            lines.extend_from_slice(&[b"Nats-Scheduler: ", name, b"\r\n"].concat());
+            line(lines, "Nats-Scheduler", name);
             let next = next.map_or_else(|| "purge".to_owned(), |next| Stamp(next).to_string());
             line(lines, "Nats-Schedule-Next", &next);
             let own = [("Nats-TTL", wishes.schedule_ttl), ("Nats-Rollup", wishes.schedule_rollup)];
             for (header, value) in own {
                 if let Some(value) = value.filter(|value| !value.is_empty()) {
-                    line(lines, header, &text(value));
+                    line(lines, header, value);
                 }
             }
         });

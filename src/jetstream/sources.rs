@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use super::config::{StreamConfig, SubjectTransform, is_name, pedantic_error};
+use super::config::{NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error};
 use super::error::{
     ApiError, MIRROR_ATOMIC, MIRROR_BATCHED, MIRROR_CONSUMER, MIRROR_COUNTERS, MIRROR_FILTERS,
     MIRROR_FILTERS_OVERLAP, MIRROR_FIRST_SEQ, MIRROR_MESSAGE_SIZE, MIRROR_NAME, MIRROR_SCHEDULES,
@@ -15,8 +15,8 @@ use super::error::{
 use super::filters::{Budget, check_scans};
 use super::json::{Stamp, is_default};
 use crate::journal::{Position, Span};
-use crate::subject;
 use crate::subject::transform::Transform;
+use crate::subject::{self, Filter, Subject};
 
 /// Another stream whose messages come here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -76,6 +76,19 @@ const TRANSFORMS_MAX: usize = 100;
 const API: &str = "$JS.API";
 
 impl Source {
+    /// Checks the longest subjects that requests to the origin compose of the prefixes and filter.
+    fn check_composed(&self) -> Result<(), ApiError> {
+        let External { api, deliver } = self.external.clone().unwrap_or_default();
+        let (name, filter) = ("n".repeat(NAME_MAX), self.filters().pop().unwrap_or_default());
+        let request = format!("{api}.{API}.CONSUMER.CREATE.{name}.{name}.{filter}");
+        for subject in [request, format!("{deliver}.S.{name}")] {
+            Subject::parse(subject.as_bytes()).map_err(|error| {
+                ApiError::config(format!("subject of the source's consumer {error}"))
+            })?;
+        }
+        Ok(())
+    }
+
     /// The name, the filters and the destinations, which tell a source from others of its stream. Stored messages
     /// name them.
     pub(super) fn key(&self) -> String {
@@ -118,6 +131,11 @@ impl Source {
         what: &str,
         overlap: ApiError,
     ) -> Result<(), ApiError> {
+        if !self.filter_subject.is_empty()
+            && let Err(error) = Filter::parse(self.filter_subject.as_bytes())
+        {
+            return Err(ApiError::new(400, codes.0, format!("{what} filter subject {error}")));
+        }
         let rules = &self.subject_transforms;
         if rules.len() > TRANSFORMS_MAX {
             let text = format!("a {what} can have {TRANSFORMS_MAX} subject transforms at most");
@@ -177,6 +195,7 @@ impl StreamConfig {
             }
         }
         self.check_prefixes(find)?;
+        self.origins().try_for_each(Source::check_composed)?;
         if self.is_in_circle(find)? {
             return Err(ApiError::config("detected cycle"));
         }
@@ -206,11 +225,11 @@ impl StreamConfig {
             return Err(ApiError::config("subject delete markers forbidden on mirrors"));
         }
         mirror.check_rules((10151, 10154), "mirror", MIRROR_FILTERS_OVERLAP)?;
-        if mirror.external.is_some() {
-            return Ok(());
-        }
         if !is_name(&mirror.name) {
             return Err(MIRROR_NAME);
+        }
+        if mirror.external.is_some() {
+            return Ok(());
         }
         let Some(origin) = find(&mirror.name) else { return Ok(()) };
         if self.takes_less(origin) {

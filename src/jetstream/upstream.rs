@@ -11,6 +11,7 @@ use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy};
 use super::core::{Core, Due, Outside, subscribe};
 use super::error::ApiError;
 use super::json::{self, Stamp, is_default};
+use super::publish::line;
 use super::sources::{External, Source};
 use crate::account::{Account, Accounts};
 use crate::ids::{AccountId, SubscriptionId};
@@ -322,8 +323,7 @@ impl Upstream {
             let level = format!("NATS/1.0\r\nNats-Required-Api-Level: {}\r\n", self.level);
             body.extend_from_slice(level.as_bytes());
             if self.level == 5 {
-                let line = format!("Nats-Stream-Identity: {}\r\n", self.identity);
-                body.extend_from_slice(line.as_bytes());
+                line(body, "Nats-Stream-Identity", &*self.identity);
             }
             body.extend_from_slice(b"\r\n");
         }

@@ -1,9 +1,11 @@
 //! A list of subjects with wildcards, as a tree of their tokens: a search visits each node once at most,
 //! however many entries there are.
-
-use std::collections::BTreeMap;
+//!
+//! Searching and dropping the tree are recursive. Its depth is bounded by that of a [`Subject`].
 
 use memchr::memchr;
+
+use crate::subject::Subject;
 
 /// The entries of one list.
 #[derive(Clone, Debug, Default)]
@@ -13,7 +15,8 @@ pub(super) struct Filters {
 
 #[derive(Clone, Debug, Default)]
 struct Node {
-    literals: BTreeMap<Box<[u8]>, Self>,
+    /// Sorted by token. Most nodes have one child, for which a map would allocate a kilobyte.
+    literals: Vec<(Box<[u8]>, Self)>,
     /// Behind `*`.
     any: Option<Box<Self>>,
     /// Entries that end here.
@@ -52,10 +55,12 @@ impl Filters {
     /// Entries are a subject, or a subject and a queue group.
     pub(super) fn new(entries: &[String]) -> Self {
         let mut filters = Self::default();
-        for entry in entries {
-            let mut words = entry.split_whitespace();
-            let subject = words.next().unwrap_or_default();
-            filters.root.add(subject.as_bytes(), words.next().map(str::as_bytes));
+        // In token order, so that each new child is appended.
+        let mut entries: Vec<_> = entries.iter().filter_map(|entry| parse(entry)).collect();
+        let is_dot = |byte: &u8| *byte == b'.';
+        entries.sort_by(|(one, _), (other, _)| one.split(is_dot).cmp(other.split(is_dot)));
+        for (subject, queue) in entries {
+            filters.root.add(subject, queue);
         }
         filters
     }
@@ -82,17 +87,38 @@ impl Filters {
     }
 }
 
+/// Splits an entry into subject and queue group; `None` if no message can have such a subject.
+fn parse(entry: &str) -> Option<(&Subject, Option<&[u8]>)> {
+    let mut words = entry.split_ascii_whitespace().map(str::as_bytes);
+    Some((Subject::new(words.next()?).ok()?, words.next()))
+}
+
 impl Node {
-    fn add(&mut self, subject: &[u8], queue: Option<&[u8]>) {
+    fn position(&self, token: &[u8]) -> Result<usize, usize> {
+        self.literals.binary_search_by(|(literal, _)| (**literal).cmp(token))
+    }
+
+    fn child(&mut self, token: &[u8]) -> &mut Self {
+        let index = self.position(token).unwrap_or_else(|index| {
+            if self.literals.is_empty() {
+                self.literals.reserve_exact(1);
+            }
+            self.literals.insert(index, (token.into(), Self::default()));
+            index
+        });
+        &mut self.literals[index].1
+    }
+
+    fn add(&mut self, subject: &Subject, queue: Option<&[u8]>) {
         let mut node = self;
-        let mut left = Some(subject);
+        let mut left = Some(subject.as_bytes());
         while let Some(subject) = left {
             let (token, behind) = split(subject);
             left = behind;
             node = match token {
                 b">" if left.is_none() => return node.rest.add(queue),
                 b"*" => node.any.get_or_insert_default(),
-                _literal => node.literals.entry(token.into()).or_default(),
+                _literal => node.child(token),
             };
         }
         node.ends.add(queue);
@@ -106,8 +132,8 @@ impl Node {
         if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
             any.find(behind, search, found);
         }
-        if let Some(node) = self.literals.get(token) {
-            node.find(behind, search, found);
+        if let Ok(index) = self.position(token) {
+            self.literals[index].1.find(behind, search, found);
         }
     }
 }
@@ -138,17 +164,14 @@ fn split(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
 
 /// Whether a filter matches everything that another one matches. Unlike [`covers`](crate::subject::covers) of
 /// subjects it holds for all names of queue groups: in theirs a `>` before the end is a token like others.
-pub(super) fn covers(filter: &[u8], other: &[u8]) -> bool {
-    let (token, rest) = split(filter);
-    let (theirs, their_rest) = split(other);
-    match (token, rest) {
-        (b">", None) => true,
-        (b"*", _) if theirs == b">" && their_rest.is_none() => false,
-        _ if token != b"*" && token != theirs => false,
-        _ => match (rest, their_rest) {
-            (Some(rest), Some(their_rest)) => covers(rest, their_rest),
-            (None, None) => true,
-            (Some(_), None) | (None, Some(_)) => false,
-        },
+pub(super) fn covers(mut filter: &[u8], mut other: &[u8]) -> bool {
+    loop {
+        match (split(filter), split(other)) {
+            ((b">", None), _) => return true,
+            ((b"*", _), (b">", None)) => return false,
+            ((token, _), (theirs, _)) if token != b"*" && token != theirs => return false,
+            ((_, Some(rest)), (_, Some(their_rest))) => (filter, other) = (rest, their_rest),
+            ((_, rest), (_, their_rest)) => return rest.is_none() && their_rest.is_none(),
+        }
     }
 }

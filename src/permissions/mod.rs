@@ -164,7 +164,8 @@ impl Permissions {
 
     /// Whether a subscription can bring messages that have to be withheld.
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
-        let subject = |entry: &str| entry.split_whitespace().next().unwrap_or_default().to_owned();
+        let subject =
+            |entry: &str| entry.split_ascii_whitespace().next().unwrap_or_default().to_owned();
         self.rules
             .subscribe
             .deny

@@ -91,9 +91,14 @@ pub fn error(out: &mut Vec<u8>, text: ErrorText) {
 
 /// Appends `-ERR 'text'` and a line end, with a text that names something.
 pub fn error_text(out: &mut Vec<u8>, text: &str) {
-    for part in ["-ERR '", text, "'\r\n"] {
-        out.extend_from_slice(part.as_bytes());
-    }
+    out.extend_from_slice(b"-ERR '");
+    single_line(out, text.as_bytes());
+    out.extend_from_slice(b"'\r\n");
+}
+
+/// Appends free text, such as a header value, with each CR and LF replaced by a space.
+pub fn single_line(out: &mut Vec<u8>, text: &[u8]) {
+    out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
 }
 
 /// An operation that a client was not permitted to carry out. The connection stays.

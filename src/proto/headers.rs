@@ -10,6 +10,8 @@
 
 const VERSION_LINE: &[u8] = b"NATS/1.0";
 
+use super::encode::single_line;
+
 /// The value of the first header called `key`, without the white space around it.
 ///
 /// Keys are told apart by case, as peers do.
@@ -118,7 +120,7 @@ fn rewrite_message(
 /// Writes a well-formed block, which every parser reads the same way.
 fn rewrite(out: &mut Vec<u8>, block: &[u8], name: &str, mut value: Option<&[u8]>) {
     let mut write_line = |parts: &[&[u8]]| {
-        parts.iter().for_each(|part| out.extend_from_slice(part));
+        parts.iter().for_each(|part| single_line(out, part));
         out.extend_from_slice(b"\r\n");
     };
     let version = all_lines(block).next().filter(|line| line.starts_with(VERSION_LINE));

@@ -339,7 +339,10 @@ fn connect(mut rest: Rest<'_>) -> Result<Connect<'_>, Refusal> {
     let client_id = rest.text()?;
     // It is a part of subjects.
     let is_odd = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
-    if (client_id.is_empty() && !is_clean) || client_id.contains(is_odd) {
+    if (client_id.is_empty() && !is_clean)
+        || client_id.contains(is_odd)
+        || client_id.len() > topic::BOUNDS.bytes
+    {
         return Err(Refusal::ClientId);
     }
     let mut will = None;

@@ -266,6 +266,12 @@ impl Subject {
         Ok((Self::new(subject)?, reply.map(Self::new).transpose()?))
     }
 
+    /// Whether it has neither wildcards nor empty tokens.
+    #[must_use]
+    pub fn is_literal(&self) -> bool {
+        Filter::new(self).is_ok() && !super::has_wildcard(self)
+    }
+
     /// The subject and reply that a client sees; see [`delivered_as`](super::delivered_as).
     #[inline]
     #[must_use]

@@ -4,3 +4,5 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod accounts;
+mod hostile_tenant;
+mod subjects;

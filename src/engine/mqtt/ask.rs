@@ -14,6 +14,7 @@ use crate::account::imports::Answers;
 use crate::ids::{AccountId, ConnSlot};
 use crate::permissions::Principal;
 use crate::permissions::namespace::Namespace;
+use crate::proto::encode::single_line;
 use crate::proto::route::node_hash;
 use crate::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 use crate::session::Mqtt;
@@ -342,9 +343,10 @@ pub(super) fn write_message(
     body.extend_from_slice(b"NATS/1.0\r\n");
     for (name, value) in headers {
         // As nats-server writes them.
-        for part in [name, ":", value, "\r\n"] {
-            body.extend_from_slice(part.as_bytes());
+        for part in [name, ":", value] {
+            single_line(body, part.as_bytes());
         }
+        body.extend_from_slice(b"\r\n");
     }
     body.extend_from_slice(b"\r\n");
     let header_len = u32::try_from(body.len()).ok();

@@ -5,6 +5,12 @@
 
 use std::fmt;
 
+use crate::subject::Bounds;
+
+/// Half of what a subject may have, which leaves room for the prefixes of the MQTT streams.
+pub const BOUNDS: Bounds =
+    Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 2 };
+
 /// Why a topic cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
@@ -16,11 +22,14 @@ pub enum Refusal {
     Wildcard,
     /// `#` is not the last level, or a wildcard is not a level of its own.
     Filter,
+    /// It exceeds [`BOUNDS`].
+    TooLong,
 }
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
+            Self::TooLong => "topic is too long or has too many levels",
             Self::Empty => "topic cannot be empty",
             Self::Character => "character not supported for MQTT topics",
             Self::Wildcard => "wildcards not allowed in publish's topic",
@@ -43,6 +52,11 @@ pub fn check(topic: &str) -> Result<(), Refusal> {
 fn check_levels(topic: &str) -> Result<(), Refusal> {
     if topic.is_empty() {
         return Err(Refusal::Empty);
+    }
+    // A dot takes two bytes in the subject.
+    let len = topic.len() + topic.matches('.').count();
+    if len > BOUNDS.bytes || topic.split('/').count() > BOUNDS.tokens {
+        return Err(Refusal::TooLong);
     }
     let is_odd = |c: char| c == ' ' || c.is_control();
     let is_wildcard = |level: &str| level == "*" || level == ">";

@@ -87,7 +87,7 @@ fn bad_names(kind: Kind) -> Vec<String> {
             .iter()
             .map(|field| format!("CONNECT {{\"verbose\":false,\"{field}\":\"x{LINES}\"}}"))
             .collect();
-    // A lone CR ends no line, but parts names between servers. The real one sends it on, and loses the route.
+    // A lone CR ends no line, but separates words on a route.
     let lines = ["PUB a\rb 2\nhi", "PUB a r\rs 2\nhi", "SUB a\rb 1", "SUB a q\rr 1", "UNSUB 1\r2"];
     all.extend(lines.iter().filter(|_| kind != Kind::NatsServer).map(|line| (*line).to_owned()));
     let mut ask = |subject: &str, json: String| {
