@@ -1,5 +1,7 @@
 //! The common part of the targets: a stream cut anywhere gives the same operations.
 
+pub mod jetstream;
+
 use std::fmt::Debug;
 
 /// The result of parsing the beginning of some bytes.

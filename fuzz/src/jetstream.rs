@@ -1,0 +1,234 @@
+//! A standalone JetStream on a simulated disk and clock, with two tenant accounts.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::sim::{SimOptions, SimRing, SimWorld};
+use ring::{Completion, Outcome, Ring};
+use ringmesh::account::Accounts;
+use ringmesh::ids::{AccountId, SubscriptionId};
+use ringmesh::jetstream::{ConsumerLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent};
+use ringmesh::journal::{JournalOptions, recover};
+use ringmesh::report::Step;
+use ringmesh::router::{Delivered, InterestKey, Message};
+use ringmesh::subject;
+
+/// Turns after each input. Streams that feed each other may never become idle.
+const TURNS_MAX: usize = 32;
+/// Queued messages beyond which JetStream's own are dropped.
+const QUEUE_MAX: usize = 256;
+
+/// Stands in for the router. Clients subscribe to `in.>` and to all advisories.
+#[derive(Default)]
+struct Bus {
+    subscriptions: BTreeMap<usize, Subscription>,
+    next_id: usize,
+    generation: u64,
+    queue: VecDeque<Delivered>,
+    received: Vec<Delivered>,
+}
+
+struct Subscription {
+    account: AccountId,
+    filter: Vec<u8>,
+    id: u32,
+}
+
+impl Bus {
+    fn subscribers(&self, account: AccountId, subject: &[u8]) -> Vec<u32> {
+        let all = self.subscriptions.values().filter(|it| it.account == account);
+        all.filter(|it| subject::matches(&it.filter, subject)).map(|it| it.id).collect()
+    }
+
+    /// Returns whether JetStream subscribes to the message.
+    fn enqueue(&mut self, message: &Delivered) -> bool {
+        let ids = self.subscribers(message.account, &message.subject);
+        self.queue.extend(ids.iter().map(|id| Delivered { subscription: *id, ..message.clone() }));
+        
+        !ids.is_empty()
+    }
+}
+
+fn has_client(subject: &[u8]) -> bool {
+    subject.starts_with(b"in.") || subject.starts_with(b"$JS.EVENT.")
+}
+
+impl Outside for Bus {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+        self.next_id += 1;
+        self.generation += 1;
+        let subscription = Subscription { account: key.account, filter: key.subject.to_vec(), id };
+        self.subscriptions.insert(self.next_id, subscription);
+        SubscriptionId::at(self.next_id)
+    }
+
+    fn unsubscribe(&mut self, id: SubscriptionId) {
+        self.generation += 1;
+        assert!(self.subscriptions.remove(&id.index()).is_some(), "unsubscribed twice");
+    }
+
+    fn is_wanted(&mut self, key: InterestKey<'_>) -> bool {
+        has_client(key.subject) || !self.subscribers(key.account, key.subject).is_empty()
+    }
+
+    fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
+        has_client(subject)
+    }
+
+    fn generation(&self, _: AccountId) -> u64 {
+        self.generation
+    }
+
+    fn publish(&mut self, message: &Message<'_>) -> Sent {
+        let header_len = message.header_len.unwrap_or(0);
+        assert!(message.body[header_len as usize..].ends_with(b"\r\n"), "malformed body");
+        let message = Delivered {
+            subscription: 0,
+            account: message.account,
+            subject: message.subject.to_vec().into(),
+            reply: message.reply.map(|reply| reply.to_vec().into()),
+            header_len,
+            body: message.body.into(),
+            requester: None,
+            traced: None,
+        };
+        let is_queued = self.queue.len() < QUEUE_MAX && self.enqueue(&message);
+        let is_taken = is_queued || has_client(&message.subject);
+        if message.subject.starts_with(b"in.") {
+            self.received.push(message);
+        }
+        if is_taken { Sent::Taken } else { Sent::Nobody }
+    }
+
+    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+}
+
+/// A message from a client.
+#[derive(Clone, Copy, Default)]
+pub struct Publish<'a> {
+    /// Messages with an invalid subject or reply are dropped, as by the protocol parser.
+    pub subject: &'a [u8],
+    /// Responses are received only under `in.`.
+    pub reply: Option<&'a [u8]>,
+    /// The whole header block; empty for none.
+    pub headers: &'a [u8],
+    /// Without the trailing CR LF.
+    pub payload: &'a [u8],
+}
+
+/// Drives JetStream as a shard does.
+pub struct Harness {
+    /// The two accounts.
+    pub tenants: [AccountId; 2],
+    world: SimWorld,
+    ring: SimRing,
+    jetstream: JetStream,
+    bus: Bus,
+}
+
+impl Default for Harness {
+    fn default() -> Self {
+        Self::start(SimWorld::with(SimOptions::default()))
+    }
+}
+
+impl Harness {
+    fn start(world: SimWorld) -> Self {
+        let mut accounts = Accounts::default();
+        let tenants = ["A", "B"].map(|name| accounts.add(name, true));
+        let accounts = Arc::new(accounts);
+        let options = JetStreamOptions {
+            max_memory: 16 << 20,
+            max_storage: 16 << 20,
+            store_dir: "store".into(),
+            domain: "hub".into(),
+            is_clustered: false,
+            consumer_limits: ConsumerLimits::default(),
+            is_grouped: false,
+            server_name: "fuzz".into(),
+            encryption: None,
+        };
+        let mut ring = world.ring_at([10, 0, 0, 1].into());
+        let seed = ring.random_seed();
+        let mut recovery = Recovery::new(options.into(), Arc::clone(&accounts), seed, ring.now());
+        let mut options = JournalOptions::new("journal".into(), seed);
+        options.segment_bytes = 256 << 10;
+        let (journal, _) = recover(&ring.disk(), &options, &mut recovery).expect("recovery");
+        let (mut jetstream, mut bus) = (recovery.finish(journal), Bus::default());
+        jetstream.set_accounts(&accounts, &mut bus);
+        jetstream.serve(true, &mut bus);
+        Self { tenants, world, ring, jetstream, bus }
+    }
+
+    /// Crashes the server and recovers from its disk.
+    #[must_use]
+    pub fn restart(mut self) -> Self {
+        self.ring.kill();
+        Self::start(self.world)
+    }
+
+    /// Publishes a message. Returns what clients receive under `in.` until JetStream is idle.
+    pub fn publish(&mut self, account: AccountId, message: Publish<'_>) -> Vec<Delivered> {
+        let Publish { subject, reply, headers, payload } = message;
+        if subject::is_valid_filter(subject) && reply.is_none_or(subject::is_valid_filter) {
+            self.bus.enqueue(&Delivered {
+                subscription: 0,
+                account,
+                subject: subject.into(),
+                reply: reply.map(Into::into),
+                header_len: u32::try_from(headers.len()).expect("inputs are short"),
+                body: [headers, payload, b"\r\n"].concat().into(),
+                requester: None,
+                traced: None,
+            });
+        }
+        self.advance(Duration::ZERO)
+    }
+
+    /// Publishes a request. Returns the payload of the first response.
+    pub fn request(&mut self, account: AccountId, subject: &[u8], payload: &[u8]) -> Option<String> {
+        const INBOX: &[u8] = b"in.request";
+        let request = Publish { subject, reply: Some(INBOX), headers: &[], payload };
+        let mut received = self.publish(account, request).into_iter();
+        let response = received.find(|it| it.account == account && *it.subject == *INBOX)?;
+        let payload = &response.body[response.header_len as usize..response.body.len() - 2];
+        Some(String::from_utf8_lossy(payload).into_owned())
+    }
+
+    /// Advances the clock. Returns what clients receive, like [`Self::publish`].
+    pub fn advance(&mut self, duration: Duration) -> Vec<Delivered> {
+        self.world.advance(duration);
+        for _ in 0..TURNS_MAX {
+            if self.turn() {
+                break;
+            }
+            self.world.advance(Duration::from_millis(1));
+        }
+        std::mem::take(&mut self.bus.received)
+    }
+
+    /// Returns whether JetStream is idle.
+    fn turn(&mut self) -> bool {
+        let Self { ring, jetstream, bus, .. } = self;
+        jetstream.begin_turn(ring.now());
+        for message in std::mem::take(&mut bus.queue) {
+            jetstream.handle(message, bus);
+            jetstream.take_visits();
+        }
+        jetstream.end_turn(bus);
+        let (mut ops, mut completions) = (Vec::new(), Vec::new());
+        jetstream.take_ops(ring.now(), &mut ops);
+        let is_idle = ops.is_empty() && jetstream.is_durable() && jetstream.is_at_rest();
+        for (token, op) in ops {
+            ring.push(token, op);
+        }
+        ring.turn(Duration::ZERO, &mut completions).expect("the simulated ring");
+        let is_idle = is_idle && completions.is_empty() && bus.queue.is_empty();
+        for Completion { token, outcome } in completions {
+            let Outcome::File(outcome) = outcome else { panic!("{outcome:?}") };
+            jetstream.complete(token, outcome);
+        }
+        is_idle
+    }
+}
