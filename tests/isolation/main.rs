@@ -5,4 +5,5 @@
 
 mod accounts;
 mod hostile_tenant;
+mod jetstream_api;
 mod subjects;

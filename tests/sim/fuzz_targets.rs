@@ -13,6 +13,8 @@ use support::OnPanic;
 
 /// How often each target runs.
 const RUNS: u64 = 20_000;
+/// The same for the `jetstream_*` targets, which start a server for every input.
+const JETSTREAM_RUNS: u64 = 500;
 const RANDOM_BYTES_MAX: usize = 300;
 
 /// A test for each target, which stands in the file of its name.
@@ -46,6 +48,7 @@ targets! {
     client_parser: "../../fuzz/fuzz_targets/client_parser.rs";
     config: "../../fuzz/fuzz_targets/config.rs";
     headers: "../../fuzz/fuzz_targets/headers.rs";
+    jetstream_request: "../../fuzz/fuzz_targets/jetstream_request.rs";
     mqtt_parser: "../../fuzz/fuzz_targets/mqtt_parser.rs";
     route_parser: "../../fuzz/fuzz_targets/route_parser.rs";
     s2_stream: "../../fuzz/fuzz_targets/s2_stream.rs";
@@ -81,7 +84,8 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     for seed in &seeds {
         target(seed);
     }
-    for run in 0..RUNS {
+    let runs = if name.starts_with("jetstream_") { JETSTREAM_RUNS } else { RUNS };
+    for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);
         let seed = random.choice(&seeds).filter(|_| run % 4 > 0).cloned();
         let mut input = seed.unwrap_or_else(|| {

@@ -1,0 +1,227 @@
+//! The JetStream API: exact subjects, administrative calls, request bounds and restrictions.
+
+use serde_json::{Value, json};
+use support::{Broker, Client, Cluster, credentials, eventually, new_inbox};
+
+const ACCOUNTS: &str = r#"
+    accounts {
+        A {
+            jetstream: enabled
+            users: [{ user: a, password: p }]
+            imports: [{ service: { account: SYS, subject: "$JS.API.>" }, to: "admin.>" }]
+        }
+        SYS { users: [{ user: sys, password: p }], exports: [{ service: "$JS.API.>" }] }
+    }
+    system_account: SYS
+"#;
+
+/// A server with the stream `S` on `s.>`, extended by the fields of `config`.
+fn start(mut config: Value) -> (Broker, Client) {
+    let broker = Broker::new("jetstream { store_dir: {dir}, domain: hub }");
+    let mut client = broker.client();
+    config["name"] = json!("S");
+    config["subjects"] = json!(["s.>"]);
+    client.js_ok("STREAM.CREATE.S", config);
+    (broker, client)
+}
+
+fn numbered(pattern: &str, len: usize) -> Vec<String> {
+    (0..len).map(|number| pattern.replace('#', &number.to_string())).collect()
+}
+
+fn create_consumer(client: &mut Client, config: &Value) -> Value {
+    client.js("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": config}))
+}
+
+#[track_caller]
+fn assert_error(response: &Value, code: u16) {
+    assert_eq!(response["error"]["err_code"], code, "{:.300}", response.to_string());
+}
+
+/// Sends a request that JetStream must not answer. A publish to `S` then serves as a barrier.
+#[track_caller]
+fn assert_ignored(client: &mut Client, subject: &str, body: &str) {
+    let inbox = new_inbox();
+    client.subscribe(&inbox);
+    client.publish_with_reply(subject, &inbox, body);
+    assert!(client.request("s.barrier", "").json()["seq"].as_u64() > Some(0), "{subject}");
+    for response in client.take_all() {
+        assert!(response.is_no_responders(), "{subject}: {}", response.text());
+    }
+}
+
+#[test]
+fn requests_with_an_extra_token_are_not_executed() {
+    let (_broker, mut client) = start(json!({}));
+    client.request("s.a", "secret");
+    create_consumer(&mut client, &json!({"durable_name": "C"}));
+    for prefix in ["$JS.API", "$JS.hub.API"] {
+        for (call, body) in [
+            ("STREAM.MSG.GET.S", r#"{"seq":1}"#),
+            ("STREAM.MSG.DELETE.S", r#"{"seq":1}"#),
+            ("STREAM.NAMES", ""),
+            ("STREAM.PURGE.S", ""),
+            ("CONSUMER.DELETE.S.C", ""),
+            ("STREAM.DELETE.S", ""),
+        ] {
+            assert_ignored(&mut client, &format!("{prefix}.{call}.x"), body);
+        }
+    }
+    client.js_ok("STREAM.MSG.GET.S", r#"{"seq":1}"#);
+    client.js_ok("CONSUMER.INFO.S.C", "");
+}
+
+#[test]
+fn direct_get_by_domain_requires_allow_direct() {
+    let (_broker, mut client) = start(json!({}));
+    client.request("s.a", "secret");
+    assert_ignored(&mut client, "$JS.hub.API.DIRECT.GET.S", r#"{"seq":1}"#);
+    assert_ignored(&mut client, "$JS.hub.API.DIRECT.GET.S.s.a", "");
+    client.js_ok("STREAM.UPDATE.S", json!({"name": "S", "allow_direct": true}));
+    assert_eq!(client.request("$JS.hub.API.DIRECT.GET.S.s.a", "").text(), "secret");
+}
+
+#[test]
+fn a_durable_consumer_is_updated_only_under_its_own_subject() {
+    let (_broker, mut client) = start(json!({}));
+    create_consumer(&mut client, &json!({"durable_name": "C"}));
+    let request = json!({"stream_name": "S", "config": {"name": "C", "filter_subject": "s.x"}});
+    assert_error(&client.js("CONSUMER.CREATE.S", request), 10013);
+}
+
+#[test]
+fn only_the_system_account_administers_the_cluster() {
+    let cluster = Cluster::new(2, &format!("jetstream {{ store_dir: {{dir}} }}\n{ACCOUNTS}"));
+    let mut leader = None;
+    eventually("a leader", || {
+        leader = (0..2).find(|node| {
+            cluster.nodes[*node].monitor("/jsz")["meta_cluster"]["replicas"].is_array()
+        });
+        leader.is_some()
+    });
+    let [mut tenant, mut system] =
+        ["a", "sys"].map(|user| cluster.client_with(leader.unwrap(), &credentials(user, "p")));
+    let config = json!({"name": "S", "subjects": ["s.>"]}).to_string();
+    eventually("a stream", || {
+        tenant.request("$JS.API.STREAM.CREATE.S", &config).text().contains("did_create")
+    });
+    for (call, body, code) in [
+        ("SERVER.REMOVE", r#"{"peer":"unknown"}"#, 10044),
+        ("META.LEADER.STEPDOWN", r#"{"placement":{"preferred":"unknown"}}"#, 10005),
+    ] {
+        for prefix in ["$JS.API", "admin"] {
+            assert_ignored(&mut tenant, &format!("{prefix}.{call}"), body);
+        }
+        assert_error(&system.js(call, body), code);
+    }
+    let elsewhere = json!({"name": "T", "placement": {"cluster": "elsewhere"}});
+    assert_error(&tenant.js("STREAM.CREATE.T", elsewhere), 10005);
+}
+
+#[test]
+fn audit_advisories_do_not_disclose_stored_messages() {
+    let (_broker, mut client) = start(json!({}));
+    client.request("s.a", "secret");
+    let audit = client.subscribe("$JS.EVENT.ADVISORY.API");
+    client.js_ok("STREAM.MSG.GET.S", r#"{"seq":1}"#);
+    client.js_ok("INFO", "");
+    assert_eq!(client.message_of(audit).json()["subject"], "$JS.API.INFO");
+}
+
+#[test]
+fn lists_in_requests_are_bounded() {
+    let (_broker, mut client) = start(json!({"allow_direct": true}));
+    let stream = |len| json!({"name": "T", "subjects": numbered("t.#", len)});
+    assert_error(&client.js("STREAM.CREATE.T", stream(4097)), 10003);
+    client.js_ok("STREAM.CREATE.T", stream(4096));
+    assert_error(&client.js("STREAM.CREATE.U", json!({"name": "U", "subjects": ["t.77"]})), 10065);
+    for (config, code) in [
+        (json!({"filter_subjects": numbered("s.#", 4097)}), 10003),
+        (json!({"filter_subjects": numbered("s.*.#", 33)}), 10052),
+        (json!({"backoff": vec![1; 4097]}), 10003),
+        (json!({"priority_policy": "overflow", "priority_groups": numbered("g#", 65)}), 10003),
+    ] {
+        assert_error(&create_consumer(&mut client, &config), code);
+    }
+    for filters in [numbered(">", 4097), numbered("s.*.#", 33)] {
+        let request = json!({"multi_last": filters}).to_string();
+        assert_eq!(client.request("$JS.API.DIRECT.GET.S", &request).status(), Some(408));
+    }
+}
+
+#[test]
+fn deleted_details_of_a_huge_gap_are_capped() {
+    let (_broker, mut client) = start(json!({}));
+    client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": {"name": "S"}}));
+    for count in [1, 2] {
+        client.request("s.a", "");
+        eventually("the mirror", || client.js("STREAM.INFO.M", "")["state"]["messages"] == count);
+        client.js_ok("STREAM.PURGE.S", json!({"seq": 1_u64 << 61}));
+    }
+    let state = &client.js_ok("STREAM.INFO.M", json!({"deleted_details": true}))["state"];
+    assert_eq!(state["num_deleted"], (1_u64 << 61) - 2);
+    assert_eq!(state["deleted"], json!((2..100_002).collect::<Vec<_>>()));
+}
+
+#[test]
+fn pages_are_bounded_in_bytes() {
+    let (_broker, mut client) = start(json!({}));
+    // Each character takes six bytes in a response.
+    let metadata = json!({"key": "<".repeat(120_000)});
+    for name in numbered("L#", 7) {
+        client.js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "metadata": metadata}));
+    }
+    let page = client.js_ok("STREAM.LIST", "");
+    assert_eq!([&page["total"], &page["limit"]], [8, 6]);
+    assert_eq!(page["streams"].as_array().unwrap().len(), 6);
+    assert_eq!(
+        client.js_ok("STREAM.LIST", r#"{"offset":6}"#)["streams"][0]["config"]["name"],
+        "L6"
+    );
+}
+
+#[test]
+fn counters_have_a_bounded_length() {
+    let (_broker, mut client) = start(json!({"allow_msg_counter": true}));
+    let largest = "9".repeat(1024);
+    let mut add = |value: &str| {
+        client.request_with_headers("s.a", &[&format!("Nats-Incr: {value}")], "").json()
+    };
+    assert_eq!(add(&largest)["val"], largest);
+    assert_error(&add("1"), 10171);
+    assert_eq!(add("0")["val"], largest);
+}
+
+#[test]
+fn an_explicit_secure_erase_is_not_confirmed() {
+    let (_broker, mut client) = start(json!({}));
+    client.request("s.a", "secret");
+    assert_error(&client.js("STREAM.MSG.DELETE.S", r#"{"seq":1,"no_erase":false}"#), 10057);
+    client.js_ok("STREAM.MSG.DELETE.S", r#"{"seq":1}"#);
+}
+
+#[test]
+fn out_of_range_values_do_not_lift_a_restriction() {
+    let hour = 3_600_000_000_000_i64;
+    let (_broker, mut client) = start(json!({"consumer_limits": {"inactive_threshold": hour}}));
+    let info = create_consumer(&mut client, &json!({"inactive_threshold": -9 * hour}));
+    assert_eq!(info["config"]["inactive_threshold"], hour);
+    let pause = client.js_ok("CONSUMER.PAUSE.S.C", json!({"pause_until": "9000-01-01T00:00:00Z"}));
+    assert_eq!(pause["paused"], true);
+}
+
+#[test]
+fn a_sealed_stream_cannot_be_given_a_max_age() {
+    let (_broker, mut client) = start(json!({}));
+    let mut info = client.js_ok("STREAM.UPDATE.S", json!({"name": "S", "sealed": true}));
+    info["config"]["max_age"] = json!(3_600_000_000_000_i64);
+    assert_eq!(client.js_ok("STREAM.UPDATE.S", &info["config"])["config"]["max_age"], 0);
+}
+
+#[test]
+fn unsupported_restrictions_in_the_configuration_are_rejected() {
+    for (key, value) in [("unique_tag", "az"), ("max_outstanding_catchup", "1MB")] {
+        let config = format!("jetstream {{ store_dir: {{dir}}, {key}: {value} }}");
+        assert!(Broker::try_new(&config).is_err_and(|output| output.contains(key)), "{key}");
+    }
+}
