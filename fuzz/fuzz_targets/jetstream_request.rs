@@ -74,7 +74,9 @@ fuzz_target!(|script: &[u8]| {
         };
         for message in received {
             assert_eq!(message.account, tenant);
-            if let (_, Some(reply)) = subject::delivered_as(&message.subject, message.reply.as_deref()) {
+            if let (_, Some(reply)) =
+                subject::delivered_as(&message.subject, message.reply.as_deref())
+            {
                 last_reply = reply.to_vec();
             }
         }

@@ -45,7 +45,7 @@ impl Bus {
     fn enqueue(&mut self, message: &Delivered) -> bool {
         let ids = self.subscribers(message.account, &message.subject);
         self.queue.extend(ids.iter().map(|id| Delivered { subscription: *id, ..message.clone() }));
-        
+
         !ids.is_empty()
     }
 }
@@ -68,8 +68,8 @@ impl Outside for Bus {
         assert!(self.subscriptions.remove(&id.index()).is_some(), "unsubscribed twice");
     }
 
-    fn is_wanted(&mut self, key: InterestKey<'_>) -> bool {
-        has_client(key.subject) || !self.subscribers(key.account, key.subject).is_empty()
+    fn is_wanted(&mut self, account: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        has_client(subject) || !self.subscribers(account, subject).is_empty()
     }
 
     fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
@@ -163,7 +163,7 @@ impl Harness {
 
     /// Crashes the server and recovers from its disk.
     #[must_use]
-    pub fn restart(mut self) -> Self {
+    pub fn restart(self) -> Self {
         self.ring.kill();
         Self::start(self.world)
     }
@@ -187,7 +187,12 @@ impl Harness {
     }
 
     /// Publishes a request. Returns the payload of the first response.
-    pub fn request(&mut self, account: AccountId, subject: &[u8], payload: &[u8]) -> Option<String> {
+    pub fn request(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        payload: &[u8],
+    ) -> Option<String> {
         const INBOX: &[u8] = b"in.request";
         let request = Publish { subject, reply: Some(INBOX), headers: &[], payload };
         let mut received = self.publish(account, request).into_iter();

@@ -1,7 +1,8 @@
 //! The JetStream API: exact subjects, administrative calls, request bounds and restrictions.
 
 use serde_json::{Value, json};
-use support::{Broker, Client, Cluster, credentials, eventually, new_inbox};
+use support::client::new_inbox;
+use support::{Broker, Client, Cluster, credentials, eventually};
 
 const ACCOUNTS: &str = r#"
     accounts {
