@@ -10,6 +10,7 @@ use ringmesh::account::Accounts;
 use ringmesh::ids::{AccountId, SubscriptionId};
 use ringmesh::jetstream::{ConsumerLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent};
 use ringmesh::journal::{JournalOptions, recover};
+use ringmesh::permissions::Principal;
 use ringmesh::report::Step;
 use ringmesh::router::{Delivered, InterestKey, Message};
 use ringmesh::subject;
@@ -90,6 +91,7 @@ impl Outside for Bus {
             reply: message.reply.map(|reply| reply.to_vec().into()),
             header_len,
             body: message.body.into(),
+            principal: message.principal,
             requester: None,
             traced: None,
         };
@@ -179,6 +181,7 @@ impl Harness {
                 reply: reply.map(Into::into),
                 header_len: u32::try_from(headers.len()).expect("inputs are short"),
                 body: [headers, payload, b"\r\n"].concat().into(),
+                principal: Principal::User,
                 requester: None,
                 traced: None,
             });
