@@ -1,5 +1,7 @@
 //! Servers with copies of the same streams, on a simulated network and on disks that crash.
 
+mod model;
+
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -31,6 +33,8 @@ struct World {
     letters: Vec<Sending>,
     /// Answers to clients, by the numbers of their requests.
     answers: BTreeMap<usize, String>,
+    /// The ack subjects of delivered messages.
+    deliveries: Vec<String>,
 }
 
 impl Outside for World {
@@ -60,6 +64,10 @@ impl Outside for World {
         if message.account == AccountId::SYSTEM {
             self.letters.push((message.subject.into(), message.body.into()));
         } else if let Some(number) = subject.strip_prefix("in.") {
+            if let Some(reply) = message.reply {
+                let reply = String::from_utf8_lossy(reply);
+                self.deliveries.extend(reply.split('@').next().map(str::to_owned));
+            }
             let body = String::from_utf8_lossy(message.body).trim().to_owned();
             self.answers.insert(number.parse().unwrap(), body);
         }
@@ -183,7 +191,8 @@ struct Cluster {
     servers: BTreeMap<u8, Server>,
     /// A server that no letter reaches, nor leaves.
     cut: u8,
-    asked: usize,
+    /// Every client request that reached a server; its index is its number.
+    requests: Vec<model::Request>,
     /// Answers to clients, by the numbers of their requests.
     answers: BTreeMap<usize, String>,
     /// The leaders, by group and term.
@@ -201,7 +210,28 @@ impl Cluster {
         let all = (1..=servers).map(|it| (it, Server::start(&sim, it, segment_bytes))).collect();
         let (answers, leaders) = (BTreeMap::new(), BTreeMap::new());
         let disks = BTreeMap::new();
-        Self { sim, servers: all, cut: 0, asked: 0, answers, leaders, disks, segment_bytes }
+        Self {
+            sim,
+            servers: all,
+            cut: 0,
+            requests: Vec::new(),
+            answers,
+            leaders,
+            disks,
+            segment_bytes,
+        }
+    }
+
+    /// Three voters with the stream and the consumer that the model describes.
+    fn with_stream(seed: u64) -> Self {
+        let mut cluster = Self::new(seed, 3, 64 << 10);
+        cluster.run_until("three votes", |it| it.votes() == 3);
+        let stream = r#"{"name":"S","subjects":["s.*"],"num_replicas":3}"#;
+        let consumer = r#"{"stream_name":"S","config":
+            {"durable_name":"C","ack_policy":"explicit","ack_wait":3600000000000}}"#;
+        assert!(cluster.call("$JS.API.STREAM.CREATE.S", stream).contains("\"created\""));
+        assert!(cluster.call("$JS.API.CONSUMER.CREATE.S.C", consumer).contains("\"created\""));
+        cluster
     }
 
     fn run(&mut self, duration: Duration) {
@@ -218,6 +248,14 @@ impl Cluster {
                     assert_eq!(first, *number, "two servers led in term {}", member.term());
                 }
                 self.answers.append(&mut server.world.answers);
+                for subject in std::mem::take(&mut server.world.deliveries) {
+                    // Every third message stays pending.
+                    if model::acked_seq(&subject) % 3 > 0 {
+                        let reply = Some(self.requests.len());
+                        server.hand(AccountId::GLOBAL, subject.as_bytes(), reply, b"\r\n");
+                        self.requests.push(model::Request { subject, payload: String::new() });
+                    }
+                }
                 let sent = std::mem::take(&mut server.world.letters);
                 letters.extend(sent.into_iter().map(|letter| (*number, letter)));
             }
@@ -245,14 +283,15 @@ impl Cluster {
 
     /// Sends a request to whoever answers it. Returns its number.
     fn ask(&mut self, subject: &str, body: &str) -> Option<usize> {
-        let number = self.asked;
+        let number = self.requests.len();
+        let request = model::Request { subject: subject.into(), payload: body.into() };
         let body = format!("{body}\r\n");
         let global = AccountId::GLOBAL;
         let cut = self.cut;
         let mut reachable = self.servers.iter_mut().filter(|(number, _)| **number != cut);
         let heard = reachable
             .any(|(_, it)| it.hand(global, subject.as_bytes(), Some(number), body.as_bytes()));
-        self.asked += usize::from(heard);
+        self.requests.extend(heard.then_some(request));
         heard.then_some(number)
     }
 
@@ -290,24 +329,6 @@ impl Cluster {
         self.restart(number);
     }
 
-    /// What was answered is there, unless it was removed. Returns how many messages those are.
-    fn check(&self, asked: &[(usize, String)]) -> usize {
-        let state = self.servers[&1].state();
-        let mut stored = 0;
-        for (number, subject) in asked {
-            let Some(answer) = self.answer(*number) else { continue };
-            let Some((_, seq)) = answer.split_once("\"seq\":") else { continue };
-            let seq: u64 = seq.trim_end_matches('}').parse().unwrap();
-            let line = format!("S {seq} {subject} ");
-            let mut messages = state.lines().skip(1);
-            let at = messages.find(|line| line.starts_with(&format!("S {seq} ")));
-            let is_it = at.is_none_or(|at| at.starts_with(&line));
-            assert!(is_it, "{line} was answered, there is {at:?}");
-            stored += usize::from(at.is_some());
-        }
-        stored
-    }
-
     fn leader(&self) -> u8 {
         *self.servers.iter().find(|(_, server)| server.leads()).expect("a leader").0
     }
@@ -318,6 +339,7 @@ impl Cluster {
     }
 }
 
+const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.S.C";
 const STREAM: &str = r#"{"name":"S","subjects":["s.*"],"max_msgs":2000}"#;
 
 #[test]
@@ -515,23 +537,17 @@ fn a_leader_that_had_lost_its_disk_needs_a_majority_like_others() {
 
 #[test]
 fn the_lead_moves_under_load_and_nothing_is_taken_back() {
-    let mut cluster = Cluster::new(8, 3, 64 << 10);
-    let config = r#"{"name":"S","subjects":["s.*"],"num_replicas":3}"#;
-    cluster.call("$JS.API.STREAM.CREATE.S", config);
-    cluster.run_until("three votes", |it| it.votes() == 3);
-    let mut asked = Vec::new();
+    let mut cluster = Cluster::with_stream(8);
     for step in 0..3000 {
         if step % 500 == 100 {
             cluster.ask("$JS.API.STREAM.LEADER.STEPDOWN.S", "");
         }
-        let subject = format!("s.{}", asked.len());
-        asked.extend(cluster.ask(&subject, "x").map(|number| (number, subject)));
+        cluster.ask(&format!("s.{step}"), &step.to_string());
         cluster.run(Duration::from_millis(1));
         assert!(takes_nothing_back(&cluster), "step {step}");
     }
     assert!(cluster.leaders.len() > 4, "{:?}", cluster.leaders);
-    cluster.run_until("equal copies", are_equal);
-    assert!(cluster.check(&asked) > 2000);
+    assert!(cluster.check() > 2000);
 }
 
 /// Servers lose their disks one after the other, and others join.
@@ -542,14 +558,11 @@ fn what_was_answered_stays_while_servers_join_and_begin_anew() {
 
 fn join_and_begin_anew(seed: u64) {
     let mut luck = Rng::new(seed).fork("disks");
-    let mut cluster = Cluster::new(seed, 3, 64 << 10);
-    cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
-    cluster.run_until("three votes", |it| it.votes() == 3);
-    let mut asked = Vec::new();
+    let mut cluster = Cluster::with_stream(seed);
     for step in 0..6 {
-        for _ in 0..luck.below(40) {
-            let subject = format!("s.{}", asked.len());
-            asked.extend(cluster.ask(&subject, "x").map(|number| (number, subject)));
+        cluster.ask(PULL, "10");
+        for number in 0..luck.below(40) {
+            cluster.ask(&format!("s.{number}"), &format!("{step}.{number}"));
             cluster.run(Duration::from_millis(luck.below_u64(4)));
         }
         match step {
@@ -576,8 +589,7 @@ fn join_and_begin_anew(seed: u64) {
         }
     }
     cluster.call("s.last", "end");
-    cluster.run_until("equal copies", are_equal);
-    cluster.check(&asked);
+    assert!(cluster.check() > 1);
 }
 
 /// The purge is so long that its changes have no room in one block of the journal.
@@ -620,15 +632,15 @@ fn what_was_answered_stays_whatever_happens_to_one_server() {
 
 fn live_and_die(seed: u64) {
     let mut luck = Rng::new(seed).fork("group");
-    let mut cluster = Cluster::new(seed, 3, 64 << 10);
-    cluster.call("$JS.API.STREAM.CREATE.S", STREAM);
-    cluster.run_until("three votes", |it| it.votes() == 3);
-    let (mut asked, mut away) = (Vec::new(), 0);
+    let mut cluster = Cluster::with_stream(seed);
+    let mut away = 0;
     for step in 0..600 {
-        for _ in 0..luck.below(6) {
+        for number in 0..luck.below(6) {
             let text = format!("{step}.{}", "x".repeat(luck.below(300)));
-            let subject = format!("s.{}", asked.len());
-            asked.extend(cluster.ask(&subject, &text).map(|number| (number, subject)));
+            cluster.ask(&format!("s.{number}"), &text);
+        }
+        if luck.happens(2_000) {
+            cluster.ask(PULL, "5");
         }
         if luck.happens(200) {
             let seq = luck.below(600);
@@ -652,7 +664,5 @@ fn live_and_die(seed: u64) {
     }
     cluster.cut = 0;
     cluster.call("s.last", "end");
-    cluster.run_until("equal copies", are_equal);
-    let stored = cluster.check(&asked);
-    assert!(stored > 100, "{stored} of {}", asked.len());
+    assert!(cluster.check() > 100, "too few publishes were acknowledged to prove anything");
 }
