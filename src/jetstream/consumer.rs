@@ -245,7 +245,7 @@ impl Consumer {
 
     /// Begins again behind its floor, or at a sequence. Returns where.
     pub(super) fn reset(&mut self, seq: u64, messages: &Messages) -> u64 {
-        self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq + 1 };
+        self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         self.listed.clear();
         self.pending.clear();
         self.due.clear();
@@ -344,7 +344,7 @@ impl Consumer {
                 self.exhaust(seq);
                 return Pick::Exhausted { seq, deliveries: before };
             }
-            return Pick::Message { seq, deliveries: before + 1, stored };
+            return Pick::Message { seq, deliveries: before.saturating_add(1), stored };
         }
         if self.num_pending == 0 && self.next <= messages.last_seq {
             // Nothing up to the end is for it.
@@ -376,21 +376,21 @@ impl Consumer {
         while self.listed.front().is_some_and(|listed| *listed <= seq) {
             self.listed.pop_front();
         }
-        self.next = self.next.max(seq + 1);
+        self.next = self.next.max(seq.saturating_add(1));
         self.delivered = Place { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
         self.ack_floor = self.delivered;
     }
 
     /// Notes that a message that was picked is on its way.
     pub(super) fn note_delivered(&mut self, seq: u64, deliveries: u32, now: u64) {
-        self.delivered.consumer_seq += 1;
+        self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
         self.delivered.last_active = Stamp(now);
         let consumer_seq = self.delivered.consumer_seq;
         if deliveries == 1 {
             if self.listed.front() == Some(&seq) {
                 self.listed.pop_front();
             } else {
-                self.next = seq + 1;
+                self.next = seq.saturating_add(1);
             }
             self.delivered.stream_seq = seq;
             self.num_pending = self.num_pending.saturating_sub(1);
@@ -429,11 +429,11 @@ impl Consumer {
         if self.pending.is_empty() {
             let last_active = self.ack_floor.last_active;
             self.ack_floor = Place { last_active, ..self.delivered };
-        } else if pending.consumer_seq == self.ack_floor.consumer_seq + 1
+        } else if pending.consumer_seq == self.ack_floor.consumer_seq.saturating_add(1)
             && let Some((next, open)) = self.pending.first_key_value()
         {
-            self.ack_floor.consumer_seq = open.consumer_seq - 1;
-            self.ack_floor.stream_seq = next - 1;
+            self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
+            self.ack_floor.stream_seq = next.saturating_sub(1);
         }
         true
     }
@@ -514,7 +514,7 @@ impl Consumer {
         let is_new = u64::from(deliveries == 1);
         let numbers = [
             seq,
-            self.delivered.consumer_seq + 1,
+            self.delivered.consumer_seq.saturating_add(1),
             stored.time,
             self.num_pending.saturating_sub(is_new),
         ];

@@ -340,7 +340,7 @@ impl JetStream {
     /// Whether nothing is left to deliver at once.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        let moves = self.moving.as_ref().is_some_and(|moving| !moving.waits);
+        let moves = self.is_compaction_ready();
         // Records that are on no disk any more are known at once, and no operation ends for them.
         let has_loaded =
             self.core.journal.as_ref().is_some_and(crate::journal::Journal::has_loaded);
@@ -410,6 +410,10 @@ impl JetStream {
         } else {
             // One that hands the lead over decides nothing more, and tells what it has decided.
             self.core.release_replies(out);
+        }
+        if let Some(journal) = self.core.journal.as_mut().filter(|_| self.replay.is_some()) {
+            // A follower reads only for compaction, and has no readers to wake.
+            journal.take_loaded();
         }
         self.core.forget_leaving();
         self.close_entry(1, out);

@@ -12,7 +12,7 @@ use super::core::Core;
 use super::records::Kind;
 use super::stream::Stream;
 use crate::fields::Reader;
-use crate::journal::{Position, RecordKind, Span, StoredBlock};
+use crate::journal::{Journal, Position, RecordKind, Span, StoredBlock};
 
 /// A segment whose records are on the move.
 pub(super) struct Moving {
@@ -24,7 +24,7 @@ pub(super) struct Moving {
     /// The block that is worked on, and how many of its records are done.
     block: Option<(StoredBlock, usize)>,
     /// The disk has not brought the next block yet.
-    pub(super) waits: bool,
+    waits: bool,
 }
 
 /// Records that are looked at in a turn, and bytes that are copied.
@@ -32,26 +32,42 @@ const RECORDS_A_TURN: usize = 1024;
 const BYTES_A_TURN: usize = 128 << 10;
 
 impl JetStream {
+    fn may_compact(&self) -> bool {
+        self.core.journal.as_ref().is_some_and(Journal::has_time)
+            && self.group.as_ref().is_none_or(|group| group.allows_compaction())
+    }
+
+    /// Whether compaction can make progress without waiting for an event.
+    pub(super) fn is_compaction_ready(&self) -> bool {
+        let is_ready = match &self.moving {
+            Some(moving) => !moving.waits,
+            None => self.core.journal.as_ref().is_some_and(Journal::is_compaction_due),
+        };
+        is_ready && self.may_compact()
+    }
+
     /// Moves some records, if that is worth while and the disk has time.
     pub(super) fn move_records(&mut self) {
-        let is_leader = self.group.is_some() && self.replay.is_none();
-        if self.group.as_ref().is_some_and(|group| group.has_supplies()) {
-            // They would be moved away from where they are looked for.
+        if !self.may_compact() {
             return;
         }
-        // Each server moves its own.
-        if let Some(journal) = self.core.journal.as_mut().filter(|_| is_leader) {
-            journal.copy_records(false);
-        }
+        let Some(journal) = &mut self.core.journal else { return };
+        let before = journal.appended();
+        // Compaction is local to each replica.
+        journal.copy_records(false);
         self.move_some_records();
-        if let Some(journal) = self.core.journal.as_mut().filter(|_| is_leader) {
-            journal.copy_records(true);
+        if let (Some(group), Some(journal)) = (&mut self.group, &mut self.core.journal) {
+            journal.copy_records(self.replay.is_none());
+            if journal.appended() > before {
+                // Relocated records commit with the last entry; there may never be a next one.
+                group.rewrite_last_mark(journal);
+            }
         }
     }
 
     fn move_some_records(&mut self) {
         let Self { core, streams, moving, group, .. } = self;
-        let Some(journal) = core.journal.as_mut().filter(|journal| journal.has_time()) else {
+        let Some(journal) = &mut core.journal else {
             return;
         };
         if moving.is_none() {
@@ -102,8 +118,12 @@ impl Moving {
         if let Some(block) = self.block.take() {
             return Some(block);
         }
-        let block = core.journal.as_mut()?.read_block(self.done);
+        let journal = core.journal.as_mut()?;
+        let block = journal.read_block(self.done);
         self.waits = block.is_none();
+        if self.waits {
+            journal.read_ahead(Span { after: self.done, ..self.span });
+        }
         Some((block?, 0))
     }
 }
@@ -114,7 +134,7 @@ fn move_record(
     stream: Option<&mut Stream>,
     (at, kind, body): (Position, RecordKind, &[u8]),
 ) -> usize {
-    let Some(journal) = &mut core.journal else { return 0 };
+    let Some(journal) = core.journal.as_mut().filter(|it| !it.is_void(at)) else { return 0 };
     let mut fields = Reader(body);
     let _life = fields.number();
     let (Ok(first), Ok(second)) = (fields.number(), fields.number().or(Ok::<_, String>(0))) else {
@@ -134,11 +154,15 @@ fn move_record(
             }
         }
         Some(Kind::Removed) if journal.holds(Position(second)) => {
-            journal.append(kind, |out| out.extend_from_slice(body));
+            journal.relocate_tombstone(kind, body);
         }
         Some(Kind::StreamDeleted | Kind::ConsumerDeleted)
             if journal.holds_any(Span { after: Position(first), last: Position(second) }) =>
         {
+            journal.relocate_tombstone(kind, body);
+        }
+        // The record that detached this store from its group overrides older entry records.
+        Some(Kind::Entry) if first == 0 && !core.options.is_grouped => {
             journal.append(kind, |out| out.extend_from_slice(body));
         }
         // States were written anew, or are of no use any more.

@@ -24,7 +24,7 @@ pub struct JetStreamOptions {
     pub store_dir: PathBuf,
     /// The name of this island of streams; empty for none.
     pub domain: String,
-    /// Other servers of the cluster have streams of their own: this one answers only to its domain.
+    /// The cluster has members of another domain, so API requests must carry the domain prefix.
     pub is_clustered: bool,
     /// Limits of what consumers may ask for.
     pub consumer_limits: ConsumerLimits,

@@ -79,6 +79,9 @@ impl Kind {
     }
 }
 
+/// No stream reaches this sequence: requests can skip at most half of the range.
+const SEQ_MAX: u64 = u64::MAX / 4 * 3;
+
 /// Changes of a consumer after which its whole state is written down again, and they are forgotten.
 const CHANGES_MAX: usize = 1024;
 
@@ -136,7 +139,9 @@ impl Recovery {
         let Self { mut jetstream, replay, group, losses } = self;
         losses.log(&jetstream.streams);
         let Replay { places, removed_copies, useless } = replay;
-        if let Some(committed) = group.committed() {
+        if !jetstream.core.options.is_grouped {
+            group.detach(&mut journal);
+        } else if let Some(committed) = group.committed() {
             journal.join_group(committed);
         }
         for at in useless.into_iter().filter(|at| *at > Position(0)) {
@@ -262,11 +267,17 @@ impl Replay {
                 }
             }
             (Kind::Removed | Kind::StreamDeleted | Kind::ConsumerDeleted, None) => {}
+            (Kind::Entry | Kind::Vote, _) => return Err("Raft state is not replicated".into()),
             _ => {
                 let Some(journal) = &mut core.journal else { return Ok(()) };
                 let place =
                     journal.append(RecordKind(kind as u8), |out| out.extend_from_slice(body));
-                self.take(jetstream, place, kind, body)?;
+                let result = self.take(jetstream, place, kind, body);
+                if let (Err(_), Some(journal)) = (&result, &mut jetstream.core.journal) {
+                    // Recovery would fail on it, too.
+                    journal.retract(place);
+                }
+                result?;
             }
         }
         self.useless.drain(..).for_each(|at| jetstream.core.forget(at));
@@ -415,7 +426,7 @@ impl Stream {
         let (seq, time, expires) = (fields.number()?, fields.number()?, fields.number()?);
         let header_len = fields.small()?;
         let (subject, body) = (fields.bytes()?, fields.bytes()?);
-        if header_len as usize + 2 > body.len() {
+        if header_len as usize + 2 > body.len() || !(1..=SEQ_MAX).contains(&seq) {
             return Err(format!("message {seq} of stream {} cannot be", self.config.name));
         }
         if let Some(before) = self.messages.move_to(seq, place) {

@@ -42,7 +42,7 @@ use reading::Reading;
 pub use reading::{Block as StoredBlock, Fetched};
 pub use recover::{JournalError, Lost, Recovered, Visit, recover};
 pub use segments::Span;
-use segments::{AGAIN_AFTER, FREE, MAKE, READ, Segments, WRITE, Written};
+use segments::{AGAIN_AFTER, FREE, MAKE, READ, Reclaimable, RecordSize, Segments, WRITE, Written};
 
 /// Indexes of tokens below this one are the journal's.
 pub const TOKENS: u32 = 16;
@@ -165,6 +165,12 @@ pub struct Journal {
     broken: Option<Errno>,
     /// A segment was filled or freed since one was looked for whose records should move.
     may_be_sparse: bool,
+    /// Compaction is so far behind that it no longer yields to other writes.
+    has_compaction_backlog: bool,
+    /// The last record that was found corrupt or missing.
+    corrupt: Option<Position>,
+    /// The last record that [`discard_all`](Self::discard_all) dropped.
+    discarded: Option<Position>,
     /// Records that are of no use any more, and not on disk yet.
     forgotten_early: Vec<Position>,
     /// The part of a group of servers that have copies of the same changes.
@@ -234,6 +240,7 @@ struct Block {
     last: Position,
     /// Its bytes, not padded.
     length: u64,
+    sizes: Vec<RecordSize>,
     has_ends: bool,
     /// Where it goes.
     place: (ring::File, u64),
@@ -268,11 +275,11 @@ impl Journal {
         let entry = self.group.as_ref().and_then(|group| group.entry);
         let keeps_together = self.keeps_together || entry.is_some_and(|it| it < ENTRY_BYTES_MAX);
         let is_full = |open: &Waiting| open.bytes.len() >= BLOCK_BYTES && !keeps_together;
-        if self.waiting.back().is_none_or(is_full) {
+        let after = Position(at.0 - 1);
+        if self.waiting.back().is_none_or(is_full) || self.discarded == Some(after) {
             let mut bytes = self.spare_waiting.pop().unwrap_or_default();
             bytes.clear();
             bytes.resize(HEAD, 0);
-            let after = Position(at.0 - 1);
             self.waiting.push_back(Waiting { after, bytes, records: 0, has_ends: false });
         }
         let Some(open) = self.waiting.back_mut() else { return Place { at, offset: 0 } };
@@ -292,6 +299,53 @@ impl Journal {
         open.has_ends |= kind.ends_others();
         self.waiting_bytes += open.bytes.len() - before;
         Place { at, offset: u32::try_from(before).unwrap_or(0) }
+    }
+
+    /// Copies a tombstone forward during compaction. The copy counts as live: otherwise a segment
+    /// full of such copies would be compacted again at once, without end.
+    pub fn relocate_tombstone(&mut self, kind: RecordKind, body: &[u8]) {
+        let place = self.append(kind, |out| out.extend_from_slice(body));
+        self.forgotten_early.pop_if(|at| *at == place.at);
+    }
+
+    /// Undoes the latest [`append`](Self::append), which was in this turn and not a tombstone.
+    ///
+    /// # Panics
+    /// If `place` is not the last record.
+    pub fn retract(&mut self, place: Place) {
+        assert_eq!(place.at, self.appended, "only the last record can be retracted");
+        self.appended.0 -= 1;
+        let Some(open) = self.waiting.back_mut().filter(|_| self.broken.is_none()) else { return };
+        self.waiting_bytes -= open.bytes.len() - place.offset as usize;
+        open.bytes.truncate(place.offset as usize);
+        open.records -= 1;
+        if open.records == 0 {
+            self.waiting.pop_back();
+        }
+    }
+
+    /// Drops every record appended so far, including corrupt ones. This reaches the disk only
+    /// after the next records are durable; until then recovery still returns the old ones.
+    pub fn discard_all(&mut self) {
+        self.discarded = Some(self.appended).filter(|last| *last > Position(0));
+    }
+
+    /// Whether recovery or a read found durable records corrupt that have not been discarded since.
+    #[must_use]
+    pub fn is_corrupt(&self) -> bool {
+        self.corrupt > self.discarded
+    }
+
+    /// Whether writes have failed so often that nothing more is stored.
+    #[must_use]
+    pub const fn has_failed(&self) -> bool {
+        self.broken.is_some()
+    }
+
+    /// Whether a record was rolled back or discarded. Its block may still be readable.
+    #[must_use]
+    pub fn is_void(&self, at: Position) -> bool {
+        self.freed.contains(at) || Some(at) <= self.discarded
     }
 
     /// Has the following records stay in one block until it is called again: after a crash all of them are there, or none.
@@ -403,9 +457,9 @@ impl Journal {
     fn forget_for_good(&mut self, at: Position) {
         if at > self.durable {
             self.forgotten_early.push(at);
-        } else if self.segments.forget(at) {
+        } else if let Some(reclaimable) = self.segments.forget(at) {
             self.may_be_sparse = true;
-            self.look_for_free_segments();
+            if reclaimable == Reclaimable::Entirely { self.look_for_free_segments(); }
         }
     }
 
@@ -475,7 +529,14 @@ impl Journal {
     /// Whether the disk has time for records that may wait.
     #[must_use]
     pub const fn has_time(&self) -> bool {
-        self.waiting_bytes < BLOCK_BYTES / 4
+        let limit = if self.has_compaction_backlog { WAITING_MAX / 2 } else { BLOCK_BYTES / 4 };
+        self.waiting_bytes < limit
+    }
+
+    /// Whether [`next_sparse`](Self::next_sparse) should be called without waiting for an event.
+    #[must_use]
+    pub const fn is_compaction_due(&self) -> bool {
+        self.may_be_sparse && matches!(self.freeing, Freeing::Idle)
     }
 
     /// Chooses a segment that would be better without the few records in it that are needed. Those have to be
@@ -516,7 +577,8 @@ impl Journal {
             }
             (READ, FileOutcome::Read { bytes, result }) => {
                 let memory = (&mut self.cache, &mut self.cipher);
-                self.reading.complete(token.generation, bytes, result, memory);
+                let corrupt = self.reading.complete(token.generation, bytes, result, memory);
+ self.corrupt = self.corrupt.max(corrupt);
             }
             (FREE, FileOutcome::Done { result }) => {
                 self.freeing = match result {
@@ -584,8 +646,15 @@ impl Journal {
         let last = Position(after.0 + u64::from(next.records));
         let whole = length.next_multiple_of(ring::file::PAGE) as u64;
         let is_new = self.segments.at == 0;
+        if self.discarded == Some(after) && !is_new {
+            // Recovery skips a segment that begins with freed blocks.
+            self.segments.turn_over(after)?;
+        }
         let place = self.segments.place(whole, after)?;
-        self.may_be_sparse |= !is_new && place.1 == 0;
+        if !is_new && place.1 == 0 {
+            self.may_be_sparse = true;
+            self.has_compaction_backlog = self.segments.has_compaction_backlog();
+        }
         let Waiting { bytes, records, has_ends, .. } = self.waiting.pop_front()?;
         let head = Head {
             journal: self.id,
@@ -610,9 +679,11 @@ impl Journal {
         }
         self.checksum = block::seal(&mut pages, &head);
         pages.pad();
+        let mut sizes = Vec::with_capacity(records as usize);
+        sizes.extend(block::records(&bytes).flatten().map(|(_, _, body)| RecordSize::of(body)));
         self.keep(after, last, bytes);
         let (number, length, state) = (head.number, length as u64, State::Writing);
-        self.under_way.push_back(Block { number, after, last, length, has_ends, place, state });
+        self.under_way.push_back(Block { number, after, last, length, sizes, has_ends, place, state });
         ops.push(write(head.number, place, pages, self.durability));
         Some(())
     }
@@ -652,11 +723,16 @@ impl Journal {
 
     /// A block is on disk, and so are all before it.
     fn note_durable(&mut self, block: Block) {
-        let Block { number, after, last, length, has_ends, place: (file, at), state } = block;
+        let Block { number, after, last, length, sizes, has_ends, place: (file, at), state } = block;
         (self.durable, self.durable_block, self.failures) = (last, number, 0);
         if let Some(segment) = self.segments.of_file(file) {
             let is_outdated = false;
-            segment.add(&Written { after, last, at, bytes: length, has_ends, is_outdated });
+            segment.add(&Written { after, last, at, bytes: length, sizes, has_ends, is_outdated });
+        }
+        if self.discarded == Some(after) {
+            self.freed.insert(Position(0), after);
+            self.segments.discard(after);
+            self.look_for_free_segments();
         }
         let mut early = std::mem::take(&mut self.forgotten_early);
         early.extract_if(.., |at| *at <= last).for_each(|at| self.forget(at));

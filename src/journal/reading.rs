@@ -109,6 +109,23 @@ impl Journal {
         Some(Block { after, last, bytes: bytes.unwrap_or_default().into() })
     }
 
+    /// Reads ahead in a span that is being compacted, if compaction has fallen behind the writers.
+    pub fn read_ahead(&mut self, mut span: Span) {
+        if !self.has_compaction_backlog {
+            return;
+        }
+        for _ in 0..READS_MAX / 2 {
+            let first = Position(span.after.0 + 1);
+            let located = self.segments.locate(first, READ_BYTES as u64);
+            let end = located.and_then(|mut it| it.blocks.pop()).filter(|_| span.contains(first));
+            let Some(end) = end else { return };
+            if self.cache.find(first).is_none() {
+                self.reading.wanted.insert(first);
+            }
+            span.after = end.last;
+        }
+    }
+
     /// The place before the first block on disk with records behind `after`.
     #[must_use]
     pub fn next_block(&self, after: Position) -> Option<Position> {
@@ -150,6 +167,10 @@ impl Reading {
         while self.under_way.len() < READS_MAX
             && let Some(at) = self.wanted.pop_first()
         {
+            let mut loading = self.under_way.iter().flat_map(|load| &load.located.blocks);
+            if loading.any(|block| block.after < at && at <= block.last) {
+                continue;
+            }
             let Some(located) = segments.locate(at, READ_BYTES as u64) else {
                 // Its block was lost, or it is not needed any more, and so are those up to the next block.
                 let after = Position(at.0 - 1);
@@ -175,20 +196,21 @@ impl Reading {
         self.next = self.next.wrapping_add(1);
     }
 
-    /// A read is over.
+    /// Completes a read. Returns the last record that turned out to be corrupt, if any.
     pub(super) fn complete(
         &mut self,
         number: u32,
         bytes: Pages,
         result: Result<(), Errno>,
         (cache, cipher): (&mut Cache, &mut Cipher),
-    ) {
-        let Some(place) = self.under_way.iter().position(|it| it.number == number) else { return };
+    ) -> Option<Position> {
+        let place = self.under_way.iter().position(|it| it.number == number)?;
         let load = self.under_way.swap_remove(place);
         if result.is_err() && load.tries < TRIES_MAX {
             self.again.push(load);
-            return;
+            return None;
         }
+ let mut corrupt = None;
         let Located { blocks, bytes: range, .. } = load.located;
         for BlockStart { after, last, at, .. } in blocks {
             let at = usize::try_from(at - range.start).unwrap_or(usize::MAX);
@@ -196,6 +218,7 @@ impl Reading {
             let block = block.filter(|(head, ..)| head.first == after);
             let block = block.and_then(|(head, _, block)| cipher.open(&head, block).ok());
             if block.is_none() {
+corrupt = Some(last);
                 let error = result.err().unwrap_or(Errno::IO);
                 let first = after.0 + 1;
                 tracing::error!(
@@ -209,5 +232,6 @@ impl Reading {
         if self.spare.len() < SPARE_MAX && bytes.capacity() <= 2 * READ_BYTES {
             self.spare.push(bytes);
         }
+corrupt
     }
 }

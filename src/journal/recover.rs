@@ -18,7 +18,7 @@ use super::cache::Cache;
 use super::cipher::Cipher;
 use super::freed::Freed;
 use super::reading::Reading;
-use super::segments::{self, Segment, Segments, Written};
+use super::segments::{self, RecordSize, Segment, Segments, Written};
 use super::{FREED, Freeing, Journal, JournalOptions, Place, Position, RecordKind, WRITES_MAX};
 
 /// Why a journal cannot be used: the cause and the file, in one line.
@@ -97,13 +97,16 @@ pub fn recover(
         }
     }
     let Chain { tail, highest, run, written, gone, lost, records, cipher, .. } = chain;
-    for (number, block) in &written {
-        found[*number].segment.add(block);
+    for (number, block) in written {
+        found[number].segment.add(&block);
     }
     let last = tail.as_ref().map_or(Position(0), |tail| tail.last).max(freed.end());
     // Where newer records were freed, the journal goes on in another segment.
     let is_outdated = |tail: &&Tail| found[tail.segment].segment.is_outdated;
     let goes_on = tail.as_ref().filter(|tail| tail.last == last && !is_outdated(tail));
+    // Segments are preallocated, so a short one was truncated. No later block reveals that loss.
+    let is_truncated = tail.as_ref().is_some_and(|it| found[it.segment].size < options.segment_bytes);
+    let corrupt = if is_truncated { Some(last) } else { lost.last().map(|gap| gap.up_to) };
     let mut segments = files.arrange(found, goes_on, &freed)?;
     for at in gone {
         segments.forget(at);
@@ -127,6 +130,7 @@ pub fn recover(
         failures: 0,
         broken: None,
         may_be_sparse: true,
+has_compaction_backlog: false, corrupt, discarded: None,
         forgotten_early: Vec::new(),
         group: None,
         freed,
@@ -535,10 +539,12 @@ impl<'a> Chain<'a> {
         let mut at = head.first;
         let may_be_freed = self.freed.touches(head.first, head.last());
         let mut has_ends = false;
+let mut sizes = Vec::new();
         let opened = self.cipher.open(&head, block)?;
         for record in block::records(&opened.bytes) {
             let (offset, kind, body) = record.ok_or("a record is longer than its block")?;
             at.0 += 1;
+sizes.push(RecordSize::of(body));
             has_ends |= kind.ends_others();
             if may_be_freed && self.freed.contains(at) {
                 self.gone.push(at);
@@ -547,9 +553,12 @@ impl<'a> Chain<'a> {
                 self.records += 1;
             }
         }
+        if at != head.last() {
+            return Err("a block's record count does not match its header".into());
+        }
         let (after, last, bytes) = (head.first, head.last(), u64::from(head.length));
         let is_outdated = opened.is_outdated;
-        let written = Written { after, last, at: begin as u64, bytes, has_ends, is_outdated };
+        let written = Written { after, last, at: begin as u64, bytes, sizes, has_ends, is_outdated };
         self.tail = Some(Tail { number: head.number, checksum, last, segment });
         self.written.push((segment, written));
         Ok(())

@@ -28,7 +28,7 @@ const READY: usize = 2;
 /// While the disk is full, this last one is not written: its room may be needed to free others.
 const KEPT: usize = 1;
 /// Freed segments beyond this are removed.
-const READY_MAX: usize = 16;
+const READY_MAX: usize = 3;
 /// Records move when more than this many segments would be free, and more than half of all.
 const SPARSE_MIN: u64 = 4;
 /// Segments whose spans may have a place in common.
@@ -50,12 +50,10 @@ pub(super) struct Segment {
     pub(super) last: Position,
     /// Where its blocks begin, in order.
     pub(super) blocks: Vec<BlockStart>,
-    /// How many records it has, and their bytes without what fills blocks up to whole pages.
-    records: u64,
-    record_bytes: u64,
-    /// A bit for each record that is of no use any more, and how many those are.
-    forgotten: Vec<u64>,
-    forgotten_count: u64,
+    /// The size of each record, in order; zero once the record is obsolete.
+    sizes: Vec<RecordSize>,
+    /// The sum of `sizes`.
+    live_bytes: u64,
     /// It may have records that end older ones.
     pub(super) has_ends: bool,
     /// It has blocks of another key, or such that are not encrypted while others are. Its records move, and it is not
@@ -64,6 +62,43 @@ pub(super) struct Segment {
     /// A write failed; it is not used again.
     pub(super) is_bad: bool,
     pub(super) fate: Fate,
+}
+
+/// The size of a record in two bytes, because one is kept in memory for every record on disk.
+/// Exact below 32 KiB, and rounded up to whole KiB above.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct RecordSize(u16);
+
+impl RecordSize {
+    const IN_KIB: u16 = 1 << 15;
+
+    /// The size of the record with this body, including its header. Never zero.
+    pub(super) fn of(body: &[u8]) -> Self {
+        let bytes = super::RECORD_HEAD + body.len();
+        match u16::try_from(bytes) {
+            Ok(exact) if exact < Self::IN_KIB => Self(exact),
+            _ => {
+                let kib = u16::try_from(bytes.div_ceil(1024)).unwrap_or(u16::MAX);
+                Self(kib.saturating_add(Self::IN_KIB))
+            }
+        }
+    }
+
+    fn bytes(self) -> u64 {
+        match self.0.checked_sub(Self::IN_KIB) {
+            Some(kib) => u64::from(kib) * 1024,
+            None => self.0.into(),
+        }
+    }
+}
+
+/// What an obsolete record means for its segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Reclaimable {
+    /// The segment has shrunk enough to reconsider compaction.
+    Partly,
+    /// The segment has no live record left.
+    Entirely,
 }
 
 /// Where a block begins, and which records it has.
@@ -75,6 +110,8 @@ pub(super) struct BlockStart {
     pub(super) at: u64,
     /// Where its last page ends.
     pub(super) end: u64,
+    /// The index of its first record in the segment's `sizes`.
+    first_record: usize,
 }
 
 /// The fate of a segment.
@@ -99,10 +136,8 @@ impl Segment {
             after: Position(0),
             last: Position(0),
             blocks: Vec::new(),
-            records: 0,
-            record_bytes: 0,
-            forgotten: Vec::new(),
-            forgotten_count: 0,
+            sizes: Vec::new(),
+            live_bytes: 0,
             has_ends: false,
             is_outdated: false,
             is_bad: false,
@@ -132,39 +167,32 @@ impl Segment {
         }
         let Written { after, last, at, .. } = *block;
         let end = at + block.bytes.next_multiple_of(PAGE as u64);
-        self.blocks.push(BlockStart { after, last, at, end });
+        self.blocks.push(BlockStart { after, last, at, end, first_record: self.sizes.len() });
         self.last = block.last;
-        self.records += last.0 - after.0;
-        self.record_bytes += block.bytes;
+        assert_eq!(block.sizes.len() as u64, last.0 - after.0, "one size for each record");
+        self.sizes.extend_from_slice(&block.sizes);
+        self.live_bytes += block.sizes.iter().map(|size| size.bytes()).sum::<u64>();
         self.has_ends |= block.has_ends;
         self.is_outdated |= block.is_outdated;
     }
 
-    /// Notes that a record is of no use any more.
-    fn forget(&mut self, at: Position) {
-        let Ok(index) = usize::try_from(at.0 - self.after.0 - 1) else { return };
-        let (word, bit) = (index / 64, 1 << (index % 64));
-        if word >= self.forgotten.len() {
-            self.forgotten.resize(word + 1, 0);
-        }
-        self.forgotten_count += u64::from(self.forgotten[word] & bit == 0);
-        self.forgotten[word] |= bit;
+    /// Marks a record as obsolete. Returns the bytes released, or `None` if it is not here.
+    fn forget(&mut self, at: Position) -> Option<u64> {
+        let block = &self.blocks[self.block_with(at)?];
+        let index = block.first_record + usize::try_from(at.0 - block.after.0 - 1).ok()?;
+        let bytes = std::mem::take(&mut self.sizes[index]).bytes();
+        self.live_bytes -= bytes;
+        Some(bytes)
     }
 
     const fn is_useless(&self) -> bool {
-        self.forgotten_count >= self.records
+        self.live_bytes == 0
     }
 
     /// The number of the block that has a record.
     fn block_with(&self, at: Position) -> Option<usize> {
         let block = self.blocks.partition_point(|block| block.after < at).checked_sub(1)?;
         (at <= self.blocks[block].last).then_some(block)
-    }
-
-    /// About how many bytes of records are needed.
-    fn useful_bytes(&self) -> u64 {
-        let records = self.records.max(1);
-        (self.record_bytes / records) * (records - self.forgotten_count.min(records))
     }
 }
 
@@ -176,6 +204,7 @@ pub(super) struct Written {
     pub(super) at: u64,
     /// Bytes of the block, not padded.
     pub(super) bytes: u64,
+    pub(super) sizes: Vec<RecordSize>,
     pub(super) has_ends: bool,
     /// It is not encrypted as new ones are.
     pub(super) is_outdated: bool,
@@ -284,15 +313,31 @@ impl Segments {
         staying.any(|segment| segment.after < span.last && segment.last > span.after)
     }
 
-    /// Notes that a record on disk is of no use any more. Says whether its segment has no other ones.
-    pub(super) fn forget(&mut self, at: Position) -> bool {
-        if self.current.block_with(at).is_some() {
-            self.current.forget(at);
-            return false;
+    /// Marks a durable record as obsolete.
+    pub(super) fn forget(&mut self, at: Position) -> Option<Reclaimable> {
+        if self.current.forget(at).is_some() {
+            return None;
         }
-        let Some(number) = self.find_full(at) else { return false };
-        self.full[number].forget(at);
-        self.full[number].is_useless()
+        let number = self.find_full(at)?;
+        let released = self.full[number].forget(at)?;
+        match self.full[number].live_bytes {
+            0 => Some(Reclaimable::Entirely),
+            // Choosing a segment scans all of them, so do it only when one has halved.
+            live => (live.ilog2() < (live + released).ilog2()).then_some(Reclaimable::Partly),
+        }
+    }
+
+    /// Schedules all full segments up to `last` for reuse, whatever they contain.
+    pub(super) fn discard(&mut self, last: Position) {
+        for segment in self.full.iter_mut().filter(|it| it.last <= last && it.fate != Fate::Going) {
+            segment.fate = Fate::Moved;
+        }
+    }
+
+    /// Whether obsolete records take twice the space at which compaction starts.
+    pub(super) fn has_compaction_backlog(&self) -> bool {
+        let live: u64 = self.full.iter().map(|segment| segment.live_bytes).sum();
+        self.full.len() as u64 * self.bytes > live + 2 * live.max(SPARSE_MIN * self.bytes)
     }
 
     /// The file and the bytes from the block with a record on, up to `most` bytes, but at least that block.
@@ -332,13 +377,13 @@ impl Segments {
         }
         let stays = |segment: &&Segment| segment.fate == Fate::Stays && !is_used(segment.file);
         let staying = self.full.iter().filter(stays);
-        let useful: u64 = staying.clone().map(Segment::useful_bytes).sum();
+        let useful: u64 = staying.clone().map(|segment| segment.live_bytes).sum();
         let all = staying.clone().count() as u64 * self.bytes;
         let is_worth = all - useful.min(all) > (SPARSE_MIN * self.bytes).max(all / 2);
         // Those that are moved need room themselves.
         let has_room = self.failed.is_none() || self.room() > self.bytes;
         // Those with another key come first.
-        let rank = |segment: &&Segment| (!segment.is_outdated, segment.useful_bytes());
+        let rank = |segment: &&Segment| (!segment.is_outdated, segment.live_bytes);
         let sparsest = staying.min_by_key(rank)?;
         let span = Span { after: sparsest.after, last: sparsest.last };
         if !has_room || !(is_worth || sparsest.is_useless() || sparsest.is_outdated) {

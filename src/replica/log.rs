@@ -1,11 +1,11 @@
 //! The newest entries of the log, in memory: what members that are a little behind are sent.
 //!
-//! Bound: bytes of entries that all of the group may have; those that are not committed stay.
+//! Bound: bytes of entries that all of the group may have; those that are not applied stay.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
 
-use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
+use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
 /// Bytes of entries that are kept for members that are behind.
@@ -22,6 +22,10 @@ pub(super) struct Log {
     before: (u64, u64),
     entries: VecDeque<Entry>,
     bytes: usize,
+    /// The library reads entries above this index again, so they may not be evicted.
+    applied: u64,
+    /// Indexes of the membership changes above `applied`, ascending.
+    pub(super) pending_changes: Vec<u64>,
     /// A member that needs entries which are not here any more.
     pub(super) behind: Cell<Option<u64>>,
     /// A member that was given everything up to this index and term by another way.
@@ -32,6 +36,12 @@ impl Log {
     /// A log that begins behind an entry.
     pub(super) fn new(state: HardState, members: ConfState, before: (u64, u64)) -> Self {
         Self { state, members, before, ..Self::default() }
+    }
+
+    /// Records that all membership changes up to `index` are in effect.
+    pub(super) fn set_applied(&mut self, index: u64) {
+        self.applied = index;
+        self.pending_changes.retain(|change| *change > index);
     }
 
     fn last(&self) -> (u64, u64) {
@@ -51,10 +61,13 @@ impl Log {
         {
             self.bytes -= size(&gone);
         }
+        self.pending_changes.retain(|change| *change < first.index);
+        let changes = entries.iter().filter(|it| it.get_entry_type() != EntryType::EntryNormal);
+        self.pending_changes.extend(changes.map(|entry| entry.index));
         self.bytes += entries.iter().map(size).sum::<usize>();
         self.entries.extend(entries.iter().cloned());
         while self.bytes > BYTES_MAX
-            && self.entries.front().is_some_and(|first| first.index < self.state.commit)
+            && self.entries.front().is_some_and(|first| first.index < self.applied)
             && let Some(gone) = self.entries.pop_front()
         {
             self.bytes -= size(&gone);
@@ -137,12 +150,13 @@ mod tests {
     }
 
     #[test]
-    fn old_entries_go_once_they_are_committed() {
+    fn old_entries_go_once_they_are_applied() {
         let mut log = Log::new(HardState::default(), ConfState::default(), (4, 1));
         let half = BYTES_MAX / 2;
         log.append(&[entry(5, 2, half), entry(6, 2, half), entry(7, 2, half)]);
         assert_eq!((log.first_index(), log.last_index()), (Ok(5), Ok(7)), "none is committed");
-        log.state.commit = 6;
+        log.state.commit = 7;
+        log.set_applied(6);
         log.append(&[entry(8, 3, 0)]);
         assert_eq!((log.first_index(), log.term(5), log.term(8)), (Ok(6), Ok(2), Ok(3)));
         assert_eq!(log.term(4), Err(Error::Store(StorageError::Compacted)));

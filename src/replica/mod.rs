@@ -14,6 +14,7 @@
 mod log;
 #[cfg(test)]
 mod tests;
+mod validate;
 mod wire;
 
 use std::collections::BTreeMap;
@@ -36,6 +37,9 @@ const HEARTBEAT_TICKS: usize = 3;
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// Messages that may be on their way to a member.
 const MESSAGES_MAX: usize = 64;
+
+/// The highest valid term or log index. It keeps arithmetic on untrusted values from overflowing.
+pub const INDEX_MAX: u64 = 1 << 62;
 
 /// A server of the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -151,11 +155,21 @@ impl Member {
     /// # Errors
     /// When the parts contradict each other.
     pub fn new(written: Written, seed: u64) -> Result<Self, String> {
-        let Written { id, vote, commit, before, entries, peers } = written;
+        let last_term = validate::stored_state(&written)?;
+        let Written { id, mut vote, commit, before, entries, peers } = written;
+        if vote.term < last_term {
+            // The vote of that term is unknown, so no other candidate may get it.
+            vote = Vote { term: last_term, member: id };
+        }
         let state =
             HardState { term: vote.term, vote: vote.member, commit, ..HardState::default() };
         let mut log = Log::new(state, conf_state(&peers), before);
         log.append(&entries.iter().map(to_raft).collect::<Vec<_>>());
+        // A leader proposes a membership change only after the previous one has committed. Without
+        // this a member could campaign two changes behind, where quorums no longer overlap.
+        if let [.., committed, _] = log.pending_changes[..] {
+            log.state.commit = commit.max(committed);
+        }
         let config = Config {
             id,
             applied: commit,
@@ -174,7 +188,7 @@ impl Member {
         let drawn_for = (u64::MAX, StateRole::Follower);
         let mut member = Self { node, peers, change: None, luck, written: 0, drawn_for };
         member.draw_timeout();
-        if member.peers.values().filter(|peer| peer.votes).count() == 1 {
+        if member.is_sole_voter() {
             // No other member has to be waited for.
             let _ = member.node.campaign();
         }
@@ -183,6 +197,9 @@ impl Member {
 
     /// Time has gone on by a [`TICK`].
     pub fn tick(&mut self) {
+        if !self.is_leader() && self.is_sole_voter() && !self.is_persisted() {
+            return;
+        }
         self.node.tick();
         self.draw_timeout();
     }
@@ -193,35 +210,31 @@ impl Member {
     /// Why it was not taken.
     pub fn step(&mut self, letter: &[u8]) -> Result<(), Refused> {
         let message = wire::decode(letter).map_err(Refused::Damaged)?;
-        let log = &self.node.raft.raft_log;
-        let (last, committed) = (log.last_index(), log.committed);
-        let (is_ours, is_known) = (message.to == self.node.raft.id, message.from != message.to);
-        if !is_ours || !is_known {
-            return Err(Refused::Damaged("it is for another member".into()));
-        }
-        match message.get_msg_type() {
-            MessageType::MsgHeartbeat if message.commit > last => return Err(Refused::Lost),
-            MessageType::MsgSnapshot => {
-                let meta = message.get_snapshot().get_metadata();
-                if meta.index > committed && !log.match_term(meta.index, meta.term) {
-                    return Err(Refused::Behind);
-                }
+        validate::message(&self.node.raft, &message)?;
+        let may_win_election = match message.get_msg_type() {
+            MessageType::MsgRequestVoteResponse => message.term == self.term(),
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgTimeoutNow => {
+                self.is_sole_voter()
             }
-            MessageType::MsgAppend => {
-                let contradicts = |entry: &Entry| {
-                    let is_here = entry.index >= log.first_index() && entry.index <= committed;
-                    is_here && !log.match_term(entry.index, entry.term)
-                };
-                if message.get_entries().iter().any(contradicts) {
-                    return Err(Refused::Damaged("it contradicts committed entries".into()));
-                }
-            }
-            _ => {}
+            _ => false,
+        };
+        if may_win_election && !self.is_persisted() {
+            return Ok(());
         }
         // An error tells of a message that came too late.
         let _ = self.node.step(message);
         self.draw_timeout();
         Ok(())
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        self.node.store().members.get_voters() == [self.node.raft.id]
+    }
+
+    /// Whether the log and the vote are durable, which the library asserts of a new leader.
+    fn is_persisted(&self) -> bool {
+        let log = &self.node.raft.raft_log;
+        self.written == 0 && log.persisted == log.last_index()
     }
 
     /// Appends an entry, where this member leads. Returns its index and term.
@@ -255,7 +268,9 @@ impl Member {
 
     /// Hands the lead to another member, which has to catch up before.
     pub fn hand_over(&mut self, to: u64) {
-        self.node.transfer_leader(to);
+        if self.is_leader() {
+ self.node.transfer_leader(to);
+}
     }
 
     /// The work that follows from everything since the last call, if there is any.
@@ -290,6 +305,8 @@ impl Member {
             self.apply_change(&entry);
         }
         self.node.advance_apply();
+        let applied = self.node.raft.raft_log.applied;
+        self.node.mut_store().set_applied(applied);
         if work.is_written() {
             self.written = work.number;
         } else if self.written == 0 {
@@ -312,7 +329,7 @@ impl Member {
             return;
         }
         let mut fields = Reader(&entry.context);
-        let (Ok(kind), Ok(id), Ok(name)) = (fields.number(), fields.number(), fields.text()) else {
+        let (Ok(kind), Ok(id @ 1..), Ok(name)) = (fields.number(), fields.number(), fields.text()) else {
             return;
         };
         let change_type = match kind {
@@ -323,6 +340,11 @@ impl Member {
         let change = ConfChange { change_type, node_id: id, ..ConfChange::default() };
         let Ok(members) = self.node.apply_conf_change(&change) else { return };
         self.node.mut_store().members = members;
+        if !self.node.raft.promotable() && self.node.raft.state != StateRole::Follower {
+            // The library lets a removed leader continue, and panics at its next commit.
+            let term = self.term();
+            self.node.raft.become_follower(term, raft::INVALID_ID);
+        }
         let votes = change_type == ConfChangeType::AddNode;
         if change_type == ConfChangeType::RemoveNode {
             self.peers.remove(&id);
@@ -387,10 +409,13 @@ impl Member {
         index > self.committed() && self.node.raft.raft_log.match_term(index, term)
     }
 
-    /// All entries up to this one stay.
+    /// The highest committed index whose membership is reflected in [`peers`](Self::peers), so
+    /// that the two can be persisted together.
     #[must_use]
-    pub const fn committed(&self) -> u64 {
-        self.node.raft.r.raft_log.committed
+    pub fn committed(&self) -> u64 {
+        let log = self.node.store();
+        let commit = log.state.commit;
+        log.pending_changes.first().map_or(commit, |change| commit.min(change - 1))
     }
 
     /// The group.

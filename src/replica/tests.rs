@@ -219,3 +219,51 @@ fn a_letter_that_contradicts_what_is_known_is_refused() {
     assert!(matches!(member.step(&wire::encode(&heartbeat).unwrap()), Err(Refused::Damaged(_))));
     assert!(matches!(member.step(b"?"), Err(Refused::Damaged(_))));
 }
+
+/// A well-formed message of any type, with terms and indexes close to the member's own.
+fn forge(member: &Member, rng: &mut fastrand::Rng) -> Vec<u8> {
+    fn near(rng: &mut fastrand::Rng, value: u64) -> u64 {
+        match rng.u8(..16) {
+            0 => 0,
+            1 => u64::MAX,
+            2..8 => (value + rng.u64(..4)).saturating_sub(2),
+            _ => value,
+        }
+    }
+    let (last, last_term) = member.last();
+    let (term, index, entries) = (near(rng, member.term()), near(rng, last), rng.u64(..3));
+    let mut numbers = vec![rng.u64(..11), 1, rng.u64(..5), term, near(rng, last_term), index];
+    numbers.extend([near(rng, last), near(rng, last_term), rng.u64(..2), near(rng, last), 0]);
+    numbers.extend([near(rng, last), near(rng, last_term), 1, 1, 0, entries]);
+    for offset in 1..=entries {
+        numbers.extend([rng.u64(..2), near(rng, member.term()), index.wrapping_add(offset)]);
+        // A membership change of three bytes, and no data.
+        numbers.extend([3, rng.u64(..3), rng.u64(..5), 0, 0]);
+    }
+    let mut bytes = Vec::new();
+    for number in numbers {
+        Fields(&mut bytes).number(number);
+    }
+    bytes
+}
+
+#[test]
+fn forged_messages_do_not_panic_in_any_role() {
+    let seeds: u64 = std::env::var("REPLICA_SEEDS").map_or(300, |seeds| seeds.parse().unwrap());
+    let mut steps_as_leader = 0;
+    for seed in 0..seeds {
+        let Cluster { mut servers, luck: mut rng, .. } = Cluster::new(seed, &[1, 2, 3]);
+        let mut member = servers.remove(&1).unwrap().member.unwrap();
+        let mut unpersisted = std::collections::VecDeque::new();
+        for _ in 0..1000 {
+            match rng.u8(..10) {
+                0 => (0..rng.u8(..12)).for_each(|_| member.tick()),
+                1 | 2 => unpersisted.extend(member.take().filter(Work::is_written)),
+                3 | 4 => unpersisted.pop_front().iter().for_each(|it| member.persisted(it.number)),
+                _ => drop(member.step(&forge(&member, &mut rng))),
+            }
+            steps_as_leader += u64::from(member.is_leader());
+        }
+    }
+    assert!(steps_as_leader > seeds, "{steps_as_leader}");
+}

@@ -231,8 +231,8 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
             max_ack_pending: config.max_ack_pending,
             max_request_batch: config.max_request_batch,
         },
-        is_clustered: has_routes && !config.domain.is_empty(),
-        is_grouped: has_routes && config.domain.is_empty(),
+        is_clustered: false,
+        is_grouped: has_routes,
         server_name: identity.info.server_name.clone(),
         encryption: config.encryption.clone(),
     }))

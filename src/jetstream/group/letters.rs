@@ -5,10 +5,15 @@
 use crate::fields::{Fields, Reader};
 use crate::replica::{Peers, Vote};
 
-use super::records::{read_peers, write_peers};
+use super::records::{read_index, read_peers, write_peers};
 
 /// The subject that all servers listen to which have copies of streams, or want them.
 pub(super) const ALL: &str = "$RM.STREAMS";
+
+/// The broadcast subject of a JetStream domain. Each domain in a cluster is a separate group.
+pub(super) fn broadcast(domain: &str) -> String {
+    if domain.is_empty() { ALL.to_owned() } else { format!("{ALL}.D{:016x}", super::number_of(domain)) }
+}
 
 /// The subject of one of them.
 pub(super) fn subject(id: u64) -> String {
@@ -110,8 +115,9 @@ impl<'a> Letter<'a> {
             4 => Text::Piece(fields.number()?, fields.number()?, fields.bytes()?),
             5 => {
                 let number = fields.number()?;
-                let (pieces, index, term) = (fields.number()?, fields.number()?, fields.number()?);
-                let vote = Vote { term: fields.number()?, member: fields.number()? };
+                let pieces = fields.number()?;
+let (index, term) = (read_index(&mut fields)?, read_index(&mut fields)?);
+                let vote = Vote { term: read_index(&mut fields)?, member: fields.number()? };
                 let peers = read_peers(&mut fields)?;
                 Text::End(number, End { pieces, index, term, vote, peers })
             }
@@ -119,6 +125,9 @@ impl<'a> Letter<'a> {
             7 => Text::Behind,
             kind => return Err(format!("its kind {kind} is not known")),
         };
+        if from == 0 || (group == 0 && !matches!(text, Text::Ask(..))) {
+            return Err("it has no sender or no group".into());
+        }
         Ok(Self { group, from, text })
     }
 }

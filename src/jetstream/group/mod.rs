@@ -44,6 +44,10 @@ pub(super) use view::{ClusterInfo, View};
 
 /// Servers that have copies.
 const SERVERS_MAX: usize = 5;
+/// Pending snapshot requests. Servers beyond that repeat theirs.
+const ASKING_MAX: usize = 64;
+/// Bytes of a member name, which every entry record repeats.
+const NAME_MAX: usize = 1024;
 /// How often a server without a copy asks for one.
 const ASK_EVERY: u64 = SECOND / 4;
 /// How long a server that may begin a group asks whether there is one.
@@ -107,6 +111,8 @@ pub(super) struct Group {
     part: Option<Part>,
     /// Others store the streams of the cluster, and this server has some of its own that are out of reach.
     is_left_out: bool,
+    /// The replica is corrupt or incomplete, and waits for a full snapshot.
+    is_quarantined: bool,
     phase: Phase,
     /// A member is being given what it lacks.
     catching_up: Option<Receiving>,
@@ -157,6 +163,7 @@ impl Group {
             number: last.group,
             part: None,
             is_left_out: false,
+            is_quarantined: last.index == 0 && !last.peers.is_empty(),
             phase: Phase::asking(now),
             catching_up: None,
             peers: last.peers,
@@ -198,7 +205,10 @@ impl Group {
         self.seed = self.seed.wrapping_add(1);
         match Member::new(written, self.seed) {
             Ok(member) => self.phase = Phase::Member(Box::new(member)),
-            Err(error) => tracing::error!("JetStream has no part in its cluster: {error}"),
+            Err(error) => {
+ tracing::error!("JetStream cannot restore its Raft state: {error}");
+ (self.phase, self.is_quarantined) = (Phase::asking(self.tick_at), true);
+}
         }
     }
 
@@ -226,8 +236,11 @@ impl Group {
     }
 
     fn ask(&self, core: &Core, name: &str, out: &mut dyn Outside) {
+        if core.journal.as_ref().is_none_or(Journal::has_failed) {
+            return;
+        }
         let (index, term) = self.marks.last().map_or((0, 0), |last| (last.index, last.term));
-        self.send(core, out, letters::ALL, Text::Ask(name, index, term));
+        self.send(core, out, &letters::broadcast(&core.options.domain), Text::Ask(name, index, term));
     }
 
     fn post(&self, core: &Core, out: &mut dyn Outside, letters: Vec<replica::Letter>) {
@@ -260,11 +273,30 @@ impl Group {
         if span.contains(self.vote_at) {
             self.write_vote(journal, self.vote);
         }
-        if span.contains(self.entry_at)
-            && let Some(Mark { index, term, .. }) = self.marks.0.pop_back()
-        {
+        if span.contains(self.entry_at) {
+            self.rewrite_last_mark(journal);
+        }
+    }
+
+    /// Persists the current commit index and membership, and extends the last entry over the
+    /// local records behind it, so that a rollback to that entry keeps them.
+    pub(super) fn rewrite_last_mark(&mut self, journal: &mut Journal) {
+        if let Some(Mark { index, term, .. }) = self.marks.0.pop_back() {
             self.mark(journal, (index, term), Bytes::new());
         }
+    }
+
+    /// Whether this server claims a position in the log.
+    fn has_log(&self) -> bool {
+        self.marks.last().is_some_and(|last| last.index > 0)
+    }
+
+    /// Persists that this server has no log, and therefore no vote, until it gets a snapshot.
+    fn reset_log(&mut self, journal: &mut Journal) {
+        self.marks.0.clear();
+        self.milestones.clear();
+        self.mark(journal, (0, 0), Bytes::new());
+        journal.note_committed(journal.appended());
     }
 
     /// Makes an entry of the changes that this server has decided since the last one.
@@ -387,10 +419,21 @@ impl JetStream {
                 self.follow(out);
             }
         } else if group.subscriptions.is_empty() {
-            for subject in [letters::ALL.to_owned(), letters::subject(group.id)] {
+            for subject in [letters::broadcast(&self.core.options.domain), letters::subject(group.id)] {
                 let account = AccountId::SYSTEM;
                 group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
             }
+        }
+    }
+
+    /// While the cluster has JetStream members of another domain, the unprefixed API is ambiguous
+    /// and this server serves only `$JS.<domain>.API`.
+    pub fn require_domain_prefix(&mut self, is_required: bool, out: &mut dyn Outside) {
+        if self.core.options.is_clustered != is_required {
+            let was_serving = self.is_serving;
+            self.serve(false, out);
+            std::sync::Arc::make_mut(&mut self.core.options).is_clustered = is_required;
+            self.serve(was_serving, out);
         }
     }
 
@@ -425,6 +468,7 @@ impl JetStream {
         if matches!(group.phase, Phase::Reading(_)) {
             return self.read_on(group, out);
         }
+        self.check_storage(&mut group, out);
         if !group.subscriptions.is_empty() {
             group.close_entry(&mut self.core, out);
             if let Some(after) = group.void_after {
@@ -434,7 +478,8 @@ impl JetStream {
             group.pass_time(&mut self.core, has_others, out);
             if group.is_leader() && self.core.now >= group.told_at + SECOND {
                 group.told_at = self.core.now;
-                group.send(&self.core, out, letters::ALL, Text::Exists(self.weight(&group)));
+                let subject = letters::broadcast(&self.core.options.domain);
+group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
             }
             for letter in std::mem::take(&mut group.letters) {
                 match Letter::decode(&letter) {
@@ -524,7 +569,9 @@ impl JetStream {
         }
         let weight = self.weight(group);
         group.send(&self.core, out, &letters::subject(from), Text::Exists(weight));
-        if group.is_leader() && !name.is_empty() && group.may_ask_again(from, self.core.now) {
+        let has_capacity = group.asking.len() < ASKING_MAX || group.peers.contains_key(&from);
+        let is_acceptable = has_capacity && (1..=NAME_MAX).contains(&name.len());
+        if group.is_leader() && is_acceptable && group.may_ask_again(from, self.core.now) {
             group.asking.insert(from, Asking { name: name.into(), last });
         }
     }
@@ -565,11 +612,9 @@ impl JetStream {
                 "JetStream: this server joins those that began to store streams elsewhere"
             );
             (group.number, group.peers) = (0, Peers::new());
-            group.marks.0.clear();
-            group.milestones.clear();
+            group.catching_up = None;
             if let Some(journal) = &mut self.core.journal {
-                group.mark(journal, (0, 0), Bytes::new());
-                journal.note_committed(journal.appended());
+                group.reset_log(journal);
             }
             return;
         }
@@ -587,22 +632,29 @@ impl JetStream {
         if group.is_replaced() {
             return;
         }
+        let mut membership_changed = false;
         loop {
             if !group.is_leader() && self.replay.is_none() {
                 self.follow(out);
                 group.supplies.clear();
                 group.asking.clear();
             }
-            let Some(work) = group.member_mut().and_then(Member::take) else { break };
+            let Phase::Member(member) = &mut group.phase else { break };
+            let Some(work) = member.take() else { break };
+            // Entry records pair the commit index with the membership at that index.
+            if group.peers != *member.peers() {
+                group.peers.clone_from(member.peers());
+                membership_changed = true;
+            }
             if let Err(void) = self.take_work(group, work, out) {
                 group.void_after = Some(void);
                 return;
             }
         }
-        let Group { phase: Phase::Member(member), peers, .. } = group else { return };
+        let Some(member) = group.member() else { return };
         let (committed, leads) = (member.committed(), member.leads());
-        if peers != member.peers() {
-            peers.clone_from(member.peers());
+        if membership_changed && let Some(journal) = &mut self.core.journal {
+            group.rewrite_last_mark(journal);
         }
         if let (Some(mark), Some(journal)) = (group.marks.commit(committed), &mut self.core.journal)
         {
@@ -646,7 +698,8 @@ impl JetStream {
                 journal.begin_entry();
             }
             if let Err(error) = self.apply(&entry.data) {
-                tracing::error!("Changes of the streams are damaged: {error}");
+                self.quarantine(group, &format!("cannot apply entry {}: {error}", id.0), out);
+return Ok(());
             }
             if let Some(journal) = &mut self.core.journal {
                 group.mark(journal, id, entry.change);
@@ -677,6 +730,8 @@ impl JetStream {
         let peer = Peer { name: group.name.clone(), votes: true };
         group.peers = Peers::from([(group.id, peer)]);
         journal.join_group(journal.appended());
+        group.marks.0.clear();
+        group.is_quarantined = false;
         group.mark(journal, (1, 1), Bytes::new());
         group.vote = Vote { term: 1, member: group.id };
         group.write_vote(journal, group.vote);

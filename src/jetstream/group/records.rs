@@ -6,8 +6,8 @@ use bytes::Bytes;
 
 use super::super::records::Kind;
 use crate::fields::{Fields, Reader};
-use crate::journal::{ENTRY_BYTES_MAX, Position, RecordKind};
-use crate::replica::{LogEntry, Peer, Peers, Vote};
+use crate::journal::{ENTRY_BYTES_MAX, Journal, Position, RecordKind};
+use crate::replica::{INDEX_MAX, LogEntry, Peer, Peers, Vote};
 
 /// The end of an entry, and the state of the group there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -38,13 +38,19 @@ impl EntryRecord {
         let _stream = fields.number()?;
         Ok(Self {
             group: fields.number()?,
-            index: fields.number()?,
+            index: read_index(&mut fields)?,
             term: fields.number()?,
             commit: fields.number()?,
             change: fields.bytes()?.to_vec().into(),
             peers: read_peers(&mut fields)?,
         })
     }
+}
+
+/// Reads a log index or a term.
+pub(super) fn read_index(fields: &mut Reader<'_>) -> Result<u64, String> {
+    let index = fields.number()?;
+    if index <= INDEX_MAX { Ok(index) } else { Err("a term or index is out of range".into()) }
 }
 
 pub(super) fn write_peers(fields: &mut Fields<'_>, peers: &Peers) {
@@ -138,7 +144,7 @@ impl Milestones {
             };
             let kept = (0..before.len()).filter(|place| place % 2 == 0 || is_end(*place));
             self.marks = kept.map(|place| before[place]).collect();
-            self.every *= 2;
+            self.every = (self.every * 2).min(INDEX_MAX);
         }
     }
 
@@ -181,6 +187,18 @@ impl GroupRecords {
     /// The place up to which records stay; none where the server was never in a group.
     pub(in super::super) fn committed(&self) -> Option<Position> {
         self.marks.0.front().map(|mark| mark.at)
+    }
+
+    /// Turns a replica into a standalone store, for disaster recovery. Its writes bypass the log
+    /// from now on, so it must never pass for a member of its former group again.
+    pub(in super::super) fn detach(&self, journal: &mut Journal) {
+        if self.last.group != 0 {
+            tracing::warn!(
+                "JetStream: this store was a cluster replica and is now standalone. It may lack \
+                 acknowledged messages, and cannot rejoin the cluster with its streams"
+            );
+            journal.append(RecordKind(Kind::Entry as u8), |out| EntryRecord::default().write(out));
+        }
     }
 
     /// The place behind which records are those of an entry that is not whole, if there are any. The first of its blocks

@@ -35,6 +35,8 @@ pub(super) struct Rereading {
     found: Receiver<Found>,
 }
 
+/// Delay before requesting another snapshot after one could not be applied, in nanoseconds.
+const RESYNC_BACKOFF: u64 = 5 * super::SECOND;
 /// How long the disk gets before it is looked whether it has brought more, in nanoseconds.
 const READ_AGAIN_AFTER: u64 = 1_000_000;
 
@@ -89,8 +91,43 @@ impl JetStream {
         if let Some(journal) = &mut self.core.journal {
             journal.copy_records(false);
         }
-        self.moving = None;
         self.replay = Some(Replay::of(&self.streams));
+    }
+
+    /// Quarantines the replica if its storage can no longer be trusted.
+    pub(super) fn check_storage(&mut self, group: &mut Group, out: &mut dyn Outside) {
+        let Some(journal) = self.core.journal.as_ref().filter(|_| group.has_log()) else { return };
+        if journal.is_corrupt() {
+            self.quarantine(group, "the journal is corrupt", out);
+        } else if journal.has_failed() {
+            self.quarantine(group, "the journal cannot be written", out);
+        } else if group.is_quarantined {
+            self.quarantine(group, "the Raft state is invalid", out);
+        }
+    }
+
+    /// Leaves Raft until a leader has sent a full snapshot: the replica no longer holds what its
+    /// log position claims, so it may not acknowledge, vote or lead. Restarts do not lift this.
+    pub(super) fn quarantine(&mut self, group: &mut Group, cause: &str, out: &mut dyn Outside) {
+        tracing::error!(
+            "JetStream replica is quarantined until it has resynced from a leader: {cause}"
+        );
+        if self.replay.is_none() {
+            self.follow(out);
+        }
+        let since = self.core.now;
+        let backoff = if group.has_log() { 0 } else { RESYNC_BACKOFF };
+        group.phase = Phase::Asking { since, again: since + backoff };
+        group.is_quarantined = true;
+        (group.catching_up, group.void_after) = (None, None);
+        group.writing.clear();
+        group.supplies.clear();
+        group.asking.clear();
+        self.core.view.leader = Some(Box::default());
+        if let Some(journal) = &mut self.core.journal {
+            journal.take_copies();
+            group.reset_log(journal);
+        }
     }
 
     /// Begins to read the streams again, without the records behind a place but for one. None is there meanwhile.
@@ -131,7 +168,7 @@ impl JetStream {
         if let Err(error) = result {
             tracing::error!("JetStream is off: {error}");
             group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
-            return;
+            (group.phase, group.is_quarantined) = (Phase::asking(self.core.now), true);
         }
         self.group = Some(group);
     }
@@ -145,6 +182,7 @@ impl JetStream {
         fresh.begin_turn(Time::from_nanos(self.core.now));
         fresh.home = self.home.take();
         fresh.core.view.cluster = std::mem::take(&mut self.core.view.cluster);
+        fresh.core.options = Arc::clone(&self.core.options);
         let accounts = Arc::clone(&self.core.accounts);
         *self = fresh;
         self.set_accounts(&accounts, out);

@@ -119,8 +119,12 @@ pub(super) struct Receiving {
 }
 
 impl Receiving {
+    fn expects(&self, from: (u64, u64)) -> bool {
+        self.from == from && self.whole_at.is_none()
+    }
+
     pub(super) const fn is_over(&self, now: u64) -> bool {
-        now > self.heard_at + PATIENCE
+        self.whole_at.is_none() && now > self.heard_at + PATIENCE
     }
 }
 
@@ -157,8 +161,13 @@ impl Group {
         voters.filter(|other| *other != id && is_there(*other)).count() > count / 2
     }
 
-    pub(in super::super) fn has_supplies(&self) -> bool {
-        !self.supplies.is_empty()
+    /// Compaction would relocate records that an outgoing transfer has yet to read, commit records
+    /// that await a rollback or the end of a catch-up, or drop the evidence of corruption.
+    pub(in super::super) fn allows_compaction(&self) -> bool {
+        self.supplies.is_empty()
+            && self.void_after.is_none()
+            && self.catching_up.is_none()
+            && self.member().is_some()
     }
 
     /// Whether a server may ask for what it lacks. If it was being given that, it has missed a piece, or its letter was on its
@@ -308,7 +317,8 @@ impl JetStream {
         is_all: bool,
         out: &mut dyn Outside,
     ) {
-        if group.number == 0 && !self.streams.is_empty() {
+        let has_own_streams = group.number == 0 && !self.streams.is_empty();
+        if has_own_streams || group.is_replaced() || !(is_all || group.has_log()) {
             return;
         }
         if self.replay.is_none() {
@@ -330,11 +340,11 @@ impl JetStream {
         (group.number, group.peers) = (number, super::Peers::new());
         let Some(journal) = &mut self.core.journal else { return };
         journal.join_group(journal.appended());
-        group.marks.0.clear();
-        group.milestones.clear();
-        // Until everything is there, a start finds a server without a vote.
-        group.mark(journal, (0, 0), super::Bytes::new());
-        journal.note_committed(journal.appended());
+        // The snapshot replaces everything but the vote, so old corruption is not found again.
+        journal.discard_all();
+        self.moving = None;
+        group.write_vote(journal, group.vote);
+        group.reset_log(journal);
         let lives: Vec<u32> = self.streams.iter().map(|(_, stream)| stream.life).collect();
         let mut changes = Vec::new();
         for life in lives {
@@ -356,7 +366,7 @@ impl JetStream {
         out: &mut dyn Outside,
     ) {
         let now = self.core.now;
-        let Some(receiving) = group.receiving().filter(|receiving| receiving.from == from) else {
+        let Some(receiving) = group.receiving().filter(|it| it.expects(from)) else {
             return;
         };
         if receiving.pieces != piece {
@@ -366,7 +376,7 @@ impl JetStream {
         (receiving.pieces, receiving.heard_at) = (piece + 1, now);
         let is_all = receiving.is_all;
         if let Err(error) = self.apply(records) {
-            tracing::error!("Changes of the streams are damaged: {error}");
+            return self.quarantine(group, &format!("cannot apply a snapshot: {error}"), out);
         }
         if let Some(journal) = self.core.journal.as_mut().filter(|_| is_all) {
             // After a crash the server begins anew. One that goes on must find what it had.
@@ -377,13 +387,14 @@ impl JetStream {
 
     pub(super) fn end_receiving(&mut self, group: &mut Group, from: (u64, u64), end: End) {
         let now = self.core.now;
-        let Some(receiving) = group.receiving().filter(|receiving| receiving.from == from) else {
+        let Some(receiving) = group.receiving().filter(|it| it.expects(from)) else {
             return;
         };
         if receiving.pieces != end.pieces {
             return group.begin_anew(now);
         }
         let Some(journal) = &mut self.core.journal else { return };
+        group.is_quarantined = false;
         group.peers = end.peers;
         group.marks.0.clear();
         if end.vote.term > group.vote.term {

@@ -1,5 +1,6 @@
 //! Servers with copies of the same streams, on a simulated network and on disks that crash.
 
+mod faults;
 mod model;
 
 use std::collections::BTreeMap;
@@ -83,6 +84,8 @@ struct Server {
     world: World,
     ops: Vec<(Token, ring::Op)>,
     done: Vec<Completion>,
+    /// Recovery found a gap in the journal.
+    lost_records: bool,
 }
 
 impl Server {
@@ -112,9 +115,9 @@ impl Server {
         let home = Rc::new(Home { disk: Box::new(ring.disk()), journal, lock: None });
         let opened = JetStream::open(Arc::new(options), Arc::clone(&accounts), home, ring.now());
         let (jetstream, found) = opened.expect("a journal");
-        assert_eq!(found.lost, []);
+        let lost_records = !found.lost.is_empty();
         let (world, ops, done) = (World::default(), Vec::new(), Vec::new());
-        let mut server = Self { ring, jetstream, world, ops, done };
+        let mut server = Self { ring, jetstream, world, ops, done, lost_records };
         server.jetstream.set_accounts(&accounts, &mut server.world);
         let part = if number == 1 { Part::Founder } else { Part::Copy };
         server.jetstream.take_part(part, &mut server.world);
@@ -200,6 +203,7 @@ struct Cluster {
     /// How often servers have lost their disks.
     disks: BTreeMap<u8, u8>,
     segment_bytes: u64,
+    expects_corruption: bool,
 }
 
 impl Cluster {
@@ -213,7 +217,7 @@ impl Cluster {
         Self {
             sim,
             servers: all,
-            cut: 0,
+            cut: 0, expects_corruption: false,
             requests: Vec::new(),
             answers,
             leaders,
@@ -240,6 +244,8 @@ impl Cluster {
             let mut letters = Vec::new();
             for (number, server) in &mut self.servers {
                 server.turn();
+                let is_quarantined = server.jetstream.group_problem().contains("quarantined");
+                assert!(self.expects_corruption || !is_quarantined, "server {number}");
                 if let Some(group) = &server.jetstream.group
                     && let Some(member) = group.member().filter(|member| member.is_leader())
                 {
@@ -321,6 +327,7 @@ impl Cluster {
     fn restart(&mut self, number: u8) {
         let disk = self.disks.get(&number).copied().unwrap_or(0);
         let server = Server::start_on(&self.sim, (disk, number), self.segment_bytes);
+        assert!(self.expects_corruption || !server.lost_records);
         self.servers.insert(number, server);
     }
 

@@ -193,6 +193,9 @@ impl JetStream {
     /// Why clients cannot use the streams of the cluster now, in the words of nats-server; empty if they can.
     pub(in super::super) fn group_problem(&self) -> &'static str {
         match self.group.as_ref() {
+            Some(group) if group.is_quarantined => {
+                "JetStream replica is quarantined: its storage is corrupt, incomplete or failing"
+            }
             Some(group) if group.is_left_out => {
                 "JetStream is off: another part of the cluster stores streams, too"
             }
