@@ -174,6 +174,9 @@ pub enum Action {
     },
     /// The streams of the cluster are there from now on.
     Streams(StreamsAt),
+    /// Whether JetStream members outside this server's domain are connected. Only for a server
+    /// that has a domain.
+    OtherDomains(bool),
     /// The first connection with a server.
     RemoteJoined {
         /// The server's id.

@@ -41,6 +41,8 @@ pub struct Mesh {
     pub(super) questions: BTreeMap<String, String>,
     pub(super) is_lame: bool,
     pub(super) streams: StreamsAt,
+    /// The last value of [`Action::OtherDomains`].
+    pub(super) has_other_domains: bool,
     pub(super) began: Time,
     /// Names dials and lookups.
     pub(super) last_id: u64,
@@ -83,6 +85,7 @@ impl Mesh {
             questions: BTreeMap::new(),
             is_lame: false,
             streams: StreamsAt::Unknown,
+            has_other_domains: false,
             began: now,
             last_id: 0,
             options,
@@ -195,6 +198,7 @@ impl Mesh {
             leafnode_urls: urls.leafnodes,
             import: options.import.clone(),
             export: options.export.clone(),
+            domain: options.domain.clone(),
             lnoc: true,
             lnocu: true,
             ln: true,

@@ -67,6 +67,8 @@ pub struct MeshOptions {
     /// Whether this server may store the streams of the cluster; then the name of the member that did when it ran last,
     /// or nothing.
     pub streams: Option<String>,
+    /// The JetStream domain; empty for none. Only members of one domain replicate to each other.
+    pub domain: String,
 }
 
 /// A configured route.

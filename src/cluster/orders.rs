@@ -48,6 +48,8 @@ pub enum Task {
     Gateway(String, Vec<String>),
     /// The streams of the cluster are there from now on.
     Streams(StreamsAt),
+    /// See [`Action::OtherDomains`].
+    OtherDomains(bool),
     /// Another server is connected now.
     Joined,
     /// The last connection to the server of this id is gone.
@@ -117,6 +119,7 @@ impl Action {
             Self::ClientUrls(urls) => Some(Task::ClientUrls(urls)),
             Self::ClusterName(name) => Some(Task::ClusterName(name)),
             Self::Gateway { name, urls } => Some(Task::Gateway(name, urls)),
+            Self::OtherDomains(exist) => Some(Task::OtherDomains(exist)),
             Self::Streams(place) => Some(Task::Streams(place)),
             Self::RemoteJoined { .. } => Some(Task::Joined),
             Self::RemoteLeft { id } => Some(Task::Left(id)),
@@ -147,6 +150,7 @@ impl Action {
             | Self::ClusterName(_)
             | Self::Gateway { .. }
             | Self::Streams(_)
+            | Self::OtherDomains(_)
             | Self::RemoteJoined { .. }
             | Self::RemoteLeft { .. } => false,
         }

@@ -1,6 +1,7 @@
 //! The member of the cluster that begins to store streams.
 //!
-//! All Ringmesh members have copies of the streams (`jetstream::Part`), and one of them must begin. The members agree on it by
+//! All Ringmesh members of a domain replicate its streams (`jetstream::Part`),
+//! and one of them must begin. The members agree on it by
 //! name, tell each other in INFO, and remember it when they start again. So no other server begins with an empty store
 //! while it is away.
 //!
@@ -42,6 +43,13 @@ impl Mesh {
             Some(_) => self.place_of_streams(turn.now),
             None => return,
         };
+        let is_other = |remote: &Remote| {
+            (remote.info.jetstream || remote.streams().is_some()) && !self.shares_domain(remote)
+        };
+        let has_others = !self.options.domain.is_empty() && self.remotes.values().any(is_other);
+        if std::mem::replace(&mut self.has_other_domains, has_others) != has_others {
+            turn.out.push(Action::OtherDomains(has_others));
+        }
         if found == self.streams {
             return;
         }
@@ -73,7 +81,7 @@ impl Mesh {
             return known.filter(|name| foreign.contains(name)).or(Some(first));
         }
         // Two parts of a cluster may have chosen for themselves. All keep to the first name then.
-        let told = self.remotes.values().filter_map(|remote| remote.streams());
+        let told = self.domain_members().filter_map(|remote| remote.streams());
         let chosen = told.filter(|name| !name.is_empty()).chain(known).min();
         if chosen.is_some() || (self.missing_links() > 0 && now < self.began + PATIENCE) {
             return chosen;
@@ -81,8 +89,19 @@ impl Mesh {
         if !self.has_most_members() {
             return None;
         }
-        let able = self.remotes.values().filter(|remote| remote.streams().is_some());
+        let able = self.domain_members().filter(|remote| remote.streams().is_some());
         able.map(|remote| remote.name.as_str()).chain([self.options.server_name.as_str()]).min()
+    }
+
+    /// nats-server serves the unprefixed API in any domain, so it competes with a server that has
+    /// no domain.
+    fn shares_domain(&self, remote: &Remote) -> bool {
+        let domain = &self.options.domain;
+        remote.info.domain == *domain || (domain.is_empty() && !remote.is_ringmesh)
+    }
+
+    fn domain_members(&self) -> impl Iterator<Item = &Remote> {
+        self.remotes.values().filter(|remote| self.shares_domain(remote))
     }
 
     /// Whether most of the servers are connected that this one knows of.
@@ -94,7 +113,7 @@ impl Mesh {
     /// The names of members that store streams and are no Ringmesh.
     fn foreign_members(&self) -> impl Iterator<Item = &str> {
         let is_foreign = |remote: &&Remote| !remote.is_ringmesh && remote.info.jetstream;
-        self.remotes.values().filter(is_foreign).map(|remote| remote.name.as_str())
+        self.domain_members().filter(is_foreign).map(|remote| remote.name.as_str())
     }
 
     /// The name of the member that stores the streams, as far as this server knows.

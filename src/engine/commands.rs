@@ -25,6 +25,7 @@ impl Engine {
             }
             ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
             ShardCommand::DismissPulls => self.dismiss_pulls(),
+            ShardCommand::RequireDomainPrefix(required) => self.require_domain_prefix(required),
             ShardCommand::ServeStreams(part) => self.serve_streams(part),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
             ShardCommand::DialCluster { dial, address, cluster } => {

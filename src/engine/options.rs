@@ -148,7 +148,7 @@ impl EngineOptions {
     /// Whether requests to JetStream are for this server, and not for others of the cluster.
     #[must_use]
     pub fn answers_jetstream(&self) -> bool {
-        let answers = |it: &Arc<JetStreamOptions>| !it.is_clustered && !it.is_grouped;
+        let answers = |it: &Arc<JetStreamOptions>| !it.is_grouped;
         self.jetstream.as_ref().is_some_and(answers)
     }
 }
@@ -305,6 +305,8 @@ pub enum ShardCommand {
     DismissPulls,
     /// Answer clients that use streams, or leave them to another member of the cluster. For the shard that has them.
     ServeStreams(Part),
+    /// Whether JetStream serves its API only under its domain prefix.
+    RequireDomainPrefix(bool),
     /// Something about one client.
     Client {
         /// Its number.

@@ -120,6 +120,10 @@ impl Engine {
         self.with_jetstream(|jetstream, engine| jetstream.take_part(part, engine));
     }
 
+    pub(super) fn require_domain_prefix(&mut self, required: bool) {
+        self.with_jetstream(|jetstream, engine| jetstream.require_domain_prefix(required, engine));
+    }
+
     /// Tells clients that wait for messages that the server ends.
     pub(super) fn dismiss_pulls(&mut self) {
         self.with_jetstream(|jetstream, engine| jetstream.dismiss_pulls(engine));

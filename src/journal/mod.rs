@@ -459,7 +459,9 @@ impl Journal {
             self.forgotten_early.push(at);
         } else if let Some(reclaimable) = self.segments.forget(at) {
             self.may_be_sparse = true;
-            if reclaimable == Reclaimable::Entirely { self.look_for_free_segments(); }
+            if reclaimable == Reclaimable::Entirely {
+                self.look_for_free_segments();
+            }
         }
     }
 
@@ -578,7 +580,7 @@ impl Journal {
             (READ, FileOutcome::Read { bytes, result }) => {
                 let memory = (&mut self.cache, &mut self.cipher);
                 let corrupt = self.reading.complete(token.generation, bytes, result, memory);
- self.corrupt = self.corrupt.max(corrupt);
+                self.corrupt = self.corrupt.max(corrupt);
             }
             (FREE, FileOutcome::Done { result }) => {
                 self.freeing = match result {
@@ -683,7 +685,16 @@ impl Journal {
         sizes.extend(block::records(&bytes).flatten().map(|(_, _, body)| RecordSize::of(body)));
         self.keep(after, last, bytes);
         let (number, length, state) = (head.number, length as u64, State::Writing);
-        self.under_way.push_back(Block { number, after, last, length, sizes, has_ends, place, state });
+        self.under_way.push_back(Block {
+            number,
+            after,
+            last,
+            length,
+            sizes,
+            has_ends,
+            place,
+            state,
+        });
         ops.push(write(head.number, place, pages, self.durability));
         Some(())
     }
@@ -723,7 +734,8 @@ impl Journal {
 
     /// A block is on disk, and so are all before it.
     fn note_durable(&mut self, block: Block) {
-        let Block { number, after, last, length, sizes, has_ends, place: (file, at), state } = block;
+        let Block { number, after, last, length, sizes, has_ends, place: (file, at), state } =
+            block;
         (self.durable, self.durable_block, self.failures) = (last, number, 0);
         if let Some(segment) = self.segments.of_file(file) {
             let is_outdated = false;

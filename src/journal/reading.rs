@@ -210,7 +210,7 @@ impl Reading {
             self.again.push(load);
             return None;
         }
- let mut corrupt = None;
+        let mut corrupt = None;
         let Located { blocks, bytes: range, .. } = load.located;
         for BlockStart { after, last, at, .. } in blocks {
             let at = usize::try_from(at - range.start).unwrap_or(usize::MAX);
@@ -218,7 +218,7 @@ impl Reading {
             let block = block.filter(|(head, ..)| head.first == after);
             let block = block.and_then(|(head, _, block)| cipher.open(&head, block).ok());
             if block.is_none() {
-corrupt = Some(last);
+                corrupt = Some(last);
                 let error = result.err().unwrap_or(Errno::IO);
                 let first = after.0 + 1;
                 tracing::error!(
@@ -232,6 +232,6 @@ corrupt = Some(last);
         if self.spare.len() < SPARE_MAX && bytes.capacity() <= 2 * READ_BYTES {
             self.spare.push(bytes);
         }
-corrupt
+        corrupt
     }
 }

@@ -105,7 +105,8 @@ pub fn recover(
     let is_outdated = |tail: &&Tail| found[tail.segment].segment.is_outdated;
     let goes_on = tail.as_ref().filter(|tail| tail.last == last && !is_outdated(tail));
     // Segments are preallocated, so a short one was truncated. No later block reveals that loss.
-    let is_truncated = tail.as_ref().is_some_and(|it| found[it.segment].size < options.segment_bytes);
+    let is_truncated =
+        tail.as_ref().is_some_and(|it| found[it.segment].size < options.segment_bytes);
     let corrupt = if is_truncated { Some(last) } else { lost.last().map(|gap| gap.up_to) };
     let mut segments = files.arrange(found, goes_on, &freed)?;
     for at in gone {
@@ -130,7 +131,9 @@ pub fn recover(
         failures: 0,
         broken: None,
         may_be_sparse: true,
-has_compaction_backlog: false, corrupt, discarded: None,
+        has_compaction_backlog: false,
+        corrupt,
+        discarded: None,
         forgotten_early: Vec::new(),
         group: None,
         freed,
@@ -539,12 +542,12 @@ impl<'a> Chain<'a> {
         let mut at = head.first;
         let may_be_freed = self.freed.touches(head.first, head.last());
         let mut has_ends = false;
-let mut sizes = Vec::new();
+        let mut sizes = Vec::new();
         let opened = self.cipher.open(&head, block)?;
         for record in block::records(&opened.bytes) {
             let (offset, kind, body) = record.ok_or("a record is longer than its block")?;
             at.0 += 1;
-sizes.push(RecordSize::of(body));
+            sizes.push(RecordSize::of(body));
             has_ends |= kind.ends_others();
             if may_be_freed && self.freed.contains(at) {
                 self.gone.push(at);
@@ -558,7 +561,8 @@ sizes.push(RecordSize::of(body));
         }
         let (after, last, bytes) = (head.first, head.last(), u64::from(head.length));
         let is_outdated = opened.is_outdated;
-        let written = Written { after, last, at: begin as u64, bytes, sizes, has_ends, is_outdated };
+        let written =
+            Written { after, last, at: begin as u64, bytes, sizes, has_ends, is_outdated };
         self.tail = Some(Tail { number: head.number, checksum, last, segment });
         self.written.push((segment, written));
         Ok(())

@@ -269,8 +269,8 @@ impl Member {
     /// Hands the lead to another member, which has to catch up before.
     pub fn hand_over(&mut self, to: u64) {
         if self.is_leader() {
- self.node.transfer_leader(to);
-}
+            self.node.transfer_leader(to);
+        }
     }
 
     /// The work that follows from everything since the last call, if there is any.
@@ -329,7 +329,8 @@ impl Member {
             return;
         }
         let mut fields = Reader(&entry.context);
-        let (Ok(kind), Ok(id @ 1..), Ok(name)) = (fields.number(), fields.number(), fields.text()) else {
+        let (Ok(kind), Ok(id @ 1..), Ok(name)) = (fields.number(), fields.number(), fields.text())
+        else {
             return;
         };
         let change_type = match kind {

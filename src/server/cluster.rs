@@ -50,6 +50,8 @@ pub(super) enum Outcome {
     Gateway(String, Vec<String>),
     /// The streams of the cluster are there from now on.
     Streams(StreamsAt),
+    /// See [`Action::OtherDomains`].
+    OtherDomains(bool),
 }
 
 /// See the module's documentation.
@@ -161,6 +163,7 @@ impl Cluster {
             Task::Joined => Some(Outcome::Joined),
             Task::Left(id) => Some(Outcome::Left(id)),
             Task::Gateway(name, urls) => Some(Outcome::Gateway(name, urls)),
+            Task::OtherDomains(exist) => Some(Outcome::OtherDomains(exist)),
             Task::Streams(place) => Some(Outcome::Streams(place)),
         }
     }
@@ -251,11 +254,10 @@ fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity
         client_urls: client_urls(options),
         headers: !options.no_header_support,
         max_payload: options.max_payload,
-        streams: options.jetstream.as_ref().filter(|jetstream| jetstream.domain.is_empty()).map(
-            |jetstream| {
-                streams::member_before(Path::new(&jetstream.store_dir), &identity.info.server_name)
-            },
-        ),
+        streams: options.jetstream.as_ref().map(|it| {
+            streams::member_before(Path::new(&it.store_dir), &it.domain, &identity.info.server_name)
+        }),
+        domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
     }
 }
 

@@ -316,6 +316,9 @@ impl Control {
                 Outcome::Joined => drop(self.ask_events(Some(events::Event::Joined))),
                 Outcome::Left(id) => drop(self.ask_events(Some(events::Event::Left { id }))),
                 Outcome::Gateway(name, urls) => self.hear_of_cluster(&name, &urls, false),
+                Outcome::OtherDomains(exist) => {
+                    self.tell_first(ShardCommand::RequireDomainPrefix(exist));
+                }
                 Outcome::Streams(place) => self.move_streams(&place),
             }
         }
@@ -336,6 +339,7 @@ impl Control {
         if let Some(jetstream) = &self.loaded.borrow().options.jetstream {
             streams::note_member(
                 Path::new(&jetstream.store_dir),
+                &jetstream.domain,
                 place,
                 &self.facts.borrow().server_name,
             );

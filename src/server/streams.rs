@@ -72,10 +72,40 @@ fn take(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
     Err(refused(store_dir, &"another server stores there: give each its own store_dir"))
 }
 
+/// Servers of different domains may share a `store_dir`, so each domain has its own file.
+fn member_file(store_dir: &Path, domain: &str) -> PathBuf {
+    store_dir.join(MEMBER).with_extension(domain.replace('/', "%2F"))
+}
+
+/// Fails if nats-server keeps streams (`<account>/streams`) or Raft groups (`<account>/_js_`) here.
+/// Runs before anything is written, so that nats-server can still use the directory.
+fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
+    let entries = std::fs::read_dir(store_dir).into_iter().flatten().flatten();
+    for account in entries.filter(|entry| entry.file_name() != "lost+found") {
+        for path in ["streams", "_js_"].map(|name| account.path().join(name)) {
+            let has_data = match std::fs::read_dir(&path) {
+                // A domain may have such a name, too.
+                Ok(mut entries) => entries.next().is_some() && !path.join(LOCK).is_file(),
+                Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
+                    return Err(refused(&path, &error));
+                }
+                Err(_) => false,
+            };
+            if has_data {
+                let remedy = "this is a nats-server store, which Ringmesh cannot read. Back up each \
+                    stream from nats-server (`nats backup stream`), start Ringmesh with an empty \
+                    store_dir, and restore there (`nats backup restore stream`)";
+                return Err(refused(&path, &remedy));
+            }
+        }
+    }
+    Ok(())
+}
+
 /// The name of the member that stored the streams of the cluster when this server ran last; empty for none. A server that
 /// had streams for itself alone goes on with them.
-pub(super) fn member_before(store_dir: &Path, own: &str) -> String {
-    match std::fs::read_to_string(store_dir.join(MEMBER)) {
+pub(super) fn member_before(store_dir: &Path, domain: &str, own: &str) -> String {
+    match std::fs::read_to_string(member_file(store_dir, domain)) {
         Ok(name) if !name.trim().is_empty() => name.trim().to_owned(),
         _ if store_dir.join(JOURNAL).exists() => own.to_owned(),
         _ => String::new(),
@@ -83,7 +113,7 @@ pub(super) fn member_before(store_dir: &Path, own: &str) -> String {
 }
 
 /// Notes which member began to store the streams of the cluster, and tells the operator if this server has no part in that.
-pub(super) fn note_member(store_dir: &Path, place: &StreamsAt, own: &str) {
+pub(super) fn note_member(store_dir: &Path, domain: &str, place: &StreamsAt, own: &str) {
     let name = match place {
         StreamsAt::Unknown => return,
         StreamsAt::Here => own,
@@ -91,12 +121,12 @@ pub(super) fn note_member(store_dir: &Path, place: &StreamsAt, own: &str) {
         StreamsAt::Foreign(name) => {
             tracing::warn!(
                 "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others here, give this server a \
-                 domain"
+                 different domain"
             );
             name
         }
     };
-    let path = store_dir.join(MEMBER);
+    let path = member_file(store_dir, domain);
     let replace = FileOp::Replace { path: path.clone(), bytes: name.into() };
     if let FileOutcome::Done { result: Err(error) } = LocalDisk.run(replace) {
         tracing::error!("open {}: {error}", path.display());
@@ -110,6 +140,7 @@ pub(super) fn note_member(store_dir: &Path, place: &StreamsAt, own: &str) {
 pub(super) fn open(options: &EngineOptions) -> Result<Option<JetStream>, String> {
     let Some(jetstream) = &options.jetstream else { return Ok(None) };
     tracing::info!("Starting JetStream");
+    reject_nats_server_store(&jetstream.store_dir)?;
     let (directory, lock) = take(&jetstream.store_dir, &jetstream.domain)?;
     tracing::info!("  Store Directory: \"{}\"", directory.display());
     if let Some(encryption) = &jetstream.encryption {
@@ -168,11 +199,15 @@ mod tests {
     fn a_file_that_lost_its_text_names_no_other_member() {
         let home = tempfile::tempdir().unwrap();
         let store_dir = home.path().join("new");
-        assert_eq!(member_before(&store_dir, "A"), "");
-        note_member(&store_dir, &StreamsAt::Member("B".into()), "A");
-        assert_eq!(member_before(&store_dir, "A"), "B");
+        assert_eq!(member_before(&store_dir, "", "A"), "");
+        note_member(&store_dir, "", &StreamsAt::Member("B".into()), "A");
+        assert_eq!(member_before(&store_dir, "", "A"), "B");
         std::fs::create_dir(store_dir.join(JOURNAL)).unwrap();
         std::fs::write(store_dir.join(MEMBER), "").unwrap();
-        assert_eq!(member_before(&store_dir, "A"), "A", "its journal is the one of the cluster");
+        assert_eq!(
+            member_before(&store_dir, "", "A"),
+            "A",
+            "its journal is the one of the cluster"
+        );
     }
 }

@@ -88,6 +88,7 @@ pub(super) fn word(action: &Action) -> String {
         Action::Resolve { host, port, .. } => format!("resolve {host}:{port}"),
         Action::Dial { address, .. } => format!("dial {address}"),
         Action::CheckPassword { .. } => "check".to_owned(),
+        Action::OtherDomains(exist) => format!("other domains {exist}"),
         Action::Streams(place) => format!("{place:?}"),
         Action::Gateway { name, urls } => format!("gateway {name} at {urls:?}"),
         Action::Send { bytes, .. } => {

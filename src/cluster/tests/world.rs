@@ -441,6 +441,7 @@ impl World {
                 }
                 Action::CheckPassword { .. } => panic!("no hashes here"),
                 Action::ClientUrls(urls) => self.nodes[node].client_urls = urls,
+                Action::OtherDomains(_) => panic!("no domains here"),
                 Action::Streams(_) => {
                     let mesh = self.nodes[node].mesh.as_ref();
                     let name = mesh.and_then(|mesh| mesh.member_with_streams()).map(str::to_owned);

@@ -12,7 +12,11 @@ pub(super) const ALL: &str = "$RM.STREAMS";
 
 /// The broadcast subject of a JetStream domain. Each domain in a cluster is a separate group.
 pub(super) fn broadcast(domain: &str) -> String {
-    if domain.is_empty() { ALL.to_owned() } else { format!("{ALL}.D{:016x}", super::number_of(domain)) }
+    if domain.is_empty() {
+        ALL.to_owned()
+    } else {
+        format!("{ALL}.D{:016x}", super::number_of(domain))
+    }
 }
 
 /// The subject of one of them.
@@ -116,7 +120,7 @@ impl<'a> Letter<'a> {
             5 => {
                 let number = fields.number()?;
                 let pieces = fields.number()?;
-let (index, term) = (read_index(&mut fields)?, read_index(&mut fields)?);
+                let (index, term) = (read_index(&mut fields)?, read_index(&mut fields)?);
                 let vote = Vote { term: read_index(&mut fields)?, member: fields.number()? };
                 let peers = read_peers(&mut fields)?;
                 Text::End(number, End { pieces, index, term, vote, peers })

@@ -206,9 +206,9 @@ impl Group {
         match Member::new(written, self.seed) {
             Ok(member) => self.phase = Phase::Member(Box::new(member)),
             Err(error) => {
- tracing::error!("JetStream cannot restore its Raft state: {error}");
- (self.phase, self.is_quarantined) = (Phase::asking(self.tick_at), true);
-}
+                tracing::error!("JetStream cannot restore its Raft state: {error}");
+                (self.phase, self.is_quarantined) = (Phase::asking(self.tick_at), true);
+            }
         }
     }
 
@@ -240,7 +240,12 @@ impl Group {
             return;
         }
         let (index, term) = self.marks.last().map_or((0, 0), |last| (last.index, last.term));
-        self.send(core, out, &letters::broadcast(&core.options.domain), Text::Ask(name, index, term));
+        self.send(
+            core,
+            out,
+            &letters::broadcast(&core.options.domain),
+            Text::Ask(name, index, term),
+        );
     }
 
     fn post(&self, core: &Core, out: &mut dyn Outside, letters: Vec<replica::Letter>) {
@@ -419,7 +424,9 @@ impl JetStream {
                 self.follow(out);
             }
         } else if group.subscriptions.is_empty() {
-            for subject in [letters::broadcast(&self.core.options.domain), letters::subject(group.id)] {
+            for subject in
+                [letters::broadcast(&self.core.options.domain), letters::subject(group.id)]
+            {
                 let account = AccountId::SYSTEM;
                 group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
             }
@@ -479,7 +486,7 @@ impl JetStream {
             if group.is_leader() && self.core.now >= group.told_at + SECOND {
                 group.told_at = self.core.now;
                 let subject = letters::broadcast(&self.core.options.domain);
-group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
+                group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
             }
             for letter in std::mem::take(&mut group.letters) {
                 match Letter::decode(&letter) {
@@ -699,7 +706,7 @@ group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
             }
             if let Err(error) = self.apply(&entry.data) {
                 self.quarantine(group, &format!("cannot apply entry {}: {error}", id.0), out);
-return Ok(());
+                return Ok(());
             }
             if let Some(journal) = &mut self.core.journal {
                 group.mark(journal, id, entry.change);

@@ -217,7 +217,8 @@ impl Cluster {
         Self {
             sim,
             servers: all,
-            cut: 0, expects_corruption: false,
+            cut: 0,
+            expects_corruption: false,
             requests: Vec::new(),
             answers,
             leaders,

@@ -119,6 +119,7 @@ impl ControlLoop {
                     | Task::Joined
                     | Task::Left(_)
                     | Task::Gateway(..)
+                    | Task::OtherDomains(_)
                     | Task::Streams(_),
                 )
                 | None => {}
