@@ -30,7 +30,7 @@ fn subjects(mut heard: &str) -> Vec<String> {
 
 fn a_name_with_line_ends_begins_no_line(kind: Kind) {
     let home = tempfile::tempdir().unwrap();
-    // Alone in its domain this server stores by itself. The real one would look for others first.
+    // nats-server would wait for more JetStream members.
     let stores = format!("jetstream {{ domain: one, store_dir: {:?} }}", home.path());
     let stores = if kind == Kind::NatsServer { "" } else { &stores };
     let cluster = |routes: &str| {
@@ -53,6 +53,9 @@ fn a_name_with_line_ends_begins_no_line(kind: Kind) {
         assert_eq!(client.exchange("SUB > 1"), "");
         client
     });
+    if kind != Kind::NatsServer {
+        one.await_log("this server leads");
+    }
     // The routes carry interest before the first bad name does.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");
     support::poll(|| {

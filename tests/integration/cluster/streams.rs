@@ -20,7 +20,8 @@ fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
     plan(layout, home).each(|_, node| node.routes = routes.to_vec())
 }
 
-/// Asks until a request is answered with that text.
+/// Repeats a request until the response contains `text`. Never use it to publish: retries would
+/// refill a lost tail of the stream.
 #[track_caller]
 fn ask(client: &mut Client, subject: &str, payload: &str, text: &str) -> String {
     let mut last = String::new();
@@ -30,6 +31,30 @@ fn ask(client: &mut Client, subject: &str, payload: &str, text: &str) -> String 
     });
     assert!(found.is_some(), "{subject}: no {text} in {last:?}");
     last
+}
+
+/// Returns the first response, waiting out only "no responders", where no server got the request.
+#[track_caller]
+fn request_once(client: &mut Client, subject: &str, payload: &str) -> Value {
+    let response =
+        poll(|| Some(client.request(subject, payload)).filter(|it| !it.is_no_responders()));
+    response.expect("a responder").json()
+}
+
+#[track_caller]
+fn publish(client: &mut Client, seq: u64) {
+    let ack = request_once(client, "s.a", &format!("message {seq}"));
+    assert_eq!(ack["seq"], seq, "{ack}");
+}
+
+/// Checks the payloads of messages 1 to `last`.
+#[track_caller]
+fn assert_stored(client: &mut Client, last: u64) {
+    for seq in 1..=last {
+        let data = data_encoding::BASE64.encode(format!("message {seq}").as_bytes());
+        let request = json!({ "seq": seq }).to_string();
+        ask(client, "$JS.API.STREAM.MSG.GET.S", &request, &format!("\"data\":\"{data}\""));
+    }
 }
 
 /// The node that leads the stream, as another one tells it once it is not `before`.
@@ -62,7 +87,7 @@ fn clients_of_every_member_use_the_same_streams() {
         let config = r#"{"name":"S","subjects":["s.>"]}"#;
         ask(&mut clients[1], "$JS.API.STREAM.CREATE.S", config, "\"name\":\"S\"");
         for (seq, client) in (1..).zip(&mut clients) {
-            ask(client, "s.a", "x", &format!("\"seq\":{seq}"));
+            publish(client, seq);
             ask(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
         }
     });
@@ -86,7 +111,7 @@ fn another_member_goes_on_with_replicated_streams() {
             r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
         ask(&mut client, "$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer, "\"name\":\"C\"");
         for seq in 1..=20 {
-            ask(&mut client, "s.a", &format!("message {seq}"), &format!("\"seq\":{seq}"));
+            publish(&mut client, seq);
         }
         // Each of the three is lost once, without a warning.
         for seq in 21..=23 {
@@ -95,7 +120,8 @@ fn another_member_goes_on_with_replicated_streams() {
             let other = (lost + 1) % 3;
             leader(&cluster, other, Some(lost));
             client = cluster.client(other);
-            ask(&mut client, "s.b", "more", &format!("\"seq\":{seq}"));
+            publish(&mut client, seq);
+            assert_stored(&mut client, seq);
             cluster.restart(lost);
             await_health(&cluster, lost);
             // nats-server elects a leader for the consumer, too.
@@ -105,7 +131,7 @@ fn another_member_goes_on_with_replicated_streams() {
         let before = leader(&cluster, 0, None);
         ask(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", "", "\"success\":true");
         leader(&cluster, 0, Some(before));
-        ask(&mut client, "$JS.API.STREAM.MSG.GET.S", r#"{"seq":20}"#, "bWVzc2FnZSAyMA==");
+        assert_stored(&mut client, 23);
     });
 }
 

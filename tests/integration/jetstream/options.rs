@@ -44,6 +44,7 @@ impl Site {
         );
         std::fs::write(&file, config).unwrap();
         let broker = Broker::start(Kind::Ringmesh { shards: 2 }, &["-c", file.to_str().unwrap()]);
+        broker.await_log("this server leads");
         let client = within(async_nats::connect(broker.url())).await.unwrap();
         Self { client, broker, _store: store }
     }

@@ -1,0 +1,106 @@
+//! Acknowledged messages are never lost silently.
+
+use std::fs;
+
+use serde_json::json;
+use support::{Broker, Client, Cluster, eventually, poll};
+
+const STANDALONE: &str = "jetstream { store_dir: {dir} }";
+
+/// Creates stream `S` with three replicas, once the cluster has three voters.
+fn create_replicated(client: &mut Client, api: &str) {
+    let config = r#"{"name":"S","subjects":["s"],"num_replicas":3}"#;
+    eventually("three replicas", || {
+        client.request(&format!("{api}.STREAM.CREATE.S"), config).text().contains("\"created\"")
+    });
+}
+
+/// Returns the sequence. Retries only on "no responders", which means that nothing was stored.
+fn publish(client: &mut Client) -> u64 {
+    let ack = poll(|| Some(client.request("s", "x")).filter(|it| !it.is_no_responders()));
+    ack.expect("a leader").json()["seq"].as_u64().unwrap()
+}
+
+fn await_messages(broker: &Broker, count: u64) {
+    eventually("a complete replica", || broker.monitor("/jsz")["messages"] == count);
+}
+
+#[test]
+fn members_of_one_domain_form_one_jetstream() {
+    let cluster = Cluster::new(3, "jetstream { store_dir: {dir}, domain: hub }");
+    let mut clients = cluster.clients();
+    create_replicated(&mut clients[0], "$JS.hub.API");
+    for (seq, client) in (1..).zip(&mut clients) {
+        assert_eq!(publish(client), seq);
+        assert_eq!(client.js_ok("STREAM.INFO.S", "")["state"]["messages"], seq);
+    }
+    cluster.nodes.iter().for_each(|node| await_messages(node, 3));
+}
+
+#[test]
+fn another_domain_in_the_cluster_is_a_separate_jetstream() {
+    let mut cluster = Cluster::new(1, STANDALONE);
+    let mut plan = cluster.nodes[0].plan.clone();
+    (plan.name, plan.routes) = ("edge".into(), vec!["nats://{0}".into()]);
+    plan.top = "jetstream { store_dir: {dir}, domain: edge }\n".into();
+    let edge = cluster.join(plan);
+    cluster.await_full_mesh();
+    let mut client = cluster.client(edge);
+    for info in ["$JS.edge.API.INFO", "$JS.API.INFO"] {
+        eventually(info, || !client.request(info, "").is_no_responders());
+    }
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    assert_eq!(client.request("$JS.edge.API.INFO", "").json()["streams"], 0);
+    assert_eq!(client.js_ok("INFO", "")["streams"], 1);
+}
+
+#[test]
+fn a_nats_server_store_is_refused_and_left_untouched() {
+    for data in ["$G/streams/ORDERS", "$SYS/_js_/_meta_"] {
+        let root = tempfile::tempdir().unwrap();
+        let store = root.path().join("jetstream");
+        fs::create_dir_all(store.join(data)).unwrap();
+        let config = format!(
+            "server_name: a\ncluster {{ name: c, listen: {{route}} }}\n\
+             jetstream {{ store_dir: {:?} }}",
+            root.path()
+        );
+        let Err(output) = Broker::try_new(&config) else { panic!("started on {data}") };
+        assert!(output.contains("nats backup stream"), "{output}");
+        assert_eq!(fs::read_dir(store).unwrap().count(), 1);
+    }
+}
+
+#[test]
+fn a_truncated_replica_is_unhealthy_and_an_intact_one_can_run_standalone() {
+    let mut cluster = Cluster::new(3, STANDALONE);
+    let mut client = cluster.client(0);
+    create_replicated(&mut client, "$JS.API");
+    (1..=20).for_each(|seq| assert_eq!(publish(&mut client), seq));
+    cluster.nodes.iter().for_each(|node| await_messages(node, 20));
+    let stores: Vec<String> = (0..3)
+        .map(|node| cluster.nodes[node].monitor("/jsz"))
+        .map(|jsz| jsz["config"]["store_dir"].as_str().unwrap().to_owned())
+        .collect();
+    (0..3).for_each(|node| cluster.stop(node));
+
+    for entry in fs::read_dir(format!("{}/journal", stores[0])).unwrap() {
+        let path = entry.unwrap().path();
+        if let Some(last) = memchr::memmem::rfind(&fs::read(&path).unwrap(), b"x\r\n") {
+            fs::File::options().write(true).open(path).unwrap().set_len(last as u64).unwrap();
+        }
+    }
+    for _ in 0..2 {
+        cluster.nodes[0].spawn();
+        cluster.nodes[0].await_ready().unwrap();
+        eventually("the quarantine in /healthz", || {
+            let health = cluster.nodes[0].try_monitor("/healthz");
+            health.is_some_and(|it| it.to_string().contains("quarantined"))
+        });
+        cluster.stop(0);
+    }
+
+    let root = stores[1].strip_suffix("/jetstream").unwrap();
+    let survivor = Broker::new(&format!("jetstream {{ store_dir: {root:?} }}"));
+    assert_eq!(publish(&mut survivor.client()), 21);
+}
