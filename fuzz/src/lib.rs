@@ -1,6 +1,7 @@
 //! The common part of the targets: a stream cut anywhere gives the same operations.
 
 pub mod jetstream;
+pub mod replica;
 
 use std::fmt::Debug;
 

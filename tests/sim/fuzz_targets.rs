@@ -13,7 +13,7 @@ use support::OnPanic;
 
 /// How often each target runs.
 const RUNS: u64 = 20_000;
-/// The same for the `jetstream_*` targets, which start a server for every input.
+/// The same for targets that start a server for every input.
 const JETSTREAM_RUNS: u64 = 500;
 const RANDOM_BYTES_MAX: usize = 300;
 
@@ -50,8 +50,10 @@ targets! {
     headers: "../../fuzz/fuzz_targets/headers.rs";
     jetstream_request: "../../fuzz/fuzz_targets/jetstream_request.rs";
     mqtt_parser: "../../fuzz/fuzz_targets/mqtt_parser.rs";
+    replication_message: "../../fuzz/fuzz_targets/replication_message.rs";
     route_parser: "../../fuzz/fuzz_targets/route_parser.rs";
     s2_stream: "../../fuzz/fuzz_targets/s2_stream.rs";
+    stored_records: "../../fuzz/fuzz_targets/stored_records.rs";
     sublist_vs_naive: "../../fuzz/fuzz_targets/sublist_vs_naive.rs";
 }
 
@@ -84,7 +86,9 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     for seed in &seeds {
         target(seed);
     }
-    let runs = if name.starts_with("jetstream_") { JETSTREAM_RUNS } else { RUNS };
+    let starts_server =
+        name.starts_with("jetstream_") || ["replication_message", "stored_records"].contains(&name);
+    let runs = if starts_server { JETSTREAM_RUNS } else { RUNS };
     for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);
         let seed = random.choice(&seeds).filter(|_| run % 4 > 0).cloned();
