@@ -3,6 +3,7 @@
 //! Permissions are written in terms of subjects, so a handler that tolerated an extra token would
 //! bypass a deny rule. Handlers therefore never parse request subjects; they get a [`Call`] from
 //! [`resolve`]. Subjects must be normalized first (no JetStream domain or gateway prefix).
+//! The system API subscribes to exactly the patterns of its rows, in the accounts of their scope.
 
 use crate::ids::AccountId;
 
@@ -13,6 +14,8 @@ pub enum Scope {
     Tenant,
     /// The system account only.
     System,
+    /// Every account.
+    Any,
 }
 
 impl Scope {
@@ -22,6 +25,7 @@ impl Scope {
         match self {
             Self::Tenant => account != AccountId::SYSTEM,
             Self::System => account == AccountId::SYSTEM,
+            Self::Any => true,
         }
     }
 }
@@ -31,6 +35,50 @@ impl Scope {
 pub enum Operation {
     /// A request under `$JS.API.`.
     JetStream(JsOp),
+    /// A request under `$SYS.`.
+    System(SysOp),
+}
+
+/// A system API operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[expect(missing_docs, reason = "`ENDPOINTS` gives the subject of each variant")]
+pub enum SysOp {
+    UserInfo,
+    OwnConnz,
+    OwnStatz,
+    Statsz,
+    Reload,
+    Kick,
+    LameDuck,
+    AllAccountStatz,
+    Subscribers,
+    AllSubscribers,
+    Idz,
+    Varz,
+    Subsz,
+    Connz,
+    Routez,
+    Gatewayz,
+    Leafz,
+    Jsz,
+    Healthz,
+    Accountz,
+    Ipqueuesz,
+    Raftz,
+    Profilez,
+    Expvarz,
+    AccountSubsz,
+    AccountConnz,
+    AccountLeafz,
+    AccountJsz,
+    AccountInfo,
+    AccountStatz,
+    AccountConns,
+    ClaimsLookup,
+    ClaimsUpdate,
+    ClaimsList,
+    ClaimsPack,
+    ClaimsDelete,
 }
 
 /// A JetStream API operation.
@@ -106,6 +154,10 @@ const fn jetstream(pattern: &'static str, scope: Scope, op: JsOp) -> Endpoint {
     Endpoint { pattern, scope, operation: Operation::JetStream(op) }
 }
 
+const fn system(pattern: &'static str, scope: Scope, op: SysOp) -> Endpoint {
+    Endpoint { pattern, scope, operation: Operation::System(op) }
+}
+
 /// Every API. The table is searched in order, so the data path comes first.
 pub const ENDPOINTS: &[Endpoint] = &[
     jetstream("$JS.API.CONSUMER.MSG.NEXT.*.*", Scope::Tenant, JsOp::ConsumerNext),
@@ -152,6 +204,46 @@ pub const ENDPOINTS: &[Endpoint] = &[
         Scope::System,
         JsOp::AccountStreamCancelMove,
     ),
+    system("$SYS.REQ.USER.INFO", Scope::Any, SysOp::UserInfo),
+    system("$SYS.REQ.SERVER.PING.CONNZ", Scope::Tenant, SysOp::OwnConnz),
+    system("$SYS.REQ.ACCOUNT.PING.CONNZ", Scope::Tenant, SysOp::OwnConnz),
+    system("$SYS.REQ.ACCOUNT.PING.STATZ", Scope::Tenant, SysOp::OwnStatz),
+    system("$SYS.REQ.SERVER.PING", Scope::System, SysOp::Statsz),
+    system("$SYS.REQ.SERVER.*.RELOAD", Scope::System, SysOp::Reload),
+    system("$SYS.REQ.SERVER.*.KICK", Scope::System, SysOp::Kick),
+    system("$SYS.REQ.SERVER.*.LDM", Scope::System, SysOp::LameDuck),
+    system("$SYS.REQ.ACCOUNT.PING.STATZ", Scope::System, SysOp::AllAccountStatz),
+    system("$SYS.REQ.ACCOUNT.NSUBS", Scope::System, SysOp::Subscribers),
+    system("$SYS.DEBUG.SUBSCRIBERS", Scope::System, SysOp::AllSubscribers),
+    system("$SYS.REQ.SERVER.*.IDZ", Scope::System, SysOp::Idz),
+    system("$SYS.REQ.SERVER.*.STATSZ", Scope::System, SysOp::Statsz),
+    system("$SYS.REQ.SERVER.*.VARZ", Scope::System, SysOp::Varz),
+    system("$SYS.REQ.SERVER.*.SUBSZ", Scope::System, SysOp::Subsz),
+    system("$SYS.REQ.SERVER.*.CONNZ", Scope::System, SysOp::Connz),
+    system("$SYS.REQ.SERVER.*.ROUTEZ", Scope::System, SysOp::Routez),
+    system("$SYS.REQ.SERVER.*.GATEWAYZ", Scope::System, SysOp::Gatewayz),
+    system("$SYS.REQ.SERVER.*.LEAFZ", Scope::System, SysOp::Leafz),
+    system("$SYS.REQ.SERVER.*.JSZ", Scope::System, SysOp::Jsz),
+    system("$SYS.REQ.SERVER.*.HEALTHZ", Scope::System, SysOp::Healthz),
+    system("$SYS.REQ.SERVER.*.ACCOUNTZ", Scope::System, SysOp::Accountz),
+    system("$SYS.REQ.SERVER.*.IPQUEUESZ", Scope::System, SysOp::Ipqueuesz),
+    system("$SYS.REQ.SERVER.*.RAFTZ", Scope::System, SysOp::Raftz),
+    system("$SYS.REQ.SERVER.*.PROFILEZ", Scope::System, SysOp::Profilez),
+    system("$SYS.REQ.SERVER.*.EXPVARZ", Scope::System, SysOp::Expvarz),
+    system("$SYS.REQ.ACCOUNT.*.SUBSZ", Scope::System, SysOp::AccountSubsz),
+    system("$SYS.REQ.ACCOUNT.*.CONNZ", Scope::System, SysOp::AccountConnz),
+    system("$SYS.REQ.ACCOUNT.*.LEAFZ", Scope::System, SysOp::AccountLeafz),
+    system("$SYS.REQ.ACCOUNT.*.JSZ", Scope::System, SysOp::AccountJsz),
+    system("$SYS.REQ.ACCOUNT.*.INFO", Scope::System, SysOp::AccountInfo),
+    system("$SYS.REQ.ACCOUNT.*.STATZ", Scope::System, SysOp::AccountStatz),
+    system("$SYS.REQ.ACCOUNT.*.CONNS", Scope::System, SysOp::AccountConns),
+    system("$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP", Scope::System, SysOp::ClaimsLookup),
+    system("$SYS.REQ.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.ACCOUNT.*.CLAIMS.UPDATE", Scope::System, SysOp::ClaimsUpdate),
+    system("$SYS.REQ.CLAIMS.LIST", Scope::System, SysOp::ClaimsList),
+    system("$SYS.REQ.CLAIMS.PACK", Scope::System, SysOp::ClaimsPack),
+    system("$SYS.REQ.CLAIMS.DELETE", Scope::System, SysOp::ClaimsDelete),
 ];
 
 /// A request subject that matched an endpoint.
@@ -171,6 +263,7 @@ impl Call<'_> {
     pub const fn jetstream(&self) -> Option<JsOp> {
         match self.endpoint.operation {
             Operation::JetStream(op) => Some(op),
+            Operation::System(_) => None,
         }
     }
 }

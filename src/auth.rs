@@ -384,6 +384,16 @@ impl Authenticator {
         self.timeout
     }
 
+    /// Whether a configured user may publish to a subject in an account. `None` if the
+    /// configuration lists no user of that name.
+    #[must_use]
+    pub fn user_may_publish(&self, user: &str, account: AccountId, subject: &[u8]) -> Option<bool> {
+        let Rule::Users(users) = &self.rule else { return None };
+        let entry = users.get(user)?;
+        let is_permitted = entry.permissions.as_ref().is_none_or(|it| it.may_publish(subject));
+        Some(entry.account == account && is_permitted)
+    }
+
     /// Returns the standing of a client that `earlier` admitted into `account` with these credentials.
     ///
     /// As with nats-server, a client that has named a user stays only as one of [`AuthMethod::Users`], or as

@@ -17,9 +17,7 @@ use super::questions::{Purpose, Questions, ReplyTo};
 use super::request::{Content, Envelope, json};
 use super::server_info::{Signer, time};
 use super::statsz::Statsz;
-use super::topic::{
-    self, ClaimsTopic, OF_A_DIRECTORY, OF_EVERY_ACCOUNT, SCOPE_OF_ACCOUNTS, Topic, Where,
-};
+use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
 use crate::account::Accounts;
 use crate::engine::{ClientChange, ClientEvent, Scope};
 use crate::ids::AccountId;
@@ -113,12 +111,10 @@ impl Events {
         let facts = &self.signer.facts;
         let mut system = topic::of_the_system_account(&facts.id, &facts.name);
         self.exchange = directory.map(Exchange::new);
-        if self.exchange.is_some() {
-            let topics = OF_A_DIRECTORY.into_iter();
-            system
-                .extend(topics.map(|(topic, subject)| (Topic::Claims(topic), subject.to_owned())));
+        if self.exchange.is_none() {
+            system.retain(|(topic, _)| !matches!(topic, Topic::Claims(_)));
         }
-        self.topics = OF_EVERY_ACCOUNT.iter().map(|(topic, ..)| *topic).collect();
+        self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
         for (topic, subject) in system {
             let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
             self.topics.push(topic);
@@ -133,11 +129,11 @@ impl Events {
     /// Subscribes to what every account has, in those that are new.
     fn subscribe_accounts(&mut self, out: &mut Vec<Action>) {
         for (account, _) in self.accounts.iter().skip(self.subscribed) {
-            for (id, (_, subject, place)) in (0..).zip(OF_EVERY_ACCOUNT) {
-                if account == AccountId::SYSTEM && place == Where::NotInSystem {
+            for (id, (_, endpoint)) in (0..).zip(topic::of_tenants()) {
+                if !endpoint.scope.admits(account) {
                     continue;
                 }
-                let (subject, scope) = (subject.to_owned(), SCOPE_OF_ACCOUNTS);
+                let (subject, scope) = (endpoint.pattern.to_owned(), SCOPE_OF_ACCOUNTS);
                 out.push(Action::Subscribe { id, account, subject, queue: None, scope });
             }
         }

@@ -1,5 +1,6 @@
 //! What is subscribed to, and what a message under it means.
 
+use crate::api::{self, Operation, SysOp};
 use crate::engine::{ClientCommand, Scope};
 use crate::monitor::Body;
 use crate::proto::route::node_hash;
@@ -74,89 +75,85 @@ pub(super) const SERVER_TOKEN: usize = 2;
 /// Where the name of a question stands in the subject of its answers.
 pub(super) const INBOX_TOKEN: usize = 3;
 
-/// The name of each request about a server.
-const SERVER_REQUESTS: [(&str, Topic); 15] = [
-    ("IDZ", Topic::Identity),
-    ("STATSZ", Topic::Statistics),
-    ("VARZ", Topic::Body(Body::Varz)),
-    ("SUBSZ", Topic::Body(Body::Subsz)),
-    ("CONNZ", Topic::Body(Body::Connz)),
-    ("ROUTEZ", Topic::Body(Body::Routez)),
-    ("GATEWAYZ", Topic::Body(Body::Gatewayz)),
-    ("LEAFZ", Topic::Body(Body::Leafz)),
-    ("JSZ", Topic::Body(Body::Jsz)),
-    ("HEALTHZ", Topic::Body(Body::Healthz)),
-    ("ACCOUNTZ", Topic::Body(Body::Accountz)),
-    ("IPQUEUESZ", Topic::Nothing),
-    ("RAFTZ", Topic::Nothing),
-    ("PROFILEZ", Topic::Unsupported("profiling")),
-    ("EXPVARZ", Topic::Unsupported("a list of Go's variables")),
-];
+impl From<SysOp> for Topic {
+    fn from(op: SysOp) -> Self {
+        match op {
+            SysOp::UserInfo => Self::UserInfo,
+            SysOp::OwnConnz => Self::OwnConnections,
+            SysOp::OwnStatz => Self::OwnStats,
+            SysOp::Statsz => Self::Statistics,
+            SysOp::Reload => Self::Reload,
+            SysOp::Kick => Self::Client(ClientCommand::Kick),
+            SysOp::LameDuck => Self::Client(ClientCommand::Warn),
+            SysOp::AllAccountStatz => Self::AccountStats,
+            SysOp::Subscribers => Self::Subscribers,
+            SysOp::AllSubscribers => Self::AllSubscribers,
+            SysOp::Idz => Self::Identity,
+            SysOp::Varz => Self::Body(Body::Varz),
+            SysOp::Subsz => Self::Body(Body::Subsz),
+            SysOp::Connz => Self::Body(Body::Connz),
+            SysOp::Routez => Self::Body(Body::Routez),
+            SysOp::Gatewayz => Self::Body(Body::Gatewayz),
+            SysOp::Leafz => Self::Body(Body::Leafz),
+            SysOp::Jsz => Self::Body(Body::Jsz),
+            SysOp::Healthz => Self::Body(Body::Healthz),
+            SysOp::Accountz => Self::Body(Body::Accountz),
+            SysOp::Ipqueuesz | SysOp::Raftz => Self::Nothing,
+            SysOp::Profilez => Self::Unsupported("profiling"),
+            SysOp::Expvarz => Self::Unsupported("a list of Go's variables"),
+            SysOp::AccountSubsz => Self::Account(AccountTopic::Subscriptions),
+            SysOp::AccountConnz => Self::Account(AccountTopic::Connections),
+            SysOp::AccountLeafz => Self::Account(AccountTopic::Leafs),
+            SysOp::AccountJsz => Self::Account(AccountTopic::JetStream),
+            SysOp::AccountInfo => Self::Account(AccountTopic::Info),
+            SysOp::AccountStatz => Self::Account(AccountTopic::Stats),
+            SysOp::AccountConns => Self::Account(AccountTopic::Count),
+            SysOp::ClaimsLookup => Self::Claims(ClaimsTopic::Lookup),
+            SysOp::ClaimsUpdate => Self::Claims(ClaimsTopic::Update),
+            SysOp::ClaimsList => Self::Claims(ClaimsTopic::List),
+            SysOp::ClaimsPack => Self::Claims(ClaimsTopic::Pack),
+            SysOp::ClaimsDelete => Self::Claims(ClaimsTopic::Delete),
+        }
+    }
+}
 
-/// The name of each request about an account.
-const ACCOUNT_REQUESTS: [(&str, AccountTopic); 7] = [
-    ("SUBSZ", AccountTopic::Subscriptions),
-    ("CONNZ", AccountTopic::Connections),
-    ("LEAFZ", AccountTopic::Leafs),
-    ("JSZ", AccountTopic::JetStream),
-    ("INFO", AccountTopic::Info),
-    ("STATZ", AccountTopic::Stats),
-    ("CONNS", AccountTopic::Count),
-];
+/// The system API rows of the API table.
+fn endpoints() -> impl Iterator<Item = (Topic, &'static api::Endpoint)> {
+    api::ENDPOINTS.iter().filter_map(|endpoint| match endpoint.operation {
+        Operation::System(op) => Some((op.into(), endpoint)),
+        Operation::JetStream(_) => None,
+    })
+}
 
-/// The subscriptions of a server that keeps the JWTs of accounts in a directory.
-pub(super) const OF_A_DIRECTORY: [(ClaimsTopic, &str); 7] = [
-    (ClaimsTopic::Lookup, "$SYS.REQ.ACCOUNT.*.CLAIMS.LOOKUP"),
-    (ClaimsTopic::Update, "$SYS.REQ.CLAIMS.UPDATE"),
-    (ClaimsTopic::Update, "$SYS.REQ.ACCOUNT.*.CLAIMS.UPDATE"),
-    (ClaimsTopic::Update, "$SYS.ACCOUNT.*.CLAIMS.UPDATE"),
-    (ClaimsTopic::List, "$SYS.REQ.CLAIMS.LIST"),
-    (ClaimsTopic::Pack, "$SYS.REQ.CLAIMS.PACK"),
-    (ClaimsTopic::Delete, "$SYS.REQ.CLAIMS.DELETE"),
-];
+/// The endpoints that tenants may call.
+pub(super) fn of_tenants() -> impl Iterator<Item = (Topic, &'static api::Endpoint)> {
+    endpoints().filter(|(_, endpoint)| endpoint.scope != api::Scope::System)
+}
 
 /// Returns the subscriptions of a server in the system account.
 pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)> {
-    let mut topics = vec![
-        (Topic::Statistics, "$SYS.REQ.SERVER.PING".to_owned()),
-        (Topic::Reload, format!("$SYS.REQ.SERVER.{id}.RELOAD")),
-        (Topic::Client(ClientCommand::Kick), format!("$SYS.REQ.SERVER.{id}.KICK")),
-        (Topic::Client(ClientCommand::Warn), format!("$SYS.REQ.SERVER.{id}.LDM")),
-        (Topic::AccountStats, "$SYS.REQ.ACCOUNT.PING.STATZ".to_owned()),
-        (Topic::Subscribers, "$SYS.REQ.ACCOUNT.NSUBS".to_owned()),
-        (Topic::AllSubscribers, "$SYS.DEBUG.SUBSCRIBERS".to_owned()),
+    let mut topics = Vec::new();
+    for (topic, endpoint) in endpoints().filter(|(_, it)| it.scope == api::Scope::System) {
+        let Some(call) = endpoint.pattern.strip_prefix("$SYS.REQ.SERVER.*.") else {
+            topics.push((topic, endpoint.pattern.to_owned()));
+            continue;
+        };
+        topics.push((topic, format!("$SYS.REQ.SERVER.{id}.{call}")));
+        // Only queries can be broadcast; commands name one server.
+        if !matches!(topic, Topic::Reload | Topic::Client(_)) {
+            topics.push((topic, format!("$SYS.REQ.SERVER.PING.{call}")));
+        }
+    }
+    topics.extend([
         (Topic::PeerAlive, "$SYS.SERVER.*.STATSZ".to_owned()),
         (Topic::PeerLeaves, "$SYS.SERVER.*.SHUTDOWN".to_owned()),
         (Topic::PeerLeaves, "$SYS.SERVER.*.LAMEDUCK".to_owned()),
         (Topic::Inbox, format!("{}*", inbox(name))),
-    ];
-    for (what, topic) in SERVER_REQUESTS {
-        topics.push((topic, format!("$SYS.REQ.SERVER.{id}.{what}")));
-        topics.push((topic, format!("$SYS.REQ.SERVER.PING.{what}")));
-    }
-    for (what, topic) in ACCOUNT_REQUESTS {
-        topics.push((Topic::Account(topic), format!("$SYS.REQ.ACCOUNT.*.{what}")));
-    }
+    ]);
     topics
 }
 
-/// The subscriptions of a server in every account, the system account excepted where it answers the
-/// same subjects itself.
-pub(super) const OF_EVERY_ACCOUNT: [(Topic, &str, Where); 4] = [
-    (Topic::UserInfo, "$SYS.REQ.USER.INFO", Where::Everywhere),
-    (Topic::OwnConnections, "$SYS.REQ.SERVER.PING.CONNZ", Where::NotInSystem),
-    (Topic::OwnConnections, "$SYS.REQ.ACCOUNT.PING.CONNZ", Where::NotInSystem),
-    (Topic::OwnStats, "$SYS.REQ.ACCOUNT.PING.STATZ", Where::NotInSystem),
-];
-
-/// In which accounts something is subscribed to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Where {
-    Everywhere,
-    NotInSystem,
-}
-
-/// The scope of these: only messages from clients here, as other servers have the same of their own.
+/// Tenant endpoints serve local clients only, because every server has them.
 pub(super) const SCOPE_OF_ACCOUNTS: Scope = Scope::Shard;
 
 /// Where answers to a server's own questions come, up to the question's name.

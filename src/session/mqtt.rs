@@ -106,6 +106,8 @@ pub struct Retained {
 /// A message of a client, under its subject.
 #[derive(Clone, Debug, Default)]
 pub struct Will {
+    /// The configured user whose permission it depends on; set when it is authorized.
+    pub user: Option<Box<str>>,
     /// Where it is published.
     pub subject: Box<str>,
     /// How surely it arrives.

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod accounts;
+mod authorization;
 mod durability;
 mod hostile_tenant;
 mod jetstream_api;

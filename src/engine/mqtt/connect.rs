@@ -349,5 +349,5 @@ fn login_of(packet: &mqtt::Connect<'_>) -> Connect {
 fn will_of(will: &mqtt::Publish<'_>) -> Option<Will> {
     let subject = topic::subject(will.topic).ok()?.into();
     let (qos, is_retained, payload) = (will.qos, will.is_retained, will.payload.into());
-    Some(Will { subject, qos, is_retained, payload })
+    Some(Will { subject, qos, is_retained, payload, user: None })
 }

@@ -20,6 +20,7 @@ use crate::subject::Subject;
 use super::super::pipeline::{Ingested, Policy, Sender};
 use super::super::{Disconnect, Engine};
 use super::ask::{self, Purpose, Reply, write_message};
+use super::retained::{ORIGIN_HEADER, SOURCE_HEADER};
 
 /// A message on its way, under its subject. The id keeps it from being stored twice.
 #[derive(Clone, Copy)]
@@ -88,7 +89,13 @@ impl Engine {
         let is_stored = packet.qos > Qos::AtMostOnce;
         if is_stored || packet.is_retained {
             let reply = is_stored.then(|| self.reply_for(slot, purpose, packet.id));
-            self.keep_copies(account, &Outgoing { subject, ..*message }, reply.as_deref());
+            let user = packet.is_retained.then(|| self.retaining_user(slot, subject)).flatten();
+            self.keep_copies(
+                account,
+                user.as_deref(),
+                &Outgoing { subject, ..*message },
+                reply.as_deref(),
+            );
         }
         is_stored
     }
@@ -99,6 +106,7 @@ impl Engine {
         if let Some(mapped) = self.map_in(account, will.subject.as_bytes()) {
             will.subject = String::from_utf8_lossy(&mapped).into();
         }
+        will.user = self.retaining_user(slot, &will.subject);
         let (sender, subject) =
             (Sender { slot, account, policy: Policy::CLIENT }, will.subject.as_bytes());
         self.authorize_subject(sender, subject, subject).is_ok().then_some(will)
@@ -113,11 +121,22 @@ impl Engine {
         let Will { qos, is_retained, payload, .. } = will;
         let (qos, is_retained) = (*qos, *is_retained);
         let packet = &Publish { qos, is_retained, payload, ..Publish::default() };
-        self.keep_copies(account, &Outgoing { subject, packet, id: None }, None);
+        self.keep_copies(
+            account,
+            will.user.as_deref(),
+            &Outgoing { subject, packet, id: None },
+            None,
+        );
     }
 
     /// Hands a message to its streams. The answer says that all of them have it.
-    fn keep_copies(&mut self, account: AccountId, message: &Outgoing<'_>, reply: Option<&str>) {
+    fn keep_copies(
+        &mut self,
+        account: AccountId,
+        user: Option<&str>,
+        message: &Outgoing<'_>,
+        reply: Option<&str>,
+    ) {
         let Outgoing { subject, packet: Publish { qos, is_retained, payload, .. }, id } = *message;
         let kept = format!("{RETAINED}{subject}");
         if *is_retained && payload.is_empty() {
@@ -128,8 +147,9 @@ impl Engine {
             let _ = topic::write(subject.as_bytes(), &mut topic);
             let (topic, name) = (String::from_utf8_lossy(&topic), self.mqtt_name());
             let flags = (qos.bits() << 1 | 1).to_string();
-            let headers =
-                [("Nmqtt-RTopic", &*topic), (FLAGS_HEADER, &flags), ("Nmqtt-ROrigin", &name)];
+            let mut headers =
+                vec![("Nmqtt-RTopic", &*topic), (FLAGS_HEADER, &flags), (ORIGIN_HEADER, &name)];
+            headers.extend(user.map(|user| (SOURCE_HEADER, user)));
             self.publish_headed(account, &kept, None, &headers, payload);
         }
         if *qos > Qos::AtMostOnce {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use crate::ids::ConnSlot;
+use crate::ids::{AccountId, ConnSlot};
 use crate::proto::headers;
 use crate::proto::mqtt::{PublishHead, Qos, topic};
 use crate::router::mqtt::{FLAGS_HEADER, RETAINED};
@@ -17,8 +17,30 @@ use super::subscribe::subjects;
 
 /// How long a client rests that does not keep up.
 const REST: Duration = Duration::from_millis(5);
+/// The configured user that published a retained message.
+pub(super) const SOURCE_HEADER: &str = "Nmqtt-RSource";
+/// The server and shard that accepted it.
+pub(super) const ORIGIN_HEADER: &str = "Nmqtt-ROrigin";
 
 impl Engine {
+    /// The configured user on whose permission a retained message depends.
+    pub(super) fn retaining_user(&self, slot: ConnSlot, subject: &str) -> Option<Box<str>> {
+        let client = self.sessions.client(slot)?;
+        let user = &client.about.as_ref()?.user;
+        let may = self.options.auth.user_may_publish(user, client.account, subject.as_bytes())?;
+        (may && !user.contains(char::is_control)).then(|| user.clone())
+    }
+
+    /// Whether the publisher of a retained message has since lost its permission for the topic.
+    fn is_revoked(&self, account: AccountId, subject: &str, block: &[u8]) -> bool {
+        let header = |name: &str| headers::value(block, name.as_bytes());
+        let Some(user) = header(SOURCE_HEADER).map(String::from_utf8_lossy) else { return false };
+        // Another server may have users that this one does not know.
+        let is_local = header(ORIGIN_HEADER) == Some(self.mqtt.name.as_bytes());
+        let may = self.options.auth.user_may_publish(&user, account, subject.as_bytes());
+        may.map_or(is_local, |may| !may)
+    }
+
     /// A client has subscribed: it wants the messages that are there.
     pub(super) fn want_retained(&mut self, slot: ConnSlot, filter: &str, qos: Qos) {
         let until = self.now;
@@ -71,12 +93,16 @@ impl Engine {
 
     fn write_retained(&mut self, slot: ConnSlot, message: &Stored, most: Qos) {
         let Some(subject) = message.subject.strip_prefix(RETAINED) else { return };
+        let block = message.headers();
+        if self.account_at(slot).is_none_or(|account| self.is_revoked(account, subject, &block)) {
+            return;
+        }
         let Some((link, pool)) = self.links.writer(slot) else { return };
         let permissions = link.guard.as_ref().map(|guard| guard.permissions());
         if permissions.is_some_and(|it| !it.may_subscribe(subject.as_bytes(), None)) {
             return;
         }
-        let (block, payload, mut name) = (message.headers(), message.payload(), Vec::new());
+        let (payload, mut name) = (message.payload(), Vec::new());
         if payload.is_empty() || !topic::write(subject.as_bytes(), &mut name) {
             return;
         }

@@ -1,0 +1,325 @@
+//! Permissions hold for every spelling of a subject and on every listener, and the server does not
+//! act as a confused deputy.
+
+use serde_json::{Value, json};
+use support::{Broker, Client, Cluster, await_interest, credentials, mqtt};
+
+const JETSTREAM: &str = "jetstream { store_dir: {dir}, domain: hub }\n mqtt { listen: {mqtt} }";
+const PURGE: &str = "$JS.API.STREAM.PURGE.VAULT";
+const DOMAIN_PURGE: &str = "$JS.hub.API.STREAM.PURGE.VAULT";
+const GATEWAY_PREFIX: &str = "_GR_.aaaaaa.bbbbbb.";
+
+/// Account A has the users `a` and `limited`. A and C import services of B.
+fn config(features: &str, permissions: &Value) -> String {
+    format!(
+        "{features}
+        leafnodes {{ listen: {{leaf}} }}
+        system_account: SYS
+        accounts {{
+            A {{ jetstream: enabled
+                users: [{{ user: a, password: p }}
+                        {{ user: limited, password: p, permissions: {permissions} }}]
+                imports: [{{ service: {{ account: B, subject: help }} }}] }}
+            B {{ users: [{{ user: b, password: p }}], exports: [{{ service: help }}]
+                imports: [{{ service: {{ account: HIDDEN, subject: inner }}, to: help }}] }}
+            C {{ users: [{{ user: c, password: p }}]
+                imports: [{{ service: {{ account: B, subject: help }} }}] }}
+            HIDDEN {{ exports: [{{ service: inner }}] }}
+            SYS {{ users: [{{ user: sys, password: p }}] }}
+        }}"
+    )
+}
+
+fn deny(subjects: &[&str]) -> Value {
+    json!({"publish": {"deny": subjects}})
+}
+
+fn subscriber(broker: &Broker, user: &str, filter: &str) -> Client {
+    let mut client = broker.login(user, "p");
+    client.subscribe(filter);
+    client.flush();
+    client
+}
+
+fn device<'a>(id: &'a str, user: &'a str) -> mqtt::Options<'a> {
+    mqtt::Options { login: Some((user, "p")), ..mqtt::Options::persistent(id) }
+}
+
+/// Starts a broker whose stream VAULT holds one message, and logs in its owner.
+fn with_vault(permissions: &Value) -> (Broker, Client) {
+    let broker = Broker::new(&config(JETSTREAM, permissions));
+    let mut owner = broker.login("a", "p");
+    let vault = json!({
+        "name": "VAULT", "subjects": ["vault.>", "$KV.vault.>"], "storage": "memory",
+        "allow_rollup_hdrs": true, "allow_msg_schedules": true,
+    });
+    owner.js_ok("STREAM.CREATE.VAULT", vault);
+    owner.request("vault.secret", "secret");
+    (broker, owner)
+}
+
+#[track_caller]
+fn assert_vault_intact(owner: &mut Client) {
+    // What a request causes can take several turns; each round trip is at least one.
+    for _ in 0..4 {
+        let state = &owner.js_ok("STREAM.INFO.VAULT", "")["state"];
+        assert_eq!([&state["messages"], &state["last_seq"]], [1, 1]);
+    }
+}
+
+#[track_caller]
+fn assert_violation(client: &mut Client) {
+    let errors = client.errors();
+    assert!(errors.len() == 1 && errors[0].contains("Permissions Violation"), "{errors:?}");
+}
+
+#[test]
+fn a_domain_prefix_does_not_bypass_a_deny_rule() {
+    let (broker, mut owner) = with_vault(&deny(&["$JS.API.STREAM.>", "$KV.>"]));
+    let mut client = broker.login("limited", "p");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    for subject in [DOMAIN_PURGE, "$JS.hub.API.$KV.vault.key"] {
+        client.publish(subject, "");
+        assert_violation(&mut client);
+        leaf.publish(subject, "");
+        leaf.flush();
+        let topic = subject.replace('.', "/");
+        let options = device(if subject == DOMAIN_PURGE { "one" } else { "two" }, "limited");
+        let will = Some((&*topic, "{}", 0, false));
+        let mut publisher = mqtt::Client::connect(&broker, &mqtt::Options { will, ..options });
+        publisher.publish(&topic, "", (0, 0));
+        publisher.expect_nothing();
+        // The takeover triggers the will.
+        mqtt::Client::resume(&broker, &options);
+        assert_vault_intact(&mut owner);
+    }
+    assert_eq!(client.request("$JS.hub.API.INFO", "").json()["domain"], "hub");
+}
+
+#[test]
+fn a_response_is_neither_executed_nor_stored() {
+    let (broker, mut owner) = with_vault(&json!({"publish": ["$JS.ACK.>", "$JS.API.*.*.>"]}));
+    let work = json!({"name": "WORK", "allow_direct": true, "storage": "memory"});
+    owner.js_ok("STREAM.CREATE.WORK", work);
+    let consumer = json!({"durable_name": "C", "ack_policy": "explicit"});
+    owner.js_ok("CONSUMER.CREATE.WORK.C", json!({"stream_name": "WORK", "config": consumer}));
+    owner.request("WORK", "");
+    for mut worker in [broker.login("limited", "p"), broker.leaf(&credentials("limited", "p"))] {
+        for reply in [PURGE, DOMAIN_PURGE, "vault.new", "$JS.hub.API.$KV.vault.key"] {
+            worker.publish_with_reply("$JS.ACK.WORK.C.1.0.0.1.0", reply, "+WPI");
+            worker.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.WORK.C", reply, "1");
+            worker.publish_with_reply("$JS.API.DIRECT.GET.WORK", reply, r#"{"seq":1}"#);
+            assert!(worker.errors().iter().all(|error| error.contains("with Reply")));
+            assert_vault_intact(&mut owner);
+        }
+    }
+}
+
+#[test]
+fn deliveries_republishes_and_sources_do_not_reach_the_api() {
+    let (broker, mut owner) = with_vault(&json!({}));
+    for (name, target) in [("PLAIN", PURGE), ("DOMAIN", DOMAIN_PURGE)] {
+        let mut observer = subscriber(&broker, "a", target);
+        let republish = json!({"src": name, "dest": target});
+        owner
+            .js_ok(&format!("STREAM.CREATE.{name}"), json!({"name": name, "republish": republish}));
+        owner.request(name, "");
+        let push = json!({"stream_name": name, "config": {"deliver_subject": target}});
+        owner.js_ok(&format!("CONSUMER.CREATE.{name}"), push);
+        assert_vault_intact(&mut owner);
+        observer.flush();
+        assert_eq!(observer.take_all(), []);
+    }
+    let sources = [DOMAIN_PURGE, "vault"].map(|api| json!({"name": "X", "external": {"api": api}}));
+    owner.js_ok("STREAM.CREATE.COPY", json!({"name": "COPY", "sources": sources}));
+    assert_vault_intact(&mut owner);
+}
+
+#[test]
+fn api_subjects_are_rejected_as_replies_and_trace_destinations() {
+    let broker = Broker::new(&config("", &json!({})));
+    let mut client = broker.login("sys", "p");
+    for target in [PURGE, "$JS.FC.S.C.x", "$SYS.REQ.SERVER.X.RELOAD", "$RM.STREAMS", "$MQTT.sess.x"]
+    {
+        // The repetition would take the cached path.
+        for _ in 0..2 {
+            client.publish_with_reply("x", target, "");
+            assert_violation(&mut client);
+        }
+        client.publish_with_headers("x", &[&format!("Nats-Trace-Dest: {target}")], "");
+        assert_violation(&mut client);
+    }
+}
+
+#[test]
+fn stream_headers_do_not_reach_denied_subjects() {
+    let secret = json!({"deny": "vault.secret"});
+    let (broker, mut owner) = with_vault(&json!({"publish": secret, "subscribe": secret}));
+    let mut client = broker.login("limited", "p");
+    let schedule = "Nats-Schedule: @at 2000-01-01T00:00:00Z";
+    let target = "Nats-Schedule-Target: vault.out";
+    for (subject, headers) in [
+        ("vault.*", &["Nats-Rollup: sub"][..]),
+        ("vault.own", &[schedule, "Nats-Schedule-Target: vault.secret"]),
+        ("vault.own", &[schedule, "X: y\nNats-Schedule-Target: vault.secret"]),
+        ("vault.own", &[schedule, target, "Nats-Schedule-Source: vault.secret"]),
+    ] {
+        client.publish_with_headers(subject, headers, "");
+        assert_violation(&mut client);
+    }
+    assert_vault_intact(&mut owner);
+    assert_eq!(client.request_with_headers("vault.own", &[schedule, target], "").json()["seq"], 2);
+}
+
+#[test]
+fn a_gateway_prefix_does_not_bypass_a_deny_rule() {
+    let broker = Broker::new(&config("", &deny(&["private"])));
+    let mut observer = subscriber(&broker, "a", "_GR_.>");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    for subject in ["private", &format!("{GATEWAY_PREFIX}private"), PURGE, "inbox"] {
+        leaf.publish(&format!("{GATEWAY_PREFIX}{subject}"), "");
+    }
+    assert_eq!(observer.message().subject, format!("{GATEWAY_PREFIX}inbox"));
+}
+
+#[test]
+fn an_unauthorized_trace_destination_does_not_reach_the_next_server() {
+    let cluster = Cluster::new(2, &config("", &deny(&["private"])));
+    let (near, far) = (&cluster.nodes[0], &cluster.nodes[1]);
+    let assert_untraced = |message: &support::Message| {
+        assert!(!message.headers.as_ref().unwrap().contains("private"), "{message:?}");
+    };
+    let (mut client, mut receiver) = (near.login("a", "p"), subscriber(far, "a", "ok"));
+    await_interest(&mut client, &mut receiver);
+    let mut leaf = near.leaf(&credentials("limited", "p"));
+    leaf.publish_with_headers("ok", &["Nats-Trace-Dest: private"], "");
+    assert_untraced(&receiver.message());
+
+    let mut service = subscriber(far, "b", "help");
+    await_interest(&mut near.login("b", "p"), &mut service);
+    for decoy in ["X: y\nNats-Trace-Dest: decoy", "Nats-Trace-Dest:", "Nats-Trace-Dest: a.*"] {
+        client.publish_message("help", "ok", &[decoy, "Nats-Trace-Dest: private"], b"");
+        let request = service.message();
+        assert_untraced(&request);
+        await_interest(&mut service, &mut near.login("b", "p"));
+        service.publish_with_headers(&request.reply.unwrap(), &["Nats-Trace-Dest: private"], "");
+        assert_untraced(&receiver.message());
+    }
+}
+
+#[test]
+fn a_trace_ends_at_the_first_import_that_does_not_allow_it() {
+    let broker = Broker::new(&config("", &json!({})));
+    let mut client = subscriber(&broker, "a", "trace");
+    client.publish_with_headers("help", &["Nats-Trace-Dest: trace"], "");
+    let trace = client.message().text();
+    assert!(trace.contains(r#""acc":"B""#) && !trace.contains("HIDDEN"), "{trace}");
+}
+
+#[test]
+fn request_info_cannot_be_forged() {
+    let broker = Broker::new(&config("", &json!({})));
+    let mut service = subscriber(&broker, "b", "help");
+    let leaf = broker.leaf(&credentials("b", "p"));
+    for mut sender in [broker.login("b", "p"), broker.login("a", "p"), leaf] {
+        for name in ["Nats-Request-Info", "nats-request-info", "X: y\nNats-Request-Info"] {
+            sender.publish_with_headers("help", &[&format!(r#"{name}: {{"acc":"FORGED"}}"#)], "");
+            let headers = service.message().headers.unwrap();
+            assert!(!headers.contains("FORGED"), "{headers}");
+        }
+    }
+}
+
+#[test]
+fn mqtt_storage_is_closed_to_every_kind_of_client() {
+    let private = json!({"deny": "private"});
+    let broker =
+        Broker::new(&config(JETSTREAM, &json!({"publish": private, "subscribe": private})));
+    let mut publisher = mqtt::Client::connect(&broker, &device("one", "limited"));
+    let mut client = subscriber(&broker, "limited", "$MQTT.>");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    let mut observer = subscriber(&broker, "a", "$MQTT.*.private");
+    for subject in ["$MQTT.rmsgs.private", "$MQTT.msgs.private", "$MQTT.sess.private"] {
+        publisher.publish(&subject.replace('.', "/"), "forged", (0, 0));
+        publisher.expect_nothing();
+        client.publish(subject, "forged");
+        assert_violation(&mut client);
+        leaf.publish(subject, "forged");
+        leaf.flush();
+    }
+    let mut owner = mqtt::Client::connect(&broker, &device("two", "a"));
+    owner.publish("private", "secret", (1, 1));
+    assert_eq!(observer.message().text(), "secret");
+    await_interest(&mut observer, &mut client);
+    assert_eq!(client.take_all(), []);
+}
+
+#[test]
+fn a_forged_mqtt_session_grants_no_subscription() {
+    let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": ["public"]})));
+    let mut owner = subscriber(&broker, "a", "$MQTT.sess.*");
+    mqtt::Client::connect(&broker, &device("twin", "limited")).disconnect();
+    let consumer = json!({"durable_name": "x", "deliver_subject": "private"});
+    let record = json!({"id": "twin", "subs": {"public": 1}, "cons": {"public": consumer}});
+    // An unrestricted leaf node may store sessions.
+    let mut leaf = broker.leaf(&credentials("a", "p"));
+    leaf.publish(&owner.message().subject, record.to_string());
+    leaf.flush();
+    let (mut twin, is_resumed) = mqtt::Client::resume(&broker, &device("twin", "limited"));
+    assert!(is_resumed);
+    leaf.publish("private", "secret");
+    leaf.publish("public", "news");
+    twin.expect("PUBLISH public news qos 0 id 0");
+}
+
+#[test]
+fn a_retained_message_is_withheld_once_its_publisher_loses_permission() {
+    let broker = Broker::new(&config(JETSTREAM, &json!({})));
+    let mut publisher = mqtt::Client::connect(&broker, &device("one", "limited"));
+    for topic in ["t/revoked", "t/kept"] {
+        publisher.publish_with(0b011, topic, "x", 1);
+        publisher.expect("PUBACK 1");
+    }
+    broker.reload(&config(JETSTREAM, &deny(&["t.revoked"])));
+    let mut reader = mqtt::Client::connect(&broker, &device("two", "a"));
+    reader.subscribe("t/+", 0);
+    reader.expect("PUBLISH t/kept x qos 0 id 0 retained");
+}
+
+#[test]
+fn system_users_can_neither_send_nor_receive_replication_messages() {
+    let cluster = Cluster::new(2, &config("jetstream { store_dir: {dir} }", &json!({})));
+    let mut system = subscriber(&cluster.nodes[0], "sys", "*.STREAMS.>");
+    system.queue_subscribe("*.STREAMS.>", "group");
+    let leader = || cluster.nodes.iter().find(|node| node.log().contains("this server leads"));
+    support::eventually("a JetStream leader", || leader().is_some());
+    let mut tenant = leader().unwrap().login("a", "p");
+    support::eventually("a replicated stream", || {
+        let response =
+            tenant.request("$JS.API.STREAM.CREATE.S", r#"{"name":"S","num_replicas":2}"#);
+        !response.is_no_responders() && response.json()["error"].is_null()
+    });
+    system.subscribe("$RM.>");
+    assert_violation(&mut system);
+    system.publish("$RM.STREAMS", "");
+    assert_violation(&mut system);
+    assert_eq!(system.take_all(), []);
+}
+
+#[test]
+fn pending_service_requests_are_limited_per_account() {
+    let broker =
+        Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &config("", &json!({})));
+    let mut service = subscriber(&broker, "b", "help");
+    let mut victim = subscriber(&broker, "c", "inbox");
+    victim.publish_with_reply("help", "inbox", "");
+    let request = service.message();
+    let mut flooder = subscriber(&broker, "a", "inbox");
+    for _ in 0..17 {
+        flooder.send("PUB help inbox 0\r\n\r\n".repeat(1000));
+        service.messages(1000);
+    }
+    service.publish(&request.reply.unwrap(), "response");
+    assert_eq!(victim.message().text(), "response");
+    assert!(flooder.message().is_no_responders());
+}
