@@ -81,6 +81,12 @@ impl Seats {
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
+    /// Whether there are more connections than the limit, which has been lowered.
+    #[must_use]
+    pub fn is_exceeded(&self) -> bool {
+        self.max.is_some_and(|max| self.taken.load(Ordering::Relaxed) > max)
+    }
+
     /// A connection has ended that was counted.
     pub fn leave(&self) {
         self.taken.fetch_sub(1, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Identities of clients: credentials against a configuration without accounts.
+//! Authentication: [`Authenticator::check`] turns [`Credentials`] into an [`Identity`], for every
+//! listener.
 //!
 //! An [`Authenticator`] compares plain secrets on the spot. A bcrypt secret takes a tenth of a
 //! second, which would stall a shard: for those it hands out a [`HashJob`], to be run on another
@@ -8,6 +9,7 @@
 //! Invariant: a secret is compared in a time that says nothing of what it is, and printed nowhere.
 
 pub mod callout;
+mod certificate;
 mod connection_types;
 mod jwt;
 mod nkey;
@@ -26,8 +28,10 @@ use subtle::ConstantTimeEq;
 
 use crate::ids::AccountId;
 use crate::permissions::Permissions;
+use crate::transport::tls::VerifiedCertificate;
 
 use callout::Delegation;
+pub use certificate::{CertificateError, CertificatePolicy};
 pub use connection_types::ConnectionTypes;
 pub use jwt::{JwtAccount, Refusal, Trust};
 pub use nkey::{SignatureError, is_public_user_key, nonce};
@@ -81,11 +85,11 @@ pub struct User {
     pub permissions: Option<Arc<Permissions>>,
     /// Kinds of connections by which it may log in.
     pub connection_types: ConnectionTypes,
-    /// It has no password because another listener knows it by its certificate. Here it cannot log in.
+    /// A certificate is its only credential, so its name alone never logs it in.
     pub needs_certificate: bool,
 }
 
-/// Credentials that a client sent in its CONNECT. An empty text is as good as none.
+/// The credentials of a connection, from CONNECT and from TLS. An empty string counts as absent.
 #[derive(Clone, Copy)]
 pub struct Credentials<'a> {
     /// `user`
@@ -100,6 +104,8 @@ pub struct Credentials<'a> {
     pub signature: Option<&'a str>,
     /// `jwt`
     pub jwt: Option<&'a str>,
+    /// The client certificate, if the listener trusts it.
+    pub certificate: Option<VerifiedCertificate<'a>>,
     /// The nonce that its INFO had.
     pub nonce: Option<&'a str>,
     /// The kind of its connection.
@@ -120,6 +126,7 @@ impl Default for Credentials<'_> {
             nkey: None,
             signature: None,
             jwt: None,
+            certificate: None,
             nonce: None,
             connection: ConnectionTypes::STANDARD,
             address: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
@@ -191,6 +198,8 @@ pub enum Verdict {
     Unsigned(SignatureError),
     /// It may not, because of its JWT.
     Untrusted(Refusal),
+    /// It may not, because of its certificate.
+    Uncertified(CertificateError),
     /// That remains to be computed, which takes about 100 ms: not on a shard.
     Hash(HashJob),
 }
@@ -228,6 +237,7 @@ pub struct HashJob {
 /// Checks credentials.
 pub struct Authenticator {
     rule: Rule,
+    certificates: CertificatePolicy,
     /// Some user logs in with a key.
     has_nkeys: bool,
     /// The identity of a client without credentials.
@@ -252,7 +262,8 @@ impl Authenticator {
         };
         let has_nkeys = matches!(&rule, Rule::Users(users) if users.values().any(Entry::has_nkey));
         let AuthConfig { permissions, timeout, .. } = config;
-        Self { rule, has_nkeys, anonymous, permissions, timeout, delegation: None }
+        let certificates = CertificatePolicy::default();
+        Self { rule, certificates, has_nkeys, anonymous, permissions, timeout, delegation: None }
     }
 
     /// Leaves the decision about some clients to a service.
@@ -309,11 +320,15 @@ impl Authenticator {
             // Whether the password is right matters only for accounts that the service knows nothing of.
             Verdict::Hash(job) => delegation.covers(job.identity.account),
             Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
+            Verdict::Uncertified(_) => false,
         }
     }
 
     /// The user of the configuration that a client is, or says that it is.
     fn known_user<'a>(&'a self, shown: &Credentials<'a>) -> Option<&'a str> {
+        if let Some(user) = self.certificate_user(shown).ok()? {
+            return Some(user);
+        }
         let name = match (self.key_of(shown), &self.anonymous) {
             (Some(key), _) => key,
             (None, Some(Anonymous::User(name))) if shown.is_empty() => name,
@@ -328,35 +343,6 @@ impl Authenticator {
     #[must_use]
     pub fn required(&self) -> bool {
         !matches!(self.rule, Rule::None) || self.delegation.is_some()
-    }
-
-    /// The users that a certificate can stand for on this kind of connection: those of a list that have no
-    /// key.
-    pub fn user_names(&self, connection: ConnectionTypes) -> impl Iterator<Item = &str> + Clone {
-        let users = match &self.rule {
-            Rule::Users(users) => Some(users),
-            Rule::None | Rule::User(..) | Rule::Token(_) | Rule::Jwts(_) => None,
-        };
-        let is_named =
-            move |entry: &Entry| !entry.has_nkey() && entry.connections.allow(connection);
-        let users = users.into_iter().flatten().filter(move |(_, entry)| is_named(entry));
-        users.map(|(name, _)| &**name)
-    }
-
-    /// Whether certificates may decide about clients: there are users that they can stand for.
-    #[must_use]
-    pub fn has_named_users(&self) -> bool {
-        matches!(&self.rule, Rule::Users(users) if !users.values().all(Entry::has_nkey))
-    }
-
-    /// Whether a client logs in with a key, also one that it need not show.
-    #[must_use]
-    pub fn is_by_key(&self, credentials: &Credentials<'_>) -> bool {
-        let is_open = |name: &str| self.rule.user(name).is_some_and(Entry::has_nkey);
-        match &self.anonymous {
-            Some(Anonymous::User(name)) if credentials.is_empty() && is_open(name) => true,
-            Some(_) | None => self.key_of(credentials).is_some(),
-        }
     }
 
     /// Whether a client must begin with a CONNECT, and is told so (`auth_required` of INFO). If
@@ -398,7 +384,8 @@ impl Authenticator {
     ///
     /// As with nats-server, a client that has named a user stays only as one of [`AuthMethod::Users`], or as
     /// the one that is left of them; but no client has to go because of a reload that changed nothing about
-    /// log-ins.
+    /// log-ins. For a client that was mapped from its certificate, `credentials.user` is the user that
+    /// it was mapped to.
     #[must_use]
     pub fn recheck(
         &self,
@@ -406,12 +393,18 @@ impl Authenticator {
         credentials: &Credentials<'_>,
         account: AccountId,
     ) -> Standing {
+        if (self.certificates.is_required && !earlier.certificates.is_required)
+            || self.maps_certificate(credentials) != earlier.maps_certificate(credentials)
+        {
+            return Standing::Moved;
+        }
         if let (Rule::Jwts(now), Rule::Jwts(before)) = (&self.rule, &earlier.rule) {
             return now.recheck(before, credentials, account);
         }
         let credentials = match &earlier.anonymous {
             Some(Anonymous::User(name)) if credentials.is_empty() => {
-                Credentials { connection: credentials.connection, ..earlier.credentials_of(name) }
+                let Credentials { connection, certificate, .. } = *credentials;
+                Credentials { connection, certificate, ..earlier.credentials_of(name) }
             }
             Some(Anonymous::Global) if credentials.is_empty() => {
                 let same = matches!(self.anonymous, Some(Anonymous::Global));
@@ -432,7 +425,10 @@ impl Authenticator {
         match self.check(&credentials) {
             Verdict::Accepted(identity) if identity.account == account => Standing::Stays(identity),
             Verdict::Accepted(_) => Standing::Moved,
-            Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => Standing::Wrong,
+            Verdict::Rejected
+            | Verdict::Unsigned(_)
+            | Verdict::Untrusted(_)
+            | Verdict::Uncertified(_) => Standing::Wrong,
             Verdict::Hash(job) => Standing::Hash(job),
         }
     }
@@ -479,25 +475,36 @@ impl Authenticator {
         credentials.nkey.filter(|key| !key.is_empty() && self.has_nkeys)
     }
 
-    /// The identity of a client that begins without CONNECT. As with nats-server, `no_auth_user` has to be a
-    /// user with a name for that.
+    /// Whether a client may omit CONNECT. As in nats-server, that takes a `no_auth_user` that is
+    /// not an nkey. The client is still subject to [`check`](Self::check).
     #[must_use]
-    pub fn check_silent(&self, connection: ConnectionTypes) -> Verdict {
-        let is_nkey = |name: &str| self.rule.user(name).is_some_and(Entry::has_nkey);
+    pub fn allows_implicit_login(&self, connection: ConnectionTypes) -> bool {
         match &self.anonymous {
-            Some(Anonymous::User(name)) if is_nkey(name) => Verdict::Rejected,
-            Some(_) | None => self.check(&Credentials { connection, ..Credentials::default() }),
+            Some(Anonymous::User(name)) if self.rule.user(name).is_some_and(Entry::has_nkey) => {
+                false
+            }
+            Some(anonymous) => matches!(self.admit(anonymous, connection), Verdict::Accepted(_)),
+            None => matches!(self.rule, Rule::None),
         }
     }
 
     /// Returns the verdict on a client with these credentials.
     #[must_use]
     pub fn check(&self, credentials: &Credentials<'_>) -> Verdict {
+        let password = credentials.pass.unwrap_or_default();
+        match self.certificate_user(credentials) {
+            Err(error) => return Verdict::Uncertified(error),
+            // A mapped user that has a password needs both credentials.
+            Ok(Some(name)) => {
+                let check = |entry: &Entry| entry.secret.check(password, entry.identity(name));
+                return self.rule.user(name).map_or(Verdict::Rejected, check);
+            }
+            Ok(None) => {}
+        }
         if let Some(key) = self.key_of(credentials) {
             return self.check_signature(key, credentials);
         }
         let name = credentials.user.unwrap_or_default();
-        let password = credentials.pass.unwrap_or_default();
         if let Some(anonymous) = &self.anonymous
             && credentials.is_empty()
         {
@@ -752,7 +759,9 @@ impl Rule {
             (Self::Token(secret), Self::Token(earlier)) => secret.is_same(earlier),
             (Self::Users(_), Self::Users(_)) => match (self.user(name), earlier.user(name)) {
                 (Some(now), Some(before)) => {
-                    now.secret.is_same(&before.secret) && now.account == before.account
+                    now.secret.is_same(&before.secret)
+                        && now.account == before.account
+                        && now.needs_certificate == before.needs_certificate
                 }
                 (Some(_) | None, _) => false,
             },

@@ -1,9 +1,10 @@
 //! JWTs of operators, accounts and users: claims, each signed with the key above it.
 //!
-//! The module reads a token and checks its signature. It knows no clock and no configuration: whom to trust, and
-//! whether a token still counts, is for others to say.
+//! [`Jwt::decode`] checks the format, the kind and the signature; [`Jwt::validate`] checks the claims
+//! and the validity period. The module has no clock and does not decide which issuers to trust.
 
 mod claims;
+mod validate;
 
 use std::fmt;
 
@@ -18,6 +19,7 @@ pub use claims::{
     Destination, Export, Import, JetStreamLimits, Lists, Operator, Rights, SigningKey, Trace, User,
     Window,
 };
+pub use validate::{Invalid, Revocations, Signer, Validity};
 
 /// The longest token, as nats-server has it.
 const LEN_MAX: usize = 1 << 20;
@@ -37,10 +39,8 @@ pub struct Jwt<C> {
     pub name: Box<str>,
     /// When it was made, in seconds.
     pub issued_at: i64,
-    /// When it ends, in seconds; 0 is never.
-    pub expires_at: i64,
-    /// When it begins, in seconds.
-    pub not_before: i64,
+    /// `nbf` and `exp`.
+    pub validity: Validity,
     /// The signature, which no other token has.
     pub signature: Box<[u8]>,
     /// The claims of its kind.
@@ -55,6 +55,17 @@ pub trait Claims: DeserializeOwned {
     const SUBJECT: char;
     /// The letters that its issuer's key may begin with.
     const ISSUERS: &[char];
+
+    /// The part of [`Jwt::validate`] that is specific to this kind and independent of time.
+    ///
+    /// # Errors
+    /// The first violation.
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid>;
+
+    /// `issuer_account`; empty if it is not set or this kind has none.
+    fn issuer_account(&self) -> &str {
+        Default::default()
+    }
 }
 
 /// The reason why a text is no token that counts.
@@ -143,7 +154,9 @@ impl<C: Claims> Jwt<C> {
         if kind.version != VERSION_MAX {
             return Err(JwtError::Version(kind.version));
         }
-        if kind.r#type != C::TYPE {
+        // nsc writes generic claims without a type.
+        let name = if kind.r#type.is_empty() { Deletion::TYPE } else { &kind.r#type };
+        if name != C::TYPE {
             return Err(JwtError::Kind);
         }
         if !is_public_key(&body.sub, &[C::SUBJECT]) || !is_public_key(&body.iss, C::ISSUERS) {
@@ -155,25 +168,13 @@ impl<C: Claims> Jwt<C> {
             audience: body.aud,
             name: body.name,
             issued_at: body.iat,
-            expires_at: body.exp,
-            not_before: body.nbf,
+            validity: Validity {
+                not_before: body.nbf,
+                expires_at: Some(body.exp).filter(|at| *at != 0),
+            },
             signature,
             claims: serde_json::from_value(body.nats).map_err(|error| unreadable(&error))?,
         })
-    }
-}
-
-impl<C> Jwt<C> {
-    /// Whether the token counts at a time, in seconds.
-    #[must_use]
-    pub const fn is_valid_at(&self, seconds: i64) -> bool {
-        self.not_before <= seconds && !self.has_expired_at(seconds)
-    }
-
-    /// Whether the token's time is over.
-    #[must_use]
-    pub const fn has_expired_at(&self, seconds: i64) -> bool {
-        self.expires_at > 0 && seconds > self.expires_at
     }
 }
 
@@ -236,7 +237,10 @@ fn renew(claims: &mut Value) -> bool {
             }
         }
         nats.extend(["tags", "issuer_account"].iter().filter_map(|key| claims.remove_entry(*key)));
-        nats.insert("type".into(), kind);
+        // Version 1 has the kind of an activation where version 2 has the type of the claims.
+        if let Some(import_kind) = nats.insert("type".into(), kind) {
+            nats.insert("kind".into(), import_kind);
+        }
         nats.insert("version".into(), VERSION_MAX.into());
     }
     claims.insert("nats".into(), nats);

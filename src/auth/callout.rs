@@ -23,7 +23,7 @@ use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
 
 use super::jwt::{compile, connection_types, contains, seconds};
-use super::{ConnectionTypes, Expiry, Login};
+use super::{ConnectionTypes, Expiry, Login, SessionLimits};
 use crate::ids::AccountId;
 use crate::jwt::{self, AuthorizationResponse, Jwt, JwtError, User};
 use crate::permissions::{Permissions, Rules};
@@ -141,6 +141,8 @@ pub struct Admission {
     pub user: Box<str>,
     /// Its permissions; without, everything is allowed.
     pub permissions: Option<Arc<Permissions>>,
+    /// Its payload and subscription limits.
+    pub limits: SessionLimits,
     /// When it has to go.
     pub expiry: Option<Expiry>,
     /// The JWT that its account has signed; it says all but the name. None where the service itself signs users.
@@ -310,15 +312,16 @@ impl Callout {
             JwtError::Key => Denial::Claims("Subject must be a user public key"),
             error => Denial::Jwt(error),
         })?;
-        check_claims(&answer, seconds(now))?;
+        answer.validate(seconds(now)).map_err(|error| Denial::Claims(error.as_str()))?;
         if answer.subject != question.user {
             return Err(Denial::Misdirected("expected user"));
         }
         if *answer.audience != *self.keys.id() {
             return Err(Denial::Misdirected("server"));
         }
+        let is_signed = self.has_signer(&answer.issuer) && self.has_signer(answer.issuer_account());
         // Only the service can have sealed it.
-        if opened.is_none() && !self.has_signer(&answer.issuer) {
+        if opened.is_none() && !is_signed {
             return Err(Denial::Signer);
         }
         if !answer.claims.error.is_empty() {
@@ -350,12 +353,7 @@ impl Callout {
         now: Time,
     ) -> Result<Admission, Denial> {
         let user = Jwt::<User>::decode(jwt).map_err(Denial::Jwt)?;
-        if user.has_expired_at(seconds(now)) {
-            return Err(Denial::User("claim is expired"));
-        }
-        if !user.is_valid_at(seconds(now)) {
-            return Err(Denial::User("claim is not yet valid"));
-        }
+        user.validate(seconds(now)).map_err(|error| Denial::User(error.as_str()))?;
         let rights = &user.claims.rights;
         let permissions = compile(rights, rights.r#pub.clone(), rights.sub.clone());
         let permissions =
@@ -366,12 +364,6 @@ impl Callout {
         }
         if let Some(places) = &self.places {
             return self.admit_by_jwt(places, applicant, user, jwt);
-        }
-        if !rights.times.is_empty() {
-            return Err(Denial::User("times of the day are not supported yet"));
-        }
-        if rights.proxy_required {
-            return Err(Denial::User("proxy_required is not supported yet"));
         }
         if !connection_types(&rights.allowed_connection_types).allow(applicant.connection) {
             return Err(Denial::ConnectionType);
@@ -386,11 +378,17 @@ impl Callout {
             let expected = self.signers.concat().into();
             return Err(Denial::Issuer { expected, found: user.issuer });
         }
+        // Services commonly omit the limits, so zero means unlimited here.
+        let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
             account: user.audience,
             user: applicant.called(user.name),
             permissions,
-            expiry: Expiry::first(user.expires_at, 0),
+            limits: SessionLimits {
+                payload: limit(rights.payload),
+                subscriptions: limit(rights.subs),
+            },
+            expiry: Expiry::first(user.validity.expires_at, None),
             jwt: None,
         })
     }
@@ -404,8 +402,7 @@ impl Callout {
         user: Jwt<User>,
         jwt: &str,
     ) -> Result<Admission, Denial> {
-        let issuer_account = user.claims.issuer_account;
-        let account = if issuer_account.is_empty() { user.issuer } else { issuer_account };
+        let account: Box<str> = user.issuer_account().into();
         if !places.iter().any(|place| **place == *account || **place == *"*") {
             return Err(Denial::Account(account));
         }
@@ -413,6 +410,7 @@ impl Callout {
             account,
             user: applicant.called(user.name),
             permissions: None,
+            limits: SessionLimits::default(),
             expiry: None,
             jwt: Some(jwt.into()),
         })
@@ -469,23 +467,6 @@ impl Callout {
 fn capitalized(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
-}
-
-fn check_claims(answer: &Jwt<AuthorizationResponse>, now: i64) -> Result<(), Denial> {
-    let AuthorizationResponse { jwt: user, error } = &answer.claims;
-    Err(Denial::Claims(if !jwt::is_public_key(&answer.audience, &['N']) {
-        "Audience must be a server public key"
-    } else if error.is_empty() && user.is_empty() {
-        "Error or Jwt is required"
-    } else if !error.is_empty() && !user.is_empty() {
-        "Only Error or Jwt can be set"
-    } else if answer.has_expired_at(now) {
-        "claim is expired"
-    } else if !answer.is_valid_at(now) {
-        "claim is not yet valid"
-    } else {
-        return Ok(());
-    }))
 }
 
 impl Applicant {

@@ -38,6 +38,12 @@ impl ConnectionTypes {
         Self(self.0 | other.0)
     }
 
+    /// Whether the two sets have a type in common.
+    #[must_use]
+    pub const fn intersects(self, other: Self) -> bool {
+        self.0 & other.0 != 0
+    }
+
     /// Whether all of the others are among these.
     #[must_use]
     pub const fn allow(self, other: Self) -> bool {

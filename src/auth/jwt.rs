@@ -6,6 +6,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use nkeys::KeyPair;
 use ring::Time;
 
@@ -14,7 +15,7 @@ use super::nkey::{self, SignatureError};
 use super::template::Words;
 use super::{ConnectionTypes, Credentials, Expiry, Identity, SessionLimits, Standing};
 use crate::ids::AccountId;
-use crate::jwt::{Account, Jwt, JwtError, Lists, Rights, SigningKey, User};
+use crate::jwt::{Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, User, Validity};
 use crate::permissions::{self, Permissions, Responses, Rules};
 use crate::subject::is_valid_filter;
 
@@ -33,6 +34,8 @@ pub struct Trust {
 pub struct JwtAccount {
     /// Its JWT.
     pub jwt: Jwt<Account>,
+    /// The period in which both this JWT and its operator's are valid.
+    validity: Validity,
     /// Permissions of users that have none.
     permissions: Option<Arc<Permissions>>,
 }
@@ -44,18 +47,16 @@ pub enum Refusal {
     Missing,
     /// It is none, or not a user's.
     Invalid(JwtError),
-    /// It begins later.
-    TooEarly,
-    /// It is over.
-    Expired,
+    /// It fails validation.
+    User(Invalid),
     /// No such account is known.
     UnknownAccount,
     /// The account did not sign it.
     UnknownIssuer,
     /// Its signing key says what users may do, and so does the JWT.
     HasOwnRights,
-    /// The account's own JWT is over.
-    AccountExpired,
+    /// The JWT of its account or operator is outside its validity period.
+    Account(Invalid),
     /// The account wants signatures of all its users.
     IsBearer,
     /// The user may not come by this kind of connection.
@@ -66,8 +67,6 @@ pub enum Refusal {
     Revoked,
     /// The client dials from elsewhere.
     Address,
-    /// It asks for something that the server cannot do yet.
-    NotYet(&'static str),
     /// A subject in it is none.
     Permissions,
 }
@@ -77,16 +76,15 @@ impl fmt::Display for Refusal {
         f.write_str(match self {
             Self::Invalid(error) => return write!(f, "User JWT not valid: {error}"),
             Self::Signature(error) => return error.fmt(f),
-            Self::NotYet(what) => return write!(f, "User JWT has {what}: not supported yet"),
+            Self::User(error) => return write!(f, "User JWT no longer valid: {error}"),
             Self::Missing => "Authentication requires a user JWT",
-            Self::TooEarly => "User JWT no longer valid: claim is not yet valid",
-            Self::Expired => "User JWT no longer valid: claim is expired",
             Self::UnknownAccount => "Account JWT lookup error: account missing",
             Self::UnknownIssuer => "User JWT issuer is not known",
             Self::HasOwnRights => {
                 "User JWT is not valid: scoped users require no permissions or limits set"
             }
-            Self::AccountExpired => "Account JWT has expired",
+            Self::Account(Invalid::Expired) => "Account JWT has expired",
+            Self::Account(error) => return write!(f, "Account JWT not valid: {error}"),
             Self::IsBearer => "Account does not allow bearer tokens",
             Self::ConnectionType => "Connection type not allowed",
             Self::Revoked => "User authentication revoked",
@@ -106,7 +104,7 @@ enum Signatures {
 impl PartialEq for JwtAccount {
     /// Compared for each client at a reload.
     fn eq(&self, other: &Self) -> bool {
-        self.jwt.signature == other.jwt.signature
+        self.jwt.signature == other.jwt.signature && self.validity == other.validity
     }
 }
 
@@ -159,8 +157,8 @@ impl Trust {
             Ok(identity) if identity.account == id => Standing::Stays(identity),
             Ok(_) | Err(Refusal::UnknownIssuer) => Standing::Moved,
             Err(Refusal::Revoked) => Standing::Revoked,
-            Err(Refusal::Expired) => Standing::Expired { is_account: false },
-            Err(Refusal::AccountExpired) => Standing::Expired { is_account: true },
+            Err(Refusal::User(Invalid::Expired)) => Standing::Expired { is_account: false },
+            Err(Refusal::Account(Invalid::Expired)) => Standing::Expired { is_account: true },
             Err(_) => Standing::Wrong,
         }
     }
@@ -178,21 +176,12 @@ impl Trust {
         }
         .map_err(Refusal::Invalid)?;
         let now = seconds(shown.now);
-        if user.has_expired_at(now) {
-            return Err(Refusal::Expired);
-        }
-        if !user.is_valid_at(now) {
-            return Err(Refusal::TooEarly);
-        }
-        let claims = &user.claims;
-        let name =
-            if claims.issuer_account.is_empty() { &user.issuer } else { &claims.issuer_account };
-        let (id, account) = self.accounts.get(name).ok_or(Refusal::UnknownAccount)?;
+        user.validate(now).map_err(Refusal::User)?;
+        let (id, account) =
+            self.accounts.get(user.issuer_account()).ok_or(Refusal::UnknownAccount)?;
         let rights = account.rights_of(&user, self.is_strict)?;
         let limits = &account.jwt.claims.limits;
-        if account.jwt.has_expired_at(now) {
-            return Err(Refusal::AccountExpired);
-        }
+        account.validity.check(now).map_err(Refusal::Account)?;
         if rights.bearer_token && limits.disallow_bearer {
             return Err(Refusal::IsBearer);
         }
@@ -213,7 +202,7 @@ impl Trust {
                 payload: least(rights.payload, limits.payload),
                 subscriptions: least(rights.subs, limits.subs),
             },
-            expiry: Expiry::first(user.expires_at, account.jwt.expires_at),
+            expiry: Expiry::first(user.validity.expires_at, account.validity.expires_at),
             account: *id,
             user: Some(user.subject),
             issuer: Some(user.issuer),
@@ -222,15 +211,15 @@ impl Trust {
 }
 
 impl JwtAccount {
-    /// An account of this JWT.
+    /// An account of a validated JWT, whose users may log in during `validity`.
     ///
     /// # Errors
     /// Its default permissions name a subject that is none.
-    pub fn new(jwt: Jwt<Account>) -> Result<Self, &'static str> {
+    pub fn new(jwt: Jwt<Account>, validity: Validity) -> Result<Self, &'static str> {
         let default = &jwt.claims.default_permissions;
         let wrong = "default permissions with an invalid subject";
         let permissions = compile(default, default.r#pub.clone(), default.sub.clone()).ok_or(wrong);
-        Ok(Self { permissions: permissions?, jwt })
+        Ok(Self { permissions: permissions?, jwt, validity })
     }
 
     /// The rights of a user: its own, or those of the key that has signed it.
@@ -239,34 +228,24 @@ impl JwtAccount {
         user: &'a Jwt<User>,
         is_strict: bool,
     ) -> Result<&'a Rights, Refusal> {
-        if user.issuer == self.jwt.subject && !is_strict {
-            return Ok(&user.claims.rights);
-        }
-        match self.jwt.claims.signing_keys.iter().find(|key| *key.key() == *user.issuer) {
-            None => Err(Refusal::UnknownIssuer),
-            Some(SigningKey::Plain(_)) => Ok(&user.claims.rights),
-            Some(SigningKey::Scoped { .. }) if user.claims.rights != Rights::default() => {
+        match self.jwt.signer_of(user, is_strict).ok_or(Refusal::UnknownIssuer)? {
+            Signer::Unscoped => Ok(&user.claims.rights),
+            Signer::Scoped(_) if user.claims.rights != Rights::default() => {
                 Err(Refusal::HasOwnRights)
             }
-            Some(SigningKey::Scoped { template, .. }) => Ok(template),
+            Signer::Scoped(template) => {
+                template.validate().map(|()| template).map_err(Refusal::User)
+            }
         }
     }
 
     /// Refuses users that were taken back, or may not come like this.
     fn admit(&self, user: &Jwt<User>, rights: &Rights, address: IpAddr) -> Result<(), Refusal> {
-        let revocations = &self.jwt.claims.revocations;
-        let is_out = |key: &str| revocations.get(key).is_some_and(|until| user.issued_at <= *until);
-        if is_out(&user.subject) || is_out("*") {
+        if self.jwt.claims.revocations.contains(user) {
             return Err(Refusal::Revoked);
         }
         if !rights.src.is_empty() && !rights.src.iter().any(|network| contains(network, address)) {
             return Err(Refusal::Address);
-        }
-        if !rights.times.is_empty() {
-            return Err(Refusal::NotYet("times of the day"));
-        }
-        if rights.proxy_required {
-            return Err(Refusal::NotYet("proxy_required"));
         }
         Ok(())
     }
@@ -293,10 +272,10 @@ impl JwtAccount {
 }
 
 impl Expiry {
-    /// The first of two ends in seconds, of which 0 is never.
-    pub(super) fn first(user: i64, account: i64) -> Option<Self> {
-        let of = |seconds: i64, is_account| {
-            let seconds = u64::try_from(seconds).ok().filter(|seconds| *seconds > 0)?;
+    /// The earlier of two expiry times in Unix seconds.
+    pub(super) fn first(user: Option<i64>, account: Option<i64>) -> Option<Self> {
+        let of = |seconds: Option<i64>, is_account| {
+            let seconds = u64::try_from(seconds?).unwrap_or(0);
             Some(Self { at: Time::from_nanos(seconds.saturating_mul(NANOS)), is_account })
         };
         let both = [of(user, false), of(account, true)];
@@ -360,19 +339,7 @@ pub(super) fn connection_types(names: &[String]) -> ConnectionTypes {
 
 /// Whether an address lies in a network such as `10.0.0.0/8`.
 pub(super) fn contains(network: &str, address: IpAddr) -> bool {
-    let Some((base, length)) = network.split_once('/') else { return false };
-    let (Ok(base), Ok(length)) = (base.parse::<IpAddr>(), length.parse::<u32>()) else {
-        return false;
-    };
-    let (base, address, width) = match (base, address.to_canonical()) {
-        (IpAddr::V4(base), IpAddr::V4(address)) => {
-            (u128::from(base.to_bits()), u128::from(address.to_bits()), 32)
-        }
-        (IpAddr::V6(base), IpAddr::V6(address)) => (base.to_bits(), address.to_bits(), 128),
-        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => return false,
-    };
-    let differing = base ^ address;
-    length <= width && differing.checked_shr(width - length).unwrap_or(0) == 0
+    network.parse::<IpNet>().is_ok_and(|network| network.contains(&address.to_canonical()))
 }
 
 #[cfg(test)]
@@ -404,9 +371,9 @@ mod tests {
         let first = |user, account| {
             Expiry::first(user, account).map(|it| (it.at.nanos() / NANOS, it.is_account))
         };
-        assert_eq!(first(0, 0), None);
-        assert_eq!(first(5, 0), Some((5, false)));
-        assert_eq!(first(5, 3), Some((3, true)));
-        assert_eq!(first(i64::MAX, -1).map(|it| it.1), Some(false));
+        assert_eq!(first(None, None), None);
+        assert_eq!(first(Some(5), None), Some((5, false)));
+        assert_eq!(first(Some(5), Some(3)), Some((3, true)));
+        assert_eq!(first(Some(i64::MAX), None).map(|it| it.1), Some(false));
     }
 }

@@ -2,9 +2,16 @@
 
 use super::jwt::is_subscription;
 use crate::jwt::{Account, Jwt, Lists, User};
+use crate::subject::has_wildcard;
 
 /// The most subjects that one list may come to: several tags of one name multiply.
 const SUBJECTS_MAX: usize = 4096;
+/// Bytes that expanding one pair of lists may scan or copy. It runs on a shard, at every login.
+const WORK_MAX: usize = 1 << 20;
+/// The cost of one string beyond its length.
+const STRING_COST: usize = 16;
+/// Replaces an unsafe value: an empty token invalidates any subject that contains it.
+const INVALID: &str = "..";
 
 /// The words that a user and its account have for templates.
 pub(super) struct Words<'a> {
@@ -15,14 +22,14 @@ pub(super) struct Words<'a> {
 impl Words<'_> {
     /// The lists with all templates filled in; `None` if that cannot be done.
     pub(super) fn fill_in(&self, lists: &Lists) -> Option<Lists> {
-        let mut filled = Lists::default();
+        let (mut filled, mut budget) = (Lists::default(), WORK_MAX);
         for entry in &lists.allow {
             // An entry that comes to no subject allows nothing.
-            let subjects = self.subjects(entry)?;
+            let subjects = self.subjects(entry, &mut budget)?;
             filled.allow.extend(subjects.into_iter().filter(|it| is_subscription(it)));
         }
         for entry in &lists.deny {
-            let subjects = self.subjects(entry)?;
+            let subjects = self.subjects(entry, &mut budget)?;
             // A rule that forbids something must not get lost.
             if subjects.is_empty() || !subjects.iter().all(|it| is_subscription(it)) {
                 return None;
@@ -37,14 +44,17 @@ impl Words<'_> {
     }
 
     /// All subjects that an entry stands for; `None` for too many, and for an unknown function.
-    fn subjects(&self, entry: &str) -> Option<Vec<String>> {
+    fn subjects(&self, entry: &str, budget: &mut usize) -> Option<Vec<String>> {
         let mut subjects = vec![String::new()];
         let mut rest = entry;
         while let Some((before, template, behind)) = next_template(rest) {
-            let mut values = self.values(template)?;
-            // A value with a space must not pass for a queue group: with two there is no subject.
-            values.iter_mut().for_each(|value| *value = value.replace(' ', "  "));
-            if subjects.len() * values.len() > SUBJECTS_MAX {
+            let values = self.values(template)?;
+            let count = subjects.len() * values.len();
+            let scanned =
+                size(&self.user.claims.tags) + size(&self.account.claims.tags) + size(&values);
+            let copied = size(&subjects) * values.len() + size(&values) * subjects.len();
+            *budget = budget.checked_sub(scanned + copied + count * before.len())?;
+            if count > SUBJECTS_MAX {
                 return None;
             }
             let with = |subject: &String| {
@@ -54,6 +64,7 @@ impl Words<'_> {
             subjects = subjects.iter().flat_map(with).collect();
             rest = behind;
         }
+        *budget = budget.checked_sub(subjects.len() * rest.len())?;
         subjects.iter_mut().for_each(|subject| subject.push_str(rest));
         Some(subjects)
     }
@@ -66,7 +77,7 @@ impl Words<'_> {
             let prefix = format!("{}:", name.strip_suffix(')')?.trim());
             Some(tags.iter().filter_map(|tag| tag.strip_prefix(&*prefix)).map(Into::into).collect())
         };
-        match function.as_str() {
+        let values: Vec<String> = match function.as_str() {
             "name()" => one(&self.user.name),
             "subject()" => one(&self.user.subject),
             "account-name()" => one(&self.account.name),
@@ -76,8 +87,19 @@ impl Words<'_> {
                 (None, Some(name)) => tag(&self.account.claims.tags, name),
                 (None, None) => None,
             },
-        }
+        }?;
+        // The holder of a scoped key chooses the user's name and tags, and must not widen the
+        // scope with them. No value may add a queue group.
+        let is_of_account = function.starts_with("account-");
+        let is_safe = |value: &str| {
+            !value.contains(' ') && (is_of_account || !has_wildcard(value.as_bytes()))
+        };
+        Some(values.into_iter().map(|it| if is_safe(&it) { it } else { INVALID.into() }).collect())
     }
+}
+
+fn size(strings: &[impl AsRef<str>]) -> usize {
+    strings.iter().map(|it| it.as_ref().len() + STRING_COST).sum()
 }
 
 /// The text before the next template, the template, and the text behind it.
@@ -98,8 +120,7 @@ mod tests {
             audience: Box::default(),
             name: name.into(),
             issued_at: 0,
-            expires_at: 0,
-            not_before: 0,
+            validity: crate::jwt::Validity::default(),
             signature: Box::default(),
             claims,
         }
@@ -107,7 +128,7 @@ mod tests {
 
     #[test]
     fn templates_are_filled_in() {
-        let tags = ["team:a".into(), "team:b".into(), "odd:x y".into()].into();
+        let tags = ["team:a".into(), "team:b".into(), "odd:x y".into(), "any:a.>".into()].into();
         let user = jwt("UX", "ann", User { tags, ..User::default() });
         let tags = ["region:eu".into()].into();
         let account = jwt("AX", "Acme", Account { tags, ..Account::default() });
@@ -128,6 +149,8 @@ mod tests {
         check("x|{{tag(odd)}}", "", Some(("x", "")));
         check("x", "{{tag(none)}}", None);
         check("x", "{{tag(odd)}}", None);
+        check("{{tag(any)}}", "", Some(("", ">")));
+        check(&("{{tag(team)}}".repeat(12) + &"x".repeat(1000)), "", None);
         check("{{other()}}", "", None);
         check(&"{{tag(team)}}.".repeat(13), "", None);
     }

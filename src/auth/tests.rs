@@ -7,6 +7,7 @@ const NO: Credentials<'_> = Credentials {
     nkey: None,
     signature: None,
     jwt: None,
+    certificate: None,
     nonce: None,
     connection: ConnectionTypes::STANDARD,
     address: IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -46,7 +47,10 @@ fn hashed(secret: &str) -> String {
 fn outcome(authenticator: &Authenticator, credentials: &Credentials<'_>) -> Option<Identity> {
     match authenticator.check(credentials) {
         Verdict::Accepted(identity) => Some(identity),
-        Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => None,
+        Verdict::Rejected
+        | Verdict::Unsigned(_)
+        | Verdict::Untrusted(_)
+        | Verdict::Uncertified(_) => None,
         Verdict::Hash(job) => job.is_right().then(|| job.into_identity()),
     }
 }

@@ -421,9 +421,10 @@ fn check_credentials(
     let credentials = Credentials { user, pass, ..Credentials::default() };
     match authenticator.check(&credentials) {
         Verdict::Accepted(_) => Ok(None),
-        Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => {
-            Err(Refusal::authorization())
-        }
+        Verdict::Rejected
+        | Verdict::Unsigned(_)
+        | Verdict::Untrusted(_)
+        | Verdict::Uncertified(_) => Err(Refusal::authorization()),
         Verdict::Hash(job) => Ok(Some(job)),
     }
 }

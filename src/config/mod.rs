@@ -63,7 +63,7 @@ pub use jetstream::JetStreamConfig;
 pub use leaf_remotes::{HubKey, LeafRemote};
 pub use leafnodes::{LeafWrites, LeafnodeOptions, LeafnodeUser};
 pub use mqtt::MqttOptions;
-pub use operator::{AccountDeletion, AccountDirectory, OperatorOptions};
+pub use operator::{AccountDeletion, AccountDirectory, OperatorOptions, ResolvedAccounts};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
 };

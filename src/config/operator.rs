@@ -19,7 +19,7 @@ use crate::account::imports::Answers;
 use crate::account::mapping::{MappedTo, Mapping};
 use crate::account::{MsgTrace, StorageLimits};
 use crate::auth::JwtAccount;
-use crate::jwt::{self, Activation, Jwt, Operator};
+use crate::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
 use crate::subject;
 
 /// The keys as the file has them.
@@ -96,16 +96,34 @@ pub(super) struct OperatorSettings {
 pub struct OperatorOptions {
     /// Only signing keys may sign.
     pub is_strict: bool,
-    /// The public keys that may sign accounts.
-    pub signers: Vec<Box<str>>,
+    /// The public keys that may sign accounts, with the validity period of their operator.
+    pub signers: BTreeMap<Box<str>, Validity>,
     /// The directory of accounts, where there is one.
     pub directory: Option<AccountDirectory>,
-    /// The JWTs of `resolver_preload`, for the directory.
+    /// The JWTs of `resolver_preload`. Their signatures have been verified.
     pub preload: Vec<String>,
+    /// [`ResolvedAccounts::outdated_at`] of the accounts that are in force.
+    pub outdated_at: Option<i64>,
 }
 
-/// The JWTs of all accounts.
-type ByKey<'a> = BTreeMap<&'a str, &'a Jwt<jwt::Account>>;
+/// The accounts that a set of JWTs defines at one time.
+#[derive(Debug, Default)]
+pub struct ResolvedAccounts {
+    /// One entry for each JWT. An invalid account has no users, imports or exports.
+    pub accounts: Vec<AccountOptions>,
+    /// Log lines about invalid accounts and imports.
+    pub notices: Vec<String>,
+    /// The Unix second at which a token becomes valid or expires, which outdates this result.
+    pub outdated_at: Option<i64>,
+}
+
+/// The state of one run of [`OperatorOptions::accounts`].
+struct Resolution<'a> {
+    operator: &'a OperatorOptions,
+    by_key: BTreeMap<&'a str, &'a Jwt<jwt::Account>>,
+    now: i64,
+    result: ResolvedAccounts,
+}
 
 impl Reading {
     /// The keys of operator mode. A resolver that we do not have is left to others.
@@ -219,7 +237,9 @@ impl Reading {
         let mut settings = OperatorSettings {
             options: OperatorOptions {
                 is_strict: operators.iter().any(|it| it.claims.strict_signing_key_usage),
-                signers: signers(&operators).chain(keys.trusted).collect(),
+                signers: signers(&operators)
+                    .chain(keys.trusted.into_iter().map(|key| (key, Validity::default())))
+                    .collect(),
                 ..OperatorOptions::default()
             },
             has_resolver: keys.resolver.is_some(),
@@ -234,17 +254,18 @@ impl Reading {
             let checked = check_support(jwt).map_err(|reason| node.error(reason));
             self.take(checked);
         }
+        let text = |node: &Node| match &node.value {
+            Value::Text(text) => Some(text.clone()),
+            _ => None,
+        };
+        settings.options.preload = accounts.iter().filter_map(|(node, _)| text(node)).collect();
         if let Some(Resolver::Directory(directory)) = keys.resolver {
-            let text = |node: &Node| match &node.value {
-                Value::Text(text) => Some(text.clone()),
-                _ => None,
-            };
-            settings.options.preload = accounts.iter().filter_map(|(node, _)| text(node)).collect();
             settings.options.directory = Some(directory);
         }
         let jwts = accounts.iter().map(|(_, jwt)| jwt);
-        let (accounts, notices) = settings.options.accounts(jwts);
-        settings.accounts = accounts;
+        let ResolvedAccounts { accounts, notices, outdated_at } =
+            settings.options.accounts(jwts, jiff::Timestamp::now().as_second());
+        (settings.accounts, settings.options.outdated_at) = (accounts, outdated_at);
         if settings.options.directory.is_none() {
             // Otherwise the directory tells the same again, and more.
             settings.notices.extend(notices);
@@ -257,52 +278,84 @@ impl Reading {
 }
 
 impl OperatorOptions {
-    /// Returns the accounts that JWTs define, and a line for the log for each that lets no client in.
+    /// Returns the accounts that the JWTs define at `now`, in Unix seconds.
     pub fn accounts<'a>(
         &self,
         jwts: impl Iterator<Item = &'a Jwt<jwt::Account>> + Clone,
-    ) -> (Vec<AccountOptions>, Vec<String>) {
+        now: i64,
+    ) -> ResolvedAccounts {
         let by_key = jwts.clone().map(|jwt| (&*jwt.subject, jwt)).collect();
-        let mut notices = Vec::new();
-        let mut accounts: Vec<AccountOptions> = jwts
-            .map(|jwt| {
-                let bare = AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
-                let options = options_of(jwt).unwrap_or(bare);
-                self.trusted(&options, jwt, &by_key).unwrap_or_else(|reason| {
-                    notices.push(format!("Account {} lets no client in: {reason}", options.name));
-                    options
-                })
-            })
-            .collect();
-        let problems = link(&mut accounts).into_iter();
-        notices.extend(problems.map(|(name, text)| format!("Account {name}: {text}")));
-        (accounts, notices)
+        let mut resolution =
+            Resolution { operator: self, by_key, now, result: ResolvedAccounts::default() };
+        jwts.for_each(|jwt| resolution.add(jwt));
+        let mut result = resolution.result;
+        let problems = link(&mut result.accounts).into_iter();
+        result.notices.extend(problems.map(|(name, text)| format!("Account {name}: {text}")));
+        result
     }
 
-    /// The account with its users and imports, if all of its JWT makes sense.
-    fn trusted(
-        &self,
-        options: &AccountOptions,
-        jwt: &Jwt<jwt::Account>,
-        all: &ByKey<'_>,
-    ) -> Result<AccountOptions, String> {
-        self.check(jwt)?;
-        let imports = jwt.claims.imports.iter().map(|claims| import(claims, &jwt.subject, all));
-        let imports = imports.collect::<Result<Vec<_>, _>>()?;
-        let jwt = Some(Arc::new(JwtAccount::new(jwt.clone())?));
-        Ok(AccountOptions { imports, jwt, ..options.clone() })
-    }
-
-    /// Refuses the JWT of an account that an operator has not signed, or that asks for something that we do not act
-    /// on yet.
+    /// Checks the issuer and the claims of an account's JWT. Returns the period in which both it
+    /// and its operator are valid.
     ///
     /// # Errors
-    /// The reason.
-    pub fn check(&self, jwt: &Jwt<jwt::Account>) -> Result<(), String> {
-        if !self.signers.contains(&jwt.issuer) {
-            return Err("Account JWT not signed by trusted operator".into());
+    /// The reason why the JWT is not valid at any time.
+    pub fn check(&self, jwt: &Jwt<jwt::Account>) -> Result<Validity, String> {
+        let operator =
+            self.signers.get(&jwt.issuer).ok_or("Account JWT not signed by trusted operator")?;
+        options_of(jwt)?;
+        jwt::Account::validate(jwt).map_err(|error| format!("validation errors: [{error}]"))?;
+        Ok(jwt.validity.intersect(*operator))
+    }
+}
+
+impl Resolution<'_> {
+    fn add(&mut self, jwt: &Jwt<jwt::Account>) {
+        let bare = AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
+        let mut account = options_of(jwt).unwrap_or(bare);
+        if let Err(reason) = self.enable(&mut account, jwt) {
+            account.exports.clear();
+            self.result
+                .notices
+                .push(format!("Account {} lets no client in: {reason}", account.name));
         }
-        options_of(jwt).map(drop)
+        self.result.accounts.push(account);
+    }
+
+    /// Gives a valid account its users and imports.
+    fn enable(
+        &mut self,
+        account: &mut AccountOptions,
+        jwt: &Jwt<jwt::Account>,
+    ) -> Result<(), String> {
+        let validity = self.operator.check(jwt)?;
+        // Logins check the period themselves, so that clients learn why they are closed.
+        account.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
+        self.watch(validity);
+        validity.check(self.now).map_err(|error| format!("account or operator {error}"))?;
+        let imports = jwt.claims.imports.iter();
+        account.imports = imports.map(|claims| import(claims, self.is_activated(claims))).collect();
+        Ok(())
+    }
+
+    fn watch(&mut self, validity: Validity) {
+        let next = validity.next_transition(self.now);
+        self.result.outdated_at = self.result.outdated_at.into_iter().chain(next).min();
+    }
+
+    /// Whether the activation token of a validated import is in force. The exporter controls
+    /// that, so a failure disables only the import and not the importing account.
+    fn is_activated(&mut self, import: &jwt::Import) -> bool {
+        let Some(exporter) = self.by_key.get(&*import.account).copied() else { return false };
+        let Ok(token) = Jwt::<Activation>::decode_again(&import.token) else { return false };
+        self.watch(token.validity);
+        let revokes = |export: &jwt::Export| {
+            export.r#type == import.r#type
+                && export.revocations.contains(&token)
+                && subject::overlap(export.subject.as_bytes(), import.remote_subject().as_bytes())
+        };
+        token.validate(self.now).is_ok()
+            && exporter.signer_of(&token, self.operator.is_strict).is_some()
+            && !exporter.claims.exports.iter().any(revokes)
     }
 }
 
@@ -355,12 +408,15 @@ fn is_of_type(block: &Node, types: &[&str]) -> bool {
 fn operator(node: &Node, world: &World<'_>) -> Result<Jwt<Operator>, ConfigError> {
     let wrong = |reason: &str| node.error(format!("error parsing operator JWT: {reason}"));
     let Value::Text(text) = &node.value else { return Err(wrong("expected a text")) };
-    if text.starts_with("eyJ") {
-        return Jwt::decode(text).map_err(|error| wrong(&error.to_string()));
-    }
-    let bytes = (world.read_file)(text).map_err(|error| wrong(&error))?;
-    let text = String::from_utf8_lossy(&bytes);
-    Jwt::decode(&text).map_err(|error| wrong(&error.to_string()))
+    let jwt = if text.starts_with("eyJ") {
+        Jwt::decode(text)
+    } else {
+        let bytes = (world.read_file)(text).map_err(|error| wrong(&error))?;
+        Jwt::decode(&String::from_utf8_lossy(&bytes))
+    };
+    let jwt = jwt.map_err(|error| wrong(&error.to_string()))?;
+    Operator::validate(&jwt).map_err(|error| wrong(error.as_str()))?;
+    Ok(jwt)
 }
 
 /// Reads the public key of an operator.
@@ -393,10 +449,12 @@ fn account(name: &str, node: &Node) -> Result<Jwt<jwt::Account>, ConfigError> {
 }
 
 /// The keys that may sign accounts.
-fn signers(operators: &[Jwt<Operator>]) -> impl Iterator<Item = Box<str>> {
-    let own = operators.iter().filter(|operator| !operator.claims.strict_signing_key_usage);
-    let further = operators.iter().flat_map(|operator| &operator.claims.signing_keys);
-    own.map(|operator| &operator.subject).chain(further).cloned()
+fn signers(operators: &[Jwt<Operator>]) -> impl Iterator<Item = (Box<str>, Validity)> {
+    operators.iter().flat_map(|operator| {
+        let own = (!operator.claims.strict_signing_key_usage).then_some(&operator.subject);
+        let keys = operator.claims.signing_keys.iter().chain(own);
+        keys.map(|key| (key.clone(), operator.validity))
+    })
 }
 
 /// Lines that tell of an operator, as nats-server has them.
@@ -409,7 +467,7 @@ fn introduction(operator: &Jwt<Operator>) -> [String; 4] {
         "Trusted Operators".to_owned(),
         format!("  Operator: {}", quote(&operator.name)),
         format!("  Issued  : {}", time(operator.issued_at)),
-        format!("  Expires : {}", time(operator.expires_at)),
+        format!("  Expires : {}", time(operator.validity.expires_at.unwrap_or_default())),
     ]
 }
 
@@ -528,69 +586,23 @@ fn export(claims: &jwt::Export) -> Export {
     }
 }
 
-/// An import with the names that it has here and there; an activation that does not fit spoils the account.
-fn import(claims: &jwt::Import, importer: &str, all: &ByKey<'_>) -> Result<Import, String> {
+/// An import with its remote and local subjects.
+fn import(claims: &jwt::Import, is_activated: bool) -> Import {
     let jwt::Import { subject, to, local_subject, .. } = claims;
     let kind = Kind::of(&claims.r#type);
-    // In the old form of services, `subject` is the importer's name.
-    let (theirs, ours) = match (kind, &**local_subject, &**to) {
-        (_, "", "") => (subject.clone(), subject.clone()),
-        (Kind::Stream, "", prefix) => {
-            (subject.clone(), format!("{}.{subject}", prefix.trim_end_matches('.')))
-        }
-        (Kind::Service, "", to) => (to.to_owned(), subject.clone()),
-        (_, local, _) => (subject.clone(), local.to_owned()),
+    let local = match (kind, &**local_subject, &**to) {
+        (Kind::Stream, "", "") | (Kind::Service, "", _) => subject.clone(),
+        (Kind::Stream, "", prefix) => format!("{}.{subject}", prefix.trim_end_matches('.')),
+        (_, local, _) => local.to_owned(),
     };
-    let is_activated = match all.get(&*claims.account) {
-        Some(exporter) if !claims.token.is_empty() => {
-            is_activated(&claims.token, &theirs, importer, exporter)?
-        }
-        Some(_) | None => false,
-    };
-    Ok(Import {
+    Import {
         kind,
         account: claims.account.clone(),
-        subject: theirs,
-        local: ours,
+        subject: claims.remote_subject().to_owned(),
+        local,
         has_wildcard_prefix: kind == Kind::Stream && subject::has_wildcard(to.as_bytes()),
         is_informed: claims.share,
         allow_trace: claims.allow_trace,
         is_activated,
-    })
-}
-
-/// Whether an exporter has signed that an account may import a subject, and has not taken that back.
-fn is_activated(
-    token: &str,
-    subject: &str,
-    importer: &str,
-    exporter: &Jwt<jwt::Account>,
-) -> Result<bool, String> {
-    let wrong = |reason: &str| Err(format!("activation token {reason}, {}", quote(subject)));
-    let activation = match Jwt::<Activation>::decode(token) {
-        Ok(activation) => activation,
-        Err(error) => return wrong(&format!("is not valid: {error}")),
-    };
-    let has_key = |key: &str| {
-        let mut further = exporter.claims.signing_keys.iter();
-        key == &*exporter.subject || further.any(|own| own.key() == key)
-    };
-    if *activation.subject != *importer {
-        return wrong("doesn't match account it is being included in");
     }
-    if !has_key(&activation.issuer) {
-        return wrong("doesn't match account in import");
-    }
-    if !subject::covers(activation.claims.subject.as_bytes(), subject.as_bytes()) {
-        return wrong("does not cover the subject");
-    }
-    if activation.expires_at > 0 {
-        return wrong("ends at a time, which is not supported yet: make it without an end");
-    }
-    let export = exporter.claims.exports.iter();
-    let mut revocations = export.flat_map(|export| &export.revocations);
-    let is_revoked = revocations.any(|(key, until)| {
-        (&**key == importer || &**key == "*") && activation.issued_at <= *until
-    });
-    Ok(!is_revoked)
 }

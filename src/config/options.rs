@@ -200,16 +200,28 @@ impl Options {
         alone.chain(listed).any(|password| !is_bcrypt(password))
     }
 
-    /// Whether some listener may take a certificate for this user (`verify_and_map`).
+    /// The connection types on which a certificate selects the user (`verify_and_map`).
+    #[must_use]
+    pub fn mapped_connection_types(&self) -> ConnectionTypes {
+        use ConnectionTypes as C;
+        [
+            (self.tls.as_ref(), C::STANDARD),
+            (self.websocket.as_ref().and_then(|it| it.tls.as_ref()), C::WEBSOCKET.with(C::MQTT_WS)),
+            (self.mqtt.as_ref().and_then(|it| it.tls.as_ref()), C::MQTT.with(C::MQTT_WS)),
+            (
+                self.leafnodes.as_ref().and_then(|it| it.tls.as_ref()),
+                C::LEAFNODE.with(C::LEAFNODE_WS),
+            ),
+        ]
+        .into_iter()
+        .filter(|(tls, _)| tls.is_some_and(|tls| tls.verify_and_map))
+        .fold(C::NONE, |all, (_, types)| all.with(types))
+    }
+
+    /// Whether some listener may map a certificate to this user.
     #[must_use]
     pub fn maps_certificates_to(&self, user: &User) -> bool {
-        let maps = |tls: Option<&TlsOptions>| tls.is_some_and(|tls| tls.verify_and_map);
-        let websocket = self.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
-        let mqtt = self.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
-        (maps(self.tls.as_ref()) && user.connection_types.allow(ConnectionTypes::STANDARD))
-            || (maps(websocket) && user.connection_types.allow(ConnectionTypes::WEBSOCKET))
-            || (maps(websocket) && user.connection_types.allow(ConnectionTypes::MQTT_WS))
-            || (maps(mqtt) && user.connection_types.allow(ConnectionTypes::MQTT))
+        self.mapped_connection_types().intersects(user.connection_types)
     }
 
     /// Whether clients without credentials belong to the global account although there are users,

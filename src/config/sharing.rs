@@ -12,6 +12,10 @@ use super::tree::Node;
 use crate::account::imports::{Answers, ServiceImport, StreamImport};
 use crate::subject;
 
+/// Subject comparisons that cycle detection may spend on all imports of one account from another.
+/// The budget is per pair, so that an exporter can only exhaust it for imports from itself.
+const CYCLE_SEARCH_MAX: usize = 1 << 20;
+
 /// The kind of a shared subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -99,8 +103,10 @@ pub(super) fn link(accounts: &mut [AccountOptions]) -> Vec<(String, String)> {
         problems.extend(wrong.map(|text| (account.name.clone(), text)));
     }
     for place in 0..accounts.len() {
+        let mut budgets = BTreeMap::new();
         for import in std::mem::take(&mut accounts[place].imports) {
-            match import.resolve(Known { accounts, places }, &accounts[place]) {
+            let budget = budgets.entry(import.account.clone()).or_insert(CYCLE_SEARCH_MAX);
+            match import.resolve(Known { accounts, places }, &accounts[place], budget) {
                 Ok(Resolved::Stream(stream)) => accounts[place].streams.push(Arc::new(stream)),
                 Ok(Resolved::Service(service)) => accounts[place].services.push(Arc::new(service)),
                 Err(text) => problems.push((accounts[place].name.clone(), text)),
@@ -125,11 +131,11 @@ impl Export {
 
     /// Whether an account may import these of the subjects.
     fn permits(&self, importer: &str, import: &Import) -> bool {
-        match self.token_position {
-            Some(place) => import.subject.split('.').nth(place - 1) == Some(importer),
-            None if self.needs_token => import.is_activated,
-            None => self.accounts.is_empty() || self.accounts.iter().any(|name| name == importer),
-        }
+        let is_named =
+            |position: usize| import.subject.split('.').nth(position - 1) == Some(importer);
+        self.token_position.is_none_or(is_named)
+            && (!self.needs_token || import.is_activated)
+            && (self.accounts.is_empty() || self.accounts.iter().any(|name| name == importer))
     }
 }
 
@@ -141,7 +147,12 @@ enum Resolved {
 
 impl Import {
     /// Finds the subjects that the import stands for.
-    fn resolve(&self, known: Known<'_>, importer: &AccountOptions) -> Result<Resolved, String> {
+    fn resolve(
+        &self,
+        known: Known<'_>,
+        importer: &AccountOptions,
+        budget: &mut usize,
+    ) -> Result<Resolved, String> {
         let (kind, subject) = (self.kind.name(), quote(&self.subject));
         let Some(exporter) = known.find(&self.account) else {
             return Err(format!("{} account not defined for {kind} import", quote(&self.account)));
@@ -157,7 +168,7 @@ impl Import {
         let is_same = |other: &Arc<StreamImport>| {
             *other.exporter == *exporter.name && other.subject() == self.subject
         };
-        if importer.streams.iter().any(is_same) {
+        if self.kind == Kind::Stream && importer.streams.iter().any(is_same) {
             return Err(failed("stream import already exists"));
         }
         let mapped = |from: &str, to: &str, reason: &str| {
@@ -176,9 +187,7 @@ impl Import {
                 .map(Resolved::Service)
                 .map_err(|reason| mapped(&local, &subject, &reason)),
         }?;
-        if self.leads_back(known, exporter, &self.subject, &mut vec![&importer.name]) {
-            return Err(failed("import forms a cycle"));
-        }
+        self.check_cycles(known, importer, budget).map_err(failed)?;
         Ok(import)
     }
 
@@ -195,30 +204,59 @@ impl Import {
         services && self.account == other.account && self.local == other.local
     }
 
-    /// Whether an account imports the subject from one of those that it has passed already.
-    fn leads_back<'a>(
+    /// Fails if a chain of imports leads from this one back to the importer. The search follows
+    /// each import at most once, however many paths reach it.
+    fn check_cycles(
         &self,
-        known: Known<'a>,
-        exporter: &'a AccountOptions,
-        subject: &str,
-        passed: &mut Vec<&'a str>,
-    ) -> bool {
-        let streams = exporter.streams.iter();
-        let streams = streams.map(|it| (&*it.exporter, it.local(), it.subject()));
-        let services = exporter.services.iter();
-        let services = services.map(|it| (&*it.exporter, it.local(), it.subject()));
-        let imports: Vec<_> = match self.kind {
-            Kind::Stream => streams.collect(),
-            Kind::Service => services.collect(),
-        };
-        passed.push(&exporter.name);
-        let found = imports.into_iter().any(|(from, local, there)| {
-            subject::overlap(local.as_bytes(), subject.as_bytes())
-                && known.find(from).is_some_and(|next| {
-                    passed.contains(&&*next.name) || self.leads_back(known, next, there, passed)
-                })
-        });
-        passed.pop();
-        found
+        known: Known<'_>,
+        importer: &AccountOptions,
+        budget: &mut usize,
+    ) -> Result<(), &'static str> {
+        const EXHAUSTED: &str = "search cycle depth exhausted";
+        if !importer.exports.iter().any(|export| export.kind == self.kind) {
+            return Ok(());
+        }
+        let mut unvisited = BTreeMap::new();
+        let mut pending = vec![(&*self.account, &*self.subject)];
+        while let Some((name, subject)) = pending.pop() {
+            let Some(account) = known.find(name) else { continue };
+            *budget = budget.checked_sub(1).ok_or(EXHAUSTED)?;
+            let edges = unvisited.entry(name).or_insert_with(|| Edge::all(account, self.kind));
+            *budget = budget.saturating_sub(edges.len());
+            let matches =
+                |edge: &mut Edge<'_>| subject::overlap(edge.local.as_bytes(), subject.as_bytes());
+            for edge in edges.extract_if(.., matches) {
+                if edge.exporter == importer.name {
+                    return Err("import forms a cycle");
+                }
+                pending.push((edge.exporter, edge.remote));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// A resolved import, as an edge of the graph of accounts.
+struct Edge<'a> {
+    exporter: &'a str,
+    local: &'a str,
+    remote: &'a str,
+}
+
+impl<'a> Edge<'a> {
+    fn all(account: &'a AccountOptions, kind: Kind) -> Vec<Self> {
+        let edge = |exporter, local, remote| Self { exporter, local, remote };
+        match kind {
+            Kind::Stream => account
+                .streams
+                .iter()
+                .map(|it| edge(&*it.exporter, it.local(), it.subject()))
+                .collect(),
+            Kind::Service => account
+                .services
+                .iter()
+                .map(|it| edge(&*it.exporter, it.local(), it.subject()))
+                .collect(),
+        }
     }
 }

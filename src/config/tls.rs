@@ -135,6 +135,7 @@ pub(super) fn read(
             name => other(key, name, value)?,
         }
     }
+    options.verify |= options.verify_and_map;
     names.finish(&mut options).map_err(|text| node.error(text))?;
     options.ca_file = options.ca_file.filter(|path| !path.is_empty());
     let listed = !options.certificates.is_empty();
@@ -152,7 +153,6 @@ fn for_clients(options: &mut TlsOptions, name: &str, node: &Node) -> Result<bool
     match name {
         "verify_and_map" => {
             options.verify_and_map = truth("verify_and_map", node)?;
-            options.verify |= options.verify_and_map;
         }
         "connection_rate_limit" => {
             let Value::Integer(rate) = node.value else {

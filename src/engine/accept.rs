@@ -10,7 +10,7 @@ use crate::close::CloseReason;
 use crate::ids::{ConnSlot, ShardId};
 use crate::mailbox::{ListenerKind, ShardMessage};
 use crate::outbound::{Inflow, Link};
-use crate::session::{Client, Door, Phase};
+use crate::session::{Client, Door};
 
 use super::Engine;
 use super::timers::Timer;
@@ -104,10 +104,7 @@ impl Engine {
         }
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));
         let slot = ConnSlot::of(token);
-        let auth = self.options.auth_of(door);
         let is_leaf = door == Door::Leafnodes;
-        let introduces_itself = is_leaf || matches!(door, Door::Mqtt | Door::Gateways);
-        let phase = if auth.required() || introduces_itself { Phase::Greeted } else { Phase::Open };
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         let (open, most) = if door == Door::Gateways {
@@ -116,8 +113,9 @@ impl Engine {
             let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             (open, self.options.limits.max_connections)
         };
-        let mut client = Client::new(cid, peer, self.now, phase);
+        let mut client = Client::new(cid, peer, self.now);
         client.door = door;
+        let auth = self.options.auth_of(&client);
         client.nonce = (auth.wants_nonce() || is_leaf).then(|| auth::nonce(self.seed, cid));
         self.sessions.insert_client(slot, client);
         self.counters.total_connections += u64::from(door != Door::Gateways);
@@ -152,12 +150,17 @@ impl Engine {
     /// A client may speak from now on, and must log in where that is asked.
     pub(super) fn begin_session(&mut self, token: Token) {
         let Some(client) = self.sessions.client(ConnSlot::of(token)) else { return };
-        let auth = self.options.auth_of(client.door);
-        if client.phase == Phase::Greeted {
+        let auth = self.options.auth_of(client);
+        let needs_connect =
+            auth.required() || !matches!(client.door, Door::Clients | Door::WebSockets);
+        if needs_connect {
             self.timers.schedule(self.now + auth.timeout(), token, Timer::Login);
         }
         if !client.door.is_of_mqtt() {
             self.schedule_ping(token, self.options.ping_interval_of(client));
+        }
+        if !needs_connect && let Err(end) = self.admit_anonymous(ConnSlot::of(token)) {
+            self.close(ConnSlot::of(token), end);
         }
     }
 }

@@ -10,7 +10,6 @@ use crate::auth::{Identity, Login, Standing, Verdict};
 use crate::close::CloseReason;
 use crate::ids::{AccountId, ConnSlot, ShardId};
 use crate::session::{Claim, Client, PauseReason, Phase};
-use crate::transport::Transport;
 
 use super::{Disconnect, Engine, ShardEvent};
 
@@ -42,9 +41,8 @@ pub struct CalloutOutcome {
 impl Engine {
     /// The account whose service has the last word about a client on which this is the verdict.
     pub(super) fn judge_of(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
-        let client = self.sessions.client(slot)?;
-        let auth = self.options.auth_of(client.door);
-        auth.judge_of(&client.credentials(self.now), verdict)
+        let (auth, credentials) = self.credentials(slot)?;
+        auth.judge_of(&credentials, verdict)
     }
 
     /// Has the service asked about a client, which waits meanwhile.
@@ -72,8 +70,13 @@ impl Engine {
     fn applicant(&self, slot: ConnSlot) -> Option<Applicant> {
         let client = self.sessions.client(slot)?;
         let about = client.about.as_deref().cloned().unwrap_or_default();
-        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let tls = transport.and_then(Transport::under_tls).map(|tls| {
+        let (auth, credentials) = self.credentials(slot)?;
+        let mut login = client.login.as_deref().cloned().unwrap_or_default();
+        if let Ok(Some(user)) = auth.certificate_user(&credentials) {
+            // Services rely on `verify_and_map` having replaced the name that the client claimed.
+            login.user = Some(user.into());
+        }
+        let tls = self.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
             let certificates = tls.peer_certificates().iter().map(|it| it.to_vec()).collect();
             ApplicantTls { version, cipher, certificates }
@@ -82,7 +85,7 @@ impl Engine {
             cid: client.cid,
             address: client.peer.ip(),
             connection: client.connection_type(),
-            login: client.login.as_deref().cloned().unwrap_or_default(),
+            login,
             nonce: client.nonce.clone(),
             name: about.name,
             lang: about.lang,
@@ -110,7 +113,7 @@ impl Engine {
     /// The standing of a client that the service has let in, after a reload: its JWT holds on, as long as there is
     /// its account.
     pub(super) fn recheck_callout(&self, client: &Client) -> Standing {
-        let delegation = self.options.auth_of(client.door).delegation();
+        let delegation = self.options.auth_of(client).delegation();
         let has_place = delegation.is_some_and(|it| it.places.contains(&client.account));
         if has_place { Standing::Unchanged } else { Standing::Moved }
     }
@@ -128,8 +131,8 @@ impl Engine {
         if admission.jwt.is_some() {
             return self.admit_by_jwt(slot, admission);
         }
-        let Admission { user, permissions, expiry, .. } = admission;
-        let permissions = match self.options.auth_of(client.door).delegation() {
+        let Admission { user, permissions, limits, expiry, .. } = admission;
+        let permissions = match self.options.auth_of(client).delegation() {
             Some(delegation) => delegation.limit(account, permissions),
             None => permissions,
         };
@@ -139,7 +142,7 @@ impl Engine {
         // As the peer has it of users that it made itself.
         about.issuer = self.options.accounts.name(account).into();
         let user = Some(user);
-        let identity = Identity { user, account, permissions, expiry, ..Identity::default() };
+        let identity = Identity { user, account, permissions, limits, expiry, issuer: None };
         self.accept_login(slot, identity)
     }
 
@@ -148,8 +151,8 @@ impl Engine {
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
         let Admission { user, jwt, .. } = admission;
         client.login = Some(Box::new(Login { jwt, ..Login::default() }));
-        let auth = self.options.auth_of(client.door);
-        let identity = match auth.check_signed(&client.credentials(self.now)) {
+        let auth = self.options.auth_of(client);
+        let identity = match auth.check_signed(&client.credentials(None, self.now)) {
             Verdict::Accepted(identity) => identity,
             refused => return self.log_in(slot, refused),
         };

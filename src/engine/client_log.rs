@@ -197,7 +197,7 @@ impl fmt::Display for Label<'_> {
         }
         // As with the peer, lines about servers say no more.
         let is_client = !door.is_of_leafs() && !door.is_of_gateways();
-        let is_in = is_client && *phase == Phase::Open && self.client.has_connected();
+        let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
         let Some(about) = about.as_deref().filter(|_| is_in) else { return Ok(()) };
         let program = program(about);
         if !program.is_empty() {

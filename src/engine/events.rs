@@ -14,7 +14,6 @@ use crate::ids::{AccountId, ConnSlot, ShardId};
 use crate::mailbox::{Inbound, ShardMessage};
 use crate::report::{ConnectionReport, End};
 use crate::router::Delivered;
-use crate::session::Phase;
 
 use super::{ClientCommand, Engine, EventSink, ShardEvent};
 
@@ -135,7 +134,7 @@ impl Engine {
     pub(super) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let Some(client) = self.sessions.client(slot) else { return };
         let (account, is_counted) = (client.account, client.is_counted);
-        let refused = reason == CloseReason::AuthenticationFailure && client.phase != Phase::Open;
+        let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
         if refused && self.listening_to_refusals() {
             self.push_client_event(slot, ClientChange::Refused, Some(reason));
         }

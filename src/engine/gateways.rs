@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use ring::{OwnedSocket, Token};
 
-use crate::auth::Authenticator;
+use crate::auth::{Authenticator, Identity};
 use crate::close::{CloseReason, ErrorText};
 use crate::ids::{AccountId, ConnSlot};
 use crate::mailbox::{Inbound, ListenerKind};
@@ -150,7 +150,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
-        let mut client = Client::new(cid, peer, self.now, Phase::Greeted);
+        let mut client = Client::new(cid, peer, self.now);
         client.door = Door::OtherCluster;
         client.gateway = Some(Box::new(Gateway {
             name: cluster.name.as_str().into(),
@@ -401,7 +401,9 @@ impl Engine {
             link.takes_probes = info.proto >= MESSAGE_TRACES;
         }
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        (client.phase, client.introduction) = (Phase::Open, Introduction::Connected);
+        // A dialled server is identified by its address and certificate, and is not a user.
+        client.open(Identity::default());
+        client.introduction = Introduction::Connected;
         (client.pings.sent_at, client.pings.outstanding) = (now, 1);
         client.join_gateway(&info.server_id, &info.server_name);
         let interval = self.options.ping_interval_of(client);

@@ -22,12 +22,9 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
-use crate::auth::Credentials;
 use crate::close::{CloseReason, ErrorText};
 use crate::ids::ConnSlot;
 use crate::outbound::{Closing, Inflow, Wire};
-use crate::proto::connect::Connect;
-use crate::proto::quote::Quoted;
 use crate::session::{Door, PauseReason, ReadState};
 use crate::transport::tls::{self, HandshakeFirst, Tls, TlsAcceptor, TlsError};
 use crate::transport::{Progress, Transport};
@@ -401,9 +398,8 @@ impl Engine {
     ) {
         let slot = ConnSlot::of(token);
         self.handshakes.forget(slot);
-        let is_unpinned =
-            |it: &Arc<ClientTls>| !it.pins.is_empty() && tls.peer_certificates().is_empty();
-        if self.tls_at(slot).as_ref().is_some_and(is_unpinned) {
+        // A reload may have changed the pins during the handshake.
+        if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }
         let Some(link) = self.links.at_mut(slot) else { return };
@@ -460,64 +456,48 @@ impl Engine {
         self.close(slot, CloseReason::TlsHandshakeFailure.into());
     }
 
-    /// Whether certificates say who the clients are that come this way.
-    pub(super) fn maps_users(&self, door: Door) -> bool {
-        self.options.tls_of(door).is_some_and(|tls| tls.maps_users)
-            && self.options.auth_of(door).has_named_users()
+    /// The TLS state of a connection, if it has any.
+    pub(super) fn tls_session(&self, slot: ConnSlot) -> Option<&Tls> {
+        self.links.at(slot)?.wire.transport()?.under_tls()
     }
 
-    /// Where certificates say who clients are, puts the certificate's user into a CONNECT. Its password
-    /// still counts.
-    pub(super) fn map_user(&self, slot: ConnSlot, connect: &mut Connect) -> Result<(), Disconnect> {
-        let Some(client) = self.sessions.client(slot) else { return Ok(()) };
-        self.add_cookies(slot, connect);
-        let auth = self.options.auth_of(client.door);
-        let shown = Credentials {
-            user: connect.user.as_deref(),
-            pass: connect.pass.as_deref(),
-            token: connect.auth_token.as_deref(),
-            nkey: connect.nkey.as_deref(),
-            ..Credentials::default()
-        };
-        // A key wins over a certificate.
-        if !self.maps_users(client.door) || auth.is_by_key(&shown) {
+    /// Fails if a connection with unparsed input is in its TLS handshake. TLS yields no data
+    /// before the handshake is complete, so that input arrived in clear.
+    pub(super) fn reject_plaintext(&self, slot: ConnSlot) -> Result<(), Disconnect> {
+        if !self.tls_session(slot).is_some_and(Tls::is_handshaking) {
             return Ok(());
         }
-        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let shown =
-            transport.and_then(|it| it.under_tls()).and_then(|it| it.peer_certificates().first());
-        let kind = client.connection_type();
-        let Some(user) = shown.and_then(|it| tls::user::find(it, auth.user_names(kind))) else {
-            tracing::debug!("{} - User in cert, not found", self.label(client));
-            return Err(CloseReason::AuthenticationFailure.into());
-        };
-        if let Some(named) = connect.user.as_ref().filter(|named| ***named != *user) {
-            let (label, named) = (self.label(client), Quoted(named.as_bytes()));
-            tracing::warn!(
-                "{label} - User {named} found in connect proto, but user required from cert"
-            );
-        }
-        connect.user = Some(user.into());
-        Ok(())
+        self.log_error(slot, "TLS handshake error: plaintext received before the handshake");
+        Err(Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None })
     }
 
-    /// Closes the clients whose keys are pinned no more.
-    pub(super) fn recheck_pins(&mut self, earlier: &EngineOptions) {
-        let is_out = |slot: ConnSlot| {
-            let Some(client) = self.sessions.client(slot) else { return false };
-            let Some(tls) = self.options.tls_of(client.door) else { return false };
-            let before = earlier.tls_of(client.door);
-            if tls.pins.is_empty() || before.is_some_and(|before| before.pins == tls.pins) {
-                return false;
+    /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
+    /// protocol. Those of hubs cannot be reloaded.
+    fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
+        let of = |door| options.tls_of(door).map_or(&[][..], |tls| &tls.pins);
+        match self.sessions.client(slot) {
+            Some(client) if client.is_tunnelled() => {
+                [of(Door::WebSockets), of(client.door.native())]
             }
-            let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-            let shown = transport.and_then(Transport::under_tls).map(Tls::peer_certificates);
-            let is_pinned = |all: &[_]| all.first().is_some_and(|it| tls::is_pinned(it, &tls.pins));
-            shown.is_some_and(|all| !is_pinned(all))
+            Some(client) => [of(client.door.native()), &[]],
+            None if self.sessions.is_route(slot) => {
+                [options.routes.tls.as_ref().map_or(&[][..], |tls| &tls.pins), &[]]
+            }
+            None => [&[], &[]],
+        }
+    }
+
+    /// Closes connections of every kind whose key is no longer pinned.
+    pub(super) fn recheck_pins(&mut self, earlier: &EngineOptions) {
+        let is_unpinned = |slot: &ConnSlot| {
+            let Some(tls) = self.tls_session(*slot) else { return false };
+            let sets = self.pins_of(*slot, &self.options);
+            sets != self.pins_of(*slot, earlier)
+                && !sets.iter().all(|pins| satisfies_pins(tls, pins))
         };
-        let out: Vec<ConnSlot> =
-            self.links.iter().map(|(slot, _)| slot).filter(|it| is_out(*it)).collect();
-        for slot in out {
+        let unpinned: Vec<_> =
+            self.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
+        for slot in unpinned {
             self.close(slot, CloseReason::TlsHandshakeFailure.into());
         }
     }
@@ -573,6 +553,11 @@ impl Engine {
         }
         opened.unwrap_or(Progress::Done)
     }
+}
+
+/// Whether the peer's key is pinned. An empty set allows any peer.
+fn satisfies_pins(tls: &Tls, pins: &[String]) -> bool {
+    pins.is_empty() || tls.peer_certificates().first().is_some_and(|it| tls::is_pinned(it, pins))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use ring::{OwnedSocket, Time};
 
-use crate::auth::UserKey;
+use crate::auth::{Identity, UserKey};
 use crate::close::CloseReason;
 use crate::ids::{AccountId, ConnSlot};
 use crate::mailbox::ListenerKind;
@@ -158,7 +158,7 @@ impl Engine {
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         self.shared.clients.fetch_add(1, Ordering::Relaxed);
-        let mut client = Client::new(cid, peer, self.now, Phase::Greeted);
+        let mut client = Client::new(cid, peer, self.now);
         (client.door, client.account) = (Door::Hub, hub.account);
         client.leaf.get_or_insert_default().is_framed = hub.websocket.is_some();
         self.sessions.insert_client(slot, client);
@@ -189,7 +189,7 @@ impl Engine {
     pub(super) fn hub_due(&mut self, slot: ConnSlot) {
         let phase = self.sessions.client(slot).map(|client| client.phase);
         let is_late = self.hubs.at(slot).is_some_and(|link| link.due <= self.now);
-        if phase == Some(Phase::Open) || !is_late {
+        if matches!(phase, Some(Phase::Open(_))) || !is_late {
             return;
         }
         if phase == Some(Phase::Verifying) {
@@ -212,8 +212,11 @@ impl Engine {
             Step::Op { op, line_len } => (op, line_len),
         };
         self.trace_line(slot, &bytes[..line_len]);
+        let awaits_tls = self.tls_session(slot).is_none()
+            && self.hubs.at(slot).is_some_and(|link| link.hub.tls.is_wanted);
         match op {
             RouteOp::Info(json) => self.on_hub_info(slot, json)?,
+            _ if awaits_tls => return Err(not_understood()),
             RouteOp::Ping => self.on_ping(slot),
             RouteOp::Err(text) => {
                 let text = String::from_utf8_lossy(text);
@@ -242,6 +245,7 @@ impl Engine {
 
     /// INFO of a leaf node says nothing; that of a hub leads one step further.
     pub(super) fn on_hub_info(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
+        let has_tls = self.tls_session(slot).is_some();
         let Some(link) = self.hubs.at(slot) else { return Ok(()) };
         let Some(mut info) = HubInfo::parse(json) else { return Err(not_understood()) };
         if ![&info.import, &info.export].into_iter().all(are_valid) {
@@ -254,7 +258,10 @@ impl Engine {
         } else {
             std::mem::take(&mut info.leafnode_urls)
         };
-        if !urls.is_empty() {
+        // Credentials are sent to discovered URLs, so the INFO that precedes TLS may not add any.
+        let requires_tls =
+            link.hub.tls.is_wanted || (info.tls_required && link.hub.websocket.is_none());
+        if !urls.is_empty() && (has_tls || !requires_tls) {
             link.urls = urls;
             link.urls.truncate(URLS_MAX);
         }
@@ -264,7 +271,7 @@ impl Engine {
             Some(Phase::Greeted) => self.introduce_to_hub(slot, &info, is_for_leafs),
             Some(Phase::Verifying) if info.connect_info => self.join_hub(slot, info),
             // Other interest must be told and other messages sent: that begins anew.
-            Some(Phase::Open) if info.connect_info && is_changed => {
+            Some(Phase::Open(_)) if info.connect_info && is_changed => {
                 Err(CloseReason::ClientClosed.into())
             }
             _ => Ok(()),
@@ -350,7 +357,7 @@ impl Engine {
         (link.joined, link.rules) = (joined, (info.import.clone(), info.export.clone()));
         let domain = link.hub.connect.domain.clone();
         let permissions = permissions(&info, &link.hub);
-        self.set_permissions(slot, permissions);
+        self.open_session(slot, Identity { account, permissions, ..Identity::default() });
         let cluster = if is_below {
             let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
             self.leafs.enter_cluster(Name::parse(name.as_bytes()).unwrap_or(UNNAMED))
@@ -358,7 +365,7 @@ impl Engine {
             self.leafs.enter_hub()
         };
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        (client.phase, client.introduction) = (Phase::Open, Introduction::Connected);
+        client.introduction = Introduction::Connected;
         client.pings.first_scheduled = true;
         let Some(leaf) = &mut client.leaf else { return Ok(()) };
         (leaf.cluster, leaf.has_joined) = (cluster, true);

@@ -309,7 +309,8 @@ impl Engine {
     /// Whether a leaf node wants more than it may, which it is told.
     fn refuse_interest_beyond(&mut self, slot: ConnSlot, count: u32) -> bool {
         let most = self.options.limits.max_subscriptions;
-        let is_full = most > 0 && count as usize >= most;
+        let own = self.sessions.client(slot).and_then(|client| client.limits.subscriptions);
+        let is_full = (most > 0 && count as usize >= most) || own.is_some_and(|max| count >= max);
         if is_full {
             self.log_subscription_limit(slot);
             self.refuse(slot, ErrorText::MaxSubscriptionsExceeded);

@@ -65,7 +65,7 @@ impl Engine {
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
         let phase = self.sessions.client(slot).map(|client| client.phase);
-        if self.hubs.has(slot) && phase != Some(Phase::Open) {
+        if self.hubs.has(slot) && !matches!(phase, Some(Phase::Open(_))) {
             return self.read_new_hub(slot, bytes);
         }
         let is_greeted = phase == Some(Phase::Greeted);
@@ -146,6 +146,10 @@ impl Engine {
         let Some(rules) = &self.options.leafnodes else { return };
         let Some(client) = self.sessions.client(slot) else { return };
         let mut info = LeafInfo { client_id: client.cid, ..rules.info.clone() };
+        if let Some(limit) = client.limits.payload {
+            // The leaf node can then drop an oversized message instead of losing its connection.
+            info.max_payload = info.max_payload.min(limit);
+        }
         complete(&mut info);
         self.write(slot, |out| info.encode(out));
     }
@@ -174,7 +178,7 @@ impl Engine {
     /// Leaf nodes that are no user in particular may have an account of their own.
     pub(super) fn settle_leaf_account(&self, identity: Identity) -> Identity {
         let account = self.options.leafnodes.as_ref().and_then(|rules| rules.account);
-        match account.filter(|_| identity.user.is_none()) {
+        match account {
             Some(account) => Identity { account, ..identity },
             None => identity,
         }
@@ -308,7 +312,7 @@ impl Engine {
         line_len: usize,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
-        if message.size > self.options.limits.max_payload {
+        if message.size > self.publish_limits(slot).max_payload {
             return Err(CloseReason::MaxPayloadExceeded.into());
         }
         let (line, rest) = bytes.split_at(line_len);

@@ -1,15 +1,15 @@
-//! CONNECT, and the clients that may log in.
-
-use std::sync::Arc;
+//! Logins. Every accepted connection but a route gets its verdict from `authenticate` and its
+//! identity from `open_session`, whatever its listener and protocol.
 
 use ring::{Time, Token};
 
-use crate::auth::{Credentials, HashJob, Identity, Login, Verdict};
+use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict};
 use crate::close::CloseReason;
 use crate::ids::ConnSlot;
-use crate::proto::client::ParseError;
+use crate::proto::client::{ParseError, may_be_connect};
 use crate::proto::connect::Connect;
-use crate::session::{Claim, PauseReason, Phase};
+use crate::proto::quote::Quoted;
+use crate::session::{Client, Door, PauseReason, Phase};
 use crate::work;
 
 use super::timers::Timer;
@@ -36,18 +36,8 @@ impl Engine {
             link.headers = headers;
         }
         let refusal = refusal(&connect, headers);
-        self.map_user(slot, &mut connect)?;
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        let auth = self.options.auth_of(client.door);
-        let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
-        // Clients with a JWT send it to every server.
-        let jwt = jwt.filter(|_| auth.wants_jwt());
-        if signature.is_some() && auth.wants_nonce() {
-            self.budget.spend(work::SIGNATURE);
-        }
-        client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
-        client.is_by_service = false;
-        let verdict = auth.check(&client.credentials(self.now));
+        self.store_login(slot, connect);
+        let verdict = self.authenticate(slot);
         // As with the peer, only clients that may log in are told of it. Nothing is hashed for that.
         match (refusal, verdict) {
             (Some(reason), verdict) if self.judge_of(slot, &verdict).is_some() => {
@@ -62,20 +52,75 @@ impl Engine {
         }
     }
 
-    /// Checks the credentials of a client that does not speak the usual dialect, and lets it in if they are right.
+    /// Logs in an MQTT client, a leaf node or a gateway.
     pub(super) fn check_login(
         &mut self,
         slot: ConnSlot,
-        mut connect: Connect,
+        connect: Connect,
     ) -> Result<(), Disconnect> {
-        self.map_user(slot, &mut connect)?;
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
+        self.store_login(slot, connect);
+        self.log_in(slot, self.authenticate(slot))
+    }
+
+    /// Keeps the credentials of a CONNECT, which a reload checks again.
+    fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
+        self.add_cookies(slot, &mut connect);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let auth = self.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
-        let auth = self.options.auth_of(client.door);
+        // Clients with a JWT send it to every server.
         let jwt = jwt.filter(|_| auth.wants_jwt());
+        if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
+            self.budget.spend(work::SIGNATURE);
+        }
         client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
-        let verdict = auth.check(&client.credentials(self.now));
-        self.log_in(slot, verdict)
+        client.is_by_service = false;
+    }
+
+    /// The credentials of a connection, and the authenticator of its listener.
+    pub(super) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
+        let client = self.sessions.client(slot)?;
+        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.now)))
+    }
+
+    /// Checks the credentials of a connection.
+    fn authenticate(&self, slot: ConnSlot) -> Verdict {
+        let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
+        let verdict = auth.check(&credentials);
+        if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
+            && auth.maps_certificate(&credentials)
+            && identity.user.as_deref() != Some(claimed)
+            && let Some(client) = self.sessions.client(slot)
+        {
+            let (label, claimed) = (self.label(client), Quoted(claimed.as_bytes()));
+            tracing::warn!(
+                "{label} - User {claimed} found in connect proto, but user required from cert"
+            );
+        }
+        verdict
+    }
+
+    /// Screens the input of a connection that has no identity. Returns whether its protocol may
+    /// parse the next operation, which is then part of the handshake unless the session is open.
+    #[cold]
+    pub(super) fn screen_input(
+        &mut self,
+        slot: ConnSlot,
+        bytes: &[u8],
+    ) -> Result<bool, Disconnect> {
+        self.reject_plaintext(slot)?;
+        let Some(client) = self.sessions.client_mut(slot) else { return Ok(false) };
+        match (client.door, client.phase) {
+            (Door::Clients | Door::WebSockets, Phase::Greeted) if !may_be_connect(bytes) => {
+                self.admit_anonymous(slot).map(|()| true)
+            }
+            // A hub sends its verdict in band.
+            (Door::Hub, _) | (_, Phase::Greeted | Phase::Open(_)) => Ok(true),
+            (_, Phase::Verifying | Phase::Judged) => {
+                client.publisher.pause(PauseReason::Login);
+                Ok(false)
+            }
+        }
     }
 
     /// A further CONNECT ends all subscriptions that came before it. While a turn is not enough for that,
@@ -96,32 +141,18 @@ impl Engine {
         is_free
     }
 
-    /// A client that does not begin with CONNECT while log-ins are checked may still enter as an
-    /// anonymous one.
+    /// Logs in a client that has sent no CONNECT, if its listener allows that.
     pub(super) fn admit_anonymous(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        let refused = CloseReason::AuthenticationFailure;
-        let Some(client) = self.sessions.client(slot) else { return Ok(()) };
-        let (door, connection) = (client.door, client.connection_type());
-        let auth = Arc::clone(self.options.auth_of(door));
-        let mut verdict = auth.check_silent(connection);
-        if self.maps_users(door) && matches!(verdict, Verdict::Accepted(_)) {
-            // As with nats-server, its certificate says who it is.
-            let mut connect = Connect::default();
-            self.map_user(slot, &mut connect)?;
-            let user = connect.user.as_deref();
-            verdict = auth.check(&Credentials { user, connection, ..Credentials::default() });
+        let Some((auth, credentials)) = self.credentials(slot) else { return Ok(()) };
+        let verdict = self.authenticate(slot);
+        if auth.allows_implicit_login(credentials.connection)
+            && self.judge_of(slot, &verdict).is_none()
+            && let Verdict::Accepted(identity) = verdict
+        {
+            self.open_session(slot, identity);
+            return Ok(());
         }
-        match verdict {
-            // It has to say who it is.
-            verdict if self.judge_of(slot, &verdict).is_some() => Err(refused.into()),
-            Verdict::Accepted(identity) => {
-                self.open_session(slot, identity);
-                Ok(())
-            }
-            Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) | Verdict::Hash(_) => {
-                Err(refused.into())
-            }
-        }
+        Err(CloseReason::AuthenticationFailure.into())
     }
 
     pub(super) fn log_in(&mut self, slot: ConnSlot, verdict: Verdict) -> Result<(), Disconnect> {
@@ -139,6 +170,10 @@ impl Engine {
                 self.log_debug(slot, error);
                 return Err(CloseReason::AuthenticationFailure.into());
             }
+            Verdict::Uncertified(error) => {
+                self.log_debug(slot, error);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
             Verdict::Untrusted(refusal) => {
                 self.log_debug(slot, refusal);
                 return Err(CloseReason::AuthenticationFailure.into());
@@ -148,7 +183,7 @@ impl Engine {
                 client.phase = Phase::Verifying;
                 client.publisher.pause(PauseReason::Login);
                 let (token, address) = (self.links.token(slot), client.peer.ip());
-                let due = self.now + self.options.auth_of(client.door).timeout();
+                let due = self.now + self.options.auth_of(client).timeout();
                 self.timers.schedule(due, token, Timer::Login);
                 if !self.hash(token, address, job) {
                     // More wait than can be hashed in time.
@@ -167,6 +202,7 @@ impl Engine {
     ) -> Result<(), Disconnect> {
         let is_leaf = self.is_leaf(slot);
         let identity = if is_leaf { self.settle_leaf_account(identity) } else { identity };
+        self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
         if let Some(client) = self.sessions.client_mut(slot)
             && client.mqtt.is_none()
@@ -194,25 +230,35 @@ impl Engine {
         Ok(())
     }
 
-    /// The client may do what limits allow from now on.
+    /// Subscriptions made before the first CONNECT must not outlive the account and the
+    /// permissions under which they were made.
+    fn end_anonymous_subscriptions(
+        &mut self,
+        slot: ConnSlot,
+        identity: &Identity,
+    ) -> Result<(), Disconnect> {
+        /// More would stall the shard, whereas a closed session is torn down over several turns.
+        const SUBSCRIPTIONS_MAX: usize = 1024;
+        let client = self.sessions.client(slot).filter(|client| !client.has_rights_of(identity));
+        let Some(client) = client else { return Ok(()) };
+        if client.sids.len() > SUBSCRIPTIONS_MAX {
+            return Err(CloseReason::MaxSubscriptionsExceeded.into());
+        }
+        for id in client.sids.ids() {
+            self.end_subscription(slot, id);
+            self.budget.spend_change();
+        }
+        Ok(())
+    }
+
+    /// Binds a session to an identity and starts to enforce its permissions and expiry.
     pub(super) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
-        self.set_permissions(slot, identity.permissions);
+        // The guard knows which existing subscriptions need their deliveries filtered.
+        if !self.sessions.client(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+            self.set_permissions(slot, identity.permissions.clone());
+        }
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        client.phase = Phase::Open;
-        client.account = identity.account;
-        (client.limits, client.expiry) = (identity.limits, identity.expiry);
-        if let (Some(user), Some(issuer)) = (&identity.user, identity.issuer) {
-            let about = client.about.get_or_insert_default();
-            (about.claim, about.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
-        }
-        match identity.user {
-            Some(user) => client.about.get_or_insert_default().user = user,
-            None => {
-                if let Some(about) = &mut client.about {
-                    about.user = Box::default();
-                }
-            }
-        }
+        client.open(identity);
         self.await_expiry(self.links.token(slot));
     }
 
@@ -228,8 +274,7 @@ impl Engine {
         if client.phase != Phase::Verifying {
             return;
         }
-        let auth = self.options.auth_of(client.door);
-        let verdict = match auth.check(&client.credentials(self.now)) {
+        let verdict = match self.authenticate(slot) {
             Verdict::Hash(now) if now.is_same(job) && is_right => {
                 Verdict::Accepted(now.into_identity())
             }
@@ -239,8 +284,7 @@ impl Engine {
         match self.log_in(slot, verdict) {
             Err(end) => self.close(slot, end),
             Ok(()) => {
-                let phase = self.sessions.client(slot).map(|client| client.phase);
-                if phase == Some(Phase::Open) {
+                if self.sessions.client(slot).is_some_and(Client::is_open) {
                     self.resume(slot);
                 }
             }

@@ -183,6 +183,8 @@ pub struct RouteTls {
     pub acceptor: TlsAcceptor,
     /// For those that are dialled.
     pub connector: TlsConnector,
+    /// SHA-256 digests of the accepted public keys; empty accepts all.
+    pub pins: Vec<String>,
     /// How long a handshake may take.
     pub timeout: Duration,
     /// When the server's certificate ends, in seconds of the Unix epoch.

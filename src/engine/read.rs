@@ -16,7 +16,7 @@ use crate::proto::client::{self, ClientOp, ParseError};
 use crate::proto::encode::{self, CRLF};
 use crate::proto::mqtt;
 use crate::proto::route::{self, RouteOp};
-use crate::session::{CARRIED_MAX, Door, PartialPayload, Phase, ReadState, Waiting};
+use crate::session::{CARRIED_MAX, Door, PartialPayload, ReadState, Waiting};
 use crate::transport::Transport;
 
 use super::{Disconnect, Engine};
@@ -174,14 +174,15 @@ impl Engine {
     /// Carries out one operation of a client. Returns how many bytes it had; 0 when it is not whole.
     fn read_client_op(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let Some(client) = self.sessions.client(slot) else { return Ok(0) };
-        match client.door {
+        let door = client.door;
+        if !client.is_open() && !self.screen_input(slot, bytes)? {
+            return Ok(0);
+        }
+        match door {
             Door::Clients | Door::WebSockets => {}
             Door::Leafnodes | Door::Hub => return self.read_leaf_op(slot, bytes),
             Door::Gateways | Door::OtherCluster => return self.read_gateway_op(slot, bytes),
             Door::Mqtt | Door::MqttSockets => return self.read_mqtt_packet(slot, bytes),
-        }
-        if client.phase == Phase::Greeted && !client::may_be_connect(bytes) {
-            self.admit_anonymous(slot)?;
         }
         match client::next(bytes, self.options.limits.max_control_line) {
             client::Step::Incomplete => Ok(0),
@@ -358,15 +359,21 @@ impl Engine {
             self.switch_leaf(slot);
             return;
         }
-        let (phase, waiting) = (client.phase, client.publisher.input.waiting());
+        let (is_open, waiting) = (client.is_open(), client.publisher.input.waiting());
+        if !is_open
+            && waiting > 0
+            && let Err(end) = self.reject_plaintext(slot)
+        {
+            return self.close(slot, end);
+        }
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
         let waiting = waiting + transport.map_or(0, Transport::kept_bytes);
-        if waiting > UNVERIFIED_MAX && phase != Phase::Open {
+        if waiting > UNVERIFIED_MAX && !is_open {
             return self.close(slot, CloseReason::AuthenticationFailure.into());
         }
         // Before its log-in a client may not make the server keep much more than one read brings. But the
         // receive goes on behind a PING, so that the end of the connection is noticed.
-        let most = if phase == Phase::Open { WAITING_MAX } else { UNVERIFIED_HEARD_MAX };
+        let most = if is_open { WAITING_MAX } else { UNVERIFIED_HEARD_MAX };
         if waiting > most {
             self.stop_receiving(slot);
         }

@@ -5,6 +5,7 @@
 //! all others take. One hash is under way at a time, so that log-ins get their turn; its outcome holds for
 //! all clients that show the same password.
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
@@ -17,7 +18,6 @@ use crate::auth::{HashJob, Standing};
 use crate::close::CloseReason;
 use crate::ids::ConnSlot;
 use crate::outbound::Closing;
-use crate::session::Phase;
 
 use super::expiry::expired;
 use super::timers::Timer;
@@ -79,23 +79,29 @@ impl Engine {
     /// Checks clients again: others may log in now than by `earlier`. A client that has not logged in yet
     /// is checked when it does.
     pub(super) fn recheck_clients(&mut self, earlier: &EngineOptions) {
-        let open: Vec<ConnSlot> = self
+        let mut open: Vec<ConnSlot> = self
             .links
             .iter()
             .filter(|(_, link)| link.closing == Closing::No)
             .map(|(slot, _)| slot)
             .collect();
+        // If a connection limit was lowered, the newest clients are the ones to go.
+        open.sort_by_key(|slot| Reverse(self.sessions.client(*slot).map(|client| client.cid)));
         for slot in open {
             if let Some(client) = self.sessions.client(slot)
-                && client.phase == Phase::Open
+                && client.is_open()
                 && !self.hubs.has(slot)
                 && !client.door.is_of_gateways()
             {
-                let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client.door));
+                let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
                 let standing = if client.is_by_service {
                     self.recheck_callout(client)
                 } else {
-                    now.recheck(before, &client.credentials(self.now), client.account)
+                    let mut credentials = client.credentials(self.tls_session(slot), self.now);
+                    if before.maps_certificate(&credentials) {
+                        credentials.user = client.about.as_ref().map(|about| &*about.user);
+                    }
+                    now.recheck(before, &credentials, client.account)
                 };
                 self.settle_standing(slot, standing);
             }
@@ -131,6 +137,16 @@ impl Engine {
         self.recheck_next();
     }
 
+    /// Closes a client that exceeds a limit which its account has lowered.
+    fn recheck_limits(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client(slot) else { return };
+        if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
+            self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
+        } else if self.options.accounts.get(client.account).seats.is_exceeded() {
+            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+        }
+    }
+
     fn settle_standing(&mut self, slot: ConnSlot, standing: Standing) {
         if !matches!(standing, Standing::Unchanged) {
             self.rechecks.forget(slot);
@@ -144,6 +160,7 @@ impl Engine {
             Standing::Stays(identity) => {
                 self.open_session(slot, identity);
                 self.recheck_subscriptions(slot);
+                self.recheck_limits(slot);
             }
             // The client should come again, and is not told that anything was wrong.
             Standing::Moved => self.close(slot, CloseReason::ClientClosed.into()),

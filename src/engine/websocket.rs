@@ -8,16 +8,17 @@ use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
-use ring::Token;
+use ring::{Time, Token};
 
 use crate::auth::{self, Authenticator};
 use crate::close::CloseReason;
 use crate::ids::ConnSlot;
 use crate::proto::connect::Connect;
 use crate::proto::info::InfoTemplate;
-use crate::session::{Client, Door, Phase};
+use crate::session::{Client, Door};
 use crate::transport::websocket::upgrade::{self, Key, Outcome, Rules, Wishes};
 use crate::transport::websocket::{Limits, WebSocket};
+use crate::work;
 
 use super::timers::Timer;
 use super::{ClientTls, Engine, EngineOptions, gateways};
@@ -34,6 +35,10 @@ pub struct WebSocketRules {
     pub timeout: Duration,
     /// Decides which of these clients may log in.
     pub auth: Arc<Authenticator>,
+    /// Authenticates tunnelled MQTT clients, if MQTT is enabled.
+    pub mqtt_auth: Option<Arc<Authenticator>>,
+    /// Authenticates tunnelled leaf nodes, if leaf nodes are enabled.
+    pub leaf_auth: Option<Arc<Authenticator>>,
     /// Between PINGs.
     pub ping_interval: Duration,
 }
@@ -76,15 +81,20 @@ impl EngineOptions {
         }
     }
 
-    /// Decides which of the clients may log in that come this way.
+    /// The authenticator for a client's listener and protocol.
     #[must_use]
-    pub fn auth_of(&self, door: Door) -> &Arc<Authenticator> {
-        let own = match door {
+    pub fn auth_of(&self, client: &Client) -> &Authenticator {
+        let websocket = self.websocket.as_ref();
+        let own = match client.door {
             Door::Clients | Door::Hub | Door::OtherCluster => None,
-            Door::WebSockets => self.websocket.as_ref().map(|websocket| &websocket.auth),
+            Door::WebSockets => websocket.map(|it| &it.auth),
+            Door::MqttSockets => websocket.and_then(|it| it.mqtt_auth.as_ref()),
+            Door::Leafnodes if client.is_tunnelled() => {
+                websocket.and_then(|it| it.leaf_auth.as_ref())
+            }
             Door::Leafnodes => self.leafnodes.as_ref().map(|leafnodes| &leafnodes.auth),
             Door::Gateways => self.gateways.as_ref().map(|gateways| &gateways.auth),
-            Door::Mqtt | Door::MqttSockets => self.mqtt.as_ref().map(|mqtt| &mqtt.auth),
+            Door::Mqtt => self.mqtt.as_ref().map(|mqtt| &mqtt.auth),
         };
         own.unwrap_or(&self.auth)
     }
@@ -154,13 +164,14 @@ impl Engine {
                         client.about.get_or_insert_default().forwarded_for = agreed.forwarded_for;
                     }
                     if is_mqtt {
-                        (client.door, client.phase) = (Door::MqttSockets, Phase::Greeted);
+                        client.door = Door::MqttSockets;
                     } else if is_leaf {
-                        (client.door, client.phase) = (Door::Leafnodes, Phase::Greeted);
+                        client.door = Door::Leafnodes;
                         client.nonce = Some(auth::nonce(self.seed, client.cid));
                         client.leaf.get_or_insert_default().is_framed = true;
                     }
                 }
+                self.verify_tunnelled_certificate(slot);
                 let limits = Limits { message_max: STRANGERS_MESSAGE_MAX };
                 let frames = WebSocket::new(*agreed, answer, limits);
                 if let Some(transport) =
@@ -177,6 +188,19 @@ impl Engine {
                 }
                 self.begin_session(token);
             }
+        }
+    }
+
+    /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
+    /// protocol's own listener, which may differ from those of the WebSocket listener.
+    fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
+        let client = self.sessions.client(slot).filter(|client| client.is_tunnelled());
+        let native = client.and_then(|client| self.options.tls_of(client.door.native()));
+        let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
+        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
+        self.budget.spend(work::SIGNATURE);
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.has_foreign_certificate = !is_trusted;
         }
     }
 
@@ -221,7 +245,7 @@ impl Engine {
         let Some(client) = self.sessions.client(slot) else { return };
         let may_be_framed = matches!(client.door, Door::WebSockets | Door::MqttSockets);
         if (may_be_framed || client.door.is_of_leafs())
-            && client.phase == Phase::Open
+            && client.is_open()
             && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
         {
             let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer};
 
-use super::Claims;
+use super::{Claims, Invalid, Jwt, Revocations, validate};
 
 /// Claims of an operator, who says which accounts there are.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -29,7 +29,7 @@ pub struct Account {
     /// Further keys that may sign users.
     pub signing_keys: Vec<SigningKey>,
     /// Users that are out, with the time up to which their JWTs were made; `*` is all users.
-    pub revocations: BTreeMap<Box<str>, i64>,
+    pub revocations: Revocations,
     /// Permissions of users that have none.
     pub default_permissions: Rights,
     /// Subjects for other accounts.
@@ -64,6 +64,10 @@ pub struct AccountLimits {
     pub payload: i64,
     pub conn: i64,
     pub leaf: i64,
+    pub data: i64,
+    pub imports: i64,
+    pub exports: i64,
+    pub wildcards: bool,
     pub disallow_bearer: bool,
     /// Those of JetStream, for all streams together.
     #[serde(flatten)]
@@ -142,6 +146,7 @@ pub struct Authorization {
 pub struct AuthorizationResponse {
     pub jwt: Box<str>,
     pub error: Box<str>,
+    pub issuer_account: Box<str>,
 }
 
 /// Subjects that other accounts may import.
@@ -152,7 +157,7 @@ pub struct Export {
     pub subject: String,
     pub r#type: String,
     pub token_req: bool,
-    pub revocations: BTreeMap<Box<str>, i64>,
+    pub revocations: Revocations,
     pub response_type: String,
     pub response_threshold: i64,
     pub account_token_position: usize,
@@ -180,6 +185,8 @@ pub struct Import {
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
 pub struct Activation {
+    pub kind: String,
+    pub issuer_account: Box<str>,
     pub subject: String,
 }
 
@@ -255,36 +262,76 @@ impl Claims for Deletion {
     const TYPE: &str = "generic";
     const SUBJECT: char = 'O';
     const ISSUERS: &[char] = &['O'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        validate::require(token.subject == token.issuer, "not self signed")
+    }
 }
 
 impl Claims for Operator {
     const TYPE: &str = "operator";
     const SUBJECT: char = 'O';
     const ISSUERS: &[char] = &['O'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        let mut keys = token.claims.signing_keys.iter();
+        validate::require(
+            keys.all(|key| super::is_public_key(key, Self::ISSUERS)),
+            "invalid operator signing key",
+        )
+    }
 }
 
 impl Claims for Account {
     const TYPE: &str = "account";
     const SUBJECT: char = 'A';
     const ISSUERS: &[char] = &['O', 'A'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        validate::account(token)
+    }
 }
 
 impl Claims for User {
     const TYPE: &str = "user";
     const SUBJECT: char = 'U';
     const ISSUERS: &[char] = &['A'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        token.claims.rights.validate()
+    }
+
+    fn issuer_account(&self) -> &str {
+        &self.issuer_account
+    }
 }
 
 impl Claims for Activation {
     const TYPE: &str = "activation";
     const SUBJECT: char = 'A';
     const ISSUERS: &[char] = &['A', 'O'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        validate::activation(token)
+    }
+
+    fn issuer_account(&self) -> &str {
+        &self.issuer_account
+    }
 }
 
 impl Claims for AuthorizationResponse {
     const TYPE: &str = "authorization_response";
     const SUBJECT: char = 'U';
     const ISSUERS: &[char] = &['A'];
+
+    fn validate(token: &Jwt<Self>) -> Result<(), Invalid> {
+        validate::authorization_response(token)
+    }
+
+    fn issuer_account(&self) -> &str {
+        &self.issuer_account
+    }
 }
 
 /// Rights of a scoped signing key that has no template.

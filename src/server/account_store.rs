@@ -7,6 +7,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use sha2::{Digest as _, Sha256};
@@ -15,6 +16,8 @@ use crate::config::{AccountDeletion, AccountDirectory, OperatorOptions, Options}
 use crate::events::{ClaimsAnswer, ClaimsRequest, ExchangeOptions};
 use crate::files;
 use crate::jwt::{self, Jwt};
+
+use super::control::wall_clock;
 
 /// The ending of an account's file.
 const EXTENSION: &str = "jwt";
@@ -69,9 +72,25 @@ impl AccountStore {
         }
         let mut store = Self { directory, accounts, deleted, ended: BTreeMap::new() };
         for text in &operator.preload {
-            store.update(operator, None, text).1?;
+            store.preload(operator, text)?;
         }
         Ok(Some(store))
+    }
+
+    /// Stores a JWT of `resolver_preload`, unless it was deleted since. Invalid claims of one
+    /// account do not keep the server from serving the others.
+    fn preload(&mut self, operator: &OperatorOptions, text: &str) -> Result<(), String> {
+        let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
+        if let Err(reason) = operator.check(&jwt) {
+            tracing::error!("Account {} is not preloaded: {reason}", jwt.subject);
+        } else if !self.is_deleted(&jwt) {
+            self.save(operator, jwt, text)?;
+        }
+        Ok(())
+    }
+
+    fn is_deleted(&self, jwt: &Jwt<jwt::Account>) -> bool {
+        self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
     }
 
     /// Carries out a request. Says also whether accounts have changed.
@@ -153,8 +172,7 @@ impl AccountStore {
         }
         // All servers keep the same one of two that were issued in the same second.
         let is_known = |it: &Stored| (it.jwt.issued_at, &*it.text) >= (jwt.issued_at, text.trim());
-        let was_deleted = self.deleted.get(account).is_some_and(|at| *at >= jwt.issued_at);
-        if was_deleted || self.accounts.get(account).is_some_and(is_known) {
+        if self.is_deleted(&jwt) || self.accounts.get(account).is_some_and(is_known) {
             return Ok(false);
         }
         self.save(operator, jwt, text)
@@ -174,10 +192,9 @@ impl AccountStore {
         if self.directory.deletion == AccountDeletion::Refused {
             return Err(failed("delete must be enabled in server config"));
         }
-        if jwt.subject != jwt.issuer {
-            return Err(failed("not self signed"));
-        }
-        if !operator.signers.contains(&jwt.issuer) {
+        let now = unix_now();
+        jwt.validate(now).map_err(|error| failed(error.as_str()))?;
+        if operator.signers.get(&jwt.issuer).is_none_or(|validity| validity.check(now).is_err()) {
             return Err(failed("not trusted"));
         }
         let named = jwt.claims.accounts.ok_or_else(|| failed("malformed request"))?;
@@ -208,7 +225,7 @@ impl AccountStore {
         if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // No shard may take it for the one that it was.
-            (jwt.expires_at, jwt.signature) = (1, Box::default());
+            (jwt.validity.expires_at, jwt.signature) = (Some(1), Box::default());
             self.ended.insert(account, jwt);
         }
         Ok(true)
@@ -234,13 +251,7 @@ impl AccountStore {
 
     /// Sets the options' accounts to those of the directory, and logs which of them let no client in.
     pub(super) fn define_accounts(&self, options: &mut Options) {
-        let Some(operator) = &options.operator else { return };
-        let (accounts, notices) =
-            operator.accounts(self.accounts.values().map(|it| &it.jwt).chain(self.ended.values()));
-        for notice in notices {
-            tracing::warn!("{notice}");
-        }
-        options.accounts = accounts;
+        define(options, self.accounts.values().map(|it| &it.jwt).chain(self.ended.values()));
     }
 
     /// Keeps an account's JWT, on disk before all else, unless a newer one is there. Returns whether it did.
@@ -285,6 +296,36 @@ impl AccountStore {
         }
         all
     }
+}
+
+/// Resolves the accounts of the memory resolver again.
+pub(super) fn define_preloaded_accounts(options: &mut Options) {
+    let texts = options.operator.iter().flat_map(|operator| &operator.preload);
+    let jwts: Vec<_> = texts.filter_map(|text| Jwt::decode_again(text).ok()).collect();
+    define(options, jwts.iter());
+}
+
+/// Completes once the wall clock has reached a Unix second; never for `None`.
+pub(super) async fn outdated(at: Option<i64>) {
+    let Some(at) = at else { return std::future::pending().await };
+    // Timers are monotonic, whereas the wall clock may be set.
+    while unix_now() < at {
+        let elapsed = Duration::from_nanos(wall_clock().nanos() % 1_000_000_000);
+        tokio::time::sleep(Duration::from_secs(1).saturating_sub(elapsed)).await;
+    }
+}
+
+fn define<'a>(options: &mut Options, jwts: impl Iterator<Item = &'a Jwt<jwt::Account>> + Clone) {
+    let Some(operator) = &mut options.operator else { return };
+    let resolved = operator.accounts(jwts, unix_now());
+    for notice in resolved.notices {
+        tracing::warn!("{notice}");
+    }
+    (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+}
+
+fn unix_now() -> i64 {
+    (wall_clock().nanos() / 1_000_000_000).cast_signed()
 }
 
 fn write(path: &Path, text: &str) -> Result<(), String> {
@@ -337,7 +378,7 @@ mod tests {
             ..AccountDirectory::default()
         };
         let options = OperatorOptions {
-            signers: vec![ours.public_key().into()],
+            signers: [(ours.public_key().into(), jwt::Validity::default())].into(),
             directory: Some(directory.clone()),
             preload: vec![account(1, &ours, 5)],
             ..OperatorOptions::default()

@@ -28,7 +28,7 @@ use crate::signals::Signal;
 use crate::transport::tls::TlsAcceptor;
 
 use super::Shared;
-use super::account_store::AccountStore;
+use super::account_store::{self, AccountStore};
 use super::callout::Callouts;
 use super::cluster::{self, ClusterFacts, Outcome};
 use super::facts::{self, DerivedOptions, Identity};
@@ -228,6 +228,7 @@ impl Control {
         self.hubs.dial(self);
         self.dial_gateways();
         loop {
+            let outdated_at = self.options().operator.as_ref().and_then(|it| it.outdated_at);
             let next = tokio::select! {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
                 Some(notice) = channels.notices.recv() => self.on_notice(notice),
@@ -235,6 +236,10 @@ impl Control {
                 Some(told) = channels.told.recv() => self.on_told(told, logging),
                 () = cluster::due(self.cluster.as_ref(), wall_clock) => self.ask_mesh(None),
                 () = Presence::due(self.presence.as_ref()) => self.ask_events(None),
+                () = account_store::outdated(outdated_at) => {
+                    self.resolve_accounts();
+                    Next::Wait
+                }
                 Some(()) = duck_is_done.recv() => Next::End,
                 else => Next::End,
             };
@@ -441,26 +446,29 @@ impl Control {
     /// Tells or changes the JWTs of accounts. A change holds at once.
     fn answer_claims(self: &Rc<Self>, request: ClaimsRequest) -> Answer {
         let (answer, has_changed) = {
-            let (mut store, mut loaded) = (self.accounts.borrow_mut(), self.loaded.borrow_mut());
+            let (mut store, loaded) = (self.accounts.borrow_mut(), self.loaded.borrow());
             let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
                 return Answer::Nothing;
             };
-            let (answer, has_changed) =
-                store.answer(operator, &loaded.options.system_account, request);
-            if has_changed {
-                store.define_accounts(&mut loaded.options);
-            }
-            (answer, has_changed)
+            store.answer(operator, &loaded.options.system_account, request)
         };
         if has_changed {
-            let accounts =
-                facts::accounts_after(&self.loaded.borrow().options, &self.known.borrow().accounts);
-            match accounts {
-                Ok(accounts) => self.renew_accounts(accounts),
-                Err(reason) => tracing::error!("Accounts stay as they were: {reason}"),
-            }
+            self.resolve_accounts();
         }
         Answer::Claims(answer)
+    }
+
+    /// Rebuilds the accounts because a JWT has changed, expired or become valid.
+    fn resolve_accounts(self: &Rc<Self>) {
+        match &*self.accounts.borrow() {
+            Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
+            None => account_store::define_preloaded_accounts(&mut self.loaded.borrow_mut().options),
+        }
+        let accounts = facts::accounts_after(&self.options(), &self.known.borrow().accounts);
+        match accounts {
+            Ok(accounts) => self.renew_accounts(accounts),
+            Err(reason) => tracing::error!("Accounts stay as they were: {reason}"),
+        }
     }
 
     /// Has all parts know the accounts that there are now, and checks the clients again.

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use rustix::fs::statvfs;
 
 use crate::account::{self, Accounts};
+use crate::auth::ConnectionTypes;
 use crate::auth::callout::ServerKeys;
 use crate::cluster::ClientUrls;
 use crate::config::{
@@ -169,7 +170,7 @@ pub(super) fn engine(
     let DerivedOptions { accounts, cluster, tls } = known;
     let bytes = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
-    let auth = Arc::new(authenticator(options, accounts, None));
+    let auth = Arc::new(authenticator(options, accounts, ConnectionTypes::STANDARD));
     let info = identity.server_info(options, cluster, auth.connect_required(), lame_duck);
     EngineOptions {
         limits: ClientLimits {
@@ -209,7 +210,7 @@ pub(super) fn engine(
         tls: tls.clients.clone(),
         websocket: websocket::rules(options, &info, known),
         mqtt: mqtt::rules(options, known),
-        leafnodes: leafnodes::rules(options, &info, known, &auth),
+        leafnodes: leafnodes::rules(options, &info, known),
         leaf_writes: leafnodes::writes(options),
         gateways: gateways::rules(options, &info, known),
         has_hubs: !options.leaf_remotes.is_empty(),
@@ -302,7 +303,8 @@ pub(super) fn monitoring(
         git_commit: GIT_COMMIT.to_owned(),
         host,
         port,
-        auth_required: authenticator(options, &known.accounts, None).required(),
+        auth_required: authenticator(options, &known.accounts, ConnectionTypes::STANDARD)
+            .required(),
         connect_urls: known.cluster.urls.plain.clone(),
         ws_connect_urls: known.cluster.urls.websocket.clone(),
         max_connections: i64::from(options.max_connections),
@@ -392,6 +394,7 @@ pub(super) const TLS_TIMEOUT_DEFAULT: f64 = 2.0;
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::auth::ConnectionTypes;
     use crate::config::AccountOptions;
 
     #[test]

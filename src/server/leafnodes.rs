@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use crate::auth::{AuthConfig, AuthMethod, Authenticator, ConnectionTypes, User};
+use crate::auth::ConnectionTypes;
 use crate::config::{LeafWrites, LeafnodeOptions, Options, WriteTimeout};
 use crate::engine::{LeafnodeRules, WriteLimit};
 use crate::proto::info::ServerInfo;
@@ -11,21 +11,20 @@ use crate::report::LeafnodeSettings;
 
 use super::cluster::client_urls;
 use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+use super::log_ins::authenticator;
 
 /// Seconds that a leaf node has to authenticate unless configured otherwise.
 const AUTH_TIMEOUT_DEFAULT: f64 = 2.0;
 
-/// How leaf nodes connect, and what they are told. `info` is that for clients; `auth` decides about leaf nodes, too, where
-/// these have no users of their own.
+/// How leaf nodes connect, and what they are told. `info` is that for clients.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,
     known: &DerivedOptions,
-    auth: &Arc<Authenticator>,
 ) -> Option<Arc<LeafnodeRules>> {
     let leafnodes = options.leafnodes.as_ref()?;
     let tls = known.tls.leafnodes.clone();
-    let auth = own_log_ins(options, leafnodes, known).map_or_else(|| Arc::clone(auth), Arc::new);
+    let auth = Arc::new(authenticator(options, &known.accounts, ConnectionTypes::LEAFNODE));
     // It holds only where clients need not log in.
     let account = leafnodes.account.as_ref().filter(|_| !auth.required());
     let account = account.and_then(|name| known.accounts.find(name.as_bytes()));
@@ -89,31 +88,4 @@ pub(super) fn settings(leafnodes: &LeafnodeOptions, known: &DerivedOptions) -> L
         tls_verify: tls.is_some_and(|tls| tls.verify),
         tls_cert_not_after: known.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
     }
-}
-
-/// Decides about leaf nodes that have users of their own.
-fn own_log_ins(
-    options: &Options,
-    leafnodes: &LeafnodeOptions,
-    known: &DerivedOptions,
-) -> Option<Authenticator> {
-    if leafnodes.users.is_empty() {
-        return None;
-    }
-    let users = leafnodes.users.iter().map(|user| User {
-        name: user.name.clone(),
-        has_nkey: user.has_nkey,
-        password: user.password.clone(),
-        account: known.accounts.find(user.account.as_bytes()).unwrap_or_default(),
-        permissions: None,
-        connection_types: ConnectionTypes::ALL,
-        needs_certificate: false,
-    });
-    Some(Authenticator::new(AuthConfig {
-        method: AuthMethod::Users(users.collect()),
-        no_auth_user: None,
-        lets_anonymous_in: false,
-        permissions: None,
-        timeout: leafnodes.auth_timeout.unwrap_or(options.authorization.timeout),
-    }))
 }

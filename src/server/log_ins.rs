@@ -1,25 +1,80 @@
-//! Which clients may log in, by each of the ways that they come.
+//! Builds the authenticator for each listener of clients and leaf nodes.
 
 use std::sync::Arc;
 
 use crate::account::Accounts;
 use crate::auth::callout::Delegation;
-use crate::auth::{AuthConfig, AuthMethod, Authenticator, Trust, User};
-use crate::config::{self, GLOBAL_ACCOUNT, Options, OwnCredentials, OwnLogIn, TlsOptions};
+use crate::auth::{
+    AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
+};
+use crate::config::{self, GLOBAL_ACCOUNT, LeafnodeOptions, Options, OwnCredentials, OwnLogIn};
 use crate::ids::AccountId;
 
-/// Decides about clients that come by a listener with log-ins and TLS of its `own` or, without them, by TCP or TLS.
-/// The server's users hold for all; where it has none, such a listener may have credentials of its own.
+/// The authenticator for one connection type.
 pub(super) fn authenticator(
     options: &Options,
     accounts: &Accounts,
-    own: Option<(&OwnLogIn, Option<&TlsOptions>)>,
+    connection: ConnectionTypes,
 ) -> Authenticator {
+    use ConnectionTypes as C;
+    let websocket = options.websocket.as_ref().map(|websocket| &websocket.log_in);
+    let mqtt = options.mqtt.as_ref().filter(|_| matches!(connection, C::MQTT | C::MQTT_WS));
+    let leafnodes =
+        options.leafnodes.as_ref().filter(|_| matches!(connection, C::LEAFNODE | C::LEAFNODE_WS));
+    let (auth, tls) = if let Some(mqtt) = mqtt {
+        (for_clients(options, accounts, Some(&mqtt.log_in)), mqtt.tls.as_ref())
+    } else if let Some(leafnodes) = leafnodes {
+        (for_leafnodes(options, accounts, leafnodes), leafnodes.tls.as_ref())
+    } else {
+        (for_clients(options, accounts, websocket.filter(|_| connection == C::WEBSOCKET)), None)
+    };
+    // A tunnel must bypass neither the credentials of the WebSocket listener nor the mutual TLS of
+    // the protocol's own listener.
+    let is_tunnelled = matches!(connection, C::MQTT_WS | C::LEAFNODE_WS);
+    let auth = if is_tunnelled && !auth.required() {
+        for_clients(options, accounts, websocket)
+    } else {
+        auth
+    };
+    auth.with_certificates(CertificatePolicy {
+        is_required: is_tunnelled && tls.is_some_and(|tls| tls.verify),
+        maps_users: options.mapped_connection_types().allow(connection),
+    })
+}
+
+/// Leaf nodes log in as the users of their block or, if it has none, like clients.
+fn for_leafnodes(
+    options: &Options,
+    accounts: &Accounts,
+    leafnodes: &LeafnodeOptions,
+) -> Authenticator {
+    let timeout = leafnodes.auth_timeout;
+    if leafnodes.users.is_empty() {
+        return for_clients(options, accounts, Some(&OwnLogIn { timeout, ..OwnLogIn::default() }));
+    }
+    let users = leafnodes.users.iter().map(|user| User {
+        name: user.name.clone(),
+        has_nkey: user.has_nkey,
+        password: user.password.clone(),
+        account: accounts.find(user.account.as_bytes()).unwrap_or_default(),
+        ..User::default()
+    });
+    Authenticator::new(AuthConfig {
+        method: AuthMethod::Users(users.collect()),
+        no_auth_user: None,
+        lets_anonymous_in: false,
+        permissions: None,
+        timeout: timeout.unwrap_or(options.authorization.timeout),
+    })
+}
+
+/// The server's users apply to every listener. Without any, a listener may have its `own` credentials.
+fn for_clients(options: &Options, accounts: &Accounts, own: Option<&OwnLogIn>) -> Authenticator {
     let authorization = &options.authorization;
-    let no_auth_user = own.and_then(|(log_in, _)| log_in.no_auth_user.clone());
+    let no_auth_user = own.and_then(|log_in| log_in.no_auth_user.clone());
     let no_auth_user = no_auth_user.or_else(|| options.no_auth_user.clone());
-    let users = users(options, accounts, own, no_auth_user.as_deref());
-    let method = match own.and_then(|(log_in, _)| log_in.credentials.as_ref()) {
+    let users = users(options, accounts, no_auth_user.as_deref());
+    let method = match own.and_then(|log_in| log_in.credentials.as_ref()) {
         _ if options.operator.is_some() => AuthMethod::Jwts(trust(options, accounts)),
         _ if !users.is_empty() => AuthMethod::Users(users),
         Some(OwnCredentials::Token(token)) => AuthMethod::Token(token.clone()),
@@ -30,7 +85,7 @@ pub(super) fn authenticator(
             (None, None) => AuthMethod::None,
         },
     };
-    let timeout = own.and_then(|(log_in, _)| log_in.timeout);
+    let timeout = own.and_then(|log_in| log_in.timeout);
     let delegation = delegation(options, accounts);
     let permissions = authorization.permissions.clone();
     let permissions = match &delegation {
@@ -77,14 +132,7 @@ fn only_user(name: &str, password: Option<&String>) -> AuthMethod {
     AuthMethod::User(User { name: name.to_owned(), password, ..User::default() })
 }
 
-fn users(
-    options: &Options,
-    accounts: &Accounts,
-    own: Option<(&OwnLogIn, Option<&TlsOptions>)>,
-    no_auth_user: Option<&str>,
-) -> Vec<User> {
-    let tls = own.map_or(options.tls.as_ref(), |(_, tls)| tls);
-    let maps_here = tls.is_some_and(|tls| tls.verify_and_map);
+fn users(options: &Options, accounts: &Accounts, no_auth_user: Option<&str>) -> Vec<User> {
     let delegation = delegation(options, accounts);
     let permissions = |account, user: &config::User| match &delegation {
         Some(delegation) => delegation.limit(account, user.permissions.clone()),
@@ -98,8 +146,7 @@ fn users(
         permissions: permissions(number(account), user),
         has_nkey: user.has_nkey,
         connection_types: user.connection_types,
-        needs_certificate: !maps_here
-            && !user.has_nkey
+        needs_certificate: !user.has_nkey
             && user.password.is_empty()
             && no_auth_user != Some(&user.user)
             && options.maps_certificates_to(user),

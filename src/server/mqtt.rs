@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use crate::auth::ConnectionTypes;
 use crate::config::{MqttOptions, Options};
 use crate::engine::MqttRules;
 use crate::report::MqttSettings;
@@ -12,9 +13,8 @@ use super::log_ins::authenticator;
 /// How clients connect that speak MQTT.
 pub(super) fn rules(options: &Options, known: &DerivedOptions) -> Option<Arc<MqttRules>> {
     let mqtt = options.mqtt.as_ref()?;
-    let own = Some((&mqtt.log_in, mqtt.tls.as_ref()));
     Some(Arc::new(MqttRules {
-        auth: Arc::new(authenticator(options, &known.accounts, own)),
+        auth: Arc::new(authenticator(options, &known.accounts, ConnectionTypes::MQTT)),
         tls: known.tls.mqtt.clone(),
         ack_wait: mqtt.ack_wait,
         max_ack_pending: mqtt.max_ack_pending,

@@ -85,6 +85,7 @@ fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
         connector: TlsConnector::new(&options).map_err(failed)?,
         timeout: tls.timeout,
         not_after: options.not_after(),
+        pins: options.pinned_certs,
     })))
 }
 
@@ -102,7 +103,7 @@ fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, HubTls)>, Strin
         maps_users: false,
         rate: 0,
         not_after: files.not_after(),
-        pins: Vec::new(),
+        pins: files.pinned_certs.clone(),
     };
     let outbound = HubTls {
         connector: Ok(TlsConnector::new(&files).map_err(failed)?),

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::auth::ConnectionTypes;
 use crate::config::{Options, WebSocketOptions};
 use crate::engine::WebSocketRules;
 use crate::proto::info::{InfoTemplate, ServerInfo};
@@ -24,8 +25,8 @@ pub(super) fn rules(
 ) -> Option<Arc<WebSocketRules>> {
     let websocket = options.websocket.as_ref()?;
     let tls = known.tls.websockets.clone();
-    let auth =
-        authenticator(options, &known.accounts, Some((&websocket.log_in, websocket.tls.as_ref())));
+    let auth_for = |connection| Arc::new(authenticator(options, &known.accounts, connection));
+    let auth = auth_for(ConnectionTypes::WEBSOCKET);
     let (host, port) = advertised(websocket.advertise.as_ref(), &websocket.host, websocket.port);
     let own = if info.lame_duck { client_urls(options).websocket } else { Vec::new() };
     let info = ServerInfo {
@@ -52,7 +53,9 @@ pub(super) fn rules(
         tls,
         info: InfoTemplate::new(&info),
         timeout: websocket.handshake_timeout.unwrap_or(REQUEST_TIMEOUT),
-        auth: Arc::new(auth),
+        auth,
+        mqtt_auth: options.mqtt.is_some().then(|| auth_for(ConnectionTypes::MQTT_WS)),
+        leaf_auth: options.leafnodes.is_some().then(|| auth_for(ConnectionTypes::LEAFNODE_WS)),
         ping_interval: websocket.ping_interval.unwrap_or(options.ping_interval),
     }))
 }

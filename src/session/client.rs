@@ -17,12 +17,13 @@ use std::time::Duration;
 
 use ring::Time;
 
-use crate::auth::{ConnectionTypes, Credentials, Expiry, Login, SessionLimits};
+use crate::auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
 use crate::ids::{AccountId, ShardSet};
 use crate::permissions::Permissions;
 use crate::proto::connect::Connect;
 use crate::proto::leaf_handshake::LeafConnect;
 use crate::transport::Compression;
+use crate::transport::tls::Tls;
 
 use super::{Mqtt, Publisher, Sids, round_trip};
 
@@ -49,6 +50,16 @@ pub enum Door {
 }
 
 impl Door {
+    /// The listener whose configuration block governs this kind of connection.
+    #[must_use]
+    pub const fn native(self) -> Self {
+        match self {
+            Self::MqttSockets => Self::Mqtt,
+            Self::OtherCluster => Self::Gateways,
+            other => other,
+        }
+    }
+
     /// Whether a server is at the other end, in the dialect of leaf nodes.
     #[must_use]
     pub const fn is_of_leafs(self) -> bool {
@@ -129,9 +140,13 @@ pub enum Phase {
     Verifying,
     /// A service decides about it.
     Judged,
-    /// Everything is allowed that limits allow.
-    Open,
+    /// The session has an identity and handles traffic.
+    Open(Authenticated),
 }
+
+/// Proof that a session has an identity. Only [`Client::open`] creates one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Authenticated(());
 
 /// As whom a client speaks: the first of these that its CONNECT names. A secret is not kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -267,6 +282,9 @@ pub struct Client {
     pub is_counted: bool,
     /// A service has let it in, whatever the configuration says of its credentials.
     pub is_by_service: bool,
+    /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
+    /// of that protocol would reject. Such a certificate is not a credential.
+    pub has_foreign_certificate: bool,
     /// The permissions of its user, if it has any. Its link's guard enforces them.
     pub permissions: Option<Arc<Permissions>>,
     /// Limits that hold for it beside those of the server.
@@ -297,13 +315,13 @@ pub struct Client {
 impl Client {
     /// The session of a client that was just accepted.
     #[must_use]
-    pub fn new(cid: u64, peer: SocketAddr, now: Time, phase: Phase) -> Self {
+    pub fn new(cid: u64, peer: SocketAddr, now: Time) -> Self {
         Self {
             cid,
             peer,
             start: now,
             publisher: Publisher::new(now),
-            phase,
+            phase: Phase::Greeted,
             introduction: Introduction::Awaited,
             account: AccountId::GLOBAL,
             options: ClientOptions::default(),
@@ -313,6 +331,7 @@ impl Client {
             mqtt: None,
             is_counted: false,
             is_by_service: false,
+            has_foreign_certificate: false,
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
@@ -326,6 +345,39 @@ impl Client {
             touched_cluster: false,
             slow_shards: ShardSet::NONE,
         }
+    }
+
+    /// Binds the session to an identity. This is the only transition to [`Phase::Open`].
+    pub fn open(&mut self, identity: Identity) {
+        let Identity { user, account, issuer, permissions, limits, expiry } = identity;
+        self.phase = Phase::Open(Authenticated(()));
+        (self.account, self.permissions) = (account, permissions);
+        (self.limits, self.expiry) = (limits, expiry);
+        if let (Some(user), Some(issuer)) = (&user, issuer) {
+            let about = self.about.get_or_insert_default();
+            (about.claim, about.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
+        }
+        if user.is_some() || self.about.is_some() {
+            self.about.get_or_insert_default().user = user.unwrap_or_default();
+        }
+    }
+
+    /// Whether it already has the account and the permissions of an identity.
+    #[must_use]
+    pub fn has_rights_of(&self, identity: &Identity) -> bool {
+        self.account == identity.account && self.permissions == identity.permissions
+    }
+
+    /// Whether it has an identity.
+    #[must_use]
+    pub const fn is_open(&self) -> bool {
+        matches!(self.phase, Phase::Open(_))
+    }
+
+    /// Whether it tunnels MQTT or the leaf protocol through the WebSocket listener.
+    #[must_use]
+    pub fn is_tunnelled(&self) -> bool {
+        self.door == Door::MqttSockets || (self.door == Door::Leafnodes && self.is_framed_leaf())
     }
 
     /// Whether it has sent CONNECT.
@@ -431,13 +483,15 @@ impl Client {
         self.publisher.is_paused()
     }
 
-    /// The credentials that it has shown, to be checked now.
+    /// Its credentials, given the TLS state of its connection.
     #[must_use]
-    pub fn credentials(&self, now: Time) -> Credentials<'_> {
+    pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
+        let certificate =
+            tls.and_then(Tls::client_certificate).filter(|_| !self.has_foreign_certificate);
         let shown = self.login.as_deref().map(Login::credentials).unwrap_or_default();
         let connection = self.connection_type();
         let (nonce, address) = (self.nonce.as_deref(), self.peer.ip());
-        Credentials { nonce, connection, address, now, ..shown }
+        Credentials { certificate, nonce, connection, address, now, ..shown }
     }
 
     /// Whether it is a leaf node or a hub by WebSocket.

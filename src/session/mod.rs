@@ -17,8 +17,8 @@ use std::time::Duration;
 pub use cached_publish::CachedPublish;
 pub(crate) use cached_publish::{Recipient, RecipientGroup};
 pub use client::{
-    About, Claim, Client, ClientOptions, Door, Gateway, HeaderSupport, Introduction, Leaf, Phase,
-    Pings,
+    About, Authenticated, Claim, Client, ClientOptions, Door, Gateway, HeaderSupport, Introduction,
+    Leaf, Phase, Pings,
 };
 pub use input::{CARRIED_MAX, Input, PartialPayload, Waiting};
 pub use mqtt::{Arrival, Awaited, Mqtt, Retained, Then, Will};

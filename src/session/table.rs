@@ -177,7 +177,7 @@ mod tests {
     use ring::Time;
 
     use super::*;
-    use crate::session::{Phase, RoutePhase};
+    use crate::session::RoutePhase;
 
     #[test]
     fn a_slot_has_a_client_or_a_route_and_each_is_found_as_what_it_is() {
@@ -185,7 +185,7 @@ mod tests {
         let at = ConnSlot::at;
         let mut table = SessionTable::default();
         table.insert_route(at(3), Route::new(7, peer, Time::ZERO, RoutePhase::Greeted));
-        table.insert_client(at(1), Client::new(8, peer, Time::ZERO, Phase::Open));
+        table.insert_client(at(1), Client::new(8, peer, Time::ZERO));
         assert!(table.is_route(at(3)) && !table.is_route(at(1)) && !table.is_route(at(9)));
         assert!(table.client(at(3)).is_none() && table.remove_client(at(3)).is_none());
         assert_eq!(table.route(at(3)).map(|route| route.rid), Some(7));

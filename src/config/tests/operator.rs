@@ -36,7 +36,7 @@ fn preload(issuer: &KeyPair, further: &Value) -> String {
 fn accounts_are_those_of_the_operator() {
     let signer = key(KeyPairType::Operator);
     let claims = json!({
-        "limits": {"disk_storage": 5, "conn": 3},
+        "limits": {"disk_storage": 5, "conn": 3, "exports": 1},
         "mappings": {"a": [{"subject": "b"}]},
         "exports": [{"subject": "x", "type": "stream"}],
     });

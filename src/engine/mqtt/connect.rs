@@ -98,6 +98,13 @@ impl Engine {
             // Nothing would answer.
             return self.fail_mqtt(slot, "JetStream not enabled for account (10039)");
         }
+        let will = self.session_at(slot).and_then(|(_, mqtt)| mqtt.will.as_ref());
+        if will
+            .is_some_and(|will| will.payload.len() > self.publish_limits(slot).max_payload as usize)
+        {
+            self.log_error(slot, "maximum payload exceeded by the will");
+            return self.close(slot, CloseReason::MaxPayloadExceeded.into());
+        }
         let (account, token) = (key.0, self.links.token(slot));
         if let Some(earlier) = self.live_session(&key) {
             if self.mqtt.is_contested(&key, self.now) {

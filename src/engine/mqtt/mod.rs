@@ -139,7 +139,7 @@ impl Engine {
     /// The longest packet that a client may send now.
     pub(super) fn packet_max(&self, client: &Client) -> usize {
         match client.phase {
-            Phase::Open => self.options.limits.max_payload as usize + TOPIC_MAX,
+            Phase::Open(_) => self.options.limits.max_payload as usize + TOPIC_MAX,
             Phase::Greeted | Phase::Verifying | Phase::Judged => STRANGERS_PACKET_MAX,
         }
     }
@@ -221,7 +221,7 @@ impl Engine {
 
     /// Tells a client that has not come in why; all others see only the end.
     pub(super) fn refuse_mqtt(&mut self, slot: ConnSlot, text: ErrorText) {
-        let is_out = self.sessions.client(slot).is_some_and(|client| client.phase != Phase::Open);
+        let is_out = self.sessions.client(slot).is_some_and(|client| !client.is_open());
         let is_known = self.sessions.client(slot).is_some_and(|client| client.mqtt.is_some());
         if is_out && is_known && text == ErrorText::AuthorizationViolation {
             self.write(slot, |out| mqtt::connack(out, Connack::Refused));

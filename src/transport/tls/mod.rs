@@ -53,6 +53,19 @@ pub struct Tls {
     is_broken: bool,
 }
 
+/// A client certificate whose chain and proof of possession a TLS handshake has verified. Only
+/// [`Tls::client_certificate`] creates one.
+#[derive(Clone, Copy, Debug)]
+pub struct VerifiedCertificate<'a>(&'a [u8]);
+
+impl<'a> VerifiedCertificate<'a> {
+    /// The end-entity certificate in DER.
+    #[must_use]
+    pub const fn der(self) -> &'a [u8] {
+        self.0
+    }
+}
+
 enum End {
     Accepting(Box<UnbufferedServerConnection>),
     Dialling(Box<UnbufferedClientConnection>),
@@ -169,6 +182,13 @@ impl Tls {
     #[must_use]
     pub fn peer_certificates(&self) -> &[rustls_pki_types::CertificateDer<'static>] {
         self.state().peer_certificates().unwrap_or_default()
+    }
+
+    /// The certificate of an accepted peer, once the handshake is complete.
+    #[must_use]
+    pub fn client_certificate(&self) -> Option<VerifiedCertificate<'_>> {
+        let is_verified = matches!(self.end, End::Accepting(_)) && !self.is_handshaking();
+        self.peer_certificates().first().filter(|_| is_verified).map(|it| VerifiedCertificate(it))
     }
 
     /// Appends the bytes that are ready to leave.

@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use rustls::client::Resumption;
 use rustls::crypto::CryptoProvider;
+use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ResolvesServerCert, WebPkiClientVerifier,
 };
@@ -20,7 +21,7 @@ use rustls::{
     ClientConfig, InconsistentKeys, RootCertStore, ServerConfig, SupportedProtocolVersion,
 };
 use rustls_pki_types::pem::PemObject as _;
-use rustls_pki_types::{CertificateDer, PrivateKeyDer};
+use rustls_pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
 
 use super::names;
 use super::verify::{Anchors, ClientVerifier, Pins, ServerVerifier, is_for_name};
@@ -80,7 +81,10 @@ pub enum HandshakeFirst {
 
 /// Makes the accepting ends of connections.
 #[derive(Clone)]
-pub struct TlsAcceptor(Arc<ServerConfig>);
+pub struct TlsAcceptor {
+    config: Arc<ServerConfig>,
+    verifier: Arc<dyn ClientCertVerifier>,
+}
 
 /// Makes the dialling ends of connections.
 #[derive(Clone)]
@@ -260,26 +264,38 @@ impl TlsAcceptor {
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(options.versions())
             .map_err(|error| options.bad_pair(&error))?;
-        let builder = if verify {
+        let verifier: Arc<dyn ClientCertVerifier> = if verify {
             let (roots, anchors) = options.roots()?;
             let inner = WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .build()
                 .map_err(|error| options.bad_authority(&error))?;
-            builder.with_client_cert_verifier(Arc::new(ClientVerifier { inner, anchors, pins }))
+            Arc::new(ClientVerifier { inner, anchors, pins })
         } else {
-            builder.with_no_client_auth()
+            WebPkiClientVerifier::no_client_auth()
         };
+        let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
         let mut config = builder.with_cert_resolver(Arc::new(certified));
         // Every connection is a new handshake, so that a reload's authorities and pins count.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(Self(config.into()))
+        Ok(Self { config: config.into(), verifier })
+    }
+
+    /// Whether a handshake with this certificate chain would succeed at `now`, the time since the
+    /// Unix epoch. Another handshake must have proved possession of the key.
+    #[must_use]
+    pub fn accepts(&self, chain: &[CertificateDer<'_>], now: Duration) -> bool {
+        let now = UnixTime::since_unix_epoch(now);
+        !self.verifier.offer_client_auth()
+            || chain
+                .split_first()
+                .is_some_and(|(own, rest)| self.verifier.verify_client_cert(own, rest, now).is_ok())
     }
 
     /// The settings, for who speaks TLS by other means than [`Tls`](super::Tls).
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
-        Arc::clone(&self.0)
+        Arc::clone(&self.config)
     }
 }
 

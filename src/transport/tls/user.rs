@@ -1,7 +1,8 @@
 //! Which user a client's certificate stands for (`verify_and_map`).
 //!
 //! Tried are, in this order: e-mail addresses, DNS names and URIs of the certificate; its subject as a
-//! distinguished name, attribute by attribute; and its subject as text, in the form that Go gives it.
+//! distinguished name, RDN by RDN; and the same attributes in any order and grouping. The user name
+//! must list every attribute of the subject, because any of them may tell two holders apart.
 
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
@@ -19,8 +20,16 @@ const KNOWN: &[(&str, &str)] = &[
     ("0.9.2342.19200300.100.1.25", DOMAIN),
 ];
 const DOMAIN: &str = "DC";
+/// Further attribute names, which monitoring omits. Any other attribute is written as its OID.
+const EXTENDED: &[(&str, &str)] = &[
+    ("0.9.2342.19200300.100.1.1", "UID"),
+    ("1.2.840.113549.1.9.1", "EMAILADDRESS"),
+    ("2.5.4.12", "TITLE"),
+    ("2.5.4.4", "SN"),
+    ("2.5.4.42", "GN"),
+];
 
-/// An attribute's name and value.
+/// An attribute's OID and value.
 type Attribute = (String, String);
 /// Attributes between two commas of a distinguished name, sorted.
 type Part = Vec<Attribute>;
@@ -45,19 +54,12 @@ pub fn find<'a>(
             return Some(user);
         }
     }
-    let subject = certificate.subject();
-    let by_parts = parts_of(subject).and_then(|own| {
-        let parsed = || users.clone().filter_map(|user| Some((user, parse(user)?)));
-        let same = parsed().find(|(_, parts)| *parts == own);
-        same.or_else(|| parsed().find(|(_, parts)| sorted(parts) == sorted(&own)))
-    });
-    if let Some((user, _)) = by_parts {
-        return Some(user);
-    }
-    let text = subject_text(subject);
-    let domains = values(subject, DOMAIN).map(|it| format!(",{DOMAIN}={it}")).collect::<String>();
-    let with_domains = (!domains.is_empty()).then(|| named(&format!("{text}{domains}"))).flatten();
-    with_domains.or_else(|| named(&text).filter(|_| !text.is_empty()))
+    let subject = parts_of(certificate.subject())?;
+    let attributes = sorted(&subject);
+    let parsed = || users.clone().filter_map(|user| Some((user, parse(user)?)));
+    let exact = parsed().find(|(_, parts)| *parts == subject);
+    let found = exact.or_else(|| parsed().find(|(_, parts)| sorted(parts) == attributes));
+    found.map(|(user, _)| user)
 }
 
 fn text_of(name: &GeneralName<'_>) -> String {
@@ -69,18 +71,26 @@ fn text_of(name: &GeneralName<'_>) -> String {
     }
 }
 
-fn sorted(parts: &[Part]) -> Vec<Part> {
-    let mut parts = parts.to_vec();
-    parts.sort();
-    parts
+/// The attributes in canonical order. Domain components form a path, so they keep their order;
+/// nats-server accepts that path in either direction.
+fn sorted(parts: &[Part]) -> Vec<Attribute> {
+    let (domains, mut attributes): (Vec<_>, Vec<_>) =
+        parts.concat().into_iter().partition(|(id, _)| id == oid(DOMAIN));
+    let reversed: Vec<_> = domains.iter().rev().cloned().collect();
+    attributes.sort();
+    attributes.extend(domains.min(reversed));
+    attributes
 }
 
-/// A subject's parts, the most specific first; nothing when one has an attribute that is not known.
+/// The OID of an upper-case attribute name. An unknown name is taken to be an OID.
+fn oid(name: &str) -> &str {
+    KNOWN.iter().chain(EXTENDED).find(|(_, known)| *known == name).map_or(name, |(id, _)| id)
+}
+
+/// A subject's parts, the most specific first; `None` if a value is not a string.
 fn parts_of(subject: &X509Name<'_>) -> Option<Vec<Part>> {
     let attribute = |it: &x509_parser::x509::AttributeTypeAndValue<'_>| {
-        let id = it.attr_type().to_id_string();
-        let (_, name) = KNOWN.iter().find(|(known, _)| *known == id)?;
-        Some(((*name).to_owned(), it.as_str().ok()?.to_owned()))
+        Some((it.attr_type().to_id_string(), it.as_str().ok()?.to_owned()))
     };
     let mut parts = Vec::new();
     for part in subject.iter_rdn() {
@@ -131,8 +141,7 @@ fn parse(text: &str) -> Option<Vec<Part>> {
         for attribute in split(part, '+') {
             let (name, value) = attribute.split_once('=')?;
             let name = name.trim().to_uppercase();
-            KNOWN.iter().find(|(_, known)| *known == name)?;
-            attributes.push((name, unescaped(value)?));
+            attributes.push((oid(&name).to_owned(), unescaped(value)?));
         }
         attributes.sort();
         parts.push(attributes);
@@ -242,10 +251,18 @@ mod tests {
     }
 
     #[test]
-    fn an_attribute_that_is_not_known_leaves_the_text_only() {
-        let mail = DnType::CustomDnType(vec![1, 2, 840, 113_549, 1, 9, 1]);
-        let subject =
-            [(DnType::OrganizationName, "O1"), (DnType::CommonName, "Max"), (mail, "m@x.org")];
-        check(&subject, &[], &["O=O1,CN=Max", "CN=Max,O=O1"], Some("CN=Max,O=O1"));
+    fn the_user_name_must_list_every_attribute() {
+        for (name, id) in [
+            ("emailAddress", vec![1, 2, 840, 113_549, 1, 9, 1]),
+            ("UID", vec![0, 9, 2342, 19_200_300, 100, 1, 1]),
+            ("DC", vec![0, 9, 2342, 19_200_300, 100, 1, 25]),
+            ("title", vec![2, 5, 4, 12]),
+            ("2.5.4.65", vec![2, 5, 4, 65]),
+        ] {
+            let subject = [(DnType::CommonName, "Max"), (DnType::CustomDnType(id), "x")];
+            check(&subject, &[], &["CN=Max", &format!("CN=Max,{name}=y")], None);
+            let complete = format!("CN=Max,{name}=x");
+            check(&subject, &[], &["CN=Max", &complete], Some(&complete));
+        }
     }
 }
