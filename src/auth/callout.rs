@@ -642,10 +642,11 @@ mod tests {
         let pem = request["nats"]["client_tls"]["verified_chains"][0][0].as_str().unwrap();
         assert_eq!(pem.lines().map(str::len).collect::<Vec<_>>(), [27, 64, 4, 25]);
 
-        let rights = json!({"pub": {"allow": ["x"]}, "src": ["127.0.0.0/8"]});
+        let rights = json!({"pub": {"allow": ["x"]}, "src": ["127.0.0.0/8"], "payload": 3});
         let said = answer(&issuer, &request, &rights);
         let admission = callout.judge(&question, &applicant, said.as_bytes(), NOW).unwrap();
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
+        assert_eq!(admission.limits, SessionLimits { payload: Some(3), subscriptions: None });
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
         assert_eq!(admission.expiry.unwrap().at, Time::from_nanos(2_000_000_000_000));
 

@@ -166,6 +166,16 @@ impl Reading {
     }
 }
 
+/// A password without a user name would leave its listener open.
+pub(super) fn check_password(block: &str, user: &str, password: &str) -> Result<(), String> {
+    if user.is_empty() && !password.is_empty() {
+        return Err(format!(
+            "{block} authorization has a password but no user: add a user, or remove the password"
+        ));
+    }
+    Ok(())
+}
+
 /// A user with a key has no name and no password.
 pub(super) fn check_nkey(nkey: &str, name: &str, password: &str) -> Result<(), &'static str> {
     if !is_public_user_key(nkey) {

@@ -186,11 +186,9 @@ impl ClusterSettings {
         options.name = self.name.filter(|name| !name.is_empty());
         options.no_advertise = self.no_advertise.unwrap_or(false);
         options.connect_backoff = self.connect_backoff.unwrap_or(false);
-        // A password without a user protects nothing, as for the peer.
-        options.authorization = self
-            .user
-            .filter(|user| !user.is_empty())
-            .map(|user| RouteAuthorization { user, password: self.password.unwrap_or_default() });
+        let (user, password) = (self.user.unwrap_or_default(), self.password.unwrap_or_default());
+        super::authorization::check_password("cluster", &user, &password)?;
+        options.authorization = (!user.is_empty()).then_some(RouteAuthorization { user, password });
         options.permissions = self.permissions;
         options.tls = self.tls;
         Ok(options)

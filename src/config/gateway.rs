@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::authorization::Of;
+use super::authorization::{Of, check_password};
 use super::duration::quote;
 use super::keys::{Reading, decode};
 use super::not_yet;
@@ -153,6 +153,8 @@ impl Reading {
         }
         let user = block.user.filter(|user| !user.is_empty());
         let password = block.password.unwrap_or_default();
+        let checked = check_password("gateway", user.as_deref().unwrap_or_default(), &password);
+        self.take(checked.map_err(|text| node.error(text)));
         settings.login = user.map(|user| GatewayLogin { user, password });
         settings.auth_timeout_seconds = block.timeout_seconds.unwrap_or_default();
     }

@@ -7,7 +7,7 @@ use crate::proto::leaf_handshake::Version;
 use crate::transport::{Compression, Mode};
 
 use super::accounts::GLOBAL_ACCOUNT;
-use super::authorization::{check_nkey, timeout_seconds};
+use super::authorization::{check_nkey, check_password, timeout_seconds};
 use super::compression::CompressionSettings;
 use super::duration::quote;
 use super::keys::{Reading, decode};
@@ -273,6 +273,7 @@ impl LeafnodeSettings {
             Advertise::parse(&text).map_err(|error| format!("Unable to get leafnode URLs: {error}"))
         };
         let account = Some(self.user.account.clone()).filter(|account| !account.is_empty());
+        check_password("leafnode", &self.user.name, &self.user.password)?;
         let mut users = self.users;
         users.extend(Some(self.user).filter(|user| !user.name.is_empty()));
         if options.operator.is_some() {

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::authorization::timeout_seconds;
+use super::authorization::{check_password, timeout_seconds};
 use super::keys::{Reading, decode};
 use super::options::Options;
 use super::settings::validate_no_auth_user;
@@ -100,6 +100,7 @@ impl OwnLogInSettings {
         let credentials = if !self.token.is_empty() {
             Some(OwnCredentials::Token(self.token))
         } else {
+            check_password(within, &self.user, &self.password)?;
             let has_user = !self.user.is_empty();
             has_user.then_some(OwnCredentials::User(self.user, self.password))
         };

@@ -320,6 +320,11 @@ fn validate(options: &Options) -> Result<(), String> {
     if options.server_name.as_ref().is_some_and(|name| name.contains(' ')) {
         return Err(NAME_HAS_SPACES.into());
     }
+    if let Some(password) =
+        options.authorization.password.as_ref().filter(|_| !options.auth_required())
+    {
+        super::authorization::check_password("client", "", password)?;
+    }
     callout::validate(options)?;
     validate_no_auth_user(options.no_auth_user.as_ref(), options)
 }

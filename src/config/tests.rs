@@ -575,7 +575,6 @@ fn a_reload_names_each_change_as_the_peer_does() {
         ("max_connections: 0", "Reloaded: max_connections = -1"),
         ("max_connections: 5", "Reloaded: max_connections = 5"),
         ("authorization { user: a }", "Reloaded: authorization username"),
-        ("authorization { pass: a }", "Reloaded: authorization password"),
         ("authorization { token: a }", "Reloaded: authorization token"),
         ("authorization { timeout: 1.5 }", "Reloaded: authorization timeout = 1.5"),
         ("authorization { timeout: 5 }", "Reloaded: authorization timeout = 5"),

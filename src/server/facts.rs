@@ -394,7 +394,6 @@ pub(super) const TLS_TIMEOUT_DEFAULT: f64 = 2.0;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::auth::ConnectionTypes;
     use crate::config::AccountOptions;
 
     #[test]

@@ -123,8 +123,6 @@ fn a_password_that_is_not_hashed_is_plaintext() {
         ("authorization { user: a, password: p }".to_owned(), true),
         ("authorization { user: a }".to_owned(), false),
         (format!("authorization {{ user: a, password: {hash} }}"), false),
-        ("authorization { password: p }".to_owned(), true),
-        ("authorization { user: \"\", password: p }".to_owned(), true),
         (format!("authorization {{ users: [{{user: a, password: {hash}}}] }}"), false),
         (format!("accounts {{ A {{ users: [{{user: a, password: {hash}}}] }} }}"), false),
         ("accounts { A { users: [{user: a, password: p}] } }".to_owned(), true),

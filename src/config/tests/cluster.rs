@@ -153,8 +153,6 @@ fn both_spellings_of_the_routes_credentials_act() {
     ] {
         sets(line, |c| c.authorization.clone(), expected);
     }
-    let nobody = cluster(&listening("authorization { password: p }"));
-    assert_eq!(nobody.authorization, None, "a password without a user protects nothing");
     sets("authorization { timeout: 0.5 }", |c| c.auth_timeout, Duration::from_millis(500));
     sets("authorization { timeout: \"4s\" }", |c| c.auth_timeout, Duration::from_secs(4));
     sets("tls { timeout: 4 }", |c| c.auth_timeout, Duration::from_secs(5));

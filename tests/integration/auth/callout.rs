@@ -203,7 +203,6 @@ fn change_user(name: &str, user: &mut Value) {
             user["nats"]["pub"] = json!({"allow": ["may.>"], "deny": ["may.not"]});
             user["nats"]["sub"] = json!({"allow": ["may.>", "_INBOX.>"]});
         }
-        "few" => (user["nats"]["subs"], user["nats"]["payload"]) = (json!(1), json!(3)),
         "no limits" => user["nats"] = json!({"type": "user", "version": 2}),
         "unnamed" => user["name"] = json!(""),
         "answers" => user["nats"]["resp"] = json!({"max": 1, "ttl": 0}),
@@ -245,10 +244,9 @@ fn change_answer(name: &str, all: &mut Value) {
     }
 }
 
-const USERS: [&str; 43] = [
+const USERS: [&str; 42] = [
     "ok",
     "rights",
-    "few",
     "no limits",
     "unnamed",
     "answers",

@@ -519,7 +519,6 @@ fn plain_passwords_are_warned_of() {
     on_each_broker(|kind| {
         for args in [
             &["--user", "ann", "--pass", "secret"][..],
-            &["--pass", "secret"],
             &["--user", "ann", "--pass", "secret", "--auth", "token"],
         ] {
             let broker = Broker::start(kind, args);
