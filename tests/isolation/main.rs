@@ -4,8 +4,11 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod accounts;
+mod authentication;
 mod authorization;
 mod durability;
 mod hostile_tenant;
 mod jetstream_api;
+mod jwt;
+mod login_matrix;
 mod subjects;

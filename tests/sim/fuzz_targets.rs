@@ -49,6 +49,7 @@ targets! {
     config: "../../fuzz/fuzz_targets/config.rs";
     headers: "../../fuzz/fuzz_targets/headers.rs";
     jetstream_request: "../../fuzz/fuzz_targets/jetstream_request.rs";
+    jwt: "../../fuzz/fuzz_targets/jwt.rs";
     mqtt_parser: "../../fuzz/fuzz_targets/mqtt_parser.rs";
     replication_message: "../../fuzz/fuzz_targets/replication_message.rs";
     route_parser: "../../fuzz/fuzz_targets/route_parser.rs";

@@ -24,7 +24,11 @@ pub fn request(method: &str, lines: &str) -> String {
 
 /// Sends such a request; the head of the answer.
 pub fn ask(stream: &mut (impl Read + Write), method: &str, lines: &str) -> String {
-    stream.write_all(request(method, lines).as_bytes()).unwrap();
+    exchange(stream, &request(method, lines))
+}
+
+fn exchange(stream: &mut (impl Read + Write), request: &str) -> String {
+    stream.write_all(request.as_bytes()).unwrap();
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         let mut byte = [0];
@@ -59,8 +63,13 @@ pub fn deflated(text: &[u8]) -> Vec<u8> {
 
 impl<S: Read + Write> WebSocket<S> {
     /// Makes the handshake, with these further lines.
-    pub fn connect(mut stream: S, lines: &str) -> Self {
-        let answer = ask(&mut stream, "GET", lines);
+    pub fn connect(stream: S, lines: &str) -> Self {
+        Self::connect_at(stream, "/", lines)
+    }
+
+    /// Like [`Self::connect`], with a path such as `/mqtt` or `/leafnode`.
+    pub fn connect_at(mut stream: S, path: &str, lines: &str) -> Self {
+        let answer = exchange(&mut stream, &request("GET", lines).replacen('/', path, 1));
         assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
         let key = "sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=";
         assert!(answer.to_lowercase().contains(key), "{answer}");
