@@ -7,7 +7,7 @@ use crate::subject::has_wildcard;
 /// The most subjects that one list may come to: several tags of one name multiply.
 const SUBJECTS_MAX: usize = 4096;
 /// Bytes that expanding one pair of lists may scan or copy. It runs on a shard, at every login.
-const WORK_MAX: usize = 1 << 20;
+const WORK_MAX: usize = 256 << 10;
 /// The cost of one string beyond its length.
 const STRING_COST: usize = 16;
 /// Replaces an unsafe value: an empty token invalidates any subject that contains it.

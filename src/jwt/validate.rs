@@ -215,6 +215,9 @@ pub(super) fn account(token: &Jwt<Account>) -> Result<(), Invalid> {
         "JetStream limits and tiered JetStream limits are mutually exclusive",
     )?;
     data_limit(limits.data)?;
+    if let Some(trace) = &token.claims.trace {
+        require(subject::is_valid_literal(trace.dest.as_bytes()), "invalid trace destination")?;
+    }
     for export in exports {
         require(is_kind(&export.r#type), "invalid export type")?;
         require(
