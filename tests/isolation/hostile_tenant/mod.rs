@@ -7,8 +7,12 @@
 mod jetstream;
 mod protocols;
 
+use std::sync::mpsc::{self, Receiver};
+
 use serde_json::{Value, json};
-use support::{Broker, Client, Cluster, Message, OnPanic, await_interest, eventually};
+use support::{
+    Broker, Client, Cluster, Event, Message, OnPanic, TIMEOUT, await_interest, eventually,
+};
 
 const CONFIG: &str = r"
     max_control_line: 1MB
@@ -80,19 +84,19 @@ fn with(template: &Value, index: impl serde_json::value::Index, value: Value) ->
 /// The clients of one account: a publisher and a subscriber to `>` on each node.
 struct Observers {
     publishers: Vec<Client>,
-    subscribers: Vec<Client>,
+    subscribers: Vec<Receiver<Message>>,
 }
 
 impl Observers {
     fn new(cluster: &Cluster, user: &str) -> Self {
-        let clients = || cluster.nodes.iter().map(|node| node.login(user, "p")).collect();
-        let mut observers = Self { publishers: clients(), subscribers: clients() };
-        for subscriber in &mut observers.subscribers {
-            subscriber.subscribe(">");
-        }
-        for publisher in &mut observers.publishers {
-            observers.subscribers.iter_mut().for_each(|it| await_interest(publisher, it));
-        }
+        let clients = || cluster.nodes.iter().map(|node| node.login(user, "p"));
+        let mut publishers: Vec<_> = clients().collect();
+        let subscribe = |mut client: Client| {
+            client.subscribe(">");
+            publishers.iter_mut().for_each(|publisher| await_interest(publisher, &mut client));
+            read_in_background(client)
+        };
+        let mut observers = Self { subscribers: clients().map(subscribe).collect(), publishers };
         observers.publish("end");
         observers.receive();
         observers
@@ -103,19 +107,34 @@ impl Observers {
     }
 
     /// For each subscriber, the messages that precede the `end` of every publisher.
-    fn receive(&mut self) -> Vec<Vec<Message>> {
-        let receive = |subscriber: &mut Client| {
+    fn receive(&self) -> Vec<Vec<Message>> {
+        let receive = |subscriber: &Receiver<Message>| {
             let (mut messages, mut ends) = (Vec::new(), 0);
             while ends < self.publishers.len() {
-                match subscriber.message() {
+                match subscriber.recv_timeout(TIMEOUT).expect("a message is lost or malformed") {
                     message if message.subject == "end" => ends += 1,
                     message => messages.push(message),
                 }
             }
             messages
         };
-        self.subscribers.iter_mut().map(receive).collect()
+        self.subscribers.iter().map(receive).collect()
     }
+}
+
+/// Keeps a subscriber from becoming a slow consumer during an attack.
+fn read_in_background(mut client: Client) -> Receiver<Message> {
+    let (sender, receiver) = mpsc::channel();
+    std::thread::spawn(move || {
+        loop {
+            match client.next_event() {
+                Event::Message(message) => drop(sender.send(message)),
+                Event::Error(_) | Event::Closed => break,
+                Event::Info | Event::Pong | Event::Interest(_) => {}
+            }
+        }
+    });
+    receiver
 }
 
 /// What servers themselves publish in the system account: events, replication, and the JetStream
