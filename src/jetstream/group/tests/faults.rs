@@ -166,6 +166,8 @@ fn compaction_finishes_across_leader_changes_and_leaves_the_group_idle() {
         cluster.churn(60);
         cluster.transfer_leadership(leader);
     }
+    // With an empty block cache, this follower has to read from disk to compact.
+    cluster.reboot(3);
     // The last write: no further entry helps compaction or readers along.
     cluster.call("$JS.API.STREAM.DELETE.T", "");
     cluster.run(SECONDS_5);
