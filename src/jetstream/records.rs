@@ -330,6 +330,14 @@ impl Replay {
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
         let JetStream { core, streams, accounts, .. } = jetstream;
         let stream = &mut streams[place as usize];
+        if config.name.is_empty() {
+            return Err("a stream has no name".into());
+        }
+        // A record that changes the name or the account must not leave a dangling index entry.
+        let names = &mut accounts[stream.account.index()].streams;
+        if names.get(&*stream.config.name) == Some(&place) {
+            names.remove(&*stream.config.name);
+        }
         if let Some(id) = core.accounts.find(account.as_bytes()) {
             stream.account = id;
             accounts[id.index()].streams.insert(config.name.as_str().into(), place);
