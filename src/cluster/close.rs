@@ -1,4 +1,4 @@
-//! How a connection leaves the mesh, and what is dialled again.
+//! Route teardown and reconnect scheduling.
 
 use std::time::Duration;
 
@@ -9,62 +9,63 @@ use crate::ids::ConnId;
 
 use super::conn::{Conn, Role, Stage};
 use super::event::{Action, Lane};
-use super::mesh::{Mesh, Turn};
+use super::mesh::{Mesh, Step};
 use super::target::{
-    Endpoint, FAREWELL, MEMORY, Origin, REDIAL_DELAY, REDIAL_JITTER, REPAIR_DELAY, Want, doubled,
-    jitter,
+    DialKey, Endpoint, GOSSIP_TARGET_TTL, Origin, REDIAL_DELAY, REDIAL_JITTER, REPAIR_DELAY,
+    SHUTDOWN_WINDOW, backoff, jitter,
 };
 
-/// The way a connection ended, as far as it matters for the next dial.
+/// Why a route closed, which determines whether and when it is redialled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Gone {
-    /// It broke, or the peer ended it.
+pub(super) enum CloseCause {
+    /// The connection failed or the peer closed it.
     Lost,
-    /// This server refused it, in the handshake or later.
+    /// This server rejected it, during or after the handshake.
     Refused,
-    /// Another connection takes its place.
+    /// A duplicate route replaced it.
     Replaced { by: ConnId },
-    /// The configuration does not want it any more, or wants it otherwise.
+    /// A configuration reload removed or changed it.
     Reconfigured,
 }
 
 impl Mesh {
-    /// Ends a connection from this side.
-    pub(super) fn end(
+    /// Closes a route locally.
+    pub(super) fn close_route(
         &mut self,
         id: ConnId,
         reason: CloseReason,
         error: Option<String>,
-        gone: Gone,
-        turn: &mut Turn<'_>,
+        cause: CloseCause,
+        step: &mut Step<'_>,
     ) {
         if self.conns.contains_key(&id) {
-            turn.close(id, reason, error);
-            self.remove(id, reason, gone, turn);
+            step.close(id, reason, error);
+            self.remove(id, reason, cause, step);
         }
     }
 
-    pub(super) fn handle_closed(&mut self, id: ConnId, reason: CloseReason, turn: &mut Turn<'_>) {
-        self.remove(id, reason, Gone::Lost, turn);
+    pub(super) fn handle_closed(&mut self, id: ConnId, reason: CloseReason, step: &mut Step<'_>) {
+        self.remove(id, reason, CloseCause::Lost, step);
     }
 
-    /// An `-ERR` ends a connection. Those about accounts say that these go with the pool; the
-    /// server may change its mind, and so is dialled for them now and then.
-    pub(super) fn handle_refused(&mut self, id: ConnId, text: &str, turn: &mut Turn<'_>) {
+    /// Closes a route on `-ERR`. If the error rejects a pinned account, the account falls back to
+    /// the pool and the dial is retried periodically, since the peer may be reconfigured.
+    pub(super) fn handle_refused(&mut self, id: ConnId, text: &str, step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
         let (peer, rid, remote) = (conn.peer, conn.rid, conn.remote_id.clone());
-        let account = conn.want().and_then(|want| want.account.clone());
+        let account = conn.key().and_then(|key| key.account.clone());
         let account = account.filter(|_| ACCOUNT_ERRORS.iter().any(|about| text.contains(about)));
-        let is_news = account.is_none_or(|account| self.account_refused(&remote, &account, turn));
-        if is_news {
+        let is_first_refusal =
+            account.is_none_or(|account| self.account_refused(&remote, &account, step));
+        if is_first_refusal {
             tracing::error!("{peer} - rid:{rid} - Route Error {text}");
         } else {
             tracing::debug!("{peer} - rid:{rid} - Route Error {text}");
         }
-        self.end(id, CloseReason::ParseError, None, Gone::Lost, turn);
+        self.close_route(id, CloseReason::ParseError, None, CloseCause::Lost, step);
     }
 
-    fn remove(&mut self, id: ConnId, reason: CloseReason, gone: Gone, turn: &mut Turn<'_>) {
+    fn remove(&mut self, id: ConnId, reason: CloseReason, cause: CloseCause, step: &mut Step<'_>) {
         let Some(conn) = self.conns.remove(&id) else { return };
         let remote = self.remotes.get(&conn.remote_id).map(|remote| remote.name.as_str());
         let (peer, rid, remote) = (conn.peer, conn.rid, remote.unwrap_or_default());
@@ -79,120 +80,124 @@ impl Mesh {
         }
         match (&conn.stage, &conn.lane) {
             (Stage::Registered { since }, Some(lane)) => {
-                let lived = turn.now.since(*since);
-                self.leave_place(id, &conn, lane, gone, turn);
-                self.redial(&conn, gone, lived, turn);
+                let lifetime = step.now.since(*since);
+                self.unregister(id, &conn, lane, cause, step);
+                self.redial(&conn, cause, lifetime, step);
             }
             (
                 Stage::AwaitConnect
-                | Stage::AwaitVerdict(_)
+                | Stage::AwaitPasswordCheck(_)
                 | Stage::AwaitInfo
                 | Stage::Registered { .. },
                 _,
-            ) => self.handshake_ended(id, &conn, reason, gone, turn),
+            ) => self.handshake_failed(id, &conn, reason, cause, step),
         }
     }
 
-    fn leave_place(
+    fn unregister(
         &mut self,
         id: ConnId,
         conn: &Conn,
         lane: &Lane,
-        gone: Gone,
-        turn: &mut Turn<'_>,
+        cause: CloseCause,
+        step: &mut Step<'_>,
     ) {
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
         if remote.at(lane) == Some(id) {
-            let heir = if let Gone::Replaced { by } = gone { Some(by) } else { None };
-            remote.set(lane, heir);
-            if let (Lane::Account(account), None) = (lane, heir) {
-                self.account_lost(&conn.remote_id, account, turn);
+            let replacement = if let CloseCause::Replaced { by } = cause { Some(by) } else { None };
+            remote.set(lane, replacement);
+            if let (Lane::Account(account), None) = (lane, replacement) {
+                self.account_lost(&conn.remote_id, account, step);
             }
         }
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
         if remote.first_pooled().is_none() {
             let urls = std::mem::take(&mut remote.client_urls);
             if self.urls.remove(&urls) {
-                turn.out.push(Action::ClientUrls(self.urls.list()));
+                step.out.push(Action::ClientUrls(self.urls.list()));
             }
         }
     }
 
-    /// Sees to it that what a lost connection carried is carried again.
-    fn redial(&mut self, conn: &Conn, gone: Gone, lived: Duration, turn: &mut Turn<'_>) {
+    /// Schedules a replacement for a lost route.
+    fn redial(&mut self, conn: &Conn, cause: CloseCause, lifetime: Duration, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get_mut(&conn.remote_id) else { return };
         let has_conns = remote.conns().next().is_some();
         let was_pooled = !matches!(conn.lane, Some(Lane::Account(_)));
         if was_pooled {
-            let since = remote.unsure.map_or(conn.heard_at, |(since, _)| since.min(conn.heard_at));
-            remote.unsure = Some((since, turn.now));
+            let since = remote
+                .unconfirmed_gossip
+                .map_or(conn.last_seen, |(since, _)| since.min(conn.last_seen));
+            remote.unconfirmed_gossip = Some((since, step.now));
         }
-        let delay = match gone {
-            Gone::Replaced { .. } => return self.expect_repair(&conn.remote_id, turn.now),
-            Gone::Reconfigured => None,
-            Gone::Lost | Gone::Refused if !conn.solicited => None,
-            Gone::Lost | Gone::Refused => Some(self.delay_after_loss(conn, lived)),
+        let delay = match cause {
+            CloseCause::Replaced { .. } => return self.schedule_repair(&conn.remote_id, step.now),
+            CloseCause::Reconfigured => None,
+            CloseCause::Lost | CloseCause::Refused if !conn.solicited => None,
+            CloseCause::Lost | CloseCause::Refused => Some(self.delay_after_loss(conn, lifetime)),
         };
         if !has_conns {
-            return self.remote_left(&conn.remote_id, delay, turn);
+            return self.remote_left(&conn.remote_id, delay, step);
         }
-        if gone == Gone::Lost && was_pooled {
-            self.repeat_news(&conn.remote_id, turn);
+        if cause == CloseCause::Lost && was_pooled {
+            self.resend_gossip(&conn.remote_id, step);
         }
         if let Some(delay) = delay {
-            self.ensure(&conn.remote_id.clone(), turn.now + delay);
+            self.schedule_missing(&conn.remote_id.clone(), step.now + delay);
         }
-        self.expect_repair(&conn.remote_id, turn.now);
+        self.schedule_repair(&conn.remote_id, step.now);
     }
 
-    /// How soon a connection that was lost is dialled again.
-    fn delay_after_loss(&mut self, conn: &Conn, lived: Duration) -> Duration {
-        let want = conn.want().filter(|_| conn.rtt.is_none() && !conn.configured);
-        let target = want.and_then(|want| self.targets.get_mut(&want.endpoint));
-        let delay = match (want, target) {
-            // A gossiped server that never answered: one that lets no peer in says INFO before it refuses.
-            (Some(want), Some(target)) => {
-                // Accounts follow the pool.
-                let denials = target.failures.saturating_add(u32::from(want.account.is_none()));
-                target.failures = denials;
-                doubled(REDIAL_DELAY, denials.saturating_sub(1))
+    /// The delay before a lost route is redialled.
+    fn delay_after_loss(&mut self, conn: &Conn, lifetime: Duration) -> Duration {
+        let key = conn.key().filter(|_| conn.rtt.is_none() && !conn.configured);
+        let target = key.and_then(|key| self.targets.get_mut(&key.endpoint));
+        let delay = match (key, target) {
+            // A gossiped peer that never sent a PONG probably rejected our credentials: INFO
+            // arrives before the rejection, so registration alone does not prove success.
+            (Some(key), Some(target)) => {
+                // Only pooled routes count towards the backoff.
+                let rejections = target.failures.saturating_add(u32::from(key.account.is_none()));
+                target.failures = rejections;
+                backoff(REDIAL_DELAY, rejections.saturating_sub(1))
             }
-            // A peer that closes at once may do so again: that is no time to hurry.
-            _ if conn.configured || lived < REDIAL_DELAY => REDIAL_DELAY,
+            // Avoid a tight reconnect loop with a peer that closes immediately.
+            _ if conn.configured || lifetime < REDIAL_DELAY => REDIAL_DELAY,
             _ => Duration::ZERO,
         };
         delay + jitter(&mut self.rng, REDIAL_JITTER)
     }
 
-    /// Forgets a server, but not how to find it.
-    fn remote_left(&mut self, id: &str, delay: Option<Duration>, turn: &mut Turn<'_>) {
+    /// Removes a peer whose last route has closed, but keeps its addresses for redialling.
+    fn remote_left(&mut self, id: &str, delay: Option<Duration>, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.remove(id) else { return };
-        turn.out.push(Action::RemoteLeft { id: id.to_owned() });
+        step.out.push(Action::RemoteLeft { id: id.to_owned() });
         let repair = REPAIR_DELAY + jitter(&mut self.rng, REPAIR_DELAY);
-        let has_ended = remote.leaves_at.is_some_and(|at| turn.now.since(at) < FAREWELL);
+        let has_shut_down =
+            remote.shutdown_at.is_some_and(|at| step.now.since(at) < SHUTDOWN_WINDOW);
         let mut wanted: Vec<(Endpoint, Time)> = Vec::new();
         let mut left = Vec::new();
         for (endpoint, target) in &mut self.targets {
             if target.remote.as_deref() != Some(id) {
                 continue;
             }
-            // Other servers that lost it, too, remember it themselves.
+            // No need to gossip: other servers that lost this peer redial it themselves.
             target.gossip_mode = GOSSIP_DISABLED;
             target.joined = Some(remote.joined);
             target.name.clone_from(&remote.name);
             target.is_ringmesh = remote.is_ringmesh;
-            target.has_ended = has_ended;
-            target.lost_at = remote.unsure.map(|(since, _)| since);
+            target.has_shut_down = has_shut_down;
+            target.lost_at = remote.unconfirmed_gossip.map(|(since, _)| since);
             match target.origin {
-                Origin::Configured | Origin::Name(_) => {
+                Origin::Configured | Origin::Hostname(_) => {
                     target.gossip_mode = 0;
                     let delay = delay.unwrap_or(REDIAL_DELAY).max(REDIAL_DELAY);
-                    wanted.push((endpoint.clone(), turn.now + delay));
+                    wanted.push((endpoint.clone(), step.now + delay));
                 }
-                Origin::Gossiped if remote.is_lame => left.push(endpoint.clone()),
+                Origin::Gossiped if remote.is_lame_duck => left.push(endpoint.clone()),
                 Origin::Gossiped => {
-                    target.forget_at = turn.now + MEMORY;
-                    wanted.push((endpoint.clone(), turn.now + delay.unwrap_or(repair)));
+                    target.expires_at = step.now + GOSSIP_TARGET_TTL;
+                    wanted.push((endpoint.clone(), step.now + delay.unwrap_or(repair)));
                 }
             }
         }
@@ -200,69 +205,70 @@ impl Mesh {
             self.drop_target(&endpoint);
         }
         for (endpoint, until) in wanted {
-            self.name_changed(&endpoint, turn.now);
-            self.schedule(Want { endpoint, account: None }, until);
+            self.refresh_dns(&endpoint, step.now);
+            self.schedule(DialKey { endpoint, account: None }, until);
         }
     }
 
-    /// What was dialled and did not become a route is tried again later, or given up.
-    fn handshake_ended(
+    /// Retries or abandons a dial whose handshake failed.
+    fn handshake_failed(
         &mut self,
         id: ConnId,
         conn: &Conn,
         reason: CloseReason,
-        gone: Gone,
-        turn: &mut Turn<'_>,
+        cause: CloseCause,
+        step: &mut Step<'_>,
     ) {
-        let Role::Solicitor { want, .. } = &conn.role else { return };
-        let is_ours = self.attempts.get(want).is_some_and(|attempt| attempt.is_for(id));
+        let Role::Solicitor { key, .. } = &conn.role else { return };
+        let is_ours = self.attempts.get(key).is_some_and(|attempt| attempt.is_for(id));
         if !is_ours {
             return;
         }
-        self.attempts.remove(want);
-        // Where there is no place for it, or no sense in it, another one would fare no better.
-        // A server that other connections lead to is repaired by those; of a stranger's bad answer
-        // nothing is known, it may be better next time.
-        let is_known = want.account.is_some() || self.remotes.contains_key(&conn.remote_id);
-        let is_settled = gone == Gone::Refused
+        self.attempts.remove(key);
+        // Retrying a duplicate route or a protocol violation by a known peer would fail the same
+        // way, so those are left to the repair timer. An unknown server's failure may be transient.
+        let is_known = key.account.is_some() || self.remotes.contains_key(&conn.remote_id);
+        let is_permanent = cause == CloseCause::Refused
             && (reason == CloseReason::DuplicateRoute
                 || (reason == CloseReason::ProtocolViolation && is_known));
-        if is_settled || gone == Gone::Reconfigured {
-            return self.expect_repair(&conn.remote_id, turn.now);
+        if is_permanent || cause == CloseCause::Reconfigured {
+            return self.schedule_repair(&conn.remote_id, step.now);
         }
-        self.attempt_failed(want.clone(), turn.now);
+        self.attempt_failed(key.clone(), step.now);
     }
 
-    /// Gives whoever is expected to dial time to do so, and then dials what is missing.
-    pub(super) fn expect_repair(&mut self, id: &str, now: Time) {
-        let is_whole = self.remotes.get(id).is_some_and(|remote| self.is_whole(remote));
+    /// Arms the repair timer. The side that is responsible gets time to dial first; then this
+    /// server dials any routes that are still missing.
+    pub(super) fn schedule_repair(&mut self, id: &str, now: Time) {
+        let is_fully_connected =
+            self.remotes.get(id).is_some_and(|remote| self.is_fully_connected(remote));
         let Some(remote) = self.remotes.get_mut(id) else { return };
-        if is_whole {
+        if is_fully_connected {
             remote.repair_at = None;
             remote.repairs = 0;
             return;
         }
-        let delay = doubled(REPAIR_DELAY, remote.repairs);
+        let delay = backoff(REPAIR_DELAY, remote.repairs);
         remote.repair_at = Some(now + delay + jitter(&mut self.rng, delay));
     }
 
-    pub(super) fn expire_repairs(&mut self, turn: &mut Turn<'_>) {
-        let is_due = |at: Option<Time>| at.is_some_and(|at| at <= turn.now);
+    pub(super) fn expire_repairs(&mut self, step: &mut Step<'_>) {
+        let is_due = |at: Option<Time>| at.is_some_and(|at| at <= step.now);
         let due = self.remotes.iter().filter(|(_, remote)| is_due(remote.repair_at));
         let due: Vec<_> = due.map(|(id, _)| id.clone()).collect();
         for id in due {
             if let Some(remote) = self.remotes.get_mut(&id) {
                 remote.repairs = remote.repairs.saturating_add(1);
             }
-            self.ensure(&id, turn.now);
-            self.expect_repair(&id, turn.now);
+            self.schedule_missing(&id, step.now);
+            self.schedule_repair(&id, step.now);
         }
     }
 }
 
-/// Errors from a peer that takes no connection for an account.
+/// `-ERR` texts with which a peer rejects a dedicated route.
 const ACCOUNT_ERRORS: [&str; 3] =
     ["No route for account", "Unable to lookup account", "Not possible to have a dedicated route"];
 
-/// The gossip mode of a connection that is no news to others.
+/// The gossip mode of a route that must not be announced to other servers.
 pub(super) const GOSSIP_DISABLED: i64 = 1;

@@ -1,4 +1,4 @@
-//! One route connection, and the server at its other end.
+//! State of a route connection and of the peer at its other end.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,53 +11,52 @@ use crate::proto::route_info::{RouteConnect, RouteInfo, SubjectRules};
 use crate::transport::Mode;
 
 use super::event::Lane;
-use super::target::{Endpoint, Want};
+use super::target::{DialKey, Endpoint};
 use super::urls::ClientUrls;
 
-/// A connection, from the moment there is one.
+/// A route connection, from accept or dial until close.
 #[derive(Debug)]
 pub(super) struct Conn {
     pub(super) rid: u64,
     pub(super) peer: SocketAddr,
     pub(super) role: Role,
     pub(super) stage: Stage,
-    /// None while it is not agreed.
+    /// `None` until negotiated.
     pub(super) compression: Option<Mode>,
-    /// Empty before the peer has said it.
+    /// Empty until the peer identifies itself.
     pub(super) remote_id: String,
     pub(super) lane: Option<Lane>,
-    /// Whether it is tried once more after the same was refused: nothing to speak of.
+    /// Whether this retries a refused dedicated route. Retries are logged at debug level.
     pub(super) is_retry: bool,
-    /// Whether our INFO has left already, on a connection we dialled.
+    /// Whether the registering INFO has been sent. Solicited routes only.
     pub(super) info_sent: bool,
-    /// Whether the next PONG allows to dial the next pooled connection.
+    /// Whether the next PONG triggers the dial of the next pooled route.
     pub(super) is_probing: bool,
-    /// Whether this server dials again when the connection is lost: it dialled it, or another one
-    /// for the same purpose.
+    /// Whether this server redials on loss, because it dialled this route or a duplicate of it.
     pub(super) solicited: bool,
-    /// Whether such a dial was configured.
+    /// Whether that dial was to a configured route.
     pub(super) configured: bool,
-    /// Whether the configuration names the peer, which dialled before this server had to.
-    pub(super) named: bool,
+    /// Whether the peer is listed in `routes`, regardless of which side dialled.
+    pub(super) listed: bool,
     pub(super) rtt: Option<Duration>,
-    /// The last sign that the peer gets what it is sent.
-    pub(super) heard_at: Time,
+    /// When the peer last proved that it receives our data.
+    pub(super) last_seen: Time,
     pub(super) import: Option<SubjectRules>,
     pub(super) export: Option<SubjectRules>,
 }
 
-/// The end that this server is: the one that dialled, or the other.
+/// Whether this server accepted or solicited (dialled) the connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Role {
     Acceptor,
-    Solicitor { want: Want, gossip_mode: i64 },
+    Solicitor { key: DialKey, gossip_mode: i64 },
 }
 
-/// How far the handshake is.
+/// The handshake state.
 #[derive(Debug)]
 pub(super) enum Stage {
     AwaitConnect,
-    AwaitVerdict(Box<RouteConnect>),
+    AwaitPasswordCheck(Box<RouteConnect>),
     AwaitInfo,
     Registered { since: Time },
 }
@@ -81,9 +80,9 @@ impl Conn {
             is_probing: false,
             solicited: false,
             configured: false,
-            named: false,
+            listed: false,
             rtt: None,
-            heard_at: Time::ZERO,
+            last_seen: Time::ZERO,
             import: None,
             export: None,
         }
@@ -93,29 +92,29 @@ impl Conn {
         matches!(self.stage, Stage::Registered { .. })
     }
 
-    /// Returns the purpose it was dialled for, if this server dialled it.
-    pub(super) fn want(&self) -> Option<&Want> {
+    /// The dial that created this connection, or `None` if it was accepted.
+    pub(super) fn key(&self) -> Option<&DialKey> {
         match &self.role {
             Role::Acceptor => None,
-            Role::Solicitor { want, .. } => Some(want),
+            Role::Solicitor { key, .. } => Some(key),
         }
     }
 
-    /// Whether its peer is one that this server dials, as operators see it.
+    /// `did_solicit` in `/routez`.
     pub(super) fn is_solicited(&self) -> bool {
-        self.solicited || self.named
+        self.solicited || self.listed
     }
 
-    /// Whether its peer is a configured one, as operators see it.
+    /// `is_configured` in `/routez`.
     pub(super) fn is_configured(&self) -> bool {
-        self.configured || self.named
+        self.configured || self.listed
     }
 
     pub(super) fn is_acceptor(&self) -> bool {
         matches!(self.role, Role::Acceptor)
     }
 
-    /// Returns the gossip mode that its INFO names.
+    /// The gossip mode to send in this connection's INFO.
     pub(super) fn gossip_mode(&self) -> i64 {
         match self.role {
             Role::Acceptor => 0,
@@ -131,27 +130,27 @@ pub(super) struct Remote {
     /// Its registering INFO, with the address to dial filled in.
     pub(super) info: RouteInfo,
     pub(super) is_ringmesh: bool,
-    /// How many pool indexes there are; none: one connection carries everything.
+    /// The negotiated pool size. `None` means that a single route carries all accounts.
     pub(super) pool_size: Option<u16>,
-    /// By pool index; the only one without pools.
+    /// Routes by pool index. Has one slot without pooling.
     pub(super) slots: Vec<Option<ConnId>>,
     pub(super) accounts: BTreeMap<String, ConnId>,
-    /// Accounts that should have a connection of their own, and go with the pool for now.
-    pub(super) pooled: BTreeMap<String, Pooled>,
-    /// Where it listens.
+    /// Pinned accounts that currently fall back to the pool.
+    pub(super) pooled: BTreeMap<String, PoolFallback>,
+    /// The peer's route listener.
     pub(super) endpoint: Endpoint,
-    /// Those of its URLs that clients are told.
+    /// The peer's URLs that are advertised to clients.
     pub(super) client_urls: ClientUrls,
-    /// When it came for the first time, as far as this server remembers.
+    /// When the peer first joined. Preserved across reconnects.
     pub(super) joined: Time,
-    /// After the loss of a connection: what was said since the first time may have been lost with
-    /// it, and was said again at the second.
-    pub(super) unsure: Option<(Time, Time)>,
-    /// It is about to stop.
-    pub(super) is_lame: bool,
-    /// When it told all servers that it stops now.
-    pub(super) leaves_at: Option<Time>,
-    /// When this server dials what is missing, whoever is expected to.
+    /// `(since, resent_at)`: gossip sent after `since` may have been lost with a route, and was
+    /// resent at `resent_at`. Cleared once a PONG confirms delivery.
+    pub(super) unconfirmed_gossip: Option<(Time, Time)>,
+    /// Whether the peer is in lame duck mode.
+    pub(super) is_lame_duck: bool,
+    /// When the peer announced its shutdown.
+    pub(super) shutdown_at: Option<Time>,
+    /// When this server dials the missing routes, even if the peer is responsible for them.
     pub(super) repair_at: Option<Time>,
     pub(super) repairs: u32,
 }
@@ -162,7 +161,7 @@ impl Remote {
         self.slots.iter().position(Option::is_none)
     }
 
-    /// The first of its connections that carries gossip.
+    /// The lowest pooled route, which carries gossip.
     pub(super) fn first_pooled(&self) -> Option<ConnId> {
         self.slots.iter().flatten().next().copied()
     }
@@ -179,7 +178,7 @@ impl Remote {
         }
     }
 
-    /// Puts a connection in its place, or takes it out.
+    /// Sets or clears the route for `lane`.
     pub(super) fn set(&mut self, lane: &Lane, conn: Option<ConnId>) {
         let index = match lane {
             Lane::Pool(index) => usize::from(*index),
@@ -198,11 +197,11 @@ impl Remote {
     }
 }
 
-/// Why an account that should have a connection of its own goes with the pool.
+/// Why a pinned account falls back to the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Pooled {
-    /// It is not known yet whether the server takes one.
-    Unsure,
-    /// It has said that it takes none.
+pub(super) enum PoolFallback {
+    /// The peer has not yet accepted a dedicated route.
+    Unconfirmed,
+    /// The peer refused a dedicated route.
     Refused,
 }

@@ -1,4 +1,4 @@
-//! The events that go into a mesh and the actions that come out.
+//! Inputs ([`Event`]) and outputs ([`Action`]) of the membership state machine.
 
 use std::net::SocketAddr;
 
@@ -9,100 +9,100 @@ use crate::ids::ConnId;
 use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
+use super::bootstrap::StreamsAt;
 use super::gateways::OtherClusters;
 use super::options::MeshOptions;
-use super::streams::StreamsAt;
 use super::urls::ClientUrls;
 
-/// Something that happened.
+/// An input to the mesh.
 ///
-/// A connection begins with [`Accepted`](RouteEvent::Accepted) or [`Dialed`](RouteEvent::Dialed), TLS
-/// being done, and what comes for one that the mesh has closed is ignored.
+/// A connection starts with [`Accepted`](RouteEvent::Accepted) or [`Dialed`](RouteEvent::Dialed),
+/// after any TLS handshake. Events for connections that the mesh has closed are ignored.
 #[derive(Debug)]
 pub enum Event {
-    /// A shard saw something on a route.
+    /// A route event reported by a shard.
     Route(RouteEvent),
-    /// The answer to [`CheckPassword`](Action::CheckPassword).
+    /// The result of [`CheckPassword`](Action::CheckPassword).
     Verdict {
         /// The connection.
         conn: ConnId,
-        /// Whether the password was right.
+        /// Whether the password matched.
         accepted: bool,
     },
-    /// The answer to [`Resolve`](Action::Resolve).
+    /// The result of [`Resolve`](Action::Resolve).
     Resolved {
-        /// Which question.
+        /// The lookup id.
         lookup: u64,
-        /// The addresses, or why there are none.
+        /// The addresses, or the resolver's error.
         addresses: Result<Vec<SocketAddr>, String>,
     },
-    /// Clients find this server elsewhere now.
+    /// This server's advertised URLs changed.
     ClientUrls(ClientUrls),
-    /// This server knows these other clusters.
+    /// The set of known remote gateways changed.
     Gateways(OtherClusters),
-    /// This server is about to stop; peers must keep new clients away.
+    /// This server entered lame duck mode; peers must stop advertising it to clients.
     LameDuck,
-    /// A server said in the system account that it stops: it is not missed once it is gone.
+    /// A server published a shutdown event, so its routes will not be reported as missing.
     Leaving {
         /// The server's id.
         id: String,
     },
-    /// The configuration was read again.
+    /// The configuration was reloaded.
     Options(Box<MeshOptions>),
 }
 
 impl From<RouteEvent> for Event {
-    fn from(seen: RouteEvent) -> Self {
-        Self::Route(seen)
+    fn from(event: RouteEvent) -> Self {
+        Self::Route(event)
     }
 }
 
-/// Something to be done, in this order.
+/// An output of the mesh. Actions must be executed in order.
 #[derive(Debug)]
 pub enum Action {
-    /// Ask for the addresses of a name.
+    /// Resolve a hostname.
     Resolve {
-        /// Names the question.
+        /// The lookup id, returned in [`Event::Resolved`].
         lookup: u64,
-        /// The name.
+        /// The hostname.
         host: String,
-        /// The port that the addresses must carry.
+        /// The port of the resulting addresses.
         port: u16,
     },
-    /// Dial, for a second at most.
+    /// Open a connection, with a timeout of one second.
     Dial {
-        /// Names the dial.
+        /// The dial id.
         dial: u64,
-        /// Where to.
+        /// The address to connect to.
         address: SocketAddr,
-        /// The name that the certificate must carry; none without TLS.
+        /// The server name to verify; `None` without TLS.
         tls_name: Option<String>,
-        /// The pool index it is likely to get, by which a shard may be chosen.
+        /// The expected pool index, used to choose a shard.
         shard_hint: u16,
     },
-    /// Compare a password where that may take long.
+    /// Verify a bcrypt password on a worker thread.
     CheckPassword {
         /// The connection.
         conn: ConnId,
-        /// The work.
+        /// The verification to run.
         job: HashJob,
     },
-    /// Send whole lines.
+    /// Send complete protocol lines.
     Send {
         /// The connection.
         conn: ConnId,
         /// The lines.
         bytes: Vec<u8>,
     },
-    /// Compress both directions from here on: what was sent so far leaves plain, and reading
-    /// changes right behind the line that is being handled.
+    /// Enable compression in both directions. Output that is already queued stays uncompressed;
+    /// input switches immediately after the current line.
     Compress {
         /// The connection.
         conn: ConnId,
-        /// How; [`Mode::Auto`] follows the round trip.
+        /// The mode; [`Mode::Auto`] adapts to the RTT.
         mode: Mode,
     },
-    /// The connection may carry messages: send interest on it, and read on.
+    /// The handshake is complete: send interest and resume reading.
     Register {
         /// The connection.
         conn: ConnId,
@@ -114,36 +114,35 @@ pub enum Action {
         /// The connection.
         conn: ConnId,
     },
-    /// Read on.
+    /// Resume reading.
     Continue {
         /// The connection.
         conn: ConnId,
     },
-    /// End the connection.
+    /// Close the connection.
     Close {
         /// The connection.
         conn: ConnId,
-        /// Why.
+        /// The close reason.
         reason: CloseReason,
-        /// The error to send last, if there is one.
+        /// The `-ERR` text to send before closing.
         error: Option<String>,
     },
-    /// Drop what was learned on the connection about an account, which is about to get one of
-    /// its own.
-    ForgetAccount {
+    /// Drop the interest received on this route for an account that moves to a dedicated route.
+    DropAccountInterest {
         /// The connection.
         conn: ConnId,
         /// The account.
         account: String,
     },
-    /// Interest of these accounts alone does not go with the pool from now on.
+    /// Replace the set of accounts whose interest is not sent over the pool.
     SetApart {
         /// The connection.
         conn: ConnId,
         /// The accounts.
         accounts: Vec<String>,
     },
-    /// The server that dials when the connection is lost has changed.
+    /// Update the route's solicited and configured flags.
     SetSolicited {
         /// The connection.
         conn: ConnId,
@@ -152,39 +151,39 @@ pub enum Action {
         /// Whether the peer is a configured route.
         configured: bool,
     },
-    /// A peer changed what it lets pass.
-    PeerRules {
+    /// The peer changed its route permissions.
+    PeerPermissions {
         /// The connection.
         conn: ConnId,
-        /// The subjects that the peer announces.
+        /// The subjects for which the peer sends interest.
         import: Option<SubjectRules>,
-        /// The subjects that the peer takes announcements of.
+        /// The subjects for which the peer accepts interest.
         export: Option<SubjectRules>,
     },
-    /// Tell clients these URLs: this server's first.
+    /// Advertise these URLs to clients. This server's come first.
     ClientUrls(ClientUrls),
-    /// The cluster has this name now.
+    /// The cluster name changed.
     ClusterName(String),
-    /// A member has told where another cluster listens.
+    /// A peer gossiped a remote gateway.
     Gateway {
         /// The cluster.
         name: String,
-        /// Where its servers listen for gateways.
+        /// Its gateway URLs.
         urls: Vec<String>,
     },
-    /// The streams of the cluster are there from now on.
+    /// The JetStream bootstrap server changed.
     Streams(StreamsAt),
     /// Whether JetStream members outside this server's domain are connected. Only for a server
     /// that has a domain.
     OtherDomains(bool),
-    /// The first connection with a server.
+    /// The first route to a server registered.
     RemoteJoined {
         /// The server's id.
         id: String,
         /// The server's name.
         name: String,
     },
-    /// The last connection with a server is gone.
+    /// The last route to a server closed.
     RemoteLeft {
         /// The server's id.
         id: String,
@@ -198,39 +197,39 @@ pub struct Registration {
     pub remote_id: String,
     /// The peer's name.
     pub remote_name: String,
-    /// Whether the peer is a Ringmesh.
+    /// Whether the peer runs Ringmesh.
     pub ringmesh: bool,
-    /// Whether the peer knows the mark of messages that only their queue groups get.
+    /// Whether the peer supports messages flagged for queue groups only.
     pub takes_passed_on: bool,
-    /// Whether the peer keeps interest for a while when the connection is lost.
+    /// Whether the peer retains interest for a grace period after a disconnect.
     pub keeps_interest: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,
-    /// How many pool indexes there are between the two servers.
+    /// The negotiated pool size.
     pub pool_size: u16,
-    /// Accounts whose interest does not go with the pool.
+    /// Pinned accounts, whose interest is not sent over the pool.
     pub apart: Vec<String>,
-    /// Whether the peer takes headers, and this server, too.
+    /// Whether both servers support headers.
     pub headers: bool,
     /// The peer's protocol level.
     pub proto: i64,
-    /// Whether the peer knows `LS+`.
+    /// Whether the peer supports `LS+`.
     pub lnoc: bool,
-    /// Whether the peer knows `LS-` with an origin.
+    /// Whether the peer supports `LS-` with an origin cluster.
     pub lnocu: bool,
-    /// Whether the peer knows leaf interest without an origin.
+    /// Whether the peer supports leaf interest without an origin cluster.
     pub ln: bool,
-    /// Whether the peer stores streams.
+    /// Whether the peer has JetStream enabled.
     pub jetstream: bool,
-    /// The subjects that the peer announces.
+    /// The subjects for which the peer sends interest.
     pub import: Option<SubjectRules>,
-    /// The subjects that the peer takes announcements of.
+    /// The subjects for which the peer accepts interest.
     pub export: Option<SubjectRules>,
-    /// Whether this server dials the peer, if need be.
+    /// Whether this server redials the peer on loss.
     pub solicited: bool,
     /// Whether the peer is a configured route.
     pub configured: bool,
-    /// Where the peer is dialled.
+    /// The peer's route URL.
     pub url: String,
     /// The negotiated compression.
     pub compression: Mode,
@@ -239,16 +238,16 @@ pub struct Registration {
 /// The accounts that a connection carries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Lane {
-    /// The accounts of a pool index, named in each line.
+    /// A pooled route: the accounts that hash to this index.
     Pool(u16),
-    /// One account, named in no line.
+    /// A dedicated route for one pinned account.
     Account(String),
-    /// All accounts, named in each line: the peer knows no pools, or this server has none.
+    /// All accounts, because at least one side does not use pooling.
     Everything,
 }
 
 impl Lane {
-    /// Whether lines name their account.
+    /// Whether protocol lines include the account name.
     #[must_use]
     pub fn names_accounts(&self) -> bool {
         match self {

@@ -1,6 +1,7 @@
-//! News of other clusters: a server that has met one tells its own cluster, so that each member dials it.
+//! Gateway gossip. A server that discovers a remote cluster announces it to its own cluster, so
+//! that every member connects to it.
 //!
-//! The mesh dials no gateway itself. It passes on what it hears, both ways.
+//! The mesh only relays these announcements; it does not dial gateways.
 
 use std::collections::BTreeMap;
 
@@ -9,34 +10,34 @@ use crate::proto::gateway_handshake::GOSSIP;
 use crate::proto::route_info::RouteInfo;
 
 use super::event::Action;
-use super::mesh::{Mesh, Turn};
-use super::urls::usable;
+use super::mesh::{Mesh, Step};
+use super::urls::sanitize_urls;
 
-/// Where the servers of other clusters listen for gateways, by the clusters' names.
+/// Gateway URLs by remote cluster name.
 pub type OtherClusters = BTreeMap<String, Vec<String>>;
 
 impl Mesh {
-    /// This server knows these clusters now: members are told what is new.
-    pub(super) fn handle_gateways(&mut self, known: OtherClusters, turn: &mut Turn<'_>) {
+    /// Replaces the known gateways and gossips the new or changed ones.
+    pub(super) fn handle_gateways(&mut self, known: OtherClusters, step: &mut Step<'_>) {
         let before = std::mem::replace(&mut self.gateways, known);
         let is_new = |(name, urls): &(&String, &Vec<String>)| before.get(*name) != Some(*urls);
         for (name, urls) in self.gateways.iter().filter(is_new) {
             for conn in self.remotes.values().filter_map(|remote| remote.first_pooled()) {
-                self.tell_of_gateway(conn, name, urls, turn);
+                self.gossip_gateway(conn, name, urls, step);
             }
         }
     }
 
-    /// Tells a new member of all other clusters.
-    pub(super) fn tell_of_gateways(&self, conn: ConnId, turn: &mut Turn<'_>) {
+    /// Sends all known gateways to a new peer.
+    pub(super) fn gossip_gateways(&self, conn: ConnId, step: &mut Step<'_>) {
         for (name, urls) in &self.gateways {
-            self.tell_of_gateway(conn, name, urls, turn);
+            self.gossip_gateway(conn, name, urls, step);
         }
     }
 
-    fn tell_of_gateway(&self, conn: ConnId, name: &str, urls: &[String], turn: &mut Turn<'_>) {
+    fn gossip_gateway(&self, conn: ConnId, name: &str, urls: &[String], step: &mut Step<'_>) {
         let info = RouteInfo {
-            // By another id than this server's: the INFO is not about it.
+            // A different id marks the INFO as not describing this server.
             server_id: format!("GW{}", self.options.server_id),
             gateway: name.to_owned(),
             gateway_urls: urls.to_vec(),
@@ -45,14 +46,14 @@ impl Mesh {
         };
         let mut bytes = Vec::new();
         info.encode_forwarded_line(&mut bytes);
-        turn.out.push(Action::Send { conn, bytes });
+        step.out.push(Action::Send { conn, bytes });
     }
 }
 
-/// A member tells where another cluster listens.
-pub(super) fn hear_gateway(info: &RouteInfo, turn: &mut Turn<'_>) {
-    let urls = usable(&info.gateway_urls);
+/// Handles gateway gossip from a peer.
+pub(super) fn handle_gateway_gossip(info: &RouteInfo, step: &mut Step<'_>) {
+    let urls = sanitize_urls(&info.gateway_urls);
     if info.gateway_cmd == GOSSIP && !urls.is_empty() {
-        turn.out.push(Action::Gateway { name: info.gateway.clone(), urls });
+        step.out.push(Action::Gateway { name: info.gateway.clone(), urls });
     }
 }

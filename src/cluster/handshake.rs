@@ -1,4 +1,4 @@
-//! The handshake of one connection, in both roles, up to its registration.
+//! The route handshake, for accepted and solicited connections, up to registration.
 
 use std::net::SocketAddr;
 
@@ -8,17 +8,17 @@ use crate::ids::ConnId;
 use crate::proto::route_info::{RouteConnect, RouteInfo};
 use crate::transport::{self, Mode};
 
-use super::close::Gone;
+use super::close::CloseCause;
 use super::conn::{Conn, Role, Stage};
 use super::event::Action;
-use super::mesh::{HANDSHAKES_MAX, Mesh, Turn};
+use super::mesh::{HANDSHAKES_MAX, Mesh, Step};
 use super::name::{self, NameClaim, NameVerdict, RESERVED};
 use super::target::{Attempt, AttemptStage};
 
-/// Why a connection is ended in the middle of its handshake.
+/// Why a handshake was rejected.
 pub(super) struct Refusal {
     pub(super) reason: CloseReason,
-    /// The error that the peer is told; mostly none.
+    /// The `-ERR` text to send, if any.
     pub(super) error: Option<String>,
 }
 
@@ -37,33 +37,40 @@ impl Refusal {
     }
 }
 
-/// The step that follows a line of the handshake.
+/// The next step after a handshake line.
 pub(super) enum Next {
-    /// The peer may send more.
+    /// Resume reading.
     Continue,
-    /// Nothing yet: a password is being compared.
+    /// Wait for password verification.
     Wait,
-    /// The peer's INFO is complete.
+    /// The handshake is complete.
     Register,
 }
 
 impl Mesh {
-    pub(super) fn handle_accepted(&mut self, id: ConnId, conn: Conn, turn: &mut Turn<'_>) {
+    pub(super) fn handle_accepted(&mut self, id: ConnId, conn: Conn, step: &mut Step<'_>) {
         let handshakes = self.conns.values().filter(|conn| !conn.is_registered()).count();
         if handshakes >= HANDSHAKES_MAX {
-            // Good servers speak at once: whoever has kept silent longest leaves its place.
+            // Legitimate servers send CONNECT immediately, so evict the oldest silent connection.
             let accepted =
                 self.conns.iter().filter(|(_, it)| it.is_acceptor() && !it.is_registered());
-            let has_spoken = |it: &Conn| !matches!(it.stage, Stage::AwaitConnect);
-            let oldest = accepted.min_by_key(|(_, it)| (has_spoken(it), it.rid)).map(|(id, _)| *id);
+            let sent_connect = |it: &Conn| !matches!(it.stage, Stage::AwaitConnect);
+            let oldest =
+                accepted.min_by_key(|(_, it)| (sent_connect(it), it.rid)).map(|(id, _)| *id);
             let Some(oldest) = oldest else {
-                return turn.close(id, CloseReason::MaxConnectionsExceeded, None);
+                return step.close(id, CloseReason::MaxConnectionsExceeded, None);
             };
-            self.end(oldest, CloseReason::MaxConnectionsExceeded, None, Gone::Refused, turn);
+            self.close_route(
+                oldest,
+                CloseReason::MaxConnectionsExceeded,
+                None,
+                CloseCause::Refused,
+                step,
+            );
         }
         tracing::info!("{} - rid:{} - Route connection created", conn.peer, conn.rid);
         let info = self.first_info(self.options.mode());
-        turn.send_info(id, &info);
+        step.send_info(id, &info);
         self.conns.insert(id, conn);
     }
 
@@ -72,20 +79,20 @@ impl Mesh {
         dial: u64,
         id: ConnId,
         (rid, peer): (u64, SocketAddr),
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) {
         let dialing = AttemptStage::Dialing { dial };
         let found = self.attempts.iter_mut().find(|(_, attempt)| attempt.stage == dialing);
-        let Some((want, attempt)) = found else {
-            // The wish for it is gone.
-            return turn.close(id, CloseReason::RouteRemoved, None);
+        let Some((key, attempt)) = found else {
+            // The dial was cancelled.
+            return step.close(id, CloseReason::RouteRemoved, None);
         };
         *attempt = Attempt { stage: AttemptStage::Handshake { conn: id }, ..*attempt };
-        let want = want.clone();
-        let target = self.targets.get(&want.endpoint);
+        let key = key.clone();
+        let target = self.targets.get(&key.endpoint);
         let gossip_mode = target.map_or(0, |target| target.gossip_mode);
         let auth = target.and_then(|target| target.auth.clone());
-        let is_retry = self.is_refused(&want);
+        let is_retry = self.is_refused(&key);
         if is_retry {
             tracing::debug!("{peer} - rid:{rid} - Route connection created");
         } else {
@@ -108,113 +115,120 @@ impl Mesh {
         };
         let mut bytes = Vec::new();
         connect.encode_line(&mut bytes);
-        turn.out.push(Action::Send { conn: id, bytes });
+        step.out.push(Action::Send { conn: id, bytes });
 
-        let mut conn = Conn::new(rid, peer, Role::Solicitor { want, gossip_mode });
+        let mut conn = Conn::new(rid, peer, Role::Solicitor { key, gossip_mode });
         conn.is_retry = is_retry;
-        let is_pooled = conn.want().is_some_and(|want| want.account.is_none());
-        // Otherwise INFO says what only the peer's INFO can tell: the pool index or the mode.
+        let is_pooled = conn.key().is_some_and(|key| key.account.is_none());
+        // Otherwise our INFO must wait for the peer's, which determines the pool index and the
+        // compression mode.
         if !self.options.mode().negotiates() && (!is_pooled || self.options.pool_size.is_none()) {
-            self.send_registering_info(&mut conn, id, 0, turn);
+            self.send_registering_info(&mut conn, id, 0, step);
         }
         self.conns.insert(id, conn);
     }
 
-    pub(super) fn handle_connect(&mut self, id: ConnId, json: &[u8], turn: &mut Turn<'_>) {
+    pub(super) fn handle_connect(&mut self, id: ConnId, json: &[u8], step: &mut Step<'_>) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         if !matches!(conn.stage, Stage::AwaitConnect) {
             // A second CONNECT changes nothing.
             if !conn.is_registered() {
-                turn.out.push(Action::Continue { conn: id });
+                step.out.push(Action::Continue { conn: id });
             }
             return;
         }
         let next = match RouteConnect::parse(json) {
             Ok(connect) => match check_credentials(&self.authenticator, &connect) {
-                Ok(None) => self.admit(id, &connect, turn),
+                Ok(None) => self.admit(id, &connect, step),
                 Ok(Some(job)) => {
-                    conn.stage = Stage::AwaitVerdict(Box::new(connect));
-                    turn.out.push(Action::CheckPassword { conn: id, job });
+                    conn.stage = Stage::AwaitPasswordCheck(Box::new(connect));
+                    step.out.push(Action::CheckPassword { conn: id, job });
                     Ok(Next::Wait)
                 }
                 Err(refusal) => Err(refusal),
             },
-            Err(_unreadable) => Err(Refusal::silent(CloseReason::ProtocolViolation)),
+            Err(_malformed) => Err(Refusal::silent(CloseReason::ProtocolViolation)),
         };
-        self.go_on(id, next, None, turn);
+        self.advance_handshake(id, next, None, step);
     }
 
-    pub(super) fn handle_verdict(&mut self, id: ConnId, accepted: bool, turn: &mut Turn<'_>) {
+    pub(super) fn handle_password_checked(
+        &mut self,
+        id: ConnId,
+        accepted: bool,
+        step: &mut Step<'_>,
+    ) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
-        if !matches!(conn.stage, Stage::AwaitVerdict(_)) {
+        if !matches!(conn.stage, Stage::AwaitPasswordCheck(_)) {
             return;
         }
-        let Stage::AwaitVerdict(connect) = std::mem::replace(&mut conn.stage, Stage::AwaitInfo)
+        let Stage::AwaitPasswordCheck(connect) =
+            std::mem::replace(&mut conn.stage, Stage::AwaitInfo)
         else {
             return;
         };
         let next =
-            if accepted { self.admit(id, &connect, turn) } else { Err(Refusal::authorization()) };
-        self.go_on(id, next, None, turn);
+            if accepted { self.admit(id, &connect, step) } else { Err(Refusal::authorization()) };
+        self.advance_handshake(id, next, None, step);
     }
 
-    pub(super) fn handle_info(&mut self, id: ConnId, json: &[u8], turn: &mut Turn<'_>) {
+    pub(super) fn handle_info(&mut self, id: ConnId, json: &[u8], step: &mut Step<'_>) {
         let Some(conn) = self.conns.get(&id) else { return };
         let is_registered = conn.is_registered();
         let info = RouteInfo::parse(json);
         if is_registered {
             return match info {
-                Ok(info) => self.handle_later_info(id, info, turn),
-                Err(_unreadable) => {
-                    self.refuse(id, Refusal::silent(CloseReason::ProtocolViolation), turn);
+                Ok(info) => self.handle_info_update(id, info, step),
+                Err(_malformed) => {
+                    self.refuse(id, Refusal::silent(CloseReason::ProtocolViolation), step);
                 }
             };
         }
         match info {
             Ok(info) => {
-                let next = self.first_info_came(id, &info, turn);
-                self.go_on(id, next, Some(info), turn);
+                let next = self.handle_handshake_info(id, &info, step);
+                self.advance_handshake(id, next, Some(info), step);
             }
-            Err(_unreadable) => {
+            Err(_malformed) => {
                 let refusal = match conn.stage {
                     Stage::AwaitConnect => Refusal::authorization(),
-                    Stage::AwaitVerdict(_) | Stage::AwaitInfo | Stage::Registered { .. } => {
+                    Stage::AwaitPasswordCheck(_) | Stage::AwaitInfo | Stage::Registered { .. } => {
                         Refusal::silent(CloseReason::ProtocolViolation)
                     }
                 };
-                self.refuse(id, refusal, turn);
+                self.refuse(id, refusal, step);
             }
         }
     }
 
-    /// Takes the step that a line of the handshake led to.
-    fn go_on(
+    /// Executes the outcome of a handshake line.
+    fn advance_handshake(
         &mut self,
         id: ConnId,
         next: Result<Next, Refusal>,
         info: Option<RouteInfo>,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) {
         let next = match (next, info) {
-            (Ok(Next::Register), Some(info)) => self.register(id, info, turn),
+            (Ok(Next::Register), Some(info)) => self.register(id, info, step),
             (Ok(Next::Register | Next::Wait), _) => Ok(()),
             (Ok(Next::Continue), _) => {
-                turn.out.push(Action::Continue { conn: id });
+                step.out.push(Action::Continue { conn: id });
                 Ok(())
             }
             (Err(refusal), _) => Err(refusal),
         };
         if let Err(refusal) = next {
-            self.refuse(id, refusal, turn);
+            self.refuse(id, refusal, step);
         }
     }
 
-    /// The checks of a CONNECT behind the password.
+    /// Validates an authenticated CONNECT.
     fn admit(
         &mut self,
         id: ConnId,
         connect: &RouteConnect,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> Result<Next, Refusal> {
         if !connect.lang.is_empty() {
             let text = ErrorText::RoutePort.as_str().to_owned();
@@ -232,12 +246,12 @@ impl Mesh {
             let text = format!("Rejecting connection, cluster name \"{RESERVED}\" is reserved");
             return Err(Refusal::with(CloseReason::ClusterNameConflict, text));
         }
-        match name::judge(self.cluster.claim(), theirs) {
+        match name::negotiate(self.cluster.claim(), theirs) {
             NameVerdict::Same => {}
             NameVerdict::Adopt => {
-                // A name that an operator has chosen is not given up again.
+                // A configured name, once adopted, is final.
                 self.cluster.is_dynamic &= connect.cluster_dynamic;
-                self.adopt_name(&connect.cluster, &connect.name, turn);
+                self.adopt_name(&connect.cluster, &connect.name, step);
             }
             NameVerdict::Reject => {
                 let text = mismatch(&connect.cluster, &self.cluster.name);
@@ -251,18 +265,18 @@ impl Mesh {
         Ok(Next::Continue)
     }
 
-    /// The checks of an INFO, and the agreement on compression.
-    fn first_info_came(
+    /// Validates a handshake INFO and negotiates compression.
+    fn handle_handshake_info(
         &mut self,
         id: ConnId,
         info: &RouteInfo,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> Result<Next, Refusal> {
         let Some(conn) = self.conns.get(&id) else { return Ok(Next::Wait) };
         match conn.stage {
-            // The first thing on a connection that was accepted must be CONNECT.
+            // An accepted connection must start with CONNECT.
             Stage::AwaitConnect => return Err(Refusal::authorization()),
-            Stage::AwaitVerdict(_) => return Ok(Next::Wait),
+            Stage::AwaitPasswordCheck(_) => return Ok(Next::Wait),
             Stage::AwaitInfo | Stage::Registered { .. } => {}
         }
         let is_acceptor = conn.is_acceptor();
@@ -273,15 +287,15 @@ impl Mesh {
         if !is_token(&info.server_id) {
             return Err(Refusal::silent(CloseReason::ProtocolViolation));
         }
-        self.check_name_in_info(info, turn)?;
+        self.check_name_in_info(info, step)?;
         if is_acceptor && info.server_name == self.options.server_name {
             tracing::error!("Remote server has a duplicate name: \"{}\"", info.server_name);
             return Err(Refusal::silent(CloseReason::DuplicateServerName));
         }
-        self.negotiate(id, info, turn)
+        self.negotiate(id, info, step)
     }
 
-    fn check_name_in_info(&mut self, info: &RouteInfo, turn: &mut Turn<'_>) -> Result<(), Refusal> {
+    fn check_name_in_info(&mut self, info: &RouteInfo, step: &mut Step<'_>) -> Result<(), Refusal> {
         let theirs = NameClaim { name: &info.cluster, is_dynamic: info.cluster_dynamic };
         if theirs.name == RESERVED {
             return Err(Refusal::silent(CloseReason::ClusterNameConflict));
@@ -289,10 +303,10 @@ impl Mesh {
         if theirs.name.is_empty() {
             return Ok(());
         }
-        match name::judge(self.cluster.claim(), theirs) {
+        match name::negotiate(self.cluster.claim(), theirs) {
             NameVerdict::Same => Ok(()),
             NameVerdict::Adopt => {
-                self.adopt_name(&info.cluster, &info.server_id, turn);
+                self.adopt_name(&info.cluster, &info.server_id, step);
                 Ok(())
             }
             NameVerdict::Reject => {
@@ -302,12 +316,12 @@ impl Mesh {
         }
     }
 
-    /// Agrees on compression, once. With S2 the peer sends another INFO inside it.
+    /// Negotiates compression once. With S2, the peer sends a second INFO in the compressed stream.
     fn negotiate(
         &mut self,
         id: ConnId,
         info: &RouteInfo,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> Result<Next, Refusal> {
         let own = self.options.mode();
         let Some(conn) = self.conns.get_mut(&id) else { return Ok(Next::Wait) };
@@ -318,37 +332,37 @@ impl Mesh {
         let mode = transport::negotiate(own, remote).map_err(|unsupported| {
             Refusal::with(CloseReason::ProtocolViolation, unsupported.to_string())
         })?;
-        let says_nothing = remote.is_none_or(str::is_empty) || own == Mode::NotSupported;
+        let is_unsupported = remote.is_none_or(str::is_empty) || own == Mode::NotSupported;
         conn.compression = Some(match mode {
-            Mode::Off if says_nothing => Mode::NotSupported,
+            Mode::Off if is_unsupported => Mode::NotSupported,
             mode => mode,
         });
         if !mode.compresses() {
             return Ok(Next::Register);
         }
-        let account = conn.want().and_then(|want| want.account.clone());
+        let account = conn.key().and_then(|key| key.account.clone());
         let is_acceptor = conn.is_acceptor();
-        let mut told = self.first_info(mode);
-        told.route_account = account.unwrap_or_default();
+        let mut response = self.first_info(mode);
+        response.route_account = account.unwrap_or_default();
         // The solicitor's INFO is the last plain line of its direction, the acceptor's the first
         // compressed one.
         if is_acceptor {
-            turn.out.push(Action::Compress { conn: id, mode });
-            turn.send_info(id, &told);
+            step.out.push(Action::Compress { conn: id, mode });
+            step.send_info(id, &response);
         } else {
-            turn.send_info(id, &told);
-            turn.out.push(Action::Compress { conn: id, mode });
+            step.send_info(id, &response);
+            step.out.push(Action::Compress { conn: id, mode });
         }
         Ok(Next::Continue)
     }
 
-    /// Sends the INFO by which the other end registers a connection that this one dialled.
+    /// Sends the INFO that lets the acceptor register a solicited route.
     pub(super) fn send_registering_info(
         &mut self,
         conn: &mut Conn,
         id: ConnId,
         index: u16,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) {
         if conn.info_sent || conn.is_acceptor() {
             return;
@@ -357,27 +371,27 @@ impl Mesh {
         let mut info = self.first_info(conn.compression.unwrap_or_else(|| self.options.mode()));
         info.route_pool_idx = index.into();
         info.gossip_mode = conn.gossip_mode();
-        let account = conn.want().and_then(|want| want.account.clone());
+        let account = conn.key().and_then(|key| key.account.clone());
         info.route_account = account.unwrap_or_default();
-        turn.send_info(id, &info);
+        step.send_info(id, &info);
     }
 
-    /// Takes another name for the cluster, and leaves all but the server that told it.
-    fn adopt_name(&mut self, name: &str, except: &str, turn: &mut Turn<'_>) {
+    /// Adopts a peer's cluster name and closes the routes to all other servers.
+    fn adopt_name(&mut self, name: &str, except: &str, step: &mut Step<'_>) {
         tracing::info!("Cluster name updated to {name}");
         name.clone_into(&mut self.cluster.name);
-        turn.out.push(Action::ClusterName(name.to_owned()));
+        step.out.push(Action::ClusterName(name.to_owned()));
         let is_other =
             |(_, conn): &(&ConnId, &Conn)| conn.is_registered() && conn.remote_id != except;
         let others: Vec<_> = self.conns.iter().filter(is_other).map(|(id, _)| *id).collect();
         for id in others {
-            self.end(id, CloseReason::ClusterNameConflict, None, Gone::Lost, turn);
+            self.close_route(id, CloseReason::ClusterNameConflict, None, CloseCause::Lost, step);
         }
     }
 
-    /// Never again dials an address that led back here.
+    /// Marks a target as this server's own address, so that it is not dialled again.
     fn mark_self(&mut self, id: ConnId) {
-        let endpoint = self.conns.get(&id).and_then(Conn::want).map(|want| want.endpoint.clone());
+        let endpoint = self.conns.get(&id).and_then(Conn::key).map(|key| key.endpoint.clone());
         if let Some(endpoint) = endpoint {
             tracing::debug!("Route to {endpoint} leads to this server");
             if let Some(target) = self.targets.get_mut(&endpoint) {
@@ -386,7 +400,7 @@ impl Mesh {
         }
     }
 
-    pub(super) fn refuse(&mut self, id: ConnId, refusal: Refusal, turn: &mut Turn<'_>) {
+    pub(super) fn refuse(&mut self, id: ConnId, refusal: Refusal, step: &mut Step<'_>) {
         if let Some(error) = &refusal.error
             && let Some(conn) = self.conns.get(&id)
         {
@@ -394,7 +408,7 @@ impl Mesh {
             let text = if is_login { "authentication error" } else { error };
             tracing::error!("{} - rid:{} - {text}", conn.peer, conn.rid);
         }
-        self.end(id, refusal.reason, refusal.error, Gone::Refused, turn);
+        self.close_route(id, refusal.reason, refusal.error, CloseCause::Refused, step);
     }
 }
 
@@ -404,12 +418,12 @@ impl super::mesh::ClusterName {
     }
 }
 
-/// Two servers belong to clusters of different names.
+/// The error text for conflicting cluster names.
 fn mismatch(theirs: &str, own: &str) -> String {
     format!("Rejecting connection, cluster name \"{theirs}\" does not match \"{own}\"")
 }
 
-/// Whether the peer may come in: at once, or after the work that is returned.
+/// Authenticates a route. Returns a job if a bcrypt hash must still be verified.
 fn check_credentials(
     authenticator: &crate::auth::Authenticator,
     connect: &RouteConnect,
@@ -429,12 +443,12 @@ fn check_credentials(
     }
 }
 
-/// Whether a text can stand in a subject: ids of servers do.
+/// Whether `text` is a valid subject token. Server ids appear in system subjects.
 pub(super) fn is_token(text: &str) -> bool {
     !text.is_empty()
         && text.len() <= ID_BYTES_MAX
         && text.bytes().all(|b| b.is_ascii_graphic() && !matches!(b, b'.' | b'*' | b'>'))
 }
 
-/// Several times as long as the ids that servers have.
+/// Maximum length of a server id; several times the usual length.
 const ID_BYTES_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! The cluster as this server sees it: the servers that are there, and the connections that are missing.
+//! Cluster topology for monitoring: known servers, their routes, and missing routes.
 
 use std::time::Duration;
 
@@ -12,48 +12,48 @@ use super::mesh::Mesh;
 /// A server of the cluster, connected or expected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// Its id; empty when it has never answered.
+    /// The server id; empty if it has never responded.
     pub id: String,
     /// Its name; empty when it has never been connected.
     pub name: String,
-    /// Whether it is a Ringmesh.
+    /// Whether it runs Ringmesh.
     pub ringmesh: bool,
-    /// Where it is dialled.
+    /// Its route URL.
     pub url: String,
     /// Whether this server dials it.
     pub solicited: bool,
     /// Whether it is a configured route.
     pub configured: bool,
-    /// Whether it said that it is about to stop.
+    /// Whether it is in lame duck mode.
     pub lame_duck: bool,
-    /// How many pooled connections there should be.
+    /// The expected number of pooled routes.
     pub pool_expected: u16,
-    /// Which accounts should have a connection of their own.
+    /// The accounts that should have a dedicated route.
     pub accounts_expected: Vec<String>,
-    /// The connections that there are.
+    /// The registered routes.
     pub conns: Vec<LinkConn>,
-    /// The shortest round trip of its connections.
+    /// The lowest RTT among its routes.
     pub rtt: Option<Duration>,
 }
 
-/// A registered connection to it.
+/// A registered route to a server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkConn {
     /// The connection.
     pub conn: ConnId,
-    /// Its number in logs.
+    /// The route id shown in logs.
     pub rid: u64,
     /// The accounts that it carries.
     pub lane: Lane,
     /// Whether this server dialled it.
     pub dialed: bool,
-    /// Its round trip.
+    /// The last measured RTT.
     pub rtt: Option<Duration>,
     /// Its compression.
     pub compression: Mode,
-    /// The subjects that the other server announces, if it has told rules.
+    /// The peer's import permissions.
     pub import: Option<SubjectRules>,
-    /// The subjects that it takes announcements of.
+    /// The peer's export permissions.
     pub export: Option<SubjectRules>,
 }
 
@@ -85,7 +85,7 @@ impl Mesh {
         for (endpoint, target) in &self.targets {
             let remote = target.remote.as_deref();
             let is_counted = target.is_self
-                || (target.has_ended && !target.is_configured())
+                || (target.has_shut_down && !target.is_configured())
                 || remote.is_some_and(|id| self.remotes.contains_key(id) || absent.contains(&id))
                 || self.has_connected_sibling(endpoint);
             if is_counted {
@@ -143,9 +143,9 @@ impl Mesh {
             url: remote.endpoint.url(),
             solicited: any(super::conn::Conn::is_solicited),
             configured: any(super::conn::Conn::is_configured),
-            lame_duck: remote.is_lame,
+            lame_duck: remote.is_lame_duck,
             pool_expected: remote.pool_size.unwrap_or(1),
-            accounts_expected: self.accounts_with(remote).into_iter().collect(),
+            accounts_expected: self.expected_accounts(remote).into_iter().collect(),
             rtt: conns.iter().filter_map(|conn| conn.rtt).min(),
             conns,
         }

@@ -1,4 +1,4 @@
-//! The mesh itself: its tables, and which event goes where.
+//! The membership state machine: its state and event dispatch.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,15 +13,15 @@ use crate::proto::info::LANGUAGE;
 use crate::proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
 use crate::transport::Mode;
 
+use super::bootstrap::StreamsAt;
 use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Event};
 use super::gateways::OtherClusters;
 use super::options::MeshOptions;
-use super::streams::StreamsAt;
-use super::target::{Attempt, Endpoint, Name, Target, Want};
+use super::target::{Attempt, DialKey, Endpoint, Hostname, Target};
 use super::urls::KnownUrls;
 
-/// The cluster as this server sees it.
+/// This server's view of cluster membership.
 #[derive(Debug)]
 pub struct Mesh {
     pub(super) options: MeshOptions,
@@ -31,20 +31,20 @@ pub struct Mesh {
     pub(super) conns: BTreeMap<ConnId, Conn>,
     pub(super) remotes: BTreeMap<String, Remote>,
     pub(super) targets: BTreeMap<Endpoint, Target>,
-    pub(super) attempts: BTreeMap<Want, Attempt>,
-    pub(super) names: BTreeMap<Endpoint, Name>,
+    pub(super) attempts: BTreeMap<DialKey, Attempt>,
+    pub(super) names: BTreeMap<Endpoint, Hostname>,
     pub(super) urls: KnownUrls,
     pub(super) gateways: OtherClusters,
-    /// Accounts that peers told to have connections of their own, whether configured here or not.
-    pub(super) told: BTreeSet<String>,
-    /// Questions to peers since the configuration was read: the account, by the question's name.
-    pub(super) questions: BTreeMap<String, String>,
-    pub(super) is_lame: bool,
+    /// Accounts pinned at a peer's request, whether or not they are also pinned locally.
+    pub(super) peer_pinned: BTreeSet<String>,
+    /// Pin requests sent since the last reload: account by request id.
+    pub(super) pin_requests: BTreeMap<String, String>,
+    pub(super) is_lame_duck: bool,
     pub(super) streams: StreamsAt,
     /// The last value of [`Action::OtherDomains`].
     pub(super) has_other_domains: bool,
-    pub(super) began: Time,
-    /// Names dials and lookups.
+    pub(super) started_at: Time,
+    /// The last id assigned to a dial or DNS lookup.
     pub(super) last_id: u64,
 }
 
@@ -52,20 +52,21 @@ pub struct Mesh {
 #[derive(Debug)]
 pub(super) struct ClusterName {
     pub(super) name: String,
-    /// Whether it gives way to a configured name.
+    /// Whether a peer's name may still replace it.
     pub(super) is_dynamic: bool,
-    /// Whether it was made up here, which is what peers are told, whatever became of it.
-    pub(super) was_made_up: bool,
+    /// Whether the initial name was generated. Sent as `cluster_dynamic` in INFO, even after
+    /// another name has been adopted.
+    pub(super) was_generated: bool,
 }
 
-/// One call: its time, and the actions that follow.
-pub(super) struct Turn<'a> {
+/// The context of one state machine step: the current time and the output actions.
+pub(super) struct Step<'a> {
     pub(super) now: Time,
     pub(super) out: &'a mut Vec<Action>,
 }
 
 impl Mesh {
-    /// A mesh of one server. It dials with the first [`expire`](Self::expire).
+    /// Creates a mesh with no peers. The first [`expire`](Self::expire) starts dialling.
     #[must_use]
     pub fn new(options: MeshOptions, seed: u64, now: Time) -> Self {
         let mut rng = Rng::with_seed(seed);
@@ -81,86 +82,86 @@ impl Mesh {
             names: BTreeMap::new(),
             urls: KnownUrls::new(options.client_urls.clone()),
             gateways: OtherClusters::new(),
-            told: BTreeSet::new(),
-            questions: BTreeMap::new(),
-            is_lame: false,
+            peer_pinned: BTreeSet::new(),
+            pin_requests: BTreeMap::new(),
+            is_lame_duck: false,
             streams: StreamsAt::Unknown,
             has_other_domains: false,
-            began: now,
+            started_at: now,
             last_id: 0,
             options,
         };
         tracing::info!("Cluster name is {}", mesh.cluster.name);
-        if mesh.cluster.was_made_up {
+        if mesh.cluster.was_generated {
             tracing::warn!("Cluster name was dynamically generated, consider setting one");
         }
         mesh.add_configured_routes(now);
         mesh
     }
 
-    /// The name of the cluster, as far as it is agreed.
+    /// The current cluster name. A dynamic name may still change.
     #[must_use]
     pub fn cluster_name(&self) -> &str {
         &self.cluster.name
     }
 
-    /// Takes an event, and appends the actions that follow.
+    /// Handles an event and appends the resulting actions to `out`.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Action>) {
-        let turn = &mut Turn { now, out };
+        let step = &mut Step { now, out };
         match event {
-            Event::Route(seen) => self.handle_route(seen, turn),
-            Event::Verdict { conn, accepted } => self.handle_verdict(conn, accepted, turn),
-            Event::Resolved { lookup, addresses } => self.handle_resolved(lookup, addresses, turn),
+            Event::Route(event) => self.handle_route(event, step),
+            Event::Verdict { conn, accepted } => self.handle_password_checked(conn, accepted, step),
+            Event::Resolved { lookup, addresses } => self.handle_resolved(lookup, addresses, step),
             Event::ClientUrls(urls) => {
                 self.options.client_urls.clone_from(&urls);
                 if self.urls.set_own(urls) {
-                    turn.out.push(Action::ClientUrls(self.urls.list()));
+                    step.out.push(Action::ClientUrls(self.urls.list()));
                 }
             }
-            Event::Gateways(known) => self.handle_gateways(known, turn),
-            Event::LameDuck => self.handle_lame_duck(turn),
-            Event::Leaving { id } => self.peer_leaves(&id, turn.now),
-            Event::Options(options) => self.handle_options(*options, turn),
+            Event::Gateways(known) => self.handle_gateways(known, step),
+            Event::LameDuck => self.handle_lame_duck(step),
+            Event::Leaving { id } => self.handle_peer_shutdown(&id, step.now),
+            Event::Options(options) => self.handle_options(*options, step),
         }
-        self.find_streams(turn);
+        self.update_bootstrap(step);
     }
 
-    fn handle_route(&mut self, seen: RouteEvent, turn: &mut Turn<'_>) {
-        match seen {
+    fn handle_route(&mut self, event: RouteEvent, step: &mut Step<'_>) {
+        match event {
             RouteEvent::Accepted { conn, rid, peer } => {
-                self.handle_accepted(conn, Conn::new(rid, peer, Role::Acceptor), turn);
+                self.handle_accepted(conn, Conn::new(rid, peer, Role::Acceptor), step);
             }
             RouteEvent::Dialed { dial, conn, rid, peer } => {
-                self.handle_dialed(dial, conn, (rid, peer), turn);
+                self.handle_dialed(dial, conn, (rid, peer), step);
             }
-            RouteEvent::DialFailed { dial, error } => self.handle_dial_failed(dial, &error, turn),
-            RouteEvent::Connect { conn, json } => self.handle_connect(conn, &json, turn),
-            RouteEvent::Info { conn, json } => self.handle_info(conn, &json, turn),
-            RouteEvent::Pong { conn, rtt } => self.handle_pong(conn, rtt, turn),
-            RouteEvent::Refused { conn, text } => self.handle_refused(conn, &text, turn),
-            RouteEvent::Closed { conn, reason } => self.handle_closed(conn, reason, turn),
+            RouteEvent::DialFailed { dial, error } => self.handle_dial_failed(dial, &error, step),
+            RouteEvent::Connect { conn, json } => self.handle_connect(conn, &json, step),
+            RouteEvent::Info { conn, json } => self.handle_info(conn, &json, step),
+            RouteEvent::Pong { conn, rtt } => self.handle_pong(conn, rtt, step),
+            RouteEvent::Refused { conn, text } => self.handle_refused(conn, &text, step),
+            RouteEvent::Closed { conn, reason } => self.handle_closed(conn, reason, step),
         }
     }
 
-    /// When [`expire`](Self::expire) has something to do.
+    /// When [`expire`](Self::expire) must next be called.
     #[must_use]
     pub fn deadline(&self) -> Option<Time> {
         let repairs = self.remotes.values().filter_map(|remote| remote.repair_at);
-        self.dialing_deadline().into_iter().chain(repairs).chain(self.streams_due()).min()
+        self.dialing_deadline().into_iter().chain(repairs).chain(self.bootstrap_deadline()).min()
     }
 
-    /// Does what has come due.
+    /// Runs the timers that are due.
     pub fn expire(&mut self, now: Time, out: &mut Vec<Action>) {
-        let turn = &mut Turn { now, out };
-        self.expire_repairs(turn);
-        self.expire_names(turn);
-        self.expire_attempts(turn);
-        // Gossiped addresses at which no server has answered for long.
-        self.forget_targets(|target| target.forget_at <= turn.now);
-        self.find_streams(turn);
+        let step = &mut Step { now, out };
+        self.expire_repairs(step);
+        self.expire_names(step);
+        self.expire_attempts(step);
+        // Expire gossiped addresses that have been unreachable for too long.
+        self.prune_targets(|target| target.expires_at <= step.now);
+        self.update_bootstrap(step);
     }
 
-    /// A number for a dial or a lookup.
+    /// Allocates an id for a dial or DNS lookup.
     pub(super) fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
@@ -191,7 +192,7 @@ impl Mesh {
             max_payload: options.max_payload.into(),
             ip,
             cluster: self.cluster.name.clone(),
-            cluster_dynamic: self.cluster.was_made_up,
+            cluster_dynamic: self.cluster.was_generated,
             connect_urls: urls.plain,
             ws_connect_urls: urls.websocket,
             gateway_url: options.client_urls.gateways.first().cloned().unwrap_or_default(),
@@ -209,22 +210,22 @@ impl Mesh {
                 streams: options
                     .streams
                     .as_ref()
-                    .map(|_| self.member_with_streams().unwrap_or_default().to_owned()),
+                    .map(|_| self.bootstrap_server().unwrap_or_default().to_owned()),
             }),
             ..RouteInfo::default()
         }
     }
 
-    /// Returns the INFO for a new connection, with the compression mode that this server has or chose.
+    /// The handshake INFO, with the configured or negotiated compression mode.
     pub(super) fn first_info(&mut self, compression: Mode) -> RouteInfo {
         let nonce = (0..NONCE_LEN).map(|_| self.rng.alphanumeric()).collect();
-        // The mode that auto comes to changes with the round trip, so peers are told auto itself.
-        let told = if self.options.mode() == Mode::Auto { Mode::Auto } else { compression };
-        RouteInfo { nonce, compression: Some(told.as_str().to_owned()), ..self.own_info() }
+        // The level that `s2_auto` selects varies with the RTT, so advertise `s2_auto` itself.
+        let advertised = if self.options.mode() == Mode::Auto { Mode::Auto } else { compression };
+        RouteInfo { nonce, compression: Some(advertised.as_str().to_owned()), ..self.own_info() }
     }
 }
 
-impl Turn<'_> {
+impl Step<'_> {
     pub(super) fn close(&mut self, conn: ConnId, reason: CloseReason, error: Option<String>) {
         self.out.push(Action::Close { conn, reason, error });
     }
@@ -239,16 +240,16 @@ impl Turn<'_> {
 impl ClusterName {
     pub(super) fn new(configured: Option<&str>, rng: &mut Rng) -> Self {
         match configured {
-            Some(name) => Self { name: name.to_owned(), is_dynamic: false, was_made_up: false },
+            Some(name) => Self { name: name.to_owned(), is_dynamic: false, was_generated: false },
             None => {
-                let name = (0..MADE_UP_NAME_LEN).map(|_| rng.alphanumeric()).collect();
-                Self { name, is_dynamic: true, was_made_up: true }
+                let name = (0..GENERATED_NAME_LEN).map(|_| rng.alphanumeric()).collect();
+                Self { name, is_dynamic: true, was_generated: true }
             }
         }
     }
 }
 
-/// Checks what dialling servers show.
+/// Builds the authenticator for inbound routes.
 pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
     let method = match &options.auth {
         Some(auth) => AuthMethod::User(User {
@@ -258,7 +259,7 @@ pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
         }),
         None => AuthMethod::None,
     };
-    // How long a peer may take is the business of its shard.
+    // The shard enforces the authentication timeout.
     let timeout = std::time::Duration::ZERO;
     Authenticator::new(AuthConfig {
         method,
@@ -269,30 +270,30 @@ pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
     })
 }
 
-/// The version of what a Ringmesh tells others beyond the protocol.
+/// The version of the `ringmesh` extension in INFO.
 const EXTENSION_VERSION: i64 = 1;
 
-/// This server picks one of two simultaneous dials by the smaller id.
+/// Capability: of two simultaneous dials, the one from the smaller server id wins.
 const CAP_PICK: &str = "pick";
 
-/// This server knows the mark of messages that only their queue groups get.
+/// Capability: messages can be flagged for queue groups only.
 pub(super) const CAP_QUEUES_ONLY: &str = "queues-only";
 
-/// This server keeps interest when a connection is lost, and goes on from there when it comes back.
+/// Capability: interest is retained after a disconnect and reused on reconnect.
 pub(super) const CAP_INTEREST_GRACE: &str = "interest-grace";
 
-/// The abilities of this server beyond the protocol.
+/// The protocol extensions that this server supports.
 const CAPS: [&str; 3] = [CAP_PICK, CAP_QUEUES_ONLY, CAP_INTEREST_GRACE];
 
-/// As long as a peer's nonce.
+/// The length of nats-server's nonces.
 const NONCE_LEN: usize = 15;
 
-/// As long as the names that peers make up.
-const MADE_UP_NAME_LEN: usize = 22;
+/// The length of nats-server's generated cluster names.
+const GENERATED_NAME_LEN: usize = 22;
 
-/// How many servers a mesh takes. Each costs a few kilobytes and some connections, and all are
-/// gone through for each gossip.
+/// Maximum number of peers. Each costs a few kilobytes and several connections, and gossip is
+/// linear in their number.
 pub(super) const REMOTES_MAX: usize = 1024;
 
-/// How many connections may be in the middle of a handshake that peers began.
+/// Maximum number of concurrent handshakes before inbound ones are evicted.
 pub(super) const HANDSHAKES_MAX: usize = 1024;

@@ -1,30 +1,32 @@
-//! Which servers form the cluster, and over which connections: membership without sockets.
+//! Cluster membership, as a sans-I/O state machine.
 //!
-//! A [`Mesh`] is told what happens ([`Event`]) and answers with what must be done ([`Action`]). It
-//! decides the handshake of every route, which of two connections for one purpose survives, which
-//! servers to dial and when again, what peers and clients are told of each other. It knows no socket,
-//! no clock and no message: shards carry bytes and keep the interest of each connection.
+//! A [`Mesh`] consumes [`Event`]s and emits [`Action`]s. It runs route handshakes, resolves
+//! duplicate routes, schedules dials, gossips peers and tracks the URLs advertised to clients. It
+//! has no sockets or clock and never sees a message: shards do the I/O and hold each route's
+//! interest.
 //!
-//! A route goes through these stages; a peer that is not [`Registered`](Action::Register) waits
-//! for the answer to each line it sends:
+//! Until a route is [registered](Action::Register), its shard pauses reading after each line and
+//! waits for the mesh. The handshake states are:
 //!
 //! ```text
-//!  accepted ─ INFO ▶ expects CONNECT ─▶ (password) ─▶ expects INFO ─┬─ plain ────────────────▶ registered
-//!                                                                   └─ S2: INFO ▶ expects INFO ▶ registered
-//!  dialled ─ CONNECT ▶ expects INFO ─┬─ plain ─────────────────────────────▶ registered ─ INFO, interest ▶
-//!                                    └─ INFO, then S2 ▶ expects INFO in S2 ▶ registered ─ INFO, interest ▶
+//! accepted ─ INFO ▶ await CONNECT ▶ (bcrypt) ▶ await INFO ┬ plain ─────────────────▶ registered
+//!                                                         └ S2: INFO ▶ await INFO ─▶ registered
+//! dialled ─ CONNECT ▶ await INFO ┬ plain ───────────────────────▶ registered ─ INFO, interest ▶
+//!                                └ INFO, then S2 ▶ await INFO ──▶ registered ─ INFO, interest ▶
 //! ```
 //!
-//! Pooled connections are opened one after the other: the PONG behind one allows the next.
-//! Connections for accounts are dialled beside them.
+//! Pooled routes are opened sequentially: the first PONG on one triggers the next dial. Dedicated
+//! routes for pinned accounts are dialled in parallel.
 //!
-//! Invariant: between two servers each pool index and each account has one registered connection
-//! at most, and whatever peers say, tables stay within their bounds.
+//! Invariant: two servers have at most one registered route per pool index and per pinned account,
+//! and all tables stay bounded regardless of peer input.
 
 mod accounts;
+mod bootstrap;
 mod close;
 mod conn;
 mod dialing;
+mod dns;
 mod event;
 mod gateways;
 mod gossip;
@@ -32,23 +34,21 @@ mod handshake;
 mod links;
 mod mesh;
 mod name;
-mod names;
 mod options;
-mod orders;
 mod register;
 mod reload;
-mod streams;
 mod target;
+mod tasks;
 mod urls;
 
 #[cfg(test)]
 mod tests;
 
+pub use bootstrap::StreamsAt;
 pub use event::{Action, Event, Lane, Registration};
 pub use gateways::OtherClusters;
 pub use links::{Link, LinkConn};
 pub use mesh::Mesh;
 pub use options::{MeshOptions, RouteAuth, RouteUrl};
-pub use orders::Task;
-pub use streams::StreamsAt;
+pub use tasks::Task;
 pub use urls::ClientUrls;

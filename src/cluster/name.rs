@@ -1,28 +1,28 @@
-//! The name of the cluster, which servers agree on when no operator has given one.
+//! Cluster name negotiation.
 
-/// The decision of a server about the name that another has for the cluster.
+/// The outcome of comparing a peer's cluster name with ours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum NameVerdict {
     /// The names are the same.
     Same,
-    /// Theirs is taken, and what belongs to the old one is left.
+    /// Adopt the peer's name and close the routes established under the old one.
     Adopt,
-    /// They belong elsewhere.
+    /// The peer belongs to a different cluster.
     Reject,
 }
 
-/// A cluster's name, and whether it was made up.
+/// A cluster name and whether it was generated.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct NameClaim<'a> {
     pub(super) name: &'a str,
     pub(super) is_dynamic: bool,
 }
 
-/// The name that no cluster may have: it marks leaf interest without an origin.
+/// A reserved cluster name: it marks leaf interest without an origin cluster.
 pub(super) const RESERVED: &str = "_";
 
-/// A configured name wins over one that was made up, and of two of those the greater.
-pub(super) fn judge(ours: NameClaim<'_>, theirs: NameClaim<'_>) -> NameVerdict {
+/// A configured name wins over a dynamic one. Of two dynamic names, the greater wins.
+pub(super) fn negotiate(ours: NameClaim<'_>, theirs: NameClaim<'_>) -> NameVerdict {
     if ours.name == theirs.name {
         return NameVerdict::Same;
     }
@@ -33,7 +33,7 @@ pub(super) fn judge(ours: NameClaim<'_>, theirs: NameClaim<'_>) -> NameVerdict {
     if is_usable && they_win { NameVerdict::Adopt } else { NameVerdict::Reject }
 }
 
-/// The longest name that is taken from others. It goes into every INFO.
+/// Maximum length of an adopted name, which is included in every INFO.
 const NAME_BYTES_MAX: usize = 1024;
 
 #[cfg(test)]
@@ -41,10 +41,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_given_name_wins_and_of_two_made_up_ones_the_greater() {
+    fn configured_name_wins_then_greater_dynamic_name() {
         let check = |ours: (&str, bool), theirs: (&str, bool), expected: NameVerdict| {
             let claim = |(name, is_dynamic)| NameClaim { name, is_dynamic };
-            assert_eq!(judge(claim(ours), claim(theirs)), expected, "{ours:?} {theirs:?}");
+            assert_eq!(negotiate(claim(ours), claim(theirs)), expected, "{ours:?} {theirs:?}");
         };
         check(("a", false), ("a", true), NameVerdict::Same);
         check(("a", false), ("b", false), NameVerdict::Reject);

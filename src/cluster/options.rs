@@ -1,4 +1,4 @@
-//! The facts that a mesh is told about its own server.
+//! Cluster options.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -10,8 +10,7 @@ use crate::transport::Mode;
 use super::target::Endpoint;
 use super::urls::ClientUrls;
 
-/// Everything that the mesh must know of its server. Taken apart from the configuration by the code
-/// that makes the mesh; checked there.
+/// The local server's identity and cluster settings. The caller validates them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshOptions {
     /// The server's public key, new at each start.
@@ -20,52 +19,52 @@ pub struct MeshOptions {
     pub server_name: String,
     /// The version that peers see.
     pub version: String,
-    /// The configured name of the cluster; without one it is made up, and negotiated.
+    /// The configured cluster name. If `None`, a name is generated and negotiated.
     pub cluster: Option<String>,
-    /// Where routes are accepted; empty when they are not.
+    /// The route listener's host; empty without a listener.
     pub host: String,
     /// The port that was bound.
     pub port: u16,
-    /// The addresses of this machine, so that a name that leads back here is not dialled.
+    /// Local interface addresses, used to avoid dialling this server itself.
     pub interfaces: Vec<IpAddr>,
-    /// The address that peers are told instead of `host` and `port`.
+    /// The address advertised to peers instead of `host` and `port`.
     pub advertise: Option<(String, u16)>,
-    /// Whether clients are told nothing of the cluster, and the cluster nothing of clients' ports.
+    /// Disables advertising of client URLs, both to peers and to clients.
     pub no_advertise: bool,
     /// The configured routes.
     pub routes: Vec<RouteUrl>,
-    /// The credentials that a route must show.
+    /// The credentials required of inbound routes.
     pub auth: Option<RouteAuth>,
-    /// How often a gossiped peer is dialled again before it is only remembered.
+    /// Retries of a gossiped peer before switching to a slower backoff.
     pub connect_retries: u32,
-    /// Whether the time between dials doubles, up to half a minute.
+    /// Whether retries back off exponentially, up to 30 seconds.
     pub connect_backoff: bool,
-    /// Pooled connections to each peer; none: as peers of before pools.
+    /// Pooled routes per peer. `None` disables pooling.
     pub pool_size: Option<u16>,
-    /// The accounts with a connection of their own, the system account among them.
+    /// The pinned accounts, including the system account.
     pub accounts: BTreeSet<String>,
     /// All accounts that this server knows.
     pub accounts_known: BTreeSet<String>,
-    /// One in this many failed dials is logged as an error, for a server that was never there.
+    /// Log every nth failed initial dial as an error.
     pub connect_error_reports: u32,
-    /// The same for a configured one that was.
+    /// Log every nth failed reconnect of a configured route as an error.
     pub reconnect_error_reports: u32,
     /// How routes are compressed.
     pub compression: Option<Mode>,
     /// Whether routes use TLS.
     pub tls: bool,
-    /// The subjects that this server announces.
+    /// The subjects for which this server sends interest.
     pub import: Option<SubjectRules>,
-    /// The subjects that this server takes announcements of.
+    /// The subjects for which this server accepts interest.
     pub export: Option<SubjectRules>,
     /// Where clients connect to this server.
     pub client_urls: ClientUrls,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// The largest message of clients.
+    /// The maximum client payload, in bytes.
     pub max_payload: u32,
-    /// Whether this server may store the streams of the cluster; then the name of the member that did when it ran last,
-    /// or nothing.
+    /// The persisted name of the JetStream bootstrap server; empty if none has been chosen. `None`
+    /// if JetStream is disabled.
     pub streams: Option<String>,
     /// The JetStream domain; empty for none. Only members of one domain replicate to each other.
     pub domain: String,
@@ -74,11 +73,11 @@ pub struct MeshOptions {
 /// A configured route.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RouteUrl {
-    /// A name or an address.
+    /// A hostname or IP address.
     pub host: String,
     /// The port.
     pub port: u16,
-    /// The credentials that the other server wants to see.
+    /// The credentials to present.
     pub auth: Option<RouteAuth>,
 }
 
@@ -92,12 +91,12 @@ pub struct RouteAuth {
 }
 
 impl MeshOptions {
-    /// How routes are compressed, by default as the other end wants.
+    /// The compression mode; `accept` by default.
     pub(super) fn mode(&self) -> Mode {
         self.compression.unwrap_or(Mode::Accept)
     }
 
-    /// Where peers are told to dial.
+    /// The route address advertised to peers.
     pub(super) fn advertised(&self) -> (&str, u16) {
         match &self.advertise {
             Some((host, port)) => (host, *port),
@@ -105,7 +104,7 @@ impl MeshOptions {
         }
     }
 
-    /// The server name that a certificate must carry when only an address was dialled.
+    /// The TLS server name to verify when dialling an IP address.
     pub(super) fn tls_name(&self) -> Option<&str> {
         let mut names = self.routes.iter().map(|url| url.host.as_str());
         names.find(|host| host.parse::<IpAddr>().is_err())
@@ -118,14 +117,14 @@ impl RouteUrl {
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl fmt::Debug for RouteUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "nats-route://{}", self.endpoint())
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl fmt::Debug for RouteAuth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RouteAuth").field("user", &self.user).finish_non_exhaustive()

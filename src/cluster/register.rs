@@ -1,4 +1,4 @@
-//! Where a connection belongs once its handshake is done, and what follows from it.
+//! Route registration: pool slot assignment and duplicate resolution.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,21 @@ use crate::ids::ConnId;
 use crate::proto::route_info::RouteInfo;
 use crate::transport::Mode;
 
-use super::close::Gone;
-use super::conn::{Conn, Pooled, Remote, Stage};
+use super::close::CloseCause;
+use super::conn::{Conn, PoolFallback, Remote, Stage};
 use super::event::{Action, Lane, Registration};
 use super::handshake::Refusal;
-use super::mesh::{CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Turn};
+use super::mesh::{CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
 use super::target::Endpoint;
 use super::urls::ClientUrls;
 
 impl Mesh {
-    /// Gives a connection its place, or says why it has none.
+    /// Registers a connection whose handshake is complete, or rejects it.
     pub(super) fn register(
         &mut self,
         id: ConnId,
         mut info: RouteInfo,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> Result<(), Refusal> {
         let Some(conn) = self.conns.get_mut(&id) else { return Ok(()) };
         conn.remote_id.clone_from(&info.server_id);
@@ -32,21 +32,21 @@ impl Mesh {
             let port = u16::try_from(info.port).unwrap_or_default();
             info.ip = Endpoint { port, ..Endpoint::from(conn.peer) }.url();
         }
-        if let Some(want) = conn.want() {
-            info.route_account = want.account.clone().unwrap_or_default();
+        if let Some(key) = conn.key() {
+            info.route_account = key.account.clone().unwrap_or_default();
         }
-        self.note_answer(id, &info);
+        self.record_remote(id, &info);
         let lane = self.lane_for(id, &info)?;
         if !self.remotes.contains_key(&info.server_id) && self.remotes.len() >= REMOTES_MAX {
             return Err(Refusal::silent(CloseReason::MaxConnectionsExceeded));
         }
-        let lane = self.clear_way(id, lane, &info, turn)?;
-        self.place(id, lane, info, turn);
+        let lane = self.claim_slot(id, lane, &info, step)?;
+        self.install(id, lane, info, step);
         Ok(())
     }
 
-    /// Returns the lane of the connection, as far as the two servers alone decide that. A connection that
-    /// this server dialled for the pool has no index yet: the first free one follows.
+    /// Determines which accounts the route carries. A solicited pooled route gets its index later,
+    /// in `claim_slot`.
     fn lane_for(&self, id: ConnId, info: &RouteInfo) -> Result<Lane, Refusal> {
         let violation = |text: String| Refusal::with(CloseReason::ProtocolViolation, text);
         let account = &info.route_account;
@@ -86,21 +86,20 @@ impl Mesh {
         }
     }
 
-    /// How many pool indexes there are with a server that says this; none if either end knows no
-    /// pools.
+    /// The pool size to use with this peer, or `None` if either side does not use pooling.
     fn pool_size_with(&self, info: &RouteInfo) -> Option<u16> {
         let own = self.options.pool_size?;
         let theirs = u16::try_from(info.route_pool_size.clamp(0, POOL_SIZE_MAX)).ok()?;
         (theirs > 0).then(|| own.max(theirs))
     }
 
-    /// Sees to it that the place is free: picks one, or ends one of two connections for it.
-    fn clear_way(
+    /// Finds a free slot for the route, or resolves a duplicate by closing one of the two.
+    fn claim_slot(
         &mut self,
         id: ConnId,
         lane: Lane,
         info: &RouteInfo,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> Result<Lane, Refusal> {
         let pool_size = self.pool_size_with(info);
         let is_acceptor = self.conns.get(&id).is_some_and(Conn::is_acceptor);
@@ -111,7 +110,7 @@ impl Mesh {
         }
         let (occupant, lane) = match (&lane, remote.pool_size) {
             (Lane::Pool(index), Some(_)) => {
-                // The peer may have a larger pool after it has read its configuration again.
+                // The peer's pool may have grown in a configuration reload.
                 let size = pool_size.map_or(1, usize::from).max(remote.slots.len());
                 remote.slots.resize(size, None);
                 remote.pool_size = u16::try_from(size).ok();
@@ -128,153 +127,160 @@ impl Mesh {
             (Lane::Account(_), _) => (remote.at(&lane), lane),
         };
         let Some(occupant) = occupant else { return Ok(lane) };
-        if is_acceptor && self.newer_survives(occupant, info, turn) {
-            self.end(occupant, CloseReason::DuplicateRoute, None, Gone::Replaced { by: id }, turn);
+        if is_acceptor && self.newer_survives(occupant, info, step) {
+            self.close_route(
+                occupant,
+                CloseReason::DuplicateRoute,
+                None,
+                CloseCause::Replaced { by: id },
+                step,
+            );
             return Ok(lane);
         }
-        self.inherit(id, occupant, &info.server_id, turn);
+        self.inherit_solicited(id, occupant, &info.server_id, step);
         Err(Refusal::silent(CloseReason::DuplicateRoute))
     }
 
-    /// Whether a connection that was just accepted takes the place of the one that is there.
+    /// Whether a newly accepted route replaces the one that occupies its slot.
     ///
-    /// Peers keep the older one always, and so two servers that dial each other at once may lose
-    /// both. Between two Ringmesh the one survives that the smaller id dialled, on both ends. A
-    /// server that dials for a place knows it as free: when it cannot be a coincidence, the older
-    /// connection is dead and this server has not been told.
-    fn newer_survives(&self, occupant: ConnId, info: &RouteInfo, turn: &Turn<'_>) -> bool {
+    /// nats-server always keeps the older route, so simultaneous dials can lose both. Between
+    /// Ringmesh servers, both sides keep the route dialled by the smaller server id. A peer only
+    /// dials for a slot that it considers free, so unless the dials were simultaneous, the older
+    /// route must be half-open.
+    fn newer_survives(&self, occupant: ConnId, info: &RouteInfo, step: &Step<'_>) -> bool {
         let Some(older) = self.conns.get(&occupant) else { return true };
         let Stage::Registered { since } = older.stage else { return true };
         info.ringmesh.is_some()
             && (older.is_acceptor()
                 || info.server_id < self.options.server_id
-                || turn.now.since(since) > COINCIDENCE)
+                || step.now.since(since) > SIMULTANEOUS_DIAL_WINDOW)
     }
 
-    /// Marks the connection that stays: it will be dialled again as the one that goes would have been.
-    fn inherit(&mut self, from: ConnId, to: ConnId, remote: &str, turn: &mut Turn<'_>) {
-        let Some(want) = self.conns.get(&from).and_then(Conn::want).cloned() else { return };
-        let is_configured = self.is_configured(&want.endpoint);
+    /// Transfers the responsibility for redialling from a closed duplicate to the surviving routes.
+    fn inherit_solicited(&mut self, from: ConnId, to: ConnId, remote: &str, step: &mut Step<'_>) {
+        let Some(key) = self.conns.get(&from).and_then(Conn::key).cloned() else { return };
+        let is_configured = self.is_configured(&key.endpoint);
         let pooled = self.remotes.get(remote).into_iter().flat_map(|remote| &remote.slots);
-        let heirs: Vec<_> = pooled.flatten().copied().chain([to]).collect();
-        for heir in heirs {
-            self.mark_solicited(heir, is_configured, turn);
+        let survivors: Vec<_> = pooled.flatten().copied().chain([to]).collect();
+        for survivor in survivors {
+            self.mark_solicited(survivor, is_configured, step);
         }
     }
 
-    /// Marks a connection that will be dialled again from here when it is lost, whichever end dialled it.
-    fn mark_solicited(&mut self, id: ConnId, is_configured: bool, turn: &mut Turn<'_>) {
-        self.mark(id, turn, |conn| {
+    /// Makes this server redial the route on loss, whichever side dialled it.
+    fn mark_solicited(&mut self, id: ConnId, is_configured: bool, step: &mut Step<'_>) {
+        self.update_flags(id, step, |conn| {
             conn.solicited = true;
             conn.configured |= is_configured;
         });
     }
 
-    /// The configuration names servers that may be connected already.
-    pub(super) fn mark_named(&mut self, turn: &mut Turn<'_>) {
+    /// Recomputes which connected peers are listed in the configured routes.
+    pub(super) fn mark_listed(&mut self, step: &mut Step<'_>) {
         let of_remote = |remote: &Remote| {
-            let is_named = self.configured_for(&remote.info).is_some();
-            remote.conns().map(move |conn| (conn, is_named)).collect::<Vec<_>>()
+            let is_listed = self.configured_for(&remote.info).is_some();
+            remote.conns().map(move |conn| (conn, is_listed)).collect::<Vec<_>>()
         };
         let conns: Vec<_> = self.remotes.values().flat_map(of_remote).collect();
-        for (conn, is_named) in conns {
-            self.mark(conn, turn, |conn| conn.named = is_named);
+        for (conn, is_listed) in conns {
+            self.update_flags(conn, step, |conn| conn.listed = is_listed);
         }
     }
 
-    /// Changes what operators see of a connection's origin, and tells its shard.
-    fn mark(&mut self, id: ConnId, turn: &mut Turn<'_>, change: impl FnOnce(&mut Conn)) {
+    /// Updates a route's solicited and configured flags, and notifies its shard of any change.
+    fn update_flags(&mut self, id: ConnId, step: &mut Step<'_>, change: impl FnOnce(&mut Conn)) {
         let Some(conn) = self.conns.get_mut(&id) else { return };
         let before = (conn.is_solicited(), conn.is_configured());
         change(conn);
         let (solicited, configured) = (conn.is_solicited(), conn.is_configured());
         if conn.is_registered() && before != (solicited, configured) {
-            turn.out.push(Action::SetSolicited { conn: id, solicited, configured });
+            step.out.push(Action::SetSolicited { conn: id, solicited, configured });
         }
     }
 
-    /// Puts a connection in its place, which is free, and tells the shards, peers and clients concerned.
-    fn place(&mut self, id: ConnId, lane: Lane, mut info: RouteInfo, turn: &mut Turn<'_>) {
+    /// Installs a route in its free slot and notifies shards, peers and clients.
+    fn install(&mut self, id: ConnId, lane: Lane, mut info: RouteInfo, step: &mut Step<'_>) {
         let Some(mut conn) = self.conns.remove(&id) else { return };
         let is_solicitor = !conn.is_acceptor();
-        let is_configured = conn.want().is_some_and(|want| self.is_configured(&want.endpoint));
-        conn.stage = Stage::Registered { since: turn.now };
-        conn.heard_at = turn.now;
+        let is_configured = conn.key().is_some_and(|key| self.is_configured(&key.endpoint));
+        conn.stage = Stage::Registered { since: step.now };
+        conn.last_seen = step.now;
         conn.lane = Some(lane.clone());
         conn.import = info.import.clone();
         conn.export = info.export.clone();
         conn.solicited |= is_solicitor;
-        conn.named = self.configured_for(&info).is_some();
+        conn.listed = self.configured_for(&info).is_some();
         conn.configured |= is_configured;
         let index = if let Lane::Pool(index) = lane { index } else { 0 };
-        self.send_registering_info(&mut conn, id, index, turn);
+        self.send_registering_info(&mut conn, id, index, step);
 
         let is_new = !self.remotes.contains_key(&info.server_id);
         let pool_size = self.pool_size_with(&info);
-        let joined = self.joined_before(&info.server_id).unwrap_or(turn.now);
+        let joined = self.joined_before(&info.server_id).unwrap_or(step.now);
         if is_new {
-            let pooled = self.unsure_accounts().collect();
+            let pooled = self.unconfirmed_accounts().collect();
             let remote = Remote::new(&info, pool_size, joined, pooled);
             self.remotes.insert(info.server_id.clone(), remote);
-            self.forget_former(&info);
+            self.drop_previous_incarnation(&info);
         }
-        let is_unsure = self.settle_account(&info.server_id, &lane, is_solicitor, turn);
+        let is_unconfirmed = self.confirm_account(&info.server_id, &lane, is_solicitor, step);
         let Some(remote) = self.remotes.get_mut(&info.server_id) else { return };
         let is_first_pooled = !matches!(lane, Lane::Account(_)) && remote.first_pooled().is_none();
         remote.set(&lane, Some(id));
         conn.is_probing =
             is_solicitor && matches!(lane, Lane::Pool(_)) && remote.free_slot().is_some();
-        let is_asked = conn.is_probing || is_unsure;
+        let needs_ping = conn.is_probing || is_unconfirmed;
         let registration = self.registration(&conn, &lane, &info);
         self.conns.insert(id, conn);
         if is_new {
             let (id, name) = (info.server_id.clone(), info.server_name.clone());
-            turn.out.push(Action::RemoteJoined { id, name });
+            step.out.push(Action::RemoteJoined { id, name });
         }
-        turn.out.push(Action::Register { conn: id, registration: Box::new(registration) });
-        if is_asked {
-            turn.out.push(Action::Ping { conn: id });
+        step.out.push(Action::Register { conn: id, registration: Box::new(registration) });
+        if needs_ping {
+            step.out.push(Action::Ping { conn: id });
         }
-        self.share_solicited(&info.server_id, id, turn);
+        self.share_solicited(&info.server_id, id, step);
         if is_first_pooled {
-            self.apply_client_urls(&info, turn);
-            self.tell_of_gateways(id, turn);
+            self.apply_client_urls(&info, step);
+            self.gossip_gateways(id, step);
         }
         if is_first_pooled || matches!(lane, Lane::Account(_)) {
-            // By the peer's rules the name of the cluster must be that of the server that is told, too.
+            // nats-server requires gossip to carry the recipient's cluster name.
             if !info.cluster.is_empty() {
                 info.cluster.clone_from(&self.cluster.name);
             }
-            self.forward(id, &info, turn);
+            self.forward(id, &info, step);
         }
-        let replaces_in = |remote: &Remote| remote.unsure.is_some_and(|(_, at)| at == turn.now);
-        if self.remotes.get(&info.server_id).is_some_and(replaces_in) {
-            // The connection whose place this one took may have been dead for a while.
-            self.repeat_news(&info.server_id, turn);
+        let just_replaced =
+            |remote: &Remote| remote.unconfirmed_gossip.is_some_and(|(_, at)| at == step.now);
+        if self.remotes.get(&info.server_id).is_some_and(just_replaced) {
+            // The replaced route may have been dead for some time.
+            self.resend_gossip(&info.server_id, step);
         }
         self.finish_attempt(id);
-        self.after_registration(&info.server_id, is_solicitor, turn);
+        self.after_registration(&info.server_id, is_solicitor, step);
     }
 
-    /// A server that dials for an account takes connections for it, too. Whether one that was dialled
-    /// does is unknown, if it has not said so: then a PING asks.
-    fn settle_account(
+    /// Confirms a pinned account if the peer dialled its route. Returns whether it is still
+    /// unconfirmed, in which case the caller probes with a PING.
+    fn confirm_account(
         &mut self,
         id: &str,
         lane: &Lane,
         is_solicitor: bool,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) -> bool {
         let Lane::Account(account) = lane else { return false };
         if !is_solicitor {
-            self.account_taken(id, account, turn);
+            self.account_confirmed(id, account, step);
         }
         self.remotes.get(id).is_some_and(|remote| remote.pooled.contains_key(account))
     }
 
     fn registration(&self, conn: &Conn, lane: &Lane, info: &RouteInfo) -> Registration {
         let remote = &self.remotes[&info.server_id];
-        let url = conn.want().map_or_else(|| remote.endpoint.url(), |want| want.endpoint.url());
+        let url = conn.key().map_or_else(|| remote.endpoint.url(), |key| key.endpoint.url());
         Registration {
             remote_id: info.server_id.clone(),
             remote_name: info.server_name.clone(),
@@ -283,7 +289,7 @@ impl Mesh {
             keeps_interest: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_INTEREST_GRACE)),
             lane: lane.clone(),
             pool_size: remote.pool_size.unwrap_or(1),
-            apart: self.apart(remote),
+            apart: self.pinned_accounts(remote),
             headers: self.options.headers && info.headers,
             proto: info.proto,
             lnoc: info.lnoc,
@@ -299,14 +305,14 @@ impl Mesh {
         }
     }
 
-    /// When a server that was lost had come.
+    /// When a reconnecting peer originally joined.
     fn joined_before(&self, id: &str) -> Option<Time> {
         let targets = self.targets.values().filter(|target| target.remote.as_deref() == Some(id));
         targets.filter(|target| target.lost_at.is_some()).filter_map(|target| target.joined).min()
     }
 
-    /// Pooled connections are dialled again all, once one of them was dialled.
-    fn share_solicited(&mut self, remote: &str, id: ConnId, turn: &mut Turn<'_>) {
+    /// Marks the whole pool as solicited if any of its routes is.
+    fn share_solicited(&mut self, remote: &str, id: ConnId, step: &mut Step<'_>) {
         let Some(remote) = self.remotes.get(remote) else { return };
         if self.conns.get(&id).is_some_and(|conn| matches!(conn.lane, Some(Lane::Account(_)))) {
             return;
@@ -316,23 +322,22 @@ impl Mesh {
             |pick: fn(&Conn) -> bool| pool.iter().any(|id| self.conns.get(id).is_some_and(pick));
         let (solicited, configured) = (marks(|c| c.solicited), marks(|c| c.configured));
         for id in pool.into_iter().filter(|_| solicited) {
-            self.mark_solicited(id, configured, turn);
+            self.mark_solicited(id, configured, step);
         }
     }
 
-    /// A server that was lost is there again, under its name and another id: where its former self was is
-    /// of no interest any more, unless the configuration says so.
-    fn forget_former(&mut self, info: &RouteInfo) {
-        self.forget_targets(|target| !target.is_configured() && target.name == info.server_name);
+    /// Drops the gossiped addresses of a server that has restarted with the same name and a new id.
+    fn drop_previous_incarnation(&mut self, info: &RouteInfo) {
+        self.prune_targets(|target| !target.is_configured() && target.name == info.server_name);
     }
 
-    fn apply_client_urls(&mut self, info: &RouteInfo, turn: &mut Turn<'_>) {
+    fn apply_client_urls(&mut self, info: &RouteInfo, step: &mut Step<'_>) {
         if self.options.no_advertise {
             return;
         }
         let urls = ClientUrls::of(info);
         if self.urls.add(&urls) {
-            turn.out.push(Action::ClientUrls(self.urls.list()));
+            step.out.push(Action::ClientUrls(self.urls.list()));
         }
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
             remote.client_urls = urls;
@@ -345,7 +350,7 @@ impl Remote {
         info: &RouteInfo,
         pool_size: Option<u16>,
         joined: Time,
-        pooled: BTreeMap<String, Pooled>,
+        pooled: BTreeMap<String, PoolFallback>,
     ) -> Self {
         let endpoint = Endpoint::parse(&info.ip);
         Self {
@@ -359,17 +364,17 @@ impl Remote {
             endpoint: endpoint.unwrap_or_else(|| Endpoint::new(&info.host, 0)),
             client_urls: ClientUrls::default(),
             joined,
-            unsure: None,
-            is_lame: false,
-            leaves_at: None,
+            unconfirmed_gossip: None,
+            is_lame_duck: false,
+            shutdown_at: None,
             repair_at: None,
             repairs: 0,
         }
     }
 }
 
-/// Within this time of each other two dials for one place may have crossed.
-const COINCIDENCE: Duration = Duration::from_secs(2);
+/// Two dials for the same slot within this window count as simultaneous.
+const SIMULTANEOUS_DIAL_WINDOW: Duration = Duration::from_secs(2);
 
-/// More connections than this between two servers are of no use; a peer that claims more gets this many.
+/// Upper bound on the pool size that a peer can request.
 const POOL_SIZE_MAX: i64 = 256;

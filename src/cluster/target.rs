@@ -1,4 +1,4 @@
-//! Where servers are dialled, and how often.
+//! Dial targets and their retry policy.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,7 +25,7 @@ impl Endpoint {
         Self { host, port }
     }
 
-    /// Reads `host:port`, with or without a scheme, user-info and a path.
+    /// Parses `host:port`, ignoring any scheme, userinfo and path.
     pub(super) fn parse(url: &str) -> Option<Self> {
         let rest = url.split_once("://").map_or(url, |(_scheme, rest)| rest);
         let rest = rest.split(['/', '?', '#']).next().unwrap_or_default();
@@ -38,12 +38,12 @@ impl Endpoint {
         is_host.then(|| Self::new(host, port))
     }
 
-    /// The address, when the host is none that has to be looked up.
+    /// The socket address, if the host is an IP literal.
     pub(super) fn address(&self) -> Option<SocketAddr> {
         Some(SocketAddr::new(self.host.parse().ok()?, self.port))
     }
 
-    /// As a URL, the way peers write it.
+    /// The route URL in nats-server's format.
     pub(super) fn url(&self) -> String {
         format!("nats-route://{self}/")
     }
@@ -70,45 +70,45 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// An address worth a connection.
+/// An address to dial, with its retry state.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) origin: Origin,
     pub(super) auth: Option<RouteAuth>,
     /// The name in the peer's certificate.
     pub(super) tls_name: Option<String>,
-    /// The server that answered there last, or was said to.
+    /// The id of the server last seen or gossiped at this address.
     pub(super) remote: Option<String>,
-    /// The name of the server that was lost there; empty when none was.
+    /// The name of the server that disconnected from this address, or empty.
     pub(super) name: String,
-    /// Whether that was a Ringmesh.
+    /// Whether that server ran Ringmesh.
     pub(super) is_ringmesh: bool,
-    /// The server that was lost there had said that it stops: it may come back, and is not missed.
-    pub(super) has_ended: bool,
-    /// This very server answered.
+    /// Whether that server announced its shutdown. It is redialled but not reported as missing.
+    pub(super) has_shut_down: bool,
+    /// Whether the address belongs to this server.
     pub(super) is_self: bool,
-    /// The gossip mode in the INFO of a connection from here, when it is the first to its server.
+    /// The gossip mode to send on the first route to this target.
     pub(super) gossip_mode: i64,
-    /// Dials that failed since the last that did not.
+    /// Consecutive failed dials.
     pub(super) failures: u32,
-    /// Whether any server ever answered there.
+    /// Whether a handshake has ever completed at this address.
     pub(super) reached: bool,
-    /// When a gossiped address is given up.
-    pub(super) forget_at: Time,
-    /// Since when its server, which is lost, may not have heard what was said to it.
+    /// When a gossiped address expires.
+    pub(super) expires_at: Time,
+    /// The time from which the disconnected server may have missed gossip.
     pub(super) lost_at: Option<Time>,
-    /// When that server came for the first time.
+    /// When that server first joined.
     pub(super) joined: Option<Time>,
 }
 
-/// The source that told of an address.
+/// How an address was learned.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// The configuration, as an address.
+    /// A configured IP address.
     Configured,
-    /// The configuration, as this name.
-    Name(Endpoint),
-    /// A peer, or the server itself when it dialled us.
+    /// Resolved from this configured hostname.
+    Hostname(Endpoint),
+    /// From gossip, or from the INFO of an inbound route.
     Gossiped,
 }
 
@@ -121,31 +121,31 @@ impl Target {
             remote: None,
             name: String::new(),
             is_ringmesh: false,
-            has_ended: false,
+            has_shut_down: false,
             is_self: false,
             gossip_mode: 0,
             failures: 0,
             reached: false,
-            forget_at: Time::MAX,
+            expires_at: Time::MAX,
             lost_at: None,
             joined: None,
         }
     }
 
-    /// Another server may have taken the address, and that one is new. Servers that have come since the
-    /// earlier one was lost do not remember the address, and must still be told.
+    /// Records the server at this address. `lost_at` survives a change of server, because peers
+    /// that joined since then still need to learn the address.
     pub(super) fn set_remote(&mut self, id: &str) {
         if self.remote.as_deref() != Some(id) {
             self.remote = Some(id.to_owned());
             self.joined = None;
-            self.has_ended = false;
+            self.has_shut_down = false;
         }
     }
 
-    /// Whether the configuration told of it, so that it is dialled for ever.
+    /// Whether the target is configured, and therefore retried indefinitely.
     pub(super) fn is_configured(&self) -> bool {
         match self.origin {
-            Origin::Configured | Origin::Name(_) => true,
+            Origin::Configured | Origin::Hostname(_) => true,
             Origin::Gossiped => false,
         }
     }
@@ -158,29 +158,29 @@ impl Target {
         rng: &mut Rng,
     ) -> Duration {
         let doublings = self.failures.saturating_sub(1);
-        let is_patient = self.is_configured() || self.failures <= retries;
-        match (is_patient, has_backoff) {
+        let has_retries = self.is_configured() || self.failures <= retries;
+        match (has_retries, has_backoff) {
             (true, false) => RETRY_DELAY,
-            (true, true) => doubled(RETRY_DELAY, doublings),
-            // The protocol gives gossiped peers up here, and with them the link for good, when the
-            // network was cut between two members only. So they stay remembered for a while.
+            (true, true) => backoff(RETRY_DELAY, doublings),
+            // nats-server abandons a gossiped peer at this point, so a partition between just two
+            // members would never heal. Keep retrying slowly until the target expires.
             (false, _) => {
-                let slow = doubled(MEMORY_DELAY, doublings.saturating_sub(retries));
+                let slow = backoff(SLOW_RETRY_DELAY, doublings.saturating_sub(retries));
                 slow + jitter(rng, slow / 4)
             }
         }
     }
 }
 
-/// The way to one connection, from the wait before the dial to the end of the handshake.
+/// One connection attempt, from the initial delay to the end of the handshake.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) stage: AttemptStage,
-    /// Whether it comes first at its address, for the log.
+    /// Whether the target has never been reached. Selects the error reporting interval.
     pub(super) is_first: bool,
 }
 
-/// How far an attempt is.
+/// The state of an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AttemptStage {
     Waiting { until: Time },
@@ -189,73 +189,73 @@ pub(super) enum AttemptStage {
     Handshake { conn: ConnId },
 }
 
-/// The purpose of an attempt: a connection to an address, pooled or for an account.
+/// Identifies an attempt: an address and a pinned account, or `None` for the pool.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Want {
+pub(super) struct DialKey {
     pub(super) endpoint: Endpoint,
     pub(super) account: Option<String>,
 }
 
-/// A configured route whose host is a name.
+/// DNS state of a configured route's hostname.
 #[derive(Debug)]
-pub(super) struct Name {
+pub(super) struct Hostname {
     pub(super) auth: Option<RouteAuth>,
-    /// The addresses in the last answer.
+    /// The result of the last lookup.
     pub(super) addresses: BTreeSet<SocketAddr>,
-    /// How many answers in a row were the same.
-    pub(super) same_answers: u32,
-    /// Questions without an answer, in a row.
+    /// Consecutive lookups with an unchanged result.
+    pub(super) unchanged_lookups: u32,
+    /// Consecutive failed lookups.
     pub(super) failures: u32,
-    pub(super) stage: NameStage,
+    pub(super) stage: LookupStage,
 }
 
-/// Whether a name must be looked up.
+/// The lookup state of a hostname.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum NameStage {
-    /// Its addresses do not change any more, as far as it seems.
+pub(super) enum LookupStage {
+    /// The result has stopped changing; no lookup is scheduled.
     Stable,
-    /// It will be.
+    /// A lookup is scheduled.
     Waiting { until: Time },
-    /// It was.
+    /// A lookup is in flight.
     Resolving { lookup: u64 },
 }
 
-pub(super) fn doubled(delay: Duration, doublings: u32) -> Duration {
-    // Five doublings of a second are more than the longest delay.
+pub(super) fn backoff(delay: Duration, doublings: u32) -> Duration {
+    // One second doubled five times already exceeds the maximum delay.
     delay.saturating_mul(1 << doublings.min(5)).min(RETRY_DELAY_MAX)
 }
 
-pub(super) fn jitter(rng: &mut Rng, most: Duration) -> Duration {
-    let nanos = u64::try_from(most.as_nanos()).unwrap_or(u64::MAX);
+pub(super) fn jitter(rng: &mut Rng, max: Duration) -> Duration {
+    let nanos = u64::try_from(max.as_nanos()).unwrap_or(u64::MAX);
     Duration::from_nanos(rng.u64(..=nanos))
 }
 
-/// Between dials that failed.
+/// The delay after a failed dial.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The longest time between dials.
+/// The backoff limit.
 pub(super) const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
-/// Between the dials to a peer that is only remembered, at first.
-pub(super) const MEMORY_DELAY: Duration = Duration::from_secs(4);
+/// The initial delay once a gossiped peer has exhausted `connect_retries`.
+pub(super) const SLOW_RETRY_DELAY: Duration = Duration::from_secs(4);
 
-/// Before a lost connection to a configured peer is dialled again, as peers do it.
+/// The delay before redialling a lost configured route, as in nats-server.
 pub(super) const REDIAL_DELAY: Duration = Duration::from_secs(1);
 
-/// The most by which the waits of two servers differ at random, so that one of them is first.
+/// Maximum jitter, which makes simultaneous dials unlikely.
 pub(super) const REDIAL_JITTER: Duration = Duration::from_millis(100);
 
-/// How long the server that dialled first has for the next connection, before this one helps.
+/// How long the soliciting side has to open a missing route before the other side dials.
 pub(super) const REPAIR_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a gossiped peer that cannot be reached is remembered: longer than a switch takes to be
-/// replaced, shorter than an address takes to be another machine's.
-pub(super) const MEMORY: Duration = Duration::from_secs(3600);
+/// How long an unreachable gossiped address is retried: long enough to outlast a network outage,
+/// short enough that the address is unlikely to be reassigned.
+pub(super) const GOSSIP_TARGET_TTL: Duration = Duration::from_secs(3600);
 
-/// A server that says that it stops is gone within this time, or stays.
-pub(super) const FAREWELL: Duration = Duration::from_secs(10);
+/// A shutdown event is ignored unless the server disconnects within this time.
+pub(super) const SHUTDOWN_WINDOW: Duration = Duration::from_secs(10);
 
-/// The longest host name: that of DNS.
+/// The DNS limit on hostname length.
 const HOST_BYTES_MAX: usize = 255;
 
 #[cfg(test)]
@@ -263,7 +263,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_read_from_what_peers_write() {
+    fn endpoint_parses_route_urls() {
         let check = |url: &str, expected: Option<&str>| {
             let found = Endpoint::parse(url).map(|endpoint| endpoint.to_string());
             assert_eq!(found.as_deref(), expected, "{url}");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_configured_is_dialled_each_second_and_what_is_gossiped_less_and_less() {
+    fn configured_targets_retry_every_second_and_gossiped_ones_back_off() {
         let mut rng = Rng::with_seed(1);
         let mut seconds = |origin: Origin, failures, retries, backoff| {
             let target = Target { failures, ..Target::new(origin, None, None) };

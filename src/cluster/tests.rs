@@ -1,7 +1,7 @@
-//! Tests of the mesh: rule by rule, and as whole clusters.
+//! Protocol rule tests and whole-cluster simulations.
 
+mod bootstrap;
+mod convergence;
+mod harness;
 mod rules;
-mod streams;
-mod talk;
-mod whole;
 mod world;

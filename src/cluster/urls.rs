@@ -1,15 +1,15 @@
-//! Where others may connect, by kind: this server's URLs, and those of its peers.
+//! The URLs that this server and its peers advertise.
 
 use std::collections::BTreeMap;
 
 use crate::proto::route_info::RouteInfo;
 
-/// Where clients, leaf nodes and other clusters may connect.
+/// Advertised URLs by listener type.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientUrls {
-    /// By TCP or TLS.
+    /// For TCP and TLS clients.
     pub plain: Vec<String>,
-    /// By WebSocket.
+    /// For WebSocket clients.
     pub websocket: Vec<String>,
     /// For leaf nodes.
     pub leafnodes: Vec<String>,
@@ -18,18 +18,18 @@ pub struct ClientUrls {
 }
 
 impl ClientUrls {
-    /// What is taken of a peer's INFO.
+    /// Extracts the valid URLs from a peer's INFO.
     pub(super) fn of(info: &RouteInfo) -> Self {
         Self {
-            plain: usable(&info.connect_urls),
-            websocket: usable(&info.ws_connect_urls),
-            leafnodes: usable(&info.leafnode_urls),
-            gateways: usable(std::slice::from_ref(&info.gateway_url)),
+            plain: sanitize_urls(&info.connect_urls),
+            websocket: sanitize_urls(&info.ws_connect_urls),
+            leafnodes: sanitize_urls(&info.leafnode_urls),
+            gateways: sanitize_urls(std::slice::from_ref(&info.gateway_url)),
         }
     }
 }
 
-/// The URLs of all servers, each with the number of servers that have it.
+/// The URLs of all servers, reference-counted.
 #[derive(Debug, Default)]
 pub(super) struct KnownUrls {
     own: ClientUrls,
@@ -37,8 +37,8 @@ pub(super) struct KnownUrls {
     websocket: BTreeMap<String, u32>,
     leafnodes: BTreeMap<String, u32>,
     gateways: BTreeMap<String, u32>,
-    /// Another server had a URL for WebSockets. Before that, clients are not even told this server's.
-    tells_websocket: bool,
+    /// Whether a peer has ever advertised a WebSocket URL. Until then, ours are withheld too.
+    advertises_websocket: bool,
 }
 
 impl KnownUrls {
@@ -46,14 +46,15 @@ impl KnownUrls {
         Self { own, ..Self::default() }
     }
 
-    /// Returns the URLs that clients are told: this server's first.
+    /// The URLs to advertise to clients, this server's first.
     pub(super) fn list(&self) -> ClientUrls {
-        let websocket = self.tells_websocket.then(|| joined(&self.own.websocket, &self.websocket));
+        let websocket =
+            self.advertises_websocket.then(|| merged(&self.own.websocket, &self.websocket));
         ClientUrls {
-            plain: joined(&self.own.plain, &self.plain),
+            plain: merged(&self.own.plain, &self.plain),
             websocket: websocket.unwrap_or_default(),
-            leafnodes: joined(&self.own.leafnodes, &self.leafnodes),
-            gateways: joined(&self.own.gateways, &self.gateways),
+            leafnodes: merged(&self.own.leafnodes, &self.leafnodes),
+            gateways: merged(&self.own.gateways, &self.gateways),
         }
     }
 
@@ -66,28 +67,28 @@ impl KnownUrls {
 
     /// Returns whether the list has changed.
     pub(super) fn add(&mut self, urls: &ClientUrls) -> bool {
-        self.tells_websocket |= !urls.websocket.is_empty();
-        let is_longer = count(&mut self.plain, &urls.plain);
-        let is_longer = count(&mut self.websocket, &urls.websocket) | is_longer;
-        let is_longer = count(&mut self.leafnodes, &urls.leafnodes) | is_longer;
-        count(&mut self.gateways, &urls.gateways) | is_longer
+        self.advertises_websocket |= !urls.websocket.is_empty();
+        let is_longer = acquire(&mut self.plain, &urls.plain);
+        let is_longer = acquire(&mut self.websocket, &urls.websocket) | is_longer;
+        let is_longer = acquire(&mut self.leafnodes, &urls.leafnodes) | is_longer;
+        acquire(&mut self.gateways, &urls.gateways) | is_longer
     }
 
     /// Returns whether the list has changed.
     pub(super) fn remove(&mut self, urls: &ClientUrls) -> bool {
-        let is_shorter = discount(&mut self.plain, &urls.plain);
-        let is_shorter = discount(&mut self.websocket, &urls.websocket) | is_shorter;
-        let is_shorter = discount(&mut self.leafnodes, &urls.leafnodes) | is_shorter;
-        discount(&mut self.gateways, &urls.gateways) | is_shorter
+        let is_shorter = release(&mut self.plain, &urls.plain);
+        let is_shorter = release(&mut self.websocket, &urls.websocket) | is_shorter;
+        let is_shorter = release(&mut self.leafnodes, &urls.leafnodes) | is_shorter;
+        release(&mut self.gateways, &urls.gateways) | is_shorter
     }
 }
 
-fn joined(own: &[String], others: &BTreeMap<String, u32>) -> Vec<String> {
+fn merged(own: &[String], others: &BTreeMap<String, u32>) -> Vec<String> {
     own.iter().chain(others.keys().filter(|url| !own.contains(url))).cloned().collect()
 }
 
-/// Says whether there are more of them now.
-fn count(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
+/// Increments the reference counts. Returns whether a URL was added.
+fn acquire(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
     let before = known.len();
     for url in urls {
         *known.entry(url.clone()).or_default() += 1;
@@ -95,8 +96,8 @@ fn count(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
     before != known.len()
 }
 
-/// Says whether there are fewer of them now.
-fn discount(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
+/// Decrements the reference counts. Returns whether a URL was removed.
+fn release(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
     let before = known.len();
     for url in urls {
         if let Some(count) = known.get_mut(url) {
@@ -109,18 +110,18 @@ fn discount(known: &mut BTreeMap<String, u32>, urls: &[String]) -> bool {
     before != known.len()
 }
 
-/// What is taken of a peer's list: a few, none of them endless.
-pub(super) fn usable(urls: &[String]) -> Vec<String> {
+/// Drops invalid or oversized URLs from a peer's list and truncates it to [`URLS_MAX`].
+pub(super) fn sanitize_urls(urls: &[String]) -> Vec<String> {
     let is_usable = |url: &&String| {
         !url.is_empty() && url.len() <= URL_BYTES_MAX && url.bytes().all(|b| b.is_ascii_graphic())
     };
     urls.iter().filter(is_usable).take(URLS_MAX).cloned().collect()
 }
 
-/// As many as a server has addresses, and more.
+/// Maximum URLs per peer and listener type.
 const URLS_MAX: usize = 64;
 
-/// A host name and a port.
+/// Enough for a hostname and a port.
 const URL_BYTES_MAX: usize = 300;
 
 #[cfg(test)]
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_url_stays_as_long_as_one_server_has_it() {
+    fn urls_are_reference_counted() {
         let mut urls = KnownUrls::new(plain(&["own:1"]));
         assert!(urls.add(&plain(&["a:1", "b:1"])));
         assert!(!urls.add(&plain(&["a:1"])));
@@ -149,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn urls_for_websockets_are_told_once_another_server_has_one() {
+    fn websocket_urls_are_advertised_once_a_peer_has_one() {
         let websocket =
             |list: &[&str]| ClientUrls { websocket: texts(list), ..ClientUrls::default() };
         let mut urls = KnownUrls::new(websocket(&["own:1"]));
@@ -162,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_list_is_cut() {
+    fn peer_url_list_is_truncated() {
         let many: Vec<_> = (0..200).map(|n| format!("h:{n}")).collect();
-        assert_eq!(usable(&many).len(), URLS_MAX);
-        assert_eq!(usable(&texts(&["", "a b:1", &"x".repeat(400), "a:1"])), texts(&["a:1"]));
+        assert_eq!(sanitize_urls(&many).len(), URLS_MAX);
+        assert_eq!(sanitize_urls(&texts(&["", "a b:1", &"x".repeat(400), "a:1"])), texts(&["a:1"]));
     }
 }

@@ -1,5 +1,4 @@
-//! A network of meshes in one thread, with a clock of its own: everything that happens comes from
-//! one seed.
+//! A deterministic, single-threaded network simulation of several meshes.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -14,7 +13,7 @@ use crate::cluster::{Action, ClientUrls, Event, Lane, Mesh, MeshOptions, Registr
 use crate::engine::RouteEvent;
 use crate::ids::{ConnId, ShardId};
 
-/// Where a server is and what it is told.
+/// Builds the options of one node.
 pub(super) type MakeOptions = fn(node: usize, id: String, rng: &mut Rng) -> MeshOptions;
 
 pub(super) struct World {
@@ -24,50 +23,50 @@ pub(super) struct World {
     pub(super) dials: usize,
     pub(super) gossip: usize,
     /// Pairs of servers that cannot reach each other.
-    pub(super) cut: BTreeSet<(usize, usize)>,
-    /// Which servers are taken for the peers' own, and take others so.
+    pub(super) partitions: BTreeSet<(usize, usize)>,
+    /// Which nodes behave like nats-server: the `ringmesh` extension is stripped from their routes.
     pub(super) is_foreign: fn(usize) -> bool,
     pub(super) latency_max: Duration,
     conns: BTreeMap<End, Socket>,
-    queue: BinaryHeap<Reverse<(Time, u64, Happening)>>,
-    made: u64,
+    queue: BinaryHeap<Reverse<(Time, u64, SimEvent)>>,
+    last_id: u64,
     make_options: MakeOptions,
 }
 
 pub(super) struct Node {
     /// None while it is down.
     pub(super) mesh: Option<Mesh>,
-    pub(super) life: u32,
+    pub(super) epoch: u32,
     pub(super) client_urls: ClientUrls,
-    /// The member that stores the streams, which a server writes down.
+    /// The persisted JetStream bootstrap server.
     pub(super) streams: Option<String>,
     options: MeshOptions,
 }
 
-/// The end of an INFO of a server that stores streams and is no Ringmesh.
-const STORES: &str = ",\"jetstream\":true}";
+/// The tail of an INFO from nats-server with JetStream enabled.
+const JETSTREAM_INFO_TAIL: &str = ",\"jetstream\":true}";
 
-/// One end of a connection: the server, in which of its lives, and its name for it.
+/// One end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct End {
     node: usize,
-    life: u32,
+    epoch: u32,
     conn: ConnId,
 }
 
 struct Socket {
     peer: End,
     inbox: VecDeque<Line>,
-    /// Parsing waits for an answer of the mesh.
-    waits: bool,
+    /// Whether parsing is paused until the mesh responds.
+    is_paused: bool,
     reads_s2: bool,
     writes_s2: bool,
     registration: Option<Registration>,
-    /// When what was sent last arrives: nothing overtakes on one connection.
+    /// The arrival time of the last line sent, which keeps delivery in order.
     last_arrival: Time,
     pinged: VecDeque<Time>,
-    /// What was sent since falls on the floor.
-    is_cut: bool,
+    /// Whether a partition drops this socket's traffic.
+    is_partitioned: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -77,13 +76,13 @@ struct Line {
 }
 
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-enum Happening {
+enum SimEvent {
     Arrives { at: End, line: Line },
     Eof { at: End },
-    DialArrives { from: usize, life: u32, dial: u64, to: SocketAddr },
-    DialEnds { from: usize, life: u32, dial: u64, reached: Option<End> },
-    Resolved { node: usize, life: u32, lookup: u64 },
-    Wake { node: usize, life: u32 },
+    DialArrives { from: usize, epoch: u32, dial: u64, to: SocketAddr },
+    DialEnds { from: usize, epoch: u32, dial: u64, reached: Option<End> },
+    Resolved { node: usize, epoch: u32, lookup: u64 },
+    Wake { node: usize, epoch: u32 },
     PingAll,
 }
 
@@ -95,20 +94,20 @@ impl World {
             nodes: Vec::new(),
             dials: 0,
             gossip: 0,
-            cut: BTreeSet::new(),
+            partitions: BTreeSet::new(),
             is_foreign: |_| false,
             latency_max: Duration::from_millis(20),
             conns: BTreeMap::new(),
             queue: BinaryHeap::new(),
-            made: 0,
+            last_id: 0,
             make_options,
         };
-        world.later(PING_INTERVAL, Happening::PingAll);
+        world.after(PING_INTERVAL, SimEvent::PingAll);
         for node in 0..nodes {
             let options = world.options(node);
             world.nodes.push(Node {
                 mesh: None,
-                life: 0,
+                epoch: 0,
                 client_urls: ClientUrls::default(),
                 streams: None,
                 options,
@@ -125,7 +124,7 @@ impl World {
     pub(super) fn start(&mut self, node: usize) {
         assert!(self.nodes[node].mesh.is_none());
         let seed = self.rng.u64(..);
-        if self.nodes[node].life > 0 {
+        if self.nodes[node].epoch > 0 {
             self.nodes[node].options = self.options(node);
         }
         let Node { options, streams, .. } = &mut self.nodes[node];
@@ -133,22 +132,22 @@ impl World {
             *before = streams.clone().unwrap_or_default();
         }
         let mesh = Mesh::new(self.nodes[node].options.clone(), seed, self.now);
-        self.nodes[node].life += 1;
+        self.nodes[node].epoch += 1;
         self.nodes[node].mesh = Some(mesh);
         self.wake(node);
     }
 
-    /// Others hear in the system account that a server stops, whether it does or not.
-    pub(super) fn say_goodbye(&mut self, node: usize) {
+    /// Delivers a shutdown event for `node` to a random subset of the other nodes.
+    pub(super) fn announce_shutdown(&mut self, node: usize) {
         let id = self.nodes[node].options.server_id.clone();
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if self.nodes[other].mesh.is_some() && self.rng.bool() {
-                self.tell(other, Event::Leaving { id: id.clone() });
+                self.handle(other, Event::Leaving { id: id.clone() });
             }
         }
     }
 
-    /// Ends a server at once. Its peers notice, or not before a PING would have told.
+    /// Crashes a node. If `silently`, peers notice only after a simulated ping timeout.
     pub(super) fn kill(&mut self, node: usize, silently: bool) {
         self.nodes[node].mesh = None;
         let ends: Vec<_> = self.conns.keys().filter(|end| end.node == node).copied().collect();
@@ -159,56 +158,56 @@ impl World {
         }
     }
 
-    /// Cuts the network between two servers, or mends it.
-    pub(super) fn set_cut(&mut self, one: usize, other: usize, is_cut: bool) {
+    /// Creates or heals a partition between two nodes.
+    pub(super) fn set_partitioned(&mut self, one: usize, other: usize, is_partitioned: bool) {
         let pair = (one.min(other), one.max(other));
-        if !is_cut {
-            self.cut.remove(&pair);
+        if !is_partitioned {
+            self.partitions.remove(&pair);
             return;
         }
-        self.cut.insert(pair);
+        self.partitions.insert(pair);
         let ends: Vec<_> = self
             .conns
             .iter()
             .filter(|(end, socket)| {
                 let ends = (end.node.min(socket.peer.node), end.node.max(socket.peer.node));
-                ends == pair && !socket.is_cut
+                ends == pair && !socket.is_partitioned
             })
             .map(|(end, _)| *end)
             .collect();
         for end in ends {
             if let Some(socket) = self.conns.get_mut(&end) {
-                socket.is_cut = true;
+                socket.is_partitioned = true;
             }
             self.announce_eof(end, true);
         }
     }
 
-    /// Lets this much time pass.
+    /// Advances the simulation by `span`.
     pub(super) fn run(&mut self, span: Duration) {
         let end = self.now + span;
         while let Some(Reverse((at, _, _))) = self.queue.peek()
             && *at <= end
         {
-            let Some(Reverse((at, _, happening))) = self.queue.pop() else { break };
+            let Some(Reverse((at, _, event))) = self.queue.pop() else { break };
             self.now = at;
-            self.happen(happening);
+            self.dispatch(event);
         }
         self.now = end;
     }
 
-    /// Lets time pass until the cluster is whole, for this long at most.
-    pub(super) fn run_until_whole(&mut self, most: Duration) -> Duration {
+    /// Runs until the mesh is complete and returns the elapsed time. Panics after `max`.
+    pub(super) fn run_until_converged(&mut self, max: Duration) -> Duration {
         let start = self.now;
         while self.defects().is_some() {
             let passed = self.now.since(start);
-            assert!(passed < most, "not whole: {}", self.defects().unwrap_or_default());
+            assert!(passed < max, "not converged: {}", self.defects().unwrap_or_default());
             self.run(Duration::from_millis(50));
         }
         self.now.since(start)
     }
 
-    /// What is wrong with the connections between the servers that are up.
+    /// Describes the first deviation from a full mesh among the running nodes.
     pub(super) fn defects(&self) -> Option<String> {
         let mut lanes: BTreeMap<(usize, usize, Lane), usize> = BTreeMap::new();
         for (end, socket) in &self.conns {
@@ -251,7 +250,7 @@ impl World {
         }
     }
 
-    /// Returns the number of missing links, as every server counts its own.
+    /// The sum of the missing routes that each node reports.
     pub(super) fn missing_links(&self) -> usize {
         let up = self.nodes.iter().filter_map(|node| node.mesh.as_ref());
         up.map(Mesh::missing_links).sum()
@@ -260,113 +259,113 @@ impl World {
     pub(super) fn set_options(&mut self, node: usize, change: impl Fn(&mut MeshOptions)) {
         change(&mut self.nodes[node].options);
         let options = Box::new(self.nodes[node].options.clone());
-        self.tell(node, Event::Options(options));
+        self.handle(node, Event::Options(options));
     }
 
-    fn happen(&mut self, happening: Happening) {
-        match happening {
-            Happening::Arrives { at, line } => {
+    fn dispatch(&mut self, event: SimEvent) {
+        match event {
+            SimEvent::Arrives { at, line } => {
                 if let Some(socket) = self.conns.get_mut(&at)
-                    && !socket.is_cut
+                    && !socket.is_partitioned
                 {
                     socket.inbox.push_back(line);
                     self.parse(at);
                 }
             }
-            Happening::Eof { at } => {
-                if self.conns.remove(&at).is_some() && self.nodes[at.node].life == at.life {
+            SimEvent::Eof { at } => {
+                if self.conns.remove(&at).is_some() && self.nodes[at.node].epoch == at.epoch {
                     let reason = CloseReason::ClientClosed;
-                    self.tell(at.node, RouteEvent::Closed { conn: at.conn, reason });
+                    self.handle(at.node, RouteEvent::Closed { conn: at.conn, reason });
                 }
             }
-            Happening::DialArrives { from, life, dial, to } => self.connect(from, life, dial, to),
-            Happening::DialEnds { from, life, dial, reached } => {
-                self.dial_ends(from, life, dial, reached);
+            SimEvent::DialArrives { from, epoch, dial, to } => self.connect(from, epoch, dial, to),
+            SimEvent::DialEnds { from, epoch, dial, reached } => {
+                self.dial_ends(from, epoch, dial, reached);
             }
-            Happening::Resolved { node, life, lookup } => {
-                if self.nodes[node].life == life {
+            SimEvent::Resolved { node, epoch, lookup } => {
+                if self.nodes[node].epoch == epoch {
                     let all = (0..self.nodes.len()).map(address).collect();
-                    self.tell(node, Event::Resolved { lookup, addresses: Ok(all) });
+                    self.handle(node, Event::Resolved { lookup, addresses: Ok(all) });
                 }
             }
-            Happening::PingAll => self.ping_all(),
-            Happening::Wake { node, life } => {
-                if self.nodes[node].life == life {
+            SimEvent::PingAll => self.ping_all(),
+            SimEvent::Wake { node, epoch } => {
+                if self.nodes[node].epoch == epoch {
                     self.wake(node);
                 }
             }
         }
     }
 
-    /// Every connection that is not dead carries a PING and a PONG now and then.
+    /// Simulates the periodic PING and PONG on every live route.
     fn ping_all(&mut self) {
         let is_alive = |socket: &Socket| {
             let peer = self.conns.get(&socket.peer);
-            socket.registration.is_some() && !socket.is_cut && peer.is_some()
+            socket.registration.is_some() && !socket.is_partitioned && peer.is_some()
         };
         let alive = self.conns.iter().filter(|(_, socket)| is_alive(socket));
         let alive: Vec<_> = alive.map(|(end, _)| *end).collect();
         for End { node, conn, .. } in alive {
-            self.tell(node, RouteEvent::Pong { conn, rtt: self.latency_max });
+            self.handle(node, RouteEvent::Pong { conn, rtt: self.latency_max });
         }
-        self.later(PING_INTERVAL, Happening::PingAll);
+        self.after(PING_INTERVAL, SimEvent::PingAll);
     }
 
-    fn connect(&mut self, from: usize, life: u32, dial: u64, to: SocketAddr) {
+    fn connect(&mut self, from: usize, epoch: u32, dial: u64, to: SocketAddr) {
         let node = usize::from(to.port() - PORT);
-        let is_cut = self.cut.contains(&(from.min(node), from.max(node)));
+        let is_partitioned = self.partitions.contains(&(from.min(node), from.max(node)));
         let is_up = self.nodes.get(node).is_some_and(|node| node.mesh.is_some());
-        if self.nodes[from].life != life || self.nodes[from].mesh.is_none() {
+        if self.nodes[from].epoch != epoch || self.nodes[from].mesh.is_none() {
             return;
         }
-        if is_cut || !is_up {
-            let delay = if is_cut { Duration::from_secs(1) } else { self.latency() };
-            return self.later(delay, Happening::DialEnds { from, life, dial, reached: None });
+        if is_partitioned || !is_up {
+            let delay = if is_partitioned { Duration::from_secs(1) } else { self.latency() };
+            return self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: None });
         }
         let (here, there) = (self.end(node), self.end(from));
         self.conns.insert(here, Socket::new(there, self.now));
-        // The dialler reads nothing before it knows of its connection.
-        self.conns.insert(there, Socket { waits: true, ..Socket::new(here, self.now) });
+        // The solicitor does not read until its dial completes.
+        self.conns.insert(there, Socket { is_paused: true, ..Socket::new(here, self.now) });
         let delay = self.latency();
-        self.later(delay, Happening::DialEnds { from, life, dial, reached: Some(there) });
-        let (conn, rid) = (here.conn, self.made);
-        self.tell(node, RouteEvent::Accepted { conn, rid, peer: ephemeral(from) });
+        self.after(delay, SimEvent::DialEnds { from, epoch, dial, reached: Some(there) });
+        let (conn, rid) = (here.conn, self.last_id);
+        self.handle(node, RouteEvent::Accepted { conn, rid, peer: ephemeral(from) });
     }
 
-    fn dial_ends(&mut self, from: usize, life: u32, dial: u64, reached: Option<End>) {
-        if self.nodes[from].life != life || self.nodes[from].mesh.is_none() {
+    fn dial_ends(&mut self, from: usize, epoch: u32, dial: u64, reached: Option<End>) {
+        if self.nodes[from].epoch != epoch || self.nodes[from].mesh.is_none() {
             return;
         }
         let Some(end) = reached else {
             let error = "connection refused".to_owned();
-            return self.tell(from, RouteEvent::DialFailed { dial, error });
+            return self.handle(from, RouteEvent::DialFailed { dial, error });
         };
         match self.conns.get_mut(&end) {
             Some(socket) => {
-                socket.waits = false;
+                socket.is_paused = false;
                 let peer = address(socket.peer.node);
-                let (conn, rid) = (end.conn, self.made);
-                self.tell(from, RouteEvent::Dialed { dial, conn, rid, peer });
+                let (conn, rid) = (end.conn, self.last_id);
+                self.handle(from, RouteEvent::Dialed { dial, conn, rid, peer });
                 self.parse(end);
             }
-            None => self.tell(from, RouteEvent::DialFailed { dial, error: "reset".to_owned() }),
+            None => self.handle(from, RouteEvent::DialFailed { dial, error: "reset".to_owned() }),
         }
     }
 
     fn end(&mut self, node: usize) -> End {
-        self.made += 1;
-        let index = u32::try_from(self.made).unwrap();
+        self.last_id += 1;
+        let index = u32::try_from(self.last_id).unwrap();
         End {
             node,
-            life: self.nodes[node].life,
+            epoch: self.nodes[node].epoch,
             conn: ConnId { shard: ShardId(0), token: Token::new(index, 0) },
         }
     }
 
-    /// Reads what has arrived, as far as the mesh lets.
+    /// Parses received lines until the connection pauses.
     fn parse(&mut self, at: End) {
         while let Some(socket) = self.conns.get_mut(&at) {
-            if socket.waits {
+            if socket.is_paused {
                 return;
             }
             let Some(line) = socket.inbox.pop_front() else { return };
@@ -383,60 +382,60 @@ impl World {
                     RouteEvent::Pong { conn, rtt: self.now.since(sent) }
                 }
                 ("CONNECT", json) => {
-                    socket.waits = !is_registered;
+                    socket.is_paused = !is_registered;
                     RouteEvent::Connect { conn, json: json.trim().into() }
                 }
                 ("INFO", json) => {
-                    socket.waits = !is_registered;
+                    socket.is_paused = !is_registered;
                     RouteEvent::Info { conn, json: json.trim().into() }
                 }
                 other => panic!("{other:?}"),
             };
-            self.tell(at.node, event);
+            self.handle(at.node, event);
         }
     }
 
-    pub(super) fn tell(&mut self, node: usize, event: impl Into<Event>) {
+    pub(super) fn handle(&mut self, node: usize, event: impl Into<Event>) {
         let mut out = Vec::new();
         if let Some(mesh) = &mut self.nodes[node].mesh {
             mesh.handle(self.now, event.into(), &mut out);
         }
-        self.act(node, out);
+        self.execute(node, out);
     }
 
     fn wake(&mut self, node: usize) {
         let mut out = Vec::new();
         if let Some(mesh) = &mut self.nodes[node].mesh {
             if mesh.deadline().is_some_and(|at| at > self.now) {
-                return self.plan_wake(node);
+                return self.schedule_wake(node);
             }
             mesh.expire(self.now, &mut out);
         }
-        self.act(node, out);
+        self.execute(node, out);
     }
 
-    fn plan_wake(&mut self, node: usize) {
+    fn schedule_wake(&mut self, node: usize) {
         let Some(mesh) = &self.nodes[node].mesh else { return };
         if let Some(at) = mesh.deadline() {
-            let life = self.nodes[node].life;
-            self.at(at.max(self.now), Happening::Wake { node, life });
+            let epoch = self.nodes[node].epoch;
+            self.at(at.max(self.now), SimEvent::Wake { node, epoch });
         }
     }
 
-    fn act(&mut self, node: usize, actions: Vec<Action>) {
-        let life = self.nodes[node].life;
+    fn execute(&mut self, node: usize, actions: Vec<Action>) {
+        let epoch = self.nodes[node].epoch;
         let mut resumed = Vec::new();
         for action in actions {
             match action {
                 Action::Resolve { lookup, .. } => {
-                    self.later(LOOKUP, Happening::Resolved { node, life, lookup });
+                    self.after(LOOKUP, SimEvent::Resolved { node, epoch, lookup });
                 }
                 Action::Dial { dial, address, .. } => {
                     self.dials += 1;
                     let delay = self.latency();
-                    self.later(
+                    self.after(
                         delay,
-                        Happening::DialArrives { from: node, life, dial, to: address },
+                        SimEvent::DialArrives { from: node, epoch, dial, to: address },
                     );
                 }
                 Action::CheckPassword { .. } => panic!("no hashes here"),
@@ -444,54 +443,54 @@ impl World {
                 Action::OtherDomains(_) => panic!("no domains here"),
                 Action::Streams(_) => {
                     let mesh = self.nodes[node].mesh.as_ref();
-                    let name = mesh.and_then(|mesh| mesh.member_with_streams()).map(str::to_owned);
+                    let name = mesh.and_then(|mesh| mesh.bootstrap_server()).map(str::to_owned);
                     self.nodes[node].streams = name;
                 }
                 Action::ClusterName(_)
                 | Action::Gateway { .. }
                 | Action::RemoteJoined { .. }
                 | Action::RemoteLeft { .. }
-                | Action::ForgetAccount { .. }
+                | Action::DropAccountInterest { .. }
                 | Action::SetApart { .. }
                 | Action::SetSolicited { .. }
-                | Action::PeerRules { .. } => {}
-                Action::Send { conn, bytes } => self.send_lines(End { node, life, conn }, &bytes),
+                | Action::PeerPermissions { .. } => {}
+                Action::Send { conn, bytes } => self.send_lines(End { node, epoch, conn }, &bytes),
                 Action::Ping { conn } => {
-                    let end = End { node, life, conn };
+                    let end = End { node, epoch, conn };
                     let now = self.now;
                     self.conns.get_mut(&end).unwrap().pinged.push_back(now);
                     self.send(end, "PING".to_owned());
                 }
                 Action::Compress { conn, mode } => {
                     assert!(mode.compresses());
-                    let socket = self.conns.get_mut(&End { node, life, conn }).unwrap();
+                    let socket = self.conns.get_mut(&End { node, epoch, conn }).unwrap();
                     assert!(!socket.reads_s2);
                     (socket.reads_s2, socket.writes_s2) = (true, true);
                 }
                 Action::Register { conn, registration } => {
-                    let end = End { node, life, conn };
+                    let end = End { node, epoch, conn };
                     let socket = self.conns.get_mut(&end).unwrap();
-                    assert!(socket.waits && socket.registration.is_none());
-                    socket.waits = false;
+                    assert!(socket.is_paused && socket.registration.is_none());
+                    socket.is_paused = false;
                     socket.registration = Some(*registration);
                     resumed.push(end);
                 }
                 Action::Continue { conn } => {
-                    let end = End { node, life, conn };
+                    let end = End { node, epoch, conn };
                     let socket = self.conns.get_mut(&end).unwrap();
-                    assert!(socket.waits, "who does not wait is not let go on");
-                    socket.waits = false;
+                    assert!(socket.is_paused, "resumed a connection that was not paused");
+                    socket.is_paused = false;
                     resumed.push(end);
                 }
                 Action::Close { conn, .. } => {
-                    // It may have ended by itself, which the mesh is about to hear.
-                    if let Some(socket) = self.conns.remove(&End { node, life, conn }) {
-                        self.announce_eof(socket.peer, socket.is_cut);
+                    // The socket may already be closed, with the event still pending.
+                    if let Some(socket) = self.conns.remove(&End { node, epoch, conn }) {
+                        self.announce_eof(socket.peer, socket.is_partitioned);
                     }
                 }
             }
         }
-        self.plan_wake(node);
+        self.schedule_wake(node);
         for end in resumed {
             self.parse(end);
         }
@@ -517,34 +516,38 @@ impl World {
         if (self.is_foreign)(from.node) || (self.is_foreign)(peer.node) {
             // The last field of INFO.
             let ours = text.find(",\"ringmesh\":{").map(|at| text.split_off(at));
-            text += ours.map_or("", |ours| if ours.contains("streams") { STORES } else { "}" });
+            text +=
+                ours.map_or(
+                    "",
+                    |ours| if ours.contains("streams") { JETSTREAM_INFO_TAIL } else { "}" },
+                );
         }
         socket.last_arrival = socket.last_arrival.max(self.now + latency);
         let at = socket.last_arrival;
         let line = Line { text, is_s2: socket.writes_s2 };
-        if !socket.is_cut {
-            self.at(at, Happening::Arrives { at: peer, line });
+        if !socket.is_partitioned {
+            self.at(at, SimEvent::Arrives { at: peer, line });
         }
     }
 
     fn announce_eof(&mut self, at: End, silently: bool) {
         let delay =
             if silently { Duration::from_millis(self.rng.u64(0..5000)) } else { self.latency_max };
-        self.later(delay, Happening::Eof { at });
+        self.after(delay, SimEvent::Eof { at });
     }
 
     fn latency(&mut self) -> Duration {
-        let most = u64::try_from(self.latency_max.as_nanos()).unwrap();
-        Duration::from_nanos(self.rng.u64(most / 100..=most))
+        let max = u64::try_from(self.latency_max.as_nanos()).unwrap();
+        Duration::from_nanos(self.rng.u64(max / 100..=max))
     }
 
-    fn later(&mut self, delay: Duration, happening: Happening) {
-        self.at(self.now + delay, happening);
+    fn after(&mut self, delay: Duration, event: SimEvent) {
+        self.at(self.now + delay, event);
     }
 
-    fn at(&mut self, at: Time, happening: Happening) {
-        self.made += 1;
-        self.queue.push(Reverse((at, self.made, happening)));
+    fn at(&mut self, at: Time, event: SimEvent) {
+        self.last_id += 1;
+        self.queue.push(Reverse((at, self.last_id, event)));
     }
 }
 
@@ -553,13 +556,13 @@ impl Socket {
         Self {
             peer,
             inbox: VecDeque::new(),
-            waits: false,
+            is_paused: false,
             reads_s2: false,
             writes_s2: false,
             registration: None,
             last_arrival: now,
             pinged: VecDeque::new(),
-            is_cut: false,
+            is_partitioned: false,
         }
     }
 }

@@ -1,9 +1,9 @@
-//! Between the mesh and the shards: what they see as its events, what it decides as their orders.
+//! Translates mesh actions into shard commands and control-plane tasks.
 //!
-//! The program's control plane and simulations drive a mesh with the same three steps: an [`Event`] from what a
-//! shard saw, [`Mesh::ask`], and [`Action::task`] for each thing to be done. It sends nothing itself.
+//! The control plane and the simulator drive a mesh in the same way: build an [`Event`], call
+//! [`Mesh::ask`], and execute the [`Action::task`] of each resulting action.
 //!
-//! Invariant: a connection whose INFO was handed on is let go on, or ended, by what comes back.
+//! Invariant: every INFO event yields an action that resumes or closes its connection.
 
 use std::time::Duration;
 
@@ -15,52 +15,52 @@ use crate::ids::{ConnId, ShardId};
 use crate::proto::route_info::MESSAGE_TRACES;
 use crate::session::{self, RouteLane};
 
+use super::bootstrap::StreamsAt;
 use super::event::{Action, Event, Lane, Registration};
 use super::mesh::Mesh;
-use super::streams::StreamsAt;
 use super::urls::ClientUrls;
 
-/// Something to be done outside the mesh, by whom it concerns.
+/// Work that the mesh delegates to its driver.
 pub enum Task {
-    /// A shard has an order to follow.
+    /// Send a command to a shard.
     Order(ShardId, RouteCommand),
-    /// A name must be looked up; the answer is [`Event::Resolved`].
+    /// Resolve a hostname and respond with [`Event::Resolved`].
     Resolve {
-        /// Names the question.
+        /// The lookup id.
         lookup: u64,
-        /// The name.
+        /// The hostname.
         host: String,
-        /// The port that the addresses must carry.
+        /// The port of the resulting addresses.
         port: u16,
     },
-    /// A password must be compared; the answer is [`Event::Verdict`].
+    /// Verify a password and respond with [`Event::Verdict`].
     CheckPassword {
         /// The connection.
         conn: ConnId,
-        /// The work.
+        /// The verification to run.
         job: HashJob,
     },
-    /// Clients must be told these URLs.
+    /// Advertise these URLs to clients.
     ClientUrls(ClientUrls),
-    /// The cluster has this name now.
+    /// The cluster name changed.
     ClusterName(String),
-    /// A member has told where another cluster listens: its name, and the URLs for gateways.
+    /// A peer gossiped a remote gateway: its name and URLs.
     Gateway(String, Vec<String>),
-    /// The streams of the cluster are there from now on.
+    /// The JetStream bootstrap server changed.
     Streams(StreamsAt),
     /// See [`Action::OtherDomains`].
     OtherDomains(bool),
-    /// Another server is connected now.
+    /// A peer joined.
     Joined,
-    /// The last connection to the server of this id is gone.
+    /// The last route to the server with this id closed.
     Left(String),
 }
 
 impl Mesh {
-    /// Returns the actions that follow from an event or, without one, from the time.
+    /// Handles `event`, or runs due timers if it is `None`, and returns the resulting actions.
     pub fn ask(&mut self, now: Time, event: Option<Event>) -> Vec<Action> {
         let mut actions = Vec::new();
-        let told = match &event {
+        let paused = match &event {
             Some(Event::Route(RouteEvent::Info { conn, .. })) => Some(*conn),
             Some(_) | None => None,
         };
@@ -68,9 +68,9 @@ impl Mesh {
             Some(event) => self.handle(now, event, &mut actions),
             None => self.expire(now, &mut actions),
         }
-        // Every INFO holds its connection, also one that needs no answer: so a flood of them waits.
-        let answered = |conn: ConnId| actions.iter().any(|action| action.goes_on(conn));
-        if let Some(conn) = told.filter(|conn| !answered(*conn)) {
+        // Every INFO pauses its connection, which applies backpressure to a flood of them.
+        let is_handled = |conn: ConnId| actions.iter().any(|action| action.resumes_or_closes(conn));
+        if let Some(conn) = paused.filter(|conn| !is_handled(*conn)) {
             actions.push(Action::Continue { conn });
         }
         actions
@@ -78,63 +78,63 @@ impl Mesh {
 }
 
 impl Action {
-    /// Returns what must be done and by whom, on a server with this many shards; `thresholds` are the
-    /// round trips by which [`Mode::Auto`](crate::transport::Mode::Auto) picks.
+    /// Converts the action into a task for a server with `shards` shards. `thresholds` are the RTT
+    /// thresholds of [`Mode::Auto`](crate::transport::Mode::Auto).
     #[must_use]
     pub fn task(self, shards: u16, thresholds: &[Duration]) -> Option<Task> {
-        let order = |conn: ConnId, order| Some(Task::Order(conn.shard, order));
+        let command = |conn: ConnId, command| Some(Task::Order(conn.shard, command));
         match self {
             Self::Resolve { lookup, host, port } => Some(Task::Resolve { lookup, host, port }),
             Self::Dial { dial, address, tls_name, shard_hint } => {
-                let order = RouteCommand::Dial { dial, address, tls_name };
-                Some(Task::Order(ShardId(shard_hint % shards), order))
+                let command = RouteCommand::Dial { dial, address, tls_name };
+                Some(Task::Order(ShardId(shard_hint % shards), command))
             }
             Self::CheckPassword { conn, job } => Some(Task::CheckPassword { conn, job }),
             Self::Send { conn, bytes } => {
-                order(conn, RouteCommand::Send { token: conn.token, bytes })
+                command(conn, RouteCommand::Send { token: conn.token, bytes })
             }
             Self::Compress { conn, mode } => {
                 let thresholds = thresholds.to_vec();
-                order(conn, RouteCommand::Compress { token: conn.token, mode, thresholds })
+                command(conn, RouteCommand::Compress { token: conn.token, mode, thresholds })
             }
             Self::Register { conn, registration } => {
-                let registration = Box::new(registered(*registration));
-                order(conn, RouteCommand::Register { token: conn.token, registration })
+                let registration = Box::new(session_registration(*registration));
+                command(conn, RouteCommand::Register { token: conn.token, registration })
             }
-            Self::Ping { conn } => order(conn, RouteCommand::Ping { token: conn.token }),
-            Self::Continue { conn } => order(conn, RouteCommand::Continue { token: conn.token }),
+            Self::Ping { conn } => command(conn, RouteCommand::Ping { token: conn.token }),
+            Self::Continue { conn } => command(conn, RouteCommand::Continue { token: conn.token }),
             Self::Close { conn, reason, error } => {
-                order(conn, RouteCommand::Close { token: conn.token, reason, error })
+                command(conn, RouteCommand::Close { token: conn.token, reason, error })
             }
-            Self::ForgetAccount { conn, account } => {
-                order(conn, RouteCommand::Forget { token: conn.token, account })
+            Self::DropAccountInterest { conn, account } => {
+                command(conn, RouteCommand::Forget { token: conn.token, account })
             }
             Self::SetApart { conn, accounts } => {
-                order(conn, RouteCommand::SetApart { token: conn.token, accounts })
+                command(conn, RouteCommand::SetApart { token: conn.token, accounts })
             }
             Self::SetSolicited { conn, solicited, configured } => {
                 let token = conn.token;
-                order(conn, RouteCommand::SetSolicited { token, solicited, configured })
+                command(conn, RouteCommand::SetSolicited { token, solicited, configured })
             }
             Self::ClientUrls(urls) => Some(Task::ClientUrls(urls)),
             Self::ClusterName(name) => Some(Task::ClusterName(name)),
             Self::Gateway { name, urls } => Some(Task::Gateway(name, urls)),
             Self::OtherDomains(exist) => Some(Task::OtherDomains(exist)),
-            Self::Streams(place) => Some(Task::Streams(place)),
+            Self::Streams(bootstrap) => Some(Task::Streams(bootstrap)),
             Self::RemoteJoined { .. } => Some(Task::Joined),
             Self::RemoteLeft { id } => Some(Task::Left(id)),
-            // The peer filters by itself, and keeps nothing of what it refused before.
-            Self::PeerRules { conn, .. } => {
-                order(conn, RouteCommand::Announce { token: conn.token })
+            // Resend all interest: the peer filters it, and has discarded what it denied before.
+            Self::PeerPermissions { conn, .. } => {
+                command(conn, RouteCommand::Announce { token: conn.token })
             }
         }
     }
 
-    /// Whether it lets a connection go on, or ends it.
-    fn goes_on(&self, held: ConnId) -> bool {
+    /// Whether the action resumes or closes the `paused` connection.
+    fn resumes_or_closes(&self, paused: ConnId) -> bool {
         match self {
             Self::Register { conn, .. } | Self::Continue { conn } | Self::Close { conn, .. } => {
-                *conn == held
+                *conn == paused
             }
             Self::Resolve { .. }
             | Self::Dial { .. }
@@ -142,10 +142,10 @@ impl Action {
             | Self::Send { .. }
             | Self::Compress { .. }
             | Self::Ping { .. }
-            | Self::ForgetAccount { .. }
+            | Self::DropAccountInterest { .. }
             | Self::SetApart { .. }
             | Self::SetSolicited { .. }
-            | Self::PeerRules { .. }
+            | Self::PeerPermissions { .. }
             | Self::ClientUrls(_)
             | Self::ClusterName(_)
             | Self::Gateway { .. }
@@ -157,8 +157,8 @@ impl Action {
     }
 }
 
-/// Returns a registration of the mesh in the form that a shard knows.
-fn registered(registration: Registration) -> session::Registration {
+/// Converts a registration into the shard's representation.
+fn session_registration(registration: Registration) -> session::Registration {
     session::Registration {
         remote_id: registration.remote_id.into(),
         remote_name: registration.remote_name.into(),

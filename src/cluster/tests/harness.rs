@@ -1,4 +1,4 @@
-//! A mesh that is told something, and short words for its answers.
+//! A harness that feeds events to one mesh and summarizes its actions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -13,8 +13,8 @@ use crate::proto::route_info::{RouteConnect, RouteInfo};
 pub(super) const NOW: Time = Time::from_nanos(1_000_000_000_000);
 pub(super) const US: &str = "NM";
 
-/// A mesh, and short ways to talk to it.
-pub(super) struct Talk {
+/// A mesh with a manual clock.
+pub(super) struct Harness {
     pub(super) mesh: Mesh,
     pub(super) now: Time,
     pub(super) conns: u32,
@@ -66,7 +66,7 @@ pub(super) fn info(id: &str) -> RouteInfo {
     }
 }
 
-/// Returns the JSON that stands behind the verb.
+/// The JSON argument of an encoded INFO or CONNECT line.
 pub(super) fn json(encode: impl Fn(&mut Vec<u8>)) -> Vec<u8> {
     let mut line = Vec::new();
     encode(&mut line);
@@ -78,18 +78,18 @@ pub(super) fn peer(last: u8) -> SocketAddr {
     SocketAddr::from(([10, 0, 0, last], 40_000))
 }
 
-/// Actions in a few words, INFOs with what differs.
-pub(super) fn words(actions: &[Action]) -> Vec<String> {
-    actions.iter().map(word).collect()
+/// One short string per action. INFO lines show only non-default fields.
+pub(super) fn summaries(actions: &[Action]) -> Vec<String> {
+    actions.iter().map(summary).collect()
 }
 
-pub(super) fn word(action: &Action) -> String {
+pub(super) fn summary(action: &Action) -> String {
     match action {
         Action::Resolve { host, port, .. } => format!("resolve {host}:{port}"),
         Action::Dial { address, .. } => format!("dial {address}"),
         Action::CheckPassword { .. } => "check".to_owned(),
         Action::OtherDomains(exist) => format!("other domains {exist}"),
-        Action::Streams(place) => format!("{place:?}"),
+        Action::Streams(bootstrap) => format!("{bootstrap:?}"),
         Action::Gateway { name, urls } => format!("gateway {name} at {urls:?}"),
         Action::Send { bytes, .. } => {
             let text = std::str::from_utf8(bytes).unwrap();
@@ -98,20 +98,20 @@ pub(super) fn word(action: &Action) -> String {
                 return verb.to_owned();
             }
             let info = RouteInfo::parse(rest.trim().as_bytes()).unwrap();
-            let mut said = format!("INFO {}", info.server_id);
+            let mut line = format!("INFO {}", info.server_id);
             if let Some(mode) = info.compression.filter(|_| info.server_id == US) {
-                said += &format!(" {mode}");
+                line += &format!(" {mode}");
             }
             if info.route_pool_idx != 0 {
-                said += &format!(" idx={}", info.route_pool_idx);
+                line += &format!(" idx={}", info.route_pool_idx);
             }
             if !info.route_account.is_empty() {
-                said += &format!(" acc={}", info.route_account);
+                line += &format!(" acc={}", info.route_account);
             }
             if info.gossip_mode != 0 {
-                said += &format!(" gossip={}", info.gossip_mode);
+                line += &format!(" gossip={}", info.gossip_mode);
             }
-            said
+            line
         }
         Action::Compress { mode, .. } => format!("compress {mode}"),
         Action::Register { registration, .. } => format!("register {:?}", registration.lane),
@@ -121,10 +121,10 @@ pub(super) fn word(action: &Action) -> String {
             Some(error) => format!("close {reason}: {error}"),
             None => format!("close {reason}"),
         },
-        Action::ForgetAccount { account, .. } => format!("forget {account}"),
+        Action::DropAccountInterest { account, .. } => format!("forget {account}"),
         Action::SetApart { accounts, .. } => format!("apart {}", accounts.join(" ")),
         Action::SetSolicited { configured, .. } => format!("solicited, configured: {configured}"),
-        Action::PeerRules { .. } => "rules".to_owned(),
+        Action::PeerPermissions { .. } => "rules".to_owned(),
         Action::ClientUrls(urls) => {
             format!("urls {}", [&urls.plain[..], &urls.websocket].concat().join(" "))
         }
@@ -134,12 +134,12 @@ pub(super) fn word(action: &Action) -> String {
     }
 }
 
-impl Talk {
+impl Harness {
     pub(super) fn new(options: MeshOptions) -> Self {
         Self { mesh: Mesh::new(options, 1, NOW), now: NOW, conns: 0 }
     }
 
-    pub(super) fn tell(&mut self, event: impl Into<Event>) -> Vec<Action> {
+    pub(super) fn handle(&mut self, event: impl Into<Event>) -> Vec<Action> {
         let mut out = Vec::new();
         self.mesh.handle(self.now, event.into(), &mut out);
         out
@@ -158,34 +158,34 @@ impl Talk {
     pub(super) fn accept(&mut self, last: u8) -> (ConnId, Vec<Action>) {
         self.conns += 1;
         let conn = ConnId { shard: ShardId(0), token: Token::new(self.conns, 0) };
-        let out = self.tell(RouteEvent::Accepted { conn, rid: 1, peer: peer(last) });
+        let out = self.handle(RouteEvent::Accepted { conn, rid: 1, peer: peer(last) });
         (conn, out)
     }
 
     pub(super) fn connect(&mut self, conn: ConnId, connect: &RouteConnect) -> Vec<Action> {
-        self.tell(RouteEvent::Connect { conn, json: json(|out| connect.encode_line(out)) })
+        self.handle(RouteEvent::Connect { conn, json: json(|out| connect.encode_line(out)) })
     }
 
     pub(super) fn info(&mut self, conn: ConnId, info: &RouteInfo) -> Vec<Action> {
-        self.tell(RouteEvent::Info { conn, json: json(|out| info.encode_info_line(out)) })
+        self.handle(RouteEvent::Info { conn, json: json(|out| info.encode_info_line(out)) })
     }
 
-    /// A connection that the peer dialled, up to its CONNECT.
+    /// Accepts a connection and feeds it a CONNECT.
     pub(super) fn connected(&mut self, last: u8) -> ConnId {
         let (conn, _) = self.accept(last);
-        assert_eq!(words(&self.connect(conn, &connect())), ["continue"]);
+        assert_eq!(summaries(&self.connect(conn, &connect())), ["continue"]);
         conn
     }
 
-    /// A connection that the peer dialled, registered.
+    /// Accepts a connection and completes its handshake.
     pub(super) fn joined(&mut self, last: u8, info: &RouteInfo) -> ConnId {
         let conn = self.connected(last);
-        let out = words(&self.info(conn, info));
-        assert!(out.iter().any(|word| word.starts_with("register")), "{out:?}");
+        let out = summaries(&self.info(conn, info));
+        assert!(out.iter().any(|summary| summary.starts_with("register")), "{out:?}");
         conn
     }
 
-    /// Lets the dials among the actions reach their peers.
+    /// Completes every dial in `actions` successfully.
     pub(super) fn dialed(&mut self, actions: &[Action]) -> Vec<(ConnId, Vec<Action>)> {
         let mut reached = Vec::new();
         for action in actions {
@@ -193,7 +193,7 @@ impl Talk {
                 self.conns += 1;
                 let conn = ConnId { shard: ShardId(0), token: Token::new(self.conns, 0) };
                 let event = RouteEvent::Dialed { dial: *dial, conn, rid: 1, peer: *address };
-                reached.push((conn, self.tell(event)));
+                reached.push((conn, self.handle(event)));
             }
         }
         reached

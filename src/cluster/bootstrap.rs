@@ -1,14 +1,14 @@
-//! The member of the cluster that begins to store streams.
+//! Selection of the server that bootstraps JetStream.
 //!
-//! All Ringmesh members of a domain replicate its streams (`jetstream::Part`),
-//! and one of them must begin. The members agree on it by
-//! name, tell each other in INFO, and remember it when they start again. So no other server begins with an empty store
-//! while it is away.
+//! Every Ringmesh server of a domain replicates its streams, and exactly one must bootstrap the
+//! group. The servers agree on its name, exchange it in INFO and persist it, so that no other
+//! server bootstraps with an empty store while it is down.
 //!
-//! Where nats-server members store, those do, and no Ringmesh.
+//! If the cluster has nats-server members with JetStream, they store the streams and Ringmesh does
+//! not.
 //!
-//! A new cluster begins when most of the servers are there that its routes name: two parts that each began alone would have
-//! streams of their own when they meet.
+//! A new cluster bootstraps only once a majority of the known servers is connected. Otherwise both
+//! sides of a partition could bootstrap and diverge.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -17,30 +17,30 @@ use ring::Time;
 
 use super::conn::Remote;
 use super::event::Action;
-use super::mesh::{Mesh, Turn};
+use super::mesh::{Mesh, Step};
 
-/// How long a new cluster waits for all its members before it chooses one.
-const PATIENCE: Duration = Duration::from_secs(3);
+/// How long a new cluster waits for all members before it settles for a majority.
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The servers that store the streams of the cluster.
+/// The server that bootstraps JetStream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum StreamsAt {
-    /// Not known yet: members may be on their way.
+    /// Not chosen yet.
     #[default]
     Unknown,
-    /// This server began, or is to.
+    /// This server.
     Here,
-    /// The member of this name did, which may be away.
+    /// The named Ringmesh server, which may be offline.
     Member(String),
-    /// Members that are no Ringmesh, among them this one.
+    /// JetStream runs on nats-server members, including the named one.
     Foreign(String),
 }
 
 impl Mesh {
-    /// Looks where the streams are now, and tells the server and its peers if that is news.
-    pub(super) fn find_streams(&mut self, turn: &mut Turn<'_>) {
+    /// Re-evaluates the choice, and notifies the control plane and peers if it changed.
+    pub(super) fn update_bootstrap(&mut self, step: &mut Step<'_>) {
         let found = match &self.options.streams {
-            Some(_) => self.place_of_streams(turn.now),
+            Some(_) => self.select_bootstrap(step.now),
             None => return,
         };
         let is_other = |remote: &Remote| {
@@ -48,21 +48,21 @@ impl Mesh {
         };
         let has_others = !self.options.domain.is_empty() && self.remotes.values().any(is_other);
         if std::mem::replace(&mut self.has_other_domains, has_others) != has_others {
-            turn.out.push(Action::OtherDomains(has_others));
+            step.out.push(Action::OtherDomains(has_others));
         }
         if found == self.streams {
             return;
         }
         self.streams = found;
-        turn.out.push(Action::Streams(self.streams.clone()));
+        step.out.push(Action::Streams(self.streams.clone()));
         let info = self.own_info();
         let peers = self.remotes.values().filter(|remote| remote.is_ringmesh);
         for conn in peers.filter_map(|remote| remote.first_pooled()) {
-            turn.send_info(conn, &info);
+            step.send_info(conn, &info);
         }
     }
 
-    fn place_of_streams(&self, now: Time) -> StreamsAt {
+    fn select_bootstrap(&self, now: Time) -> StreamsAt {
         match self.choose_member(now) {
             None => StreamsAt::Unknown,
             Some(name) if name == self.options.server_name => StreamsAt::Here,
@@ -73,24 +73,26 @@ impl Mesh {
         }
     }
 
-    /// The name of the member that stores the streams from now on.
+    /// The name of the bootstrap server, or `None` if it is too early to choose.
     fn choose_member(&self, now: Time) -> Option<&str> {
-        let known = self.member_with_streams();
+        let known = self.bootstrap_server();
         let foreign: BTreeSet<&str> = self.foreign_members().collect();
         if let Some(first) = foreign.first() {
             return known.filter(|name| foreign.contains(name)).or(Some(first));
         }
-        // Two parts of a cluster may have chosen for themselves. All keep to the first name then.
-        let told = self.domain_members().filter_map(|remote| remote.streams());
-        let chosen = told.filter(|name| !name.is_empty()).chain(known).min();
-        if chosen.is_some() || (self.missing_links() > 0 && now < self.began + PATIENCE) {
+        // Partitions may have chosen independently. All converge on the smallest name.
+        let advertised = self.domain_members().filter_map(|remote| remote.streams());
+        let chosen = advertised.filter(|name| !name.is_empty()).chain(known).min();
+        if chosen.is_some()
+            || (self.missing_links() > 0 && now < self.started_at + BOOTSTRAP_TIMEOUT)
+        {
             return chosen;
         }
-        if !self.has_most_members() {
+        if !self.has_quorum() {
             return None;
         }
-        let able = self.domain_members().filter(|remote| remote.streams().is_some());
-        able.map(|remote| remote.name.as_str()).chain([self.options.server_name.as_str()]).min()
+        let eligible = self.domain_members().filter(|remote| remote.streams().is_some());
+        eligible.map(|remote| remote.name.as_str()).chain([self.options.server_name.as_str()]).min()
     }
 
     /// nats-server serves the unprefixed API in any domain, so it competes with a server that has
@@ -104,20 +106,20 @@ impl Mesh {
         self.remotes.values().filter(|remote| self.shares_domain(remote))
     }
 
-    /// Whether most of the servers are connected that this one knows of.
-    fn has_most_members(&self) -> bool {
+    /// Whether a majority of the known servers is connected.
+    fn has_quorum(&self) -> bool {
         let absent = self.links().iter().filter(|link| link.conns.is_empty()).count();
         self.remotes.len() + 1 > absent
     }
 
-    /// The names of members that store streams and are no Ringmesh.
+    /// The names of the nats-server members with JetStream enabled.
     fn foreign_members(&self) -> impl Iterator<Item = &str> {
         let is_foreign = |remote: &&Remote| !remote.is_ringmesh && remote.info.jetstream;
         self.domain_members().filter(is_foreign).map(|remote| remote.name.as_str())
     }
 
-    /// The name of the member that stores the streams, as far as this server knows.
-    pub(super) fn member_with_streams(&self) -> Option<&str> {
+    /// The name of the current or persisted bootstrap server.
+    pub(super) fn bootstrap_server(&self) -> Option<&str> {
         match &self.streams {
             StreamsAt::Unknown => self.options.streams.as_deref().filter(|name| !name.is_empty()),
             StreamsAt::Here => Some(&self.options.server_name),
@@ -125,16 +127,16 @@ impl Mesh {
         }
     }
 
-    /// When a member is chosen though others are missing.
-    pub(super) fn streams_due(&self) -> Option<Time> {
-        let is_open = self.options.streams.is_some() && self.streams == StreamsAt::Unknown;
-        (is_open && self.has_most_members()).then(|| self.began + PATIENCE)
+    /// When to stop waiting for missing members.
+    pub(super) fn bootstrap_deadline(&self) -> Option<Time> {
+        let is_undecided = self.options.streams.is_some() && self.streams == StreamsAt::Unknown;
+        (is_undecided && self.has_quorum()).then(|| self.started_at + BOOTSTRAP_TIMEOUT)
     }
 }
 
 impl Remote {
-    /// The name of the member that stores the streams as this one knows it, perhaps none yet; `None` where it could not
-    /// store them itself.
+    /// The bootstrap server that this peer advertises; empty if it has not chosen one. `None` if
+    /// the peer is not eligible itself.
     fn streams(&self) -> Option<&str> {
         self.info.ringmesh.as_ref()?.streams.as_deref()
     }

@@ -1,22 +1,22 @@
-//! Members of a cluster agree on the one that stores the streams.
+//! Agreement on the JetStream bootstrap server.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
 use fastrand::Rng;
 
-use super::whole;
+use super::convergence;
 use super::world::World;
 use crate::cluster::MeshOptions;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-fn storing(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
+fn with_jetstream(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     let server_name = format!("s{node}");
-    MeshOptions { server_name, streams: Some(String::new()), ..whole::options(node, id, rng) }
+    MeshOptions { server_name, streams: Some(String::new()), ..convergence::options(node, id, rng) }
 }
 
-/// The member that all running servers take for the one that stores.
+/// The bootstrap server that all running servers agree on.
 #[track_caller]
 fn chosen(world: &World, seed: u64) -> String {
     let running = world.nodes.iter().filter(|node| node.mesh.is_some());
@@ -26,9 +26,9 @@ fn chosen(world: &World, seed: u64) -> String {
 }
 
 #[test]
-fn one_member_stores_and_no_other_takes_its_place() {
+fn bootstrap_server_is_not_replaced_while_offline() {
     for seed in 0..100 {
-        let mut world = World::new(3, seed, storing);
+        let mut world = World::new(3, seed, with_jetstream);
         (0..3).for_each(|node| world.start(node));
         world.run(5 * SECOND);
         let name = chosen(&world, seed);
@@ -36,7 +36,7 @@ fn one_member_stores_and_no_other_takes_its_place() {
         world.kill(node, seed % 2 == 0);
         world.run(20 * SECOND);
         assert_eq!(chosen(&world, seed), name);
-        // All others start again, and have only what they wrote down.
+        // The others restart with only their persisted state.
         for other in (0..3).filter(|other| *other != node) {
             world.kill(other, false);
             world.start(other);
@@ -50,31 +50,31 @@ fn one_member_stores_and_no_other_takes_its_place() {
 }
 
 #[test]
-fn parts_that_began_apart_agree_when_they_meet() {
+fn partitions_converge_after_healing() {
     for seed in 0..50 {
-        let mut world = World::new(4, seed, storing);
+        let mut world = World::new(4, seed, with_jetstream);
         let pairs = [(0, 1), (0, 3), (2, 1), (2, 3)];
-        pairs.iter().for_each(|(one, other)| world.set_cut(*one, *other, true));
+        pairs.iter().for_each(|(one, other)| world.set_partitioned(*one, *other, true));
         (0..4).for_each(|node| world.start(node));
         world.run(10 * SECOND);
         assert_ne!(world.nodes[0].streams, world.nodes[1].streams, "seed {seed}");
-        pairs.iter().for_each(|(one, other)| world.set_cut(*one, *other, false));
+        pairs.iter().for_each(|(one, other)| world.set_partitioned(*one, *other, false));
         world.run(60 * SECOND);
         assert_eq!(chosen(&world, seed), "s0");
     }
 }
 
 #[test]
-fn where_nats_server_members_store_no_ringmesh_does() {
+fn nats_server_members_with_jetstream_take_precedence() {
     for seed in 0..50 {
-        let mut world = World::new(3, seed, storing);
+        let mut world = World::new(3, seed, with_jetstream);
         world.is_foreign = |node| node == 2;
         (0..3).for_each(|node| world.start(node));
         world.run(20 * SECOND);
         for node in [0, 1] {
             assert_eq!(world.nodes[node].streams.as_deref(), Some("s2"), "seed {seed}");
         }
-        // Not even while they are away.
+        // Even while they are offline.
         world.kill(2, false);
         world.run(60 * SECOND);
         assert_eq!(world.nodes[0].streams.as_deref(), Some("s2"), "seed {seed}");

@@ -1,8 +1,7 @@
-//! Configured routes, and the addresses behind those of them that are names.
+//! Configured routes and DNS resolution of their hostnames.
 //!
-//! A name may stand for many servers. It is asked for again until the answer does not change any
-//! more, and each address is dialled as if it were configured. When one of them cannot be
-//! reached, the name is asked for again.
+//! A hostname may resolve to many servers. It is resolved repeatedly until the result is stable,
+//! and each address is dialled as a configured route. A failed dial restarts resolution.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -10,10 +9,10 @@ use std::net::SocketAddr;
 use ring::Time;
 
 use super::event::Action;
-use super::mesh::{Mesh, Turn};
+use super::mesh::{Mesh, Step};
 use super::options::RouteUrl;
 use super::target::{
-    Endpoint, Name, NameStage, Origin, REDIAL_JITTER, RETRY_DELAY, Target, doubled, jitter,
+    Endpoint, Hostname, LookupStage, Origin, REDIAL_JITTER, RETRY_DELAY, Target, backoff, jitter,
 };
 
 impl Mesh {
@@ -30,11 +29,11 @@ impl Mesh {
                 self.add_configured_target(endpoint, Origin::Configured, url.auth.clone(), now);
             }
         } else {
-            let stage = NameStage::Waiting { until: now };
-            let name = Name {
+            let stage = LookupStage::Waiting { until: now };
+            let name = Hostname {
                 auth: url.auth.clone(),
                 addresses: BTreeSet::new(),
-                same_answers: 0,
+                unchanged_lookups: 0,
                 failures: 0,
                 stage,
             };
@@ -50,7 +49,7 @@ impl Mesh {
         now: Time,
     ) {
         let named = match &origin {
-            Origin::Name(name) => name.clone(),
+            Origin::Hostname(name) => name.clone(),
             Origin::Configured | Origin::Gossiped => endpoint.clone(),
         };
         let tls_name = self.tls_name_for(&named);
@@ -70,18 +69,17 @@ impl Mesh {
         address.port() == self.options.port && self.options.interfaces.contains(&address.ip())
     }
 
-    pub(super) fn expire_names(&mut self, turn: &mut Turn<'_>) {
-        let is_due =
-            |stage: NameStage| matches!(stage, NameStage::Waiting { until } if until <= turn.now);
+    pub(super) fn expire_names(&mut self, step: &mut Step<'_>) {
+        let is_due = |stage: LookupStage| matches!(stage, LookupStage::Waiting { until } if until <= step.now);
         let due = self.names.iter().filter(|(_, name)| is_due(name.stage));
         let due: Vec<_> = due.map(|(endpoint, _)| endpoint.clone()).collect();
         for endpoint in due {
             let lookup = self.next_id();
             if let Some(name) = self.names.get_mut(&endpoint) {
-                name.stage = NameStage::Resolving { lookup };
+                name.stage = LookupStage::Resolving { lookup };
             }
             let Endpoint { host, port } = endpoint;
-            turn.out.push(Action::Resolve { lookup, host, port });
+            step.out.push(Action::Resolve { lookup, host, port });
         }
     }
 
@@ -89,13 +87,13 @@ impl Mesh {
         &mut self,
         lookup: u64,
         addresses: Result<Vec<SocketAddr>, String>,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) {
-        let resolving = NameStage::Resolving { lookup };
+        let resolving = LookupStage::Resolving { lookup };
         let found = self.names.iter().find(|(_, name)| name.stage == resolving);
         match found.map(|(endpoint, _)| endpoint.clone()) {
-            Some(endpoint) => self.name_resolved(&endpoint, addresses, turn),
-            None => self.attempt_resolved(lookup, addresses, turn),
+            Some(endpoint) => self.name_resolved(&endpoint, addresses, step),
+            None => self.attempt_resolved(lookup, addresses, step),
         }
     }
 
@@ -103,7 +101,7 @@ impl Mesh {
         &mut self,
         endpoint: &Endpoint,
         addresses: Result<Vec<SocketAddr>, String>,
-        turn: &mut Turn<'_>,
+        step: &mut Step<'_>,
     ) {
         let slack = jitter(&mut self.rng, REDIAL_JITTER);
         let has_backoff = self.options.connect_backoff;
@@ -115,34 +113,37 @@ impl Mesh {
                 let (number, error) = (name.failures, addresses.err().unwrap_or_default());
                 tracing::error!("Error trying to connect to route (attempt {number}): {error}");
                 let doublings = if has_backoff { number - 1 } else { 0 };
-                let until = turn.now + doubled(RETRY_DELAY, doublings) + slack;
-                name.stage = NameStage::Waiting { until };
+                let until = step.now + backoff(RETRY_DELAY, doublings) + slack;
+                name.stage = LookupStage::Waiting { until };
                 return;
             }
         };
         let found: BTreeSet<_> = addresses.into_iter().take(ADDRESSES_MAX).collect();
         name.failures = 0;
-        name.same_answers = if name.addresses == found { name.same_answers + 1 } else { 0 };
-        name.stage = if name.same_answers >= SAME_ANSWERS {
-            NameStage::Stable
+        name.unchanged_lookups =
+            if name.addresses == found { name.unchanged_lookups + 1 } else { 0 };
+        name.stage = if name.unchanged_lookups >= STABLE_LOOKUPS {
+            LookupStage::Stable
         } else {
-            NameStage::Waiting { until: turn.now + doubled(RETRY_DELAY, name.same_answers) + slack }
+            LookupStage::Waiting {
+                until: step.now + backoff(RETRY_DELAY, name.unchanged_lookups) + slack,
+            }
         };
         name.addresses.clone_from(&found);
         let auth = name.auth.clone();
         let others: Vec<_> = found.into_iter().filter(|address| !self.is_own(*address)).collect();
         for address in others {
-            let origin = Origin::Name(endpoint.clone());
-            self.add_configured_target(address.into(), origin, auth.clone(), turn.now);
+            let origin = Origin::Hostname(endpoint.clone());
+            self.add_configured_target(address.into(), origin, auth.clone(), step.now);
         }
-        self.expire_attempts(turn);
+        self.expire_attempts(step);
     }
 
-    /// Asks for a name again, one of whose addresses cannot be reached; drops the address if it
-    /// is none of the name's any more.
-    pub(super) fn name_changed(&mut self, endpoint: &Endpoint, now: Time) {
+    /// Resolves the hostname behind an unreachable address again, and drops the address if the last
+    /// lookup no longer returned it.
+    pub(super) fn refresh_dns(&mut self, endpoint: &Endpoint, now: Time) {
         let Some(target) = self.targets.get(endpoint) else { return };
-        let Origin::Name(parent) = target.origin.clone() else { return };
+        let Origin::Hostname(parent) = target.origin.clone() else { return };
         let is_listed = self.names.get(&parent).is_some_and(|name| {
             name.addresses.iter().any(|address| Endpoint::from(*address) == *endpoint)
         });
@@ -151,27 +152,27 @@ impl Mesh {
         }
         let slack = jitter(&mut self.rng, REDIAL_JITTER);
         if let Some(name) = self.names.get_mut(&parent)
-            && name.stage == NameStage::Stable
+            && name.stage == LookupStage::Stable
         {
-            name.same_answers = 0;
-            name.stage = NameStage::Waiting { until: now + RETRY_DELAY + slack };
+            name.unchanged_lookups = 0;
+            name.stage = LookupStage::Waiting { until: now + RETRY_DELAY + slack };
         }
     }
 
-    /// Whether another address of the same name leads to a connected server. A name may have
-    /// addresses where no server listens: an IPv6 one, for instance.
+    /// Whether another address of the same hostname reaches a connected peer. A hostname may have
+    /// addresses with no listener, such as an IPv6 address.
     pub(super) fn has_connected_sibling(&self, endpoint: &Endpoint) -> bool {
         let Some(target) = self.targets.get(endpoint) else { return false };
-        let Origin::Name(parent) = &target.origin else { return false };
+        let Origin::Hostname(parent) = &target.origin else { return false };
         self.targets.values().any(|sibling| {
-            matches!(&sibling.origin, Origin::Name(other) if other == parent)
+            matches!(&sibling.origin, Origin::Hostname(other) if other == parent)
                 && sibling.remote.as_ref().is_some_and(|id| self.remotes.contains_key(id))
         })
     }
 }
 
-/// After this many answers that are the same as the one before, a name is taken as stable.
-const SAME_ANSWERS: u32 = 3;
+/// Consecutive unchanged lookups after which a hostname is considered stable.
+const STABLE_LOOKUPS: u32 = 3;
 
-/// How many addresses of a name are dialled.
+/// Maximum addresses dialled per hostname.
 const ADDRESSES_MAX: usize = 256;

@@ -1,4 +1,4 @@
-//! Clusters that are cut, killed and restarted, and whole again in the end.
+//! Convergence to a full mesh after partitions, crashes and restarts.
 
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ pub(super) fn options(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     }
 }
 
-/// Only the first server is known to all.
+/// Uses only the first server as a seed.
 fn one_seed(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     let mut options = options(node, id, rng);
     options.routes.retain(|url| url.port == address(0).port());
@@ -53,22 +53,22 @@ fn mixed(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     options
 }
 
-fn nameless(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
+fn dynamic_name(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     let mut options = options(node, id, rng);
     options.cluster = None;
     options
 }
 
-fn everybody(world: &mut World) {
+fn start_all(world: &mut World) {
     for node in 0..world.nodes.len() {
         world.start(node);
     }
 }
 
-/// Checks that the cluster is whole and stays so.
+/// Asserts that the cluster converges to a full mesh and stays stable.
 #[track_caller]
-fn check_calm(world: &mut World, seed: u64) {
-    world.run_until_whole(90 * SECOND);
+fn assert_stable(world: &mut World, seed: u64) {
+    world.run_until_converged(90 * SECOND);
     let dials = world.dials;
     world.run(60 * SECOND);
     assert_eq!(world.defects(), None, "seed {seed}");
@@ -82,45 +82,45 @@ fn check_calm(world: &mut World, seed: u64) {
 }
 
 #[test]
-fn a_cold_start_leads_to_a_whole_mesh() {
+fn cold_start_converges() {
     for seed in 0..100 {
         for make in [options, one_seed] {
             let mut world = World::new(3, seed, make);
-            everybody(&mut world);
-            let took = world.run_until_whole(20 * SECOND);
+            start_all(&mut world);
+            let took = world.run_until_converged(20 * SECOND);
             assert!(took < 2 * SECOND, "seed {seed}: {took:?}");
-            check_calm(&mut world, seed);
+            assert_stable(&mut world, seed);
         }
     }
 }
 
 #[test]
-fn one_after_the_other_joins_by_one_seed() {
+fn servers_join_sequentially_through_one_seed() {
     for seed in 0..50 {
         let mut world = World::new(5, seed, one_seed);
         for node in 0..5 {
             world.start(node);
-            world.run_until_whole(20 * SECOND);
+            world.run_until_converged(20 * SECOND);
         }
-        check_calm(&mut world, seed);
+        assert_stable(&mut world, seed);
     }
 }
 
 #[test]
-fn pools_of_all_sizes_and_none_become_whole() {
+fn mixed_pool_sizes_converge() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, mixed);
-        everybody(&mut world);
-        check_calm(&mut world, seed);
+        start_all(&mut world);
+        assert_stable(&mut world, seed);
     }
 }
 
 #[test]
-fn servers_without_a_given_name_agree_on_one() {
+fn dynamic_cluster_names_converge() {
     for seed in 0..100 {
-        let mut world = World::new(4, seed, nameless);
-        everybody(&mut world);
-        check_calm(&mut world, seed);
+        let mut world = World::new(4, seed, dynamic_name);
+        start_all(&mut world);
+        assert_stable(&mut world, seed);
         let names: Vec<_> = world.nodes.iter().map(|node| node.mesh.as_ref().unwrap()).collect();
         let first = names[0].cluster_name();
         assert!(names.iter().all(|mesh| mesh.cluster_name() == first), "seed {seed}");
@@ -128,16 +128,16 @@ fn servers_without_a_given_name_agree_on_one() {
 }
 
 #[test]
-fn among_servers_that_know_no_ringmesh_the_mesh_is_whole_too() {
+fn mixed_cluster_with_nats_server_converges() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, options);
         world.is_foreign = |node| node % 2 == 0;
-        everybody(&mut world);
-        check_calm(&mut world, seed);
+        start_all(&mut world);
+        assert_stable(&mut world, seed);
     }
 }
 
-/// The third server and the fourth have one name.
+/// Gives the third and fourth servers the same name.
 fn moved(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
     let mut options = one_seed(node, id, rng);
     if node >= 2 {
@@ -147,10 +147,10 @@ fn moved(node: usize, id: String, rng: &mut Rng) -> MeshOptions {
 }
 
 #[test]
-fn a_server_that_is_there_again_elsewhere_is_not_missed_where_it_was() {
+fn moved_server_is_not_reported_missing_at_its_old_address() {
     let mut world = World::new(4, 1, moved);
     (0..3).for_each(|node| world.start(node));
-    world.run_until_whole(20 * SECOND);
+    world.run_until_converged(20 * SECOND);
     world.kill(2, false);
     world.run(5 * SECOND);
     let lost = |world: &World, node: usize| {
@@ -166,33 +166,33 @@ fn a_server_that_is_there_again_elsewhere_is_not_missed_where_it_was() {
     assert_eq!(world.missing_links(), 0);
 }
 
-/// Lets things go wrong for a while, and mends them all.
-fn trouble(world: &mut World, steps: usize) {
+/// Injects random faults, then heals them all.
+fn inject_faults(world: &mut World, steps: usize) {
     let nodes = world.nodes.len();
     for _ in 0..steps {
         let (one, other) = (world.rng.usize(..nodes), world.rng.usize(..nodes));
         match world.rng.u8(..8) {
             0 | 1 => {
-                let (silently, says_so) = (world.rng.bool(), world.rng.bool());
-                if says_so {
-                    world.say_goodbye(one);
+                let (silently, announces) = (world.rng.bool(), world.rng.bool());
+                if announces {
+                    world.announce_shutdown(one);
                 }
                 world.kill(one, silently);
             }
             2 | 3 if world.nodes[one].mesh.is_none() => world.start(one),
-            4 | 5 if one != other => world.set_cut(one, other, true),
+            4 | 5 if one != other => world.set_partitioned(one, other, true),
             6 => {
                 let border = world.rng.usize(..nodes);
                 let pairs = (0..border).flat_map(|a| (border..nodes).map(move |b| (a, b)));
-                pairs.for_each(|(a, b)| world.set_cut(a, b, true));
+                pairs.for_each(|(a, b)| world.set_partitioned(a, b, true));
             }
-            7 => world.cut.clear(),
+            7 => world.partitions.clear(),
             _nothing => {}
         }
         let pause = world.rng.u64(0..4000);
         world.run(Duration::from_millis(pause));
     }
-    world.cut.clear();
+    world.partitions.clear();
     for node in 0..nodes {
         if world.nodes[node].mesh.is_none() {
             world.start(node);
@@ -201,29 +201,29 @@ fn trouble(world: &mut World, steps: usize) {
 }
 
 #[test]
-fn after_every_trouble_the_mesh_is_whole_again() {
+fn mesh_converges_after_random_faults() {
     for seed in 0..200 {
         let nodes = 3 + usize::try_from(seed % 4).unwrap();
         let mut world = World::new(nodes, seed, if seed % 2 == 0 { options } else { one_seed });
-        everybody(&mut world);
-        trouble(&mut world, 20);
-        check_calm(&mut world, seed);
+        start_all(&mut world);
+        inject_faults(&mut world, 20);
+        assert_stable(&mut world, seed);
     }
 }
 
 #[test]
-fn a_peer_that_two_members_alone_lost_is_found_again() {
+fn partition_between_two_members_heals() {
     for seed in 0..50 {
         let mut world = World::new(4, seed, one_seed);
-        everybody(&mut world);
-        world.run_until_whole(20 * SECOND);
-        // The seed sees both all the time, so no server tells either of the other again.
-        world.set_cut(2, 3, true);
+        start_all(&mut world);
+        world.run_until_converged(20 * SECOND);
+        // The seed stays connected to both, so neither is gossiped again.
+        world.set_partitioned(2, 3, true);
         world.run(300 * SECOND);
-        world.set_cut(2, 3, false);
-        let took = world.run_until_whole(60 * SECOND);
+        world.set_partitioned(2, 3, false);
+        let took = world.run_until_converged(60 * SECOND);
         assert!(took < 45 * SECOND, "seed {seed}: {took:?}");
-        check_calm(&mut world, seed);
+        assert_stable(&mut world, seed);
     }
 }
 
@@ -231,28 +231,27 @@ fn a_peer_that_two_members_alone_lost_is_found_again() {
 fn a_killed_server_is_back_within_two_seconds() {
     for seed in 0..100 {
         let mut world = World::new(3, seed, options);
-        everybody(&mut world);
-        world.run_until_whole(20 * SECOND);
+        start_all(&mut world);
+        world.run_until_converged(20 * SECOND);
         world.run(5 * SECOND);
         let victim = world.rng.usize(..3);
         world.kill(victim, false);
         world.run(SECOND);
         world.start(victim);
-        let took = world.run_until_whole(20 * SECOND);
+        let took = world.run_until_converged(20 * SECOND);
         assert!(took < 2 * SECOND, "seed {seed}: {took:?}");
     }
 }
 
 #[test]
-fn dials_and_gossip_grow_no_faster_than_the_square_of_the_servers() {
-    // Four connections a pair: 2 n² dials at least. Both ends may dial at the same time, which
-    // doubles that. Each server that comes is told to each that is there: by each seed, and once
-    // more where a connection was replaced.
+fn dials_and_gossip_grow_at_most_quadratically() {
+    // Four routes per pair need at least 2 n² dials, and simultaneous dials can double that. Each
+    // seed gossips each new server to every existing one, and again after a replaced route.
     for nodes in [3, 5, 10, 20, 40] {
         for make in [options, one_seed] {
             let mut world = World::new(nodes, 7, make);
-            everybody(&mut world);
-            world.run_until_whole(60 * SECOND);
+            start_all(&mut world);
+            world.run_until_converged(60 * SECOND);
             let square = nodes * nodes;
             assert!(world.dials <= 4 * square, "{nodes}: {} dials", world.dials);
             assert!(world.gossip <= 3 * square, "{nodes}: {} INFOs", world.gossip);
@@ -261,20 +260,20 @@ fn dials_and_gossip_grow_no_faster_than_the_square_of_the_servers() {
 }
 
 #[test]
-fn a_large_cluster_cut_in_two_is_whole_again_without_a_storm() {
+fn large_partition_heals_without_a_dial_storm() {
     for nodes in [20, 40] {
         let mut world = World::new(nodes, 3, options);
-        everybody(&mut world);
-        world.run_until_whole(60 * SECOND);
+        start_all(&mut world);
+        world.run_until_converged(60 * SECOND);
         world.run(10 * SECOND);
         let (dials, gossip) = (world.dials, world.gossip);
         let pairs = (0..nodes / 2).flat_map(|a| (nodes / 2..nodes).map(move |b| (a, b)));
         for (a, b) in pairs.clone() {
-            world.set_cut(a, b, true);
+            world.set_partitioned(a, b, true);
         }
         world.run(20 * SECOND);
-        pairs.for_each(|(a, b)| world.set_cut(a, b, false));
-        world.run_until_whole(60 * SECOND);
+        pairs.for_each(|(a, b)| world.set_partitioned(a, b, false));
+        world.run_until_converged(60 * SECOND);
         let square = nodes * nodes;
         let (dials, gossip) = (world.dials - dials, world.gossip - gossip);
         assert!(dials <= 4 * square, "{nodes}: {dials} dials");
@@ -285,9 +284,9 @@ fn a_large_cluster_cut_in_two_is_whole_again_without_a_storm() {
 #[test]
 fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
     let mut world = World::new(3, 1, options);
-    everybody(&mut world);
-    world.run_until_whole(20 * SECOND);
-    world.tell(2, Event::LameDuck);
+    start_all(&mut world);
+    world.run_until_converged(20 * SECOND);
+    world.handle(2, Event::LameDuck);
     world.run(SECOND);
     assert_eq!(world.defects(), None);
     assert_eq!(world.nodes[0].client_urls.plain.len(), 2);
@@ -301,13 +300,13 @@ fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
 fn a_reload_changes_routes_pools_and_accounts() {
     for seed in 0..30 {
         let mut world = World::new(3, seed, options);
-        everybody(&mut world);
-        world.run_until_whole(20 * SECOND);
+        start_all(&mut world);
+        world.run_until_converged(20 * SECOND);
         for node in 0..3 {
             world.set_options(node, |options| options.pool_size = Some(5));
             world.run(Duration::from_millis(300));
         }
-        check_calm(&mut world, seed);
+        assert_stable(&mut world, seed);
         for node in 0..3 {
             world.set_options(node, |options| {
                 options.accounts_known.insert("A".to_owned());
@@ -315,8 +314,8 @@ fn a_reload_changes_routes_pools_and_accounts() {
             });
             world.run(Duration::from_millis(300));
         }
-        check_calm(&mut world, seed);
+        assert_stable(&mut world, seed);
         world.set_options(2, |options| options.routes.clear());
-        check_calm(&mut world, seed);
+        assert_stable(&mut world, seed);
     }
 }
