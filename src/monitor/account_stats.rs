@@ -1,12 +1,11 @@
-//! Figures of an account's clients, in the peer's form, which `/accstatz` and the system account
-//! share.
+//! Per-account statistics, shared by `/accstatz` and system account events.
 
 use serde::Serialize;
 
 use crate::account::Accounts;
 use crate::report::AccountReport;
 
-/// One account, in the peer's order.
+/// Statistics of one account, in nats-server's format.
 #[derive(Debug, Serialize)]
 pub struct AccountStats {
     pub(super) acc: String,
@@ -20,7 +19,7 @@ pub struct AccountStats {
     pub(super) slow_consumers: u64,
 }
 
-/// Messages of clients, and what of them went another way, which is not counted by account.
+/// Total traffic. The gateway, route and leaf breakdowns are not tracked per account and stay zero.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct ByKind {
     #[serde(flatten)]
@@ -30,17 +29,17 @@ pub(super) struct ByKind {
     leafs: Traffic,
 }
 
-/// Messages and their bytes.
+/// Message and byte counts.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Traffic {
     /// Messages.
     pub msgs: u64,
-    /// Bytes of their payloads, headers among them.
+    /// Payload bytes, including headers.
     pub bytes: u64,
 }
 
 impl AccountStats {
-    /// Puts what the shards counted together into the form.
+    /// Builds the statistics from a report that has been merged across shards.
     #[must_use]
     pub fn new(accounts: &Accounts, report: &AccountReport) -> Self {
         let kinds = |msgs, bytes| ByKind { all: Traffic { msgs, bytes }, ..ByKind::default() };

@@ -1,4 +1,4 @@
-//! `/accountz` and `/accstatz`: the accounts, and what their clients do.
+//! `/accountz` and `/accstatz`: accounts and their traffic statistics.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,7 @@ use super::subsz::{Stats, of_account};
 use crate::ids::AccountId;
 use crate::report::{AccountReport, ReportRequest, ServerFacts, ShardReport};
 
-/// The options of a request for `/accountz`, by the peer's names.
+/// The unvalidated `/accountz` options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
@@ -20,18 +20,18 @@ pub(super) struct Options {
 }
 
 impl Options {
-    /// Reads the parameters of a request.
+    /// Parses the HTTP query.
     pub(super) fn from_query(query: &Query) -> Self {
         Self { account: query.text("acc").into() }
     }
 }
 
-/// The account that is asked for, or a list of all.
+/// The requested account, or `None` to list all accounts.
 #[derive(Debug)]
-pub(super) struct Asked(Option<AccountId>);
+pub(super) struct Params(Option<AccountId>);
 
-impl Asked {
-    /// Checks options.
+impl Params {
+    /// Validates the options.
     ///
     /// # Errors
     /// When there is no such account.
@@ -40,7 +40,7 @@ impl Asked {
         if name.is_empty() {
             return Ok(Self(None));
         }
-        // An account that a reload has dropped keeps its number.
+        // An account removed by a reload keeps its id, so check the configuration too.
         let listed = source.facts().accounts.contains(name);
         let found = source.accounts().find(name.as_bytes());
         found
@@ -51,16 +51,16 @@ impl Asked {
 }
 
 /// The body of `/accountz`.
-pub(super) async fn accountz(source: &impl Source, asked: &Asked) -> Accountz {
-    let (facts, accounts) = (source.facts(), source.accounts());
-    let account_detail = match asked.0 {
+pub(super) async fn accountz(source: &impl Source, params: &Params) -> Accountz {
+    let (info, accounts) = (source.facts(), source.accounts());
+    let account_detail = match params.0 {
         Some(account) => {
-            let reports = ask(source).await;
+            let reports = account_reports(source).await;
             let report = AccountReport::find(&AccountReport::joined(&reports), account);
             Some(AccountDetail {
                 account_name: accounts.name(account).to_owned(),
-                update_time: time(facts.config_load_time),
-                is_system: *accounts.name(account) == facts.system_account,
+                update_time: time(info.config_load_time),
+                is_system: *accounts.name(account) == info.system_account,
                 expired: false,
                 complete: true,
                 jetstream_enabled: false,
@@ -73,51 +73,51 @@ pub(super) async fn accountz(source: &impl Source, asked: &Asked) -> Accountz {
         }
         None => None,
     };
-    let listed: BTreeSet<_> = match asked.0 {
+    let listed: BTreeSet<_> = match params.0 {
         Some(_) => BTreeSet::new(),
-        None => facts.accounts.iter().cloned().collect(),
+        None => info.accounts.iter().cloned().collect(),
     };
     Accountz {
-        server_id: facts.server_id.clone(),
+        server_id: info.server_id.clone(),
         now: time(source.now()),
-        system_account: facts.system_account.clone(),
+        system_account: info.system_account.clone(),
         accounts: listed,
         account_detail,
     }
 }
 
-/// The options of a request for `/accstatz`, by the peer's names.
+/// The `/accstatz` options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct StatsAsked {
-    /// These; all, if none is named.
+pub(super) struct StatsParams {
+    /// The accounts to report; all if empty.
     accounts: Vec<String>,
-    /// Those without clients, too.
+    /// Whether to include accounts without connections.
     include_unused: bool,
 }
 
-impl StatsAsked {
-    /// Reads the parameters of a request.
+impl StatsParams {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         Ok(Self { accounts: Vec::new(), include_unused: query.boolean("unused")? })
     }
 
-    /// All accounts, used or not, as the exporter asks for them; of very many only those with clients.
-    pub(super) fn of_exporter(facts: &ServerFacts) -> Self {
-        let include_unused = facts.accounts.len() <= UNUSED_TOLD_MAX;
+    /// The options for `/metrics`. Unused accounts are included, as by prometheus-nats-exporter,
+    /// unless there are more than [`METRICS_ACCOUNTS_MAX`] accounts.
+    pub(super) fn for_metrics(info: &ServerFacts) -> Self {
+        let include_unused = info.accounts.len() <= METRICS_ACCOUNTS_MAX;
         Self { accounts: Vec::new(), include_unused }
     }
 
-    /// Returns the figures of the accounts that are asked for here, from reports of shards that
-    /// were asked for accounts.
+    /// Statistics of the selected accounts. `reports` must have been requested with `accounts` set.
     pub(super) fn stats(&self, source: &impl Source, reports: &[ShardReport]) -> Vec<AccountStats> {
-        let (facts, accounts) = (source.facts(), source.accounts());
+        let (info, accounts) = (source.facts(), source.accounts());
         let reports = AccountReport::joined(reports);
         let names: BTreeSet<&String> = if self.accounts.is_empty() {
-            facts.accounts.iter().collect()
+            info.accounts.iter().collect()
         } else {
             self.accounts.iter().collect()
         };
@@ -130,21 +130,21 @@ impl StatsAsked {
     }
 }
 
-/// With more accounts than that `/metrics` leaves those without clients out: each takes 1.5 KB there.
-const UNUSED_TOLD_MAX: usize = 1000;
+/// Above this many accounts, `/metrics` omits those without connections. Each adds 1.5 KB.
+const METRICS_ACCOUNTS_MAX: usize = 1000;
 
 /// The body of `/accstatz`.
-pub(super) async fn accstatz(source: &impl Source, asked: &StatsAsked) -> Accstatz {
-    let facts = source.facts();
-    let account_statz = asked.stats(source, &ask(source).await);
-    Accstatz { server_id: facts.server_id.clone(), now: time(source.now()), account_statz }
+pub(super) async fn accstatz(source: &impl Source, params: &StatsParams) -> Accstatz {
+    let info = source.facts();
+    let account_statz = params.stats(source, &account_reports(source).await);
+    Accstatz { server_id: info.server_id.clone(), now: time(source.now()), account_statz }
 }
 
-async fn ask(source: &impl Source) -> Vec<ShardReport> {
+async fn account_reports(source: &impl Source) -> Vec<ShardReport> {
     source.reports(ReportRequest { accounts: true, ..ReportRequest::default() }).await
 }
 
-/// The answer, in the peer's order.
+/// The `/accountz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Accountz {
     server_id: String,
@@ -157,7 +157,7 @@ pub(super) struct Accountz {
     account_detail: Option<AccountDetail>,
 }
 
-/// One account, in the peer's order, without what only operators have.
+/// Details of one account. Omits nats-server's operator mode fields.
 #[derive(Debug, Serialize)]
 struct AccountDetail {
     account_name: String,
@@ -174,7 +174,7 @@ struct AccountDetail {
     sublist_stats: Stats,
 }
 
-/// The answer, in the peer's order.
+/// The `/accstatz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Accstatz {
     server_id: String,

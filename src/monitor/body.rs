@@ -1,5 +1,5 @@
-//! The bodies that are JSON, however they are asked for: by the parameters of an HTTP request, or by
-//! options in JSON, as requests to the system account bring them.
+//! Dispatch of the JSON endpoints. Options come from an HTTP query string or from the JSON payload
+//! of a system account request.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -8,39 +8,39 @@ use tokio::time::timeout;
 
 use super::query::Query;
 use super::{
-    Answer, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, links,
+    HttpReply, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, leafz,
     routez, subsz,
 };
 
-/// A body that can be asked for.
+/// A monitoring endpoint with a JSON response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body {
-    /// The server at a glance.
+    /// General server information.
     Varz,
     /// Connections.
     Connz,
     /// Subscriptions.
     Subsz,
-    /// Routes, and what the server sees of its cluster.
+    /// Routes and cluster topology.
     Routez,
     /// The accounts.
     Accountz,
-    /// Figures of the clients of accounts.
+    /// Per-account statistics.
     Accstatz,
     /// Gateways.
     Gatewayz,
     /// Leaf nodes.
     Leafz,
-    /// Figures of the storage.
+    /// JetStream statistics.
     Jsz,
     /// Whether clients can be served.
     Healthz,
-    /// How long messages take inside the server.
+    /// Internal latency percentiles.
     Latencyz,
 }
 
 impl Body {
-    /// The path of the body below the base path.
+    /// The endpoint's path, relative to `http_base_path`.
     pub(super) const fn path(self) -> &'static str {
         match self {
             Self::Varz => "/varz",
@@ -58,27 +58,27 @@ impl Body {
     }
 }
 
-/// A body with the options of its request, which are in order.
+/// An endpoint with its validated parameters.
 #[derive(Debug)]
-pub(super) enum Asked {
+pub(super) enum Params {
     Varz,
-    Connz(connz::Asked),
-    Subsz(subsz::Asked),
-    Routez(routez::Asked),
-    Accountz(accountz::Asked),
-    Accstatz(accountz::StatsAsked),
-    Gatewayz(gatewayz::Asked),
-    Leafz(links::LeafsAsked),
-    Jsz(jsz::Asked),
-    Healthz(healthz::Asked),
+    Connz(connz::Params),
+    Subsz(subsz::Params),
+    Routez(routez::Params),
+    Accountz(accountz::Params),
+    Accstatz(accountz::StatsParams),
+    Gatewayz(gatewayz::Params),
+    Leafz(leafz::LeafParams),
+    Jsz(jsz::Params),
+    Healthz(healthz::Params),
     Latencyz,
 }
 
-impl Asked {
-    /// Reads what an HTTP request asks for.
+impl Params {
+    /// Parses an HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with a parameter.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(
         body: Body,
         query: &Query,
@@ -86,152 +86,155 @@ impl Asked {
     ) -> Result<Self, String> {
         Ok(match body {
             Body::Varz => Self::Varz,
-            Body::Connz => Self::Connz(connz::Asked::from_query(query)?),
-            Body::Subsz => Self::Subsz(subsz::Asked::from_query(query)?),
-            Body::Routez => Self::Routez(routez::Asked::from_query(query)?),
+            Body::Connz => Self::Connz(connz::Params::from_query(query)?),
+            Body::Subsz => Self::Subsz(subsz::Params::from_query(query)?),
+            Body::Routez => Self::Routez(routez::Params::from_query(query)?),
             Body::Accountz => {
                 let options = accountz::Options::from_query(query);
-                Self::Accountz(accountz::Asked::new(&options, source)?)
+                Self::Accountz(accountz::Params::new(&options, source)?)
             }
-            Body::Accstatz => Self::Accstatz(accountz::StatsAsked::from_query(query)?),
-            Body::Gatewayz => Self::Gatewayz(gatewayz::Asked::from_query(query)?),
-            Body::Leafz => Self::Leafz(links::LeafsAsked::from_query(query)?),
-            Body::Jsz => Self::Jsz(jsz::Asked::from_query(query)?),
-            Body::Healthz => Self::Healthz(healthz::Asked::from_query(query)?),
+            Body::Accstatz => Self::Accstatz(accountz::StatsParams::from_query(query)?),
+            Body::Gatewayz => Self::Gatewayz(gatewayz::Params::from_query(query)?),
+            Body::Leafz => Self::Leafz(leafz::LeafParams::from_query(query)?),
+            Body::Jsz => Self::Jsz(jsz::Params::from_query(query)?),
+            Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
             Body::Latencyz => Self::Latencyz,
         })
     }
 
-    /// Refuses a request that only the server answers which decides what happens to streams.
+    /// Rejects a leader-only request unless this server is the JetStream leader.
     ///
     /// # Errors
-    /// The peer's words for it.
+    /// [`NOT_LEADER`](super::NOT_LEADER).
     pub(super) async fn check_leader(&self, source: &impl Source) -> Result<(), String> {
         match self {
-            Self::Jsz(asked) => asked.check_leader(source).await,
+            Self::Jsz(params) => params.check_leader(source).await,
             _ => Ok(()),
         }
     }
 
-    /// Reads what options in JSON ask for.
+    /// Parses JSON options.
     ///
     /// # Errors
-    /// The code and what is wrong: 400 where an option is of the wrong type, 500 where its value is
-    /// not one of those there are.
+    /// Status 400 for an option of the wrong type, 500 for an invalid value.
     fn from_options(body: Body, options: &Value, source: &impl Source) -> Result<Self, Refused> {
         Ok(match body {
             Body::Varz => Self::Varz,
-            Body::Connz => Self::Connz(connz::Asked::new(read(options)?).map_err(senseless)?),
-            Body::Subsz => Self::Subsz(subsz::Asked::new(read(options)?).map_err(senseless)?),
-            Body::Routez => Self::Routez(read(options)?),
-            Body::Accountz => {
-                let asked = accountz::Asked::new(&read(options)?, source);
-                Self::Accountz(asked.map_err(senseless)?)
+            Body::Connz => {
+                Self::Connz(connz::Params::new(parse_options(options)?).map_err(invalid_value)?)
             }
-            Body::Accstatz => Self::Accstatz(read(options)?),
-            Body::Gatewayz => Self::Gatewayz(read(options)?),
-            Body::Leafz => Self::Leafz(read(options)?),
-            Body::Jsz => Self::Jsz(read(options)?),
-            Body::Healthz => Self::Healthz(read(options)?),
+            Body::Subsz => {
+                Self::Subsz(subsz::Params::new(parse_options(options)?).map_err(invalid_value)?)
+            }
+            Body::Routez => Self::Routez(parse_options(options)?),
+            Body::Accountz => {
+                let params = accountz::Params::new(&parse_options(options)?, source);
+                Self::Accountz(params.map_err(invalid_value)?)
+            }
+            Body::Accstatz => Self::Accstatz(parse_options(options)?),
+            Body::Gatewayz => Self::Gatewayz(parse_options(options)?),
+            Body::Leafz => Self::Leafz(parse_options(options)?),
+            Body::Jsz => Self::Jsz(parse_options(options)?),
+            Body::Healthz => Self::Healthz(parse_options(options)?),
             Body::Latencyz => Self::Latencyz,
         })
     }
 }
 
-/// Why a body is not given: a code and a text.
+/// A failed request: status code and description.
 pub type Refused = (u16, String);
 
-/// Options of the wrong type are refused; without any, the defaults hold.
-fn read<T: DeserializeOwned + Default>(options: &Value) -> Result<T, Refused> {
+/// Deserializes options. `null` selects the defaults.
+fn parse_options<T: DeserializeOwned + Default>(options: &Value) -> Result<T, Refused> {
     if options.is_null() {
         return Ok(T::default());
     }
     T::deserialize(options).map_err(|error| (400, error.to_string()))
 }
 
-const fn senseless(text: String) -> Refused {
+const fn invalid_value(text: String) -> Refused {
     (500, text)
 }
 
-/// The form that a body is made into.
-pub(super) trait Form {
-    /// The result.
-    type Made;
+/// An output representation of a response body.
+pub(super) trait Renderer {
+    /// The rendered body.
+    type Output;
 
-    /// Makes it.
-    fn make(self, body: &impl Serialize) -> Self::Made;
+    /// Renders `body`.
+    fn render(self, body: &impl Serialize) -> Self::Output;
 }
 
-/// The answer to an HTTP request.
-pub(super) struct Page;
+/// Renders an HTTP reply.
+pub(super) struct HttpRenderer;
 
-impl Form for Page {
-    type Made = Answer;
+impl Renderer for HttpRenderer {
+    type Output = HttpReply;
 
-    fn make(self, body: &impl Serialize) -> Answer {
-        Answer::json(body)
+    fn render(self, body: &impl Serialize) -> HttpReply {
+        HttpReply::json(body)
     }
 }
 
-/// The bare value.
-struct Bare;
+/// Renders a JSON value.
+struct JsonRenderer;
 
-impl Form for Bare {
-    type Made = Value;
+impl Renderer for JsonRenderer {
+    type Output = Value;
 
-    fn make(self, body: &impl Serialize) -> Value {
-        serde_json::to_value(body).expect(format::PLAIN)
+    fn render(self, body: &impl Serialize) -> Value {
+        serde_json::to_value(body).expect(format::SERIALIZABLE)
     }
 }
 
 impl<S: Source> Monitor<S> {
-    /// A body for whoever asks in JSON, such as a request to the system account: `options` are named
-    /// as the peer's requests name them, null is none.
+    /// Serves a request with JSON options, such as a system account request. `options` uses
+    /// nats-server's field names; `null` selects the defaults.
     ///
     /// # Errors
-    /// A code and a text, in the peer's terms: 400 for options that cannot be read, 500 for those
-    /// that make no sense, 503 when the shards do not answer in time.
+    /// Status 400 for malformed options, 500 for invalid values (as in nats-server), and 503 if
+    /// the shards time out.
     pub async fn body(&self, body: Body, options: &Value) -> Result<Value, Refused> {
-        let asked = Asked::from_options(body, options, &self.source)?;
-        asked.check_leader(&self.source).await.map_err(|text| (400, text))?;
-        timeout(self.limits.answer_timeout, self.tell(asked, Bare))
+        let params = Params::from_options(body, options, &self.source)?;
+        params.check_leader(&self.source).await.map_err(|text| (400, text))?;
+        timeout(self.limits.response_timeout, self.dispatch(params, JsonRenderer))
             .await
             .map_err(|_| (503, "the shards did not answer in time".into()))
     }
 
-    /// Makes the body that is asked for.
-    pub(super) async fn tell<F: Form>(&self, asked: Asked, form: F) -> F::Made {
+    /// Collects and renders the response.
+    pub(super) async fn dispatch<F: Renderer>(&self, params: Params, renderer: F) -> F::Output {
         let source = &self.source;
-        match asked {
-            Asked::Varz => self.varz(form).await,
-            Asked::Connz(asked) => {
-                let _walk = self.walks.acquire().await;
-                form.make(&connz::connz(source, asked).await)
+        match params {
+            Params::Varz => self.varz(renderer).await,
+            Params::Connz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&connz::connz(source, params).await)
             }
-            Asked::Subsz(asked) => {
-                let _walk = self.walks.acquire().await;
-                form.make(&subsz::subsz(source, &asked).await)
+            Params::Subsz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&subsz::subsz(source, &params).await)
             }
-            Asked::Routez(asked) => {
-                let _walk = if asked.walks() { Some(self.walks.acquire().await) } else { None };
-                form.make(&routez::routez(source, &asked).await)
+            Params::Routez(params) => {
+                let _permit = if params.scans() { Some(self.scans.acquire().await) } else { None };
+                renderer.render(&routez::routez(source, &params).await)
             }
-            Asked::Accountz(asked) => {
-                let _walk = self.walks.acquire().await;
-                form.make(&accountz::accountz(source, &asked).await)
+            Params::Accountz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&accountz::accountz(source, &params).await)
             }
-            Asked::Accstatz(asked) => {
-                let _walk = self.walks.acquire().await;
-                form.make(&accountz::accstatz(source, &asked).await)
+            Params::Accstatz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&accountz::accstatz(source, &params).await)
             }
-            Asked::Gatewayz(asked) => form.make(&gatewayz::gatewayz(source, &asked).await),
-            Asked::Leafz(asked) => {
-                let _walk = self.walks.acquire().await;
-                form.make(&links::leafz(source, &asked).await)
+            Params::Gatewayz(params) => renderer.render(&gatewayz::gatewayz(source, &params).await),
+            Params::Leafz(params) => {
+                let _permit = self.scans.acquire().await;
+                renderer.render(&leafz::leafz(source, &params).await)
             }
-            Asked::Jsz(asked) => form.make(&jsz::jsz(source, asked).await),
-            Asked::Healthz(asked) => form.make(&self.health(&asked).await),
-            Asked::Latencyz => form.make(&latencyz::latencyz(source).await),
+            Params::Jsz(params) => renderer.render(&jsz::jsz(source, params).await),
+            Params::Healthz(params) => renderer.render(&self.health(&params).await),
+            Params::Latencyz => renderer.render(&latencyz::latencyz(source).await),
         }
     }
 }

@@ -14,31 +14,31 @@ use crate::auth::is_public_user_key;
 use crate::report::{CertificateReport, ConnectionReport, SubscriptionReport};
 use crate::subject::overlap;
 
-/// The body.
-pub(super) async fn connz(source: &impl Source, mut asked: Asked) -> Connz {
-    let (facts, now) = (source.facts(), source.now());
-    if !asked.account.is_empty() && !facts.accounts.contains(&asked.account) {
-        // The peer gives up here, before it has put its name under the answer.
-        return Connz::nobody(&asked, now);
+/// Builds the response.
+pub(super) async fn connz(source: &impl Source, mut params: Params) -> Connz {
+    let (info, now) = (source.facts(), source.now());
+    if !params.account.is_empty() && !info.accounts.contains(&params.account) {
+        // nats-server returns early here, leaving `server_id` empty.
+        return Connz::unknown_account(&params, now);
     }
-    if !asked.subject.is_empty() {
-        asked.find_subscribers(source).await;
+    if !params.subject.is_empty() {
+        params.find_subscribers(source).await;
     }
-    let mut page = Page::new(asked, now);
+    let mut page = Page::new(params, now);
     page.gather(source).await;
     let connections = page.connections(source).await;
     Connz {
-        server_id: facts.server_id.clone(),
+        server_id: info.server_id.clone(),
         now: time(now),
         num_connections: connections.len(),
         total: page.total,
-        offset: page.asked.offset,
-        limit: page.asked.limit,
+        offset: page.params.offset,
+        limit: page.params.limit,
         connections: Some(connections),
     }
 }
 
-/// The options of a request as they are given, by the peer's names.
+/// The unvalidated options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
@@ -54,13 +54,13 @@ pub(super) struct Options {
     user: String,
     acc: String,
     mqtt_client: String,
-    /// Those that subscribed to the subject; HTTP has no such parameter.
+    /// Only connections subscribed to this subject. Not available over HTTP.
     filter_subject: String,
 }
 
-/// The parameters of a request.
+/// The validated parameters.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct Params {
     sort: Sort,
     auth: bool,
     subs: Subs,
@@ -72,11 +72,11 @@ pub(super) struct Asked {
     account: String,
     mqtt_client: String,
     subject: String,
-    /// The connections that subscribed to the subject, if one was named.
+    /// The cids subscribed to `subject`, if it is set.
     subscribers: BTreeSet<u64>,
 }
 
-/// Which connections are meant.
+/// The connection state filter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Open,
@@ -84,7 +84,7 @@ enum State {
     All,
 }
 
-/// The order of the answer.
+/// The sort order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sort {
     Cid,
@@ -102,11 +102,11 @@ enum Sort {
     Rtt,
 }
 
-impl Asked {
-    /// Reads the parameters of a request, in the order in which the peer complains.
+impl Params {
+    /// Parses the query, reporting errors in the same order as nats-server.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let auth = query.boolean("auth")?;
         let subs = query.subs()?;
@@ -126,10 +126,10 @@ impl Asked {
         })
     }
 
-    /// Checks options.
+    /// Validates the options.
     ///
     /// # Errors
-    /// A description of what makes no sense.
+    /// The error text for an invalid option.
     pub(super) fn new(options: Options) -> Result<Self, String> {
         let state = State::from_number(options.state);
         if !options.filter_subject.is_empty() && options.acc.is_empty() {
@@ -152,18 +152,18 @@ impl Asked {
         })
     }
 
-    /// Whether the connection counts in `total`: it is of the account that was asked for.
-    fn counts(&self, connection: &ConnectionReport) -> bool {
+    /// Whether the connection passes the account filter and so counts towards `total`.
+    fn matches_account(&self, connection: &ConnectionReport) -> bool {
         if self.account.is_empty() {
             return true;
         }
-        // The peer forgets that a closed connection was in the global account.
-        let forgotten = connection.end.is_some() && connection.account == GLOBAL_ACCOUNT;
-        connection.account == self.account && !forgotten
+        // nats-server does not record the global account for closed connections.
+        let is_closed_global = connection.end.is_some() && connection.account == GLOBAL_ACCOUNT;
+        connection.account == self.account && !is_closed_global
     }
 
-    /// Whether the connection is listed; it counts already.
-    fn lists(&self, connection: &ConnectionReport) -> bool {
+    /// Whether the connection passes the remaining filters.
+    fn matches_filters(&self, connection: &ConnectionReport) -> bool {
         self.cid.is_none_or(|cid| connection.cid == cid)
             && (self.user.is_empty() || connection.authorized_user == self.user)
             && (self.mqtt_client.is_empty() || connection.mqtt_client == self.mqtt_client)
@@ -182,8 +182,8 @@ impl Asked {
         .await;
     }
 
-    /// How many connections have to be kept, in order, to answer.
-    const fn kept(&self) -> usize {
+    /// How many sorted connections are needed to fill the page.
+    const fn page_end(&self) -> usize {
         self.offset.saturating_add(self.limit)
     }
 }
@@ -198,7 +198,7 @@ impl State {
         }
     }
 
-    /// The state as options in JSON give it; the peer takes any other number for an open one.
+    /// Parses the JSON representation. Like nats-server, treats unknown values as open.
     const fn from_number(number: i64) -> Self {
         match number {
             1 => Self::Closed,
@@ -240,7 +240,7 @@ impl Sort {
         Ok(sort)
     }
 
-    /// Compares two connections; of equal ones the older comes first.
+    /// Compares two connections. Ties are broken by ascending cid.
     fn compare(self, a: &ConnectionReport, b: &ConnectionReport, now: Time) -> Ordering {
         let descending = |key: fn(&ConnectionReport) -> u64| Reverse(key(a)).cmp(&Reverse(key(b)));
         let order = match self {
@@ -264,7 +264,7 @@ impl Sort {
     }
 }
 
-/// Until when the connection lived; for an open one, until now.
+/// When the connection closed, or `now` if it is open.
 fn lifetime_end(connection: &ConnectionReport, now: Time) -> Time {
     connection.end.map_or(now, |end| end.at)
 }
@@ -273,66 +273,66 @@ fn reason(connection: &ConnectionReport) -> &'static str {
     connection.end.map_or("", |end| end.reason)
 }
 
-/// Collects the connections of one answer. It holds at most twice what the answer needs.
+/// Collects one page of connections, truncating periodically to bound memory.
 struct Page {
-    asked: Asked,
+    params: Params,
     now: Time,
     total: usize,
     found: Vec<ConnectionReport>,
 }
 
 impl Page {
-    const fn new(asked: Asked, now: Time) -> Self {
-        Self { asked, now, total: 0, found: Vec::new() }
+    const fn new(params: Params, now: Time) -> Self {
+        Self { params, now, total: 0, found: Vec::new() }
     }
 
     async fn gather(&mut self, source: &impl Source) {
-        if self.asked.state != State::Closed {
-            gather::connections(source, |connection| self.take(connection)).await;
+        if self.params.state != State::Closed {
+            gather::connections(source, |connection| self.push(connection)).await;
         }
-        if self.asked.state != State::Open {
-            gather::closed(source, |connection| self.take(connection)).await;
+        if self.params.state != State::Open {
+            gather::closed(source, |connection| self.push(connection)).await;
         }
-        self.sort_and_cut();
+        self.sort_and_truncate();
     }
 
-    fn take(&mut self, connection: ConnectionReport) {
-        if !self.asked.counts(&connection) {
+    fn push(&mut self, connection: ConnectionReport) {
+        if !self.params.matches_account(&connection) {
             return;
         }
         self.total += 1;
-        if self.asked.lists(&connection) {
+        if self.params.matches_filters(&connection) {
             self.found.push(connection);
         }
-        if self.found.len() > self.asked.kept().saturating_mul(2).max(LIST_MAX) {
-            self.sort_and_cut();
+        if self.found.len() > self.params.page_end().saturating_mul(2).max(LIST_MAX) {
+            self.sort_and_truncate();
         }
     }
 
-    fn sort_and_cut(&mut self) {
-        let (sort, now) = (self.asked.sort, self.now);
+    fn sort_and_truncate(&mut self) {
+        let (sort, now) = (self.params.sort, self.now);
         self.found.sort_unstable_by(|a, b| sort.compare(a, b, now));
-        self.found.truncate(self.asked.kept());
+        self.found.truncate(self.params.page_end());
     }
 
-    /// The connections of the answer, with their subscriptions if they were asked for.
+    /// The page's connections, with their subscriptions if requested.
     async fn connections(&mut self, source: &impl Source) -> Vec<Connection> {
-        let first = self.asked.offset.min(self.found.len());
+        let first = self.params.offset.min(self.found.len());
         let listed = self.found.split_off(first);
-        let mut subscriptions = if self.asked.subs == Subs::No {
+        let mut subscriptions = if self.params.subs == Subs::No {
             BTreeMap::new()
         } else {
             subscriptions_of(source, &listed).await
         };
-        let answer = |report: ConnectionReport| {
+        let entry = |report: ConnectionReport| {
             let subs = subscriptions.remove(&report.cid).unwrap_or_default();
-            Connection::new(report, subs, &self.asked, self.now)
+            Connection::new(report, subs, &self.params, self.now)
         };
-        listed.into_iter().map(answer).collect()
+        listed.into_iter().map(entry).collect()
     }
 }
 
-/// The subscriptions of the open ones among `connections`, by their cid.
+/// The subscriptions of the open `connections`, by cid.
 async fn subscriptions_of(
     source: &impl Source,
     connections: &[ConnectionReport],
@@ -352,7 +352,7 @@ async fn subscriptions_of(
     found
 }
 
-/// The answer, in the peer's order.
+/// The `/connz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Connz {
     server_id: String,
@@ -365,21 +365,21 @@ pub(super) struct Connz {
 }
 
 impl Connz {
-    /// The answer about an account that does not exist.
-    fn nobody(asked: &Asked, now: Time) -> Self {
+    /// The response for an unknown account.
+    fn unknown_account(params: &Params, now: Time) -> Self {
         Self {
             server_id: String::new(),
             now: time(now),
             num_connections: 0,
             total: 0,
-            offset: asked.offset,
-            limit: asked.limit,
+            offset: params.offset,
+            limit: params.limit,
             connections: None,
         }
     }
 }
 
-/// One connection of the answer, in the peer's order.
+/// One connection in the response.
 #[derive(Debug, Serialize)]
 struct Connection {
     cid: u64,
@@ -437,14 +437,14 @@ impl Connection {
     fn new(
         report: ConnectionReport,
         open_subscriptions: Vec<SubscriptionReport>,
-        asked: &Asked,
+        params: &Params,
         now: Time,
     ) -> Self {
         let until = lifetime_end(&report, now);
-        let names = Names::of(&report, asked.auth);
+        let auth_fields = AuthFields::of(&report, params.auth);
         let tls = report.tls.map(|tls| *tls).unwrap_or_default();
         let (subscriptions_list, subscriptions_list_detail) =
-            lists(open_subscriptions, report.closed_subscriptions, asked.subs);
+            lists(open_subscriptions, report.closed_subscriptions, params.subs);
         Self {
             cid: report.cid,
             kind: report.kind.name(),
@@ -471,22 +471,22 @@ impl Connection {
             mqtt_client: report.mqtt_client,
             tls_version: tls.version,
             tls_cipher_suite: tls.cipher_suite,
-            tls_peer_certs: if asked.auth {
+            tls_peer_certs: if params.auth {
                 tls.certificates.into_iter().map(PeerCertificate::from).collect()
             } else {
                 Vec::new()
             },
-            authorized_user: names.authorized_user,
-            account: names.account,
+            authorized_user: auth_fields.authorized_user,
+            account: auth_fields.account,
             subscriptions_list,
             subscriptions_list_detail,
-            issuer_key: names.issuer_key,
-            name_tag: names.name_tag,
+            issuer_key: auth_fields.issuer_key,
+            name_tag: auth_fields.name_tag,
         }
     }
 }
 
-/// A certificate that a client has shown.
+/// A certificate presented by a client.
 #[derive(Debug, Serialize)]
 struct PeerCertificate {
     subject: String,
@@ -501,18 +501,18 @@ impl From<CertificateReport> for PeerCertificate {
     }
 }
 
-/// Further fields that a request with `auth` sees.
+/// Fields included only with the `auth` option.
 #[derive(Default)]
-struct Names {
+struct AuthFields {
     authorized_user: String,
     account: String,
-    /// Of users with a key, as the peer has it without JWTs: the account's name.
+    /// The JWT issuer. For NKey users without a JWT, nats-server reports the account name.
     issuer_key: String,
     name_tag: String,
 }
 
-impl Names {
-    /// The global account is not named, only tagged, and that only while the connection is open.
+impl AuthFields {
+    /// The global account appears only in `name_tag`, and only for open connections.
     fn of(report: &ConnectionReport, auth: bool) -> Self {
         if !auth {
             return Self::default();
@@ -533,8 +533,8 @@ impl Names {
     }
 }
 
-/// The two forms of a list of subscriptions, one of which is empty. Only in the details of closed
-/// connections does the peer name the account.
+/// Returns `subscriptions_list` and `subscriptions_list_detail`; at most one is non-empty. Like
+/// nats-server, includes the account only in the details of closed connections.
 fn lists(
     open: Vec<SubscriptionReport>,
     closed: Vec<SubscriptionReport>,

@@ -1,4 +1,4 @@
-//! Values in the form in which nats-server prints them: Go's JSON, times and durations.
+//! Formatting that matches nats-server's output: Go's JSON, timestamps and durations.
 
 use std::time::Duration;
 
@@ -6,19 +6,19 @@ use jiff::Timestamp;
 use ring::Time;
 use serde::{Serialize, Serializer};
 
-/// JSON, indented by two spaces, with the characters escaped that mean something in HTML.
+/// JSON indented by two spaces, with HTML metacharacters escaped.
 pub(super) fn json(value: &impl Serialize) -> String {
-    escape_html(&serde_json::to_string_pretty(value).expect(PLAIN))
+    escape_html(&serde_json::to_string_pretty(value).expect(SERIALIZABLE))
 }
 
 /// JSON in one line, escaped the same way.
 pub(super) fn json_compact(value: &impl Serialize) -> String {
-    escape_html(&serde_json::to_string(value).expect(PLAIN))
+    escape_html(&serde_json::to_string(value).expect(SERIALIZABLE))
 }
 
-pub(super) const PLAIN: &str = "a plain struct with string keys always has a JSON form";
+pub(super) const SERIALIZABLE: &str = "a plain struct with string keys always has a JSON form";
 
-/// In JSON these characters occur only inside strings, so they can be replaced wherever they stand.
+/// These characters occur only inside JSON strings, so a global replacement is safe.
 fn escape_html(json: &str) -> String {
     let mut out = String::with_capacity(json.len() + json.len() / 16);
     for c in json.chars() {
@@ -40,12 +40,12 @@ pub(super) fn time(time: Time) -> String {
     Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
 }
 
-/// A time in seconds of the Unix epoch, which may be far ahead.
+/// Formats a Unix timestamp in seconds, which may be far in the future.
 pub(super) fn time_of_seconds(seconds: i64) -> String {
     Timestamp::from_second(seconds).map_or_else(|_| String::new(), |at| at.to_string())
 }
 
-/// How long something has lasted, in whole seconds: `1y2d3h4m5s`.
+/// Formats an uptime in whole seconds: `1y2d3h4m5s`.
 pub(super) fn uptime(span: Duration) -> String {
     let seconds = span.as_secs();
     let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
@@ -79,7 +79,7 @@ pub(super) fn duration(span: Duration) -> String {
     }
 }
 
-/// Hours and minutes apart, then the seconds with their fraction.
+/// Formats a duration of at least one second as hours, minutes and fractional seconds.
 fn whole_minutes(seconds: u64, fraction: &impl Fn(u128, usize, &str) -> String) -> String {
     let all = fraction(1_000_000_000, 9, "");
     let tail = all.split_once('.').map_or_else(String::new, |(_, digits)| format!(".{digits}"));
@@ -99,7 +99,7 @@ fn whole_minutes(seconds: u64, fraction: &impl Fn(u128, usize, &str) -> String) 
 pub(super) struct Float(pub(super) f64);
 
 impl Float {
-    /// With three digits after the point, which is more than measuring gives.
+    /// Rounds to three decimal places.
     pub(super) fn rounded(self) -> Self {
         Self((self.0 * 1000.0).round() / 1000.0)
     }
@@ -112,7 +112,7 @@ impl Float {
 
 impl Serialize for Float {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if self.0.fract() == 0.0 && self.0.abs() < WHOLE_MAX {
+        if self.0.fract() == 0.0 && self.0.abs() < EXACT_INTEGER_MAX {
             #[expect(clippy::cast_possible_truncation, reason = "a whole number under 2^53")]
             return serializer.serialize_i64(self.0 as i64);
         }
@@ -120,8 +120,8 @@ impl Serialize for Float {
     }
 }
 
-/// Up to here every whole number has a floating-point form of its own.
-const WHOLE_MAX: f64 = 9_007_199_254_740_992.0;
+/// 2^53: all integers up to this are exactly representable as `f64`.
+const EXACT_INTEGER_MAX: f64 = 9_007_199_254_740_992.0;
 
 /// The quotient of two counts; zero when nothing was counted.
 pub(super) fn ratio(part: u64, whole: u64) -> Float {
@@ -151,7 +151,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_reads_as_in_go() {
+    fn duration_matches_go_format() {
         let check = |nanos, text: &str| assert_eq!(duration(Duration::from_nanos(nanos)), text);
         check(0, "0s");
         check(1, "1ns");
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn an_uptime_leaves_out_leading_zeros_only() {
+    fn uptime_omits_only_leading_zero_units() {
         let check = |seconds, text: &str| assert_eq!(uptime(Duration::from_secs(seconds)), text);
         check(0, "0s");
         check(60, "1m0s");
@@ -175,14 +175,14 @@ mod tests {
     }
 
     #[test]
-    fn a_time_has_the_digits_it_needs() {
+    fn timestamp_omits_trailing_zeros() {
         let check = |nanos, text: &str| assert_eq!(time(Time::from_nanos(nanos)), text);
         check(0, "1970-01-01T00:00:00Z");
         check(1_795_425_444_949_520_000, "2026-11-23T09:17:24.94952Z");
     }
 
     #[test]
-    fn json_escapes_what_means_something_in_html() {
+    fn json_escapes_html_metacharacters() {
         assert_eq!(json_compact(&"a<b>&c\u{2028}µ\n"), r#""a\u003cb\u003e\u0026c\u2028µ\n""#);
     }
 

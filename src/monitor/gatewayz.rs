@@ -10,23 +10,23 @@ use super::format::{duration, is_zero, time, uptime};
 use super::query::Query;
 use crate::report::{AccountInterest, ConnectionReport, GatewayReport, ReportRequest};
 
-/// The options of a request, by the peer's names. Subjects are not listed.
+/// The request options. Listing subscriptions is not supported.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     /// Only this cluster.
     name: String,
-    /// Also the interest by account.
+    /// Whether to include per-account interest.
     accounts: bool,
     /// Only this account, with its interest.
     account_name: String,
 }
 
-impl Asked {
-    /// Reads the parameters of a request.
+impl Params {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         query.subs()?;
         let accounts = query.boolean("accs")?;
@@ -35,15 +35,15 @@ impl Asked {
     }
 }
 
-/// The body.
-pub(super) async fn gatewayz(source: &impl Source, asked: &Asked) -> Gatewayz {
-    let facts = source.facts();
+/// Builds the response.
+pub(super) async fn gatewayz(source: &impl Source, params: &Params) -> Gatewayz {
+    let info = source.facts();
     let request = ReportRequest { gateways: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     let now = source.now();
-    let settings = facts.gateway.as_ref();
+    let settings = info.gateway.as_ref();
     let mut body = Gatewayz {
-        server_id: facts.server_id.clone(),
+        server_id: info.server_id.clone(),
         now: time(now),
         name: settings.map_or_else(String::new, |it| it.name.clone()),
         host: settings.map_or_else(String::new, |it| it.host.clone()),
@@ -52,11 +52,11 @@ pub(super) async fn gatewayz(source: &impl Source, asked: &Asked) -> Gatewayz {
         inbound_gateways: BTreeMap::new(),
     };
     for report in reports.into_iter().flat_map(|report| report.gateways) {
-        if !asked.name.is_empty() && asked.name != report.cluster {
+        if !params.name.is_empty() && params.name != report.cluster {
             continue;
         }
         let (cluster, is_outbound) = (report.cluster.clone(), report.is_outbound);
-        let gateway = Gateway::new(report, asked, now);
+        let gateway = Gateway::new(report, params, now);
         if is_outbound {
             body.outbound_gateways.insert(cluster, gateway);
         } else {
@@ -66,7 +66,7 @@ pub(super) async fn gatewayz(source: &impl Source, asked: &Asked) -> Gatewayz {
     body
 }
 
-/// The answer, in the peer's order.
+/// The `/gatewayz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Gatewayz {
     server_id: String,
@@ -81,7 +81,7 @@ pub(super) struct Gatewayz {
     inbound_gateways: BTreeMap<String, Vec<Gateway>>,
 }
 
-/// One connection, in the peer's order.
+/// One gateway connection.
 #[derive(Debug, Serialize)]
 struct Gateway {
     configured: bool,
@@ -91,14 +91,14 @@ struct Gateway {
 }
 
 impl Gateway {
-    fn new(report: GatewayReport, asked: &Asked, now: Time) -> Self {
-        let wants = |account: &AccountInterest| match &*asked.account_name {
-            "" => asked.accounts,
+    fn new(report: GatewayReport, params: &Params, now: Time) -> Self {
+        let is_selected = |account: &AccountInterest| match &*params.account_name {
+            "" => params.accounts,
             name => account.name == name,
         };
         let is_outbound = report.is_outbound;
         let subscriptions = report.accounts.iter().map(|account| account.subscriptions).sum();
-        let accounts = report.accounts.into_iter().filter(wants);
+        let accounts = report.accounts.into_iter().filter(is_selected);
         Self {
             configured: report.is_configured,
             accounts: accounts.map(|account| Account::new(account, is_outbound)).collect(),
@@ -156,12 +156,12 @@ impl Connection {
     }
 }
 
-/// Messages are always sent for interest alone.
+/// An account's interest. Gateways always use interest-only mode.
 #[derive(Debug, Serialize)]
 struct Account {
     name: String,
     interest_mode: &'static str,
-    /// The peer's, which has no meaning in this mode.
+    /// nats-server's default, reported for compatibility only.
     interest_only_threshold: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     num_subs: Option<u32>,
@@ -171,13 +171,13 @@ struct Account {
 
 impl Account {
     fn new(interest: AccountInterest, is_outbound: bool) -> Self {
-        let told = |number: u32| Some(number).filter(|number| is_outbound && *number > 0);
+        let reported = |number: u32| Some(number).filter(|number| is_outbound && *number > 0);
         Self {
             name: interest.name,
             interest_mode: "Interest-Only",
             interest_only_threshold: 1000,
-            num_subs: told(interest.subscriptions),
-            num_queue_subs: told(interest.queue_subscriptions),
+            num_subs: reported(interest.subscriptions),
+            num_queue_subs: reported(interest.queue_subscriptions),
         }
     }
 }

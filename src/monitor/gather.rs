@@ -1,63 +1,63 @@
-//! Walks what the shards hold, a slice at a time, so that no shard is kept from its messages.
+//! Scans shard tables in small slices, so that monitoring never stalls message delivery.
 
 use super::Source;
 use crate::report::{ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport};
 
-/// Hands every open connection to `take`.
-pub(super) async fn connections(source: &impl Source, mut take: impl FnMut(ConnectionReport)) {
-    let ask = |slots| ReportRequest { connections: Some(slots), ..ReportRequest::default() };
-    walk(source, ask, |report| {
-        report.connections.into_iter().for_each(&mut take);
+/// Calls `visit` for every open connection.
+pub(super) async fn connections(source: &impl Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { connections: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.connections.into_iter().for_each(&mut visit);
         report.connection_slots
     })
     .await;
 }
 
-/// Hands every closed connection that is still remembered to `take`.
-pub(super) async fn closed(source: &impl Source, mut take: impl FnMut(ConnectionReport)) {
-    let ask = |slots| ReportRequest { closed: Some(slots), ..ReportRequest::default() };
-    walk(source, ask, |report| {
-        report.closed.into_iter().for_each(&mut take);
+/// Calls `visit` for every retained closed connection.
+pub(super) async fn closed(source: &impl Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { closed: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.closed.into_iter().for_each(&mut visit);
         report.closed_slots
     })
     .await;
 }
 
-/// Hands every subscription to `take`.
-pub(super) async fn subscriptions(source: &impl Source, mut take: impl FnMut(SubscriptionReport)) {
-    let ask = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
-    walk(source, ask, |report| {
-        report.subscriptions.into_iter().for_each(&mut take);
+/// Calls `visit` for every subscription.
+pub(super) async fn subscriptions(source: &impl Source, mut visit: impl FnMut(SubscriptionReport)) {
+    let request = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.subscriptions.into_iter().for_each(&mut visit);
         report.subscription_slots
     })
     .await;
 }
 
-/// Hands everything that other servers want over routes to `take`; the cid is the route's number.
+/// Calls `visit` for every remote subscription. Its `cid` is the route id.
 pub(super) async fn route_subscriptions(
     source: &impl Source,
-    mut take: impl FnMut(SubscriptionReport),
+    mut visit: impl FnMut(SubscriptionReport),
 ) {
-    let ask = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
-    walk(source, ask, |report| {
-        report.route_subscriptions.into_iter().for_each(&mut take);
+    let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
+    scan(source, request, |report| {
+        report.route_subscriptions.into_iter().for_each(&mut visit);
         report.subscription_slots
     })
     .await;
 }
 
-/// Asks for one slice after the other until `take`, which says where a shard's slots end, has seen
-/// the last one.
-async fn walk(
+/// Requests consecutive slices until all shards are exhausted. `visit` returns the shard's total
+/// number of slots.
+async fn scan(
     source: &impl Source,
-    ask: impl Fn(Slots) -> ReportRequest,
-    mut take: impl FnMut(ShardReport) -> u32,
+    request: impl Fn(Slots) -> ReportRequest,
+    mut visit: impl FnMut(ShardReport) -> u32,
 ) {
     let mut from = 0;
     loop {
         let slots = Slots { from, to: from.saturating_add(SLICE_SLOTS) };
-        let reports = source.reports(ask(slots)).await;
-        let end = reports.into_iter().map(&mut take).max().unwrap_or(0);
+        let reports = source.reports(request(slots)).await;
+        let end = reports.into_iter().map(&mut visit).max().unwrap_or(0);
         if end <= slots.to {
             return;
         }
@@ -65,5 +65,5 @@ async fn walk(
     }
 }
 
-/// Slots that a shard looks through at one time: some tens of microseconds of its turn.
+/// Slots scanned per request, which takes a shard some tens of microseconds.
 const SLICE_SLOTS: u32 = 256;

@@ -5,27 +5,27 @@ use tokio::time::timeout;
 
 use super::format::json_compact;
 use super::query::Query;
-use super::{Answer, Kind, Monitor, Source, jsz};
+use super::{ContentType, HttpReply, Monitor, Source, jsz};
 use crate::report::{JetStreamRequest, ReportRequest};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     account: String,
     stream: String,
     consumer: String,
     details: bool,
-    /// It is enough that streams are switched on: their cluster need not be ready.
+    /// Check only that JetStream is enabled, not that its cluster is ready.
     #[serde(rename = "js-server-only", alias = "js-enabled-only", alias = "js-enabled")]
     js_server_only: bool,
 }
 
-impl Asked {
-    /// Reads the parameters of a request.
+impl Params {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let js_enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
         let js_server_only = js_enabled_only | query.boolean("js-server-only")?;
@@ -40,19 +40,19 @@ impl Asked {
     }
 }
 
-/// The answer to an HTTP request.
-pub(super) fn answer(health: &Health) -> Answer {
+/// Renders the HTTP reply.
+pub(super) fn reply(health: &Health) -> HttpReply {
     let status = health.status_code.unwrap_or(200);
-    // Over HTTP the code is not told twice.
+    // The status code is already in the status line.
     let body = json_compact(&Health { status_code: None, ..health.clone() });
-    Answer { status, kind: Kind::Json, body }
+    HttpReply { status, kind: ContentType::Json, body }
 }
 
 impl<S: Source> Monitor<S> {
-    /// The body.
-    pub(super) async fn health(&self, asked: &Asked) -> Health {
-        let problem = match problem(self.source.unready(), asked) {
-            None => self.trouble(asked).await,
+    /// Runs the health checks.
+    pub(super) async fn health(&self, params: &Params) -> Health {
+        let problem = match check_request(self.source.unready(), params) {
+            None => self.check_shards(params).await,
             problem => problem,
         };
         let Some(Problem { status, kind, error }) = problem else {
@@ -63,7 +63,7 @@ impl<S: Source> Monitor<S> {
                 errors: Vec::new(),
             };
         };
-        let (error, errors) = if asked.details {
+        let (error, errors) = if params.details {
             (None, vec![HealthError { r#type: kind, error }])
         } else {
             (Some(error), Vec::new())
@@ -73,22 +73,21 @@ impl<S: Source> Monitor<S> {
         Health { status, status_code: Some(code), error, errors }
     }
 
-    /// Returns a problem when a shard does not answer: its clients are not served either. So it is with streams that the
-    /// servers of the cluster have no leader for.
-    async fn trouble(&self, asked: &Asked) -> Option<Problem> {
-        let patience = self.limits.health_timeout;
+    /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.
+    async fn check_shards(&self, params: &Params) -> Option<Problem> {
+        let limit = self.limits.health_timeout;
         let request = ReportRequest {
             jetstream: Some(JetStreamRequest::default()),
             ..ReportRequest::default()
         };
-        match timeout(patience, self.source.reports(request)).await {
+        match timeout(limit, self.source.reports(request)).await {
             Err(_) => {
-                let error = format!("a shard has not answered within {patience:?}");
+                let error = format!("a shard has not answered within {limit:?}");
                 Some(Problem { status: 503, kind: "CONNECTION", error })
             }
             Ok(reports) => {
-                let problem = jsz::found(&reports).map_or("", |report| report.problem);
-                (!problem.is_empty() && !asked.js_server_only).then(|| Problem {
+                let problem = jsz::find_report(&reports).map_or("", |report| report.problem);
+                (!problem.is_empty() && !params.js_server_only).then(|| Problem {
                     status: 503,
                     kind: "JETSTREAM",
                     error: problem.into(),
@@ -98,9 +97,8 @@ impl<S: Source> Monitor<S> {
     }
 }
 
-/// Returns the problem, if there is one. Without a store, streams and consumers are not looked at,
-/// but the question must make sense.
-fn problem(unready: Option<String>, asked: &Asked) -> Option<Problem> {
+/// Checks readiness and validates the parameters. Individual streams and consumers are not checked.
+fn check_request(unready: Option<String>, params: &Params) -> Option<Problem> {
     let missing = |name: &str, kind: &str| {
         let error = format!("\"{name}\" must not be empty when checking {kind} health");
         Some(Problem { status: 400, kind: "BAD_REQUEST", error })
@@ -108,10 +106,10 @@ fn problem(unready: Option<String>, asked: &Asked) -> Option<Problem> {
     if let Some(error) = unready {
         return Some(Problem { status: 500, kind: "CONNECTION", error });
     }
-    if !asked.stream.is_empty() && asked.account.is_empty() {
+    if !params.stream.is_empty() && params.account.is_empty() {
         return missing("account", "stream");
     }
-    if !asked.consumer.is_empty() && asked.stream.is_empty() {
+    if !params.consumer.is_empty() && params.stream.is_empty() {
         return missing("stream", "consumer");
     }
     None
@@ -123,7 +121,7 @@ struct Problem {
     error: String,
 }
 
-/// The answer, in one line.
+/// The `/healthz` response.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Health {
     status: &'static str,
@@ -135,7 +133,7 @@ pub(super) struct Health {
     errors: Vec<HealthError>,
 }
 
-/// One thing that is wrong.
+/// One failed check.
 #[derive(Clone, Debug, Serialize)]
 struct HealthError {
     r#type: &'static str,

@@ -1,8 +1,7 @@
 //! The HTTP server of the monitor.
 //!
-//! Bounds: the number of connections at once, and of those among them that walk all connections or
-//! subscriptions, a request's head in size and time, the time in which an answer is read. Bodies
-//! are not read.
+//! Limits apply to concurrent connections, concurrent table scans, the size of request headers, and
+//! the time to send a request and read a response. Request bodies are not read.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -25,31 +24,31 @@ use tokio::sync::Semaphore;
 use tokio::task::spawn_local;
 use tokio::time::{sleep, timeout};
 
-use super::accountz::StatsAsked;
-use super::body::{Asked, Body, Form, Page};
+use super::accountz::StatsParams;
+use super::body::{Body, HttpRenderer, Params, Renderer};
 use super::lenient::Lenient;
+use super::limiter::{ConnectionLimiter, ConnectionState, Permit};
 use super::metrics::Scrape;
-use super::places::{Doing, Place, Places};
 use super::process::{self, ProcessMeter};
 use super::query::Query;
-use super::varz::{ProcessFacts, Varz};
-use super::{Answer, Kind, RequestCounts, Source, healthz, index};
+use super::varz::{ProcessStats, Varz};
+use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index};
 use crate::report::{JetStreamRequest, ReportRequest, ServerFacts, ShardReport};
 
 /// The resources that the monitor may use.
 #[derive(Clone, Copy, Debug)]
 pub struct MonitorLimits {
-    /// Connections at once; a further one takes the place of the one that has been idle longest.
+    /// Maximum concurrent connections. At the limit, a new connection evicts the longest idle one.
     pub connections_max: usize,
-    /// Requests at once that walk all connections or subscriptions.
-    pub walks_max: usize,
-    /// How long a request's head may take to come, and a connection may be idle.
-    pub head_timeout: Duration,
-    /// How long the shards may take to answer a request.
-    pub answer_timeout: Duration,
-    /// How long the shards may take to say that they are well.
+    /// Maximum concurrent requests that scan all connections or subscriptions.
+    pub scans_max: usize,
+    /// The timeout for request headers and for idle connections.
+    pub header_timeout: Duration,
+    /// The timeout for collecting a response from the shards.
+    pub response_timeout: Duration,
+    /// The timeout for the shards' health check.
     pub health_timeout: Duration,
-    /// How long a client may take to read an answer; it has up to twice that.
+    /// The timeout for a client to read a response. Enforced within twice this time.
     pub read_timeout: Duration,
 }
 
@@ -57,143 +56,142 @@ impl Default for MonitorLimits {
     fn default() -> Self {
         Self {
             connections_max: 64,
-            walks_max: 2,
-            head_timeout: Duration::from_secs(5),
-            answer_timeout: Duration::from_secs(10),
+            scans_max: 2,
+            header_timeout: Duration::from_secs(5),
+            response_timeout: Duration::from_secs(10),
             health_timeout: Duration::from_secs(2),
             read_timeout: Duration::from_secs(30),
         }
     }
 }
 
-/// The monitor of one server: its endpoints and what they remember.
+/// The monitoring endpoints of one server.
 pub struct Monitor<S> {
     pub(super) source: S,
     pub(super) limits: MonitorLimits,
-    places: Rc<Places>,
-    pub(super) walks: Semaphore,
+    limiter: Rc<ConnectionLimiter>,
+    pub(super) scans: Semaphore,
     requests: RefCell<RequestCounts>,
     meter: RefCell<ProcessMeter>,
 }
 
 impl<S: Source> Monitor<S> {
-    /// A monitor of what `source` tells.
+    /// Creates a monitor that reports on `source`.
     #[must_use]
     pub fn new(source: S, limits: MonitorLimits) -> Rc<Self> {
         Rc::new(Self {
             source,
             limits,
-            places: Places::new(limits.connections_max),
-            walks: Semaphore::new(limits.walks_max),
+            limiter: ConnectionLimiter::new(limits.connections_max),
+            scans: Semaphore::new(limits.scans_max),
             requests: RefCell::default(),
             meter: RefCell::default(),
         })
     }
 
-    /// Serves who connects to `listener`, for ever; drop the future to stop accepting. It runs inside
-    /// a tokio `LocalSet`.
+    /// Accepts connections until the future is dropped. Must run inside a tokio `LocalSet`.
     pub async fn serve(self: Rc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
                 Ok((stream, _)) => {
-                    let place = self.places.take();
-                    spawn_local(Rc::clone(&self).serve_connection(stream, place));
+                    let permit = self.limiter.acquire();
+                    spawn_local(Rc::clone(&self).serve_connection(stream, permit));
                 }
-                // Without descriptors the same error comes again at once.
+                // Avoid spinning when out of file descriptors.
                 Err(_) => sleep(ACCEPT_PAUSE).await,
             }
         }
     }
 
     /// Serves one connection, under TLS where that is configured.
-    async fn serve_connection(self: Rc<Self>, stream: TcpStream, place: Place) {
-        let Some(tls) = self.source.tls() else { return self.serve_stream(stream, place).await };
+    async fn serve_connection(self: Rc<Self>, stream: TcpStream, permit: Permit) {
+        let Some(tls) = self.source.tls() else { return self.serve_stream(stream, permit).await };
         let accepted = tokio_rustls::TlsAcceptor::from(tls).accept(stream);
         let accepted = tokio::select! {
-            accepted = timeout(self.limits.head_timeout, accepted) => accepted,
-            () = place.lost() => return,
+            accepted = timeout(self.limits.header_timeout, accepted) => accepted,
+            () = permit.evicted() => return,
         };
         if let Ok(Ok(stream)) = accepted {
-            self.serve_stream(stream, place).await;
+            self.serve_stream(stream, permit).await;
         }
     }
 
     async fn serve_stream(
         self: Rc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin,
-        place: Place,
+        permit: Permit,
     ) {
         let service = service_fn(|request| {
-            let (monitor, place) = (&self, &place);
+            let (monitor, permit) = (&self, &permit);
             async move {
-                place.set(Doing::Answering);
+                permit.set(ConnectionState::Busy);
                 let response = monitor.respond(&request).await;
-                place.set(Doing::Idle);
+                permit.set(ConnectionState::Idle);
                 Ok::<_, Infallible>(response)
             }
         });
         let mut connection = pin!(
             http1::Builder::new()
                 .timer(TokioTimer::new())
-                .header_read_timeout(self.limits.head_timeout)
+                .header_read_timeout(self.limits.header_timeout)
                 .max_buf_size(HEAD_BYTES_MAX)
                 .title_case_headers(true)
                 .serve_connection(TokioIo::new(Lenient::new(stream)), service)
         );
         loop {
-            let since = place.since();
+            let since = permit.since();
             tokio::select! {
-                // A peer that goes away, or talks no HTTP, is its own affair.
+                // Disconnects and protocol errors are not worth logging.
                 _ = connection.as_mut() => return,
-                () = place.lost() => return,
-                () = sleep(self.limits.read_timeout) => if place.since() == since { return },
+                () = permit.evicted() => return,
+                () = sleep(self.limits.read_timeout) => if permit.since() == since { return },
             }
         }
     }
 
     async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
         let path = request.uri().path();
-        if let Some(clean) = cleaned(path) {
+        if let Some(clean) = normalized(path) {
             return redirect(&clean);
         }
-        let facts = self.source.facts();
+        let info = self.source.facts();
         let endpoint = path
-            .strip_prefix(facts.http_base_path.as_str())
-            .and_then(|below| Endpoint::parse(below, !facts.http_base_path.is_empty()));
+            .strip_prefix(info.http_base_path.as_str())
+            .and_then(|below| Endpoint::parse(below, !info.http_base_path.is_empty()));
         let Some(endpoint) = endpoint else {
             return not_found();
         };
         *self.requests.borrow_mut().entry(endpoint.path()).or_default() += 1;
         let query = Query::parse(request.uri().query().unwrap_or(""));
-        let answer = self.answer(endpoint, &query, &facts);
-        response(timeout(self.limits.answer_timeout, answer).await.unwrap_or_else(|_| timed_out()))
+        let reply = self.reply(endpoint, &query, &info);
+        response(timeout(self.limits.response_timeout, reply).await.unwrap_or_else(|_| timed_out()))
     }
 
-    async fn answer(&self, endpoint: Endpoint, query: &Query, facts: &ServerFacts) -> Answer {
+    async fn reply(&self, endpoint: Endpoint, query: &Query, info: &ServerFacts) -> HttpReply {
         let body = match endpoint {
-            Endpoint::Index => return index::answer(facts),
-            Endpoint::Metrics => return self.metrics(facts).await,
+            Endpoint::Index => return index::reply(info),
+            Endpoint::Metrics => return self.metrics(info).await,
             Endpoint::Body(body) => body,
         };
-        match Asked::from_query(body, query, &self.source) {
-            Err(text) => Answer::bad_request(text),
-            Ok(Asked::Healthz(asked)) => healthz::answer(&self.health(&asked).await),
-            Ok(asked) => match asked.check_leader(&self.source).await {
-                Ok(()) => self.tell(asked, Page).await,
-                Err(text) => Answer::bad_request(text),
+        match Params::from_query(body, query, &self.source) {
+            Err(text) => HttpReply::bad_request(text),
+            Ok(Params::Healthz(params)) => healthz::reply(&self.health(&params).await),
+            Ok(params) => match params.check_leader(&self.source).await {
+                Ok(()) => self.dispatch(params, HttpRenderer).await,
+                Err(text) => HttpReply::bad_request(text),
             },
         }
     }
 
     /// The body of `/varz`.
-    pub(super) async fn varz<F: Form>(&self, form: F) -> F::Made {
+    pub(super) async fn varz<F: Renderer>(&self, renderer: F) -> F::Output {
         let jetstream = Some(JetStreamRequest::default());
         let request = ReportRequest { jetstream, ..ReportRequest::default() };
         let reports = self.source.reports(request).await;
-        self.with_varz(&self.source.facts(), &reports, |varz| form.make(varz))
+        self.with_varz(&self.source.facts(), &reports, |varz| renderer.render(varz))
     }
 
-    async fn metrics(&self, facts: &ServerFacts) -> Answer {
+    async fn metrics(&self, info: &ServerFacts) -> HttpReply {
         let request = ReportRequest {
             accounts: true,
             latency: true,
@@ -201,11 +199,11 @@ impl<S: Source> Monitor<S> {
             ..ReportRequest::default()
         };
         let reports = self.source.reports(request).await;
-        let accounts = StatsAsked::of_exporter(facts).stats(&self.source, &reports);
-        self.with_varz(facts, &reports, |varz| {
+        let accounts = StatsParams::for_metrics(info).stats(&self.source, &reports);
+        self.with_varz(info, &reports, |varz| {
             Scrape {
-                server_id: &facts.server_id,
-                server_name: &facts.server_name,
+                server_id: &info.server_id,
+                server_name: &info.server_name,
                 varz,
                 reports: &reports,
                 accounts: &accounts,
@@ -213,29 +211,29 @@ impl<S: Source> Monitor<S> {
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
                 now: self.source.now(),
             }
-            .answer()
+            .reply()
         })
     }
 
     fn with_varz<T>(
         &self,
-        facts: &ServerFacts,
+        info: &ServerFacts,
         reports: &[ShardReport],
-        answer: impl FnOnce(&Varz<'_>) -> T,
+        render: impl FnOnce(&Varz<'_>) -> T,
     ) -> T {
         let now = self.source.now();
-        let process = ProcessFacts {
+        let process = ProcessStats {
             resident_bytes: process::resident_bytes(),
-            cpu_percent: self.meter.borrow_mut().cpu_percent(facts.start, now),
+            cpu_percent: self.meter.borrow_mut().cpu_percent(info.start, now),
             cores: process::cores(),
         };
         let requests = self.requests.borrow();
         let remotes = self.source.mesh().map_or(0, |mesh| mesh.remotes()) as u64;
-        answer(&Varz::new(facts, process, &requests, (reports, remotes), now))
+        render(&Varz::new(info, process, &requests, (reports, remotes), now))
     }
 }
 
-/// An endpoint that can be asked over HTTP.
+/// An HTTP endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Endpoint {
     Index,
@@ -244,7 +242,7 @@ enum Endpoint {
 }
 
 impl Endpoint {
-    /// The endpoint at a path below the base path; the index stands at a base path itself, too.
+    /// Parses a path relative to the base path. The bare base path also serves the index.
     fn parse(path: &str, has_base: bool) -> Option<Self> {
         Some(match path {
             "/" => Self::Index,
@@ -265,7 +263,7 @@ impl Endpoint {
         })
     }
 
-    /// Under which path its requests are counted.
+    /// The key under which requests are counted in `http_req_stats`.
     const fn path(self) -> &'static str {
         match self {
             Self::Index => "/",
@@ -275,8 +273,8 @@ impl Endpoint {
     }
 }
 
-/// The path without empty, `.` and `..` parts, if it has any of those.
-fn cleaned(path: &str) -> Option<String> {
+/// Removes empty, `.` and `..` segments. Returns `None` if the path is already normalized.
+fn normalized(path: &str) -> Option<String> {
     let inner = path.strip_prefix('/')?;
     let mut kept = Vec::new();
     for part in inner.split('/') {
@@ -313,25 +311,29 @@ fn not_found() -> Response<Full<Bytes>> {
     response
 }
 
-/// The answer when a shard hangs.
-fn timed_out() -> Answer {
-    Answer { status: 503, kind: Kind::Text, body: "the shards did not answer in time".into() }
+/// The reply when a shard is unresponsive.
+fn timed_out() -> HttpReply {
+    HttpReply {
+        status: 503,
+        kind: ContentType::Text,
+        body: "the shards did not answer in time".into(),
+    }
 }
 
-fn response(answer: Answer) -> Response<Full<Bytes>> {
-    let content_type = match answer.kind {
-        Kind::Json => "application/json",
-        Kind::Html => HTML,
-        Kind::Text => TEXT,
-        Kind::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
+fn response(reply: HttpReply) -> Response<Full<Bytes>> {
+    let content_type = match reply.kind {
+        ContentType::Json => "application/json",
+        ContentType::Html => HTML,
+        ContentType::Text => TEXT,
+        ContentType::Prometheus => "text/plain; version=0.0.4; charset=utf-8",
     };
-    let mut response = Response::new(Full::from(answer.body));
+    let mut response = Response::new(Full::from(reply.body));
     *response.status_mut() =
-        StatusCode::from_u16(answer.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
+        StatusCode::from_u16(reply.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
-    if answer.kind == Kind::Json {
-        // Web pages from elsewhere may read the numbers.
+    if reply.kind == ContentType::Json {
+        // Allow cross-origin dashboards.
         headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
     }
     response
@@ -340,8 +342,8 @@ fn response(answer: Answer) -> Response<Full<Bytes>> {
 const HTML: &str = "text/html; charset=utf-8";
 const TEXT: &str = "text/plain; charset=utf-8";
 
-/// A request's head: no endpoint needs a fraction of it.
+/// Maximum size of the request line and headers.
 const HEAD_BYTES_MAX: usize = 64 * 1024;
 
-/// How long nothing is accepted after accepting failed.
+/// The backoff after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);

@@ -1,11 +1,11 @@
 //! `/`: a page with links to the endpoints.
 
-use super::{Answer, Kind};
+use super::{ContentType, HttpReply};
 use crate::report::ServerFacts;
 
-/// The page.
-pub(super) fn answer(facts: &ServerFacts) -> Answer {
-    let base = facts.http_base_path.trim_start_matches('/');
+/// Renders the page.
+pub(super) fn reply(info: &ServerFacts) -> HttpReply {
+    let base = info.http_base_path.trim_start_matches('/');
     let slash = if base.is_empty() { "" } else { "/" };
     let links: String = LINKS
         .iter()
@@ -16,9 +16,9 @@ pub(super) fn answer(facts: &ServerFacts) -> Answer {
     let body = format!(
         "<!DOCTYPE html>\n<html lang=\"en\">\n<head><title>Ringmesh</title></head>\n<body>\n\
          <h1>Ringmesh {}</h1>\n<ul>\n{links}</ul>\n</body>\n</html>\n",
-        facts.ringmesh
+        info.ringmesh
     );
-    Answer { status: 200, kind: Kind::Html, body }
+    HttpReply { status: 200, kind: ContentType::Html, body }
 }
 
 const LINKS: &[(&str, &str)] = &[

@@ -1,4 +1,4 @@
-//! `/jsz`: what is stored.
+//! `/jsz`: JetStream statistics.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -8,29 +8,29 @@ use super::format::{is_false, time};
 use super::query::Query;
 use crate::report::{JetStreamReport, JetStreamRequest, ReportRequest, ShardReport};
 
-/// The answer of a server to a request that is for another one.
+/// The error for a leader-only request on a server that is not the leader.
 pub const NOT_LEADER: &str = "filtered response: not leader";
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an option of a request")]
-pub(super) struct Asked {
+pub(super) struct Params {
     accounts: bool,
     streams: bool,
     #[serde(alias = "consumer")]
     consumers: bool,
     config: bool,
     account: String,
-    /// Only the server that decides answers.
+    /// Whether only the JetStream leader responds.
     leader_only: bool,
 }
 
-impl Asked {
-    /// Reads the parameters of a request.
+impl Params {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them, or that only a leader would answer.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let accounts = query.boolean("accounts")?;
         let streams = query.boolean("streams")?;
@@ -46,30 +46,32 @@ impl Asked {
         Ok(Self { accounts, streams, consumers, config, account, leader_only })
     }
 
-    /// Refuses a request for the server that decides, where another one does.
+    /// Rejects a leader-only request unless this server is the JetStream leader.
     ///
     /// # Errors
-    /// The peer's words for it.
+    /// [`NOT_LEADER`].
     pub(super) async fn check_leader(&self, source: &impl Source) -> Result<(), String> {
         let request = ReportRequest {
             jetstream: Some(JetStreamRequest::default()),
             ..ReportRequest::default()
         };
-        if self.leader_only && !found(&source.reports(request).await).is_some_and(|it| it.leads) {
+        if self.leader_only
+            && !find_report(&source.reports(request).await).is_some_and(|it| it.leads)
+        {
             return Err(NOT_LEADER.into());
         }
         Ok(())
     }
 }
 
-/// The body.
-pub(super) async fn jsz(source: &impl Source, asked: Asked) -> Jsz {
-    let Asked { accounts, streams, consumers, config, account, .. } = asked;
+/// Builds the response.
+pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
+    let Params { accounts, streams, consumers, config, account, .. } = params;
     let accounts = accounts || streams || consumers || !account.is_empty();
     let streams = streams || consumers;
     let request = JetStreamRequest { accounts, streams, consumers, config, account };
     let request = ReportRequest { jetstream: Some(request), ..ReportRequest::default() };
-    let report = found(&source.reports(request).await);
+    let report = find_report(&source.reports(request).await);
     let has_streams = report.is_some();
     let report = report.unwrap_or_default();
     Jsz {
@@ -89,12 +91,12 @@ pub(super) async fn jsz(source: &impl Source, asked: Asked) -> Jsz {
     }
 }
 
-/// The report of the shard that has the streams.
-pub(super) fn found(reports: &[ShardReport]) -> Option<JetStreamReport> {
+/// The report of the shard that runs JetStream.
+pub(super) fn find_report(reports: &[ShardReport]) -> Option<JetStreamReport> {
     reports.iter().find_map(|report| report.jetstream.clone())
 }
 
-/// The answer, in the peer's order.
+/// The `/jsz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Jsz {
     #[serde(flatten)]
@@ -117,7 +119,7 @@ pub(super) struct Jsz {
     total: u64,
 }
 
-/// JetStream in `/varz`; without streams there is nothing in it.
+/// The `jetstream` section of `/varz`; empty if JetStream is disabled.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Summary {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -130,7 +132,7 @@ pub(super) struct Summary {
 
 impl Summary {
     pub(super) fn new(reports: &[ShardReport]) -> Self {
-        let Some(report) = found(reports) else { return Self::default() };
+        let Some(report) = find_report(reports) else { return Self::default() };
         Self {
             config: Some(Config::new(&report)),
             stats: Some(Stats::new(&report)),
@@ -177,7 +179,7 @@ struct Config {
     max_storage: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     store_dir: String,
-    /// Nothing in files is acknowledged before it is on disk.
+    /// Writes to file storage are always durable before they are acknowledged.
     #[serde(skip_serializing_if = "is_false")]
     sync_always: bool,
     #[serde(skip_serializing_if = "String::is_empty")]

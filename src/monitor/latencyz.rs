@@ -1,5 +1,4 @@
-//! `/latencyz`: how long messages take inside the broker, by shard and stage. It has no counterpart
-//! in nats-server.
+//! `/latencyz`: internal latency by shard and stage. nats-server has no such endpoint.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +9,7 @@ use super::format::time;
 use crate::hist::Hist;
 use crate::report::{ReportRequest, ShardReport, Stage};
 
-/// The body.
+/// Builds the response.
 pub(super) async fn latencyz(source: &impl Source) -> Latencyz {
     let request = ReportRequest { latency: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
@@ -22,7 +21,7 @@ pub(super) async fn latencyz(source: &impl Source) -> Latencyz {
     }
 }
 
-/// All shards' histograms together, by stage.
+/// Merges the shards' histograms by stage.
 fn merged(reports: &[ShardReport]) -> BTreeMap<Stage, Hist> {
     let mut all: BTreeMap<Stage, Hist> = BTreeMap::new();
     for (stage, hist) in reports.iter().flat_map(|report| &report.latency) {
@@ -31,7 +30,7 @@ fn merged(reports: &[ShardReport]) -> BTreeMap<Stage, Hist> {
     all
 }
 
-/// The body, in its order.
+/// The `/latencyz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Latencyz {
     server_id: String,

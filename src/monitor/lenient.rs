@@ -1,7 +1,7 @@
-//! Request lines as browsers and scripts write them: `/subsz?subs=1&test=foo.>`.
+//! Tolerates unescaped characters in request lines, as in `/subsz?subs=1&test=foo.>`.
 //!
-//! nats-server takes characters that a URL should have escaped. The HTTP library refuses them before any
-//! of our code sees the request, so they are escaped on the way to it.
+//! nats-server accepts them, but hyper rejects such requests before our handler runs. This adapter
+//! percent-encodes them first.
 
 use std::io;
 use std::pin::Pin;
@@ -9,34 +9,34 @@ use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// A connection that escapes what it reads of request lines. Requests have no bodies.
+/// A stream that percent-encodes request lines as they are read. Assumes requests have no body.
 pub(super) struct Lenient<S> {
     stream: S,
-    place: Place,
-    /// Escaped bytes that did not fit.
+    state: State,
+    /// Encoded bytes that did not fit in the caller's buffer.
     rest: Vec<u8>,
 }
 
 /// The part of a request that the next byte belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum State {
     RequestLine,
     Header {
-        /// Nothing but a CR has come of it so far: its end is that of the request.
+        /// Whether the line is empty so far, apart from CR. An empty line ends the request.
         is_empty: bool,
     },
 }
 
 impl<S> Lenient<S> {
     pub(super) const fn new(stream: S) -> Self {
-        Self { stream, place: Place::RequestLine, rest: Vec::new() }
+        Self { stream, state: State::RequestLine, rest: Vec::new() }
     }
 }
 
-impl Place {
-    /// Appends a byte, escaped where it must be, and goes on behind it.
-    fn pass(&mut self, byte: u8, out: &mut Vec<u8>) {
-        let is_escaped = *self == Self::RequestLine && !is_usual(byte);
+impl State {
+    /// Appends `byte`, encoded if necessary, and advances the state.
+    fn push(&mut self, byte: u8, out: &mut Vec<u8>) {
+        let is_escaped = *self == Self::RequestLine && !is_passed_through(byte);
         if is_escaped {
             out.extend_from_slice(format!("%{byte:02X}").as_bytes());
         } else {
@@ -46,15 +46,15 @@ impl Place {
             (Self::RequestLine, b'\n') => Self::Header { is_empty: true },
             (Self::Header { is_empty: true }, b'\n') => Self::RequestLine,
             (Self::Header { .. }, b'\n') => Self::Header { is_empty: true },
-            (place @ (Self::RequestLine | Self::Header { .. }), b'\r') => place,
+            (state @ (Self::RequestLine | Self::Header { .. }), b'\r') => state,
             (Self::Header { .. }, _) => Self::Header { is_empty: false },
             (Self::RequestLine, _) => Self::RequestLine,
         };
     }
 }
 
-/// Whether a byte may stand in a request line as it is. Control characters are left to be refused.
-const fn is_usual(byte: u8) -> bool {
+/// Whether a byte is passed through unencoded. Control characters are, so that hyper rejects them.
+const fn is_passed_through(byte: u8) -> bool {
     !matches!(byte, b'"' | b'<' | b'>' | b'\\' | b'^' | b'`' | b'{' | b'|' | b'}' | 0x80..)
 }
 
@@ -64,16 +64,16 @@ impl<S: AsyncRead + Unpin> AsyncRead for Lenient<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { stream, place, rest } = &mut *self;
+        let Self { stream, state, rest } = &mut *self;
         if rest.is_empty() {
             let mut bytes = [0; 1024];
             let mut read = ReadBuf::new(&mut bytes);
             ready!(Pin::new(stream).poll_read(context, &mut read))?;
-            read.filled().iter().for_each(|byte| place.pass(*byte, rest));
+            read.filled().iter().for_each(|byte| state.push(*byte, rest));
         }
-        let now = rest.len().min(buffer.remaining());
-        buffer.put_slice(&rest[..now]);
-        rest.drain(..now);
+        let len = rest.len().min(buffer.remaining());
+        buffer.put_slice(&rest[..len]);
+        rest.drain(..len);
         Poll::Ready(Ok(()))
     }
 }
@@ -102,9 +102,9 @@ mod tests {
 
     #[test]
     fn only_request_lines_are_escaped() {
-        let (mut place, mut out) = (Place::RequestLine, Vec::new());
+        let (mut state, mut out) = (State::RequestLine, Vec::new());
         let requests = "GET /a?b=\"c>é%3E HTTP/1.1\r\nX: <y>\r\n\r\nGET /|\r\n\r\n";
-        requests.bytes().for_each(|byte| place.pass(byte, &mut out));
+        requests.bytes().for_each(|byte| state.push(byte, &mut out));
         let expected = "GET /a?b=%22c%3E%C3%A9%3E HTTP/1.1\r\nX: <y>\r\n\r\nGET /%7C\r\n\r\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
     }

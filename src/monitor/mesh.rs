@@ -1,4 +1,4 @@
-//! The cluster as this server sees it, for the monitor.
+//! Cluster topology for `/routez`.
 
 use std::collections::BTreeMap;
 
@@ -11,40 +11,40 @@ use crate::proto::route_info::SubjectRules;
 pub struct MeshView {
     /// All other servers that are known, connected or not.
     pub members: Vec<Member>,
-    /// The subjects that may cross the routes by this server's own configuration.
+    /// This server's route permissions.
     pub own_rules: RouteRules,
-    /// The subjects that may cross by the other servers' configurations, by the routes' numbers.
+    /// The peers' route permissions, by route id.
     pub remote_rules: BTreeMap<u64, RouteRules>,
 }
 
-/// Another server of the cluster. The names are those of `/routez`.
+/// A cluster member, as serialized in `/routez`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Member {
-    /// Its id; empty while it has never answered.
+    /// The server id; empty if it has never responded.
     pub id: String,
-    /// Its name; empty while it has never answered.
+    /// The server name; empty if it has never responded.
     pub name: String,
-    /// Whether it is one of our kind.
+    /// Whether it runs Ringmesh.
     pub ringmesh: bool,
-    /// How many connections there should be.
+    /// The expected number of routes.
     pub expected: usize,
-    /// How many there are.
+    /// The number of registered routes.
     pub actual: usize,
-    /// How many are missing.
+    /// The number of missing routes.
     pub missing: usize,
-    /// Whether it said that it is about to stop.
+    /// Whether it is in lame duck mode.
     pub lame_duck: bool,
-    /// Where it is dialled.
+    /// Its route URL.
     pub url: String,
 }
 
-/// The subjects that may cross a route.
+/// Route permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct RouteRules {
-    /// The subjects that are announced; without rules, all.
+    /// The subjects for which interest is sent; all if `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub import: Option<SubjectRules>,
-    /// The subjects of which announcements are taken.
+    /// The subjects for which interest is accepted; all if `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub export: Option<SubjectRules>,
 }
@@ -56,7 +56,7 @@ impl MeshView {
         self.members.iter().filter(|member| member.actual > 0).count()
     }
 
-    /// How many connections are missing to all of them.
+    /// The total number of missing routes.
     #[must_use]
     pub fn missing_links(&self) -> usize {
         self.members.iter().map(|member| member.missing).sum()

@@ -1,8 +1,8 @@
-//! `/metrics`: the same numbers for Prometheus.
+//! `/metrics`: Prometheus metrics.
 //!
-//! Metrics that prometheus-nats-exporter makes of the JSON endpoints have the exporter's names
-//! (`gnatsd_…`), types and labels, so that its charts work; names of metrics that only we have
-//! begin with `ringmesh_`.
+//! Metrics that prometheus-nats-exporter derives from the JSON endpoints keep its names
+//! (`gnatsd_…`), types and labels, so that existing dashboards work. Ringmesh's own metrics start
+//! with `ringmesh_`.
 
 use std::fmt::{Display, Write as _};
 
@@ -13,34 +13,34 @@ use serde_json::Value;
 use super::account_stats::AccountStats;
 use super::subsz::{self, Subsz};
 use super::varz::Varz;
-use super::{Answer, Kind, LIST_DEFAULT};
+use super::{ContentType, HttpReply, LIST_DEFAULT};
 use crate::hist::{CLASSIC_BOUNDS_NANOS, Hist};
 use crate::report::{RouteReport, ShardReport, Stage};
 use crate::stats::Counters;
 
-/// The data that the metrics are made of.
+/// The input of one scrape.
 pub(super) struct Scrape<'a> {
-    /// The label of all metrics that the exporter gives.
+    /// The `server_id` label of the exporter-compatible metrics.
     pub(super) server_id: &'a str,
-    /// The name that the server gives itself.
+    /// The server name.
     pub(super) server_name: &'a str,
-    /// The general numbers.
+    /// The `/varz` response.
     pub(super) varz: &'a Varz<'a>,
     /// The shards, with their histograms.
     pub(super) reports: &'a [ShardReport],
-    /// The accounts that are told of.
+    /// The accounts to report.
     pub(super) accounts: &'a [AccountStats],
     /// Whether clients are served.
     pub(super) healthy: bool,
-    /// How many connections to other servers are missing, in a cluster.
+    /// The number of missing routes; `None` outside a cluster.
     pub(super) missing_links: Option<usize>,
     /// The time.
     pub(super) now: Time,
 }
 
 impl Scrape<'_> {
-    /// All metrics as text.
-    pub(super) fn answer(&self) -> Answer {
+    /// Renders all metrics.
+    pub(super) fn reply(&self) -> HttpReply {
         let mut text = Text { out: String::with_capacity(TEXT_BYTES) };
         let subsz = Subsz::new(self.server_id.to_owned(), &subsz::merged(self.reports), self.now);
         self.endpoint(&mut text, "gnatsd_varz", self.varz);
@@ -51,7 +51,7 @@ impl Scrape<'_> {
         self.healthz(&mut text);
         self.shards(&mut text);
         self.latencies(&mut text);
-        Answer { status: 200, kind: Kind::Prometheus, body: text.out }
+        HttpReply { status: 200, kind: ContentType::Prometheus, body: text.out }
     }
 
     fn endpoint(&self, text: &mut Text, prefix: &str, endpoint: &impl Serialize) {
@@ -60,7 +60,7 @@ impl Scrape<'_> {
         }
     }
 
-    /// Every number of an endpoint under the path of its keys, as the exporter does.
+    /// Writes each number as a gauge named after its JSON path, as the exporter does.
     fn flatten(&self, text: &mut Text, prefix: &str, path: &str, value: &Value) {
         match value {
             Value::Object(members) => {
@@ -79,7 +79,7 @@ impl Scrape<'_> {
         }
     }
 
-    /// Of the strings, times become milliseconds, and who answers becomes a label.
+    /// Writes timestamps as milliseconds and identifying strings as labels. Skips other strings.
     fn string(&self, text: &mut Text, prefix: &str, path: &str, string: &str) {
         let name = format!("{prefix}_{path}");
         match path {
@@ -89,7 +89,7 @@ impl Scrape<'_> {
                 }
             }
             "server_id" | "server_name" | "version" | "ringmesh" | "io" => {
-                text.head(&name, path, "gauge");
+                text.describe(&name, path, "gauge");
                 let labels = [("server_id", self.server_id), ("value", string)];
                 text.sample(&name, &labels, &1);
             }
@@ -98,12 +98,12 @@ impl Scrape<'_> {
     }
 
     fn gauge(&self, text: &mut Text, name: &str, help: &str, value: &impl Display) {
-        text.head(name, help, "gauge");
+        text.describe(name, help, "gauge");
         text.sample(name, &[("server_id", self.server_id)], value);
     }
 
-    /// The exporter sums up the connections that are open; these are the counters of all clients,
-    /// which do not fall when one leaves.
+    /// The exporter sums over open connections. These counters include closed ones, so they are
+    /// monotonic.
     fn connz(&self, text: &mut Text) {
         let sum = |of: fn(&ShardReport) -> u64| self.reports.iter().map(of).sum::<u64>();
         let open = sum(|report| report.connections_open);
@@ -121,27 +121,26 @@ impl Scrape<'_> {
         ];
         for (key, kind, value) in rows {
             let name = format!("gnatsd_connz_{key}");
-            text.head(&name, key, kind);
+            text.describe(&name, key, kind);
             text.sample(&name, &[("server_id", self.server_id)], &value);
         }
     }
 
-    /// The exporter's numbers of each route, and what only we have of them.
+    /// Writes the per-route metrics.
     fn routez(&self, text: &mut Text) {
         let open: u64 = self.reports.iter().map(|report| report.routes_open).sum();
         self.string(text, "gnatsd_routez", "server_id", self.server_id);
         self.string(text, "gnatsd_routez", "server_name", self.server_name);
         self.gauge(text, "gnatsd_routez_num_routes", "num_routes", &open);
         if let Some(missing) = self.missing_links {
-            let help =
-                "Connections to other servers of the cluster that should be there and are not.";
+            let help = "Expected routes that are not connected.";
             self.gauge(text, "ringmesh_mesh_missing_links", help, &missing);
         }
         let routes: Vec<_> = self.reports.iter().flat_map(|report| &report.routes).collect();
         if routes.is_empty() {
             return;
         }
-        text.head("gnatsd_routez_route_info", "route_info", "gauge");
+        text.describe("gnatsd_routez_route_info", "route_info", "gauge");
         for route in &routes {
             let labels = [
                 ("server_id", self.server_id),
@@ -156,14 +155,14 @@ impl Scrape<'_> {
         }
         for (name, help, of) in ROUTE_ROWS {
             let name = format!("gnatsd_routez_route_{name}");
-            text.head(&name, help, "gauge");
+            text.describe(&name, help, "gauge");
             for route in &routes {
                 let labels = [("server_id", self.server_id), ("rid", &route.rid.to_string())];
                 text.sample(&name, &labels, &of(route, self.now));
             }
         }
         for (name, help, of) in OWN_ROUTE_ROWS {
-            text.head(name, help, "gauge");
+            text.describe(name, help, "gauge");
             for route in &routes {
                 let rid = route.rid.to_string();
                 let pool_index = route.pool_index.map_or_else(String::new, |i| i.to_string());
@@ -178,11 +177,11 @@ impl Scrape<'_> {
         }
     }
 
-    /// The exporter's numbers of each account.
+    /// Writes the per-account metrics.
     fn accstatz(&self, text: &mut Text) {
         for (key, of) in ACCOUNT_ROWS {
             let name = format!("gnatsd_accstatz_{key}");
-            text.head(&name, key, "gauge");
+            text.describe(&name, key, "gauge");
             for account in self.accounts {
                 let labels = [
                     ("server_id", self.server_id),
@@ -198,7 +197,7 @@ impl Scrape<'_> {
     fn healthz(&self, text: &mut Text) {
         let status = if self.healthy { "ok" } else { "error" };
         self.gauge(text, "gnatsd_healthz_status", "status", &u8::from(!self.healthy));
-        text.head("gnatsd_healthz_status_value", "status", "gauge");
+        text.describe("gnatsd_healthz_status_value", "status", "gauge");
         let labels = [("server_id", self.server_id), ("value", status)];
         text.sample("gnatsd_healthz_status_value", &labels, &1);
     }
@@ -209,17 +208,19 @@ impl Scrape<'_> {
             ("ringmesh_connections", "Open client connections.", |r| r.connections_open),
             ("ringmesh_subscriptions", "Subscriptions of clients.", |r| r.subscriptions_open),
             ("ringmesh_pending_bytes", "Bytes queued for connections.", |r| r.pending_bytes),
-            ("ringmesh_held_publishers", "Publishers held right now.", |r| r.paused_publishers),
+            ("ringmesh_held_publishers", "Publishers paused by backpressure.", |r| {
+                r.paused_publishers
+            }),
         ];
         for (name, help, of) in gauges {
-            text.head(name, help, "gauge");
+            text.describe(name, help, "gauge");
             self.reports.iter().for_each(|report| {
                 text.sample(name, &[("shard", &report.shard.to_string())], &of(report));
             });
         }
         for (index, (name, help)) in counter_names().into_iter().enumerate() {
             let name = format!("ringmesh_{name}_total");
-            text.head(&name, help, "counter");
+            text.describe(&name, help, "counter");
             for report in self.reports {
                 let value = counter_values(&report.counters)[index];
                 text.sample(&name, &[("shard", &report.shard.to_string())], &value);
@@ -230,12 +231,12 @@ impl Scrape<'_> {
     fn latencies(&self, text: &mut Text) {
         for (stage, help) in STAGES {
             let name = format!("ringmesh_{}_latency_seconds", stage.name());
-            let mut headed = false;
+            let mut is_described = false;
             for report in self.reports {
                 for (_, hist) in report.latency.iter().filter(|(of, _)| of == stage) {
-                    if !headed {
-                        text.head(&name, help, "histogram");
-                        headed = true;
+                    if !is_described {
+                        text.describe(&name, help, "histogram");
+                        is_described = true;
                     }
                     text.histogram(&name, &report.shard.to_string(), hist);
                 }
@@ -244,10 +245,10 @@ impl Scrape<'_> {
     }
 }
 
-/// A number of a route's.
+/// Extracts a route metric.
 type RouteGauge = fn(&RouteReport, Time) -> f64;
 
-/// The exporter's metrics of a route, by its names.
+/// Exporter-compatible route metrics.
 const ROUTE_ROWS: [(&str, &str, RouteGauge); 7] = [
     ("rtt_seconds", "rtt_seconds", |route, _| route.rtt.as_secs_f64()),
     ("subscriptions", "subscriptions", |route, _| route.subscriptions.into()),
@@ -258,10 +259,10 @@ const ROUTE_ROWS: [(&str, &str, RouteGauge); 7] = [
     ("out_bytes", "out_bytes", |route, _| float(route.out_bytes)),
 ];
 
-/// A number of an account's.
+/// Extracts an account metric.
 type AccountGauge = fn(&AccountStats) -> u64;
 
-/// The exporter's metrics of an account, by its names.
+/// Exporter-compatible account metrics.
 const ACCOUNT_ROWS: [(&str, AccountGauge); 9] = [
     ("current_connections", |account| account.conns),
     ("total_connections", |account| account.total_conns),
@@ -274,27 +275,25 @@ const ACCOUNT_ROWS: [(&str, AccountGauge); 9] = [
     ("slow_consumers", |account| account.slow_consumers),
 ];
 
-/// Metrics of a route that only we have.
+/// Ringmesh-specific route metrics.
 const OWN_ROUTE_ROWS: [(&str, &str, RouteGauge); 3] = [
-    ("ringmesh_route_rtt_seconds", "The last round trip of a route.", |route, _| {
-        route.rtt.as_secs_f64()
-    }),
+    ("ringmesh_route_rtt_seconds", "Last measured route RTT.", |route, _| route.rtt.as_secs_f64()),
     ("ringmesh_route_pending_bytes", "Bytes queued for a route.", |route, _| {
         float(route.pending_bytes)
     }),
     (
         "ringmesh_route_sealing_seconds",
-        "How much later bytes leave by a route because they are compressed or encrypted.",
+        "Latency that compression and encryption add to a route.",
         |route, _| route.sealing.delay().as_secs_f64(),
     ),
 ];
 
-#[expect(clippy::cast_precision_loss, reason = "Prometheus knows no other numbers")]
+#[expect(clippy::cast_precision_loss, reason = "Prometheus samples are floats")]
 const fn float(count: u64) -> f64 {
     count as f64
 }
 
-/// A number of a shard's.
+/// Extracts a shard metric.
 type Gauge = fn(&ShardReport) -> u64;
 
 fn counter_names() -> Vec<(&'static str, &'static str)> {
@@ -309,13 +308,13 @@ fn counter_values(counters: &Counters) -> Vec<u64> {
     values
 }
 
-/// The text format, version 0.0.4. Writing into a string cannot fail.
+/// A writer for the Prometheus text format, version 0.0.4.
 struct Text {
     out: String,
 }
 
 impl Text {
-    fn head(&mut self, name: &str, help: &str, kind: &str) {
+    fn describe(&mut self, name: &str, help: &str, kind: &str) {
         let _ = writeln!(self.out, "# HELP {name} {help}\n# TYPE {name} {kind}");
     }
 
@@ -352,18 +351,15 @@ fn seconds(nanos: u64) -> f64 {
 
 /// The help texts of the stages' histograms.
 const STAGES: &[(Stage, &str)] = &[
+    (Stage::Delivery, "From the end of the previous event loop iteration to send completion."),
     (
-        Stage::Delivery,
-        "From the end of the turn before, as the upper bound of arrival, to the completion of the send.",
+        Stage::Processing,
+        "From the end of the previous event loop iteration to the end of the flush.",
     ),
-    (Stage::Processing, "From the end of the turn before to the end of the flush."),
     (Stage::Send, "From the flush to the completion of the send."),
-    (Stage::Turn, "What a turn spends on what it found, without its sleep."),
-    (
-        Stage::Mailbox,
-        "From the turn that posts into another shard's mailbox to the turn that takes it out.",
-    ),
+    (Stage::Turn, "Busy time of an event loop iteration."),
+    (Stage::Mailbox, "Time spent in the mailbox between two shards."),
 ];
 
-/// About what a scrape of four shards takes.
+/// The approximate size of a scrape with four shards.
 const TEXT_BYTES: usize = 32 * 1024;

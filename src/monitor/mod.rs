@@ -1,8 +1,9 @@
-//! The server's reports about itself: the monitoring endpoints over HTTP.
+//! The monitoring endpoints, served over HTTP and through the system account.
 //!
-//! Everything here runs on the control thread. Numbers come from the shards as
-//! [`ShardReport`]s through a [`Source`]; what does not change while the server runs is in
-//! [`ServerFacts`]. The monitor knows no shard, no mailbox, no ring and no clock.
+//! Everything here runs on the control thread and gets its data through a [`Source`]: statistics as
+//! [`ShardReport`]s, identity and configuration as [`ServerFacts`].
+//!
+//! Option names, response fields and their order match nats-server's.
 
 mod account_stats;
 mod accountz;
@@ -16,11 +17,11 @@ mod http;
 mod index;
 mod jsz;
 mod latencyz;
+mod leafz;
 mod lenient;
-mod links;
+mod limiter;
 mod mesh;
 mod metrics;
-mod places;
 mod process;
 mod query;
 mod routez;
@@ -43,17 +44,17 @@ pub use jsz::NOT_LEADER;
 pub use mesh::{Member, MeshView, RouteRules};
 pub use process::{ProcessMeter, cores, resident_bytes};
 
-/// Where the monitor gets what it tells.
+/// The monitor's interface to the server.
 pub trait Source: 'static {
-    /// The time.
+    /// The current time.
     fn now(&self) -> Time;
 
-    /// The certificate for HTTPS; without one the monitor speaks HTTP.
+    /// The TLS configuration for HTTPS, or `None` for plain HTTP.
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
         None
     }
 
-    /// Returns the facts that change at most with the configuration.
+    /// The server's identity and current configuration.
     fn facts(&self) -> Arc<ServerFacts>;
 
     /// Why the server cannot serve clients; `None` when it can.
@@ -62,46 +63,46 @@ pub trait Source: 'static {
     /// The accounts.
     fn accounts(&self) -> Arc<Accounts>;
 
-    /// The cluster, where the server is part of one.
+    /// The cluster topology, or `None` outside a cluster.
     fn mesh(&self) -> Option<MeshView>;
 
-    /// Asks every shard, in the order of their numbers. A shard that ends meanwhile is left out.
+    /// Collects a report from every shard, in shard order. Shards that have stopped are omitted.
     fn reports(&self, request: ReportRequest) -> impl Future<Output = Vec<ShardReport>>;
 }
 
-/// How often each endpoint was asked, by its path.
+/// Request counts by endpoint path.
 type RequestCounts = BTreeMap<&'static str, u64>;
 
-/// The answer of an endpoint.
+/// An endpoint's status and body, before HTTP headers are added.
 #[derive(Debug, PartialEq, Eq)]
-struct Answer {
+struct HttpReply {
     status: u16,
-    kind: Kind,
+    kind: ContentType,
     body: String,
 }
 
-/// The format of an answer's body; it decides the headers.
+/// The content type of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+enum ContentType {
     Json,
     Html,
     Text,
     Prometheus,
 }
 
-impl Answer {
-    /// An answer in JSON, indented as the peer's are.
+impl HttpReply {
+    /// A JSON reply, indented like nats-server's.
     fn json(value: &impl serde::Serialize) -> Self {
-        Self { status: 200, kind: Kind::Json, body: format::json(value) }
+        Self { status: 200, kind: ContentType::Json, body: format::json(value) }
     }
 
-    /// The answer to a request whose parameters are wrong.
+    /// The reply to a request with invalid parameters.
     const fn bad_request(text: String) -> Self {
-        Self { status: 400, kind: Kind::Text, body: text }
+        Self { status: 400, kind: ContentType::Text, body: text }
     }
 }
 
-/// How many entries of a list are meant by `limit`; without one the peer's default.
+/// The page size for a `limit` parameter. Zero or less selects the default.
 fn list_limit(limit: i64) -> usize {
     match usize::try_from(limit) {
         Err(_) | Ok(0) => LIST_DEFAULT,
@@ -109,13 +110,13 @@ fn list_limit(limit: i64) -> usize {
     }
 }
 
-/// Entries of a list that are given when the request does not ask for more or fewer.
+/// The default page size, as in nats-server.
 const LIST_DEFAULT: usize = 1024;
 
-/// Entries of a list that one answer has at most; about 10 MB. The rest is asked for by `offset`.
+/// The maximum page size: about 10 MB of JSON. Clients page with `offset`.
 const LIST_MAX: usize = 16_384;
 
-/// The account of all clients, where nothing is said of accounts.
+/// The default account.
 const GLOBAL_ACCOUNT: &str = "$G";
 
 #[cfg(test)]

@@ -1,39 +1,39 @@
-//! The kernel's figures of this process: resident memory, processor time, cores.
+//! Process statistics: resident memory, CPU time and core count.
 
 use std::fs;
 use std::time::Duration;
 
 use ring::Time;
 
-/// Measures the process's use of the processor between two looks.
+/// Measures CPU usage between samples.
 #[derive(Debug, Default)]
 pub struct ProcessMeter {
-    looked: Option<Look>,
+    last_sample: Option<Sample>,
     cpu_percent: f64,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Look {
+struct Sample {
     at: Time,
     busy: Duration,
 }
 
 impl ProcessMeter {
-    /// Percent of one core that the process used since the last look that lies at least a second
-    /// back; the first time since `start`.
+    /// CPU usage since the previous sample (initially since `start`), in percent of one core.
+    /// Samples at most once per second.
     pub fn cpu_percent(&mut self, start: Time, now: Time) -> f64 {
-        let before = self.looked.unwrap_or(Look { at: start, busy: Duration::ZERO });
+        let before = self.last_sample.unwrap_or(Sample { at: start, busy: Duration::ZERO });
         let span = now.since(before.at);
-        if self.looked.is_none() || span >= LOOK_INTERVAL_MIN {
+        if self.last_sample.is_none() || span >= SAMPLE_INTERVAL_MIN {
             let busy = cpu_time().unwrap_or(before.busy);
             self.cpu_percent = percent(busy.saturating_sub(before.busy), span);
-            self.looked = Some(Look { at: now, busy });
+            self.last_sample = Some(Sample { at: now, busy });
         }
         self.cpu_percent
     }
 }
 
-/// Percent to one digit, as the peer gives it.
+/// A percentage with one decimal place, as in nats-server.
 fn percent(busy: Duration, span: Duration) -> f64 {
     if span.is_zero() {
         return 0.0;
@@ -41,7 +41,7 @@ fn percent(busy: Duration, span: Duration) -> f64 {
     (busy.as_secs_f64() / span.as_secs_f64() * 1000.0).round() / 10.0
 }
 
-/// Bytes of memory that the process has in core; zero when `/proc` is not there.
+/// The resident set size in bytes; zero if `/proc` is unavailable.
 #[must_use]
 pub fn resident_bytes() -> u64 {
     let pages = fs::read_to_string("/proc/self/statm")
@@ -56,37 +56,37 @@ pub fn cores() -> u64 {
     std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64)
 }
 
-/// Processor time of the process, user and system.
+/// The user and system CPU time of the process.
 fn cpu_time() -> Option<Duration> {
     let stat = fs::read_to_string("/proc/self/stat").ok()?;
-    // The name stands in parentheses and may contain anything; the numbers follow the last one.
+    // The parenthesized command name may contain anything, so parse from the last `)`.
     let mut fields = stat.rsplit_once(')')?.1.split_ascii_whitespace().skip(11);
     let ticks = fields.next()?.parse::<u64>().ok()? + fields.next()?.parse::<u64>().ok()?;
     Some(Duration::from_millis(ticks * 1000 / rustix::param::clock_ticks_per_second()))
 }
 
-/// The kernel counts in ticks of some ms, so a shorter span says little.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// CPU time has a resolution of several milliseconds, so shorter intervals are too noisy.
+const SAMPLE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_is_asked_and_answers() {
+    fn process_statistics_are_available() {
         assert!(resident_bytes() > 1_000_000);
         assert!(cores() > 0);
         assert!(cpu_time().is_some());
     }
 
     #[test]
-    fn use_of_the_processor_is_a_percentage_of_one_core() {
+    fn cpu_usage_is_a_percentage_of_one_core() {
         assert_eq!(percent(Duration::from_millis(505), Duration::from_secs(2)), 25.3);
         assert_eq!(percent(Duration::from_secs(1), Duration::ZERO), 0.0);
     }
 
     #[test]
-    fn two_looks_within_a_second_read_the_same() {
+    fn cpu_usage_is_cached_for_a_second() {
         let mut meter = ProcessMeter::default();
         let at = Time::from_nanos(2_000_000_000);
         let first = meter.cpu_percent(Time::ZERO, at);

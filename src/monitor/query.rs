@@ -1,4 +1,4 @@
-//! Parameters of a request, read as Go reads them, with the errors that nats-server answers.
+//! Query string parsing, with Go's semantics and nats-server's error texts.
 
 /// The parameters of one request.
 #[derive(Debug, Default)]
@@ -7,7 +7,7 @@ pub(super) struct Query {
 }
 
 impl Query {
-    /// Reads what follows the `?`. Pairs that cannot be decoded are left out, as Go does.
+    /// Parses the text after `?`. Like Go, skips pairs that cannot be decoded.
     pub(super) fn parse(text: &str) -> Self {
         let pairs = text
             .split('&')
@@ -29,7 +29,7 @@ impl Query {
     /// A boolean; false when it is missing or empty.
     ///
     /// # Errors
-    /// The text of the answer when the value is no boolean.
+    /// If the value is not a boolean.
     pub(super) fn boolean(&self, key: &str) -> Result<bool, String> {
         match self.text(key) {
             "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -41,29 +41,29 @@ impl Query {
         }
     }
 
-    /// `subs`, which says whether subscriptions are listed.
+    /// The `subs` parameter.
     ///
     /// # Errors
-    /// The text of the answer when it is neither a boolean nor `detail`.
+    /// If the value is neither a boolean nor `detail`.
     pub(super) fn subs(&self) -> Result<Subs, String> {
         let detail = self.text("subs").eq_ignore_ascii_case("detail");
         Ok(Subs::new(!detail && self.boolean("subs")?, detail))
     }
 
-    /// A whole number; zero when it is missing or empty.
+    /// A signed integer; zero if missing or empty.
     ///
     /// # Errors
-    /// The text of the answer when the value is no number, or too large.
+    /// If the value is malformed or out of range.
     pub(super) fn int(&self, key: &str) -> Result<i64, String> {
         let text = self.text(key);
         let digits = text.strip_prefix(['+', '-']).unwrap_or(text);
         number(text, digits).map_err(|why| decoding_error("int", key, "strconv.Atoi", text, why))
     }
 
-    /// A number that is not negative; zero when it is missing or empty.
+    /// An unsigned integer; zero if missing or empty.
     ///
     /// # Errors
-    /// The text of the answer when the value is no number, or too large.
+    /// If the value is malformed or out of range.
     pub(super) fn uint(&self, key: &str) -> Result<u64, String> {
         let text = self.text(key);
         number(text, text)
@@ -71,19 +71,19 @@ impl Query {
     }
 }
 
-/// Whether subscriptions are listed.
+/// How subscriptions are listed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Subs {
-    /// They are not.
+    /// Not listed.
     No,
-    /// Their subjects are.
+    /// Subjects only.
     Subjects,
-    /// All that is known of each is.
+    /// With full details.
     Detail,
 }
 
 impl Subs {
-    /// A request for both gets the details.
+    /// `detail` takes precedence over `subjects`.
     pub(super) const fn new(subjects: bool, detail: bool) -> Self {
         match (detail, subjects) {
             (true, _) => Self::Detail,
@@ -93,7 +93,7 @@ impl Subs {
     }
 }
 
-/// `text` as a number, if its `digits` are that and nothing else.
+/// Parses `text`. `digits` is `text` without its sign, and must be all ASCII digits.
 fn number<T: std::str::FromStr + Default>(text: &str, digits: &str) -> Result<T, &'static str> {
     if text.is_empty() {
         return Ok(T::default());
@@ -128,7 +128,7 @@ fn quote(text: &str) -> String {
     out
 }
 
-/// Undoes the encoding of a query: `+` is a space, `%xx` a byte. `None` when it is malformed.
+/// Percent-decodes `text`, with `+` as a space. Returns `None` if it is malformed.
 fn decode(text: &str) -> Option<String> {
     let mut out = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -154,7 +154,7 @@ fn hex_digit(byte: u8) -> Option<u8> {
 const SYNTAX: &str = "invalid syntax";
 const RANGE: &str = "value out of range";
 
-/// More parameters than any endpoint knows.
+/// Maximum parameters parsed; more than any endpoint has.
 const PAIRS_MAX: usize = 64;
 
 #[cfg(test)]
@@ -164,7 +164,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_asked_is_answered(text in ".{0,200}", hex in "[a-z=&%0-9+;-]{0,100}") {
+        fn arbitrary_queries_do_not_panic(text in ".{0,200}", hex in "[a-z=&%0-9+;-]{0,100}") {
             for text in [text, hex] {
                 let query = Query::parse(&format!("a={text}"));
                 let _ = (query.boolean("a"), query.int("a"), query.uint("a"));
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_is_decoded_and_the_first_one_counts() {
+    fn values_are_decoded_and_the_first_wins() {
         let query = Query::parse("user=a%20b+c&user=second&bad=%zz&semi;colon=1&flag");
         assert_eq!(query.text("user"), "a b c");
         assert_eq!(query.text("bad"), "");
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_boolean_is_named() {
+    fn invalid_boolean_error_names_the_parameter() {
         let check = |value: &str, quoted: &str| {
             let text = format!(
                 "Error decoding boolean for 'subs': strconv.ParseBool: parsing {quoted}: invalid syntax"
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_number_is_checked_as_go_does() {
+    fn numbers_are_parsed_as_in_go() {
         let int = |value: &str| Query::parse(&format!("n={value}")).int("n");
         assert_eq!(int("%2B5"), Ok(5));
         assert_eq!(int("-5"), Ok(-5));

@@ -1,4 +1,4 @@
-//! `/routez`: the connections to other servers, and what is missing of them.
+//! `/routez`: connected and missing routes.
 
 use std::collections::BTreeMap;
 
@@ -12,19 +12,19 @@ use super::subsz::SubscriptionDetail;
 use super::{LIST_MAX, Source, gather};
 use crate::report::{ReportRequest, RouteReport, ShardReport, SubscriptionReport};
 
-/// The options of a request, by the peer's names.
+/// The request options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     subscriptions: bool,
     subscriptions_detail: bool,
 }
 
-impl Asked {
-    /// Reads the parameters of a request.
+impl Params {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let subs = query.subs()?;
         Ok(Self {
@@ -33,22 +33,22 @@ impl Asked {
         })
     }
 
-    /// Whether the answer needs more than one look at each shard.
-    pub(super) const fn walks(&self) -> bool {
+    /// Whether the request scans the subscription tables.
+    pub(super) const fn scans(&self) -> bool {
         self.subscriptions || self.subscriptions_detail
     }
 }
 
-/// The body.
-pub(super) async fn routez(source: &impl Source, asked: &Asked) -> Routez {
+/// Builds the response.
+pub(super) async fn routez(source: &impl Source, params: &Params) -> Routez {
     let mut reports = routes(source).await;
-    reports.sort_by(|a, b| place(a).cmp(&place(b)));
-    let subs = Subs::new(asked.subscriptions, asked.subscriptions_detail);
+    reports.sort_by(|a, b| sort_key(a).cmp(&sort_key(b)));
+    let subs = Subs::new(params.subscriptions, params.subscriptions_detail);
     let mut subscriptions = match subs {
         Subs::No => BTreeMap::new(),
         Subs::Subjects | Subs::Detail => subscriptions(source).await,
     };
-    let (facts, now, mesh) = (source.facts(), source.now(), source.mesh());
+    let (info, now, mesh) = (source.facts(), source.now(), source.mesh());
     let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
     let routes = reports.into_iter().map(|report| {
         let of_route = subscriptions.remove(&report.rid).unwrap_or_default();
@@ -56,8 +56,8 @@ pub(super) async fn routez(source: &impl Source, asked: &Asked) -> Routez {
     });
     let routes: Vec<_> = routes.collect();
     Routez {
-        server_id: facts.server_id.clone(),
-        server_name: facts.server_name.clone(),
+        server_id: info.server_id.clone(),
+        server_name: info.server_name.clone(),
         now: time(now),
         own_rules: mesh.as_ref().map(|mesh| mesh.own_rules.clone()).unwrap_or_default(),
         num_routes: routes.len(),
@@ -74,14 +74,13 @@ async fn routes(source: &impl Source) -> Vec<RouteReport> {
     reports.into_iter().flat_map(|report: ShardReport| report.routes).collect()
 }
 
-/// By server; first the pool in its order, then the accounts' own.
-fn place(route: &RouteReport) -> (&str, bool, Option<u16>, Option<&str>, u64) {
+/// Orders by server, then pooled routes by index, then dedicated routes by account.
+fn sort_key(route: &RouteReport) -> (&str, bool, Option<u16>, Option<&str>, u64) {
     let account = route.account.as_deref();
     (&route.remote_id, account.is_some(), route.pool_index, account, route.rid)
 }
 
-/// Returns the subscriptions of other servers, by their routes' numbers; not more than a list may
-/// have.
+/// Remote subscriptions by route id; at most [`LIST_MAX`] in total.
 async fn subscriptions(source: &impl Source) -> BTreeMap<u64, Vec<SubscriptionReport>> {
     let (mut found, mut count) = (BTreeMap::<u64, Vec<_>>::new(), 0);
     gather::route_subscriptions(source, |subscription| {
@@ -94,7 +93,7 @@ async fn subscriptions(source: &impl Source) -> BTreeMap<u64, Vec<SubscriptionRe
     found
 }
 
-/// The two forms of a list of subscriptions, one of which is empty.
+/// Fills the subscription list that `subs` selects.
 fn lists(subscriptions: Vec<SubscriptionReport>, subs: Subs) -> Lists {
     let mut lists = Lists::default();
     match subs {
@@ -118,7 +117,7 @@ struct Lists {
     detail: Vec<SubscriptionDetail>,
 }
 
-/// The answer, in the peer's order; `mesh` and `missing_links` are our own.
+/// The `/routez` response. `mesh` and `missing_links` are Ringmesh extensions.
 #[derive(Debug, Serialize)]
 pub(super) struct Routez {
     server_id: String,
@@ -134,7 +133,7 @@ pub(super) struct Routez {
     missing_links: Option<usize>,
 }
 
-/// One route, in the peer's order; `ringmesh` is our own.
+/// One route. `ringmesh` is an extension.
 #[derive(Debug, Serialize)]
 struct Route {
     rid: u64,
@@ -163,20 +162,20 @@ struct Route {
     #[serde(skip_serializing_if = "Option::is_none")]
     account: Option<String>,
     compression: &'static str,
-    ringmesh: Beyond,
+    ringmesh: RouteExtensions,
 }
 
-/// Figures that the peer does not tell.
+/// Route statistics that nats-server does not report.
 #[derive(Debug, Serialize)]
-struct Beyond {
-    /// The place in the pool; none for an account's own connection.
+struct RouteExtensions {
+    /// The pool index; `None` for a dedicated route.
     #[serde(skip_serializing_if = "Option::is_none")]
     pool_index: Option<u16>,
-    /// How many plain bytes a byte on the wire carries; 1 where bytes leave as they are.
+    /// The outbound compression ratio; 1 for a plain connection.
     ratio: Float,
     /// The recent cost of compression and encryption; 0 where there is neither.
     ns_per_byte: Float,
-    /// How much later bytes leave because of it.
+    /// The latency added by compression and encryption.
     added_delay_us: Float,
 }
 
@@ -205,12 +204,12 @@ impl Route {
             lists,
             account: report.account.clone(),
             compression: report.compression,
-            ringmesh: Beyond::new(report),
+            ringmesh: RouteExtensions::new(report),
         }
     }
 }
 
-impl Beyond {
+impl RouteExtensions {
     fn new(report: &RouteReport) -> Self {
         let (wire, sealing) = (&report.wire, &report.sealing);
         let none = wire.wire_out == 0;

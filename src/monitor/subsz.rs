@@ -9,26 +9,27 @@ use super::{LIST_DEFAULT, Source, gather, list_limit};
 use crate::ids::AccountId;
 use crate::report::{ReportRequest, ShardReport, SublistStats, SubscriptionReport};
 
-/// The body.
-pub(super) async fn subsz(source: &impl Source, asked: &Asked) -> Subsz {
-    let of_one = !asked.account.is_empty();
-    let reports = source.reports(ReportRequest { accounts: of_one, ..Default::default() }).await;
-    let (total, list) = if asked.subs { asked.gather(source).await } else { (0, Vec::new()) };
-    let stats = match source.accounts().find(asked.account.as_bytes()) {
+/// Builds the response.
+pub(super) async fn subsz(source: &impl Source, params: &Params) -> Subsz {
+    let has_account = !params.account.is_empty();
+    let reports =
+        source.reports(ReportRequest { accounts: has_account, ..Default::default() }).await;
+    let (total, list) = if params.subs { params.gather(source).await } else { (0, Vec::new()) };
+    let stats = match source.accounts().find(params.account.as_bytes()) {
         Some(account) => of_account(&reports, account),
-        None if of_one => SublistStats::default(),
+        None if has_account => SublistStats::default(),
         None => merged(&reports),
     };
     Subsz {
         total,
-        offset: asked.offset,
-        limit: asked.limit,
+        offset: params.offset,
+        limit: params.limit,
         subscriptions_list: list,
         ..Subsz::new(source.facts().server_id.clone(), &stats, source.now())
     }
 }
 
-/// The options of a request as they are given, by the peer's names.
+/// The unvalidated options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Options {
@@ -39,9 +40,9 @@ pub(super) struct Options {
     account: String,
 }
 
-/// The parameters of a request.
+/// The validated parameters.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct Params {
     subs: bool,
     offset: usize,
     limit: usize,
@@ -49,11 +50,11 @@ pub(super) struct Asked {
     account: String,
 }
 
-impl Asked {
-    /// Reads the parameters of a request, in the order in which the peer complains.
+impl Params {
+    /// Parses the query, reporting errors in the same order as nats-server.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         Self::new(Options {
             subscriptions: query.boolean("subs")?,
@@ -64,10 +65,10 @@ impl Asked {
         })
     }
 
-    /// Checks options.
+    /// Validates the options.
     ///
     /// # Errors
-    /// A description of what makes no sense.
+    /// The error text for an invalid option.
     pub(super) fn new(options: Options) -> Result<Self, String> {
         let Options { subscriptions, offset, limit, test, account } = options;
         if !test.is_empty() && !is_literal(&test) {
@@ -77,11 +78,11 @@ impl Asked {
         Ok(Self { subs: subscriptions, offset, limit: list_limit(limit), test, account })
     }
 
-    /// How many subscriptions are meant, and those of the page that was asked for.
+    /// Returns the number of matching subscriptions and the requested page.
     async fn gather(&self, source: &impl Source) -> (usize, Vec<SubscriptionDetail>) {
         let (mut total, mut page) = (0, Vec::new());
         gather::subscriptions(source, |subscription| {
-            if !self.means(&subscription) {
+            if !self.selects(&subscription) {
                 return;
             }
             if total >= self.offset && page.len() < self.limit {
@@ -93,37 +94,37 @@ impl Asked {
         (total, page)
     }
 
-    fn means(&self, subscription: &SubscriptionReport) -> bool {
+    fn selects(&self, subscription: &SubscriptionReport) -> bool {
         (self.account.is_empty() || subscription.account == self.account)
             && (self.test.is_empty() || matches(&subscription.subject, &self.test))
     }
 }
 
-/// All shards' tables together.
+/// Merges the sublist statistics of all shards.
 pub(super) fn merged(reports: &[ShardReport]) -> SublistStats {
     let mut sum = SublistStats::default();
     reports.iter().for_each(|report| sum.merge(&report.sublist));
     sum
 }
 
-/// One account's tables together. The shards' own include what shards tell each other, so what its
-/// clients have is counted instead.
+/// Merges one account's sublist statistics. The sublists also hold cross-shard interest, so the
+/// subscription count is taken from the account reports instead.
 pub(super) fn of_account(reports: &[ShardReport], account: AccountId) -> SublistStats {
     let mut sum = SublistStats::default();
     let tables = reports.iter().filter_map(|report| report.account_sublists.get(account.index()));
     tables.for_each(|stats| sum.merge(stats));
-    let shares = reports.iter().flat_map(|report| &report.accounts);
-    let of_account = shares.filter(|share| share.account == account);
-    sum.subscriptions = of_account.map(|share| share.subscriptions).sum();
+    let accounts = reports.iter().flat_map(|report| &report.accounts);
+    let of_account = accounts.filter(|it| it.account == account);
+    sum.subscriptions = of_account.map(|report| report.subscriptions).sum();
     sum
 }
 
-/// Whether messages can be published under the subject.
+/// Whether `subject` is a valid literal subject.
 fn is_literal(subject: &str) -> bool {
     subject.split('.').all(|token| !matches!(token, "" | "*" | ">"))
 }
 
-/// Whether the filter of a subscription takes a literal subject.
+/// Whether `filter` matches the literal `subject`.
 fn matches(filter: &str, subject: &str) -> bool {
     let mut tokens = subject.split('.');
     for wanted in filter.split('.') {
@@ -137,7 +138,7 @@ fn matches(filter: &str, subject: &str) -> bool {
     tokens.next().is_none()
 }
 
-/// The answer, in the peer's order.
+/// The `/subsz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Subsz {
     server_id: String,
@@ -152,7 +153,7 @@ pub(super) struct Subsz {
 }
 
 impl Subsz {
-    /// The answer to a request without parameters.
+    /// The response to a request without parameters.
     pub(super) fn new(server_id: String, stats: &SublistStats, now: Time) -> Self {
         Self {
             server_id,
@@ -166,7 +167,7 @@ impl Subsz {
     }
 }
 
-/// Statistics of a subscription table, in the peer's order.
+/// Sublist statistics.
 #[derive(Debug, Serialize)]
 pub(super) struct Stats {
     num_subscriptions: u64,
@@ -194,7 +195,7 @@ impl Stats {
     }
 }
 
-/// One subscription, in the peer's order.
+/// One subscription.
 #[derive(Debug, Serialize)]
 pub(super) struct SubscriptionDetail {
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -212,13 +213,13 @@ pub(super) struct SubscriptionDetail {
 }
 
 impl SubscriptionDetail {
-    /// With its account.
+    /// Includes the account.
     pub(super) fn new(report: SubscriptionReport) -> Self {
         let account = report.account.clone();
         Self { account: account.clone(), account_tag: account, ..Self::without_account(report) }
     }
 
-    /// Below a connection, whose account is known.
+    /// Omits the account, for listing under a connection.
     pub(super) fn without_account(report: SubscriptionReport) -> Self {
         Self {
             account: String::new(),

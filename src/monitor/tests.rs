@@ -1,5 +1,5 @@
-//! The monitor over real sockets, with made-up shards behind it; and the same questions put to the
-//! real nats-server.
+//! Tests of the monitor over real sockets with fake shards, including a comparison with
+//! nats-server.
 
 use crate::ids::ShardId;
 use std::collections::BTreeMap;
@@ -26,24 +26,24 @@ use crate::stats::Counters;
 mod cluster;
 mod options;
 
-/// A server that stands still: its lists are whole in the reports, and are sliced when asked for.
+/// A server with fixed state. Slices its prepared reports as a real shard would.
 #[derive(Clone, Debug)]
-struct StillServer {
-    facts: ServerFacts,
+struct FakeServer {
+    info: ServerFacts,
     unready: Option<String>,
     mesh: Option<MeshView>,
     hangs: bool,
     shards: Vec<ShardReport>,
-    asked: Arc<Mutex<Vec<ReportRequest>>>,
+    requests: Arc<Mutex<Vec<ReportRequest>>>,
 }
 
-impl Source for StillServer {
+impl Source for FakeServer {
     fn now(&self) -> Time {
         at(100)
     }
 
     fn facts(&self) -> Arc<ServerFacts> {
-        Arc::new(self.facts.clone())
+        Arc::new(self.info.clone())
     }
 
     fn unready(&self) -> Option<String> {
@@ -52,7 +52,7 @@ impl Source for StillServer {
 
     fn accounts(&self) -> Arc<Accounts> {
         let mut accounts = Accounts::default();
-        for name in &self.facts.accounts {
+        for name in &self.info.accounts {
             accounts.add(name, false);
         }
         Arc::new(accounts)
@@ -66,7 +66,7 @@ impl Source for StillServer {
         if self.hangs {
             std::future::pending::<()>().await;
         }
-        self.asked.lock().unwrap().push(request.clone());
+        self.requests.lock().unwrap().push(request.clone());
         let reports = self.shards.iter().map(|shard| ShardReport {
             connection_slots: slots_of(&shard.connections),
             connections: slice(&shard.connections, request.connections),
@@ -185,12 +185,12 @@ fn subscription(cid: u64, subject: &str) -> SubscriptionReport {
     }
 }
 
-fn server(shards: Vec<ShardReport>) -> StillServer {
-    let asked = Arc::default();
-    StillServer { facts: facts(), unready: None, mesh: None, hangs: false, shards, asked }
+fn server(shards: Vec<ShardReport>) -> FakeServer {
+    let requests = Arc::default();
+    FakeServer { info: facts(), unready: None, mesh: None, hangs: false, shards, requests }
 }
 
-/// A monitor on a thread of its own; it ends when this is dropped.
+/// A monitor on its own thread, stopped on drop.
 struct Running {
     address: SocketAddr,
     stop: Option<oneshot::Sender<()>>,
@@ -198,11 +198,11 @@ struct Running {
 }
 
 impl Running {
-    fn start(server: StillServer) -> Self {
+    fn start(server: FakeServer) -> Self {
         Self::with_limits(server, MonitorLimits::default())
     }
 
-    fn with_limits(server: StillServer, limits: MonitorLimits) -> Self {
+    fn with_limits(server: FakeServer, limits: MonitorLimits) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap();
@@ -238,7 +238,7 @@ impl Drop for Running {
     }
 }
 
-/// The answer that came back over HTTP.
+/// A parsed HTTP response.
 #[derive(Debug, PartialEq, Eq)]
 struct Reply {
     status: String,
@@ -264,7 +264,7 @@ fn exchange(address: SocketAddr, request: &[u8]) -> Reply {
         (name.to_owned(), if name == "Date" { String::new() } else { value.to_owned() })
     };
     let mut headers: BTreeMap<_, _> = lines.map(header).collect();
-    // The peer does not know the length of what is long before it has sent some of it.
+    // nats-server uses chunked encoding for large responses.
     let body = match headers.remove("Transfer-Encoding") {
         Some(_) => unchunked(body),
         None => body.into(),
@@ -283,8 +283,8 @@ fn unchunked(mut body: &str) -> String {
     out
 }
 
-/// Questions that are refused, or answered without naming times.
-const PLAIN_QUESTIONS: &[&str] = &[
+/// Requests with deterministic responses, which are compared exactly.
+const EXACT_REQUESTS: &[&str] = &[
     "/connz?subs=foo",
     "/connz?subs=%22%0a%c3%bc%00%5c",
     "/connz?auth=yes",
@@ -355,9 +355,9 @@ const PLAIN_QUESTIONS: &[&str] = &[
     "/VARZ",
 ];
 
-/// Questions whose answers name times and numbers; their shape is compared.
-const SHAPED_QUESTIONS: &[&str] = &[
-    // First, because of refused requests the peer counts some and we count all.
+/// Requests whose responses contain times and counters. Only their structure is compared.
+const STRUCTURAL_REQUESTS: &[&str] = &[
+    // These go first because nats-server does not count all rejected requests, and Ringmesh does.
     "/routez",
     "/varz",
     "/varz?callback=x",
@@ -386,13 +386,13 @@ const SHAPED_QUESTIONS: &[&str] = &[
 ];
 
 #[test]
-fn the_real_server_answers_the_same() {
-    let peer = Peer::start();
-    let ours = Running::start(like_the_peer());
-    for question in PLAIN_QUESTIONS {
+fn responses_match_nats_server() {
+    let peer = NatsServer::start();
+    let ours = Running::start(like_nats_server());
+    for question in EXACT_REQUESTS {
         assert_eq!(ours.get(question), get(peer.monitor, question), "{question}");
     }
-    for question in SHAPED_QUESTIONS {
+    for question in STRUCTURAL_REQUESTS {
         let (our, their) = (ours.get(question), get(peer.monitor, question));
         assert_eq!(our.status, their.status, "{question}");
         assert_eq!(shape(&our.body), shape(&their.body), "{question}");
@@ -401,8 +401,8 @@ fn the_real_server_answers_the_same() {
     }
 }
 
-/// The lines of indented JSON with their values' kinds instead of the values, without our own key
-/// and what the peer measures when it likes.
+/// Replaces the values in indented JSON with their types, and drops Ringmesh's extensions and the
+/// optional `rtt`.
 fn shape(json: &str) -> Vec<String> {
     let kind = |value: &str| match value.as_bytes()[0] {
         b'"' => "string".to_owned(),
@@ -428,8 +428,8 @@ fn shape(json: &str) -> Vec<String> {
     json.lines().filter(ours_or_optional).map(line).collect()
 }
 
-/// A server like the peer of the test: one client with a subscription, and one that has left.
-fn like_the_peer() -> StillServer {
+/// A fake with the same state as [`NatsServer`]: one subscribed client and one closed connection.
+fn like_nats_server() -> FakeServer {
     let mut gone = closed(6, "Client Closed", 60);
     gone.subscriptions = 1;
     gone.closed_subscriptions = vec![subscription(6, "gone")];
@@ -448,18 +448,18 @@ fn like_the_peer() -> StillServer {
 }
 
 /// The real nats-server with its two clients.
-struct Peer {
+struct NatsServer {
     process: Child,
     monitor: SocketAddr,
     _directory: tempfile::TempDir,
     _client: TcpStream,
 }
 
-impl Peer {
+impl NatsServer {
     fn start() -> Self {
         let directory = tempfile::tempdir().unwrap();
         let config = directory.path().join("peer.conf");
-        std::fs::write(&config, PEER_CONFIG).unwrap();
+        std::fs::write(&config, NATS_SERVER_CONFIG).unwrap();
         let mut process = Command::new(support::nats_server())
             .arg("-c")
             .arg(&config)
@@ -481,7 +481,7 @@ impl Peer {
         peer
     }
 
-    /// Asks until the peer has noticed who left.
+    /// Polls until nats-server reports the closed connection.
     fn await_closed(&self) {
         while !get(self.monitor, "/connz?state=closed").body.contains("\"total\": 1") {
             thread::yield_now();
@@ -489,14 +489,14 @@ impl Peer {
     }
 }
 
-impl Drop for Peer {
+impl Drop for NatsServer {
     fn drop(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
     }
 }
 
-const PEER_CONFIG: &str = r#"
+const NATS_SERVER_CONFIG: &str = r#"
 listen: "127.0.0.1:-1"
 http: "127.0.0.1:-1"
 server_name: "a<b>"
@@ -509,7 +509,7 @@ authorization { user: al, password: pw }
 fn await_ports(directory: &Path, process: &mut Child) -> serde_json::Value {
     let path = directory.join(format!("nats-server_{}.ports", process.id()));
     loop {
-        assert!(process.try_wait().unwrap().is_none(), "the peer has ended");
+        assert!(process.try_wait().unwrap().is_none(), "nats-server exited");
         let text = std::fs::read_to_string(&path).unwrap_or_default();
         if let Ok(ports) = serde_json::from_str(&text) {
             return ports;
@@ -542,8 +542,8 @@ fn client_that_leaves(address: SocketAddr) -> TcpStream {
 }
 
 #[test]
-fn a_wrong_parameter_is_refused_with_the_peers_text() {
-    let running = Running::start(like_the_peer());
+fn invalid_parameters_return_nats_server_errors() {
+    let running = Running::start(like_nats_server());
     let check = |path: &str, body: &str| {
         let reply = running.get(path);
         assert_eq!(
@@ -563,7 +563,7 @@ fn a_wrong_parameter_is_refused_with_the_peers_text() {
 }
 
 /// Two shards with four open connections and two closed ones.
-fn two_shards() -> StillServer {
+fn two_shards() -> FakeServer {
     let mut connections = [connection(5), connection(6), connection(7), connection(8)];
     for (connection, (subs, msgs, last)) in
         connections.iter_mut().zip([(0, 5, 40), (1, 0, 60), (2, 9, 30), (3, 1, 50)])
@@ -600,7 +600,7 @@ fn two_shards() -> StillServer {
             vec![subscription(8, "a.>"), subscription(7, "foo.bar"), subscription(8, "foo.x")],
         ),
     ]);
-    server.facts.accounts.push("A".into());
+    server.info.accounts.push("A".into());
     server
 }
 
@@ -672,27 +672,27 @@ fn subscriptions_are_listed_under_their_connection_and_by_subject() {
 }
 
 #[test]
-fn no_shard_is_asked_for_many_connections_at_once() {
+fn shards_are_scanned_in_small_slices() {
     let mut server = server(vec![
         ShardReport { connections: (1..=1000).map(connection).collect(), ..ShardReport::default() },
         ShardReport::default(),
     ]);
     server.shards[1].connections = (1001..=1003).map(connection).collect();
-    let asked = Arc::clone(&server.asked);
+    let requests = Arc::clone(&server.requests);
     let running = Running::start(server);
     let connz = running.json("/connz?limit=1000000&offset=1000");
     assert_eq!((&connz["num_connections"], &connz["total"]), (&3.into(), &1003.into()));
     assert_eq!((&connz["connections"][0]["cid"], &connz["limit"]), (&1001.into(), &16_384.into()));
-    let slices = asked.lock().unwrap();
+    let slices = requests.lock().unwrap();
     assert_eq!(slices.len(), 4);
-    assert!(slices.iter().all(|asked| {
-        let slots = asked.connections.unwrap();
+    assert!(slices.iter().all(|requests| {
+        let slots = requests.connections.unwrap();
         slots.to - slots.from == 256
     }));
 }
 
 #[test]
-fn varz_adds_the_shards_up_and_counts_its_own_requests() {
+fn varz_sums_shards_and_counts_requests() {
     let running = Running::start(two_shards());
     running.get("/connz?subs=nonsense");
     running.get("/nope");
@@ -743,7 +743,7 @@ fn metrics_have_the_exporters_names_and_each_is_described_once() {
 }
 
 #[test]
-fn latencies_are_given_by_shard_and_together() {
+fn latencies_are_reported_per_shard_and_merged() {
     let running = Running::start(two_shards());
     let latencyz = running.json("/latencyz");
     let all = &latencyz["stages"][0];
@@ -756,7 +756,7 @@ fn latencies_are_given_by_shard_and_together() {
 #[test]
 fn a_server_that_cannot_serve_is_not_healthy() {
     let unready = Some("not listening".into());
-    let running = Running::start(StillServer { unready, ..two_shards() });
+    let running = Running::start(FakeServer { unready, ..two_shards() });
     let check = |path: &str, body: &str| {
         let reply = running.get(path);
         assert_eq!(reply.status, "HTTP/1.1 500 Internal Server Error");
@@ -770,9 +770,9 @@ fn a_server_that_cannot_serve_is_not_healthy() {
 }
 
 #[test]
-fn a_base_path_stands_before_every_endpoint() {
+fn base_path_prefixes_every_endpoint() {
     let mut server = two_shards();
-    server.facts.http_base_path = "/nats/x".into();
+    server.info.http_base_path = "/nats/x".into();
     let running = Running::start(server);
     let check = |path: &str, status: &str| assert_eq!(running.get(path).status, status, "{path}");
     check("/nats/x/varz", "HTTP/1.1 200 OK");
@@ -785,9 +785,9 @@ fn a_base_path_stands_before_every_endpoint() {
 }
 
 #[test]
-fn a_request_that_is_too_long_or_too_slow_ends() {
+fn oversized_and_slow_requests_are_closed() {
     let limits =
-        MonitorLimits { head_timeout: Duration::from_millis(20), ..MonitorLimits::default() };
+        MonitorLimits { header_timeout: Duration::from_millis(20), ..MonitorLimits::default() };
     let running = Running::with_limits(two_shards(), limits);
     let long = format!("GET /varz?{} HTTP/1.1\r\n\r\n", "x".repeat(70_000));
     assert_ne!(exchange(running.address, long.as_bytes()).status, "HTTP/1.1 200 OK");
@@ -801,8 +801,8 @@ fn a_request_that_is_too_long_or_too_slow_ends() {
 fn a_shard_that_hangs_does_not_hang_the_monitor() {
     let soon = Duration::from_millis(20);
     let limits =
-        MonitorLimits { answer_timeout: soon, health_timeout: soon, ..MonitorLimits::default() };
-    let running = Running::with_limits(StillServer { hangs: true, ..two_shards() }, limits);
+        MonitorLimits { response_timeout: soon, health_timeout: soon, ..MonitorLimits::default() };
+    let running = Running::with_limits(FakeServer { hangs: true, ..two_shards() }, limits);
     for path in ["/varz", "/connz", "/subsz", "/connz", "/metrics", "/latencyz"] {
         assert_eq!(running.get(path).status, "HTTP/1.1 503 Service Unavailable", "{path}");
     }
@@ -813,10 +813,10 @@ fn a_shard_that_hangs_does_not_hang_the_monitor() {
 }
 
 #[test]
-fn silent_and_slow_clients_keep_no_probe_from_its_answer() {
+fn idle_and_slow_clients_do_not_block_probes() {
     let limits = MonitorLimits {
         connections_max: 4,
-        head_timeout: Duration::from_secs(600),
+        header_timeout: Duration::from_secs(600),
         ..MonitorLimits::default()
     };
     let many = ShardReport { connections: (0..1000).map(connection).collect(), ..<_>::default() };
@@ -835,14 +835,14 @@ fn silent_and_slow_clients_keep_no_probe_from_its_answer() {
 }
 
 #[test]
-fn an_answer_that_is_not_read_ends_its_connection() {
+fn unread_response_closes_the_connection() {
     let limits =
         MonitorLimits { read_timeout: Duration::from_millis(50), ..MonitorLimits::default() };
     let many = ShardReport { connections: (0..16_000).map(connection).collect(), ..<_>::default() };
     let running = Running::with_limits(server(vec![many]), limits);
     let mut stream = TcpStream::connect(running.address).unwrap();
     stream.write_all(b"GET /connz?limit=16000 HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
-    // More than the sockets hold: the end shows in what is sent to it.
+    // The response exceeds the socket buffers, so detect the close by a failing write.
     while stream.write_all(b"x").is_ok() {
         thread::yield_now();
     }
@@ -853,9 +853,9 @@ fn the_monitor_runs_on_the_control_threads_runtime() {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     listener.set_nonblocking(true).unwrap();
     let address = listener.local_addr().unwrap();
-    let (done, asked) = oneshot::channel::<()>();
-    let asker = thread::spawn(move || {
-        // The monitor ends after the question, whatever becomes of it.
+    let (done, requests) = oneshot::channel::<()>();
+    let requester = thread::spawn(move || {
+        // Stop the monitor even if the request panics.
         let _done = done;
         get(address, "/connz").status
     });
@@ -865,8 +865,8 @@ fn the_monitor_runs_on_the_control_threads_runtime() {
         let monitor = Monitor::new(two_shards(), MonitorLimits::default());
         tokio::select! {
             () = monitor.serve(listener) => {}
-            _ = asked => {}
+            _ = requests => {}
         }
     });
-    assert_eq!(asker.join().unwrap(), "HTTP/1.1 200 OK");
+    assert_eq!(requester.join().unwrap(), "HTTP/1.1 200 OK");
 }

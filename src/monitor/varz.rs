@@ -1,4 +1,4 @@
-//! `/varz`: the server at a glance.
+//! `/varz`: general server information.
 
 use std::collections::BTreeMap;
 
@@ -14,9 +14,9 @@ use crate::report::{
 };
 use crate::stats::Counters;
 
-/// Facts that the process itself is asked for.
+/// Resource usage of the process.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct ProcessFacts {
+pub(super) struct ProcessStats {
     /// Bytes of resident memory.
     pub(super) resident_bytes: u64,
     /// Percent of a core.
@@ -25,7 +25,7 @@ pub(super) struct ProcessFacts {
     pub(super) cores: u64,
 }
 
-/// The answer, in the peer's order.
+/// The `/varz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Varz<'a> {
     #[serde(flatten)]
@@ -56,7 +56,8 @@ pub(super) struct Varz<'a> {
     tls_cert_not_after: Option<String>,
 }
 
-/// The identity and configuration of the server. `ringmesh`, `io` and `io_reason` are our own additions.
+/// The identity and configuration of the server. `ringmesh`, `io` and `io_reason` are our own
+/// additions.
 #[derive(Debug, Serialize)]
 struct Settings<'a> {
     server_id: &'a str,
@@ -125,7 +126,7 @@ struct Traffic {
     subscriptions: u64,
 }
 
-/// The gateway to other clusters, in the peer's order; nothing where there is none.
+/// The gateway configuration; empty if disabled.
 #[derive(Debug, Default, Serialize)]
 struct Gateway<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -147,16 +148,16 @@ struct Gateway<'a> {
     #[serde(skip_serializing_if = "is_zero")]
     connect_retries: u64,
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    gateways: Vec<OtherCluster<'a>>,
+    gateways: Vec<RemoteGateway<'a>>,
     #[serde(skip_serializing_if = "is_false")]
     reject_unknown: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
 
-/// Another cluster, in the peer's order.
+/// A remote gateway.
 #[derive(Debug, Serialize)]
-struct OtherCluster<'a> {
+struct RemoteGateway<'a> {
     name: &'a str,
     #[serde(skip_serializing_if = "Float::is_zero")]
     tls_timeout: Float,
@@ -166,7 +167,7 @@ struct OtherCluster<'a> {
 impl<'a> Gateway<'a> {
     fn new(settings: &'a GatewaySettings) -> Self {
         let seconds = if settings.is_secure { settings.tls_timeout } else { 0.0 };
-        let remote = |(name, urls): &'a (String, Vec<String>)| OtherCluster {
+        let remote = |(name, urls): &'a (String, Vec<String>)| RemoteGateway {
             name,
             tls_timeout: Float(seconds),
             urls,
@@ -188,7 +189,7 @@ impl<'a> Gateway<'a> {
     }
 }
 
-/// Where leaf nodes connect, and the hubs of which the server is one; nothing of what there is not.
+/// The leaf node listener and remotes; empty if there are none.
 #[derive(Debug, Default, Serialize)]
 struct Leaf<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -210,9 +211,9 @@ struct Leaf<'a> {
 }
 
 impl<'a> Leaf<'a> {
-    fn new(facts: &'a ServerFacts) -> Self {
-        let remotes = facts.hubs.iter().map(Remote::new).collect();
-        let Some(listener) = &facts.leafnodes else { return Self { remotes, ..Self::default() } };
+    fn new(info: &'a ServerFacts) -> Self {
+        let remotes = info.hubs.iter().map(Remote::new).collect();
+        let Some(listener) = &info.leafnodes else { return Self { remotes, ..Self::default() } };
         Self {
             host: &listener.host,
             port: listener.port.into(),
@@ -226,7 +227,7 @@ impl<'a> Leaf<'a> {
     }
 }
 
-/// A hub, in the peer's order.
+/// A leaf node remote.
 #[derive(Debug, Serialize)]
 struct Remote<'a> {
     local_account: &'a str,
@@ -239,7 +240,7 @@ impl<'a> Remote<'a> {
     }
 }
 
-/// How the server is part of a cluster, in the peer's order; nothing where it is not.
+/// The cluster configuration; empty outside a cluster.
 #[derive(Debug, Default, Serialize)]
 struct Cluster<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -268,7 +269,7 @@ struct Cluster<'a> {
     tls_cert_not_after: Option<String>,
 }
 
-/// Where clients connect by WebSocket; nothing where they cannot.
+/// The WebSocket configuration; empty if disabled.
 #[derive(Debug, Default, Serialize)]
 struct WebSocket<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -319,7 +320,7 @@ impl<'a> WebSocket<'a> {
     }
 }
 
-/// Where clients connect that speak MQTT; nothing where they cannot.
+/// The MQTT configuration; empty if disabled.
 #[derive(Debug, Default, Serialize)]
 struct Mqtt<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -370,7 +371,7 @@ struct ByKind {
     leafs: u64,
 }
 
-/// Waits for the disk; there are none without a store.
+/// Disk I/O wait statistics. Always zero; reported for compatibility.
 #[derive(Debug, Default, Serialize)]
 struct DiskWaits {
     waiters: u64,
@@ -380,79 +381,79 @@ struct DiskWaits {
 }
 
 impl<'a> Varz<'a> {
-    /// Joins what the server, the process and the shards say.
+    /// Combines the configuration, process statistics and shard reports.
     pub(super) fn new(
-        facts: &'a ServerFacts,
-        process: ProcessFacts,
+        info: &'a ServerFacts,
+        process: ProcessStats,
         requests: &'a RequestCounts,
         (reports, remotes): (&[ShardReport], u64),
         now: Time,
     ) -> Self {
         let counters = merged(reports);
         Self {
-            settings: Settings::new(facts, reports),
-            start: time(facts.start),
+            settings: Settings::new(info, reports),
+            start: time(info.start),
             now: time(now),
-            uptime: uptime(now.since(facts.start)),
+            uptime: uptime(now.since(info.start)),
             mem: process.resident_bytes,
             cores: process.cores,
-            gomaxprocs: facts.shards,
+            gomaxprocs: info.shards,
             cpu: Float(process.cpu_percent),
             traffic: Traffic::new(&counters, reports, remotes),
             http_req_stats: requests,
-            config_load_time: time(facts.config_load_time),
-            config_digest: &facts.config_digest,
-            tags: &facts.tags,
-            metadata: &facts.metadata,
-            feature_flags: &facts.feature_flags,
-            system_account: &facts.system_account,
+            config_load_time: time(info.config_load_time),
+            config_digest: &info.config_digest,
+            tags: &info.tags,
+            metadata: &info.metadata,
+            feature_flags: &info.feature_flags,
+            system_account: &info.system_account,
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
             disk_io_wait_stats: DiskWaits::default(),
-            tls_cert_not_after: facts.tls_cert_not_after.map(time_of_seconds),
+            tls_cert_not_after: info.tls_cert_not_after.map(time_of_seconds),
         }
     }
 }
 
 impl<'a> Settings<'a> {
-    fn new(facts: &'a ServerFacts, reports: &[ShardReport]) -> Self {
+    fn new(info: &'a ServerFacts, reports: &[ShardReport]) -> Self {
         Self {
-            server_id: &facts.server_id,
-            server_name: &facts.server_name,
-            version: &facts.version,
+            server_id: &info.server_id,
+            server_name: &info.server_name,
+            version: &info.version,
             proto: 1,
-            git_commit: &facts.git_commit,
-            go: &facts.runtime,
-            ringmesh: &facts.ringmesh,
-            io: &facts.io,
-            io_reason: &facts.io_reason,
-            host: &facts.host,
-            port: facts.port,
-            auth_required: facts.auth_required,
-            tls_required: facts.tls_required,
-            tls_verify: facts.tls_verify,
-            connect_urls: &facts.connect_urls,
-            ws_connect_urls: &facts.ws_connect_urls,
-            max_connections: facts.max_connections,
-            max_subscriptions: facts.max_subscriptions,
-            ping_interval: nanos(facts.ping_interval),
-            ping_max: facts.ping_max,
-            http_host: &facts.http_host,
-            http_port: facts.http_port,
-            http_base_path: &facts.http_base_path,
-            https_port: facts.https_port,
-            auth_timeout: Float(facts.auth_timeout),
-            max_control_line: facts.max_control_line,
-            max_payload: facts.max_payload,
-            max_pending: facts.max_pending,
-            cluster: facts.cluster.as_ref().map_or_else(Cluster::default, Cluster::new),
-            gateway: facts.gateway.as_ref().map(Gateway::new).unwrap_or_default(),
-            leaf: Leaf::new(facts),
-            mqtt: facts.mqtt.as_ref().map_or_else(Mqtt::default, Mqtt::new),
-            websocket: facts.websocket.as_ref().map_or_else(WebSocket::default, WebSocket::new),
+            git_commit: &info.git_commit,
+            go: &info.runtime,
+            ringmesh: &info.ringmesh,
+            io: &info.io,
+            io_reason: &info.io_reason,
+            host: &info.host,
+            port: info.port,
+            auth_required: info.auth_required,
+            tls_required: info.tls_required,
+            tls_verify: info.tls_verify,
+            connect_urls: &info.connect_urls,
+            ws_connect_urls: &info.ws_connect_urls,
+            max_connections: info.max_connections,
+            max_subscriptions: info.max_subscriptions,
+            ping_interval: nanos(info.ping_interval),
+            ping_max: info.ping_max,
+            http_host: &info.http_host,
+            http_port: info.http_port,
+            http_base_path: &info.http_base_path,
+            https_port: info.https_port,
+            auth_timeout: Float(info.auth_timeout),
+            max_control_line: info.max_control_line,
+            max_payload: info.max_payload,
+            max_pending: info.max_pending,
+            cluster: info.cluster.as_ref().map_or_else(Cluster::default, Cluster::new),
+            gateway: info.gateway.as_ref().map(Gateway::new).unwrap_or_default(),
+            leaf: Leaf::new(info),
+            mqtt: info.mqtt.as_ref().map_or_else(Mqtt::default, Mqtt::new),
+            websocket: info.websocket.as_ref().map_or_else(WebSocket::default, WebSocket::new),
             jetstream: Summary::new(reports),
-            tls_timeout: Float(facts.tls_timeout),
-            write_deadline: nanos(facts.write_deadline),
+            tls_timeout: Float(info.tls_timeout),
+            write_deadline: nanos(info.write_deadline),
         }
     }
 }
@@ -501,7 +502,7 @@ impl Traffic {
     }
 }
 
-/// All shards' counters together.
+/// Sums the counters of all shards.
 fn merged(reports: &[ShardReport]) -> Counters {
     let mut sum = Counters::default();
     reports.iter().for_each(|report| sum.merge(&report.counters));

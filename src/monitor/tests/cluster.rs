@@ -1,11 +1,11 @@
-//! The monitor's answers about routes, the cluster and accounts.
+//! Tests of the route, cluster and account endpoints.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use super::{Running, StillServer, at, server, subscription};
+use super::{FakeServer, Running, at, server, subscription};
 use crate::ids::AccountId;
 use crate::monitor::{Member, MeshView, RouteRules};
 use crate::proto::route_info::SubjectRules;
@@ -14,7 +14,7 @@ use crate::report::{
     SubscriptionReport, WireCounts,
 };
 
-/// The keys of the real server's answers in a cluster of two, in their order.
+/// The keys of nats-server's responses in a two-server cluster, in order.
 const ROUTEZ_KEYS: &[&str] =
     &["server_id", "server_name", "now", "import", "export", "num_routes", "routes"];
 const ROUTE_KEYS: &[&str] = &[
@@ -69,7 +69,7 @@ const ACCOUNT_DETAIL_KEYS: &[&str] = &[
     "sublist_stats",
 ];
 
-/// The keys in a body that stand at this depth, each once, without those that only we have.
+/// The distinct keys at nesting level `depth`, without Ringmesh's extensions.
 fn keys(body: &str, depth: usize) -> Vec<&str> {
     let indent = "  ".repeat(depth);
     let mut keys = Vec::new();
@@ -114,9 +114,9 @@ fn rules(allow: &[&str]) -> Option<SubjectRules> {
     Some(SubjectRules { allow, deny: Vec::new() })
 }
 
-/// Two shards with the routes to one server, and another server that is not there.
-fn clustered() -> StillServer {
-    let wanted = |rid, subject: &str| SubscriptionReport {
+/// Two shards with routes to one peer; a second peer is disconnected.
+fn clustered() -> FakeServer {
+    let remote_sub = |rid, subject: &str| SubscriptionReport {
         sid: format!("R A {subject}"),
         ..subscription(rid, subject)
     };
@@ -129,7 +129,7 @@ fn clustered() -> StillServer {
             routes_open: 2,
             subscriptions_routed: 2,
             routes: vec![route(9, "b", None, Some("A")), compressed],
-            route_subscriptions: vec![wanted(9, "x"), wanted(8, "foo.>")],
+            route_subscriptions: vec![remote_sub(9, "x"), remote_sub(8, "foo.>")],
             ..ShardReport::default()
         },
         ShardReport {
@@ -137,7 +137,7 @@ fn clustered() -> StillServer {
             subscriptions_open: 3,
             subscriptions_routed: 1,
             routes: vec![route(7, "b", Some(1), None)],
-            route_subscriptions: vec![wanted(7, "y")],
+            route_subscriptions: vec![remote_sub(7, "y")],
             ..ShardReport::default()
         },
     ]);
@@ -154,7 +154,7 @@ fn clustered() -> StillServer {
         own_rules: RouteRules { import: rules(&["a"]), export: rules(&["b"]) },
         remote_rules: [7, 8, 9].map(|rid| (rid, remote.clone())).into(),
     });
-    server.facts.cluster = Some(ClusterSettings {
+    server.info.cluster = Some(ClusterSettings {
         name: "C".into(),
         addr: "127.0.0.1".into(),
         cluster_port: 6222,
@@ -168,12 +168,12 @@ fn clustered() -> StillServer {
         write_timeout: "retry".into(),
         tls_cert_not_after: None,
     });
-    server.facts.accounts.push("A".into());
+    server.info.accounts.push("A".into());
     server
 }
 
 #[test]
-fn routes_have_the_peers_keys_in_its_order() {
+fn route_keys_match_nats_server() {
     let running = Running::start(clustered());
     let body = running.get("/routez?subs=1").body;
     assert_eq!(keys(&body, 1), ROUTEZ_KEYS);
@@ -206,7 +206,7 @@ fn routes_are_listed_by_server_pool_and_account() {
 }
 
 #[test]
-fn a_route_tells_what_its_compression_is_worth_and_costs() {
+fn routes_report_compression_ratio_and_cost() {
     let routez = Running::start(clustered()).json("/routez");
     let check = |index: usize, expected: Value| {
         assert_eq!(routez["routes"][index]["ringmesh"], expected, "{index}");
@@ -217,7 +217,7 @@ fn a_route_tells_what_its_compression_is_worth_and_costs() {
 }
 
 #[test]
-fn routez_tells_which_links_of_the_mesh_are_missing() {
+fn routez_reports_missing_routes() {
     let routez = Running::start(clustered()).json("/routez");
     assert_eq!(routez["missing_links"], 5);
     let member = |name: &str, expected: u64, actual: u64| {
@@ -230,7 +230,7 @@ fn routez_tells_which_links_of_the_mesh_are_missing() {
 }
 
 #[test]
-fn what_other_servers_want_is_listed_under_their_routes() {
+fn remote_subscriptions_are_listed_by_route() {
     let running = Running::start(clustered());
     let lists = |query: &str, key: &str| -> BTreeMap<u64, Value> {
         let routez = running.json(&format!("/routez?subs={query}"));
@@ -246,7 +246,7 @@ fn what_other_servers_want_is_listed_under_their_routes() {
 }
 
 #[test]
-fn varz_counts_routes_servers_and_what_they_want() {
+fn varz_counts_routes_remotes_and_remote_subscriptions() {
     let varz = Running::start(clustered()).json("/varz");
     let check = |key: &str, expected: Value| assert_eq!(varz[key], expected, "{key}");
     check("routes", 3.into());
@@ -260,10 +260,10 @@ fn varz_counts_routes_servers_and_what_they_want() {
 }
 
 #[test]
-fn a_cluster_that_is_but_a_name_is_told_as_one() {
+fn cluster_with_only_a_name_is_reported() {
     let mut server = server(Vec::new());
     let name = ClusterSettings { name: "C".into(), ..ClusterSettings::default() };
-    server.facts.cluster = Some(name);
+    server.info.cluster = Some(name);
     let running = Running::start(server);
     assert_eq!(running.json("/varz")["cluster"], json!({"name": "C"}));
     assert_eq!(running.json("/routez")["mesh"], Value::Null);
@@ -293,8 +293,8 @@ fn metrics_of_routes_have_the_exporters_names() {
 }
 
 /// Two shards whose clients belong to three accounts.
-fn with_accounts() -> StillServer {
-    let share = |account, clients, in_msgs| AccountReport {
+fn with_accounts() -> FakeServer {
+    let report = |account, clients, in_msgs| AccountReport {
         account,
         clients,
         leafs: 0,
@@ -315,10 +315,10 @@ fn with_accounts() -> StillServer {
     };
     let a = AccountId(2);
     let mut server = server(vec![
-        shard(vec![share(AccountId::GLOBAL, 1, 0), share(a, 2, 3)]),
-        shard(vec![share(AccountId::SYSTEM, 0, 2), share(a, 1, 4)]),
+        shard(vec![report(AccountId::GLOBAL, 1, 0), report(a, 2, 3)]),
+        shard(vec![report(AccountId::SYSTEM, 0, 2), report(a, 1, 4)]),
     ]);
-    server.facts.accounts.push("A".into());
+    server.info.accounts.push("A".into());
     server
 }
 
@@ -344,7 +344,7 @@ fn accounts_are_listed_and_described() {
 }
 
 #[test]
-fn what_the_clients_of_accounts_do_is_added_up_over_all_shards() {
+fn account_stats_are_summed_over_shards() {
     let running = Running::start(with_accounts());
     let check = |query: &str, names: &[&str]| {
         let accstatz = running.json(&format!("/accstatz{query}"));
@@ -384,7 +384,7 @@ fn what_the_clients_of_accounts_do_is_added_up_over_all_shards() {
 }
 
 #[test]
-fn the_subscription_table_of_one_account_is_told_apart() {
+fn subsz_filters_by_account() {
     let running = Running::start(with_accounts());
     let check = |account: &str, subscriptions: u64, matches: u64| {
         let subsz = running.json(&format!("/subsz?acc={account}"));

@@ -1,19 +1,19 @@
-//! Bodies that are asked for in JSON.
+//! Tests of requests with JSON options.
 
 use serde_json::{Value, json};
 
-use super::{StillServer, two_shards};
+use super::{FakeServer, two_shards};
 use crate::monitor::{Body, Monitor, MonitorLimits, Refused};
 
-fn ask(server: StillServer, body: Body, options: &Value) -> Result<Value, Refused> {
+fn request(server: FakeServer, body: Body, options: &Value) -> Result<Value, Refused> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(Monitor::new(server, MonitorLimits::default()).body(body, options))
 }
 
 #[test]
-fn connections_are_chosen_as_by_parameters() {
+fn connz_options_match_query_parameters() {
     let check = |options: Value, cids: &[u64]| {
-        let connz = ask(two_shards(), Body::Connz, &options).unwrap();
+        let connz = request(two_shards(), Body::Connz, &options).unwrap();
         let listed = connz["connections"].as_array().unwrap();
         let found: Vec<u64> = listed.iter().map(|c| c["cid"].as_u64().unwrap()).collect();
         assert_eq!(found, cids, "{options}");
@@ -26,13 +26,13 @@ fn connections_are_chosen_as_by_parameters() {
     check(json!({"acc": "$G", "filter_subject": "foo.bar"}), &[6, 7]);
     check(json!({"acc": "$G", "filter_subject": "bar"}), &[]);
     let detail = json!({"cid": 8, "subscriptions_detail": true, "auth": true});
-    let connz = ask(two_shards(), Body::Connz, &detail).unwrap();
+    let connz = request(two_shards(), Body::Connz, &detail).unwrap();
     assert_eq!(connz["connections"][0]["subscriptions_list_detail"][0]["subject"], "a.>");
     assert_eq!(connz["connections"][0]["authorized_user"], "bo");
 }
 
 #[test]
-fn every_body_can_be_had() {
+fn every_endpoint_is_available() {
     let bodies = [
         (Body::Varz, "server_id"),
         (Body::Subsz, "num_subscriptions"),
@@ -45,17 +45,17 @@ fn every_body_can_be_had() {
         (Body::Latencyz, "stages"),
     ];
     for (body, key) in bodies {
-        let made = ask(two_shards(), body, &json!({"cluster": "x"})).unwrap();
-        assert!(!made[key].is_null(), "{body:?}");
+        let response = request(two_shards(), body, &json!({"cluster": "x"})).unwrap();
+        assert!(!response[key].is_null(), "{body:?}");
     }
-    let health = ask(two_shards(), Body::Healthz, &Value::Null).unwrap();
+    let health = request(two_shards(), Body::Healthz, &Value::Null).unwrap();
     assert_eq!(health, json!({"status": "ok", "status_code": 200}));
 }
 
 #[test]
-fn options_that_cannot_be_read_and_those_without_sense_are_told_apart() {
+fn malformed_and_invalid_options_have_distinct_statuses() {
     let check = |body, options: Value, code: u16, text: &str| {
-        let refused = ask(two_shards(), body, &options);
+        let refused = request(two_shards(), body, &options);
         let (found, why) = refused.unwrap_err();
         assert!(found == code && why.contains(text), "{options}: {found} {why}");
     };

@@ -9,21 +9,21 @@ use super::query::Query;
 use super::{LIST_MAX, Source, gather};
 use crate::report::{ConnectionKind, ConnectionReport};
 
-/// The options of a request for `/leafz`, by the peer's names.
+/// The `/leafz` options.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct LeafsAsked {
-    /// Also the subjects that they want.
+pub(super) struct LeafParams {
+    /// Whether to list subscriptions.
     subscriptions: bool,
-    /// Only those of this account.
+    /// Only leaf nodes bound to this account.
     account: String,
 }
 
-impl LeafsAsked {
-    /// Reads the parameters of a request.
+impl LeafParams {
+    /// Parses the HTTP query.
     ///
     /// # Errors
-    /// A description of what is wrong with them.
+    /// The error text for an invalid parameter.
     pub(super) fn from_query(query: &Query) -> Result<Self, String> {
         let account = query.text("acc").to_owned();
         Ok(Self { subscriptions: query.boolean("subs")?, account })
@@ -31,24 +31,24 @@ impl LeafsAsked {
 }
 
 /// The body of `/leafz`.
-pub(super) async fn leafz(source: &impl Source, asked: &LeafsAsked) -> Leafz {
+pub(super) async fn leafz(source: &impl Source, params: &LeafParams) -> Leafz {
     let mut leafs = Vec::new();
-    let is_asked = |report: &ConnectionReport| {
+    let is_selected = |report: &ConnectionReport| {
         report.kind != ConnectionKind::Client
-            && (asked.account.is_empty() || asked.account == report.account)
+            && (params.account.is_empty() || params.account == report.account)
     };
     gather::connections(source, |report| {
-        if is_asked(&report) && leafs.len() < LIST_MAX {
+        if is_selected(&report) && leafs.len() < LIST_MAX {
             leafs.push(Leaf::new(report));
         }
     })
     .await;
-    if asked.subscriptions && !leafs.is_empty() {
-        let places = leafs.iter().enumerate().map(|(place, leaf)| (leaf.id, place));
-        let places: BTreeMap<u64, usize> = places.collect();
+    if params.subscriptions && !leafs.is_empty() {
+        let indexes = leafs.iter().enumerate().map(|(index, leaf)| (leaf.id, index));
+        let indexes: BTreeMap<u64, usize> = indexes.collect();
         gather::subscriptions(source, |report| {
-            if let Some(place) = places.get(&report.cid) {
-                let list = leafs[*place].subscriptions_list.get_or_insert_default();
+            if let Some(index) = indexes.get(&report.cid) {
+                let list = leafs[*index].subscriptions_list.get_or_insert_default();
                 if list.len() < LIST_MAX {
                     list.push(report.subject);
                 }
@@ -64,7 +64,7 @@ pub(super) async fn leafz(source: &impl Source, asked: &LeafsAsked) -> Leafz {
     }
 }
 
-/// The answer, in the peer's order.
+/// The `/leafz` response.
 #[derive(Debug, Serialize)]
 pub(super) struct Leafz {
     server_id: String,
@@ -73,7 +73,7 @@ pub(super) struct Leafz {
     leafs: Vec<Leaf>,
 }
 
-/// One leaf node, in the peer's order.
+/// One leaf node connection.
 #[derive(Debug, Serialize)]
 struct Leaf {
     id: u64,

@@ -1,0 +1,83 @@
+//! Limits concurrent HTTP connections. At the limit, the longest idle connection is evicted, so
+//! that idle or slow clients cannot lock out a health probe.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+use tokio::sync::Notify;
+
+/// A connection limit with LRU eviction.
+pub(super) struct ConnectionLimiter {
+    max: usize,
+    /// Eviction signals in eviction order: idle connections before busy ones, oldest first.
+    active: RefCell<BTreeMap<(ConnectionState, u64), Rc<Notify>>>,
+    clock: Cell<u64>,
+}
+
+/// One connection's permit, released on drop.
+pub(super) struct Permit {
+    limiter: Rc<ConnectionLimiter>,
+    since: Cell<(ConnectionState, u64)>,
+    eviction: Rc<Notify>,
+}
+
+/// The state of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum ConnectionState {
+    /// Waiting for the client to send or read.
+    Idle,
+    /// Handling a request.
+    Busy,
+}
+
+impl ConnectionLimiter {
+    pub(super) fn new(max: usize) -> Rc<Self> {
+        Rc::new(Self { max, active: RefCell::default(), clock: Cell::new(0) })
+    }
+
+    /// Admits a connection, evicting another if necessary.
+    pub(super) fn acquire(self: &Rc<Self>) -> Permit {
+        let mut active = self.active.borrow_mut();
+        if active.len() >= self.max
+            && let Some((_, longest)) = active.pop_first()
+        {
+            longest.notify_one();
+        }
+        let (since, eviction) = (self.now(ConnectionState::Idle), Rc::<Notify>::default());
+        active.insert(since, Rc::clone(&eviction));
+        Permit { limiter: Rc::clone(self), since: Cell::new(since), eviction }
+    }
+
+    fn now(&self, state: ConnectionState) -> (ConnectionState, u64) {
+        self.clock.set(self.clock.get() + 1);
+        (state, self.clock.get())
+    }
+}
+
+impl Permit {
+    /// Records a state change.
+    pub(super) fn set(&self, state: ConnectionState) {
+        let mut active = self.limiter.active.borrow_mut();
+        if let Some(eviction) = active.remove(&self.since.get()) {
+            self.since.set(self.limiter.now(state));
+            active.insert(self.since.get(), eviction);
+        }
+    }
+
+    /// The state and its logical timestamp, which changes on every [`set`](Self::set).
+    pub(super) const fn since(&self) -> (ConnectionState, u64) {
+        self.since.get()
+    }
+
+    /// Completes when this connection is evicted.
+    pub(super) async fn evicted(&self) {
+        self.eviction.notified().await;
+    }
+}
+
+impl Drop for Permit {
+    fn drop(&mut self) {
+        self.limiter.active.borrow_mut().remove(&self.since.get());
+    }
+}
