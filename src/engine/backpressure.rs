@@ -517,7 +517,7 @@ mod tests {
         for (bytes_a_milli, expected) in [(50_000, 1_000_000), (1000, 256 << 10)] {
             let mut outflow = Outflow::default();
             for milli in 1000..1050 {
-                outflow.note(Time::from_nanos(milli * 1_000_000), bytes_a_milli, false, true);
+                outflow.record(Time::from_nanos(milli * 1_000_000), bytes_a_milli, false, true);
             }
             link.outflow = Some(Box::new(outflow));
             assert_eq!(high_water(&link, 64 << 20), expected);

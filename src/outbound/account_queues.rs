@@ -1,7 +1,7 @@
-//! Bytes that wait for a route: one queue for control, and one for each account.
+//! Fair queuing for a route: one control queue, and one message queue per account.
 //!
-//! Control (PING, INFO, interest) overtakes messages, and an account that floods its queue leaves the
-//! others their share: they are served in turn, by bytes, at the borders of messages.
+//! Control traffic (PING, INFO, interest) has priority. Accounts are served round-robin by bytes,
+//! switching only at message boundaries, so that one account cannot starve the others.
 //!
 //! Invariant: `pending_bytes` is the length of everything in the queues.
 
@@ -13,19 +13,19 @@ use crate::report::Sealing;
 use super::pool::Pool;
 use super::queue::Queue;
 
-/// Bytes of one account's messages that leave before the next account's turn.
+/// Bytes dequeued from one account before moving to the next.
 const QUANTUM_BYTES: usize = 64 << 10;
 
-/// See the module's documentation.
+/// The outbound queues of one route.
 #[derive(Default)]
 pub struct AccountQueues {
-    /// The queue that goes before all messages.
+    /// Control traffic, sent ahead of all messages.
     pub control: Queue,
-    /// The recent cost of sealing.
+    /// The recent cost of compression and encryption.
     pub sealing: Sealing,
     accounts: Vec<AccountQueue>,
-    /// The account whose turn it is.
-    turn: usize,
+    /// The index of the next account to serve.
+    cursor: usize,
 }
 
 struct AccountQueue {
@@ -34,9 +34,9 @@ struct AccountQueue {
 }
 
 impl AccountQueues {
-    /// An account's queue.
+    /// Gets or creates an account's queue.
     pub fn queue(&mut self, account: AccountId) -> &mut Queue {
-        // A route carries few accounts at a time, and mostly one.
+        // A linear search is enough: a route has few active accounts, usually one.
         let at = match self.accounts.iter().position(|entry| entry.account == account) {
             Some(at) => at,
             None => {
@@ -47,65 +47,63 @@ impl AccountQueues {
         &mut self.accounts[at].queue
     }
 
-    /// Bytes that wait in all queues.
+    /// Pending bytes in all queues.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         let accounts = self.accounts.iter().map(|entry| entry.queue.pending_bytes());
         self.control.pending_bytes() + accounts.sum::<usize>()
     }
 
-    /// Bytes that wait in the queues' own memory.
+    /// Pending bytes, excluding shared blocks.
     #[must_use]
     pub fn own_bytes(&self) -> usize {
         let accounts = self.accounts.iter().map(|entry| entry.queue.own_bytes());
         self.control.own_bytes() + accounts.sum::<usize>()
     }
 
-    /// Bytes that wait in an account's queue.
+    /// Pending bytes of one account.
     #[must_use]
     pub fn pending_of(&self, account: AccountId) -> usize {
         let entry = self.accounts.iter().find(|entry| entry.account == account);
         entry.map_or(0, |entry| entry.queue.pending_bytes())
     }
 
-    /// Whether no account has more waiting.
+    /// Whether no other account has more pending bytes.
     #[must_use]
     pub fn is_heaviest(&self, account: AccountId) -> bool {
         let own = self.pending_of(account);
         self.accounts.iter().all(|entry| entry.queue.pending_bytes() <= own)
     }
 
-    /// Whether there is something to take.
+    /// Whether any queue has data to send.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.control.has_work() || self.accounts.iter().any(|entry| entry.queue.has_work())
     }
 
-    /// Takes the bytes that leave next, about `bytes` of them, control first, and appends them to `out`.
-    /// Bytes that would go far beyond that leave alone: a wire carries a segment whole, and a few bytes in
-    /// one with those that they have overtaken would have won nothing.
+    /// Moves about `bytes` to `out`, control traffic first. A segment that would exceed the limit
+    /// waits for its own batch, so that it does not delay the small messages ahead of it.
     pub fn take(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) {
         let control = self.control.drain_to(pool, bytes, out);
         let mut taken = control;
         let mut idle = 0;
         while taken < bytes && idle < self.accounts.len() {
-            self.turn %= self.accounts.len();
-            let entry = &mut self.accounts[self.turn];
-            // Control alone stops no account, or new interest all the time would keep messages waiting.
+            self.cursor %= self.accounts.len();
+            let entry = &mut self.accounts[self.cursor];
+            // Always serve at least one account, or constant control traffic would starve messages.
             if taken > control && entry.queue.first_bytes() > bytes - taken {
                 break;
             }
-            let most = QUANTUM_BYTES.min(bytes - taken);
-            let some = entry.queue.drain_to(pool, most, out);
-            idle = if some == 0 { idle + 1 } else { 0 };
-            taken += some;
-            self.turn += 1;
+            let quantum = QUANTUM_BYTES.min(bytes - taken);
+            let drained = entry.queue.drain_to(pool, quantum, out);
+            idle = if drained == 0 { idle + 1 } else { 0 };
+            taken += drained;
+            self.cursor += 1;
         }
-        // Accounts that have nothing left give their queues back, so that a server with thousands of
-        // them looks at those that speak.
+        // Drop empty queues, so that the cost depends only on the number of active accounts.
         if self.accounts.len() > QUEUES_KEPT {
-            let passed = self.accounts.iter().take(self.turn);
-            self.turn = passed.filter(|entry| entry.queue.has_work()).count();
+            let passed = self.accounts.iter().take(self.cursor);
+            self.cursor = passed.filter(|entry| entry.queue.has_work()).count();
             self.accounts.retain(|entry| entry.queue.has_work());
         }
     }
@@ -120,7 +118,7 @@ impl AccountQueues {
     }
 }
 
-/// Empty queues that are kept for their memory.
+/// Up to this many queues are kept even when empty, to reuse their allocations.
 const QUEUES_KEPT: usize = 16;
 
 #[cfg(test)]
@@ -132,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn control_overtakes_messages() {
+    fn control_traffic_has_priority() {
         let (mut queues, mut pool, mut out) =
             (AccountQueues::default(), Pool::default(), Vec::new());
         queues.queue(AccountId(0)).copy(&mut pool, b"message");
@@ -144,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_that_floods_leaves_the_others_their_turn() {
+    fn flooding_account_does_not_starve_others() {
         let (mut queues, mut pool, mut out) =
             (AccountQueues::default(), Pool::default(), Vec::new());
         for _ in 0..100 {
@@ -159,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn a_few_bytes_do_not_leave_together_with_what_they_have_overtaken() {
+    fn small_messages_are_not_batched_with_a_large_segment() {
         let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
         let block = std::sync::Arc::new(vec![b'p'; 5000]);
         for _ in 0..3 {
@@ -179,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn control_in_every_take_keeps_nobody_waiting() {
+    fn control_traffic_does_not_starve_messages() {
         let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
         queues.queue(AccountId(0)).copy(&mut pool, &[b'a'; 20_000]);
         queues.queue(AccountId(1)).copy(&mut pool, b"b");
@@ -194,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn whose_turn_it_is_is_known_when_empty_queues_go() {
+    fn round_robin_order_survives_pruning() {
         let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
         for account in 0..33 {
             queues.queue(AccountId(account)).copy(&mut pool, b"few ");
@@ -211,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_not_torn_from_its_payload() {
+    fn control_line_and_payload_stay_together() {
         let (mut queues, mut pool, mut out) =
             (AccountQueues::default(), Pool::default(), Vec::new());
         let block = std::sync::Arc::new(vec![b'p'; 100_000]);

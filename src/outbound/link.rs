@@ -1,8 +1,11 @@
-//! The two directions of one connection's socket, as far as bytes and flow are concerned.
+//! Per-connection socket state and flow control.
 //!
-//! A link knows what is in flight on its socket, what waits to leave, and how the peer keeps up. It
-//! knows no protocol. Links of a shard live in a [`LinkTable`]; a slot's index and generation are the
+//! A [`Link`] tracks the operations in flight on a socket, its pending output, and whether the peer
+//! keeps up. A shard's links live in a [`LinkTable`]; slot index and generation form the
 //! connection's token.
+//!
+//! To *seal* output is to pass it through the connection's [`Transport`]: compression, WebSocket
+//! framing and TLS.
 
 use std::time::Duration;
 
@@ -14,48 +17,48 @@ use crate::subject::SharedName;
 use crate::transport::Transport;
 
 use super::account_queues::AccountQueues;
+use super::bandwidth::{Narrow, Outflow};
 use super::mqtt::MqttLink;
-use super::outflow::{Narrow, Outflow};
 use super::pool::Pool;
 use super::queue::Queue;
 
-/// Bytes of a route's messages that are handed to its socket at a time while that has no room for more:
-/// few, so that control and other accounts overtake what waits.
+/// The batch size of a route whose socket is full. Kept small, so that control traffic and other
+/// accounts can get ahead of the backlog.
 const ROUTE_BATCH_BYTES: usize = 256 << 10;
-/// Bytes for a client that are sealed at a time, and in one piece: with what sealing adds, a piece fills a
-/// block of the pool.
+/// Client output is sealed in batches of this size, in chunks that fit a pool block together with
+/// the transport's overhead.
 const SEALED_BATCH_BYTES: usize = 256 << 10;
-const SEALED_PIECE_BYTES: usize = 48 << 10;
+const SEALED_CHUNK_BYTES: usize = 48 << 10;
 const SEALED_EXTRA_BYTES: usize = 1 << 10;
-/// The same while the socket takes everything: no less than a turn brings in, or the queue would grow
-/// out of the processor's cache although the wire is free.
-const ROUTE_BATCH_BYTES_FREE: usize = 1 << 20;
+/// The batch size of a route whose socket keeps up. At least what one turn receives; otherwise the
+/// queue would outgrow the CPU cache despite spare bandwidth.
+const ROUTE_BATCH_BYTES_UNBLOCKED: usize = 1 << 20;
 
-/// How much may wait for one connection, and for how long.
+/// Slow consumer limits of a connection.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboundLimits {
     /// Bytes above which the connection is closed as a slow consumer.
     pub max_pending: usize,
-    /// How long bytes may wait while none leave.
+    /// How long pending output may make no progress.
     pub write_deadline: Duration,
 }
 
-/// Numbers of waiting bytes by which a recipient is judged.
+/// Watermarks on a recipient's pending bytes.
 ///
-/// The engine's back-pressure chooses them. They are compared here, because that is done for each message.
+/// The engine's backpressure policy sets them. They are compared here, once per message.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingMarks {
-    /// Above this a recipient is slow while its socket refuses bytes.
+    /// Above this, a recipient is slow if its socket is full.
     pub high_water: usize,
-    /// Above this it is slow although its socket refuses nothing.
+    /// Above this, it is slow regardless of its socket.
     pub slow_anyway: usize,
-    /// Above this it misses messages, where no publisher waits for it.
+    /// Above this, messages are dropped unless a publisher is paused for the recipient.
     pub drop: usize,
-    /// Above this a client's connection is closed; of a route the publisher is paused that has most in it.
+    /// Above this, a client is disconnected; on a route, the heaviest publisher is paused.
     pub max: usize,
-    /// Over a narrow wire the high-water mark is what that carries in this time,
+    /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
     pub narrow_millis: u64,
-    /// and at least this.
+    /// The minimum high-water mark on a low-bandwidth route.
     pub narrow_min: usize,
 }
 
@@ -63,76 +66,76 @@ impl PendingMarks {
     /// The high-water mark of a recipient.
     #[must_use]
     pub fn high_water_of(&self, link: &Link) -> usize {
-        let narrow = link.narrow().map(|narrow| self.narrow_high_water(narrow));
-        narrow.map_or(self.high_water, |narrow| narrow.min(self.high_water))
+        let bandwidth = link.narrow().map(|bandwidth| self.low_bandwidth_high_water(bandwidth));
+        bandwidth.map_or(self.high_water, |bandwidth| bandwidth.min(self.high_water))
     }
 
-    fn slow_anyway_of(&self, link: &Link) -> usize {
-        let narrow = link.narrow().map(|narrow| self.narrow_high_water(narrow) * 3);
-        narrow.map_or(self.slow_anyway, |narrow| narrow.min(self.slow_anyway))
+    fn hard_high_water_of(&self, link: &Link) -> usize {
+        let bandwidth = link.narrow().map(|bandwidth| self.low_bandwidth_high_water(bandwidth) * 3);
+        bandwidth.map_or(self.slow_anyway, |bandwidth| bandwidth.min(self.slow_anyway))
     }
 
-    fn narrow_high_water(&self, narrow: Narrow) -> usize {
-        narrow.bytes_in(self.narrow_millis).max(self.narrow_min)
+    fn low_bandwidth_high_water(&self, bandwidth: Narrow) -> usize {
+        bandwidth.bytes_in(self.narrow_millis).max(self.narrow_min)
     }
 }
 
-/// How far the end of a connection has come.
+/// The shutdown state of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Closing {
-    /// It has not begun.
+    /// Open.
     #[default]
     No,
-    /// What is queued still leaves, then the sending direction ends.
+    /// Flushing queued output before shutting down the write side.
     Draining,
-    /// The sending direction has ended; what the peer still sends is read and forgotten.
+    /// The write side is shut down; further input is read and discarded.
     Lingering,
-    /// Both directions end; waits for the last completions.
+    /// Both sides are shut down; waiting for outstanding completions.
     Ending,
     /// The socket is closed; subscriptions are still in the tables.
     Gone,
 }
 
-/// The receive of a connection.
+/// The state of a connection's receive operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReceiveState {
     /// None is in flight.
     #[default]
     Idle,
-    /// One that goes on until it is cancelled.
+    /// A multishot receive, active until cancelled.
     Continuous,
-    /// One that brings a piece of bulk, and ends.
+    /// A one-shot bulk receive.
     Once,
-    /// One that was cancelled and has not ended.
+    /// Cancelled, but not yet completed.
     Cancelled,
 }
 
-/// The send of a connection.
+/// The state of a connection's send operation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SendState {
     /// None is in flight.
     #[default]
     Idle,
-    /// One is, or the wait for room before it.
+    /// A send or a poll for writability is in flight.
     InFlight,
-    /// None is, and the socket has said that it has room.
+    /// Nothing is in flight, and the socket was reported writable.
     HasRoom,
 }
 
-/// The bytes on the wire, as the connection's own bytes become them.
+/// How protocol bytes are encoded on the socket.
 #[derive(Default)]
 pub enum Wire {
-    /// They are the same.
+    /// Plain TCP.
     #[default]
     Plain,
-    /// A layer is awaited or being agreed: bytes that come in are for that.
+    /// A transport handshake is expected or in progress, and consumes all input.
     Agreeing,
-    /// They pass through these layers.
+    /// Bytes pass through this transport.
     Sealed(Box<Transport>),
 }
 
 impl Wire {
-    /// The layers.
+    /// The transport, if there is one.
     #[must_use]
     pub fn transport(&self) -> Option<&Transport> {
         match self {
@@ -141,7 +144,7 @@ impl Wire {
         }
     }
 
-    /// The layers.
+    /// The transport, if there is one.
     pub fn transport_mut(&mut self) -> Option<&mut Transport> {
         match self {
             Self::Sealed(transport) => Some(transport),
@@ -149,7 +152,7 @@ impl Wire {
         }
     }
 
-    /// From now on there are layers, if there were none.
+    /// Installs an empty transport unless there is one already.
     pub fn add_layers(&mut self) {
         if self.transport().is_none() {
             *self = Self::Sealed(Box::default());
@@ -157,37 +160,36 @@ impl Wire {
     }
 }
 
-/// How a connection is received from.
+/// The receive strategy of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Inflow {
-    /// Everything that comes, in small pieces.
+    /// A multishot receive into small buffers.
     #[default]
     Light,
-    /// One piece after the other, each of at most this many bytes: as many as its share of a turn is enough
-    /// for.
+    /// One-shot receives of at most this many bytes, sized to the connection's per-turn budget.
     Bulk(u32),
-    /// One piece after the other, all of them small: what it sends goes over a narrow wire and had to wait,
-    /// and much of it at once would keep from their turn those whose messages do not.
+    /// Small one-shot receives, for a publisher throttled by a low-bandwidth route. Large reads
+    /// would delay other publishers.
     Narrow,
 }
 
 impl Inflow {
-    /// The bytes of a handshake come one short piece after the other, so that strangers cost little memory.
-    pub const HANDSHAKE: Self = Self::Bulk(PIECE_OF_HANDSHAKE);
+    /// Small one-shot receives, which bound the memory of unauthenticated connections.
+    pub const HANDSHAKE: Self = Self::Bulk(HANDSHAKE_RECEIVE_BYTES);
 
-    /// A piece of this length has come in.
+    /// The strategy after receiving `len` bytes.
     #[must_use]
     pub fn after(self, len: usize) -> Self {
         match self {
-            Self::Light if len >= PIECE_MAX => Self::Bulk(PIECE_FIRST),
-            Self::Bulk(_) if len < PIECE_OF_LITTLE => Self::Light,
-            // A piece shorter than that was all there was.
+            Self::Light if len >= PIECE_MAX => Self::Bulk(BULK_INITIAL_BYTES),
+            Self::Bulk(_) if len < BULK_EXIT_BYTES => Self::Light,
+            // A short read means that the socket is drained.
             Self::Narrow if len < PIECE_MAX => Self::Light,
             Self::Light | Self::Bulk(_) | Self::Narrow => self,
         }
     }
 
-    /// Of the last piece, `len` bytes long, the turn's share was not enough for the `rest`.
+    /// Adapts the bulk size after a receive of `len` bytes, of which `rest` exceeded the budget.
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
         let Self::Bulk(most) = self else { return self };
@@ -199,116 +201,116 @@ impl Inflow {
         Self::Bulk(u32::try_from(next.clamp(PIECE_MAX, BULK_PIECE_MAX)).unwrap_or(most))
     }
 
-    /// The receive that brings the next bytes.
+    /// The next receive operation.
     #[must_use]
     pub const fn receive(self, socket: Socket) -> Op {
         match self {
             Self::Light => Op::Receive { socket },
             Self::Bulk(most) => Op::ReceiveOnce { socket, most },
-            Self::Narrow => Op::ReceiveOnce { socket, most: PIECE_FIRST },
+            Self::Narrow => Op::ReceiveOnce { socket, most: BULK_INITIAL_BYTES },
         }
     }
 }
 
-/// Longer than what most clients say in a handshake.
-const PIECE_OF_HANDSHAKE: u32 = 16 << 10;
-/// The first piece of bulk, and each from a sender to a narrow wire.
-const PIECE_FIRST: u32 = 64 << 10;
-/// Bulk has ended when less than that comes.
-const PIECE_OF_LITTLE: usize = 8 << 10;
+/// The receive size during a handshake; enough for most clients in one read.
+const HANDSHAKE_RECEIVE_BYTES: u32 = 16 << 10;
+/// The initial bulk receive size, also used for throttled publishers.
+const BULK_INITIAL_BYTES: u32 = 64 << 10;
+/// A receive smaller than this ends bulk mode.
+const BULK_EXIT_BYTES: usize = 8 << 10;
 
-/// The part of a link that only a leaf node has.
+/// Link state specific to leaf node connections.
 #[derive(Debug, Default)]
 pub struct LeafLink {
-    /// The number of its cluster: a message does not go back to where it came from.
+    /// The id of the remote cluster, used to avoid sending a message back to its origin.
     pub cluster: u32,
-    /// Its name, as other servers are told; `None` for a hub.
+    /// The remote cluster's name, as sent to other servers; `None` for a hub.
     pub cluster_name: Option<SharedName>,
-    /// It is a hub of this server. Other members of this server's cluster have connections of their own to it.
+    /// Whether the remote is a hub. Every member of our cluster has its own connection to it.
     pub is_hub: bool,
-    /// Filters of subjects that it does not want.
+    /// Subject filters that must not be sent to the remote.
     pub denied: Vec<String>,
-    /// The largest message that it takes, where it has said so.
+    /// The remote's `max_payload`, if it advertised one.
     pub max_payload: Option<u32>,
 }
 
-/// See the module's documentation.
+/// The socket, output queues and flow control state of one connection.
 pub struct Link {
-    /// The name of its socket.
+    /// The socket's id.
     pub socket: Socket,
     /// The socket itself, until it is closed.
     owned: Option<OwnedSocket>,
-    /// Bytes that wait to leave; of a route those that leave next, as they go over the wire.
+    /// Pending output. For a route, only the next batch, already sealed.
     pub queue: Queue,
-    /// Bytes that wait to leave by a route, by account.
+    /// A route's pending output, by account.
     pub account_queues: Option<Box<AccountQueues>>,
-    /// How fast a route's bytes leave, where there is a real wire.
+    /// The bandwidth estimator of a route over a real network.
     pub outflow: Option<Box<Outflow>>,
-    /// Layers between the connection's bytes and those on the wire.
+    /// The transport layers.
     pub wire: Wire,
     /// The permissions of a client's user, if it has any.
     pub guard: Option<Box<Guard>>,
     /// Rules for the messages that a leaf node gets; `None` for all other connections.
     pub leaf: Option<Box<LeafLink>>,
-    /// The server of another cluster is at the other end.
+    /// Whether this is a gateway connection.
     pub is_gateway: bool,
-    /// State of a client that speaks MQTT; `None` for all other connections.
+    /// MQTT state; `None` for all other connections.
     pub mqtt: Option<Box<MqttLink>>,
-    /// Lines to the server at the other end name the account.
+    /// Whether protocol lines to the peer include the account name.
     pub names_accounts: bool,
-    /// The server at the other end knows the mark of messages that only their queue groups get.
+    /// Whether the peer supports messages flagged for queue groups only.
     pub takes_passed_on: bool,
-    /// The server behind it delivers no message that only shows its way.
+    /// Whether the peer supports trace-only messages and does not deliver them.
     pub takes_probes: bool,
-    /// The bytes of `queue` that the server's sum of waiting bytes has been told.
+    /// The pending bytes last reported to the server-wide total.
     pub counted_bytes: usize,
-    /// Since when no byte left, while some wait.
+    /// When pending output last made progress.
     pub progress_at: Time,
-    /// Since when the batch that is leaving has been leaving.
+    /// When the current batch was first submitted.
     pub batch_at: Time,
-    /// The upper bound of when what is in flight came in.
+    /// The earliest time at which the data in flight may have been received.
     pub came_at: Time,
-    /// When a message last left.
+    /// When a message was last sent.
     pub active_at: Time,
-    /// Messages handed to the queue.
+    /// Messages queued so far.
     pub out_msgs: u64,
-    /// Bytes of headers and payload handed to the queue.
+    /// Header and payload bytes queued so far.
     pub out_bytes: u64,
     /// The peer understands message headers.
     pub headers: bool,
-    /// How far the end has come.
+    /// The shutdown state.
     pub closing: Closing,
-    /// This turn has brought it messages.
+    /// Whether messages were queued in this turn.
     pub has_messages: bool,
-    /// Subscriptions of it are still in the tables, although it ends.
+    /// Whether the connection is closing and still has subscriptions to remove.
     pub is_tearing_down: bool,
-    /// Its receive.
+    /// The state of the receive operation.
     pub receive: ReceiveState,
-    /// How its next bytes will be received.
+    /// The receive strategy.
     pub inflow: Inflow,
-    /// Its send.
+    /// The state of the send operation.
     pub send: SendState,
-    /// The socket took less than it was offered last time, or the wire is narrow and more waits.
+    /// Whether the last send was short, or a low-bandwidth route still has a backlog.
     pub refused: bool,
-    /// A connection waits until less is queued here.
+    /// Whether a paused connection is waiting for this queue to drain.
     pub is_awaited: bool,
-    /// Stands on the list of links to flush.
+    /// Whether the link is on the flush list.
     pub dirty: bool,
     /// A write-deadline timer is running.
     pub timed: bool,
-    /// A peer behind a real network: sends without copying may pay.
+    /// Whether the peer is remote, so that zero-copy sends may pay off.
     pub zero_copy: bool,
 }
 
 impl Link {
-    /// Counts messages that are handed to the queue, and the bytes of their headers and payloads.
+    /// Counts queued messages and their header and payload bytes.
     pub fn count_out(&mut self, messages: u64, bytes: u64) {
         self.out_msgs += messages;
         self.out_bytes += bytes;
         self.has_messages = true;
     }
 
-    /// A link to a fresh socket.
+    /// Creates the link of a new connection.
     #[must_use]
     pub fn new(socket: OwnedSocket, now: Time, zero_copy: bool) -> Self {
         Self {
@@ -353,7 +355,7 @@ impl Link {
         self.receive != ReceiveState::Idle
     }
 
-    /// Whether a send is in flight, or the wait for room before it.
+    /// Whether a send or a poll for writability is in flight.
     #[must_use]
     pub fn is_sending(&self) -> bool {
         self.send == SendState::InFlight
@@ -364,29 +366,29 @@ impl Link {
         self.owned.take()
     }
 
-    /// Bytes that have not left yet.
+    /// Bytes not yet sent.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {
         self.queue.pending_bytes()
             + self.account_queues.as_ref().map_or(0, |queues| queues.pending_bytes())
     }
 
-    /// In how many pieces they lie; those that are in flight are one.
+    /// The number of pending segments. The batch in flight counts as one.
     #[must_use]
     pub fn chunks(&self) -> usize {
         usize::from(self.is_sending()) + self.queue.chunks()
     }
 
-    /// Where an account's messages are appended.
+    /// The queue for an account's messages.
     pub fn queue_of(&mut self, account: AccountId) -> &mut Queue {
-        let is_narrow = self.narrow().is_some();
+        let is_low_bandwidth = self.narrow().is_some();
         let Some(account_queues) = &mut self.account_queues else { return &mut self.queue };
         let queue = account_queues.queue(account);
-        queue.is_narrow = is_narrow;
+        queue.is_low_bandwidth = is_low_bandwidth;
         queue
     }
 
-    /// Where answers and what else precedes messages is appended.
+    /// The queue for control traffic.
     pub fn control_queue(&mut self) -> &mut Queue {
         match &mut self.account_queues {
             Some(account_queues) => &mut account_queues.control,
@@ -394,8 +396,7 @@ impl Link {
         }
     }
 
-    /// By how much the bytes that wait in memory of this link alone have changed since they were counted
-    /// last.
+    /// Returns the change in unshared pending bytes since the last call.
     pub fn count_bytes(&mut self) -> isize {
         let account_queues = self.account_queues.as_ref().map_or(0, |queues| queues.own_bytes());
         let now = self.queue.own_bytes() + account_queues;
@@ -403,16 +404,15 @@ impl Link {
         now.cast_signed().wrapping_sub(before.cast_signed())
     }
 
-    /// Whether the recipient does not keep up with an account's messages: its socket refuses bytes
-    /// while much is queued.
+    /// Whether the recipient is falling behind on an account's messages.
     #[must_use]
     pub fn is_slow(&self, account: AccountId, marks: &PendingMarks) -> bool {
         let pending = self.pending_of(account);
         pending > marks.high_water_of(self)
-            && (self.refused || pending > marks.slow_anyway_of(self))
+            && (self.refused || pending > marks.hard_high_water_of(self))
     }
 
-    /// Bytes of an account's messages that wait.
+    /// Pending bytes of one account.
     #[must_use]
     pub fn pending_of(&self, account: AccountId) -> usize {
         match &self.account_queues {
@@ -421,96 +421,96 @@ impl Link {
         }
     }
 
-    /// The route's wire, where that carries little.
+    /// The route's bandwidth, if it is low.
     #[must_use]
     pub fn narrow(&self) -> Option<Narrow> {
         self.outflow.as_ref().and_then(|outflow| outflow.narrow())
     }
 
-    /// Whether no other account has more waiting for this route.
+    /// Whether no other account has more pending bytes on this route.
     #[must_use]
     pub fn is_heaviest(&self, account: AccountId) -> bool {
         self.account_queues.as_ref().is_none_or(|queues| queues.is_heaviest(account))
     }
 
-    /// Whether what leaves next is not to be chosen before the socket has room: on a narrow wire, where
-    /// what has been chosen is over only after long, and what comes meanwhile may overtake the rest.
+    /// Whether to wait for writability before building the next batch. A batch takes long on a
+    /// low-bandwidth route, so building it late lets newer messages get ahead of the backlog.
     #[must_use]
     pub fn awaits_room(&self) -> bool {
         let may_wait = self.refused && self.send != SendState::HasRoom && self.narrow().is_some();
         may_wait && !self.queue.has_rest() && self.has_work()
     }
 
-    /// Whether something is there to be sent.
+    /// Whether there is output to send.
     #[must_use]
     pub fn has_work(&self) -> bool {
         self.queue.has_work()
             || self.account_queues.as_ref().is_some_and(|queues| queues.has_work())
     }
 
-    /// Bytes have left, with or without the socket having refused some. Says whether it is time to look
-    /// how much the socket should hold.
-    pub fn note_outflow(&mut self, now: Time, bytes: usize, whole: bool) -> bool {
+    /// Records a send of `bytes`; `complete` is false for a short write. Returns whether the
+    /// socket's send buffer limit is due for tuning.
+    pub fn note_outflow(&mut self, now: Time, bytes: usize, complete: bool) -> bool {
         let Some(mut outflow) = self.outflow.take() else { return false };
-        outflow.note(now, bytes, whole, self.has_work());
-        let is_due = self.refused && outflow.is_look_due(now);
+        outflow.record(now, bytes, complete, self.has_work());
+        let is_due = self.refused && outflow.is_tuning_due(now);
         self.outflow = Some(outflow);
         is_due
     }
 
-    /// Moves what leaves next from a route's queues to its queue, once that is empty: not too much, so
-    /// that control still overtakes what waits. By `clock` sealing is measured.
+    /// Prepares the next batch. For a route, moves a bounded amount from the account queues once
+    /// `queue` is empty, so that control traffic keeps its priority. `clock` times the sealing.
     pub fn refill(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
-        let narrow = self.narrow();
+        let bandwidth = self.narrow();
         let Some(account_queues) = &mut self.account_queues else {
-            return self.seal_and_weigh(pool, clock);
+            return self.seal_and_measure(pool, clock);
         };
         if self.queue.has_work() || !account_queues.has_work() {
             return;
         }
         let mut segments = pool.list();
-        let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_FREE };
-        let shrinks = self.wire.transport().map_or(1, |transport| transport.shrinks_to_one_in());
-        let most = narrow.map_or(usual, |narrow| usual.min(narrow.batch_bytes() * shrinks));
+        let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_UNBLOCKED };
+        let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
+        let most = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
         account_queues.take(pool, most, &mut segments);
         if self.wire.transport().is_none_or(|transport| transport.is_plain()) {
             return self.append_sealed(pool, segments);
         }
         let plain = segments.iter().map(Segment::len).sum();
         let before = self.wire.transport().map(|transport| transport.counts());
-        let began = clock();
+        let started = clock();
         self.append_sealed(pool, segments);
         let ended = clock();
         if let Some(account_queues) = &mut self.account_queues {
-            account_queues.sealing.note(plain, ended - began);
+            account_queues.sealing.note(plain, ended - started);
         }
         if let (Some(transport), Some(before)) = (self.wire.transport_mut(), before) {
-            transport.weigh(ended, before, ended - began);
+            transport.record_compression(ended, before, ended - started);
         }
     }
 
-    /// Seals what leaves next to a client. Where that is compressed, notes what it costs.
-    fn seal_and_weigh(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
+    /// Seals a client's next batch and records the cost of any compression.
+    fn seal_and_measure(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
         let counts = |link: &Self| {
             let transport = link.wire.transport().filter(|it| it.level().is_some());
             transport.map(Transport::counts)
         };
         let Some(before) = counts(self) else { return self.seal_next(pool) };
-        let began = clock();
+        let started = clock();
         self.seal_next(pool);
         let ended = clock();
         if let Some(transport) = self.wire.transport_mut() {
-            transport.weigh(ended, before, ended - began);
+            transport.record_compression(ended, before, ended - started);
         }
     }
 
-    /// Has what waits for a client leave as the layers of now make it: others come on top of them.
+    /// Seals pending output with the current layers, before another layer is added.
     pub fn seal_before_more(&mut self, pool: &mut Pool) {
         self.wire.add_layers();
         self.seal_next(pool);
     }
 
-    /// Seals what leaves next to a client, in large pieces; what waits longer waits plain.
+    /// Seals a client's next batch. The rest of the queue stays in plaintext.
     fn seal_next(&mut self, pool: &mut Pool) {
         let Some(transport) = self.wire.transport_mut() else { return };
         if self.queue.has_rest() {
@@ -518,15 +518,15 @@ impl Link {
         }
         let (mut sealed, mut plain, mut taken) = (pool.list(), pool.list(), 0);
         while taken < SEALED_BATCH_BYTES && self.queue.has_work() {
-            let piece = self.queue.drain_to(pool, SEALED_PIECE_BYTES, &mut plain);
-            let mut block = pool.block(piece + SEALED_EXTRA_BYTES);
+            let chunk = self.queue.drain_to(pool, SEALED_CHUNK_BYTES, &mut plain);
+            let mut block = pool.block(chunk + SEALED_EXTRA_BYTES);
             let slices = plain.iter().map(Segment::as_slice);
-            // Fails only where the keys are worn out: then nothing leaves, and the peer sees the end.
+            // Fails only if the TLS keys are exhausted; then nothing more is sent.
             let _ = transport.seal(&mut pool.scratch, slices, &mut block);
             let next = pool.list();
             pool.recycle(Batch::new(std::mem::replace(&mut plain, next)));
             sealed.push(Segment::Own(block));
-            taken += piece;
+            taken += chunk;
         }
         let is_last = self.closing != Closing::No && !self.queue.has_work();
         if is_last || transport.wants_write() {
@@ -539,10 +539,10 @@ impl Link {
             sealed.push(Segment::Own(block));
         }
         pool.recycle(Batch::new(plain));
-        self.queue.put_first(pool, sealed);
+        self.queue.prepend(pool, sealed);
     }
 
-    /// Hands what waits in the control queue to the queue as it is, ahead of any sealing.
+    /// Moves the control queue to `queue` with the current layers, before compression is enabled.
     pub fn release_control(&mut self, pool: &mut Pool) {
         if let Some(account_queues) = &mut self.account_queues {
             let mut segments = pool.list();
@@ -551,7 +551,7 @@ impl Link {
         }
     }
 
-    /// Appends what a layer of the transport has to say of its own.
+    /// Queues the transport's own output, such as TLS handshake records.
     pub fn answer_handshake(&mut self, pool: &mut Pool) {
         if let Some(transport) = self.wire.transport_mut()
             && transport.wants_write()
@@ -562,14 +562,14 @@ impl Link {
         }
     }
 
-    /// Seals segments and appends what they leave as.
+    /// Seals `segments` and queues the result.
     fn append_sealed(&mut self, pool: &mut Pool, mut segments: Vec<Segment>) {
         match self.wire.transport_mut() {
             Some(transport) if !transport.is_plain() => {
                 let plain = segments.iter().map(Segment::len).sum::<usize>();
                 let mut block = pool.block(plain);
                 let slices = segments.iter().map(Segment::as_slice);
-                // A handshake that keeps too much waiting is ended by its own timer.
+                // If the handshake buffer overflows, the handshake timeout closes the connection.
                 let sealed = transport.seal(&mut pool.scratch, slices, &mut block);
                 debug_assert!(sealed.is_ok() || transport.is_handshaking(), "TLS takes its input");
                 self.queue.append_block(pool, block);
@@ -587,13 +587,13 @@ impl Link {
         }
     }
 
-    /// Whether bytes wait, and some left not longer than `within` ago.
+    /// Whether output is pending and has made progress in the last `within`.
     #[must_use]
     pub fn drains(&self, now: Time, within: Duration) -> bool {
         self.pending_bytes() > 0 && now - self.progress_at < within
     }
 
-    /// For how long its socket has taken none of the bytes that it was offered.
+    /// How long the socket has been blocked without progress.
     #[must_use]
     pub fn stuck_for(&self, now: Time) -> Duration {
         let is_stuck = self.refused || self.is_sending();
@@ -604,17 +604,17 @@ impl Link {
 /// The links of one shard.
 #[derive(Default)]
 pub struct LinkTable {
-    places: Vec<Place>,
+    entries: Vec<Entry>,
     free: Vec<ConnSlot>,
     dirty: Vec<ConnSlot>,
     /// Links that are still dirty after a flush.
     postponed: Vec<ConnSlot>,
-    /// Memory of all queues.
+    /// The buffer pool shared by all queues.
     pub pool: Pool,
 }
 
 #[derive(Default)]
-struct Place {
+struct Entry {
     generation: u32,
     link: Option<Box<Link>>,
 }
@@ -623,19 +623,19 @@ impl LinkTable {
     /// Puts a link into a free slot.
     pub fn insert(&mut self, link: Link) -> Token {
         let slot = self.free.pop().unwrap_or_else(|| {
-            self.places.push(Place::default());
-            ConnSlot::at(self.places.len() - 1)
+            self.entries.push(Entry::default());
+            ConnSlot::at(self.entries.len() - 1)
         });
-        let place = &mut self.places[slot.index()];
-        place.link = Some(Box::new(link));
-        slot.token(place.generation)
+        let entry = &mut self.entries[slot.index()];
+        entry.link = Some(Box::new(link));
+        slot.token(entry.generation)
     }
 
-    /// Takes the link out; its token never names another one.
+    /// Removes a link and invalidates its token.
     pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Link>> {
-        let place = self.places.get_mut(slot.index())?;
-        let link = place.link.take()?;
-        place.generation = (place.generation + 1) & 0x00ff_ffff;
+        let entry = self.entries.get_mut(slot.index())?;
+        let link = entry.link.take()?;
+        entry.generation = (entry.generation + 1) & 0x00ff_ffff;
         self.free.push(slot);
         Some(link)
     }
@@ -643,32 +643,32 @@ impl LinkTable {
     /// The link in a slot.
     #[must_use]
     pub fn at(&self, slot: ConnSlot) -> Option<&Link> {
-        self.places.get(slot.index())?.link.as_deref()
+        self.entries.get(slot.index())?.link.as_deref()
     }
 
     /// The link in a slot.
     pub fn at_mut(&mut self, slot: ConnSlot) -> Option<&mut Link> {
-        self.places.get_mut(slot.index())?.link.as_deref_mut()
+        self.entries.get_mut(slot.index())?.link.as_deref_mut()
     }
 
-    /// The link that a token names, unless it is gone.
+    /// The link for `token`, unless the token is stale.
     pub fn get_mut(&mut self, token: Token) -> Option<&mut Link> {
-        let place = self.places.get_mut(ConnSlot::of(token).index())?;
-        (place.generation == token.generation).then_some(place.link.as_deref_mut()).flatten()
+        let entry = self.entries.get_mut(ConnSlot::of(token).index())?;
+        (entry.generation == token.generation).then_some(entry.link.as_deref_mut()).flatten()
     }
 
-    /// Whether the token's link is there.
+    /// Whether `token` refers to a live link.
     #[must_use]
     pub fn is_live(&self, token: Token) -> bool {
-        self.places
+        self.entries
             .get(ConnSlot::of(token).index())
-            .is_some_and(|place| place.generation == token.generation && place.link.is_some())
+            .is_some_and(|entry| entry.generation == token.generation && entry.link.is_some())
     }
 
     /// The token of the link in a slot.
     #[must_use]
     pub fn token(&self, slot: ConnSlot) -> Token {
-        slot.token(self.places.get(slot.index()).map_or(0, |place| place.generation))
+        slot.token(self.entries.get(slot.index()).map_or(0, |entry| entry.generation))
     }
 
     /// Whether there is a link in a slot, and it is not being closed.
@@ -677,10 +677,10 @@ impl LinkTable {
         self.at(slot).is_some_and(|link| link.closing == Closing::No)
     }
 
-    /// A queue to append to, and the memory for it. The link is flushed at the end of the turn.
-    /// `None` when the link is gone or is being closed.
+    /// Borrows a link and the pool for writing, and schedules a flush at the end of the turn.
+    /// Returns `None` if the link is closing or gone.
     pub fn writer(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
-        let link = self.places.get_mut(slot.index())?.link.as_deref_mut()?;
+        let link = self.entries.get_mut(slot.index())?.link.as_deref_mut()?;
         if link.closing != Closing::No {
             return None;
         }
@@ -691,15 +691,15 @@ impl LinkTable {
         Some((link, &mut self.pool))
     }
 
-    /// The link in a slot together with the memory of all queues.
+    /// Borrows a link and the pool.
     pub fn with_pool(&mut self, slot: ConnSlot) -> Option<(&mut Link, &mut Pool)> {
-        let link = self.places.get_mut(slot.index())?.link.as_deref_mut()?;
+        let link = self.entries.get_mut(slot.index())?.link.as_deref_mut()?;
         Some((link, &mut self.pool))
     }
 
-    /// Puts a link on the list of those to flush.
+    /// Adds a link to the flush list.
     pub fn touch(&mut self, slot: ConnSlot) {
-        if let Some(link) = self.places.get_mut(slot.index()).and_then(|place| place.link.as_mut())
+        if let Some(link) = self.entries.get_mut(slot.index()).and_then(|entry| entry.link.as_mut())
             && !link.dirty
         {
             link.dirty = true;
@@ -707,7 +707,7 @@ impl LinkTable {
         }
     }
 
-    /// Leaves a link that was taken to be flushed for the next turn.
+    /// Defers a link taken from the flush list to the next turn.
     pub fn postpone_flush(&mut self, slot: ConnSlot) {
         self.postponed.push(slot);
     }
@@ -717,7 +717,7 @@ impl LinkTable {
         std::mem::take(&mut self.dirty)
     }
 
-    /// Gives the list back, for its memory. Links that became dirty meanwhile stay on it.
+    /// Returns the list for reuse. Links that became dirty in the meantime stay on it.
     pub fn restore_dirty(&mut self, mut list: Vec<ConnSlot>) {
         list.clear();
         list.append(&mut self.postponed);
@@ -731,19 +731,19 @@ impl LinkTable {
         !self.dirty.is_empty()
     }
 
-    /// All links that are there, with their slots.
+    /// Iterates over all links and their slots.
     pub fn iter(&self) -> impl Iterator<Item = (ConnSlot, &Link)> {
-        let places = self.places.iter().enumerate();
-        places.filter_map(|(index, place)| Some((ConnSlot::at(index), place.link.as_deref()?)))
+        let entries = self.entries.iter().enumerate();
+        entries.filter_map(|(index, entry)| Some((ConnSlot::at(index), entry.link.as_deref()?)))
     }
 
-    /// How many links there are.
+    /// The number of links.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.places.len() - self.free.len()
+        self.entries.len() - self.free.len()
     }
 
-    /// Whether there are none.
+    /// Whether the table is empty.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.len() == 0

@@ -1,18 +1,18 @@
-//! Bytes on their way out: queues, their memory, and the socket state that decides who waits.
+//! Outbound queues, their buffer pool, and per-socket flow control.
 
 mod account_queues;
+mod bandwidth;
 mod link;
 mod mqtt;
-mod outflow;
 mod pool;
 mod queue;
 
 pub use account_queues::AccountQueues;
+pub use bandwidth::{Narrow, Outflow};
 pub use link::{
     Closing, Inflow, LeafLink, Link, LinkTable, OutboundLimits, PendingMarks, ReceiveState,
     SendState, Wire,
 };
 pub use mqtt::MqttLink;
-pub use outflow::{Narrow, Outflow};
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};

@@ -1,76 +1,77 @@
-//! The part of a link that only a client has that speaks MQTT: packets that wait for its answers.
+//! MQTT link state: outbound packets that await acknowledgement.
 //!
-//! Bound: as many as there are ids of packets. Streams send no more than `max_ack_pending` for each subscription.
+//! Bounded by the packet id space. Consumers also limit each subscription to `max_ack_pending`.
 
 use std::collections::BTreeMap;
 
 use crate::proto::mqtt::IDS;
 
-/// See the module's documentation.
+/// Allocates packet ids and maps them to JetStream ack subjects.
 #[derive(Debug, Default)]
 pub struct MqttLink {
-    /// The subjects by which streams learn that a packet was answered, by its id; empty where none wants to know.
-    waiting: BTreeMap<u16, Box<[u8]>>,
-    /// The id that was given last.
+    /// The ack subject by packet id; empty if no JetStream ack is needed.
+    in_flight: BTreeMap<u16, Box<[u8]>>,
+    /// The last allocated packet id.
     last: u16,
-    /// For the topics of messages on their way out.
+    /// Scratch buffer for outbound topics.
     pub topic: Vec<u8>,
 }
 
 impl MqttLink {
-    /// The id of a packet whose answer is told to a stream by `ack`, and whether the packet went out before. `None` when
-    /// all ids are taken.
+    /// Assigns a packet id to the delivery with ack subject `ack`. Returns the id and the DUP flag,
+    /// or `None` if all ids are in use.
     pub fn number(&mut self, ack: &[u8]) -> Option<(u16, bool)> {
-        let (message, is_repeated) = split(ack);
-        if is_repeated
+        let (message, is_redelivery) = split(ack);
+        if is_redelivery
             && let Some((id, before)) =
-                self.waiting.iter_mut().find(|(_, it)| split(it).0 == message)
+                self.in_flight.iter_mut().find(|(_, it)| split(it).0 == message)
         {
             *before = ack.into();
             return Some((*id, true));
         }
-        if self.waiting.len() >= IDS.into() {
+        if self.in_flight.len() >= IDS.into() {
             return None;
         }
         loop {
             self.last = self.last % IDS + 1;
-            if !self.waiting.contains_key(&self.last) {
-                self.waiting.insert(self.last, ack.into());
-                return Some((self.last, is_repeated));
+            if !self.in_flight.contains_key(&self.last) {
+                self.in_flight.insert(self.last, ack.into());
+                return Some((self.last, is_redelivery));
             }
         }
     }
 
-    /// An id is taken, by a packet of an earlier connection or by the next step of the exchange that has it.
+    /// Reserves an id for a packet from a resumed session, or for the next step of a QoS 2
+    /// exchange.
     pub fn take(&mut self, id: u16, ack: &[u8]) {
-        self.waiting.insert(id, ack.into());
+        self.in_flight.insert(id, ack.into());
     }
 
-    /// The client has answered a packet; returns the subject by which a stream learns that.
+    /// Releases an acknowledged packet id and returns its ack subject.
     pub fn answered(&mut self, id: u16) -> Option<Box<[u8]>> {
-        self.waiting.remove(&id)
+        self.in_flight.remove(&id)
     }
 
-    /// Whether a packet waits for its answer.
+    /// Whether packet `id` is unacknowledged.
     #[must_use]
     pub fn waits(&self, id: u16) -> bool {
-        self.waiting.contains_key(&id)
+        self.in_flight.contains_key(&id)
     }
 
-    /// Whether no packet waits.
+    /// Whether all packets are acknowledged.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.waiting.is_empty()
+        self.in_flight.is_empty()
     }
 
-    /// The subjects by which streams learn of the packets that wait.
+    /// The ack subjects of the unacknowledged packets.
     pub fn acks(&self) -> impl Iterator<Item = &[u8]> {
-        self.waiting.values().map(|ack| &**ack).filter(|ack| !ack.is_empty())
+        self.in_flight.values().map(|ack| &**ack).filter(|ack| !ack.is_empty())
     }
 }
 
-/// The message that a subject for acknowledgements is about, and whether it was delivered before:
-/// `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`
+/// Extracts the consumer, the stream sequence and whether this is a redelivery from
+/// `$JS.ACK.[domain.account.]stream.consumer.deliveries.sequence.…`.
 fn split(ack: &[u8]) -> ((&[u8], &[u8]), bool) {
     let tokens = ack.split(|byte| *byte == b'.');
     let names = if tokens.clone().count() > 9 { 5 } else { 3 };
@@ -85,7 +86,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_that_comes_again_has_its_id_again() {
+    fn redelivery_reuses_the_packet_id() {
         let mut link = MqttLink::default();
         let ack = |deliveries: u32, seq: u32| format!("$JS.ACK.S.C.{deliveries}.{seq}.1.1.0");
         assert_eq!(link.number(ack(1, 7).as_bytes()), Some((1, false)));
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_never_used_twice_at_a_time() {
+    fn in_flight_packet_ids_are_unique() {
         let mut link = MqttLink::default();
         for id in 1..=IDS {
             assert_eq!(link.number(b""), Some((id, false)));

@@ -1,8 +1,7 @@
-//! Memory for outbound bytes, used again and again.
+//! The buffer pool for outbound data.
 //!
-//! Blocks come back when what they carried has left, and the last one back goes out first, while it
-//! is still in the processor's cache. The pool keeps a bounded stock; what is beyond it goes back to
-//! the allocator.
+//! Blocks are recycled once sent, and reused in LIFO order while they are still in the CPU cache.
+//! The free lists are bounded; surplus blocks are deallocated.
 
 use std::sync::Arc;
 
@@ -12,20 +11,20 @@ use crate::transport::Scratch;
 
 /// Capacity of a block for a few small messages.
 pub(super) const SMALL_BYTES: usize = 2 << 10;
-/// Capacity of a block for bulk that leaves by a narrow wire.
+/// Capacity of a block for bulk data on a low-bandwidth route.
 pub(super) const MEDIUM_BYTES: usize = 8 << 10;
 /// Capacity of a block for bulk.
 pub(super) const LARGE_BYTES: usize = 64 << 10;
 /// Shared blocks larger than this are not kept.
 const KEPT_BYTES_MAX: usize = 2 << 20;
 
-const SMALL_STOCK: usize = 512;
-const MEDIUM_STOCK: usize = 256;
-const LARGE_STOCK: usize = 64;
-const SHARED_STOCK: usize = 32;
-const LIST_STOCK: usize = 256;
+const SMALL_FREE_MAX: usize = 512;
+const MEDIUM_FREE_MAX: usize = 256;
+const LARGE_FREE_MAX: usize = 64;
+const SHARED_FREE_MAX: usize = 32;
+const LIST_FREE_MAX: usize = 256;
 
-/// Blocks and lists that wait to be used again.
+/// Free lists of blocks and segment vectors.
 #[derive(Default)]
 pub struct Pool {
     small: Vec<Vec<u8>>,
@@ -33,17 +32,17 @@ pub struct Pool {
     large: Vec<Vec<u8>>,
     shared: Vec<Arc<Vec<u8>>>,
     lists: Vec<Vec<Segment>>,
-    /// Bytes of shared blocks that are not back yet.
+    /// The total capacity of the shared blocks in use.
     lent_bytes: usize,
-    /// The working memory that sealing needs.
+    /// Scratch buffers for compression and encryption.
     pub scratch: Scratch,
 }
 
 impl Pool {
-    /// An empty block with room for at least `len` bytes.
+    /// An empty block with a capacity of at least `len` bytes.
     #[must_use]
     pub fn block(&mut self, len: usize) -> Vec<u8> {
-        let (stock, capacity) = if len <= SMALL_BYTES {
+        let (free_list, capacity) = if len <= SMALL_BYTES {
             (&mut self.small, SMALL_BYTES)
         } else if len <= MEDIUM_BYTES {
             (&mut self.medium, MEDIUM_BYTES)
@@ -52,31 +51,31 @@ impl Pool {
         } else {
             return Vec::with_capacity(len);
         };
-        stock.pop().unwrap_or_else(|| Vec::with_capacity(capacity))
+        free_list.pop().unwrap_or_else(|| Vec::with_capacity(capacity))
     }
 
-    /// An empty block that will be shared, with room for at least `len` bytes. It has no other holder.
+    /// An empty, uniquely owned block for sharing, with a capacity of at least `len` bytes.
     #[must_use]
     pub fn shared(&mut self, len: usize) -> Arc<Vec<u8>> {
         let fits = |block: &Arc<Vec<u8>>| {
-            // Up to twice the need: a block must not carry much more memory than bytes.
+            // Limit the waste to a factor of two.
             block.capacity() >= len && block.capacity() <= (len * 2).max(LARGE_BYTES)
         };
         let block = match self.shared.iter().rposition(fits) {
             Some(at) => self.shared.swap_remove(at),
-            // Lengths differ a little from one to the next.
+            // Round up, so that the block can be reused for similar sizes.
             None => Arc::new(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))),
         };
         self.lent_bytes += block.capacity();
         block
     }
 
-    /// Does not count a block until it is [counted](Self::count) again.
+    /// Excludes a block from memory accounting until [`count`](Self::count) is called.
     pub fn set_aside(&mut self, block: &Arc<Vec<u8>>) {
         self.lent_bytes = self.lent_bytes.saturating_sub(block.capacity());
     }
 
-    /// Counts a block that was [set aside](Self::set_aside).
+    /// Reverses [`set_aside`](Self::set_aside).
     pub fn count(&mut self, block: &Arc<Vec<u8>>) {
         self.lent_bytes += block.capacity();
     }
@@ -87,13 +86,13 @@ impl Pool {
         self.lent_bytes
     }
 
-    /// An empty list for a queue.
+    /// An empty segment vector.
     #[must_use]
     pub fn list(&mut self) -> Vec<Segment> {
         self.lists.pop().unwrap_or_default()
     }
 
-    /// Takes back what a batch was made of. Returns how many bytes of it were shares.
+    /// Recycles a batch's buffers. Returns how many of its bytes were in shared segments.
     pub fn recycle(&mut self, batch: Batch) -> usize {
         let mut shared = 0;
         let mut segments = batch.into_segments();
@@ -107,34 +106,34 @@ impl Pool {
                 }
             }
         }
-        if self.lists.len() < LIST_STOCK && segments.capacity() > 0 {
+        if self.lists.len() < LIST_FREE_MAX && segments.capacity() > 0 {
             self.lists.push(segments);
         }
         shared
     }
 
-    /// Takes a block back.
+    /// Recycles a block.
     pub fn recycle_block(&mut self, mut block: Vec<u8>) {
-        let (stock, most) = match block.capacity() {
-            SMALL_BYTES => (&mut self.small, SMALL_STOCK),
-            MEDIUM_BYTES => (&mut self.medium, MEDIUM_STOCK),
-            LARGE_BYTES => (&mut self.large, LARGE_STOCK),
+        let (free_list, max) = match block.capacity() {
+            SMALL_BYTES => (&mut self.small, SMALL_FREE_MAX),
+            MEDIUM_BYTES => (&mut self.medium, MEDIUM_FREE_MAX),
+            LARGE_BYTES => (&mut self.large, LARGE_FREE_MAX),
             _ => return,
         };
-        if stock.len() < most {
+        if free_list.len() < max {
             block.clear();
-            stock.push(block);
+            free_list.push(block);
         }
     }
 
-    /// Takes a share back; the last one brings the block.
+    /// Drops a reference to a shared block, and recycles the block if it was the last.
     pub fn recycle_shared(&mut self, mut block: Arc<Vec<u8>>) {
         let Some(bytes) = Arc::get_mut(&mut block) else { return };
         self.lent_bytes = self.lent_bytes.saturating_sub(bytes.capacity());
         if bytes.capacity() <= KEPT_BYTES_MAX {
             bytes.clear();
-            if self.shared.len() == SHARED_STOCK {
-                // One that nothing has fitted for long.
+            if self.shared.len() == SHARED_FREE_MAX {
+                // Evict an old block.
                 self.shared.swap_remove(0);
             }
             self.shared.push(block);

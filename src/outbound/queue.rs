@@ -1,11 +1,10 @@
-//! Bytes waiting to leave one connection.
+//! The outbound byte queue of one connection.
 //!
-//! A queue holds encoded protocol as segments: small messages are copied into an open tail block,
-//! what many subscribers get alike is a share of one block. The queue knows no ring; its owner takes
-//! a [`Batch`], and reports how much of it left.
+//! A queue holds encoded protocol data as segments. Small messages are copied into a tail block;
+//! data for many subscribers references a shared block. The queue does no I/O: its owner takes a
+//! [`Batch`] and reports how much of it was sent.
 //!
-//! Invariant: `pending_bytes` is the length of everything that has not left, batch in flight
-//! included.
+//! Invariant: `pending_bytes` counts all unsent bytes, including the batch in flight.
 
 use std::sync::Arc;
 
@@ -13,82 +12,81 @@ use ring::{Batch, Segment};
 
 use super::pool::{LARGE_BYTES, MEDIUM_BYTES, Pool, SMALL_BYTES};
 
-/// Bytes of one batch, but for its last segment: no less than a turn receives, or queues would grow
-/// while sockets have room.
+/// Maximum batch size, excluding the last segment. At least what one turn receives; otherwise
+/// queues would grow while their sockets are writable.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Segments of one batch.
+/// Maximum segments per batch.
 const BATCH_SEGMENTS_MAX: usize = 256;
-/// From this length on bytes for several recipients are worth a block that they share; below, a copy
-/// each is cheaper.
+/// The size from which sharing a block between recipients is cheaper than copying.
 pub const SHARE_BYTES_MIN: usize = 2 << 10;
 
-/// See the module's documentation.
+/// A FIFO of owned, shared and static segments.
 #[derive(Default)]
 pub struct Queue {
     segments: Vec<Segment>,
-    /// The open block at the end; no capacity when there is none.
+    /// The block being appended to; has zero capacity if there is none.
     tail: Vec<u8>,
-    /// A batch that left only in part, to go on with.
+    /// The remainder of a partially sent batch.
     rest: Option<Box<Batch>>,
     pending_bytes: usize,
-    /// Bytes of shares that are held, until their batch has left.
+    /// Bytes in shared segments, counted until their batch is fully sent.
     shared_bytes: usize,
-    /// What was appended last is a share, or was.
-    ends_with_share: bool,
-    /// Little of it leaves at a time, and blocks leave whole.
-    pub is_narrow: bool,
+    /// Whether the last append was a shared segment.
+    ends_with_shared: bool,
+    /// Selects smaller blocks for a low-bandwidth route, because blocks are dequeued whole.
+    pub is_low_bandwidth: bool,
 }
 
 impl Queue {
-    /// Bytes that have not left yet.
+    /// Bytes not yet sent.
     #[must_use]
     pub const fn pending_bytes(&self) -> usize {
         self.pending_bytes
     }
 
-    /// Bytes that wait in this queue's own memory: shares are counted where the blocks are.
+    /// Pending bytes, excluding shared blocks, which the pool accounts for.
     #[must_use]
     pub const fn own_bytes(&self) -> usize {
         self.pending_bytes.saturating_sub(self.shared_bytes)
     }
 
-    /// In how many pieces the bytes lie that are not in flight.
+    /// The number of segments that are not in flight.
     #[must_use]
     pub fn chunks(&self) -> usize {
         let rest = self.rest.as_ref().map_or(0, |rest| rest.slices().count());
         rest + self.segments.len() + usize::from(!self.tail.is_empty())
     }
 
-    /// How much of the same is worth a block.
+    /// The block size for bulk data.
     #[must_use]
     pub const fn block_bytes(&self) -> usize {
-        if self.is_narrow { MEDIUM_BYTES } else { LARGE_BYTES }
+        if self.is_low_bandwidth { MEDIUM_BYTES } else { LARGE_BYTES }
     }
 
-    /// Whether there is something to take.
+    /// Whether there is data to send.
     #[must_use]
     pub const fn has_work(&self) -> bool {
         !self.segments.is_empty() || !self.tail.is_empty() || self.rest.is_some()
     }
 
-    /// Whether what is taken next is the rest of a batch that left only in part.
+    /// Whether the next batch is the remainder of a partial send.
     #[must_use]
     pub const fn has_rest(&self) -> bool {
         self.rest.is_some()
     }
 
-    /// Appends what `write` adds to a block with room for at least `room` bytes.
-    pub fn write(&mut self, pool: &mut Pool, room: usize, write: impl FnOnce(&mut Vec<u8>)) {
-        if self.tail.capacity() - self.tail.len() < room {
+    /// Lets `write` append to a block with at least `reserve` bytes of spare capacity.
+    pub fn write(&mut self, pool: &mut Pool, reserve: usize, write: impl FnOnce(&mut Vec<u8>)) {
+        if self.tail.capacity() - self.tail.len() < reserve {
             self.close_tail(pool);
-            // A queue that already holds something is bulk: small blocks would only add segments.
-            // But behind a share there mostly comes the head of the next one, and no more.
-            let bulk = self.pending_bytes >= SMALL_BYTES / 2 && !self.ends_with_share;
-            let least = if bulk { self.block_bytes() } else { 0 };
-            self.tail = pool.block(room.max(least));
+            // Use large blocks once there is a backlog, to keep the segment count low. After a
+            // shared payload, however, usually only the next control line follows.
+            let bulk = self.pending_bytes >= SMALL_BYTES / 2 && !self.ends_with_shared;
+            let min = if bulk { self.block_bytes() } else { 0 };
+            self.tail = pool.block(reserve.max(min));
         }
         let before = self.tail.len();
-        self.ends_with_share = false;
+        self.ends_with_shared = false;
         write(&mut self.tail);
         self.pending_bytes += self.tail.len() - before;
     }
@@ -98,8 +96,8 @@ impl Queue {
         self.write(pool, bytes.len(), |out| out.extend_from_slice(bytes));
     }
 
-    /// Appends bytes of the program itself, such as PONG. Alone they take no memory; many of them are copied,
-    /// or each would take more than its length.
+    /// Appends static bytes such as PONG. An empty queue references them without allocating a
+    /// block; otherwise a copy is smaller than a segment.
     pub fn push_static(&mut self, pool: &mut Pool, bytes: &'static [u8]) {
         if self.segments.is_empty() && self.tail.capacity() == 0 {
             self.push(pool, Segment::Static(bytes));
@@ -108,11 +106,11 @@ impl Queue {
         }
     }
 
-    /// Appends a share of a block.
+    /// Appends a range of a shared block.
     pub fn share(&mut self, pool: &mut Pool, block: &Arc<Vec<u8>>, start: u32, end: u32) {
         self.shared_bytes += (end - start) as usize;
         self.push(pool, Segment::Shared { block: Arc::clone(block), start, end });
-        self.ends_with_share = true;
+        self.ends_with_shared = true;
     }
 
     fn push(&mut self, pool: &mut Pool, segment: Segment) {
@@ -137,8 +135,7 @@ impl Queue {
         }
     }
 
-    /// The bytes that leave next, in order; `None` when there are none. One batch at a time: the
-    /// next is taken when this one has been [settled](Self::settle).
+    /// Takes the next batch, if any. The previous batch must have been [settled](Self::settle).
     pub fn take(&mut self, pool: &mut Pool) -> Option<Batch> {
         if let Some(rest) = self.rest.take() {
             return Some(*rest);
@@ -163,7 +160,7 @@ impl Queue {
         Some(Batch::new(list))
     }
 
-    /// The least that [`drain_to`](Self::drain_to) moves.
+    /// The minimum number of bytes that [`drain_to`](Self::drain_to) moves.
     #[must_use]
     pub fn first_bytes(&self) -> usize {
         let Some((first, others)) = self.segments.split_first() else { return self.tail.len() };
@@ -171,10 +168,10 @@ impl Queue {
         first.len() + payload.map(Segment::len).sum::<usize>()
     }
 
-    /// Moves the bytes that leave next to `out`, until they are at least `bytes`, and on to the end
-    /// of a message. Returns how many they were; they are no longer this queue's.
+    /// Moves whole messages to `out` until `bytes` is reached, and returns the number of bytes
+    /// moved.
     ///
-    /// A share that follows is taken, too: it is the payload of the head before it.
+    /// Shared segments stay with the preceding segment, which holds their control line.
     pub fn drain_to(&mut self, pool: &mut Pool, bytes: usize, out: &mut Vec<Segment>) -> usize {
         self.close_tail(pool);
         let (mut taken, mut count) = (0, 0);
@@ -210,8 +207,8 @@ impl Queue {
         self.push(pool, Segment::Own(block));
     }
 
-    /// Puts segments before everything else, to leave next and as they are.
-    pub fn put_first(&mut self, pool: &mut Pool, segments: Vec<Segment>) {
+    /// Prepends `segments` as the next batch, which is sent without further sealing.
+    pub fn prepend(&mut self, pool: &mut Pool, segments: Vec<Segment>) {
         debug_assert!(self.rest.is_none(), "a batch is under way");
         let shared: usize = segments.iter().map(shared_len).sum();
         let batch = Batch::new(segments);
@@ -224,7 +221,7 @@ impl Queue {
         self.rest = Some(Box::new(batch));
     }
 
-    /// Of the batch that was taken, `bytes` more have left.
+    /// Records that `bytes` of `batch` were sent, and keeps any remainder.
     pub fn settle(&mut self, pool: &mut Pool, mut batch: Batch, bytes: usize) {
         self.pending_bytes -= bytes;
         batch.advance(bytes);
@@ -260,17 +257,17 @@ mod tests {
 
     /// Takes everything, `step` bytes at a time.
     fn drain(queue: &mut Queue, pool: &mut Pool, step: usize) -> Vec<u8> {
-        let mut left = Vec::new();
+        let mut sent = Vec::new();
         while let Some(batch) = queue.take(pool) {
             let bytes: Vec<u8> = batch.slices().flatten().copied().take(step).collect();
-            left.extend_from_slice(&bytes);
+            sent.extend_from_slice(&bytes);
             queue.settle(pool, batch, bytes.len());
         }
-        left
+        sent
     }
 
     #[test]
-    fn an_empty_block_is_no_work() {
+    fn empty_block_is_not_queued() {
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
         queue.append_block(&mut pool, Vec::new());
         assert!(!queue.has_work());
@@ -279,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_leave_in_order_whatever_they_came_as_and_however_short_the_sends() {
+    fn order_is_preserved_across_segment_kinds_and_short_writes() {
         for step in [1, 7, 100, usize::MAX] {
             let (mut queue, mut pool) = (Queue::default(), Pool::default());
             let block = Arc::new(b"0123456789".to_vec());
@@ -297,12 +294,12 @@ mod tests {
     #[test]
     fn a_batch_is_bounded_and_the_rest_follows() {
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
-        let piece = vec![7_u8; 100_000];
+        let chunk = vec![7_u8; 100_000];
         for _ in 0..30 {
-            queue.copy(&mut pool, &piece);
+            queue.copy(&mut pool, &chunk);
         }
         let batch = queue.take(&mut pool).expect("a batch");
-        assert!(batch.remaining() < BATCH_BYTES_MAX + piece.len());
+        assert!(batch.remaining() < BATCH_BYTES_MAX + chunk.len());
         let all = batch.remaining();
         queue.settle(&mut pool, batch, all);
         assert_eq!(queue.pending_bytes(), 3_000_000 - all);
@@ -310,7 +307,7 @@ mod tests {
     }
 
     #[test]
-    fn heads_of_shared_messages_take_small_blocks() {
+    fn control_lines_of_shared_payloads_use_small_blocks() {
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
         let block = Arc::new(vec![7; 8 << 10]);
         for _ in 0..3 {
@@ -331,7 +328,7 @@ mod tests {
     }
 
     #[test]
-    fn short_answers_take_memory_in_proportion_to_their_bytes() {
+    fn static_segments_use_memory_proportional_to_their_length() {
         const PONG: &[u8] = b"PONG\r\n";
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
         let block = Arc::new(vec![7; SHARE_BYTES_MIN]);
@@ -359,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn blocks_come_back_to_the_pool() {
+    fn blocks_are_recycled() {
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
         queue.copy(&mut pool, b"x");
         let batch = queue.take(&mut pool).expect("a batch");
