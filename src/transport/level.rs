@@ -1,24 +1,24 @@
-//! How hard the sender tries to make its bytes few.
+//! S2 compression levels.
 
 use std::time::Duration;
 
 use super::Mode;
 
-/// The effort that a sender spends on compression. Each direction of a connection has its own.
+/// A compression level. Each direction of a connection has its own.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Level {
-    /// Frames and checksums alone.
+    /// Framing and checksums only.
     Uncompressed,
     /// Greedy matching with one small table.
     Fast,
-    /// Two tables, and a look at the next position before a match is taken.
+    /// Two hash tables and lazy matching.
     Better,
-    /// A search through chains of earlier positions.
+    /// Hash chain search.
     Best,
 }
 
 impl Level {
-    /// The level's name, as peers have it.
+    /// The level's name in nats-server.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -29,7 +29,7 @@ impl Level {
         }
     }
 
-    /// The next lower one; the lowest is its own.
+    /// The next lower level, saturating.
     #[must_use]
     pub const fn below(self) -> Self {
         match self {
@@ -39,7 +39,7 @@ impl Level {
         }
     }
 
-    /// The next higher one; the highest is its own.
+    /// The next higher level, saturating.
     #[must_use]
     pub const fn above(self) -> Self {
         match self {
@@ -49,7 +49,7 @@ impl Level {
         }
     }
 
-    /// The level of a connection in a mode that compresses, with this round trip.
+    /// The level for a compressing `mode` at the given RTT.
     #[must_use]
     pub fn of(mode: Mode, rtt: Duration, thresholds: &[Duration]) -> Self {
         match mode {
@@ -62,14 +62,14 @@ impl Level {
     }
 }
 
-/// The levels in the order of the thresholds below which they are used.
+/// The level for each RTT threshold.
 const BY_THRESHOLD: [Level; 3] = [Level::Uncompressed, Level::Fast, Level::Better];
 
-/// The level of `s2_auto` for a connection with this round trip.
+/// The level that `s2_auto` selects for an RTT.
 ///
-/// The thresholds ascend; the first that the round trip does not exceed names the level, and above
-/// all three it is [`Level::Best`]. A threshold of 0 leaves its level out. With fewer than three the
-/// last one named is also the highest.
+/// Thresholds are ascending. The first that `rtt` does not exceed selects the level; above all
+/// three it is [`Level::Best`]. A zero threshold skips its level. With one or two thresholds, the
+/// last one's level is the maximum.
 #[must_use]
 pub fn level_for_rtt(rtt: Duration, thresholds: &[Duration]) -> Level {
     let below = thresholds.iter().position(|threshold| !threshold.is_zero() && rtt <= *threshold);
@@ -93,7 +93,7 @@ mod tests {
     }
 
     #[test]
-    fn a_longer_round_trip_is_worth_more_compression() {
+    fn higher_rtt_selects_a_higher_level() {
         check(0, &[10, 50, 100], Level::Uncompressed);
         check(10, &[10, 50, 100], Level::Uncompressed);
         check(11, &[10, 50, 100], Level::Fast);
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn a_threshold_of_zero_leaves_its_level_out() {
+    fn zero_threshold_skips_its_level() {
         check(0, &[0, 50, 100], Level::Fast);
         check(5, &[10, 0, 100], Level::Uncompressed);
         check(20, &[10, 0, 100], Level::Better);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_list_ends_with_its_last_level() {
+    fn short_threshold_list_caps_the_level() {
         check(500, &[10], Level::Uncompressed);
         check(500, &[10, 50], Level::Fast);
     }

@@ -1,17 +1,18 @@
-//! Between a connection's plain bytes and those on the wire: bytes in, bytes out.
+//! Sans-I/O transport layers: TLS, WebSocket framing and S2 compression.
 //!
-//! A transport knows no protocol above it and no socket below it.
+//! Each layer *seals* plaintext into wire bytes and *opens* wire bytes into plaintext. The layers
+//! are independent of the protocol above them and the socket below.
 
+mod adaptive;
 mod level;
 mod mode;
 pub mod s2;
 mod stack;
 pub mod tls;
 pub mod websocket;
-mod worth;
 
+pub use adaptive::AdaptiveLevel;
 pub use level::{Level, level_for_rtt};
 pub use mode::{Compression, Mode, UnsupportedMode, negotiate};
 pub use s2::Progress;
 pub use stack::{Scratch, Transport, TransportCounts, TransportError};
-pub use worth::Worth;

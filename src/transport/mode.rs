@@ -1,8 +1,7 @@
-//! Which compression two servers agree on.
+//! Compression negotiation between servers.
 //!
-//! Both ends compute the same answer from their own configuration and the other's word, so that
-//! nothing but the modes themselves is said. The level is each end's own choice; only whether the
-//! bytes are compressed at all must agree.
+//! The servers exchange only their modes, and each derives the result independently. They must
+//! agree on whether to compress; each side chooses its own level.
 
 use std::fmt;
 use std::str::FromStr;
@@ -10,55 +9,55 @@ use std::time::Duration;
 
 use super::Level;
 
-/// A compression mode, as configured and as told to the peer.
+/// A compression mode, as configured and as advertised in INFO.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
     /// Compression is refused.
     Off,
-    /// This end behaves as if it had never heard of compression.
+    /// Behave like a server without compression support.
     NotSupported,
-    /// The mode that the other end wants; between two of them, no compression.
+    /// Use the peer's mode. No compression if both sides are `Accept`.
     Accept,
-    /// A level by the connection's round trip.
+    /// Select the level by RTT.
     Auto,
-    /// Frames without compression. It is never configured; a peer may say it.
+    /// Framing without compression. Not configurable, but a peer may advertise it.
     Uncompressed,
     /// The fastest level.
     Fast,
-    /// A level that spends more time.
+    /// A better ratio for more CPU.
     Better,
-    /// The level that spends the most time.
+    /// The best ratio for the most CPU.
     Best,
 }
 
-/// How an end of a connection compresses.
+/// Compression settings of one side of a connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Compression {
     /// The mode.
     pub mode: Mode,
-    /// Round trips that decide on the level of [`Mode::Auto`].
+    /// The RTT thresholds of [`Mode::Auto`].
     pub thresholds: Vec<Duration>,
 }
 
 impl Compression {
-    /// The round trips up to which [`Mode::Auto`] takes the first, the second and the third level.
+    /// The default RTT limits of the uncompressed, fast and better levels.
     pub const THRESHOLDS: [Duration; 3] =
         [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(100)];
 
-    /// A mode with the usual round trips.
+    /// `mode` with the default thresholds.
     #[must_use]
     pub fn of(mode: Mode) -> Self {
         Self { mode, thresholds: Self::THRESHOLDS.to_vec() }
     }
 
-    /// The level for this round trip.
+    /// The level for `rtt`.
     #[must_use]
     pub fn level(&self, rtt: Duration) -> Level {
         Level::of(self.mode, rtt, &self.thresholds)
     }
 }
 
-/// A mode that the peer named and this server does not know.
+/// An unknown compression mode.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct UnsupportedMode(pub String);
 
@@ -87,7 +86,7 @@ impl Mode {
         }
     }
 
-    /// Whether this end takes part in negotiations at all.
+    /// Whether this mode negotiates compression.
     #[must_use]
     pub const fn negotiates(self) -> bool {
         !matches!(self, Self::Off | Self::NotSupported)
@@ -100,7 +99,7 @@ impl fmt::Display for Mode {
     }
 }
 
-/// Reads a mode as it is configured, in any case and with its aliases.
+/// Parses a configured mode or one of its aliases, ignoring case.
 impl FromStr for Mode {
     type Err = UnsupportedMode;
 
@@ -126,11 +125,11 @@ impl fmt::Display for UnsupportedMode {
 
 impl std::error::Error for UnsupportedMode {}
 
-/// The mode of a connection whose two ends have these modes: [`Mode::Off`] is plain bytes, anything
-/// else a mode that [compresses](Mode::compresses).
+/// Negotiates a connection's mode. The result is [`Mode::Off`] or a mode that
+/// [compresses](Mode::compresses).
 ///
 /// # Errors
-/// When the peer names a mode that there is not.
+/// If the peer's mode is unknown.
 pub fn negotiate(own: Mode, remote: Option<&str>) -> Result<Mode, UnsupportedMode> {
     if !own.negotiates() {
         return Ok(Mode::Off);
@@ -142,7 +141,7 @@ pub fn negotiate(own: Mode, remote: Option<&str>) -> Result<Mode, UnsupportedMod
     };
     Ok(match (own, remote) {
         (_, Mode::Off | Mode::NotSupported) | (Mode::Accept, Mode::Accept) => Mode::Off,
-        // An end without an opinion cannot follow the round trip of the other end either.
+        // `accept` has no RTT thresholds of its own.
         (Mode::Accept, Mode::Auto) => Mode::Fast,
         (Mode::Accept, wanted) => wanted,
         (own, _) => own,
@@ -154,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_ends_come_to_the_same_answer() {
+    fn both_sides_agree() {
         let modes = [
             Mode::Off,
             Mode::NotSupported,
@@ -167,16 +166,16 @@ mod tests {
         for one in modes {
             for other in modes {
                 let here = negotiate(one, Some(other.as_str())).unwrap();
-                // The solicitor tells what it has chosen, or its mode where it has chosen nothing.
-                let told = if here.compresses() { here } else { Mode::Off };
-                let there = negotiate(other, Some(told.as_str())).unwrap();
+                // The solicitor advertises the mode that it selected.
+                let advertised = if here.compresses() { here } else { Mode::Off };
+                let there = negotiate(other, Some(advertised.as_str())).unwrap();
                 assert_eq!(here.compresses(), there.compresses(), "{one} with {other}");
             }
         }
     }
 
     #[test]
-    fn the_answer_is_the_peers_table() {
+    fn negotiation_matches_nats_server() {
         let check = |own: Mode, remote: Option<&str>, expected: Mode| {
             assert_eq!(negotiate(own, remote), Ok(expected), "{own} with {remote:?}");
         };
@@ -194,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mode_that_there_is_not_is_refused_by_name() {
+    fn unknown_mode_is_named_in_the_error() {
         let error = negotiate(Mode::Fast, Some("zstd")).unwrap_err();
         assert_eq!(error.to_string(), "unsupported route compression mode \"zstd\"");
     }

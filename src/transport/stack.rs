@@ -1,4 +1,4 @@
-//! The layers between one connection's plain bytes and its socket: none, S2, TLS, or S2 in TLS.
+//! A connection's transport stack: S2 or WebSocket framing, over optional TLS.
 
 use std::fmt;
 use std::time::Duration;
@@ -9,120 +9,120 @@ use super::s2::{Decoder, Encoder, Progress, S2Error};
 use super::tls::{RECORD_BYTES, Tls, TlsError};
 use super::websocket::upgrade::Cookies;
 use super::websocket::{Deflate, FrameError, Limits, WebSocket};
-use super::{Compression, Level, Mode, Worth};
+use super::{AdaptiveLevel, Compression, Level, Mode};
 
-/// Tables and buffers that all connections of a shard use in turn. They keep nothing between calls
-/// but their room, so a thousand connections need no more of them than one.
+/// Scratch buffers and tables shared by all connections of a shard. They carry no connection state
+/// between calls.
 #[derive(Default)]
 pub struct Scratch {
     encoder: Encoder,
-    /// Bytes that TLS has opened and S2 has not, or that S2 or gathering has made for TLS.
-    between: Vec<u8>,
-    /// Where TLS decrypts.
-    opening: Vec<u8>,
+    /// Data between TLS and the layer above it, in either direction.
+    staging: Vec<u8>,
+    /// The buffer for in-place TLS decryption.
+    decrypt_buffer: Vec<u8>,
     deflate: Deflate,
 }
 
-/// Room that is kept between calls: what a turn seals at most.
-const BETWEEN_CAPACITY_MAX: usize = 512 << 10;
+/// Capacity retained between calls: the most that one turn seals.
+const STAGING_CAPACITY_MAX: usize = 512 << 10;
 
-/// No more than this is expected of what comes next, however well it went so far.
-const SHRINKS_MAX: usize = 16;
+/// Upper bound on the estimated compression ratio.
+const RATIO_MAX: usize = 16;
 
-/// One connection's way between plain bytes and the wire.
+/// The transport layers of one connection.
 #[derive(Default)]
 pub struct Transport {
     tls: Option<Box<Tls>>,
     s2: Option<Box<S2>>,
-    /// Frames of a client's connection.
+    /// WebSocket framing.
     websocket: Option<Box<WebSocket>>,
     counts: TransportCounts,
 }
 
 struct S2 {
     decoder: Decoder,
-    /// The level that is wanted.
+    /// The requested level.
     level: Level,
-    /// Where a level must be worth its time.
-    worth: Option<Worth>,
+    /// Lowers the level when its CPU cost is not justified. Only with `s2_auto`.
+    adaptive: Option<AdaptiveLevel>,
 }
 
 impl S2 {
     fn level(&self) -> Level {
-        self.worth.as_ref().map_or(self.level, |worth| worth.level(self.level))
+        self.adaptive.as_ref().map_or(self.level, |adaptive| adaptive.level(self.level))
     }
 }
 
-/// Bytes on both sides of a transport, so that one can tell what compression is worth.
+/// Byte counts on both sides of a transport, from which the compression ratio follows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TransportCounts {
-    /// Bytes that arrived.
+    /// Wire bytes received.
     pub wire_in: u64,
-    /// Plain bytes that came of them.
+    /// Plaintext bytes received.
     pub plain_in: u64,
-    /// Plain bytes that were sealed.
+    /// Plaintext bytes sent.
     pub plain_out: u64,
-    /// Bytes that they left as, a handshake's included.
+    /// Wire bytes sent, including the handshake.
     pub wire_out: u64,
 }
 
-/// Why a connection's bytes can be understood no longer.
+/// A fatal transport error.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TransportError {
     /// TLS.
     Tls(TlsError),
     /// S2.
     S2(S2Error),
-    /// Frames of a WebSocket.
+    /// WebSocket framing.
     Frames(FrameError),
 }
 
 impl Transport {
-    /// A connection whose wire is plain.
+    /// A transport without layers.
     #[must_use]
     pub fn plain() -> Self {
         Self::default()
     }
 
-    /// A connection under TLS, from its first byte on.
+    /// A transport that starts with TLS.
     #[must_use]
     pub fn tls(tls: Tls) -> Self {
         Self { tls: Some(Box::new(tls)), ..Self::default() }
     }
 
-    /// Whether the peer has said, by TLS, that nothing more will come.
+    /// Whether the peer sent a TLS `close_notify` or a WebSocket Close frame.
     #[must_use]
     pub fn peer_has_closed(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.peer_has_closed())
             || self.websocket.as_ref().is_some_and(|it| it.peer_has_closed())
     }
 
-    /// From now on plain bytes travel in frames. What was sealed already leaves without.
+    /// Enables WebSocket framing. Output that is already sealed is unaffected.
     pub fn frame(&mut self, websocket: WebSocket) {
         self.websocket = Some(Box::new(websocket));
     }
 
-    /// From now on a compressed message of a WebSocket client may be so large.
+    /// Sets the size limit for compressed WebSocket messages.
     pub fn size_messages(&mut self, limits: Limits) {
         if let Some(websocket) = &mut self.websocket {
             websocket.set_limits(limits);
         }
     }
 
-    /// Credentials that came with the handshake of a WebSocket client.
+    /// Credentials from the cookies of the WebSocket handshake.
     #[must_use]
     pub fn cookies(&self) -> Option<&Cookies> {
         self.websocket.as_ref().map(|websocket| websocket.cookies())
     }
 
-    /// Sets the last frame of a WebSocket, unless there is one already.
+    /// Sets the WebSocket Close frame, unless one is already set.
     pub fn set_farewell(&mut self, status: u16, text: &str) {
         if let Some(websocket) = &mut self.websocket {
             websocket.set_farewell(status, text);
         }
     }
 
-    /// Whether a WebSocket client that broke the rules is still to be told.
+    /// Whether a WebSocket Close frame has yet to be sent.
     #[must_use]
     pub fn has_last_words(&self) -> bool {
         self.websocket.as_ref().is_some_and(|websocket| websocket.has_last_words())
@@ -134,7 +134,7 @@ impl Transport {
         self.tls.as_deref()
     }
 
-    /// Whether bytes go through as they are, so that there is no need to copy them.
+    /// Whether there are no layers, so that data need not be copied.
     #[must_use]
     pub const fn is_plain(&self) -> bool {
         self.tls.is_none() && self.s2.is_none() && self.websocket.is_none()
@@ -146,26 +146,27 @@ impl Transport {
         self.tls.is_some()
     }
 
-    /// The level of what is sent; nothing while it is not compressed.
+    /// The outbound compression level, or `None` without S2.
     #[must_use]
     pub fn level(&self) -> Option<Level> {
         self.s2.as_ref().map(|s2| s2.level())
     }
 
-    /// Whether TLS has not agreed with the peer yet.
+    /// Whether the TLS handshake is in progress.
     #[must_use]
     pub fn is_handshaking(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
-    /// Whether a layer has bytes of its own to send: [`take_wire`](Self::take_wire) gives them.
+    /// Whether [`take_wire`](Self::take_wire) has output.
     #[must_use]
     pub fn wants_write(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.wants_write())
             || self.websocket.as_ref().is_some_and(|websocket| websocket.wants_write())
     }
 
-    /// Appends what TLS itself has to say, also after an error: the alert that tells the peer why.
+    /// Appends the layers' own output: handshake data, control frames and, after an error, the TLS
+    /// alert.
     pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
         self.write_frames(wire, WebSocket::take_wire);
         if let Some(tls) = &mut self.tls {
@@ -175,26 +176,26 @@ impl Transport {
         }
     }
 
-    /// How many plain bytes a byte that leaves has stood for so far, at least one.
+    /// The outbound compression ratio so far, clamped to `1..=16`.
     #[must_use]
-    pub fn shrinks_to_one_in(&self) -> usize {
+    pub fn compression_ratio(&self) -> usize {
         let ratio = self.counts.plain_out.checked_div(self.counts.wire_out).unwrap_or(1);
-        usize::try_from(ratio).unwrap_or(1).clamp(1, SHRINKS_MAX)
+        usize::try_from(ratio).unwrap_or(1).clamp(1, RATIO_MAX)
     }
 
-    /// The numbers of bytes that went through so far.
+    /// The byte counts so far.
     #[must_use]
     pub const fn counts(&self) -> TransportCounts {
         self.counts
     }
 
-    /// Appends the plain bytes of what arrived.
+    /// Decodes `wire` and appends the plaintext to `plain`.
     ///
-    /// When it pauses, the caller takes the plain bytes and calls again with no new ones, until it is
-    /// done: so little wire can become so much that it must come in steps.
+    /// Decompression is incremental. On [`Progress::Paused`], consume the output and call again
+    /// with empty input.
     ///
     /// # Errors
-    /// When the peer's bytes are wrong. The connection is of no use then.
+    /// If the input is invalid. The connection must be closed.
     pub fn open(
         &mut self,
         scratch: &mut Scratch,
@@ -204,13 +205,13 @@ impl Transport {
         self.counts.wire_in += wire.len() as u64;
         let before = plain.len();
         if let Some(websocket) = &mut self.websocket {
-            let Scratch { between, opening, deflate, .. } = scratch;
+            let Scratch { staging, decrypt_buffer, deflate, .. } = scratch;
             let frames = match &mut self.tls {
                 None => wire,
                 Some(tls) => {
-                    between.clear();
-                    tls.open(opening, wire, between)?;
-                    between
+                    staging.clear();
+                    tls.open(decrypt_buffer, wire, staging)?;
+                    staging
                 }
             };
             let progress = websocket.open(deflate, frames, plain)?;
@@ -223,50 +224,50 @@ impl Transport {
                 Progress::Done
             }
             (Some(tls), None) => {
-                tls.open(&mut scratch.opening, wire, plain)?;
+                tls.open(&mut scratch.decrypt_buffer, wire, plain)?;
                 Progress::Done
             }
             (None, Some(s2)) => s2.decoder.open(wire, plain)?,
             (Some(tls), Some(s2)) => {
-                scratch.between.clear();
-                tls.open(&mut scratch.opening, wire, &mut scratch.between)?;
-                s2.decoder.open(&scratch.between, plain)?
+                scratch.staging.clear();
+                tls.open(&mut scratch.decrypt_buffer, wire, &mut scratch.staging)?;
+                s2.decoder.open(&scratch.staging, plain)?
             }
         };
         self.counts.plain_in += (plain.len() - before) as u64;
         Ok(progress)
     }
 
-    /// Keeps what arrived while [`open`](Self::open) has paused, for S2. A WebSocket's bytes may be opened all the
-    /// same: they come behind those that wait.
+    /// Buffers S2 input that arrives while [`open`](Self::open) is paused. WebSocket input needs no
+    /// such call: `open` queues it behind the buffered data.
     ///
     /// # Errors
-    /// When the peer's bytes are wrong. The connection is of no use then.
+    /// If the input is invalid. The connection must be closed.
     pub fn keep(&mut self, scratch: &mut Scratch, wire: &[u8]) -> Result<(), TransportError> {
         self.counts.wire_in += wire.len() as u64;
         match (&mut self.tls, &mut self.s2) {
             (None, Some(s2)) => s2.decoder.keep(wire),
             (Some(tls), Some(s2)) => {
-                scratch.between.clear();
-                tls.open(&mut scratch.opening, wire, &mut scratch.between)?;
-                s2.decoder.keep(&scratch.between);
+                scratch.staging.clear();
+                tls.open(&mut scratch.decrypt_buffer, wire, &mut scratch.staging)?;
+                s2.decoder.keep(&scratch.staging);
             }
             (_, None) => debug_assert!(false, "only S2 keeps"),
         }
         Ok(())
     }
 
-    /// Bytes that arrived and are not opened yet.
+    /// The number of buffered input bytes.
     #[must_use]
     pub fn kept_bytes(&self) -> usize {
-        let of_frames = self.websocket.as_ref().map_or(0, |websocket| websocket.kept_bytes());
-        self.s2.as_ref().map_or(of_frames, |s2| s2.decoder.kept_bytes())
+        let websocket_bytes = self.websocket.as_ref().map_or(0, |websocket| websocket.kept_bytes());
+        self.s2.as_ref().map_or(websocket_bytes, |s2| s2.decoder.kept_bytes())
     }
 
-    /// Appends what these bytes leave as; nothing may be sealed after it and sent before it.
+    /// Encodes `plain` and appends it to `wire`. Output must be sent in the order it was sealed.
     ///
     /// # Errors
-    /// When too much waits for the end of a TLS handshake.
+    /// If too much data is buffered during the TLS handshake.
     pub fn seal<'a>(
         &mut self,
         scratch: &mut Scratch,
@@ -278,9 +279,9 @@ impl Transport {
         let plain = plain.into_iter().inspect(|slice| plain_out += slice.len() as u64);
         if let Some(websocket) = &mut self.websocket {
             if let Some(tls) = &mut self.tls {
-                scratch.between.clear();
-                websocket.seal(&mut scratch.deflate, plain, &mut scratch.between);
-                return Ok(tls.seal(&scratch.between, wire)?);
+                scratch.staging.clear();
+                websocket.seal(&mut scratch.deflate, plain, &mut scratch.staging);
+                return Ok(tls.seal(&scratch.staging, wire)?);
             }
             websocket.seal(&mut scratch.deflate, plain, wire);
             return Ok(());
@@ -288,13 +289,13 @@ impl Transport {
         match (&mut self.tls, &self.s2) {
             (None, None) => plain.for_each(|slice| wire.extend_from_slice(slice)),
             (None, Some(s2)) => scratch.encoder.seal(s2.level(), plain, wire),
-            (Some(tls), None) => seal_slices(tls, &mut scratch.between, plain, wire)?,
+            (Some(tls), None) => seal_slices(tls, &mut scratch.staging, plain, wire)?,
             (Some(tls), Some(s2)) => {
-                scratch.between.clear();
-                scratch.encoder.seal(s2.level(), plain, &mut scratch.between);
-                tls.seal(&scratch.between, wire)?;
-                scratch.between.clear();
-                scratch.between.shrink_to(BETWEEN_CAPACITY_MAX);
+                scratch.staging.clear();
+                scratch.encoder.seal(s2.level(), plain, &mut scratch.staging);
+                tls.seal(&scratch.staging, wire)?;
+                scratch.staging.clear();
+                scratch.staging.shrink_to(STAGING_CAPACITY_MAX);
             }
         }
         self.counts.plain_out += plain_out;
@@ -302,68 +303,66 @@ impl Transport {
         Ok(())
     }
 
-    /// Switches S2 on: what is sealed from now on leaves compressed, and what is opened from now on
-    /// arrives so.
+    /// Enables S2 in both directions.
     ///
-    /// `behind` is what was opened already and stands behind the last plain line: it belongs to the
-    /// compressed stream, and its plain bytes are appended. At most `byte_budget` plain bytes may
-    /// come until [`set_budget`](Self::set_budget).
+    /// `leftover` is input that was already read past the last uncompressed line. It is
+    /// decompressed into `plain`. Output is limited to `byte_budget` until
+    /// [`set_budget`](Self::set_budget) is called.
     ///
     /// # Errors
-    /// When what stands behind is no S2.
+    /// If `leftover` is not valid S2.
     pub fn compress(
         &mut self,
         level: Level,
         byte_budget: usize,
-        behind: &[u8],
+        leftover: &[u8],
         plain: &mut Vec<u8>,
     ) -> Result<Progress, TransportError> {
-        let mut s2 = S2 { decoder: Decoder::new(byte_budget), level, worth: None };
+        let mut s2 = S2 { decoder: Decoder::new(byte_budget), level, adaptive: None };
         let before = plain.len();
-        let progress = s2.decoder.open(behind, plain)?;
+        let progress = s2.decoder.open(leftover, plain)?;
         self.counts.plain_in += (plain.len() - before) as u64;
-        // They were counted as plain when they were opened.
-        self.counts.plain_in -= (behind.len() as u64).min(self.counts.plain_in);
+        // `open` has already counted these bytes as plaintext.
+        self.counts.plain_in -= (leftover.len() as u64).min(self.counts.plain_in);
         self.s2 = Some(Box::new(s2));
         Ok(progress)
     }
 
-    /// From the next flush on, another level, or a lower one where that `must_pay` and does not. Without
-    /// compression nothing happens.
-    pub fn set_level(&mut self, level: Level, must_pay: bool) {
+    /// Sets the level for subsequent flushes. If `is_adaptive`, a lower level is used while the CPU
+    /// cost is not justified. Has no effect without S2.
+    pub fn set_level(&mut self, level: Level, is_adaptive: bool) {
         if let Some(s2) = &mut self.s2 {
             s2.level = level;
-            if must_pay != s2.worth.is_some() {
-                s2.worth = must_pay.then(Worth::default);
+            if is_adaptive != s2.adaptive.is_some() {
+                s2.adaptive = is_adaptive.then(AdaptiveLevel::default);
             }
         }
     }
 
-    /// The same for another round trip.
+    /// Selects the level for a new RTT measurement.
     pub fn choose_level(&mut self, compression: &Compression, rtt: Duration) {
         self.set_level(compression.level(rtt), compression.mode == Mode::Auto);
     }
 
-    /// Notes that `took` is the time in which the bytes since `before` were sealed.
-    pub fn weigh(&mut self, now: Time, before: TransportCounts, took: Duration) {
+    /// Records that sealing the bytes counted since `before` took `elapsed`.
+    pub fn record_compression(&mut self, now: Time, before: TransportCounts, elapsed: Duration) {
         let (plain, wire) =
             (self.counts.plain_out - before.plain_out, self.counts.wire_out - before.wire_out);
         if let Some(s2) = &mut self.s2
-            && let Some(worth) = &mut s2.worth
+            && let Some(adaptive) = &mut s2.adaptive
         {
-            worth.note(now, s2.level, plain, wire, took);
+            adaptive.record(now, s2.level, plain, wire, elapsed);
         }
     }
 
-    /// How many plain bytes may come out of compressed ones from now on; `usize::MAX` for a peer
-    /// that has proved who it is.
+    /// Sets the remaining decompression budget; `usize::MAX` for an authenticated peer.
     pub fn set_budget(&mut self, byte_budget: usize) {
         if let Some(s2) = &mut self.s2 {
             s2.decoder.set_budget(byte_budget);
         }
     }
 
-    /// Appends what is said last: the farewells of frames and of TLS, where there are any.
+    /// Appends the WebSocket Close frame and the TLS `close_notify`, as applicable.
     pub fn close(&mut self, wire: &mut Vec<u8>) {
         self.write_frames(wire, WebSocket::close);
         if let Some(tls) = &mut self.tls {
@@ -373,7 +372,7 @@ impl Transport {
 }
 
 impl Transport {
-    /// Appends frames that have no plain bytes, under TLS where there is TLS.
+    /// Appends WebSocket control frames, encrypted if TLS is enabled.
     fn write_frames(&mut self, wire: &mut Vec<u8>, write: fn(&mut WebSocket, &mut Vec<u8>)) {
         let Some(websocket) = &mut self.websocket else { return };
         match &mut self.tls {
@@ -382,7 +381,7 @@ impl Transport {
                 let mut frames = Vec::new();
                 write(websocket, &mut frames);
                 if !frames.is_empty() {
-                    // Fails only where the keys are worn out, and then nothing can be said.
+                    // Fails only if the TLS keys are exhausted; then nothing can be sent.
                     let _ = tls.seal(&frames, wire);
                 }
             }
@@ -390,8 +389,7 @@ impl Transport {
     }
 }
 
-/// Seals many small slices as one long run, which makes fewer records. Those that fill a record are not copied
-/// for that.
+/// Coalesces small slices into fewer TLS records. Slices that fill a record are not copied.
 fn seal_slices<'a>(
     tls: &mut Tls,
     run: &mut Vec<u8>,
@@ -414,7 +412,7 @@ fn seal_slices<'a>(
         tls.seal(run, wire)?;
     }
     run.clear();
-    run.shrink_to(BETWEEN_CAPACITY_MAX);
+    run.shrink_to(STAGING_CAPACITY_MAX);
     Ok(())
 }
 
@@ -457,7 +455,7 @@ impl std::error::Error for TransportError {}
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::transport::tls::tests::Authority;
+    use crate::transport::tls::tests::TestCa;
     use crate::transport::tls::{TlsAcceptor, TlsConnector};
 
     /// Two servers' ends of one route.
@@ -474,8 +472,8 @@ mod tests {
         }
 
         fn tls() -> Self {
-            let authority = Authority::new();
-            let options = authority.options(&["a.test"]);
+            let ca = TestCa::new();
+            let options = ca.options(&["a.test"]);
             let near = Tls::connect(&TlsConnector::new(&options).unwrap(), "a.test").unwrap();
             let far = Tls::accept(&TlsAcceptor::new(&options).unwrap()).unwrap();
             let (near, far) = (Transport::tls(near), Transport::tls(far));
@@ -494,10 +492,10 @@ mod tests {
             route
         }
 
-        /// Seals bytes at the near end; returns them as they leave.
+        /// Seals `plain` at the near end and returns the wire bytes.
         fn seal(&mut self, plain: &[u8]) -> Vec<u8> {
             let mut wire = Vec::new();
-            // Slices of three bytes, as a queue of small messages hands them out.
+            // Three-byte slices imitate a queue of small messages.
             self.near.seal(&mut self.scratch, plain.chunks(3), &mut wire).unwrap();
             wire
         }
@@ -513,29 +511,29 @@ mod tests {
     }
 
     #[test]
-    fn slices_that_fill_a_record_leave_in_order_and_without_being_copied_together() {
+    fn large_slices_are_sealed_in_order_without_coalescing() {
         let mut route = Route::tls();
         let bytes: Vec<u8> = (0..200_000_u32).map(|n| n.to_le_bytes()[0]).collect();
         let mut seal = |lens: &[usize]| {
             let (mut rest, mut wire) = (&bytes[..], Vec::new());
             let slices = lens.iter().map(|len| rest.split_off(..*len).unwrap());
             route.near.seal(&mut route.scratch, slices, &mut wire).unwrap();
-            (route.open(&wire).unwrap(), route.scratch.between.capacity())
+            (route.open(&wire).unwrap(), route.scratch.staging.capacity())
         };
         assert_eq!(seal(&[48 << 10]), (bytes[..48 << 10].to_vec(), 0));
         let (opened, _) = seal(&[5, 16 << 10, 7, 9, 50_000, 1]);
         assert_eq!(opened, bytes[..22 + (16 << 10) + 50_000]);
     }
 
-    /// Switches one end to S2 and returns the plain bytes of what stood behind.
-    fn switch(end: &mut Transport, level: Level, budget: usize, behind: &[u8]) -> Vec<u8> {
+    /// Enables S2 on one end and returns the decompressed `leftover`.
+    fn switch(end: &mut Transport, level: Level, budget: usize, leftover: &[u8]) -> Vec<u8> {
         let mut plain = Vec::new();
-        assert_eq!(end.compress(level, budget, behind, &mut plain), Ok(Progress::Done));
+        assert_eq!(end.compress(level, budget, leftover, &mut plain), Ok(Progress::Done));
         plain
     }
 
     #[test]
-    fn the_reader_switches_at_the_byte_behind_the_last_plain_line() {
+    fn reader_switches_to_s2_after_the_last_plain_line() {
         for mut route in [Route::plain(), Route::tls()] {
             let info = b"INFO {\"compression\":\"s2_fast\"}\r\n";
             let mut wire = route.seal(info);
@@ -543,15 +541,16 @@ mod tests {
             assert_eq!(route.near.level(), Some(Level::Fast));
             wire.extend(route.seal(b"PING\r\n"));
 
-            // All of it arrives in one read, and the reader learns from the line that it must switch.
+            // All of it arrives in one read, and the reader learns from the line that it must
+            // switch.
             let opened = route.open(&wire).unwrap();
-            let (line, behind) = opened.split_at(info.len());
+            let (line, leftover) = opened.split_at(info.len());
             assert_eq!(line, info);
-            let plain = switch(&mut route.far, Level::Fast, usize::MAX, behind);
+            let plain = switch(&mut route.far, Level::Fast, usize::MAX, leftover);
             assert_eq!(plain, b"PING\r\n");
             assert_eq!(route.far.counts().plain_in, info.len() as u64 + 6);
 
-            // A flush that is cut inside a chunk.
+            // A flush that is split inside a chunk.
             let wire = route.seal(b"PONG\r\n");
             let (first, second) = wire.split_at(wire.len() / 2);
             let mut plain = route.open(first).unwrap();
@@ -588,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unproven_peer_has_a_budget() {
+    fn unauthenticated_peer_has_a_decompression_budget() {
         let mut route = Route::tls();
         switch(&mut route.near, Level::Fast, usize::MAX, b"");
         switch(&mut route.far, Level::Fast, 1000, b"");

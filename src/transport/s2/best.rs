@@ -1,68 +1,72 @@
-//! The level Best: every earlier place with the same four bytes is a candidate, newest first.
+//! The `s2_best` match finder: hash chains over four-byte prefixes, newest first.
 //!
-//! The search is bounded: a fixed number of candidates a place, and none after a match that is long enough.
-//! So input that repeats itself without end costs no more than other input.
+//! The search depth is fixed and a sufficiently long match ends it, so highly repetitive input is
+//! no more expensive than other input.
 
 use super::matching::{
-    Match, Places, Table, common_before, common_len, half, hash, low_half, word,
+    BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64, low_half,
 };
-use super::writer::{NotWorth, Writer};
+use super::writer::{Incompressible, Writer};
 
-/// Places in the table of the newest position of each hash.
+/// Log2 of the number of chain heads.
 const BITS: u32 = 16;
 
-/// The most candidates that are compared for one place.
+/// Maximum candidates compared per position.
 const CANDIDATES_MAX: usize = 48;
 
 /// A match of this many bytes is taken without looking for a longer one.
-const LENGTH_ENOUGH: usize = 256;
+const NICE_LENGTH: usize = 256;
 
-/// Of a match that is longer than this, only the first places are entered.
-const LEARN_MAX: usize = 4096;
+/// Maximum positions indexed inside one match.
+const INSERT_MAX: usize = 4096;
 
-/// After this many bytes without a match, as a power of two, each step grows by one.
-const PATIENCE: usize = 9;
+/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+const SKIP_SHIFT: usize = 9;
 
-/// The bytes that must lie behind a position that is looked at: a word, one byte further.
+/// Lookahead needed after a position: an eight-byte load at the next position.
 const MARGIN: usize = 8 + 2;
 
 /// Finds matches for [`Level::Best`](crate::transport::Level::Best).
 pub(super) struct Best {
-    newest: Table<{ 1 << BITS }>,
-    /// For each place of the block the place before it with the same hash.
-    earlier: Vec<u32>,
+    heads: Table<{ 1 << BITS }>,
+    /// For each position, the previous position with the same hash.
+    previous: Vec<u32>,
 }
 
 /// The chains while one block is encoded.
 struct Chains<'a> {
-    newest: Places<'a, { 1 << BITS }>,
-    earlier: &'a mut [u32],
+    heads: BlockTable<'a, { 1 << BITS }>,
+    previous: &'a mut [u32],
 }
 
 impl Best {
     pub(super) fn new() -> Self {
-        Self { newest: Table::new(), earlier: Vec::new() }
+        Self { heads: Table::new(), previous: Vec::new() }
     }
 
     /// Writes a whole block and returns its length.
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
-    pub(super) fn encode(&mut self, plain: &[u8], mut out: Writer<'_>) -> Result<usize, NotWorth> {
-        if self.earlier.len() < plain.len() {
-            self.earlier.resize(plain.len(), 0);
+    pub(super) fn encode(
+        &mut self,
+        plain: &[u8],
+        mut out: Writer<'_>,
+    ) -> Result<usize, Incompressible> {
+        if self.previous.len() < plain.len() {
+            self.previous.resize(plain.len(), 0);
         }
-        let newest = self.newest.begin(plain.len() as u32);
-        let mut chains = Chains { newest, earlier: &mut self.earlier };
+        let heads = self.heads.begin(plain.len() as u32);
+        let mut chains = Chains { heads, previous: &mut self.previous };
         let end = plain.len().saturating_sub(MARGIN);
         let (mut emitted, mut at) = (0, 0);
         while at <= end {
-            let Some(mut found) = chains.look(plain, at, emitted, out.offset()) else {
-                at += 1 + ((at - emitted) >> PATIENCE);
+            let Some(mut found) = chains.find(plain, at, emitted, out.offset()) else {
+                at += 1 + ((at - emitted) >> SKIP_SHIFT);
                 continue;
             };
-            // As long as the next place gives more, this one becomes a literal.
-            while found.length < LENGTH_ENOUGH && at < end {
+            // Lazy matching: defer while the next position has a better match.
+            while found.length < NICE_LENGTH && at < end {
                 at += 1;
-                match chains.look(plain, at, emitted, out.offset()) {
+                match chains.find(plain, at, emitted, out.offset()) {
                     Some(later) if later.gain > found.gain => found = later,
                     Some(_) | None => break,
                 }
@@ -70,9 +74,9 @@ impl Best {
             out.literal(plain, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
             emitted = found.start + found.length;
-            let learned = emitted.min(end + 1).min(at + 1 + LEARN_MAX);
-            for place in at + 1..learned {
-                chains.enter(plain, place);
+            let insert_end = emitted.min(end + 1).min(at + 1 + INSERT_MAX);
+            for position in at + 1..insert_end {
+                chains.insert(plain, position);
             }
             at = at.max(emitted);
         }
@@ -82,14 +86,14 @@ impl Best {
 }
 
 impl Chains<'_> {
-    /// The best match for a place, which is entered.
-    fn look(&mut self, plain: &[u8], at: usize, emitted: usize, repeat: usize) -> Option<Match> {
-        let bytes = Some(low_half(word(plain, at)));
+    /// Finds the best match at `at` and inserts the position.
+    fn find(&mut self, plain: &[u8], at: usize, emitted: usize, repeat: usize) -> Option<Match> {
+        let bytes = Some(low_half(load_u64(plain, at)));
         let mut best: Option<Match> = None;
         let mut consider = |candidate: usize| -> usize {
             let taken = best.map_or(0, |found| found.start + found.length);
-            // What does not agree where the best match ends cannot be longer.
-            if half(plain, candidate) != bytes
+            // A candidate that differs at the end of the best match cannot be longer.
+            if load_u32(plain, candidate) != bytes
                 || (taken > at && plain.get(candidate + taken - at) != plain.get(taken))
             {
                 return 0;
@@ -105,26 +109,26 @@ impl Chains<'_> {
         if repeat != 0 {
             consider(at - repeat);
         }
-        let mut candidate = self.newest.at(slot(word(plain, at)));
+        let mut candidate = self.heads.at(slot(load_u64(plain, at)));
         for _ in 0..CANDIDATES_MAX {
-            // The places of a chain descend; a place of an earlier block lies beyond the end.
-            if candidate >= at || consider(candidate) >= LENGTH_ENOUGH {
+            // Chain positions descend. Stale entries from earlier blocks read as out of range.
+            if candidate >= at || consider(candidate) >= NICE_LENGTH {
                 break;
             }
-            let next = self.earlier[candidate] as usize;
+            let next = self.previous[candidate] as usize;
             if next >= candidate {
                 break;
             }
             candidate = next;
         }
-        self.enter(plain, at);
+        self.insert(plain, at);
         best
     }
 
     #[inline]
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
-    fn enter(&mut self, plain: &[u8], place: usize) {
-        self.earlier[place] = self.newest.swap(slot(word(plain, place)), place) as u32;
+    fn insert(&mut self, plain: &[u8], position: usize) {
+        self.previous[position] = self.heads.swap(slot(load_u64(plain, position)), position) as u32;
     }
 }
 

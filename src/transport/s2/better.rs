@@ -1,21 +1,23 @@
-//! The level Better: two tables, and a look at the next position before a short match is taken.
+//! The `s2_better` match finder: two hash tables and one step of lazy matching.
 
-use super::matching::{Match, Places, Table, common_before, common_len, half, hash, word};
-use super::writer::{NotWorth, Writer};
+use super::matching::{
+    BlockTable, Match, Table, common_before, common_len, hash, load_u32, load_u64,
+};
+use super::writer::{Incompressible, Writer};
 
-/// Places in the table of eight bytes each: matches that are sure to be long.
+/// Log2 of the size of the long table, which hashes eight bytes.
 const LONG_BITS: u32 = 16;
 
-/// Places in the table of short matches.
+/// Log2 of the size of the short table, which hashes five bytes.
 const SHORT_BITS: u32 = 14;
 
-/// After this many bytes without a match, as a power of two, each step grows by one.
-const PATIENCE: usize = 7;
+/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+const SKIP_SHIFT: usize = 7;
 
 /// A match of this many bytes is taken without looking for a longer one.
-const LENGTH_ENOUGH: usize = 64;
+const NICE_LENGTH: usize = 64;
 
-/// The bytes that must lie behind a position that is looked at: a word, one byte further.
+/// Lookahead needed after a position: an eight-byte load at the next position.
 const MARGIN: usize = 8 + 2;
 
 /// Finds matches for [`Level::Better`](crate::transport::Level::Better).
@@ -25,9 +27,9 @@ pub(super) struct Better {
 }
 
 /// The tables while one block is encoded.
-struct Both<'a> {
-    long: Places<'a, { 1 << LONG_BITS }>,
-    short: Places<'a, { 1 << SHORT_BITS }>,
+struct Tables<'a> {
+    long: BlockTable<'a, { 1 << LONG_BITS }>,
+    short: BlockTable<'a, { 1 << SHORT_BITS }>,
 }
 
 impl Better {
@@ -37,19 +39,23 @@ impl Better {
 
     /// Writes a whole block and returns its length.
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
-    pub(super) fn encode(&mut self, plain: &[u8], mut out: Writer<'_>) -> Result<usize, NotWorth> {
+    pub(super) fn encode(
+        &mut self,
+        plain: &[u8],
+        mut out: Writer<'_>,
+    ) -> Result<usize, Incompressible> {
         let length = plain.len() as u32;
-        let mut both = Both { long: self.long.begin(length), short: self.short.begin(length) };
+        let mut tables = Tables { long: self.long.begin(length), short: self.short.begin(length) };
         let end = plain.len().saturating_sub(MARGIN);
         let (mut emitted, mut at) = (0, 0);
-        while let Some(found) = both.search(plain, at, emitted, end, out.offset()) {
+        while let Some(found) = tables.search(plain, at, emitted, end, out.offset()) {
             out.literal(plain, emitted, found.start)?;
             out.copy(found.offset, found.length)?;
             emitted = found.start + found.length;
             if emitted > end {
                 break;
             }
-            both.learn(plain, found.start + 1, emitted);
+            tables.index_match(plain, found.start + 1, emitted);
             at = emitted;
         }
         out.literal(plain, emitted, plain.len())?;
@@ -57,8 +63,8 @@ impl Better {
     }
 }
 
-impl Both<'_> {
-    /// The best match at the next place from `at` on where there is one.
+impl Tables<'_> {
+    /// The best match at the first matching position from `at`.
     #[inline(always)]
     fn search(
         &mut self,
@@ -69,43 +75,43 @@ impl Both<'_> {
         repeat: usize,
     ) -> Option<Match> {
         while at <= end {
-            let here = word(plain, at);
+            let here = load_u64(plain, at);
             let long = self.long.swap(long_hash(here), at);
             let short = self.short.swap(short_hash(here), at);
             let mut best = None;
             if repeat != 0 {
-                weigh(plain, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
+                consider(plain, at + 1 - repeat, at + 1, emitted, repeat, &mut best);
             }
-            weigh(plain, long, at, emitted, repeat, &mut best);
+            consider(plain, long, at, emitted, repeat, &mut best);
             if short != long {
-                weigh(plain, short, at, emitted, repeat, &mut best);
+                consider(plain, short, at, emitted, repeat, &mut best);
             }
             if let Some(found) = best {
-                if found.length < LENGTH_ENOUGH {
+                if found.length < NICE_LENGTH {
                     // A long match one byte later may be better than a short one now.
-                    let later = self.long.swap(long_hash(word(plain, at + 1)), at + 1);
-                    weigh(plain, later, at + 1, emitted, repeat, &mut best);
+                    let later = self.long.swap(long_hash(load_u64(plain, at + 1)), at + 1);
+                    consider(plain, later, at + 1, emitted, repeat, &mut best);
                 }
                 return best;
             }
-            at += 1 + ((at - emitted) >> PATIENCE);
+            at += 1 + ((at - emitted) >> SKIP_SHIFT);
         }
         None
     }
 
-    /// Enters places inside a match, which the search steps over.
-    fn learn(&mut self, plain: &[u8], from: usize, to: usize) {
-        for place in [from, from + 1, to - 2, to - 1] {
-            let here = word(plain, place);
-            self.long.set(long_hash(here), place);
-            self.short.set(short_hash(here), place);
+    /// Indexes both ends of a match, which the search skips.
+    fn index_match(&mut self, plain: &[u8], from: usize, to: usize) {
+        for position in [from, from + 1, to - 2, to - 1] {
+            let here = load_u64(plain, position);
+            self.long.set(long_hash(here), position);
+            self.short.set(short_hash(here), position);
         }
     }
 }
 
-/// Weighs what stands at `candidate` as a match for `at`.
+/// Updates `best` if `candidate` is a better match for `at`.
 #[inline(always)]
-fn weigh(
+fn consider(
     plain: &[u8],
     candidate: usize,
     at: usize,
@@ -113,7 +119,7 @@ fn weigh(
     repeat: usize,
     best: &mut Option<Match>,
 ) {
-    if half(plain, candidate) != half(plain, at) {
+    if load_u32(plain, candidate) != load_u32(plain, at) {
         return;
     }
     let back = common_before(plain, candidate, at, emitted);

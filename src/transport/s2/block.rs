@@ -1,15 +1,14 @@
-//! One compressed block to plain bytes.
+//! S2 block decoding.
 //!
-//! A block is its plain length and then literals and copies. Invariant: a copy reads only bytes that
-//! this block has produced before.
+//! A block is its uncompressed length followed by literals and copies. Invariant: a copy reads only
+//! earlier output of the same block.
 
 use super::S2Error;
 
-/// Bytes that are moved at once where there is room for them.
+/// The width of fixed-size copies.
 const WIDE: usize = 16;
 
-/// The plain length that a block announces, and how many bytes the number takes; `None` while it is
-/// incomplete.
+/// Parses the uncompressed length. Returns it and the varint's size, or `None` if incomplete.
 pub(super) fn plain_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
     let mut value = 0_u64;
     for (index, byte) in block.iter().take(5).enumerate() {
@@ -24,7 +23,7 @@ pub(super) fn plain_len(block: &[u8]) -> Result<Option<(u64, usize)>, S2Error> {
 /// Decodes the tags of a block, which must fill `plain` exactly.
 pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
     let (mut read, mut written) = (0, 0);
-    // No offset yet: a repeat at the beginning fails as a copy from nowhere.
+    // Zero is an invalid offset, so a repeat before the first copy fails.
     let mut offset = 0_usize;
     while let Some(&tag) = tags.get(read) {
         read += 1;
@@ -48,11 +47,11 @@ pub(super) fn decode(tags: &[u8], plain: &mut [u8]) -> Result<(), S2Error> {
                 }
             }
             2 => {
-                offset = number(tags, read, 2)?;
+                offset = read_le(tags, read, 2)?;
                 (usize::from(tag >> 2) + 1, 2)
             }
             _four => {
-                offset = number(tags, read, 4)?;
+                offset = read_le(tags, read, 4)?;
                 (usize::from(tag >> 2) + 1, 4)
             }
         };
@@ -70,21 +69,21 @@ fn literal_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Er
         return Ok((field + 1, 0));
     }
     let extra = field - 59;
-    Ok((number(tags, read, extra)? + 1, extra))
+    Ok((read_le(tags, read, extra)? + 1, extra))
 }
 
 /// A repeat's length and how many bytes after the tag it takes, the empty offset included.
 fn repeat_len(tag: u8, tags: &[u8], read: usize) -> Result<(usize, usize), S2Error> {
     Ok(match tag >> 2 & 7 {
-        5 => (number(tags, read + 1, 1)? + 8, 2),
-        6 => (number(tags, read + 1, 2)? + 260, 3),
-        7 => (number(tags, read + 1, 3)? + 65_540, 4),
+        5 => (read_le(tags, read + 1, 1)? + 8, 2),
+        6 => (read_le(tags, read + 1, 2)? + 260, 3),
+        7 => (read_le(tags, read + 1, 3)? + 65_540, 4),
         short => (usize::from(short) + 4, 1),
     })
 }
 
 /// A little-endian number of one to four bytes.
-fn number(tags: &[u8], at: usize, bytes: usize) -> Result<usize, S2Error> {
+fn read_le(tags: &[u8], at: usize, bytes: usize) -> Result<usize, S2Error> {
     let field = tags.get(at..at + bytes).ok_or(S2Error::CorruptBlock)?;
     Ok(field.iter().rev().fold(0, |value, byte| value << 8 | usize::from(*byte)))
 }
@@ -136,7 +135,7 @@ fn copy_back(
     Ok(())
 }
 
-/// Continues the pattern that begins at `from` and ends before `written`, doubling what it copies.
+/// An overlapping copy of the pattern `from..written`, doubling the length at each step.
 fn repeat_pattern(plain: &mut [u8], from: usize, written: usize, length: usize) {
     let end = written + length;
     let mut at = written;

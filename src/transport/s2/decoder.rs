@@ -1,133 +1,130 @@
-//! A stream to plain bytes, in whatever pieces it arrives.
+//! Incremental S2 stream decoding.
 //!
-//! A chunk that lies whole in what was received is decoded from there; only one that was cut is kept. The
-//! size that a chunk announces is checked before anything of it is kept. Invariant: the decoder keeps at most
-//! one chunk, and what follows when it paused, and yields no more than its budget.
+//! Complete chunks are decoded directly from the input; only a partial chunk is buffered, after its
+//! declared size has been checked. Invariant: the decoder buffers at most one chunk plus the input
+//! left over at a pause, and its output never exceeds its budget.
 
 use super::{
     BLOCK_MAX, CHECKSUM_LEN, COMPRESSED, HEADER_LEN, IDENTIFIER, RAW, S2, S2Error, SNAPPY,
     SNAPPY_BLOCK_MAX, block, checksum, encoded_len_max,
 };
 
-/// After this many plain bytes a call pauses, so that a few compressed bytes cannot fill the memory.
+/// A call pauses after this much output, which bounds memory against decompression bombs.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Room that is kept for cut chunks: the largest chunk that nats-server sends, and the rest of a
-/// receive buffer.
-const KEPT_CAPACITY_MAX: usize = (1 << 20) + (64 << 10);
+/// Buffer capacity retained between calls: nats-server's largest chunk plus one receive buffer.
+const BUFFER_CAPACITY_MAX: usize = (1 << 20) + (64 << 10);
 
-/// Whether a call has decoded all there was.
+/// Whether a call consumed all its input.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use = "what is left must be decoded with another call"]
 pub enum Progress {
-    /// All that came is decoded, but for a chunk that is incomplete.
+    /// All complete chunks are decoded.
     Done,
-    /// Enough for one step. The caller takes the plain bytes and calls again, with no new bytes.
+    /// The output limit was reached. Consume the output and call again with empty input.
     Paused,
 }
 
 /// Decompresses one direction of a connection.
 pub struct Decoder {
     /// An incomplete chunk, or what was not decoded yet when a call paused.
-    kept: Vec<u8>,
-    /// Bytes of a chunk without meaning that are still to come.
+    buffer: Vec<u8>,
+    /// Remaining bytes of a skippable chunk.
     skip: usize,
-    flavour: Flavour,
-    /// Plain bytes that may still come.
+    format: Format,
+    /// The remaining output budget, in bytes.
     budget: usize,
 }
 
-/// The format that the last identifier named.
+/// The format of the last stream identifier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Flavour {
+enum Format {
     Unknown,
     Snappy,
     S2,
 }
 
-/// The meaning of a chunk's beginning.
-enum Head {
-    /// It is too short to say.
+/// A parsed chunk header.
+enum Header {
+    /// More input is needed.
     Incomplete,
     /// A chunk of this many bytes, its header included.
     Chunk(usize),
-    /// A chunk of this many bytes that must be passed over.
+    /// A skippable chunk of this many bytes.
     Skip(usize),
 }
 
 impl Decoder {
-    /// A decoder at the beginning of a stream that yields at most `byte_budget` plain bytes, until
-    /// [`set_budget`](Self::set_budget) says otherwise.
+    /// Creates a decoder that yields at most `byte_budget` bytes until
+    /// [`set_budget`](Self::set_budget) is called.
     #[must_use]
     pub const fn new(byte_budget: usize) -> Self {
-        Self { kept: Vec::new(), skip: 0, flavour: Flavour::Unknown, budget: byte_budget }
+        Self { buffer: Vec::new(), skip: 0, format: Format::Unknown, budget: byte_budget }
     }
 
-    /// How many plain bytes may come from now on; `usize::MAX` for as many as there are.
+    /// Sets the remaining output budget; `usize::MAX` means unlimited.
     pub const fn set_budget(&mut self, byte_budget: usize) {
         self.budget = byte_budget;
     }
 
-    /// Bytes that wait for the rest of their chunk, or for the next call.
+    /// The number of buffered input bytes.
     #[must_use]
     pub const fn kept_bytes(&self) -> usize {
-        self.kept.len()
+        self.buffer.len()
     }
 
-    /// Keeps what arrived while a pause lasts, behind what is not decoded yet.
+    /// Buffers input that arrives during a pause.
     pub fn keep(&mut self, wire: &[u8]) {
-        self.kept.extend_from_slice(wire);
+        self.buffer.extend_from_slice(wire);
     }
 
-    /// Decodes what arrived and appends the plain bytes.
+    /// Decodes `wire` and appends the output to `plain`.
     ///
     /// # Errors
-    /// When the bytes are no stream of chunks, or are more than the budget allows. The decoder is of
-    /// no use then.
+    /// If the stream is corrupt or exceeds the budget. The decoder must not be used afterwards.
     pub fn open(&mut self, wire: &[u8], plain: &mut Vec<u8>) -> Result<Progress, S2Error> {
         let stop = plain.len().saturating_add(STEP_BYTES);
         let mut wire = wire;
-        while !self.kept.is_empty() {
-            let kept = std::mem::take(&mut self.kept);
-            let used = self.run(&kept, plain, stop)?;
-            self.kept = kept;
-            self.kept.drain(..used);
-            if self.kept.is_empty() {
-                self.kept.shrink_to(KEPT_CAPACITY_MAX);
+        while !self.buffer.is_empty() {
+            let buffer = std::mem::take(&mut self.buffer);
+            let used = self.run(&buffer, plain, stop)?;
+            self.buffer = buffer;
+            self.buffer.drain(..used);
+            if self.buffer.is_empty() {
+                self.buffer.shrink_to(BUFFER_CAPACITY_MAX);
             } else if plain.len() >= stop {
-                self.kept.extend_from_slice(wire);
+                self.buffer.extend_from_slice(wire);
                 return Ok(Progress::Paused);
             } else if wire.is_empty() {
                 return Ok(Progress::Done);
             } else {
-                // The chunk was cut, in its first bytes or in its body: take what completes it.
-                let missing = match self.head(&self.kept)? {
-                    Head::Chunk(length) => length - self.kept.len(),
-                    Head::Incomplete | Head::Skip(_) => 1,
+                // Buffer only as much as completes the partial chunk.
+                let missing = match self.parse_header(&self.buffer)? {
+                    Header::Chunk(length) => length - self.buffer.len(),
+                    Header::Incomplete | Header::Skip(_) => 1,
                 };
                 let (now, later) = wire.split_at(missing.min(wire.len()));
-                self.kept.extend_from_slice(now);
+                self.buffer.extend_from_slice(now);
                 wire = later;
             }
         }
         let used = self.run(wire, plain, stop)?;
-        self.kept.extend_from_slice(&wire[used..]);
-        let paused = plain.len() >= stop && !self.kept.is_empty();
+        self.buffer.extend_from_slice(&wire[used..]);
+        let paused = plain.len() >= stop && !self.buffer.is_empty();
         Ok(if paused { Progress::Paused } else { Progress::Done })
     }
 
-    /// Decodes the whole chunks at the beginning of `bytes` until there are `stop` plain bytes, and
-    /// returns how many bytes they were.
+    /// Decodes complete chunks until `plain` reaches length `stop`. Returns the bytes consumed.
     fn run(&mut self, bytes: &[u8], plain: &mut Vec<u8>, stop: usize) -> Result<usize, S2Error> {
         let mut used = 0;
         while plain.len() < stop {
             let skipped = self.skip.min(bytes.len() - used);
             self.skip -= skipped;
             used += skipped;
-            match self.head(&bytes[used..])? {
-                Head::Incomplete => break,
-                Head::Skip(length) => self.skip = length,
-                Head::Chunk(length) => {
+            match self.parse_header(&bytes[used..])? {
+                Header::Incomplete => break,
+                Header::Skip(length) => self.skip = length,
+                Header::Chunk(length) => {
                     let Some(chunk) = bytes.get(used..used + length) else { break };
                     self.chunk(chunk, plain)?;
                     used += length;
@@ -137,12 +134,12 @@ impl Decoder {
         Ok(used)
     }
 
-    /// Reads a chunk's announcement, as far as it is there, and refuses what cannot be right.
-    fn head(&self, bytes: &[u8]) -> Result<Head, S2Error> {
+    /// Parses a chunk header and validates it as early as possible.
+    fn parse_header(&self, bytes: &[u8]) -> Result<Header, S2Error> {
         let Some((&[kind, a, b, c], body)) = bytes.split_first_chunk::<HEADER_LEN>() else {
             return match bytes.first() {
-                Some(&kind) => self.check_kind(kind).map(|()| Head::Incomplete),
-                None => Ok(Head::Incomplete),
+                Some(&kind) => self.check_kind(kind).map(|()| Header::Incomplete),
+                None => Ok(Header::Incomplete),
             };
         };
         self.check_kind(kind)?;
@@ -153,26 +150,26 @@ impl Decoder {
             COMPRESSED | RAW if length < CHECKSUM_LEN => return Err(S2Error::ChunkTooShort),
             RAW => self.check_plain(length as u64 - CHECKSUM_LEN as u64)?,
             COMPRESSED => {
-                let most = encoded_len_max(self.block_max().min(self.budget));
-                if length - CHECKSUM_LEN > most {
+                let max = encoded_len_max(self.block_max().min(self.budget));
+                if length - CHECKSUM_LEN > max {
                     return Err(S2Error::ChunkTooLong { bytes: length });
                 }
                 let block = body.get(CHECKSUM_LEN..body.len().min(length)).unwrap_or_default();
                 match block::plain_len(block)? {
-                    Some((announced, _)) => self.check_plain(announced)?,
+                    Some((declared, _)) => self.check_plain(declared)?,
                     None if body.len() >= length => return Err(S2Error::ChunkTooShort),
                     None => {}
                 }
             }
-            _skippable => return Ok(Head::Skip(HEADER_LEN + length)),
+            _skippable => return Ok(Header::Skip(HEADER_LEN + length)),
         }
-        Ok(Head::Chunk(HEADER_LEN + length))
+        Ok(Header::Chunk(HEADER_LEN + length))
     }
 
     fn check_kind(&self, kind: u8) -> Result<(), S2Error> {
         match kind {
             0xff => Ok(()),
-            _other if self.flavour == Flavour::Unknown => Err(S2Error::NoIdentifier),
+            _other if self.format == Format::Unknown => Err(S2Error::NoIdentifier),
             0x02..=0x7f => Err(S2Error::UnknownChunk { kind }),
             _known => Ok(()),
         }
@@ -189,19 +186,19 @@ impl Decoder {
     }
 
     const fn block_max(&self) -> usize {
-        match self.flavour {
-            Flavour::Snappy => SNAPPY_BLOCK_MAX,
-            Flavour::S2 | Flavour::Unknown => BLOCK_MAX,
+        match self.format {
+            Format::Snappy => SNAPPY_BLOCK_MAX,
+            Format::S2 | Format::Unknown => BLOCK_MAX,
         }
     }
 
-    /// Decodes one whole chunk, whose head was found right.
+    /// Decodes a complete chunk whose header has been validated.
     fn chunk(&mut self, chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), S2Error> {
         let (kind, body) = (chunk[0], &chunk[HEADER_LEN..]);
         if kind == IDENTIFIER[0] {
-            self.flavour = match body {
-                body if body == S2 => Flavour::S2,
-                body if body == SNAPPY => Flavour::Snappy,
+            self.format = match body {
+                body if body == S2 => Format::S2,
+                body if body == SNAPPY => Format::Snappy,
                 _unknown => return Err(S2Error::UnknownIdentifier),
             };
             return Ok(());

@@ -1,37 +1,37 @@
-//! Plain bytes to a stream: an identifier and the chunks of one flush.
+//! S2 stream encoding. Each flush is a stream identifier followed by chunks.
 //!
-//! Tables and buffers are kept between flushes and hold nothing of them, so one encoder serves any
-//! number of connections.
+//! Tables and buffers are reused but carry no stream state between flushes, so one encoder serves
+//! any number of connections.
 
 use super::best::Best;
 use super::better::Better;
 use super::fast::Fast;
-use super::writer::{NotWorth, SLACK, Writer};
+use super::writer::{Incompressible, SLACK, Writer};
 use super::{CHECKSUM_LEN, COMPRESSED, HEADER_LEN, IDENTIFIER, RAW, checksum};
 use crate::transport::Level;
 
-/// Plain bytes of a block at most: what nats-server sends, and a quarter of what S2 allows.
+/// Maximum uncompressed block size: the same as nats-server's, and a quarter of S2's limit.
 const BLOCK_PLAIN_MAX: usize = 1 << 20;
 
-const _: () = assert!(BLOCK_PLAIN_MAX <= super::BLOCK_MAX, "a block is one that peers take");
+const _: () = assert!(BLOCK_PLAIN_MAX <= super::BLOCK_MAX, "blocks stay within the S2 limit");
 
-/// Fewer bytes than this are not worth a search.
+/// Shorter blocks are sent uncompressed.
 const COMPRESSIBLE_MIN: usize = 20;
 
 /// Compresses flushes.
 pub struct Encoder {
     /// The plain bytes of a block, gathered from slices.
     gathered: Vec<u8>,
-    /// Room for a compressed block; always as long as the largest so far needed.
+    /// Output buffer for one compressed block. Never shrinks.
     block: Vec<u8>,
     fast: Fast,
-    /// Made when the level is first used; most connections never do.
+    /// Allocated on first use.
     better: Option<Box<Better>>,
     best: Option<Box<Best>>,
 }
 
 impl Encoder {
-    /// An encoder that has not compressed anything yet.
+    /// Creates an encoder.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -43,7 +43,7 @@ impl Encoder {
         }
     }
 
-    /// Appends these bytes to `out` as one complete stream; nothing when there are none.
+    /// Appends `plain` to `out` as one complete stream. Empty input produces no output.
     pub fn seal<'a>(
         &mut self,
         level: Level,
@@ -54,7 +54,7 @@ impl Encoder {
         let Some(first) = slices.next() else { return };
         out.extend_from_slice(IDENTIFIER);
         let Some(second) = slices.next() else {
-            // Bytes that lie in one piece need no gathering.
+            // Contiguous input needs no copy.
             for block in first.chunks(BLOCK_PLAIN_MAX) {
                 self.chunk(level, block, out);
             }
@@ -63,8 +63,8 @@ impl Encoder {
         let mut gathered = std::mem::take(&mut self.gathered);
         for mut slice in [first, second].into_iter().chain(slices) {
             while !slice.is_empty() {
-                let room = BLOCK_PLAIN_MAX - gathered.len();
-                let (now, later) = slice.split_at(room.min(slice.len()));
+                let spare = BLOCK_PLAIN_MAX - gathered.len();
+                let (now, later) = slice.split_at(spare.min(slice.len()));
                 gathered.extend_from_slice(now);
                 slice = later;
                 if gathered.len() == BLOCK_PLAIN_MAX {
@@ -80,19 +80,19 @@ impl Encoder {
         self.gathered = gathered;
     }
 
-    /// Appends one block as a chunk, compressed where that spares an eighth.
+    /// Appends one block as a chunk, compressed if that saves at least an eighth.
     fn chunk(&mut self, level: Level, plain: &[u8], out: &mut Vec<u8>) {
         let sum = checksum(plain);
         match self.compress(level, plain) {
             Ok(length) => push_chunk(COMPRESSED, sum, &self.block[..length], out),
-            Err(NotWorth) => push_chunk(RAW, sum, plain, out),
+            Err(Incompressible) => push_chunk(RAW, sum, plain, out),
         }
     }
 
     /// Compresses a block into `self.block` and returns its length.
-    fn compress(&mut self, level: Level, plain: &[u8]) -> Result<usize, NotWorth> {
+    fn compress(&mut self, level: Level, plain: &[u8]) -> Result<usize, Incompressible> {
         if level == Level::Uncompressed || plain.len() < COMPRESSIBLE_MIN {
-            return Err(NotWorth);
+            return Err(Incompressible);
         }
         let limit = plain.len() - plain.len() / 8;
         if self.block.len() < limit + SLACK {
@@ -100,7 +100,7 @@ impl Encoder {
         }
         let out = Writer::new(&mut self.block, plain.len(), limit);
         match level {
-            Level::Uncompressed => Err(NotWorth),
+            Level::Uncompressed => Err(Incompressible),
             Level::Fast => self.fast.encode(plain, out),
             Level::Better => {
                 self.better.get_or_insert_with(|| Box::new(Better::new())).encode(plain, out)

@@ -1,18 +1,18 @@
-//! The level Fast: one table, the first match that comes is taken.
+//! The `s2_fast` match finder: one hash table and greedy matching.
 
-use super::matching::{Table, common_before, common_len, half, hash, low_half, word};
-use super::writer::{NotWorth, Writer};
+use super::matching::{Table, common_before, common_len, hash, load_u32, load_u64, low_half};
+use super::writer::{Incompressible, Writer};
 
-/// Places in the table: with 64 KiB it stays in the second-level cache beside the block.
+/// Log2 of the table size. At 64 KiB, the table fits in L2 cache alongside the block.
 const BITS: u32 = 14;
 
 /// A hash covers this many bytes: shorter matches are rarely worth a copy.
 const BYTES: u32 = 6;
 
-/// After this many bytes without a match, as a power of two, each step grows by one.
-const PATIENCE: usize = 6;
+/// The step grows by one for every `1 << SKIP_SHIFT` bytes without a match.
+const SKIP_SHIFT: usize = 6;
 
-/// The bytes that must lie behind a position that is looked at: a word, two bytes further.
+/// Lookahead needed after a position: an eight-byte load two positions ahead.
 const MARGIN: usize = 8 + 4;
 
 /// Finds matches for [`Level::Fast`](crate::transport::Level::Fast).
@@ -20,7 +20,7 @@ pub(super) struct Fast {
     table: Table<{ 1 << BITS }>,
 }
 
-type Places<'a> = super::matching::Places<'a, { 1 << BITS }>;
+type BlockTable<'a> = super::matching::BlockTable<'a, { 1 << BITS }>;
 
 impl Fast {
     pub(super) fn new() -> Self {
@@ -29,12 +29,16 @@ impl Fast {
 
     /// Writes a whole block and returns its length.
     #[expect(clippy::cast_possible_truncation, reason = "a block is at most 1 MiB long")]
-    pub(super) fn encode(&mut self, plain: &[u8], mut out: Writer<'_>) -> Result<usize, NotWorth> {
-        let mut places = self.table.begin(plain.len() as u32);
+    pub(super) fn encode(
+        &mut self,
+        plain: &[u8],
+        mut out: Writer<'_>,
+    ) -> Result<usize, Incompressible> {
+        let mut table = self.table.begin(plain.len() as u32);
         let end = plain.len().saturating_sub(MARGIN);
-        // The first byte can repeat nothing.
+        // The first byte is always a literal.
         let (mut emitted, mut at) = (0, 1);
-        while let Some((start, offset)) = search(&mut places, plain, at, emitted, end, out.offset())
+        while let Some((start, offset)) = search(&mut table, plain, at, emitted, end, out.offset())
         {
             let back = common_before(plain, start - offset, start, emitted);
             out.literal(plain, emitted, start - back)?;
@@ -48,10 +52,10 @@ impl Fast {
                     break;
                 }
                 // Another match often follows at once.
-                let next = word(plain, emitted - 2);
-                places.set(slot(next), emitted - 2);
-                let earlier = places.swap(slot(next >> 16), emitted);
-                if half(plain, earlier) != Some(low_half(next >> 16)) {
+                let next = load_u64(plain, emitted - 2);
+                table.set(slot(next), emitted - 2);
+                let earlier = table.swap(slot(next >> 16), emitted);
+                if load_u32(plain, earlier) != Some(low_half(next >> 16)) {
                     break;
                 }
                 offset = emitted - earlier;
@@ -65,10 +69,10 @@ impl Fast {
     }
 }
 
-/// The next place from `at` on where something stands again, and how much earlier it stood.
+/// Finds the next match from `at`. Returns its position and offset.
 #[inline(always)]
 fn search(
-    places: &mut Places<'_>,
+    table: &mut BlockTable<'_>,
     plain: &[u8],
     mut at: usize,
     emitted: usize,
@@ -78,27 +82,27 @@ fn search(
     // Without an offset to repeat, a run of one byte is as good a guess as any.
     let repeat = repeat.max(1);
     while at <= end {
-        let here = word(plain, at);
+        let here = load_u64(plain, at);
         let (first, second, third) = (slot(here), slot(here >> 8), slot(here >> 16));
-        // A slot of another block reads as beyond `at`. The beginning stands for it, without a
-        // branch: whether the bytes agree is looked at in any case.
-        let known = |place: usize| if place < at { place } else { 0 };
-        let one = known(places.swap(first, at));
-        let two = known(places.swap(second, at + 1));
-        if half(plain, at + 1 - repeat) == Some(low_half(here >> 8)) {
+        // Stale entries read as beyond `at`. Mapping them to position 0 avoids a branch, and is
+        // safe because the bytes are compared anyway.
+        let known = |position: usize| if position < at { position } else { 0 };
+        let one = known(table.swap(first, at));
+        let two = known(table.swap(second, at + 1));
+        if load_u32(plain, at + 1 - repeat) == Some(low_half(here >> 8)) {
             return Some((at + 1, repeat));
         }
-        if half(plain, one) == Some(low_half(here)) {
+        if load_u32(plain, one) == Some(low_half(here)) {
             return Some((at, at - one));
         }
-        if half(plain, two) == Some(low_half(here >> 8)) {
+        if load_u32(plain, two) == Some(low_half(here >> 8)) {
             return Some((at + 1, at + 1 - two));
         }
-        let three = known(places.swap(third, at + 2));
-        if half(plain, three) == Some(low_half(here >> 16)) {
+        let three = known(table.swap(third, at + 2));
+        if load_u32(plain, three) == Some(low_half(here >> 16)) {
             return Some((at + 2, at + 2 - three));
         }
-        at += 4 + ((at - emitted) >> PATIENCE);
+        at += 4 + ((at - emitted) >> SKIP_SHIFT);
     }
     None
 }

@@ -1,10 +1,8 @@
-//! S2, the compression of routes: a framing with checksums around blocks of literals and copies.
+//! S2 compression, used by routes and leaf nodes.
 //!
-//! The format is Snappy's framing with two liberties that Snappy's own decoders refuse: blocks of up
-//! to 4 MiB, and copies that repeat the last offset. Every flush is a complete stream of its own, an
-//! identifier with chunks behind it, so a decoder meets identifiers all the time.
-//!
-//! Nothing here knows what the bytes mean, nor where they come from.
+//! S2 extends the Snappy framing format in two ways that Snappy decoders reject: blocks of up to 4
+//! MiB, and copies that repeat the last offset. Every flush is a complete stream, so stream
+//! identifiers recur throughout a connection.
 
 mod best;
 mod better;
@@ -22,25 +20,25 @@ use std::fmt;
 pub use decoder::{Decoder, Progress};
 pub use encoder::Encoder;
 
-/// The first chunk of every stream: this is S2.
+/// The S2 stream identifier chunk.
 const IDENTIFIER: &[u8; 10] = b"\xff\x06\x00\x00S2sTwO";
 
-/// The body of an identifier of plain Snappy.
+/// The body of a Snappy stream identifier.
 const SNAPPY: &[u8; 6] = b"sNaPpY";
 
-/// The body of an identifier of S2.
+/// The body of an S2 stream identifier.
 const S2: &[u8; 6] = b"S2sTwO";
 
 /// A chunk's type and the length of its body.
 const HEADER_LEN: usize = 4;
 
-/// The checksum that stands before a chunk's bytes.
+/// The checksum that precedes a chunk's data.
 const CHECKSUM_LEN: usize = 4;
 
-/// Plain bytes of the largest block that S2 allows.
+/// Maximum uncompressed block size in S2.
 const BLOCK_MAX: usize = 4 << 20;
 
-/// Plain bytes of the largest block in a Snappy stream.
+/// Maximum uncompressed block size in Snappy.
 const SNAPPY_BLOCK_MAX: usize = 64 << 10;
 
 /// A chunk whose body is a checksum and a compressed block.
@@ -49,7 +47,7 @@ const COMPRESSED: u8 = 0x00;
 /// A chunk whose body is a checksum and plain bytes.
 const RAW: u8 = 0x01;
 
-/// Why a stream is not S2. Each ends the connection.
+/// A decoding error. All are fatal to the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum S2Error {
     /// The stream does not begin with an identifier.
@@ -63,23 +61,23 @@ pub enum S2Error {
     },
     /// A chunk that is too short for what it must contain.
     ChunkTooShort,
-    /// A chunk that announces more bytes than its block can need.
+    /// A chunk longer than any valid block can be.
     ChunkTooLong {
-        /// The number of bytes that it announces.
+        /// The declared length.
         bytes: usize,
     },
-    /// A block of more plain bytes than the format allows.
+    /// A block whose uncompressed size exceeds the format's limit.
     BlockTooLarge {
-        /// The number of bytes that it announces.
+        /// The declared size.
         bytes: u64,
     },
-    /// A block that copies from before its beginning, or whose length is not the one announced.
+    /// A block with an invalid copy offset, or a length other than the declared one.
     CorruptBlock,
-    /// The bytes are not those that the checksum was made of.
+    /// Checksum mismatch.
     WrongChecksum,
-    /// More plain bytes than the connection may send for now.
+    /// The output exceeds the connection's budget.
     OverBudget {
-        /// What was left of the budget.
+        /// The remaining budget.
         left: usize,
     },
 }
@@ -102,12 +100,12 @@ impl fmt::Display for S2Error {
 
 impl std::error::Error for S2Error {}
 
-/// The checksum of a chunk's plain bytes, turned so that a checksum of checksums stays harmless.
+/// The masked CRC-32C of a chunk's uncompressed data.
 fn checksum(plain: &[u8]) -> u32 {
     crc32c::crc32c(plain).rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// The most bytes that a compressed block of `plain` plain bytes takes.
+/// The worst-case encoded size of a block of `plain` bytes.
 const fn encoded_len_max(plain: usize) -> usize {
     // Literals alone cost a tag for each run; a sixth covers copies that save nothing.
     32 + plain + plain / 6

@@ -1,4 +1,4 @@
-//! Literals and copies to the bytes of a block, with a bound above which compressing is given up.
+//! Encodes literals and copies, aborting if the block exceeds a size limit.
 
 /// Writes one block's tags.
 ///
@@ -10,18 +10,17 @@ pub(super) struct Writer<'a> {
     offset: usize,
 }
 
-/// The block would not be smaller than its plain bytes by enough.
+/// The block does not compress well enough.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct NotWorth;
+pub(super) struct Incompressible;
 
-/// Room behind the limit: the longest copy with its repeat, each stored as a whole word, and the
-/// bytes that are stored too many behind a short literal.
+/// Spare bytes past the limit, for the longest copy with its repeat and for fixed-width stores.
 pub(super) const SLACK: usize = 32;
 
-/// The most bytes that stand before a literal's own.
+/// Maximum size of a literal's tag and length.
 const LITERAL_HEAD_MAX: usize = 4;
 
-/// Bytes that are moved at once where there is room for them.
+/// The width of fixed-size copies.
 const WIDE: usize = 16;
 
 impl<'a> Writer<'a> {
@@ -43,30 +42,30 @@ impl<'a> Writer<'a> {
     }
 
     /// The length of the finished block.
-    pub(super) const fn finish(self) -> Result<usize, NotWorth> {
-        if self.at > self.limit { Err(NotWorth) } else { Ok(self.at) }
+    pub(super) const fn finish(self) -> Result<usize, Incompressible> {
+        if self.at > self.limit { Err(Incompressible) } else { Ok(self.at) }
     }
 
-    /// Adds `source[from..to]` as it is.
+    /// Emits `source[from..to]` as a literal.
     #[inline(always)]
     pub(super) fn literal(
         &mut self,
         source: &[u8],
         from: usize,
         to: usize,
-    ) -> Result<(), NotWorth> {
+    ) -> Result<(), Incompressible> {
         let length = to - from;
         if self.at + LITERAL_HEAD_MAX + length > self.limit {
-            return Err(NotWorth);
+            return Err(Incompressible);
         }
         if length <= WIDE
             && let Some(wide) = source.get(from..from + WIDE)
         {
-            // Most literals are short or empty, and moving a fixed number of bytes without asking
-            // is cheaper than a branch.
-            let room = &mut self.bytes[self.at..self.at + 1 + WIDE];
-            room[0] = low(length.wrapping_sub(1) << 2);
-            room[1..].copy_from_slice(wide);
+            // Most literals are short or empty, and an unconditional fixed-size copy is cheaper
+            // than a branch.
+            let dest = &mut self.bytes[self.at..self.at + 1 + WIDE];
+            dest[0] = low(length.wrapping_sub(1) << 2);
+            dest[1..].copy_from_slice(wide);
             self.at += length + usize::from(length != 0);
         } else if length > 0 {
             self.at = long_literal(self.bytes, self.at, &source[from..to]);
@@ -76,9 +75,9 @@ impl<'a> Writer<'a> {
 
     /// Adds a copy of at least four bytes; the same offset as before costs less.
     #[inline(always)]
-    pub(super) fn copy(&mut self, offset: usize, length: usize) -> Result<(), NotWorth> {
+    pub(super) fn copy(&mut self, offset: usize, length: usize) -> Result<(), Incompressible> {
         if self.at > self.limit {
-            return Err(NotWorth);
+            return Err(Incompressible);
         }
         if offset != self.offset && offset < 1 << 16 && length <= 64 {
             let (word, bytes) = short_copy(offset as u64, length as u64);
@@ -119,12 +118,12 @@ fn any_copy(out: &mut [u8], mut at: usize, last: usize, offset: usize, length: u
     let first = if offset == last {
         0
     } else if offset >= 1 << 16 {
-        // A rest of one to three bytes cannot be a repeat.
+        // A repeat cannot encode a remainder of one to three bytes.
         let first = if length > 64 && length < 68 { length - 4 } else { length.min(64) };
         at = put(out, at, 3 | (first as u64 - 1) << 2 | (offset as u64) << 8, 5);
         first
     } else {
-        // A copy of eight bytes may take two, and a repeat takes the rest.
+        // An eight-byte copy has a two-byte encoding; a repeat covers the rest.
         let first = if length <= 64 {
             length
         } else if offset < 1 << 11 {

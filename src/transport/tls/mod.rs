@@ -1,9 +1,8 @@
-//! TLS of one connection: bytes in, bytes out.
+//! Sans-I/O TLS on rustls's unbuffered API.
 //!
-//! [`Tls`] knows no socket. Bytes that arrive are [opened](Tls::open), bytes that shall leave are
-//! [sealed](Tls::seal), and those that TLS itself has to send are [taken](Tls::take_wire). Invariant: the
-//! buffers hold at most one record or one message of a handshake and, before the handshake is over, 64 KiB to
-//! be sent; a connection between two records keeps no buffer.
+//! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_wire`] yields
+//! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
+//! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
 
 pub mod names;
 mod options;
@@ -28,28 +27,28 @@ pub use options::{
     HandshakeFirst, TlsAcceptor, TlsConnector, TlsFileError, TlsOptions, TlsVersion, check_pair,
 };
 
-/// The most that is kept of what arrived and is not whole: the longest message of a handshake.
+/// Maximum buffered partial input: the largest handshake message.
 const INCOMING_MAX: usize = 64 << 10;
-/// The most that waits for the end of the handshake.
+/// Maximum plaintext buffered until the handshake completes.
 const EARLY_MAX: usize = 64 << 10;
-/// Plain bytes that a record holds, and the most that sealing adds to one.
+/// The plaintext capacity of a record, and its maximum overhead.
 pub(super) const RECORD_BYTES: usize = 16 << 10;
 const RECORD_EXTRA: usize = 64;
 
 /// One end of a TLS connection.
 pub struct Tls {
     end: End,
-    /// Bytes that arrived and are not whole.
+    /// A partial record or handshake message.
     incoming: Vec<u8>,
-    /// Bytes of TLS itself that wait to leave.
+    /// Pending handshake records and alerts.
     outgoing: Vec<u8>,
-    /// Plain bytes that wait for the end of the handshake.
+    /// Plaintext buffered until the handshake completes.
     early: Vec<u8>,
-    /// The peer has said its last word.
+    /// Whether `close_notify` was received.
     peer_has_closed: bool,
-    /// So have we.
+    /// Whether `close_notify` was sent.
     has_closed: bool,
-    /// The peer has broken the protocol: no byte of it is looked at again.
+    /// Whether a fatal error occurred. All further input is ignored.
     is_broken: bool,
 }
 
@@ -67,14 +66,14 @@ impl<'a> VerifiedCertificate<'a> {
 }
 
 enum End {
-    Accepting(Box<UnbufferedServerConnection>),
-    Dialling(Box<UnbufferedClientConnection>),
+    Server(Box<UnbufferedServerConnection>),
+    Client(Box<UnbufferedClientConnection>),
 }
 
-/// The reason why a connection cannot go on. The bytes that [`Tls::take_wire`] gives then tell the peer.
+/// A fatal TLS error. [`Tls::take_wire`] then yields the alert for the peer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TlsError {
-    /// A name that no certificate can be checked against.
+    /// An invalid server name.
     BadServerName {
         /// The name.
         name: String,
@@ -83,39 +82,39 @@ pub enum TlsError {
     NotTls,
     /// The peer presented no certificate.
     NoCertificate,
-    /// The peer's certificate is not one to trust.
+    /// The peer's certificate failed verification.
     BadCertificate(CertificateError),
-    /// The peer's certificate is trusted and not among the pinned ones.
+    /// The peer's certificate is valid but not pinned.
     NotPinned,
-    /// The peer refused, for this reason.
+    /// The peer sent this fatal alert.
     Refused(AlertDescription),
-    /// More had to be sent before the end of the handshake than is kept.
-    TooMuchWaits,
+    /// Too much output was buffered during the handshake.
+    HandshakeBufferFull,
     /// Anything else that ends a TLS connection.
     Broken(rustls::Error),
 }
 
 impl Tls {
-    /// The accepting end.
+    /// Creates the server side.
     ///
     /// # Errors
-    /// When the system has no randomness to offer.
+    /// If the system's random number generator fails.
     pub fn accept(acceptor: &TlsAcceptor) -> Result<Self, TlsError> {
         let connection = UnbufferedServerConnection::new(acceptor.config())?;
-        Ok(Self::new(End::Accepting(Box::new(connection))))
+        Ok(Self::new(End::Server(Box::new(connection))))
     }
 
-    /// The dialling end; the peer must show a certificate for this name or address.
+    /// Creates the client side. The server's certificate must be valid for `server_name`.
     ///
     /// # Errors
-    /// When the name is none.
+    /// If `server_name` is neither a DNS name nor an IP address.
     pub fn connect(connector: &TlsConnector, server_name: &str) -> Result<Self, TlsError> {
         let bad_name = |_| TlsError::BadServerName { name: server_name.to_owned() };
         let bare = server_name.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(bare.to_owned()).map_err(bad_name)?;
         let connection = UnbufferedClientConnection::new(connector.config(), name)?;
-        let mut tls = Self::new(End::Dialling(Box::new(connection)));
-        // It speaks first.
+        let mut tls = Self::new(End::Client(Box::new(connection)));
+        // Produce the ClientHello.
         tls.open(&mut Vec::new(), &[], &mut Vec::new())?;
         Ok(tls)
     }
@@ -134,30 +133,30 @@ impl Tls {
 
     fn state(&self) -> &CommonState {
         match &self.end {
-            End::Accepting(connection) => connection,
-            End::Dialling(connection) => connection,
+            End::Server(connection) => connection,
+            End::Client(connection) => connection,
         }
     }
 
-    /// Whether the ends have not agreed yet. What is sealed meanwhile leaves when they have.
+    /// Whether the handshake is in progress. Output is buffered until it completes.
     #[must_use]
     pub fn is_handshaking(&self) -> bool {
         self.state().is_handshaking()
     }
 
-    /// Whether the peer has said that nothing more will come.
+    /// Whether the peer sent `close_notify`.
     #[must_use]
     pub const fn peer_has_closed(&self) -> bool {
         self.peer_has_closed
     }
 
-    /// Whether there are bytes for the peer that no one sealed: the handshake's, or an alert.
+    /// Whether handshake records or an alert are pending.
     #[must_use]
     pub const fn wants_write(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// The version and the cipher that the ends have agreed on, as clients' tools name them.
+    /// The negotiated version and the IANA name of the cipher suite.
     #[must_use]
     pub fn agreed(&self) -> (&'static str, &'static str) {
         let state = self.state();
@@ -178,7 +177,7 @@ impl Tls {
         TlsReport { version, cipher_suite, certificates }
     }
 
-    /// The certificates that the peer has shown, its own first, in DER.
+    /// The peer's certificate chain in DER, leaf first.
     #[must_use]
     pub fn peer_certificates(&self) -> &[rustls_pki_types::CertificateDer<'static>] {
         self.state().peer_certificates().unwrap_or_default()
@@ -187,49 +186,49 @@ impl Tls {
     /// The certificate of an accepted peer, once the handshake is complete.
     #[must_use]
     pub fn client_certificate(&self) -> Option<VerifiedCertificate<'_>> {
-        let is_verified = matches!(self.end, End::Accepting(_)) && !self.is_handshaking();
+        let is_verified = matches!(self.end, End::Server(_)) && !self.is_handshaking();
         self.peer_certificates().first().filter(|_| is_verified).map(|it| VerifiedCertificate(it))
     }
 
-    /// Appends the bytes that are ready to leave.
+    /// Appends pending output to `wire`.
     pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
         wire.extend_from_slice(&self.outgoing);
         self.outgoing = Vec::new();
     }
 
-    /// Decrypts what arrived and appends the plain bytes. `room` is memory that all connections use in
-    /// turn.
+    /// Decrypts `wire` and appends the plaintext to `plain`. `scratch` is shared by all
+    /// connections.
     ///
     /// # Errors
-    /// When the peer breaks the protocol or is not to be trusted.
+    /// On a protocol violation or a failed certificate verification.
     pub fn open(
         &mut self,
-        room: &mut Vec<u8>,
+        scratch: &mut Vec<u8>,
         wire: &[u8],
         plain: &mut Vec<u8>,
     ) -> Result<(), TlsError> {
         if self.peer_has_closed || self.is_broken {
-            // After the peer's farewell nothing more counts.
+            // Ignore input after `close_notify` or a fatal error.
             return Ok(());
         }
-        room.clear();
-        room.extend_from_slice(&self.incoming);
-        room.extend_from_slice(wire);
+        scratch.clear();
+        scratch.extend_from_slice(&self.incoming);
+        scratch.extend_from_slice(wire);
         self.incoming = Vec::new();
         let was_handshaking = self.is_handshaking();
-        let opened = self.process(room, plain);
+        let opened = self.process(scratch, plain);
         let used = match opened {
             Ok(used) => used,
             Err(error) => {
-                self.give_up();
+                self.fail();
                 return Err(error.into());
             }
         };
-        if room.len() - used > INCOMING_MAX {
-            self.give_up();
+        if scratch.len() - used > INCOMING_MAX {
+            self.fail();
             return Err(TlsError::NotTls);
         }
-        self.incoming = room[used..].to_vec();
+        self.incoming = scratch[used..].to_vec();
         if was_handshaking && !self.is_handshaking() && !self.early.is_empty() {
             let (early, mut sealed) = (std::mem::take(&mut self.early), Vec::new());
             self.seal(&early, &mut sealed)?;
@@ -238,17 +237,17 @@ impl Tls {
         Ok(())
     }
 
-    /// Takes the alert that tells the peer why, and nothing else: what is left of the peer's bytes is gone,
-    /// and `rustls` may still hold places in them.
-    fn give_up(&mut self) {
+    /// Marks the connection as failed and extracts only the alert. The remaining input has been
+    /// discarded, but rustls may still hold offsets into it.
+    fn fail(&mut self) {
         self.is_broken = true;
         while self.state().wants_write() {
             let (outgoing, plain) = (&mut self.outgoing, &mut Vec::new());
             let taken = match &mut self.end {
-                End::Accepting(it) => {
+                End::Server(it) => {
                     it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
                 }
-                End::Dialling(it) => {
+                End::Client(it) => {
                     it.process_tls_records(&mut []).state.map(|state| step(state, outgoing, plain))
                 }
             };
@@ -258,18 +257,18 @@ impl Tls {
         }
     }
 
-    /// Goes through what arrived as far as it is whole. Returns how many bytes were used.
+    /// Processes all complete records. Returns the bytes consumed.
     fn process(&mut self, wire: &mut [u8], plain: &mut Vec<u8>) -> Result<usize, rustls::Error> {
         let (mut used, outgoing) = (0, &mut self.outgoing);
         loop {
             let rest = &mut wire[used..];
             let (more, step) = match &mut self.end {
-                End::Accepting(connection) => {
+                End::Server(connection) => {
                     let UnbufferedStatus { discard, state, .. } =
                         connection.process_tls_records(rest);
                     (discard, step(state?, outgoing, plain))
                 }
-                End::Dialling(connection) => {
+                End::Client(connection) => {
                     let UnbufferedStatus { discard, state, .. } =
                         connection.process_tls_records(rest);
                     (discard, step(state?, outgoing, plain))
@@ -284,11 +283,10 @@ impl Tls {
         }
     }
 
-    /// Encrypts these bytes and appends the result, with everything else that was ready to leave.
+    /// Encrypts `plain` and appends it to `wire`, after any pending output.
     ///
     /// # Errors
-    /// When too much waits for the end of the handshake, or the connection has sent as much as its keys
-    /// are good for.
+    /// If too much is buffered during the handshake, or the keys are exhausted.
     pub fn seal(&mut self, plain: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
         if self.is_broken {
             self.take_wire(wire);
@@ -296,104 +294,106 @@ impl Tls {
         }
         if self.is_handshaking() {
             if self.early.len() + plain.len() > EARLY_MAX {
-                return Err(TlsError::TooMuchWaits);
+                return Err(TlsError::HandshakeBufferFull);
             }
             self.early.extend_from_slice(plain);
             self.take_wire(wire);
             return Ok(());
         }
-        self.write(wire, &What::Plain(plain))
+        self.write(wire, &Content::Plain(plain))
     }
 
-    /// Says farewell: nothing is sealed after this.
+    /// Sends `close_notify`. Nothing may be sealed afterwards.
     pub fn close(&mut self, wire: &mut Vec<u8>) {
         let is_silent = std::mem::replace(&mut self.has_closed, true) || self.is_broken;
         if !is_silent && !self.is_handshaking() {
-            // A connection whose keys are worn out ends without a farewell.
-            let _ = self.write(wire, &What::Farewell);
+            // With exhausted keys, the connection closes without `close_notify`.
+            let _ = self.write(wire, &Content::CloseNotify);
         }
         self.take_wire(wire);
     }
 
-    /// Appends what is ready, and then what this leaves as.
-    fn write(&mut self, wire: &mut Vec<u8>, what: &What<'_>) -> Result<(), TlsError> {
+    /// Appends pending output, then the encrypted `content`.
+    fn write(&mut self, wire: &mut Vec<u8>, content: &Content<'_>) -> Result<(), TlsError> {
         self.take_wire(wire);
-        let mut room = what.room();
+        let mut capacity = content.capacity();
         loop {
             let incoming = &mut self.incoming;
             let written = match &mut self.end {
-                End::Accepting(it) => {
-                    write(it.process_tls_records(incoming).state?, what, wire, room)?
+                End::Server(it) => {
+                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
                 }
-                End::Dialling(it) => {
-                    write(it.process_tls_records(incoming).state?, what, wire, room)?
+                End::Client(it) => {
+                    write(it.process_tls_records(incoming).state?, content, wire, capacity)?
                 }
             };
             match written {
-                Written::Whole => return Ok(()),
-                Written::Not { room: needed } => room = room.max(needed),
+                Written::Done => return Ok(()),
+                Written::Retry { capacity: needed } => capacity = capacity.max(needed),
             }
         }
     }
 }
 
-/// Plain bytes to encrypt, or the farewell.
-enum What<'a> {
+/// The content of an outgoing record.
+enum Content<'a> {
     Plain(&'a [u8]),
-    Farewell,
+    CloseNotify,
 }
 
-impl What<'_> {
-    /// The most bytes that it leaves as.
-    const fn room(&self) -> usize {
+impl Content<'_> {
+    /// An upper bound on the encrypted size.
+    const fn capacity(&self) -> usize {
         let len = match self {
             Self::Plain(plain) => plain.len(),
-            Self::Farewell => 0,
+            Self::CloseNotify => 0,
         };
         len + (len / RECORD_BYTES + 2) * RECORD_EXTRA
     }
 }
 
 enum Written {
-    Whole,
-    /// Something else came first, or there was too little room.
-    Not {
-        room: usize,
+    Done,
+    /// Other TLS output had to go first, or the buffer was too small.
+    Retry {
+        capacity: usize,
     },
 }
 
 fn write<Data>(
     state: ConnectionState<'_, '_, Data>,
-    what: &What<'_>,
+    content: &Content<'_>,
     wire: &mut Vec<u8>,
-    room: usize,
+    capacity: usize,
 ) -> Result<Written, rustls::Error> {
     let ConnectionState::WriteTraffic(mut connection) = state else {
         return match step(state, wire, &mut Vec::new()) {
-            Step::Again | Step::Closed => Ok(Written::Not { room }),
+            Step::Again | Step::Closed => Ok(Written::Retry { capacity }),
             Step::Wait => Err(rustls::Error::HandshakeNotComplete),
         };
     };
     let before = wire.len();
-    wire.resize(before + room, 0);
-    let written = match what {
-        What::Plain(plain) => connection.encrypt(plain, &mut wire[before..]),
-        What::Farewell => connection.queue_close_notify(&mut wire[before..]),
+    wire.resize(before + capacity, 0);
+    let written = match content {
+        Content::Plain(plain) => connection.encrypt(plain, &mut wire[before..]),
+        Content::CloseNotify => connection.queue_close_notify(&mut wire[before..]),
     };
     wire.truncate(before + written.as_ref().map_or(0, |written| *written));
     match written {
-        Ok(_) => Ok(Written::Whole),
-        Err(EncryptError::InsufficientSize(size)) => Ok(Written::Not { room: size.required_size }),
+        Ok(_) => Ok(Written::Done),
+        Err(EncryptError::InsufficientSize(size)) => {
+            Ok(Written::Retry { capacity: size.required_size })
+        }
         Err(EncryptError::EncryptExhausted) => Err(rustls::Error::EncryptError),
     }
 }
 
-/// The next thing to do, after a state of the connection was seen to.
+/// What to do after handling a rustls connection state.
 enum Step {
     Again,
-    /// The peer has said farewell.
+    /// The peer sent `close_notify`.
     Closed,
-    /// For more to come, or to be sent.
+    /// Wait for more input or output.
     Wait,
 }
 
@@ -410,12 +410,12 @@ fn step<Data>(
             Step::Again
         }
         ConnectionState::EncodeTlsData(mut data) => {
-            let (before, mut room) = (outgoing.len(), 0);
+            let (before, mut capacity) = (outgoing.len(), 0);
             while let Err(EncodeError::InsufficientSize(size)) = {
-                outgoing.resize(before + room, 0);
+                outgoing.resize(before + capacity, 0);
                 data.encode(&mut outgoing[before..])
             } {
-                room = size.required_size;
+                capacity = size.required_size;
             }
             Step::Again
         }
@@ -424,7 +424,7 @@ fn step<Data>(
             Step::Again
         }
         ConnectionState::PeerClosed => Step::Closed,
-        // Early data is never asked for.
+        // 0-RTT data is never enabled.
         _ => Step::Wait,
     }
 }
@@ -449,13 +449,15 @@ impl From<rustls::Error> for TlsError {
 impl fmt::Display for TlsError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::BadServerName { name } => write!(f, "tls: {name:?} is no name of a server"),
+            Self::BadServerName { name } => write!(f, "tls: {name:?} is not a valid server name"),
             Self::NotTls => f.write_str("tls: first record does not look like a TLS handshake"),
             Self::NoCertificate => f.write_str("tls: client didn't provide a certificate"),
             Self::BadCertificate(error) => write!(f, "tls: bad certificate of the peer: {error}"),
             Self::NotPinned => f.write_str("tls: certificate not pinned"),
             Self::Refused(alert) => write!(f, "tls: refused by the peer: {alert:?}"),
-            Self::TooMuchWaits => f.write_str("tls: too much waits for the handshake"),
+            Self::HandshakeBufferFull => {
+                f.write_str("tls: too much data buffered during the handshake")
+            }
             Self::Broken(error) => write!(f, "tls: {error}"),
         }
     }

@@ -1,23 +1,23 @@
-//! Cipher suites and curves by the names that configurations use.
+//! Cipher suite and curve names, as used in configuration files.
 
 use std::sync::Arc;
 
 use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 
-/// The verdict on a name.
+/// Whether a named algorithm is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Named {
-    /// It is spoken.
+    /// Supported.
     Known,
-    /// nats-server has it, this server does not.
+    /// Supported by nats-server, but not by Ringmesh.
     Missing,
-    /// The same, and it is one that no connection should use.
+    /// Not supported, and insecure.
     Insecure,
-    /// Nothing has this name.
+    /// Not a known name.
     Unknown,
 }
 
-/// Suites of TLS 1.2 that are spoken, with those of 1.3, which are offered in any case.
+/// The supported suites. Those of TLS 1.3 are always enabled.
 const SUITES: &[&str] = &[
     "TLS_AES_128_GCM_SHA256",
     "TLS_AES_256_GCM_SHA384",
@@ -55,7 +55,7 @@ const INSECURE_SUITES: &[&str] = &[
 const MISSING_CURVES: &[&str] =
     &["X25519MLKEM768", "SecP256r1MLKEM768", "SecP384r1MLKEM1024", "CurveP521"];
 
-/// The verdict on a name in `cipher_suites`.
+/// Classifies an entry of `cipher_suites`.
 #[must_use]
 pub fn suite(name: &str) -> Named {
     match name {
@@ -66,7 +66,7 @@ pub fn suite(name: &str) -> Named {
     }
 }
 
-/// The verdict on a name in `curve_preferences`.
+/// Classifies an entry of `curve_preferences`.
 #[must_use]
 pub fn curve(name: &str) -> Named {
     match name {
@@ -85,13 +85,13 @@ fn group(name: &str) -> Option<&'static dyn SupportedKxGroup> {
     }
 }
 
-/// The name that all but `rustls` use: without the version.
+/// Converts a rustls suite name to its IANA name.
 pub(super) fn common_name(name: &str) -> &'static str {
     let bare = name.replacen("TLS13_", "TLS_", 1);
     SUITES.iter().find(|known| **known == bare).copied().unwrap_or_default()
 }
 
-/// The cryptography, with these suites of TLS 1.2 and these curves only, where there are any.
+/// A crypto provider restricted to these TLS 1.2 suites and curves. An empty list allows all.
 pub(super) fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvider> {
     let mut provider = ring::default_provider();
     if !suites.is_empty() {

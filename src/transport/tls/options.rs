@@ -1,8 +1,7 @@
-//! What is configured for TLS, made into the two ends of connections.
+//! TLS options, and the acceptors and connectors built from them.
 //!
-//! Files are read here, once; connections share what came of it. Between servers both ends show a
-//! certificate and demand one: a server that joins a cluster is known by it. Clients need one only where the
-//! configuration says so.
+//! Files are read once here, and connections share the result. Routes always use mutual TLS;
+//! clients need a certificate only if the configuration requires one.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -29,35 +28,34 @@ use super::verify::{Anchors, ClientVerifier, Pins, ServerVerifier, is_for_name};
 /// A `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsOptions {
-    /// Our certificate and those that lead to its authority, as PEM. The dialling end may do without, by an empty path.
+    /// The certificate chain in PEM. May be empty for outbound connections.
     pub cert_file: PathBuf,
     /// The certificate's private key, as PEM.
     pub key_file: PathBuf,
-    /// Further certificates with their keys: a client gets the first one that fits the name it asks for.
+    /// Additional certificate and key pairs, selected by SNI.
     pub others: Vec<(PathBuf, PathBuf)>,
-    /// The authorities that peers' certificates must come from; the system's when there is none.
+    /// The CA bundle for verifying peers; the system roots if `None`.
     pub ca_file: Option<PathBuf>,
-    /// Whether a server that we dial may show any certificate.
+    /// Skips server certificate verification on outbound connections.
     pub insecure: bool,
-    /// The oldest protocol that is spoken.
+    /// The minimum protocol version.
     pub min_version: TlsVersion,
-    /// When there are any, a peer's certificate must have one of these public keys: SHA-256 of the
-    /// key's information, as 64 hexadecimal digits.
+    /// If not empty, the allowed peer keys: hex SHA-256 digests of the subject public key info.
     pub pinned_certs: Vec<String>,
-    /// How long a handshake may take.
+    /// The handshake timeout.
     pub timeout: Duration,
-    /// The cipher suites of TLS 1.2 that are offered, by their common names; all when there are none.
+    /// The enabled TLS 1.2 cipher suites, by IANA name; all if empty.
     pub cipher_suites: Vec<String>,
-    /// The curves that are offered, the preferred one first; all when there are none.
+    /// The enabled curves in order of preference; all if empty.
     pub curves: Vec<String>,
 }
 
-/// How long a handshake may take unless `timeout` says otherwise.
+/// The default handshake timeout.
 pub(super) const HANDSHAKE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);
 
 static ONLY_V1_3: &[&SupportedProtocolVersion] = &[&rustls::version::TLS13];
 
-/// A version of TLS that is still good enough.
+/// A supported TLS version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum TlsVersion {
     /// TLS 1.2.
@@ -67,37 +65,37 @@ pub enum TlsVersion {
     V1_3,
 }
 
-/// The side that speaks first on a connection with TLS.
+/// The `handshake_first` option: whether the TLS handshake precedes INFO.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HandshakeFirst {
-    /// The server, with INFO in clear.
+    /// The server first sends INFO in plaintext.
     #[default]
     No,
-    /// The client; INFO comes inside TLS.
+    /// The handshake comes first; INFO is encrypted.
     Yes,
-    /// The client, if it begins within this time; else the server.
+    /// The handshake comes first if the client starts it within this time.
     Within(Duration),
 }
 
-/// Makes the accepting ends of connections.
+/// The TLS configuration for inbound connections.
 #[derive(Clone)]
 pub struct TlsAcceptor {
     config: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
-/// Makes the dialling ends of connections.
+/// The TLS configuration for outbound connections.
 #[derive(Clone)]
 pub struct TlsConnector(Arc<ClientConfig>);
 
-/// Why a `tls {}` block is of no use.
+/// An error loading a `tls {}` block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TlsFileError {
     /// A file that cannot be read, or holds no PEM.
     Unreadable {
         /// The file.
         file: PathBuf,
-        /// The message of the system or the PEM reader.
+        /// The I/O or PEM error.
         reason: String,
     },
     /// A file without a certificate.
@@ -105,14 +103,14 @@ pub enum TlsFileError {
         /// The file.
         file: PathBuf,
     },
-    /// A certificate that is not one to trust others by.
-    BadAuthority {
-        /// The file, or nothing for the system's authorities.
+    /// An invalid CA certificate.
+    BadCa {
+        /// The CA file, or `None` for the system roots.
         file: Option<PathBuf>,
         /// What is wrong with it.
         reason: String,
     },
-    /// A certificate and a key that do not work together.
+    /// An invalid or mismatched certificate and key.
     BadPair {
         /// The certificate's file.
         cert_file: PathBuf,
@@ -129,7 +127,7 @@ pub enum TlsFileError {
 }
 
 impl TlsOptions {
-    /// Options with these files and the default of everything else.
+    /// Default options with these files.
     #[must_use]
     pub fn new(cert_file: PathBuf, key_file: PathBuf, ca_file: Option<PathBuf>) -> Self {
         Self {
@@ -146,7 +144,7 @@ impl TlsOptions {
         }
     }
 
-    /// When the first certificate ends, in seconds of the Unix epoch.
+    /// When the leaf certificate expires, in Unix seconds.
     #[must_use]
     pub fn not_after(&self) -> Option<i64> {
         let chain = certificates(&self.cert_file).ok()?;
@@ -154,7 +152,9 @@ impl TlsOptions {
         Some(own.validity().not_after.timestamp())
     }
 
-    fn own(&self) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsFileError> {
+    fn load_identity(
+        &self,
+    ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), TlsFileError> {
         let key = PrivateKeyDer::from_pem_file(&self.key_file)
             .map_err(|error| unreadable(&self.key_file, &error))?;
         Ok((certificates(&self.cert_file)?, key))
@@ -163,35 +163,34 @@ impl TlsOptions {
     fn roots(&self) -> Result<(Arc<RootCertStore>, Anchors), TlsFileError> {
         let mut roots = RootCertStore::empty();
         let mut anchors = Anchors::default();
-        let bad =
-            |reason: String| TlsFileError::BadAuthority { file: self.ca_file.clone(), reason };
+        let bad = |reason: String| TlsFileError::BadCa { file: self.ca_file.clone(), reason };
         if let Some(file) = &self.ca_file {
             for certificate in certificates(file)? {
                 anchors.add(&certificate);
                 roots.add(certificate).map_err(|error| bad(error.to_string()))?;
             }
         } else {
-            // Of the system's many authorities some may be unusable; those are not asked.
+            // Skip system roots that cannot be parsed.
             roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
         if roots.is_empty() {
-            return Err(bad("no authority found".to_owned()));
+            return Err(bad("no CA certificate found".to_owned()));
         }
         Ok((roots.into(), anchors))
     }
 
-    /// The certificates of this end, each with its key.
-    fn certified(&self, provider: &CryptoProvider) -> Result<Certified, TlsFileError> {
+    /// Loads all certificate and key pairs.
+    fn certified(&self, provider: &CryptoProvider) -> Result<CertResolver, TlsFileError> {
         let first = (self.cert_file.clone(), self.key_file.clone());
         let load = |(cert_file, key_file): &(PathBuf, PathBuf)| {
             let one = Self::new(cert_file.clone(), key_file.clone(), None);
-            let (chain, key) = one.own()?;
+            let (chain, key) = one.load_identity()?;
             CertifiedKey::from_der(chain, key, provider)
                 .map(Arc::new)
                 .map_err(|error| one.bad_pair(&error))
         };
         let all = std::iter::once(&first).chain(&self.others);
-        Ok(Certified(all.map(load).collect::<Result<_, _>>()?))
+        Ok(CertResolver(all.map(load).collect::<Result<_, _>>()?))
     }
 
     fn versions(&self) -> &'static [&'static SupportedProtocolVersion] {
@@ -212,15 +211,15 @@ impl TlsOptions {
         TlsFileError::BadPair { cert_file, key_file, reason }
     }
 
-    fn bad_authority(&self, error: &dyn fmt::Display) -> TlsFileError {
-        TlsFileError::BadAuthority { file: self.ca_file.clone(), reason: error.to_string() }
+    fn bad_ca(&self, error: &dyn fmt::Display) -> TlsFileError {
+        TlsFileError::BadCa { file: self.ca_file.clone(), reason: error.to_string() }
     }
 }
 
 /// Checks that files hold a certificate and its key.
 ///
 /// # Errors
-/// What is wrong with them, without their names.
+/// If the files are unreadable or do not match.
 pub fn check_pair(cert_file: &Path, key_file: &Path) -> Result<(), String> {
     let options = TlsOptions::new(cert_file.into(), key_file.into(), None);
     match options.certified(&names::provider(&[], &[])) {
@@ -230,11 +229,11 @@ pub fn check_pair(cert_file: &Path, key_file: &Path) -> Result<(), String> {
     }
 }
 
-/// The certificates of the accepting end.
+/// The server's certificates, selected by SNI and signature scheme.
 #[derive(Debug)]
-struct Certified(Vec<Arc<CertifiedKey>>);
+struct CertResolver(Vec<Arc<CertifiedKey>>);
 
-impl ResolvesServerCert for Certified {
+impl ResolvesServerCert for CertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let usable = |it: &&Arc<CertifiedKey>| {
             it.key.choose_scheme(hello.signature_schemes()).is_some()
@@ -245,18 +244,18 @@ impl ResolvesServerCert for Certified {
 }
 
 impl TlsAcceptor {
-    /// Reads the files that the options name. Peers must show a certificate.
+    /// Loads an acceptor that requires client certificates.
     ///
     /// # Errors
-    /// When one cannot be read or is of no use; the error names it.
+    /// If a file is unreadable or invalid.
     pub fn new(options: &TlsOptions) -> Result<Self, TlsFileError> {
         Self::for_clients(options, true)
     }
 
-    /// The same, but peers must show a certificate only where `verify` is set; else none is asked for.
+    /// Loads an acceptor that requests and requires client certificates only if `verify` is set.
     ///
     /// # Errors
-    /// When a file cannot be read or is of no use; the error names it.
+    /// If a file is unreadable or invalid.
     pub fn for_clients(options: &TlsOptions, verify: bool) -> Result<Self, TlsFileError> {
         let provider = names::provider(&options.cipher_suites, &options.curves);
         let certified = options.certified(&provider)?;
@@ -268,14 +267,14 @@ impl TlsAcceptor {
             let (roots, anchors) = options.roots()?;
             let inner = WebPkiClientVerifier::builder_with_provider(roots, provider)
                 .build()
-                .map_err(|error| options.bad_authority(&error))?;
+                .map_err(|error| options.bad_ca(&error))?;
             Arc::new(ClientVerifier { inner, anchors, pins })
         } else {
             WebPkiClientVerifier::no_client_auth()
         };
         let builder = builder.with_client_cert_verifier(Arc::clone(&verifier));
         let mut config = builder.with_cert_resolver(Arc::new(certified));
-        // Every connection is a new handshake, so that a reload's authorities and pins count.
+        // Disable session resumption, so that reloaded CAs and pins apply to every new connection.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
         Ok(Self { config: config.into(), verifier })
@@ -292,7 +291,7 @@ impl TlsAcceptor {
                 .is_some_and(|(own, rest)| self.verifier.verify_client_cert(own, rest, now).is_ok())
     }
 
-    /// The settings, for who speaks TLS by other means than [`Tls`](super::Tls).
+    /// The rustls configuration, for callers that do not use [`Tls`](super::Tls).
     #[must_use]
     pub fn config(&self) -> Arc<ServerConfig> {
         Arc::clone(&self.config)
@@ -300,10 +299,10 @@ impl TlsAcceptor {
 }
 
 impl TlsConnector {
-    /// Reads the files that the options name.
+    /// Loads a connector.
     ///
     /// # Errors
-    /// When one cannot be read or is of no use; the error names it.
+    /// If a file is unreadable or invalid.
     pub fn new(options: &TlsOptions) -> Result<Self, TlsFileError> {
         let provider = names::provider(&options.cipher_suites, &options.curves);
         let pins = Pins::parse(&options.pinned_certs)?;
@@ -312,7 +311,7 @@ impl TlsConnector {
         } else {
             let (roots, anchors) = options.roots()?;
             ServerVerifier::new(roots, anchors, &provider, pins)
-                .map_err(|error| options.bad_authority(&error))?
+                .map_err(|error| options.bad_ca(&error))?
         };
         let builder = ClientConfig::builder_with_provider(provider)
             .with_protocol_versions(options.versions())
@@ -322,7 +321,7 @@ impl TlsConnector {
         let mut config = if options.cert_file.as_os_str().is_empty() {
             builder.with_no_client_auth()
         } else {
-            let (chain, key) = options.own()?;
+            let (chain, key) = options.load_identity()?;
             let certified = builder.with_client_auth_cert(chain, key);
             certified.map_err(|error| options.bad_pair(&error))?
         };
@@ -367,11 +366,11 @@ impl fmt::Display for TlsFileError {
             Self::NoCertificate { file } => {
                 write!(f, "tls: {}: no certificate in it", file.display())
             }
-            Self::BadAuthority { file: Some(file), reason } => {
+            Self::BadCa { file: Some(file), reason } => {
                 write!(f, "tls: {}: {reason}", file.display())
             }
-            Self::BadAuthority { file: None, reason } => {
-                write!(f, "tls: authorities of the system: {reason}")
+            Self::BadCa { file: None, reason } => {
+                write!(f, "tls: system root certificates: {reason}")
             }
             Self::BadPair { cert_file, key_file, reason } => {
                 write!(f, "tls: {} with {}: {reason}", cert_file.display(), key_file.display())

@@ -1,4 +1,4 @@
-//! Handshakes between our own two ends, with certificates made on the spot.
+//! Handshake tests with generated certificates.
 
 use std::path::PathBuf;
 
@@ -13,28 +13,28 @@ use tempfile::TempDir;
 use super::verify::pin;
 use super::{End, Tls, TlsAcceptor, TlsConnector, TlsError, TlsFileError, TlsOptions, TlsVersion};
 
-/// An authority, and the files of what it has signed.
-pub(in crate::transport) struct Authority {
+/// A test CA and the files of the certificates it has issued.
+pub(in crate::transport) struct TestCa {
     issuer: CertifiedIssuer<'static, KeyPair>,
-    home: TempDir,
+    dir: TempDir,
 }
 
-impl Authority {
+impl TestCa {
     pub(in crate::transport) fn new() -> Self {
-        let home = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let mut params = CertificateParams::new(Vec::new()).unwrap();
-        // All have one name: their keys tell them apart.
+        // All test CAs share a name and differ only in their keys.
         params.distinguished_name.push(DnType::CommonName, "authority");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
-        let authority = Self { issuer, home };
-        authority.write("ca.pem", &authority.issuer.pem());
-        authority
+        let ca = Self { issuer, dir };
+        ca.write("ca.pem", &ca.issuer.pem());
+        ca
     }
 
     fn write(&self, name: &str, text: &str) -> PathBuf {
-        let path = self.home.path().join(name);
+        let path = self.dir.path().join(name);
         std::fs::write(&path, text).unwrap();
         path
     }
@@ -53,11 +53,11 @@ impl Authority {
         let stem = names.join("_");
         let cert_file = self.write(&format!("{stem}.pem"), &certificate.pem());
         let key_file = self.write(&format!("{stem}.key"), &key.serialize_pem());
-        TlsOptions::new(cert_file, key_file, Some(self.home.path().join("ca.pem")))
+        TlsOptions::new(cert_file, key_file, Some(self.dir.path().join("ca.pem")))
     }
 }
 
-/// Two ends and what stands between them.
+/// A connected client and server.
 struct Pair {
     acceptor: Tls,
     connector: Tls,
@@ -70,15 +70,15 @@ impl Pair {
         Self { acceptor, connector }
     }
 
-    /// Carries bytes to and fro in pieces until neither end has anything to say; what arrived.
-    fn settle(&mut self, piece: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
+    /// Exchanges data in fragments until both sides are idle. Returns the plaintext each received.
+    fn settle(&mut self, fragment: usize) -> Result<(Vec<u8>, Vec<u8>), TlsError> {
         let (mut accepted, mut connected) = (Vec::new(), Vec::new());
         // An end that has failed may still have an alert for the other one.
         let mut failed = None;
         for _ in 0..10 {
             let mut wire = Vec::new();
             self.connector.take_wire(&mut wire);
-            for bytes in wire.chunks(piece) {
+            for bytes in wire.chunks(fragment) {
                 if let Err(error) = self.acceptor.open(&mut Vec::new(), bytes, &mut accepted) {
                     failed.get_or_insert(error);
                     break;
@@ -86,7 +86,7 @@ impl Pair {
             }
             wire.clear();
             self.acceptor.take_wire(&mut wire);
-            for bytes in wire.chunks(piece) {
+            for bytes in wire.chunks(fragment) {
                 if let Err(error) = self.connector.open(&mut Vec::new(), bytes, &mut connected) {
                     failed.get_or_insert(error);
                     break;
@@ -98,41 +98,41 @@ impl Pair {
 }
 
 #[test]
-fn two_ends_agree_however_the_bytes_are_cut() {
-    let authority = Authority::new();
-    let (accepts, connects) = (authority.options(&["a.test"]), authority.options(&["b.test"]));
+fn handshake_completes_with_any_fragmentation() {
+    let ca = TestCa::new();
+    let (accepts, connects) = (ca.options(&["a.test"]), ca.options(&["b.test"]));
     for min_version in [TlsVersion::V1_2, TlsVersion::V1_3] {
-        for piece in [1, 7, 1000, usize::MAX] {
+        for fragment in [1, 7, 1000, usize::MAX] {
             let options = |options: &TlsOptions| TlsOptions { min_version, ..options.clone() };
             let mut pair = Pair::new(&options(&accepts), &options(&connects), "a.test");
-            // What is sealed before the handshake leaves after it.
+            // Data sealed during the handshake is sent after it.
             let mut wire = Vec::new();
             pair.connector.seal(b"CONNECT {}\r\n", &mut wire).unwrap();
             let mut plain = Vec::new();
             pair.acceptor.open(&mut Vec::new(), &wire, &mut plain).unwrap();
             assert!(pair.connector.is_handshaking());
-            let (accepted, _) = pair.settle(piece).unwrap();
-            assert_eq!(accepted, b"CONNECT {}\r\n", "in pieces of {piece}");
+            let (accepted, _) = pair.settle(fragment).unwrap();
+            assert_eq!(accepted, b"CONNECT {}\r\n", "in pieces of {fragment}");
             assert!(!pair.connector.is_handshaking() && !pair.acceptor.is_handshaking());
 
             let bulk = vec![b'x'; 300_000];
             let (mut wire, mut arrived) = (Vec::new(), Vec::new());
             pair.acceptor.seal(&bulk, &mut wire).unwrap();
             assert!(wire.len() > bulk.len());
-            wire.chunks(piece).for_each(|bytes| {
+            wire.chunks(fragment).for_each(|bytes| {
                 pair.connector.open(&mut Vec::new(), bytes, &mut arrived).unwrap()
             });
-            assert!(arrived == bulk, "in pieces of {piece}");
+            assert!(arrived == bulk, "in pieces of {fragment}");
         }
     }
 }
 
 #[test]
 fn a_peer_without_a_certificate_is_refused() {
-    let authority = Authority::new();
-    let acceptor = TlsAcceptor::new(&authority.options(&["a.test"])).unwrap();
+    let ca = TestCa::new();
+    let acceptor = TlsAcceptor::new(&ca.options(&["a.test"])).unwrap();
     let mut roots = rustls::RootCertStore::empty();
-    roots.add(authority.issuer.der().clone()).unwrap();
+    roots.add(ca.issuer.der().clone()).unwrap();
     let provider = rustls::crypto::ring::default_provider();
     let config = rustls::ClientConfig::builder_with_provider(provider.into())
         .with_safe_default_protocol_versions()
@@ -141,29 +141,29 @@ fn a_peer_without_a_certificate_is_refused() {
         .with_no_client_auth();
     let name = "a.test".try_into().unwrap();
     let connection = UnbufferedClientConnection::new(config.into(), name).unwrap();
-    let mut connector = Tls::new(End::Dialling(Box::new(connection)));
+    let mut connector = Tls::new(End::Client(Box::new(connection)));
     connector.open(&mut Vec::new(), &[], &mut Vec::new()).unwrap();
     let mut pair = Pair { acceptor: Tls::accept(&acceptor).unwrap(), connector };
     assert_eq!(pair.settle(usize::MAX), Err(TlsError::NoCertificate));
 }
 
 #[test]
-fn a_certificate_of_another_authority_is_refused_by_both_ends() {
-    let (one, other) = (Authority::new(), Authority::new());
+fn unknown_ca_is_rejected_by_both_sides() {
+    let (one, other) = (TestCa::new(), TestCa::new());
     let unknown = Err(TlsError::BadCertificate(CertificateError::UnknownIssuer));
     let (ours, theirs) = (one.options(&["a.test"]), other.options(&["a.test"]));
-    // The acceptor does not know who signed the connector's certificate.
+    // The server does not trust the client's CA.
     let trusting = TlsOptions { ca_file: ours.ca_file.clone(), ..theirs.clone() };
     assert_eq!(Pair::new(&ours, &trusting, "a.test").settle(usize::MAX), unknown);
-    // The connector does not know who signed the acceptor's.
+    // The client does not trust the server's CA.
     let trusting = TlsOptions { ca_file: theirs.ca_file.clone(), ..ours.clone() };
     assert_eq!(Pair::new(&trusting, &theirs, "a.test").settle(usize::MAX), unknown);
 }
 
 #[test]
-fn a_server_must_be_the_one_that_was_dialled() {
-    let authority = Authority::new();
-    let options = authority.options(&["a.test", "127.0.0.1"]);
+fn server_name_is_verified() {
+    let ca = TestCa::new();
+    let options = ca.options(&["a.test", "127.0.0.1"]);
     for name in ["a.test", "127.0.0.1"] {
         assert!(Pair::new(&options, &options, name).settle(usize::MAX).is_ok(), "{name}");
     }
@@ -184,9 +184,9 @@ fn a_server_must_be_the_one_that_was_dialled() {
 }
 
 #[test]
-fn only_pinned_keys_are_let_in() {
-    let authority = Authority::new();
-    let (accepts, connects) = (authority.options(&["a.test"]), authority.options(&["b.test"]));
+fn only_pinned_keys_are_accepted() {
+    let ca = TestCa::new();
+    let (accepts, connects) = (ca.options(&["a.test"]), ca.options(&["b.test"]));
     let pin_of = |options: &TlsOptions| {
         use rustls_pki_types::pem::PemObject as _;
         pin(&rustls_pki_types::CertificateDer::from_pem_file(&options.cert_file).unwrap()).unwrap()
@@ -207,9 +207,9 @@ fn only_pinned_keys_are_let_in() {
 }
 
 #[test]
-fn plain_text_is_refused_before_a_byte_of_it_is_taken() {
-    let authority = Authority::new();
-    let options = authority.options(&["a.test"]);
+fn plaintext_input_is_rejected() {
+    let ca = TestCa::new();
+    let options = ca.options(&["a.test"]);
     let mut acceptor = Tls::accept(&TlsAcceptor::new(&options).unwrap()).unwrap();
     let (mut plain, mut wire) = (Vec::new(), Vec::new());
     let connect = b"CONNECT {\"echo\":true,\"verbose\":false}\r\nPING\r\n";
@@ -220,20 +220,20 @@ fn plain_text_is_refused_before_a_byte_of_it_is_taken() {
 }
 
 #[test]
-fn what_waits_for_the_handshake_is_bounded() {
-    let authority = Authority::new();
-    let options = authority.options(&["a.test"]);
+fn handshake_buffer_is_bounded() {
+    let ca = TestCa::new();
+    let options = ca.options(&["a.test"]);
     let mut connector = Tls::connect(&TlsConnector::new(&options).unwrap(), "a.test").unwrap();
     let sealed = connector.seal(&vec![0; 1 << 20], &mut Vec::new());
-    assert_eq!(sealed, Err(TlsError::TooMuchWaits));
+    assert_eq!(sealed, Err(TlsError::HandshakeBufferFull));
 }
 
 #[test]
 fn an_error_names_the_file() {
-    let authority = Authority::new();
-    let options = authority.options(&["a.test"]);
-    let other = authority.options(&["b.test"]);
-    let empty = authority.write("empty.pem", "");
+    let ca = TestCa::new();
+    let options = ca.options(&["a.test"]);
+    let other = ca.options(&["b.test"]);
+    let empty = ca.write("empty.pem", "");
     let check = |options: TlsOptions, file: &PathBuf| {
         let acceptor = TlsAcceptor::new(&options).err().unwrap();
         let connector = TlsConnector::new(&options).err().unwrap();
@@ -262,14 +262,14 @@ fn old_versions_are_not_offered() {
 }
 
 #[test]
-fn a_certificate_may_be_its_own_authority() {
-    let home = tempfile::tempdir().unwrap();
+fn self_signed_ca_certificate_is_accepted_as_a_leaf() {
+    let dir = tempfile::tempdir().unwrap();
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec!["localhost".to_owned()]).unwrap();
     // As `openssl req -x509` makes it.
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     let write = |name: &str, text: &str| {
-        let path = home.path().join(name);
+        let path = dir.path().join(name);
         std::fs::write(&path, text).unwrap();
         path
     };
@@ -291,16 +291,16 @@ fn a_certificate_may_be_its_own_authority() {
     assert!(matches!(refused, Err(TlsError::BadCertificate(_))), "{refused:?}");
 }
 
-/// A record of the handshake with these bytes.
+/// A handshake record with this payload.
 fn record(bytes: &[u8]) -> Vec<u8> {
     let len = u16::try_from(bytes.len()).unwrap().to_be_bytes();
     [&[0x16, 3, 1], &len[..], bytes].concat()
 }
 
 #[test]
-fn damaged_handshakes_are_refused_and_nothing_else_happens() {
-    let authority = Authority::new();
-    let options = authority.options(&["a.test"]);
+fn corrupt_handshakes_fail_cleanly() {
+    let ca = TestCa::new();
+    let options = ca.options(&["a.test"]);
     let acceptor = TlsAcceptor::for_clients(&options, false).unwrap();
     let connector = TlsConnector::new(&options).unwrap();
     let mut hello = Vec::new();
@@ -309,32 +309,32 @@ fn damaged_handshakes_are_refused_and_nothing_else_happens() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut refused = 0;
     for _ in 0..3000 {
-        // The message in several records, some of them damaged, repeated, left out, or followed by noise.
+        // Split the message into records, and corrupt, duplicate, drop or pad some of them.
         let mut wire = Vec::new();
         let mut rest = message;
         while !rest.is_empty() {
             let (now, later) = rest.split_at(random.usize(1..=rest.len().min(300)));
-            let mut piece = record(now);
+            let mut fragment = record(now);
             if random.u8(..8) == 0 {
-                let at = random.usize(..piece.len());
-                piece[at] ^= 1 << random.u8(..8);
+                let at = random.usize(..fragment.len());
+                fragment[at] ^= 1 << random.u8(..8);
             }
             let times = if random.u8(..16) == 0 { random.usize(..3) } else { 1 };
-            (0..times).for_each(|_| wire.extend_from_slice(&piece));
+            (0..times).for_each(|_| wire.extend_from_slice(&fragment));
             rest = later;
         }
         let noise = random.usize(..40);
         wire.extend(std::iter::repeat_with(|| random.u8(..)).take(noise));
         let (mut tls, mut plain) = (Tls::accept(&acceptor).unwrap(), Vec::new());
-        let piece = random.usize(1..=wire.len());
+        let fragment = random.usize(1..=wire.len());
         let opened =
-            wire.chunks(piece).try_for_each(|it| tls.open(&mut Vec::new(), it, &mut plain));
+            wire.chunks(fragment).try_for_each(|it| tls.open(&mut Vec::new(), it, &mut plain));
         refused += usize::from(opened.is_err());
-        // The owner may go on in any way.
-        let mut said = Vec::new();
-        let _ = tls.seal(b"INFO {}", &mut said);
+        // Every method must remain safe to call after an error.
+        let mut output = Vec::new();
+        let _ = tls.seal(b"INFO {}", &mut output);
         let _ = tls.open(&mut Vec::new(), &wire, &mut plain);
-        tls.close(&mut said);
+        tls.close(&mut output);
         assert!(plain.is_empty());
     }
     assert!(refused > 1000, "{refused}");

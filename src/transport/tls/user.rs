@@ -1,12 +1,13 @@
-//! Which user a client's certificate stands for (`verify_and_map`).
+//! Maps a client certificate to a user (`verify_and_map`).
 //!
-//! Tried are, in this order: e-mail addresses, DNS names and URIs of the certificate; its subject as a
-//! distinguished name, RDN by RDN; and the same attributes in any order and grouping. The user name
-//! must list every attribute of the subject, because any of them may tell two holders apart.
+//! Candidates are tried in order: e-mail addresses, DNS names and URIs of the certificate; its
+//! subject as a distinguished name, RDN by RDN; and the same attributes in any order and grouping.
+//! The user name must list every attribute of the subject, because any of them may tell two holders
+//! apart.
 
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate, X509Name};
 
-/// Attributes that a distinguished name may have, by their identifiers.
+/// The supported DN attributes, by OID.
 const KNOWN: &[(&str, &str)] = &[
     ("2.5.4.5", "SERIALNUMBER"),
     ("2.5.4.3", "CN"),
@@ -31,10 +32,10 @@ const EXTENDED: &[(&str, &str)] = &[
 
 /// An attribute's OID and value.
 type Attribute = (String, String);
-/// Attributes between two commas of a distinguished name, sorted.
-type Part = Vec<Attribute>;
+/// A relative distinguished name, with its attributes sorted.
+type Rdn = Vec<Attribute>;
 
-/// The first of these users that a certificate (in DER) stands for.
+/// The first of `users` that matches the DER `certificate`.
 #[must_use]
 pub fn find<'a>(
     certificate: &[u8],
@@ -54,11 +55,11 @@ pub fn find<'a>(
             return Some(user);
         }
     }
-    let subject = parts_of(certificate.subject())?;
+    let subject = rdns_of(certificate.subject())?;
     let attributes = sorted(&subject);
     let parsed = || users.clone().filter_map(|user| Some((user, parse(user)?)));
-    let exact = parsed().find(|(_, parts)| *parts == subject);
-    let found = exact.or_else(|| parsed().find(|(_, parts)| sorted(parts) == attributes));
+    let exact = parsed().find(|(_, rdns)| *rdns == subject);
+    let found = exact.or_else(|| parsed().find(|(_, rdns)| sorted(rdns) == attributes));
     found.map(|(user, _)| user)
 }
 
@@ -73,9 +74,9 @@ fn text_of(name: &GeneralName<'_>) -> String {
 
 /// The attributes in canonical order. Domain components form a path, so they keep their order;
 /// nats-server accepts that path in either direction.
-fn sorted(parts: &[Part]) -> Vec<Attribute> {
+fn sorted(rdns: &[Rdn]) -> Vec<Attribute> {
     let (domains, mut attributes): (Vec<_>, Vec<_>) =
-        parts.concat().into_iter().partition(|(id, _)| id == oid(DOMAIN));
+        rdns.concat().into_iter().partition(|(id, _)| id == oid(DOMAIN));
     let reversed: Vec<_> = domains.iter().rev().cloned().collect();
     attributes.sort();
     attributes.extend(domains.min(reversed));
@@ -87,19 +88,19 @@ fn oid(name: &str) -> &str {
     KNOWN.iter().chain(EXTENDED).find(|(_, known)| *known == name).map_or(name, |(id, _)| id)
 }
 
-/// A subject's parts, the most specific first; `None` if a value is not a string.
-fn parts_of(subject: &X509Name<'_>) -> Option<Vec<Part>> {
+/// A subject's RDNs, the most specific first; `None` if a value is not a string.
+fn rdns_of(subject: &X509Name<'_>) -> Option<Vec<Rdn>> {
     let attribute = |it: &x509_parser::x509::AttributeTypeAndValue<'_>| {
         Some((it.attr_type().to_id_string(), it.as_str().ok()?.to_owned()))
     };
-    let mut parts = Vec::new();
-    for part in subject.iter_rdn() {
-        let mut part: Part = part.iter().map(attribute).collect::<Option<_>>()?;
-        part.sort();
-        parts.push(part);
+    let mut rdns = Vec::new();
+    for rdn in subject.iter_rdn() {
+        let mut rdn: Rdn = rdn.iter().map(attribute).collect::<Option<_>>()?;
+        rdn.sort();
+        rdns.push(rdn);
     }
-    parts.reverse();
-    (!parts.is_empty()).then_some(parts)
+    rdns.reverse();
+    (!rdns.is_empty()).then_some(rdns)
 }
 
 fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = &'a str> {
@@ -113,57 +114,57 @@ fn values<'a>(subject: &'a X509Name<'_>, name: &str) -> impl Iterator<Item = &'a
 /// A subject as Go writes it: known attributes only, always in the same order.
 pub(super) fn subject_text(subject: &X509Name<'_>) -> String {
     let names = KNOWN.iter().map(|(_, name)| *name).filter(|name| *name != DOMAIN);
-    let part = |name: &str| {
+    let rdn = |name: &str| {
         let values = values(subject, name).map(|value| format!("{name}={}", escaped(value)));
         values.collect::<Vec<_>>().join("+")
     };
-    names.map(part).filter(|part| !part.is_empty()).collect::<Vec<_>>().join(",")
+    names.map(rdn).filter(|rdn| !rdn.is_empty()).collect::<Vec<_>>().join(",")
 }
 
 fn escaped(value: &str) -> String {
     let last = value.chars().count().saturating_sub(1);
     let mut text = String::new();
-    for (at, letter) in value.chars().enumerate() {
-        let at_edge = (letter == ' ' && (at == 0 || at == last)) || (letter == '#' && at == 0);
-        if at_edge || matches!(letter, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
+    for (at, c) in value.chars().enumerate() {
+        let at_edge = (c == ' ' && (at == 0 || at == last)) || (c == '#' && at == 0);
+        if at_edge || matches!(c, ',' | '+' | '"' | '\\' | '<' | '>' | ';') {
             text.push('\\');
         }
-        text.push(letter);
+        text.push(c);
     }
     text
 }
 
-/// A distinguished name in the form of RFC 4514; nothing when the text is none.
-fn parse(text: &str) -> Option<Vec<Part>> {
-    let mut parts = Vec::new();
-    for part in split(text, ',') {
+/// Parses an RFC 4514 distinguished name.
+fn parse(text: &str) -> Option<Vec<Rdn>> {
+    let mut rdns = Vec::new();
+    for rdn in split(text, ',') {
         let mut attributes = Vec::new();
-        for attribute in split(part, '+') {
+        for attribute in split(rdn, '+') {
             let (name, value) = attribute.split_once('=')?;
             let name = name.trim().to_uppercase();
             attributes.push((oid(&name).to_owned(), unescaped(value)?));
         }
         attributes.sort();
-        parts.push(attributes);
+        rdns.push(attributes);
     }
-    Some(parts)
+    Some(rdns)
 }
 
-/// The pieces between separators that no backslash stands before.
+/// Splits at unescaped separators.
 fn split(text: &str, separator: char) -> Vec<&str> {
-    let (mut pieces, mut from, mut is_escaped) = (Vec::new(), 0, false);
-    for (at, letter) in text.char_indices() {
-        if letter == separator && !is_escaped {
-            pieces.push(&text[from..at]);
-            from = at + letter.len_utf8();
+    let (mut parts, mut from, mut is_escaped) = (Vec::new(), 0, false);
+    for (at, c) in text.char_indices() {
+        if c == separator && !is_escaped {
+            parts.push(&text[from..at]);
+            from = at + c.len_utf8();
         }
-        is_escaped = letter == '\\' && !is_escaped;
+        is_escaped = c == '\\' && !is_escaped;
     }
-    pieces.push(&text[from..]);
-    pieces
+    parts.push(&text[from..]);
+    parts
 }
 
-/// A value without its escapes, and without spaces around it that have none.
+/// Unescapes a value and trims unescaped spaces.
 fn unescaped(text: &str) -> Option<String> {
     let mut rest = text.trim_start_matches(' ').bytes().peekable();
     if rest.peek() == Some(&b'#') {
@@ -197,7 +198,7 @@ mod tests {
 
     use super::*;
 
-    /// The first of these users that a certificate with this subject stands for, least specific first.
+    /// Asserts which user a certificate maps to. `subject` is ordered least specific first.
     fn check(
         subject: &[(DnType, &str)],
         names: &[SanType],
@@ -215,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn names_beside_the_subject_come_first() {
+    fn subject_alternative_names_take_precedence() {
         let subject = [(DnType::CommonName, "cn1")];
         let names = [
             SanType::URI("spiffe://x/u".try_into().unwrap()),

@@ -1,4 +1,4 @@
-//! Decides which certificates are good enough.
+//! Certificate verification and pinning.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Write as _};
@@ -24,10 +24,10 @@ use crate::report::CertificateReport;
 
 use super::{TlsFileError, user};
 
-/// Digits of a digest in hexadecimal.
+/// The length of a hex SHA-256 digest.
 const PIN_LEN: usize = 64;
 
-/// The public keys that peers may have; any when there are none.
+/// Pinned public key digests. An empty set allows any key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Pins(BTreeSet<String>);
 
@@ -83,10 +83,10 @@ fn digest(bytes: &[u8]) -> String {
     text
 }
 
-/// The certificates of authorities, as they stand in their file.
+/// The certificates in `ca_file`.
 ///
-/// Many servers have one certificate that is its own authority (`openssl req -x509`). A chain has no
-/// place for it, but who has it in the file trusts it.
+/// Many deployments use one self-signed CA certificate (`openssl req -x509`) as the leaf. Path
+/// validation rejects that, so a certificate listed here is trusted directly.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Anchors(BTreeSet<Box<[u8]>>);
 
@@ -95,8 +95,9 @@ impl Anchors {
         self.0.insert(certificate.as_ref().into());
     }
 
-    /// Whether the certificate stands there itself, and may be used now and for this.
-    fn vouch(
+    /// Whether the certificate is itself a trust anchor. If so, checks its validity period and
+    /// extended key usage.
+    fn trusts(
         &self,
         certificate: &CertificateDer<'_>,
         now: UnixTime,
@@ -124,16 +125,16 @@ impl Anchors {
     }
 }
 
-/// Whether a chain's first certificate is for a server of this name.
+/// Whether the chain's leaf certificate is valid for `name`.
 pub(super) fn is_for_name(chain: &[CertificateDer<'_>], name: &str) -> bool {
     let parsed = chain.first().map(ParsedCertificate::try_from);
     let name = ServerName::try_from(name);
     matches!((parsed, name), (Some(Ok(parsed)), Ok(name)) if verify_server_name(&parsed, &name).is_ok())
 }
 
-/// A certificate's signature does not fit where another authority has the name of a known one: its peer is told
-/// that the authority is unknown.
-fn by_stranger(error: Error) -> Error {
+/// Reports a bad signature as an unknown issuer. It occurs when an untrusted CA has the same name
+/// as a trusted one.
+fn map_unknown_issuer(error: Error) -> Error {
     match error {
         Error::InvalidCertificate(CertificateError::BadSignature) => {
             CertificateError::UnknownIssuer.into()
@@ -142,8 +143,7 @@ fn by_stranger(error: Error) -> Error {
     }
 }
 
-/// Checks clients, and servers that dial: an authority must vouch for them, and if there are pins, their
-/// key must be one of those.
+/// Verifies client certificates against the CAs and any pins.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
     pub(super) inner: Arc<dyn ClientCertVerifier>,
@@ -162,9 +162,9 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        if !self.anchors.vouch(end_entity, now, true)? {
-            let vouched = self.inner.verify_client_cert(end_entity, intermediates, now);
-            vouched.map_err(by_stranger)?;
+        if !self.anchors.trusts(end_entity, now, true)? {
+            let verified = self.inner.verify_client_cert(end_entity, intermediates, now);
+            verified.map_err(map_unknown_issuer)?;
         }
         self.pins.check(end_entity)?;
         Ok(ClientCertVerified::assertion())
@@ -193,11 +193,11 @@ impl ClientCertVerifier for ClientVerifier {
     }
 }
 
-/// Checks the server that we dialled.
+/// Verifies server certificates on outbound connections.
 pub(super) struct ServerVerifier {
-    /// The authorities that vouch for servers; none when any certificate will do.
-    authorities: Option<(Arc<WebPkiServerVerifier>, Anchors)>,
-    /// How signatures are checked, without which even a pinned key proves nothing.
+    /// The trusted CAs; `None` with `insecure`.
+    trust: Option<(Arc<WebPkiServerVerifier>, Anchors)>,
+    /// Handshake signatures are always verified; otherwise a pin would prove nothing.
     algorithms: WebPkiSupportedAlgorithms,
     pins: Pins,
 }
@@ -209,21 +209,21 @@ impl ServerVerifier {
         provider: &Arc<CryptoProvider>,
         pins: Pins,
     ) -> Result<Self, rustls::client::VerifierBuilderError> {
-        let authorities =
+        let trust =
             WebPkiServerVerifier::builder_with_provider(roots, Arc::clone(provider)).build()?;
-        Ok(Self { authorities: Some((authorities, anchors)), ..Self::insecure(provider, pins) })
+        Ok(Self { trust: Some((trust, anchors)), ..Self::insecure(provider, pins) })
     }
 
     pub(super) fn insecure(provider: &CryptoProvider, pins: Pins) -> Self {
         let algorithms = provider.signature_verification_algorithms;
-        Self { authorities: None, algorithms, pins }
+        Self { trust: None, algorithms, pins }
     }
 }
 
 impl fmt::Debug for ServerVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ServerVerifier")
-            .field("insecure", &self.authorities.is_none())
+            .field("insecure", &self.trust.is_none())
             .field("pins", &self.pins)
             .finish_non_exhaustive()
     }
@@ -238,18 +238,18 @@ impl ServerCertVerifier for ServerVerifier {
         ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if let Some((authorities, anchors)) = &self.authorities {
-            if anchors.vouch(end_entity, now, false)? {
+        if let Some((trust, anchors)) = &self.trust {
+            if anchors.trusts(end_entity, now, false)? {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
             } else {
-                let vouched = authorities.verify_server_cert(
+                let verified = trust.verify_server_cert(
                     end_entity,
                     intermediates,
                     server_name,
                     ocsp_response,
                     now,
                 );
-                vouched.map_err(by_stranger)?;
+                verified.map_err(map_unknown_issuer)?;
             }
         }
         self.pins.check(end_entity)?;

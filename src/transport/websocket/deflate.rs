@@ -1,19 +1,19 @@
 //! Compression of WebSocket messages (`permessage-deflate` without context takeover).
 //!
-//! All connections of a shard use one compressor and one decompressor in turn.
+//! All connections of a shard share one compressor and one decompressor.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 
 use super::{FrameError, too_large};
 
-/// The last bytes of each message, which are not sent.
+/// The sync flush marker, which RFC 7692 strips from each message.
 const TAIL: [u8; 4] = [0, 0, 0xff, 0xff];
-/// A last, empty block: the decompressor sees the end of the stream.
+/// An empty final block, which ends the stream for the decompressor.
 const END: [u8; 5] = [1, 0, 0, 0xff, 0xff];
-/// Memory that is kept between two messages.
+/// Buffer capacity retained between messages.
 const KEPT_MAX: usize = 512 << 10;
 
-/// See the module's documentation.
+/// Lazily allocated DEFLATE state and buffers.
 #[derive(Default)]
 pub struct Deflate {
     compress: Option<Compress>,
@@ -34,23 +34,23 @@ impl Deflate {
             let taken = usize::try_from(compress.total_in()).unwrap_or(usize::MAX);
             self.compressed.reserve((self.plain.len() - taken) / 2 + 256);
             let rest = &self.plain[taken..];
-            // Fails only when it is called in another way.
+            // Fails only on API misuse.
             let done = compress.compress_vec(rest, &mut self.compressed, FlushCompress::Sync);
             let is_flushed = self.compressed.len() < self.compressed.capacity();
-            let is_whole = compress.total_in() == self.plain.len() as u64;
-            if done.is_err() || (is_flushed && is_whole) {
+            let is_consumed = compress.total_in() == self.plain.len() as u64;
+            if done.is_err() || (is_flushed && is_consumed) {
                 break;
             }
         }
         self.compressed.strip_suffix(&TAIL).unwrap_or(&self.compressed)
     }
 
-    /// Appends what a compressed message holds, at most `most` bytes.
+    /// Decompresses a message into `plain`. Fails if it exceeds `max` bytes.
     pub(super) fn inflate(
         &mut self,
         mut compressed: Vec<u8>,
         plain: &mut Vec<u8>,
-        most: usize,
+        max: usize,
     ) -> Result<(), FrameError> {
         compressed.extend_from_slice(&TAIL);
         compressed.extend_from_slice(&END);
@@ -64,7 +64,7 @@ impl Deflate {
             let before = (decompress.total_in(), plain.len());
             let done =
                 decompress.decompress_vec(&compressed[taken..], plain, FlushDecompress::None);
-            if plain.len() - from > most {
+            if plain.len() - from > max {
                 plain.truncate(from);
                 return Err(too_large());
             }
@@ -79,7 +79,7 @@ impl Deflate {
         }
     }
 
-    /// Gives back what a large message has taken.
+    /// Releases excess capacity after a large message.
     pub(super) fn trim(&mut self) {
         self.plain.clear();
         self.compressed.clear();

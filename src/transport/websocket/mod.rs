@@ -1,9 +1,9 @@
-//! WebSocket frames of one connection, the server's end: bytes in, bytes out.
+//! Sans-I/O WebSocket framing (RFC 6455).
 //!
-//! Frames carry a stream of bytes; where they begin and end means nothing. Compressed messages are put
-//! together before they are opened, so that a connection needs no state of the compression between two of
-//! them. Invariant: a peer makes the server keep at most one compressed message of bounded size, no message
-//! grows beyond [`Limits::message_max`] when it is opened, and few are opened in one step.
+//! Frames carry a byte stream; their boundaries have no meaning. Compressed messages are
+//! reassembled before they are inflated, so a connection holds no compression state. Invariant: at
+//! most one compressed message is buffered, no message inflates beyond [`Limits::message_max`], and
+//! the output of one call is bounded.
 
 mod deflate;
 #[cfg(test)]
@@ -19,42 +19,42 @@ use super::Progress;
 /// Bounds on what a peer sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Bytes of a compressed message, before and after it is opened.
+    /// Maximum size of a compressed message, both before and after inflation.
     pub message_max: usize,
 }
 
-/// One end of a WebSocket connection, behind its handshake.
+/// One end of a WebSocket connection after the handshake.
 pub struct WebSocket {
     limits: Limits,
-    /// Messages may be compressed.
+    /// Whether `permessage-deflate` was negotiated.
     compresses: bool,
-    /// The peer masks what it sends.
+    /// Whether inbound frames must be masked.
     is_masked: bool,
-    /// This end masks what it sends: the state of the numbers that it does so with.
-    masks_from: Option<u64>,
-    /// The most bytes of a frame to the peer; some browsers are slow with large ones.
+    /// The RNG state for masking keys, if outbound frames are masked.
+    mask_seed: Option<u64>,
+    /// Maximum outbound frame payload. Some browsers are slow with large frames.
     frame_max: usize,
-    /// The head of a frame, as far as it is here.
-    head: [u8; HEAD_MAX],
-    head_len: u8,
+    /// The partially received frame header.
+    header: [u8; HEADER_MAX],
+    header_len: u8,
     frame: Option<Frame>,
-    /// A message is under way: whether it is compressed.
+    /// Whether the current message is compressed; `None` between messages.
     message: Option<bool>,
-    /// The bytes of a compressed message.
+    /// The compressed message being reassembled.
     compressed: Vec<u8>,
-    /// Bytes that came in behind the last frame that was opened.
-    unopened: Vec<u8>,
+    /// Input that has not been decoded yet.
+    buffered: Vec<u8>,
     /// The payload of a control frame.
     control: Vec<u8>,
-    /// Answers to control frames.
+    /// The pending handshake response and Pong frames.
     outgoing: Vec<u8>,
-    /// The last frame to the peer.
-    farewell: Farewell,
+    /// The state of the outbound Close frame.
+    close_frame: CloseFrame,
     peer_has_closed: bool,
     cookies: upgrade::Cookies,
 }
 
-/// The payload of a frame that is coming in.
+/// The frame whose payload is being received.
 #[derive(Clone, Copy)]
 struct Frame {
     kind: Kind,
@@ -74,26 +74,26 @@ enum Kind {
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-enum Farewell {
+enum CloseFrame {
     #[default]
     None,
-    /// A status and what it means, or nothing.
-    Due(Vec<u8>),
-    Said,
+    /// The payload to send: a status code and reason, or empty.
+    Pending(Vec<u8>),
+    Sent,
 }
 
-/// A broken rule of the protocol, in nats-server's words.
+/// A protocol violation, with nats-server's error text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FrameError {
     status: u16,
     text: String,
 }
 
-/// The longest head of a frame.
-const HEAD_MAX: usize = 14;
-/// The most bytes of a control frame.
+/// Maximum frame header size.
+const HEADER_MAX: usize = 14;
+/// Maximum control frame payload.
 const CONTROL_MAX: u64 = 125;
-/// Bytes below which compression is not worth a try.
+/// Messages up to this size are sent uncompressed.
 const COMPRESSED_MIN: usize = 64;
 
 const FINAL: u8 = 0x80;
@@ -102,7 +102,7 @@ const BINARY: u8 = 2;
 const CLOSE: u8 = 8;
 const PONG: u8 = 10;
 
-/// The peer broke the protocol.
+/// Close status codes (RFC 6455, section 7.4.1).
 const PROTOCOL_ERROR: u16 = 1002;
 const BAD_TEXT: u16 = 1007;
 const TOO_LARGE: u16 = 1009;
@@ -120,32 +120,32 @@ impl fmt::Display for FrameError {
 }
 
 impl WebSocket {
-    /// A connection whose handshake has come to this; its `answer` leaves before the first frame.
+    /// Creates a connection with the negotiated parameters. `response` is sent before any frame.
     #[must_use]
-    pub fn new(agreed: upgrade::Agreed, answer: Vec<u8>, limits: Limits) -> Self {
+    pub fn new(negotiated: upgrade::Negotiated, response: Vec<u8>, limits: Limits) -> Self {
         Self {
             limits,
-            compresses: agreed.compresses,
-            is_masked: agreed.is_masked,
-            masks_from: agreed.masks_from,
-            frame_max: if agreed.is_browser { BROWSER_FRAME_MAX } else { usize::MAX },
-            head: [0; HEAD_MAX],
-            head_len: 0,
+            compresses: negotiated.compresses,
+            is_masked: negotiated.is_masked,
+            mask_seed: negotiated.mask_seed,
+            frame_max: if negotiated.is_browser { BROWSER_FRAME_MAX } else { usize::MAX },
+            header: [0; HEADER_MAX],
+            header_len: 0,
             frame: None,
             message: None,
             compressed: Vec::new(),
-            unopened: Vec::new(),
+            buffered: Vec::new(),
             control: Vec::new(),
-            outgoing: answer,
-            farewell: Farewell::None,
+            outgoing: response,
+            close_frame: CloseFrame::None,
             peer_has_closed: false,
-            cookies: agreed.cookies,
+            cookies: negotiated.cookies,
         }
     }
 
-    /// Keeps frames that came behind the answer to this end's request.
+    /// Buffers frames that arrived together with the upgrade response.
     pub fn keep(&mut self, frames: Vec<u8>) {
-        self.unopened = frames;
+        self.buffered = frames;
     }
 
     /// Credentials that came with the handshake.
@@ -154,77 +154,77 @@ impl WebSocket {
         &self.cookies
     }
 
-    /// Whether a last frame is still to leave.
+    /// Whether a Close frame has yet to be sent.
     #[must_use]
     pub const fn has_last_words(&self) -> bool {
-        matches!(self.farewell, Farewell::Due(_))
+        matches!(self.close_frame, CloseFrame::Pending(_))
     }
 
-    /// Whether the peer has said farewell.
+    /// Whether the peer sent a Close frame.
     #[must_use]
     pub const fn peer_has_closed(&self) -> bool {
         self.peer_has_closed
     }
 
-    /// Whether answers to control frames wait to leave.
+    /// Whether [`take_wire`](Self::take_wire) has output.
     #[must_use]
     pub const fn wants_write(&self) -> bool {
         !self.outgoing.is_empty()
     }
 
-    /// From now on messages may be so large.
+    /// Replaces the limits.
     pub const fn set_limits(&mut self, limits: Limits) {
         self.limits = limits;
     }
 
-    /// Appends the plain bytes of what arrived, or only the first of them: few compressed bytes can be many
-    /// messages. Then it keeps the rest, for the next call.
+    /// Decodes `wire` and appends the payload to `plain`. If decompression reaches the output
+    /// limit, pauses and buffers the remaining input for the next call.
     ///
     /// # Errors
-    /// When the peer breaks the protocol. [`close`](Self::close) tells it how.
+    /// On a protocol violation. [`close`](Self::close) then reports it to the peer.
     pub fn open(
         &mut self,
         deflate: &mut Deflate,
         wire: &[u8],
         plain: &mut Vec<u8>,
     ) -> Result<Progress, FrameError> {
-        if self.unopened.is_empty() {
+        if self.buffered.is_empty() {
             let rest = self.open_some(deflate, wire, plain)?;
-            self.unopened.extend_from_slice(rest);
+            self.buffered.extend_from_slice(rest);
         } else {
-            let mut unopened = std::mem::take(&mut self.unopened);
-            unopened.extend_from_slice(wire);
-            let rest = self.open_some(deflate, &unopened, plain)?.len();
-            unopened.drain(..unopened.len() - rest);
+            let mut buffered = std::mem::take(&mut self.buffered);
+            buffered.extend_from_slice(wire);
+            let rest = self.open_some(deflate, &buffered, plain)?.len();
+            buffered.drain(..buffered.len() - rest);
             if rest > 0 {
-                self.unopened = unopened;
+                self.buffered = buffered;
             }
         }
-        Ok(if self.unopened.is_empty() { Progress::Done } else { Progress::Paused })
+        Ok(if self.buffered.is_empty() { Progress::Done } else { Progress::Paused })
     }
 
-    /// Bytes that arrived and are not opened yet.
+    /// The number of buffered input bytes.
     #[must_use]
     pub const fn kept_bytes(&self) -> usize {
-        self.unopened.len()
+        self.buffered.len()
     }
 
-    /// Opens frames until they are much more than what arrived. Returns the others.
+    /// Decodes frames until the output exceeds the input by [`STEP`]. Returns the remaining input.
     fn open_some<'a>(
         &mut self,
         deflate: &mut Deflate,
         mut wire: &'a [u8],
         plain: &mut Vec<u8>,
     ) -> Result<&'a [u8], FrameError> {
-        let enough = plain.len() + wire.len() + STEP;
-        while !wire.is_empty() && plain.len() < enough {
+        let limit = plain.len() + wire.len() + STEP;
+        while !wire.is_empty() && plain.len() < limit {
             let opened = match self.frame.take() {
-                None => self.take_head(&mut wire),
-                Some(frame) => self.take_payload(frame, &mut wire, plain),
+                None => self.read_header(&mut wire),
+                Some(frame) => self.read_payload(frame, &mut wire, plain),
             };
             let ended = opened.and_then(|()| self.end_frame(deflate, plain));
             ended.inspect_err(|error| {
-                self.farewell = Farewell::Due(status(error.status, &error.text));
+                self.close_frame = CloseFrame::Pending(status(error.status, &error.text));
             })?;
             if self.peer_has_closed {
                 return Ok(&[]);
@@ -233,23 +233,23 @@ impl WebSocket {
         Ok(wire)
     }
 
-    /// Takes bytes until the head of a frame is whole.
-    fn take_head(&mut self, wire: &mut &[u8]) -> Result<(), FrameError> {
+    /// Consumes input until a frame header is complete.
+    fn read_header(&mut self, wire: &mut &[u8]) -> Result<(), FrameError> {
         while let Some((byte, rest)) = wire.split_first() {
-            self.head[usize::from(self.head_len)] = *byte;
-            self.head_len += 1;
+            self.header[usize::from(self.header_len)] = *byte;
+            self.header_len += 1;
             *wire = rest;
-            if self.head_len >= 2 && usize::from(self.head_len) == head_len(self.head[1]) {
-                self.head_len = 0;
-                self.frame = Some(self.parse_head()?);
+            if self.header_len >= 2 && usize::from(self.header_len) == header_len(self.header[1]) {
+                self.header_len = 0;
+                self.frame = Some(self.parse_header()?);
                 return Ok(());
             }
         }
         Ok(())
     }
 
-    fn parse_head(&mut self) -> Result<Frame, FrameError> {
-        let [first, second, ref rest @ ..] = self.head;
+    fn parse_header(&mut self) -> Result<Frame, FrameError> {
+        let [first, second, ref rest @ ..] = self.header;
         let is_masked = second & 0x80 != 0;
         let missing = match second & 0x7f {
             126 => u64::from(u16::from_be_bytes([rest[0], rest[1]])),
@@ -258,7 +258,7 @@ impl WebSocket {
         };
         let mut mask = [0; 4];
         if is_masked {
-            mask.copy_from_slice(&self.head[head_len(second) - 4..head_len(second)]);
+            mask.copy_from_slice(&self.header[header_len(second) - 4..header_len(second)]);
         }
         if self.is_masked && !is_masked {
             return Err(FrameError::new("mask bit missing"));
@@ -312,8 +312,8 @@ impl WebSocket {
         Ok(kind)
     }
 
-    /// Takes what there is of a frame's payload.
-    fn take_payload(
+    /// Consumes the available part of a frame's payload.
+    fn read_payload(
         &mut self,
         mut frame: Frame,
         wire: &mut &[u8],
@@ -340,7 +340,7 @@ impl WebSocket {
         Ok(())
     }
 
-    /// Does what a frame asks for once it is whole.
+    /// Handles the current frame if it is complete.
     fn end_frame(&mut self, deflate: &mut Deflate, plain: &mut Vec<u8>) -> Result<(), FrameError> {
         let Some(frame) = self.frame.take_if(|frame| frame.missing == 0) else { return Ok(()) };
         match frame.kind {
@@ -356,7 +356,7 @@ impl WebSocket {
                     return Err(FrameError::new("too many pings without reading the answers"));
                 }
                 let payload = std::mem::take(&mut self.control);
-                let mask = next_mask(&mut self.masks_from);
+                let mask = next_mask(&mut self.mask_seed);
                 write_frame(&mut self.outgoing, FINAL | PONG, &payload, mask);
             }
             Kind::Pong => self.control = Vec::new(),
@@ -364,13 +364,13 @@ impl WebSocket {
                 let payload = std::mem::take(&mut self.control);
                 check_close(&payload)?;
                 self.peer_has_closed = true;
-                self.farewell = Farewell::Due(payload);
+                self.close_frame = CloseFrame::Pending(payload);
             }
         }
         Ok(())
     }
 
-    /// Appends frames with these bytes, behind answers that were ready.
+    /// Appends pending control frames, then `plain` as one binary message.
     pub fn seal<'a>(
         &mut self,
         deflate: &mut Deflate,
@@ -378,43 +378,45 @@ impl WebSocket {
         wire: &mut Vec<u8>,
     ) {
         self.take_wire(wire);
-        let room = &mut deflate.plain;
-        room.clear();
-        plain.into_iter().for_each(|slice| room.extend_from_slice(slice));
-        if room.is_empty() {
+        let buffer = &mut deflate.plain;
+        buffer.clear();
+        plain.into_iter().for_each(|slice| buffer.extend_from_slice(slice));
+        if buffer.is_empty() {
             return;
         }
-        let is_compressed = self.compresses && room.len() > COMPRESSED_MIN;
+        let is_compressed = self.compresses && buffer.len() > COMPRESSED_MIN;
         let payload = if is_compressed { deflate.deflate() } else { &deflate.plain };
         let mut first = if is_compressed { BINARY | COMPRESSED } else { BINARY };
         let count = payload.len().div_ceil(self.frame_max);
-        for (at, piece) in payload.chunks(self.frame_max).enumerate() {
+        for (at, fragment) in payload.chunks(self.frame_max).enumerate() {
             let last = if at + 1 == count { FINAL } else { 0 };
-            let mask = next_mask(&mut self.masks_from);
-            write_frame(wire, first | last, piece, mask);
+            let mask = next_mask(&mut self.mask_seed);
+            write_frame(wire, first | last, fragment, mask);
             first = 0;
         }
         deflate.trim();
     }
 
-    /// Appends answers to control frames.
+    /// Appends the pending handshake response and Pong frames.
     pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
         wire.extend_from_slice(&self.outgoing);
         self.outgoing = Vec::new();
     }
 
-    /// Sets the last frame to the peer, unless there is one already.
+    /// Sets the Close frame, unless one is already set.
     pub fn set_farewell(&mut self, code: u16, text: &str) {
-        if self.farewell == Farewell::None {
-            self.farewell = Farewell::Due(status(code, text));
+        if self.close_frame == CloseFrame::None {
+            self.close_frame = CloseFrame::Pending(status(code, text));
         }
     }
 
-    /// Appends the last frame: nothing is sealed after it.
+    /// Appends the Close frame. Nothing may be sealed afterwards.
     pub fn close(&mut self, wire: &mut Vec<u8>) {
         self.take_wire(wire);
-        if let Farewell::Due(payload) = std::mem::replace(&mut self.farewell, Farewell::Said) {
-            let mask = next_mask(&mut self.masks_from);
+        if let CloseFrame::Pending(payload) =
+            std::mem::replace(&mut self.close_frame, CloseFrame::Sent)
+        {
+            let mask = next_mask(&mut self.mask_seed);
             write_frame(wire, FINAL | CLOSE, &payload, mask);
         }
     }
@@ -422,10 +424,10 @@ impl WebSocket {
 
 /// Browsers get frames of at most this size.
 const BROWSER_FRAME_MAX: usize = 4096;
-/// Answers that may wait for a peer that pings.
+/// Maximum bytes of pending Pong frames.
 const OUTGOING_MAX: usize = 64 << 10;
 
-/// Plain bytes beyond the number of those that arrived after which opening pauses.
+/// Decoding pauses once the output exceeds the input by this many bytes.
 const STEP: usize = 256 << 10;
 
 fn too_large() -> FrameError {
@@ -435,9 +437,9 @@ fn too_large() -> FrameError {
 /// The payload of a close frame.
 fn status(code: u16, text: &str) -> Vec<u8> {
     let mut payload = code.to_be_bytes().to_vec();
-    // A text that is too long for a control frame is cut between two letters.
-    let most = CONTROL_TEXT_MAX.min(text.len());
-    let end = (0..=most).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
+    // Truncate the reason at a character boundary to fit a control frame.
+    let max = CONTROL_TEXT_MAX.min(text.len());
+    let end = (0..=max).rev().find(|end| text.is_char_boundary(*end)).unwrap_or(0);
     payload.extend_from_slice(&text.as_bytes()[..end]);
     payload
 }
@@ -461,8 +463,8 @@ fn check_close(payload: &[u8]) -> Result<(), FrameError> {
     Ok(())
 }
 
-/// How long the head of a frame is whose second byte is this.
-const fn head_len(second: u8) -> usize {
+/// The length of a frame header, given its second byte.
+const fn header_len(second: u8) -> usize {
     let length = match second & 0x7f {
         126 => 2,
         127 => 8,
@@ -471,7 +473,7 @@ const fn head_len(second: u8) -> usize {
     2 + length + if second & 0x80 == 0 { 0 } else { 4 }
 }
 
-/// Appends a frame to the peer.
+/// Appends a frame.
 fn write_frame(wire: &mut Vec<u8>, first: u8, payload: &[u8], mask: Option<[u8; 4]>) {
     wire.push(first);
     let (len, masked) = (payload.len(), if mask.is_some() { 0x80 } else { 0 });
@@ -494,7 +496,8 @@ fn write_frame(wire: &mut Vec<u8>, first: u8, payload: &[u8], mask: Option<[u8; 
     }
 }
 
-/// The next mask, where there is one. Masks keep old proxies from taking payload for requests, and hide nothing.
+/// The next masking key, if masking is enabled. Masking stops old proxies from parsing payloads as
+/// requests; it provides no confidentiality.
 const fn next_mask(state: &mut Option<u64>) -> Option<[u8; 4]> {
     let Some(number) = state else { return None };
     *number ^= *number << 13;
@@ -504,7 +507,7 @@ const fn next_mask(state: &mut Option<u64>) -> Option<[u8; 4]> {
     Some([a, b, c, d])
 }
 
-/// Takes the mask off, beginning with its byte `phase`; returns which one is next.
+/// Applies `mask`, starting at its byte `phase`. Returns the next phase.
 fn unmask(bytes: &mut [u8], mut mask: [u8; 4], phase: usize) -> usize {
     let next = (phase + bytes.len()) % 4;
     mask.rotate_left(phase);

@@ -1,13 +1,13 @@
-//! Frames and handshakes as they stand in the standards and in recorded conversations.
+//! Framing and handshake tests, based on the RFCs and on recorded sessions.
 
-use super::upgrade::{Agreed, Origin, Outcome, Rules, Wishes, answer};
+use super::upgrade::{Negotiated, Origin, Outcome, Rules, Wishes, answer};
 use super::{Deflate, FrameError, Limits, Progress, WebSocket};
 
 const LIMITS: Limits = Limits { message_max: 1 << 20 };
 
 fn websocket(compresses: bool) -> WebSocket {
-    let agreed = Agreed { compresses, is_masked: true, ..Agreed::default() };
-    WebSocket::new(agreed, Vec::new(), LIMITS)
+    let negotiated = Negotiated { compresses, is_masked: true, ..Negotiated::default() };
+    WebSocket::new(negotiated, Vec::new(), LIMITS)
 }
 
 /// A masked frame.
@@ -17,21 +17,22 @@ fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     wire
 }
 
-/// Opens these bytes in pieces of every size.
+/// Decodes `wire` with every fragment size.
 #[track_caller]
 fn check(compresses: bool, wire: &[u8], expected: Result<&[u8], &str>) {
-    for piece in 1..=wire.len() {
+    for size in 1..=wire.len() {
         let (mut end, mut plain) = (websocket(compresses), Vec::new());
         let mut deflate = Deflate::default();
-        let mut pieces = wire.chunks(piece);
-        let opened = pieces.try_for_each(|it| end.open(&mut deflate, it, &mut plain).map(|_| ()));
+        let mut fragments = wire.chunks(size);
+        let opened =
+            fragments.try_for_each(|it| end.open(&mut deflate, it, &mut plain).map(|_| ()));
         let got = opened.map(|()| &*plain).map_err(|FrameError { text, .. }| text);
-        assert_eq!(got, expected.map_err(str::to_owned), "in pieces of {piece}");
+        assert_eq!(got, expected.map_err(str::to_owned), "in pieces of {size}");
     }
 }
 
 #[test]
-fn frames_carry_a_stream_however_they_are_cut() {
+fn frames_decode_with_any_fragmentation() {
     let known = [0x82, 0x86, 0x37, 0xfa, 0x21, 0x3d, 0x67, 0xb3, 0x6f, 0x7a, 0x3a, 0xf0];
     check(false, &known, Ok(b"PING\r\n"));
     let long = vec![b'x'; 300];
@@ -40,7 +41,7 @@ fn frames_carry_a_stream_however_they_are_cut() {
 }
 
 #[test]
-fn who_breaks_the_rules_is_told_which_one() {
+fn protocol_violations_are_reported_in_the_close_frame() {
     for (wire, text) in [
         (vec![0x82, 0x01, b'a'], "mask bit missing"),
         (frame(0xa2, b"a"), "RSV2 and RSV3 must be clear"),
@@ -57,30 +58,30 @@ fn who_breaks_the_rules_is_told_which_one() {
         (frame(0x88, &[0, 99]), "invalid close status code 99"),
         (frame(0x88, &[3, 232, 0xff]), "invalid utf8 body in close frame"),
     ] {
-        let (mut end, mut plain, mut said) = (websocket(false), Vec::new(), Vec::new());
+        let (mut end, mut plain, mut output) = (websocket(false), Vec::new(), Vec::new());
         let error = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap_err();
         assert_eq!(error.text, text);
-        end.close(&mut said);
-        assert!(said[0] == 0x88 && said[4..] == *text.as_bytes(), "{said:?}");
+        end.close(&mut output);
+        assert!(output[0] == 0x88 && output[4..] == *text.as_bytes(), "{output:?}");
     }
 }
 
 #[test]
-fn pings_and_farewells_are_answered_in_kind() {
+fn ping_and_close_are_echoed() {
     let mut end = websocket(false);
-    let (mut plain, mut said) = (Vec::new(), Vec::new());
+    let (mut plain, mut output) = (Vec::new(), Vec::new());
     let wire = [frame(0x89, b"abc"), frame(0x88, &[3, 232, b'x'])].concat();
     let _ = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap();
     assert!(end.peer_has_closed() && plain.is_empty());
     end.set_farewell(1008, "no");
-    end.close(&mut said);
-    assert_eq!(said, [0x8a, 3, b'a', b'b', b'c', 0x88, 3, 3, 232, b'x']);
-    end.close(&mut said);
-    assert_eq!(said.len(), 10, "once");
+    end.close(&mut output);
+    assert_eq!(output, [0x8a, 3, b'a', b'b', b'c', 0x88, 3, 3, 232, b'x']);
+    end.close(&mut output);
+    assert_eq!(output.len(), 10, "once");
 }
 
 #[test]
-fn compressed_messages_pass_in_both_directions() {
+fn compressed_messages_round_trip() {
     check(true, &frame(0xc2, &[0x0a, 0xf0, 0xf4, 0x73, 0xe7, 0xe5, 0x02, 0x00]), Ok(b"PING\r\n"));
     let (mut end, mut deflate) = (websocket(true), Deflate::default());
     for size in [1, 64, 65, 5000, 900_000] {
@@ -91,44 +92,44 @@ fn compressed_messages_pass_in_both_directions() {
         assert_eq!(wire[0], if size > 64 { 0xc2 } else { 0x82 });
         assert!(size < 5000 || wire.len() < size, "{size}: {}", wire.len());
         // As if the client had sent it.
-        let agreed = Agreed { compresses: true, is_masked: false, ..Agreed::default() };
-        let (mut other, mut back) = (WebSocket::new(agreed, Vec::new(), LIMITS), Vec::new());
+        let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
+        let (mut other, mut back) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
         assert_eq!(other.open(&mut deflate, &wire, &mut back).unwrap(), Progress::Done);
         assert!(back == text, "{size}");
     }
 }
 
 #[test]
-fn a_few_bytes_cannot_become_many() {
+fn decompression_bomb_is_rejected() {
     let (mut end, mut deflate) = (websocket(true), Deflate::default());
     let mut bomb = Vec::new();
     end.seal(&mut deflate, [&*vec![0; 50 << 20]], &mut bomb);
     assert!(bomb.len() < 500 << 10);
-    let agreed = Agreed { compresses: true, is_masked: false, ..Agreed::default() };
-    let (mut other, mut plain) = (WebSocket::new(agreed, Vec::new(), LIMITS), Vec::new());
+    let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
+    let (mut other, mut plain) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
     let error = other.open(&mut deflate, &bomb, &mut plain).unwrap_err();
     assert_eq!(error.text, "maximum payload exceeded");
     assert!(plain.capacity() < 3 << 20, "{}", plain.capacity());
-    // Nor can many be collected that open to few.
-    let (mut other, piece) = (websocket(true), vec![0; 600 << 10]);
-    let _ = other.open(&mut deflate, &frame(0x42, &piece), &mut plain).unwrap();
-    assert!(other.open(&mut deflate, &frame(0, &piece), &mut plain).is_err());
+    // The compressed size is limited too.
+    let (mut other, size) = (websocket(true), vec![0; 600 << 10]);
+    let _ = other.open(&mut deflate, &frame(0x42, &size), &mut plain).unwrap();
+    assert!(other.open(&mut deflate, &frame(0, &size), &mut plain).is_err());
 }
 
 #[test]
-fn many_messages_that_came_as_few_bytes_are_opened_in_steps() {
+fn highly_compressed_input_is_decoded_incrementally() {
     let (mut end, mut deflate) = (websocket(true), Deflate::default());
     let mut wire = Vec::new();
     for _ in 0..100 {
         end.seal(&mut deflate, [&*vec![7; 100_000]], &mut wire);
     }
     assert!(wire.len() < 50_000, "{}", wire.len());
-    let agreed = Agreed { compresses: true, is_masked: false, ..Agreed::default() };
-    let (mut other, mut plain) = (WebSocket::new(agreed, Vec::new(), LIMITS), Vec::new());
+    let negotiated = Negotiated { compresses: true, is_masked: false, ..Negotiated::default() };
+    let (mut other, mut plain) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
     let mut progress = other.open(&mut deflate, &wire[..20_000], &mut plain).unwrap();
     let mut all = plain.len();
     assert!(other.kept_bytes() > 0);
-    // Bytes that come meanwhile are behind those that wait.
+    // New input is queued behind the buffered input.
     let mut rest = &wire[20_000..];
     while progress == Progress::Paused || !rest.is_empty() {
         plain.clear();
@@ -141,8 +142,8 @@ fn many_messages_that_came_as_few_bytes_are_opened_in_steps() {
 
 #[test]
 fn browsers_get_small_frames() {
-    let agreed = Agreed { is_browser: true, ..Agreed::default() };
-    let (mut end, mut wire) = (WebSocket::new(agreed, Vec::new(), LIMITS), Vec::new());
+    let negotiated = Negotiated { is_browser: true, ..Negotiated::default() };
+    let (mut end, mut wire) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
     end.seal(&mut Deflate::default(), [&*vec![7; 10_000]], &mut wire);
     assert_eq!(wire.len(), 10_000 + 3 * 4);
     assert_eq!([wire[0], wire[4100], wire[8200]], [2, 0, 0x80]);
@@ -153,11 +154,11 @@ const REQUEST: &str = "GET / HTTP/1.1\r\nHost: a.test:80\r\nUpgrade: websocket\r
     Sec-WebSocket-Version: 13\r\n\r\n";
 
 #[test]
-fn a_request_is_answered_with_its_key() {
-    let Outcome::Upgraded(agreed, text) = answer(REQUEST.as_bytes(), &Rules::default()) else {
+fn upgrade_response_has_the_accept_key() {
+    let Outcome::Upgraded(negotiated, text) = answer(REQUEST.as_bytes(), &Rules::default()) else {
         panic!("refused");
     };
-    assert_eq!(*agreed, Agreed { is_masked: true, ..Agreed::default() });
+    assert_eq!(*negotiated, Negotiated { is_masked: true, ..Negotiated::default() });
     let text = String::from_utf8(text).unwrap();
     assert!(text.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{text}");
     for end in 0..REQUEST.len() {
@@ -165,17 +166,17 @@ fn a_request_is_answered_with_its_key() {
     }
     let request = REQUEST.replacen("GET /", "GET /mqtt?x=y", 1);
     let rules = Rules { mqtt: true, ..Rules::default() };
-    let Outcome::Upgraded(agreed, text) = answer(request.as_bytes(), &rules) else {
+    let Outcome::Upgraded(negotiated, text) = answer(request.as_bytes(), &rules) else {
         panic!("refused");
     };
     let text = String::from_utf8(text).unwrap();
-    assert!(agreed.is_mqtt && text.contains("Sec-WebSocket-Protocol: mqtt\r\n"), "{text}");
+    assert!(negotiated.is_mqtt && text.contains("Sec-WebSocket-Protocol: mqtt\r\n"), "{text}");
     let more = format!("{REQUEST}x");
     assert!(matches!(answer(more.as_bytes(), &Rules::default()), Outcome::Broken(_)));
 }
 
 #[test]
-fn what_is_no_handshake_is_refused_with_its_reason() {
+fn invalid_upgrade_requests_are_rejected_with_a_reason() {
     let origins = Rules { same_origin: true, ..Rules::default() };
     let listed = Rules {
         allowed_origins: vec![Origin::parse("https://Page.test").unwrap()],
@@ -224,35 +225,35 @@ fn cookies_hold_credentials() {
     let mut rules = Rules::default();
     (rules.cookies.user, rules.cookies.pass) = ("u".to_owned(), "p".to_owned());
     let request = REQUEST.replacen("Host", "Cookie: a=1; u=ann; p=\"x=y\"\r\nHost", 1);
-    let Outcome::Upgraded(agreed, _) = answer(request.as_bytes(), &rules) else {
+    let Outcome::Upgraded(negotiated, _) = answer(request.as_bytes(), &rules) else {
         panic!("refused")
     };
-    let cookies = &agreed.cookies;
+    let cookies = &negotiated.cookies;
     assert_eq!((cookies.user.as_deref(), cookies.pass.as_deref()), (Some("ann"), Some("x=y")));
     assert_eq!(cookies.token, None);
-    assert!(!format!("{agreed:?}").contains("x=y"), "no secret is printed");
+    assert!(!format!("{negotiated:?}").contains("x=y"), "no secret is printed");
 }
 
 #[test]
-fn a_leaf_node_and_its_hub_understand_each_other() {
+fn leaf_node_client_interoperates_with_the_server() {
     let rules = Rules { compression: true, leafnodes: true, ..Rules::default() };
     let (key, text) = ([7; 16], b"LS+ a\r\n".repeat(100));
     for (compression, no_masking) in [(false, false), (false, true), (true, false), (true, true)] {
         let (host, path) = ("hub:80".to_owned(), "/at/".to_owned());
-        let wishes = Wishes { host, path, compression, no_masking };
-        let request = wishes.request(&key);
+        let options = Wishes { host, path, compression, no_masking };
+        let request = options.request(&key);
         assert!(request.starts_with(b"GET /at/leafnode HTTP/1.1\r\nHost: hub:80\r\n"));
-        let Outcome::Upgraded(agreed, mut said) = answer(&request, &rules) else { panic!() };
-        assert!(agreed.is_leaf && agreed.compresses == compression);
-        let mut hub = WebSocket::new(*agreed, Vec::new(), LIMITS);
+        let Outcome::Upgraded(negotiated, mut output) = answer(&request, &rules) else { panic!() };
+        assert!(negotiated.is_leaf && negotiated.compresses == compression);
+        let mut hub = WebSocket::new(*negotiated, Vec::new(), LIMITS);
         let mut deflate = Deflate::default();
-        assert_eq!(wishes.agree(&key, &said[..said.len() - 1]), Ok(None));
-        assert!(wishes.agree(&[8; 16], &said).is_err(), "the answer to another request");
-        hub.seal(&mut deflate, [&text[..]], &mut said);
-        let (len, agreed) = wishes.agree(&key, &said).unwrap().unwrap();
-        assert_eq!(agreed.masks_from.is_none(), no_masking);
-        let mut leaf = WebSocket::new(agreed, Vec::new(), LIMITS);
-        leaf.keep(said.split_off(len));
+        assert_eq!(options.agree(&key, &output[..output.len() - 1]), Ok(None));
+        assert!(options.agree(&[8; 16], &output).is_err(), "the answer to another request");
+        hub.seal(&mut deflate, [&text[..]], &mut output);
+        let (len, negotiated) = options.agree(&key, &output).unwrap().unwrap();
+        assert_eq!(negotiated.mask_seed.is_none(), no_masking);
+        let mut leaf = WebSocket::new(negotiated, Vec::new(), LIMITS);
+        leaf.keep(output.split_off(len));
         let (mut plain, mut wire) = (Vec::new(), Vec::new());
         assert_eq!(leaf.open(&mut deflate, &[], &mut plain), Ok(Progress::Done));
         leaf.seal(&mut deflate, [&text[..]], &mut wire);

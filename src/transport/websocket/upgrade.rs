@@ -1,4 +1,4 @@
-//! From an HTTP request to a WebSocket connection.
+//! The WebSocket opening handshake (HTTP upgrade), as server and as client.
 
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;
@@ -6,28 +6,28 @@ use std::net::IpAddr;
 use data_encoding::BASE64;
 use httparse::{EMPTY_HEADER, Header, Request, Response, Status};
 
-/// The demands on requests, and additions to the answer.
+/// Server-side handshake options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
-    /// Messages may be compressed.
+    /// Whether `permessage-deflate` may be negotiated.
     pub compression: bool,
-    /// The page that asks must come from the host that it asks.
+    /// Whether the `Origin` header must match the requested host.
     pub same_origin: bool,
-    /// The page that asks must come from one of these, where there are any.
+    /// The allowed origins; any if empty.
     pub allowed_origins: Vec<Origin>,
-    /// Further lines of the answer.
+    /// Additional response headers.
     pub headers: Vec<(String, String)>,
-    /// Requests come by TLS.
+    /// Whether the listener uses TLS.
     pub is_secure: bool,
-    /// Clients may speak MQTT.
+    /// Whether the `/mqtt` endpoint is enabled.
     pub mqtt: bool,
-    /// Leaf nodes may come.
+    /// Whether the `/leafnode` endpoint is enabled.
     pub leafnodes: bool,
     /// Cookies that hold credentials.
     pub cookies: CookieNames,
 }
 
-/// The names of cookies that hold what a CONNECT leaves out; empty ones hold nothing.
+/// Names of the cookies that supply credentials missing from CONNECT. Empty names are ignored.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CookieNames {
     /// The user.
@@ -40,7 +40,7 @@ pub struct CookieNames {
     pub jwt: String,
 }
 
-/// Where a page comes from.
+/// A web origin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     scheme: String,
@@ -48,24 +48,24 @@ pub struct Origin {
     port: u16,
 }
 
-/// The outcome of a handshake.
+/// The parameters negotiated by a handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Agreed {
-    /// Messages may be compressed.
+pub struct Negotiated {
+    /// Whether `permessage-deflate` is enabled.
     pub compresses: bool,
-    /// The client masks what it sends.
+    /// Whether inbound frames must be masked.
     pub is_masked: bool,
     /// The client is a browser.
     pub is_browser: bool,
-    /// The client speaks MQTT.
+    /// Whether the client requested the MQTT endpoint.
     pub is_mqtt: bool,
     /// The client is a leaf node.
     pub is_leaf: bool,
-    /// This end is the one that has asked, and masks what it sends by numbers that begin with this one.
-    pub masks_from: Option<u64>,
+    /// The seed of the masking keys, if this side is the client and must mask its frames.
+    pub mask_seed: Option<u64>,
     /// Credentials from cookies.
     pub cookies: Cookies,
-    /// The client's address, as a proxy in front of this server says.
+    /// The client address from `X-Forwarded-For`.
     pub forwarded_for: Option<IpAddr>,
 }
 
@@ -88,27 +88,27 @@ impl fmt::Debug for Cookies {
     }
 }
 
-/// The verdict on the bytes of a request.
+/// The result of parsing an upgrade request.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// More must come.
+    /// More input is needed.
     Incomplete,
-    /// The client may go on in frames; this is the answer.
-    Upgraded(Box<Agreed>, Vec<u8>),
-    /// The client may not; the answer, and why for the log. It may ask again.
+    /// Accepted, with the response to send.
+    Upgraded(Box<Negotiated>, Vec<u8>),
+    /// Rejected, with the response to send and the reason to log. The client may retry.
     Refused(Vec<u8>, &'static str),
-    /// The connection ends without an answer, for this reason.
+    /// Close the connection without a response, for this reason.
     Broken(&'static str),
 }
 
-/// The longest head of a request.
+/// Maximum size of the request line and headers.
 pub const REQUEST_MAX: usize = 16 << 10;
-/// Lines that it may have.
+/// Maximum number of headers.
 const HEADERS_MAX: usize = 64;
 const KEY_LEN: usize = 16;
 const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
-/// Looks at what has come of a request.
+/// Parses and validates a possibly incomplete upgrade request.
 #[must_use]
 pub fn answer(bytes: &[u8], rules: &Rules) -> Outcome {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
@@ -122,11 +122,11 @@ pub fn answer(bytes: &[u8], rules: &Rules) -> Outcome {
                 Outcome::Broken("client sent data before handshake is complete")
             }
             Ok(key) => {
-                let agreed = agree(&request, rules);
-                let answer = accepted(key, &agreed, rules);
-                Outcome::Upgraded(Box::new(agreed), answer)
+                let negotiated = agree(&request, rules);
+                let response = accepted(key, &negotiated, rules);
+                Outcome::Upgraded(Box::new(negotiated), response)
             }
-            Err((status, why)) => Outcome::Refused(refused(status), why),
+            Err((status, reason)) => Outcome::Refused(refused(status), reason),
         },
     }
 }
@@ -135,7 +135,7 @@ type Refusal = (&'static str, &'static str);
 
 const BAD_REQUEST: &str = "400 Bad Request";
 
-/// The checks, in nats-server's order. Returns the key of a request that is in order.
+/// Validates a request in the same order as nats-server. Returns its `Sec-WebSocket-Key`.
 fn check<'a>(request: &Request<'_, 'a>, rules: &Rules) -> Result<&'a str, Refusal> {
     let headers = &*request.headers;
     let path = path(request);
@@ -149,10 +149,10 @@ fn check<'a>(request: &Request<'_, 'a>, rules: &Rules) -> Result<&'a str, Refusa
     if request.method != Some("GET") {
         return Err(("405 Method Not Allowed", "request method must be GET"));
     }
-    if !lists(headers, "upgrade", "websocket") {
+    if !has_token(headers, "upgrade", "websocket") {
         return Err((BAD_REQUEST, "invalid value for header 'Upgrade'"));
     }
-    if !lists(headers, "connection", "upgrade") {
+    if !has_token(headers, "connection", "upgrade") {
         return Err((BAD_REQUEST, "invalid value for header 'Connection'"));
     }
     let key = value(headers, "sec-websocket-key").filter(|key| !key.is_empty());
@@ -160,16 +160,16 @@ fn check<'a>(request: &Request<'_, 'a>, rules: &Rules) -> Result<&'a str, Refusa
     if BASE64.decode(key.as_bytes()).map_or(0, |key| key.len()) != KEY_LEN {
         return Err((BAD_REQUEST, "invalid websocket key"));
     }
-    if !lists(headers, "sec-websocket-version", "13") {
+    if !has_token(headers, "sec-websocket-version", "13") {
         return Err((BAD_REQUEST, "invalid version"));
     }
-    check_origin(headers, host, rules).map_err(|why| ("403 Forbidden", why))?;
+    check_origin(headers, host, rules).map_err(|reason| ("403 Forbidden", reason))?;
     Ok(key)
 }
 
-/// The path of clients that speak MQTT ends with this.
+/// The path suffix of the MQTT endpoint.
 const MQTT_PATH: &str = "/mqtt";
-/// And that of leaf nodes with this.
+/// The path suffix of the leaf node endpoint.
 const LEAF_PATH: &str = "/leafnode";
 
 fn path<'a>(request: &Request<'_, 'a>) -> &'a str {
@@ -198,16 +198,16 @@ fn check_origin(headers: &[Header<'_>], host: &str, rules: &Rules) -> Result<(),
 }
 
 impl Origin {
-    /// Reads `https://host:port`.
+    /// Parses `scheme://host[:port]`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (scheme, rest) = text.split_once("://")?;
         let scheme = scheme.to_lowercase();
         let rest = rest.split('/').next()?;
-        let usual = if scheme == "https" { 443 } else { 80 };
+        let default_port = if scheme == "https" { 443 } else { 80 };
         let (host, port) = match rest.rsplit_once(':') {
             Some((host, port)) if !port.ends_with(']') => (host, port.parse().ok()?),
-            Some(_) | None => (rest, usual),
+            Some(_) | None => (rest, default_port),
         };
         (!host.is_empty()).then(|| Self { scheme, host: host.to_lowercase(), port })
     }
@@ -217,12 +217,12 @@ impl fmt::Display for Origin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { scheme, host, port } = self;
         write!(f, "{scheme}://{host}")?;
-        let is_usual = matches!((&**scheme, port), ("https", 443) | ("http", 80));
-        if is_usual { Ok(()) } else { write!(f, ":{port}") }
+        let is_default_port = matches!((&**scheme, port), ("https", 443) | ("http", 80));
+        if is_default_port { Ok(()) } else { write!(f, ":{port}") }
     }
 }
 
-fn agree(request: &Request<'_, '_>, rules: &Rules) -> Agreed {
+fn agree(request: &Request<'_, '_>, rules: &Rules) -> Negotiated {
     let headers = &*request.headers;
     let cookie = |name: &str| -> Option<Box<str>> {
         let all = headers.iter().filter(|it| it.name.eq_ignore_ascii_case("cookie"));
@@ -234,14 +234,14 @@ fn agree(request: &Request<'_, '_>, rules: &Rules) -> Agreed {
         Some(value.trim_matches('"').into())
     };
     let agent = value(headers, "user-agent").unwrap_or_default();
-    Agreed {
+    Negotiated {
         compresses: rules.compression && offers_compression(headers),
         is_masked: value(headers, NO_MASKING) != Some("true"),
         is_mqtt: path(request).ends_with(MQTT_PATH),
         is_leaf: path(request).ends_with(LEAF_PATH),
-        masks_from: None,
+        mask_seed: None,
         is_browser: agent.starts_with("Mozilla/"),
-        // As with nats-server, a list of addresses says nothing.
+        // Like nats-server, ignore a list of addresses.
         forwarded_for: value(headers, "x-forwarded-for").and_then(|ip| ip.parse().ok()),
         cookies: Cookies {
             user: cookie(&rules.cookies.user),
@@ -264,20 +264,20 @@ fn offers_compression(headers: &[Header<'_>]) -> bool {
         .any(|it| it.trim().eq_ignore_ascii_case("permessage-deflate"))
 }
 
-fn accepted(key: &str, agreed: &Agreed, rules: &Rules) -> Vec<u8> {
+fn accepted(key: &str, negotiated: &Negotiated, rules: &Rules) -> Vec<u8> {
     let mut text = format!(
         "HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
          Sec-WebSocket-Accept: {}\r\n",
         accept_key(key)
     );
-    if agreed.compresses {
+    if negotiated.compresses {
         text += "Sec-WebSocket-Extensions: permessage-deflate; server_no_context_takeover; \
                  client_no_context_takeover\r\n";
     }
-    if !agreed.is_masked {
+    if !negotiated.is_masked {
         text += "Nats-No-Masking: true\r\n";
     }
-    if agreed.is_mqtt {
+    if negotiated.is_mqtt {
         text += "Sec-WebSocket-Protocol: mqtt\r\n";
     }
     for (name, value) in &rules.headers {
@@ -288,17 +288,17 @@ fn accepted(key: &str, agreed: &Agreed, rules: &Rules) -> Vec<u8> {
     text.into_bytes()
 }
 
-/// The proof that a server has read the key of a request.
+/// Computes `Sec-WebSocket-Accept`.
 fn accept_key(key: &str) -> String {
     BASE64.encode(&sha1_smol::Sha1::from(format!("{key}{GUID}")).digest().bytes())
 }
 
 fn refused(status: &str) -> Vec<u8> {
-    let (_, words) = status.split_once(' ').unwrap_or(("", status));
+    let (_, phrase) = status.split_once(' ').unwrap_or(("", status));
     format!(
         "HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nSec-Websocket-Version: 13\r\n\
-         X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n\r\n{words}\n",
-        words.len() + 1
+         X-Content-Type-Options: nosniff\r\nContent-Length: {}\r\n\r\n{phrase}\n",
+        phrase.len() + 1
     )
     .into_bytes()
 }
@@ -308,37 +308,37 @@ fn value<'a>(headers: &[Header<'a>], name: &str) -> Option<&'a str> {
     std::str::from_utf8(header.value).ok().map(str::trim)
 }
 
-/// Whether a header's list has a word.
-fn lists(headers: &[Header<'_>], name: &str, word: &str) -> bool {
+/// Whether a comma-separated header contains `token`.
+fn has_token(headers: &[Header<'_>], name: &str, token: &str) -> bool {
     headers
         .iter()
         .filter(|it| it.name.eq_ignore_ascii_case(name))
         .filter_map(|it| std::str::from_utf8(it.value).ok())
         .flat_map(|it| it.split(','))
-        .any(|it| it.trim().eq_ignore_ascii_case(word))
+        .any(|it| it.trim().eq_ignore_ascii_case(token))
 }
 
-/// The wishes of this server where it connects to a hub by WebSocket.
+/// Client-side handshake options, for a leaf node connection to a hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Wishes {
-    /// The host that is asked, with its port.
+    /// The `Host` header, including the port.
     pub host: String,
-    /// The path in front of that of leaf nodes.
+    /// The path prefix before `/leafnode`.
     pub path: String,
-    /// Messages may be compressed.
+    /// Whether to offer `permessage-deflate`.
     pub compression: bool,
-    /// Frames need no mask.
+    /// Whether to request unmasked frames.
     pub no_masking: bool,
 }
 
-/// The random part of a request.
+/// The `Sec-WebSocket-Key` nonce.
 pub type Key = [u8; KEY_LEN];
 
 const COMPRESSION: &str =
     "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
 
 impl Wishes {
-    /// The request.
+    /// Builds the upgrade request.
     #[must_use]
     pub fn request(&self, key: &Key) -> Vec<u8> {
         let (path, host, key) = (self.path.trim_end_matches('/'), &self.host, BASE64.encode(key));
@@ -355,35 +355,40 @@ impl Wishes {
         (text + "\r\n").into_bytes()
     }
 
-    /// Reads the answer. Returns its length and what it has led to, or `None` until it is whole.
+    /// Parses the response. Returns its length and the negotiated parameters, or `None` if it is
+    /// incomplete.
     ///
     /// # Errors
-    /// When the other server does not agree.
-    pub fn agree(&self, key: &Key, bytes: &[u8]) -> Result<Option<(usize, Agreed)>, &'static str> {
+    /// If the response is malformed or rejects the upgrade.
+    pub fn agree(
+        &self,
+        key: &Key,
+        bytes: &[u8],
+    ) -> Result<Option<(usize, Negotiated)>, &'static str> {
         const INVALID: &str = "invalid websocket connection";
         let mut headers = [EMPTY_HEADER; HEADERS_MAX];
-        let mut answer = Response::new(&mut headers);
-        let len = match answer.parse(bytes) {
+        let mut response = Response::new(&mut headers);
+        let len = match response.parse(bytes) {
             Ok(Status::Partial) if bytes.len() <= REQUEST_MAX => return Ok(None),
             Ok(Status::Partial) | Err(_) => return Err(INVALID),
             Ok(Status::Complete(len)) => len,
         };
-        let headers = &*answer.headers;
+        let headers = &*response.headers;
         let accepted = value(headers, "sec-websocket-accept");
-        if answer.code != Some(101)
-            || !lists(headers, "upgrade", "websocket")
-            || !lists(headers, "connection", "upgrade")
+        if response.code != Some(101)
+            || !has_token(headers, "upgrade", "websocket")
+            || !has_token(headers, "connection", "upgrade")
             || accepted != Some(&accept_key(&BASE64.encode(key)))
         {
             return Err(INVALID);
         }
         let needs_no_mask = self.no_masking && value(headers, NO_MASKING) == Some("true");
         let seed = key.iter().fold(1, |sum: u64, byte| sum.rotate_left(7) ^ u64::from(*byte));
-        let agreed = Agreed {
+        let negotiated = Negotiated {
             compresses: self.compression && offers_compression(headers),
-            masks_from: (!needs_no_mask).then_some(seed | 1),
-            ..Agreed::default()
+            mask_seed: (!needs_no_mask).then_some(seed | 1),
+            ..Negotiated::default()
         };
-        Ok(Some((len, agreed)))
+        Ok(Some((len, negotiated)))
     }
 }

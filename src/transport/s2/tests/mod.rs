@@ -15,11 +15,11 @@ fn seal(level: Level, plain: &[u8]) -> Vec<u8> {
     wire
 }
 
-/// Decodes a stream that arrives in pieces of these sizes, over and over.
-fn open(wire: &[u8], pieces: &[usize]) -> Result<Vec<u8>, S2Error> {
+/// Decodes a stream in fragments, cycling through the given sizes.
+fn open(wire: &[u8], fragments: &[usize]) -> Result<Vec<u8>, S2Error> {
     let mut decoder = Decoder::new(usize::MAX);
     let (mut plain, mut rest) = (Vec::new(), wire);
-    let mut sizes = pieces.iter().cycle();
+    let mut sizes = fragments.iter().cycle();
     while !rest.is_empty() {
         let size = sizes.next().map_or(rest.len(), |size| (*size).clamp(1, rest.len()));
         let (now, later) = rest.split_at(size);
@@ -32,7 +32,7 @@ fn open(wire: &[u8], pieces: &[usize]) -> Result<Vec<u8>, S2Error> {
     Ok(plain)
 }
 
-/// Text in the manner of messages: it repeats itself, but not to the letter.
+/// Realistic route traffic: repetitive, with small variations.
 fn messages(count: usize, seed: u64) -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut text = Vec::new();
@@ -54,13 +54,13 @@ fn messages(count: usize, seed: u64) -> Vec<u8> {
 }
 
 #[test]
-fn every_level_gives_back_what_it_took() {
+fn every_level_round_trips() {
     let mut random = fastrand::Rng::with_seed(1);
     let mut noise = vec![0; 70_000];
     random.fill(&mut noise);
     let mut inputs = vec![messages(3000, 1), noise, vec![b'x'; 300_000], b"PONG\r\n".to_vec()];
     inputs.extend((1..200).map(|length| messages(4, 2)[..length].to_vec()));
-    // Places far apart, whose offsets take four bytes.
+    // Distant matches, which need four-byte offsets.
     let far = messages(700, 3);
     inputs.push([&far[..], &vec![0; 90_000], &far[..], &vec![1; 200_000], &far[..]].concat());
     let mut encoder = Encoder::new();
@@ -74,7 +74,7 @@ fn every_level_gives_back_what_it_took() {
 }
 
 #[test]
-fn a_level_that_costs_more_sends_less() {
+fn higher_levels_compress_better() {
     let text = messages(2000, 4);
     let lengths: Vec<_> = LEVELS.iter().map(|level| seal(*level, &text).len()).collect();
     assert!(lengths.is_sorted_by(|more, less| more > less), "{lengths:?}");
@@ -83,9 +83,9 @@ fn a_level_that_costs_more_sends_less() {
 
 proptest! {
     #[test]
-    fn a_stream_may_be_cut_anywhere(
+    fn stream_can_be_split_anywhere(
         seed in any::<u64>(),
-        pieces in proptest::collection::vec(1_usize..5000, 1..6),
+        fragments in proptest::collection::vec(1_usize..5000, 1..6),
         slices in proptest::collection::vec(0_usize..2000, 1..6),
     ) {
         let text = messages(200, seed);
@@ -104,7 +104,7 @@ proptest! {
             encoder.seal(level, parts.iter().copied(), &mut wire);
             encoder.seal(level, [&b"PING\r\n"[..]], &mut wire);
             let expected = [&text[..], b"PING\r\n"].concat();
-            prop_assert!(open(&wire, &pieces).as_ref() == Ok(&expected), "{:?}", level);
+            prop_assert!(open(&wire, &fragments).as_ref() == Ok(&expected), "{:?}", level);
         }
     }
 }

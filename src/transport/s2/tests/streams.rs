@@ -1,10 +1,10 @@
-//! Streams that a decoder must take and streams that it must refuse, byte by byte.
+//! Decoder tests with valid and invalid streams.
 
 use super::super::{BLOCK_MAX, IDENTIFIER, checksum};
 use super::{Decoder, LEVELS, Progress, S2Error, messages, open, seal};
 
 /// A flush of nats-server at `s2_fast`: twelve messages.
-const PEER_FAST: &str = "\
+const NATS_SERVER_FAST: &str = "\
     ff06000053327354774f0045010098c36106f408f04f524d534720244720736974652e302e742037320d\
     0a7b2273656e736f72223a226130222c2274656d7065726174757265223a32302e352c22756e6974223a\
     2243222c2273697465223a22706c616e742d012f286f6b223a747275657d0d0a325f00003115000b0037\
@@ -16,7 +16,7 @@ const PEER_FAST: &str = "\
     150006\
 ";
 /// The same flush at `s2_better`.
-const PEER_BETTER: &str = "\
+const NATS_SERVER_BETTER: &str = "\
     ff06000053327354774f00f9000098c36106f408f042524d534720244720736974652e302e742037320d\
     0a7b2273656e736f72223a226130222c2274656d7065726174757265223a32302e352c22756e6974223a\
     2243222c22013b5c223a22706c616e742d30222c226f6b223a747275657d0d0a325f00003115000b0037\
@@ -26,7 +26,7 @@ const PEER_BETTER: &str = "\
     1d0146b603727c013a1d01\
 ";
 /// The same flush at `s2_best`.
-const PEER_BEST: &str = "\
+const NATS_SERVER_BEST: &str = "\
     ff06000053327354774f00dd000098c36106f408f042524d534720244720736974652e302e742037320d\
     0a7b2273656e736f72223a226130222c2274656d7065726174757265223a32302e352c22756e6974223a\
     2243222c22013b20223a22706c616e742d012f286f6b223a747275657d0d0a325f00003115000b003715\
@@ -49,7 +49,7 @@ fn raw(plain: &[u8]) -> Vec<u8> {
     chunk(1, &[&checksum(plain).to_le_bytes(), plain].concat())
 }
 
-/// A compressed chunk of these tags, which are to give these plain bytes.
+/// A compressed chunk whose `tags` should decode to `plain`.
 fn block(tags: &[u8], plain: &[u8]) -> Vec<u8> {
     let mut length = Vec::new();
     let mut left = plain.len();
@@ -67,7 +67,7 @@ fn stream(chunks: &[Vec<u8>]) -> Vec<u8> {
 }
 
 #[test]
-fn what_nats_server_sends_is_understood() {
+fn decodes_nats_server_output() {
     let mut expected = Vec::new();
     for index in 0..12 {
         let payload = format!(
@@ -79,7 +79,7 @@ fn what_nats_server_sends_is_understood() {
         let head = format!("RMSG $G site.{}.t {}\r\n", index % 3, payload.len());
         expected.extend_from_slice(format!("{head}{payload}\r\n").as_bytes());
     }
-    for flush in [PEER_FAST, PEER_BETTER, PEER_BEST] {
+    for flush in [NATS_SERVER_FAST, NATS_SERVER_BETTER, NATS_SERVER_BEST] {
         let flush = from_hex(flush);
         for pieces in [&[][..], &[1], &[3, 50]] {
             assert!(open(&flush, pieces).as_ref() == Ok(&expected), "in pieces of {pieces:?}");
@@ -88,13 +88,13 @@ fn what_nats_server_sends_is_understood() {
 }
 
 #[test]
-fn all_that_s2_allows_is_taken() {
+fn accepts_all_valid_encodings() {
     let check = |wire: &[u8], expected: &[u8]| {
         for pieces in [&[][..], &[1], &[11]] {
             assert!(open(wire, pieces).as_deref() == Ok(expected), "{wire:02x?} in {pieces:?}");
         }
     };
-    // Identifiers recur, of either kind; chunks without meaning and empty ones stand anywhere.
+    // Identifiers of either kind, skippable chunks and empty chunks may appear anywhere.
     let snappy = chunk(0xff, b"sNaPpY");
     check(
         &[
@@ -131,12 +131,12 @@ fn all_that_s2_allows_is_taken() {
         let copies = [&first[..], repeat].concat();
         check(&stream(&[block(&tags(&copies), &text(8 + length))]), &text(8 + length));
     }
-    // A copy of what is still being written, byte by byte.
+    // An overlapping copy.
     check(&stream(&[block(&[0, b'x', 40 << 2 | 2, 1, 0], &[b'x'; 42])]), &[b'x'; 42]);
 }
 
 #[test]
-fn what_is_wrong_is_refused() {
+fn rejects_invalid_streams() {
     let check = |wire: &[u8], expected: S2Error| {
         for pieces in [&[][..], &[1]] {
             assert_eq!(open(wire, pieces), Err(expected), "{wire:02x?} in {pieces:?}");
@@ -150,11 +150,11 @@ fn what_is_wrong_is_refused() {
     check(&stream(&[chunk(2, b"x")]), S2Error::UnknownChunk { kind: 2 });
     check(&stream(&[chunk(1, b"abc")]), S2Error::ChunkTooShort);
     check(&stream(&[chunk(0, b"abcd")]), S2Error::ChunkTooShort);
-    let mut spoilt = raw(b"PING\r\n");
-    spoilt[10] ^= 1;
-    check(&stream(&[spoilt]), S2Error::WrongChecksum);
+    let mut corrupted = raw(b"PING\r\n");
+    corrupted[10] ^= 1;
+    check(&stream(&[corrupted]), S2Error::WrongChecksum);
     check(&stream(&[block(b"\x14PONG\r\n", b"PING\r\n")]), S2Error::WrongChecksum);
-    // A copy from nowhere, a repeat of nothing, too much, too little, and tags that were cut.
+    // Invalid offset, repeat without a copy, excess output, short output and truncated tags.
     for tags in [
         &[1, 9][..],
         &[0, b'x', 1, 2],
@@ -171,7 +171,7 @@ fn what_is_wrong_is_refused() {
 }
 
 #[test]
-fn a_block_that_is_too_large_is_refused_before_it_arrives() {
+fn oversized_block_is_rejected_from_its_header() {
     let large = |kind: u8, plain: usize, body: &[u8]| {
         let length = u32::try_from(plain).unwrap().to_le_bytes();
         [&[kind, length[0], length[1], length[2]][..], &[0; 4], body].concat()
@@ -189,7 +189,7 @@ fn a_block_that_is_too_large_is_refused_before_it_arrives() {
 }
 
 #[test]
-fn no_more_comes_out_than_the_budget_allows() {
+fn output_is_limited_by_the_budget() {
     let mut decoder = Decoder::new(10);
     let mut plain = Vec::new();
     let wire = stream(&[raw(b"PING\r\n"), raw(b"PONG\r\n")]);
@@ -206,7 +206,7 @@ fn no_more_comes_out_than_the_budget_allows() {
 }
 
 #[test]
-fn few_bytes_that_become_many_come_in_steps() {
+fn highly_compressed_input_is_decoded_incrementally() {
     let zeros = vec![0; BLOCK_MAX];
     let wire: Vec<_> = (0..20).flat_map(|_| seal(crate::transport::Level::Fast, &zeros)).collect();
     assert!(wire.len() < 5000, "{}", wire.len());
@@ -229,17 +229,17 @@ fn few_bytes_that_become_many_come_in_steps() {
 }
 
 #[test]
-fn spoilt_streams_end_within_the_budget() {
+fn corrupt_streams_stay_within_the_budget() {
     const BUDGET: usize = 4000;
     let mut random = fastrand::Rng::with_seed(7);
     let mut valid: Vec<_> = LEVELS.iter().map(|level| seal(*level, &messages(12, 5))).collect();
-    valid.extend([PEER_FAST, PEER_BETTER, PEER_BEST].map(from_hex));
+    valid.extend([NATS_SERVER_FAST, NATS_SERVER_BETTER, NATS_SERVER_BEST].map(from_hex));
     valid.push(stream(&[chunk(0xfe, &[0; 300]), raw(b""), block(b"\x14PING\r\n", b"PING\r\n")]));
     let mut refused = 0;
     for _ in 0..20_000 {
         let mut wire = valid[random.usize(..valid.len())].clone();
         for _ in 0..random.usize(1..4) {
-            spoil(&mut wire, &mut random);
+            corrupt(&mut wire, &mut random);
         }
         let mut decoder = Decoder::new(BUDGET);
         let mut plain = Vec::new();
@@ -255,8 +255,8 @@ fn spoilt_streams_end_within_the_budget() {
     assert!(refused > 10_000, "{refused} were refused");
 }
 
-/// Changes, cuts, doubles or invents some bytes.
-fn spoil(wire: &mut Vec<u8>, random: &mut fastrand::Rng) {
+/// Randomly overwrites, flips, deletes or duplicates bytes.
+fn corrupt(wire: &mut Vec<u8>, random: &mut fastrand::Rng) {
     if wire.is_empty() {
         return;
     }
