@@ -1,8 +1,7 @@
-//! Why connections end, and what the peer is told first.
+//! Connection close reasons and `-ERR` texts.
 //!
-//! The texts are protocol: tools match on the reasons that `connz` reports, and clients match on
-//! the `-ERR` texts, capitals included. This module knows no connection; it only holds the words
-//! and which `-ERR` belongs to which end.
+//! The texts are part of the protocol: tools match on the reasons in `/connz`, and clients match on
+//! the `-ERR` texts, including their case.
 
 use std::fmt;
 
@@ -18,29 +17,29 @@ pub enum CloseReason {
     AuthenticationFailure,
     /// The TLS handshake failed.
     TlsHandshakeFailure,
-    /// More than `max_pending` bytes waited for the peer.
+    /// Pending output exceeded `max_pending`.
     SlowConsumerPendingBytes,
     /// No byte could be written for `write_deadline`.
     SlowConsumerWriteDeadline,
-    /// The socket refused a write.
+    /// A socket write failed.
     WriteError,
-    /// The socket failed on a read.
+    /// A socket read failed.
     ReadError,
     /// The peer sent `-ERR`.
     ParseError,
-    /// The peer did not answer our PINGs.
+    /// The peer did not respond to PINGs.
     StaleConnection,
-    /// The peer sent what the protocol forbids.
+    /// The peer violated the protocol.
     ProtocolViolation,
-    /// CONNECT named a protocol version that does not exist.
+    /// CONNECT specified an unknown protocol version.
     BadClientProtocolVersion,
     /// A client dialled a port meant for servers.
     IncorrectPort,
-    /// The server holds `max_connections` already.
+    /// The server reached `max_connections`.
     MaxConnectionsExceeded,
-    /// The account holds its maximum of connections already.
+    /// The account reached its connection limit.
     MaxAccountConnectionsExceeded,
-    /// A message was announced larger than `max_payload`.
+    /// A message's declared size exceeded `max_payload`.
     MaxPayloadExceeded,
     /// A control line grew beyond `max_control_line`.
     MaxControlLineExceeded,
@@ -54,7 +53,7 @@ pub enum CloseReason {
     ServerShutdown,
     /// The credentials expired.
     AuthenticationExpired,
-    /// A gateway belongs to another cluster than it claims.
+    /// A gateway connection reached the wrong cluster or port.
     WrongGateway,
     /// The account does not exist any more.
     MissingAccount,
@@ -62,11 +61,11 @@ pub enum CloseReason {
     CredentialsRevoked,
     /// The connection was internal to the server.
     InternalClient,
-    /// Headers came where they are not allowed.
+    /// Headers were sent where they are not allowed.
     MessageHeaderViolation,
     /// CONNECT asked for `no_responders` without `headers`.
     NoRespondersRequiresHeaders,
-    /// Two clusters use one name.
+    /// The peer's cluster name conflicts with ours.
     ClusterNameConflict,
     /// The remote leaf node is connected already.
     DuplicateRemoteLeafNodeConnection,
@@ -173,9 +172,8 @@ impl CloseReason {
 
     /// The `-ERR` that precedes this close, where the reason alone decides it.
     ///
-    /// A protocol violation is silent here, because most of them are; the parser's error says when
-    /// one is not. Which port a client took by mistake is known only to the listener, so that is
-    /// silent too.
+    /// `None` for protocol violations, where the parser's error selects the text, and for a wrong
+    /// port, where the listener does.
     pub const fn error(self) -> Option<ErrorText> {
         match self {
             Self::AuthenticationTimeout => Some(ErrorText::AuthenticationTimeout),
@@ -225,26 +223,26 @@ impl fmt::Display for CloseReason {
     }
 }
 
-/// A fixed text of `-ERR '...'`. Its capitals are as mixed as the ones clients already match on.
+/// A fixed `-ERR '...'` text. The inconsistent capitalization matches nats-server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ErrorText {
-    /// An unknown verb, a verb that only servers may send, or a payload without its line end.
+    /// An unknown operation, a server-only operation, or a payload without its terminating CRLF.
     UnknownProtocolOperation,
     /// The arguments of a line are longer than `max_control_line`.
     MaxControlLineExceeded,
-    /// The announced size is above `max_payload`.
+    /// The declared size exceeds `max_payload`.
     MaxPayloadViolation,
-    /// The server is full.
+    /// The server reached its connection limit.
     MaxConnectionsExceeded,
-    /// The account is full.
+    /// The account reached its connection limit.
     MaxAccountConnectionsExceeded,
-    /// One subscription too many; the connection stays.
+    /// The subscription limit was reached. Not fatal.
     MaxSubscriptionsExceeded,
-    /// A SUB whose subject no message can match; the connection stays.
+    /// A SUB with an invalid subject. Not fatal.
     InvalidSubject,
-    /// A route's interest in a subject that no message can match; the connection stays.
+    /// Route interest in an invalid subject. Not fatal.
     InvalidSubscription,
-    /// A pedantic client published to a subject that is not literal; the connection stays.
+    /// A pedantic client published to a non-literal subject. Not fatal.
     InvalidPublishSubject,
     /// The credentials were refused.
     AuthorizationViolation,
@@ -258,7 +256,7 @@ pub enum ErrorText {
     UserAuthenticationRevoked,
     /// The account is no longer usable.
     FailedAccountRegistration,
-    /// The peer did not answer our PINGs.
+    /// The peer did not respond to PINGs.
     StaleConnection,
     /// CONNECT named an unknown protocol version.
     InvalidClientProtocol,
@@ -266,7 +264,7 @@ pub enum ErrorText {
     NoRespondersRequiresHeaders,
     /// The TLS handshake did not happen in time.
     TlsRequired,
-    /// Too many TLS handshakes a second.
+    /// The TLS handshake rate limit was exceeded.
     ConnectionThrottling,
     /// A client dialled the route port.
     RoutePort,
@@ -277,7 +275,7 @@ pub enum ErrorText {
 }
 
 impl ErrorText {
-    /// The end of a client whose credentials have expired, or those of its whole account.
+    /// The error for expired account or user credentials.
     pub const fn expired(is_account: bool) -> Self {
         if is_account {
             Self::AccountAuthenticationExpired
@@ -346,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_close_is_announced_with_the_text_clients_match_on() {
+    fn close_reasons_map_to_their_error_texts() {
         for (reason, text, error) in [
             (R::AuthenticationFailure, "Authentication Failure", "Authorization Violation"),
             (R::AuthenticationTimeout, "Authentication Timeout", "Authentication Timeout"),
@@ -378,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_consumer_is_closed_without_a_word() {
+    fn slow_consumer_is_closed_without_an_error() {
         check(R::SlowConsumerPendingBytes, "Slow Consumer (Pending Bytes)", None);
         check(R::SlowConsumerWriteDeadline, "Slow Consumer (Write Deadline)", None);
     }

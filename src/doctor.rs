@@ -1,4 +1,4 @@
-//! `--doctor`: what this machine allows, what that costs, and the remedy.
+//! `--doctor`: checks the host for restrictions, and reports their cost and remedy.
 
 use std::fmt::Write;
 use std::fs;
@@ -8,10 +8,10 @@ use ring::{BusyPoll, uring};
 use rustix::process::{Resource, getrlimit};
 use rustix::system::uname;
 
-/// Looks at the machine. Returns a line for each finding, and whether the broker can serve.
+/// Runs all checks. Returns the report and whether the broker can run on this host.
 #[must_use]
 pub fn examine() -> (String, bool) {
-    let machine = Machine::look();
+    let machine = Machine::probe();
     let mut text = String::new();
     for finding in machine.findings() {
         let mark = if finding.remedy.is_empty() { "ok  " } else { "cost" };
@@ -24,28 +24,28 @@ pub fn examine() -> (String, bool) {
     (format!("{text}{verdict}\n"), machine.failure.is_none())
 }
 
-/// Facts that were found out about a machine.
+/// The relevant properties of the host.
 struct Machine {
     /// The kernel's release.
     kernel: String,
     /// Why io_uring does not work, if it does not.
     io_uring: Result<(), String>,
-    /// Why nothing works, if nothing does.
+    /// The error, if no I/O backend works.
     failure: Option<String>,
-    /// A seccomp filter decides over system calls.
+    /// Whether a seccomp filter is active.
     is_filtered: bool,
     /// Bytes of memory that may be locked; `None` without a limit.
     locked_bytes_max: Option<u64>,
     /// Files that may be open; `None` without a limit.
     descriptors_max: Option<u64>,
-    processors: usize,
-    /// Processors' time that a control group allows.
+    cpus: usize,
+    /// The cgroup CPU quota, in CPUs.
     quota: Option<f64>,
-    /// The policy that chooses the frequency of the processors.
+    /// The CPU frequency governor.
     governor: Option<String>,
 }
 
-/// One line: the finding, and how to change it when it costs something.
+/// One line of the report. `remedy` is empty if there is no problem.
 #[derive(Debug)]
 struct Finding {
     text: String,
@@ -53,7 +53,7 @@ struct Finding {
 }
 
 impl Machine {
-    fn look() -> Self {
+    fn probe() -> Self {
         let read = |path: &str| fs::read_to_string(path).ok().map(|text| text.trim().to_owned());
         let status = read("/proc/self/status").unwrap_or_default();
         let io_uring = uring::probe().map_err(|error| error.to_string());
@@ -65,7 +65,7 @@ impl Machine {
             is_filtered: status.lines().any(|line| line.starts_with("Seccomp:\t2")),
             locked_bytes_max: getrlimit(Resource::Memlock).maximum,
             descriptors_max: getrlimit(Resource::Nofile).maximum,
-            processors: std::thread::available_parallelism().map_or(1, usize::from),
+            cpus: std::thread::available_parallelism().map_or(1, usize::from),
             quota: ring::cpu_quota(),
             governor: read("/sys/devices/system/cpu/cpu0/cpufreq/scaling_governor"),
         }
@@ -77,7 +77,7 @@ impl Machine {
             self.filter(),
             self.locked_memory(),
             self.descriptors(),
-            self.processor_time(),
+            self.cpu_time(),
             self.frequency(),
         ]
     }
@@ -85,11 +85,11 @@ impl Machine {
     fn sockets(&self) -> Finding {
         let kernel = &self.kernel;
         match &self.io_uring {
-            Ok(()) => fine(format!("Linux {kernel} allows io_uring.")),
-            Err(error) => costs(
+            Ok(()) => ok(format!("Linux {kernel} allows io_uring.")),
+            Err(error) => warning(
                 format!(
                     "Linux {kernel} does not allow io_uring, so epoll serves: latency is about the same, but small \
-                     messages take more processor time."
+                     messages take more CPU time."
                 ),
                 &format!("{error}."),
             ),
@@ -98,9 +98,9 @@ impl Machine {
 
     fn filter(&self) -> Finding {
         match (self.is_filtered, &self.io_uring) {
-            (false, _) => fine("No seccomp filter restricts system calls.".to_owned()),
-            (true, Ok(())) => fine("The seccomp filter allows all that is needed.".to_owned()),
-            (true, Err(_)) => costs(
+            (false, _) => ok("No seccomp filter restricts system calls.".to_owned()),
+            (true, Ok(())) => ok("The seccomp filter allows all that is needed.".to_owned()),
+            (true, Err(_)) => warning(
                 "A seccomp filter restricts system calls; it costs io_uring, and nothing else."
                     .to_owned(),
                 "Docker: --security-opt seccomp=PROFILE; Kubernetes: securityContext.seccompProfile.",
@@ -110,7 +110,7 @@ impl Machine {
 
     fn locked_memory(&self) -> Finding {
         match self.locked_bytes_max {
-            Some(bytes) if bytes < LOCKED_BYTES_ENOUGH => costs(
+            Some(bytes) if bytes < LOCKED_BYTES_ENOUGH => warning(
                 format!(
                     "{} KiB of memory may be locked: a server with several shards may have to use epoll for some, \
                      and large messages are copied when they are sent.",
@@ -119,51 +119,51 @@ impl Machine {
                 "Set LimitMEMLOCK=infinity, or --ulimit memlock=-1.",
             ),
             Some(bytes) => {
-                fine(format!("{} MiB of memory may be locked, which is enough.", bytes >> 20))
+                ok(format!("{} MiB of memory may be locked, which is enough.", bytes >> 20))
             }
-            None => fine("Any amount of memory may be locked.".to_owned()),
+            None => ok("Any amount of memory may be locked.".to_owned()),
         }
     }
 
     fn descriptors(&self) -> Finding {
         match self.descriptors_max {
-            Some(count) if count < DESCRIPTORS_ENOUGH => costs(
+            Some(count) if count < DESCRIPTORS_ENOUGH => warning(
                 format!("{count} files may be open: that many connections at most, less some ten."),
                 "Set LimitNOFILE=, or --ulimit nofile=, to more than max_connections.",
             ),
-            Some(count) => fine(format!("{count} files may be open, one for each connection.")),
-            None => fine("Any number of files may be open, one for each connection.".to_owned()),
+            Some(count) => ok(format!("{count} files may be open, one for each connection.")),
+            None => ok("Any number of files may be open, one for each connection.".to_owned()),
         }
     }
 
-    fn processor_time(&self) -> Finding {
-        let processors = self.processors;
+    fn cpu_time(&self) -> Finding {
+        let cpus = self.cpus;
         match self.quota {
-            Some(quota) => costs(
+            Some(quota) => warning(
                 format!(
-                    "A quota allows the time of {quota:.1} processors: when it is used up, all messages wait for \
+                    "The CPU quota is {quota:.1} CPUs: when it is exhausted, all messages wait for \
                      the next period, up to 100 ms{}.",
                     if quota <= 1.0 { ", and the broker never polls before it sleeps" } else { "" }
                 ),
-                "Remove the CPU limit, or give the broker processors of its own (cpuset).",
+                "Remove the CPU limit, or give the broker dedicated CPUs (cpuset).",
             ),
-            None if processors == 1 => costs(
-                "There is one processor: the broker sleeps after each message, and waking up takes longer than \
+            None if cpus == 1 => warning(
+                "There is one CPU: the broker sleeps after each message, and waking up takes longer than \
                  delivering one."
                     .to_owned(),
-                "Add a second processor; then it polls while messages come often.",
+                "Add a second CPU to enable busy polling.",
             ),
-            None => fine(format!("{processors} processors without a quota.")),
+            None => ok(format!("{cpus} CPUs without a quota.")),
         }
     }
 
     fn frequency(&self) -> Finding {
         match self.governor.as_deref() {
-            None => fine("The processors' frequency is not chosen here.".to_owned()),
-            Some("performance") => fine("The processors keep their highest frequency.".to_owned()),
-            Some(other) => costs(
+            None => ok("CPU frequency scaling is not controlled by this host.".to_owned()),
+            Some("performance") => ok("The CPUs run at their highest frequency.".to_owned()),
+            Some(other) => warning(
                 format!(
-                    "The frequency governor is {other}: after a pause, messages wait until the processor is fast \
+                    "The frequency governor is {other}: after a pause, messages wait until the CPU is fast \
                      again."
                 ),
                 "Run `cpupower frequency-set -g performance`.",
@@ -172,17 +172,17 @@ impl Machine {
     }
 }
 
-fn fine(text: String) -> Finding {
+fn ok(text: String) -> Finding {
     Finding { text, remedy: String::new() }
 }
 
-fn costs(text: String, remedy: &str) -> Finding {
+fn warning(text: String, remedy: &str) -> Finding {
     Finding { text, remedy: format!(" Remedy: {remedy}") }
 }
 
-/// Enough for several rings and some sends without copying.
+/// Enough for several rings and some zero-copy sends.
 const LOCKED_BYTES_ENOUGH: u64 = 8 << 20;
-/// One for each of as many connections as are allowed by default.
+/// The default `max_connections`.
 const DESCRIPTORS_ENOUGH: u64 = 65_536;
 
 #[cfg(test)]
@@ -197,7 +197,7 @@ mod tests {
             is_filtered: false,
             locked_bytes_max: None,
             descriptors_max: Some(1 << 20),
-            processors: 4,
+            cpus: 4,
             quota: None,
             governor: Some("performance".to_owned()),
         }
@@ -221,8 +221,8 @@ mod tests {
         check(&docker, &["epoll serves", "seccomp filter"]);
         check(&Machine { locked_bytes_max: Some(64 << 10), ..good() }, &["64 KiB"]);
         check(&Machine { descriptors_max: Some(1024), ..good() }, &["1024 files"]);
-        check(&Machine { quota: Some(0.5), ..good() }, &["0.5 processors"]);
-        check(&Machine { processors: 1, ..good() }, &["one processor"]);
+        check(&Machine { quota: Some(0.5), ..good() }, &["0.5 CPUs"]);
+        check(&Machine { cpus: 1, ..good() }, &["one CPU"]);
         check(&Machine { governor: Some("powersave".to_owned()), ..good() }, &["powersave"]);
     }
 }

@@ -1,34 +1,34 @@
-//! Numbers and strings of bytes one behind the other: the form of records on disk, and of messages between Ringmesh servers.
+//! The binary encoding of journal records and of messages between Ringmesh servers.
 //!
-//! A number takes a byte if it is small. Others follow a byte that tells their length, and are little-endian. A string begins
-//! with its length.
+//! Integers up to 250 take one byte. Larger ones are a width tag followed by 2, 4 or 8
+//! little-endian bytes. Byte strings are length-prefixed.
 
-/// Greater numbers do not fit into one byte; above it are the marks of longer ones.
+/// The largest single-byte integer. Higher byte values are width tags.
 const SMALL: u64 = 250;
 const TWO_BYTES: u8 = 251;
 const FOUR_BYTES: u8 = 252;
 const EIGHT_BYTES: u8 = 253;
 
-/// Appends fields.
+/// Encodes fields into a buffer.
 #[derive(Debug)]
 pub struct Fields<'a>(pub &'a mut Vec<u8>);
 
 impl Fields<'_> {
-    /// Appends a number.
+    /// Appends an integer.
     pub fn number(&mut self, number: u64) -> &mut Self {
         let bytes = number.to_le_bytes();
-        let (mark, length) = match number {
+        let (tag, length) = match number {
             0..=SMALL => (bytes[0], 0),
             251..=0xffff => (TWO_BYTES, 2),
             0x1_0000..=0xffff_ffff => (FOUR_BYTES, 4),
             _ => (EIGHT_BYTES, 8),
         };
-        self.0.push(mark);
+        self.0.push(tag);
         self.0.extend_from_slice(&bytes[..length]);
         self
     }
 
-    /// Appends a string.
+    /// Appends a byte string.
     pub fn bytes(&mut self, bytes: &[u8]) -> &mut Self {
         self.number(bytes.len() as u64);
         self.0.extend_from_slice(bytes);
@@ -36,69 +36,69 @@ impl Fields<'_> {
     }
 }
 
-/// Reads them again. A field that is not there is an error of the whole.
+/// Decodes fields from a buffer.
 #[derive(Clone, Debug)]
 pub struct Reader<'a>(pub &'a [u8]);
 
 impl<'a> Reader<'a> {
-    /// The next field, a number.
+    /// Reads an integer.
     ///
     /// # Errors
-    /// When it is not there.
+    /// If the input is truncated or the tag is invalid.
     pub fn number(&mut self) -> Result<u64, String> {
-        let (mark, rest) = self.0.split_first().ok_or("it is too short")?;
-        let length = match *mark {
+        let (tag, rest) = self.0.split_first().ok_or("unexpected end of data")?;
+        let length = match *tag {
             TWO_BYTES => 2,
             FOUR_BYTES => 4,
             EIGHT_BYTES => 8,
-            254.. => return Err("it has no number".into()),
+            254.. => return Err("invalid integer tag".into()),
             small => {
                 self.0 = rest;
                 return Ok(small.into());
             }
         };
-        let (bytes, rest) = rest.split_at_checked(length).ok_or("it is too short")?;
+        let (bytes, rest) = rest.split_at_checked(length).ok_or("unexpected end of data")?;
         self.0 = rest;
         let mut number = [0; 8];
         number[..length].copy_from_slice(bytes);
         Ok(u64::from_le_bytes(number))
     }
 
-    /// The next field, a number of 32 bits.
+    /// Reads a 32-bit integer.
     ///
     /// # Errors
-    /// When it is not there, or greater.
+    /// If the input is malformed or the value is out of range.
     pub fn small(&mut self) -> Result<u32, String> {
         u32::try_from(self.number()?).map_err(|error| error.to_string())
     }
 
-    /// The next field, a string.
+    /// Reads a byte string.
     ///
     /// # Errors
-    /// When it is not there.
+    /// If the input is malformed.
     pub fn bytes(&mut self) -> Result<&'a [u8], String> {
         let len = usize::try_from(self.number()?).map_err(|error| error.to_string())?;
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or("it is too short")?;
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or("unexpected end of data")?;
         self.0 = rest;
         Ok(bytes)
     }
 
-    /// The next field, a text.
+    /// Reads a string.
     ///
     /// # Errors
-    /// When it is not there, or no UTF-8.
+    /// If the input is malformed or not UTF-8.
     pub fn text(&mut self) -> Result<&'a str, String> {
         std::str::from_utf8(self.bytes()?).map_err(|error| error.to_string())
     }
 
-    /// Numbers behind their count.
+    /// Reads a count-prefixed list of integers.
     ///
     /// # Errors
-    /// When some are not there.
+    /// If the input is malformed.
     pub fn numbers(&mut self) -> Result<Vec<u64>, String> {
         let count = self.number()?;
         if count > self.0.len() as u64 {
-            return Err("it is too short".into());
+            return Err("unexpected end of data".into());
         }
         (0..count).map(|_| self.number()).collect()
     }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn fields_are_read_as_they_were_written() {
+    fn fields_round_trip() {
         let numbers = [0, 1, 250, 251, 0xffff, 0x1_0000, 0xffff_ffff, 1 << 32, u64::MAX];
         let mut all = Vec::new();
         for number in numbers {
@@ -122,8 +122,11 @@ mod tests {
         }
         assert!(reader.number().is_err());
         for end in 0..all.len() {
-            let mut cut = Reader(&all[..end]);
-            assert!((0..numbers.len()).any(|_| cut.number().and_then(|_| cut.bytes()).is_err()));
+            let mut truncated = Reader(&all[..end]);
+            assert!(
+                (0..numbers.len())
+                    .any(|_| truncated.number().and_then(|_| truncated.bytes()).is_err())
+            );
         }
     }
 }

@@ -1,6 +1,6 @@
-//! The files by which others find a running server: the pid file and the ports file.
+//! The pid file and the ports file.
 //!
-//! The pid file stays when the server ends, the ports file goes; both as nats-server does it.
+//! As in nats-server, the ports file is removed on shutdown and the pid file is not.
 
 use std::collections::BTreeSet;
 use std::fs::{self, OpenOptions};
@@ -11,29 +11,29 @@ use std::path::{Path, PathBuf};
 
 use serde::Serialize;
 
-/// Writes this process's number to `path`, decimal and without a newline, for its owner only.
+/// Writes the pid to `path` in decimal, without a newline and with mode 0600.
 ///
 /// # Errors
-/// The file system's error, and the file that it is about.
+/// The I/O error, with the path.
 pub fn write_pid_file(path: &Path) -> Result<(), String> {
     let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path);
     file.and_then(|mut file| file.write_all(std::process::id().to_string().as_bytes()))
         .map_err(|error| open_error(path, &error))
 }
 
-/// The text of a log line about a file that cannot be opened, in Go's words.
+/// Formats a failure to open `path` as Go does.
 #[must_use]
 pub fn open_error(path: &Path, error: &io::Error) -> String {
     format!("open {}: {}", path.display(), os_error(error))
 }
 
-/// An operating system error in Go's words: the system's text in small letters.
+/// Formats an OS error as Go does: the `strerror` text in lower case.
 #[must_use]
 pub fn os_error(error: &io::Error) -> String {
     error.raw_os_error().map_or_else(|| error.to_string(), |code| ring::Errno(code).to_string())
 }
 
-/// Where the server listens, as URLs. Listeners that it does not have are left out of the file.
+/// The contents of the ports file: URLs by listener. Disabled listeners are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Ports {
     /// For clients.
@@ -88,8 +88,8 @@ impl Drop for PortsFile {
     }
 }
 
-/// The URLs under which a listener can be reached: its address, or, for a wildcard, every address of
-/// this host (of both families for the IPv6 wildcard).
+/// The URLs under which a listener can be reached: its address, or, for a wildcard, every address
+/// of this host (of both families for the IPv6 wildcard).
 #[must_use]
 pub fn listen_urls(scheme: &str, listener: SocketAddr) -> Vec<String> {
     let addresses = if listener.ip().is_unspecified() {
@@ -102,11 +102,11 @@ pub fn listen_urls(scheme: &str, listener: SocketAddr) -> Vec<String> {
     addresses.into_iter().map(url).collect()
 }
 
-/// This host's addresses, loopback first; what `/proc` does not tell is left out.
+/// This host's addresses according to `/proc`, loopback first.
 #[must_use]
 pub fn local_addresses() -> Vec<IpAddr> {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
-    // By way of `self`: a hardened service sees only processes in `/proc`.
+    // Use `/proc/self/net`, because a hardened service sees only process entries in `/proc`.
     let v4 = local_v4(&read("/proc/self/net/fib_trie")).into_iter().map(IpAddr::V4);
     let v6 = local_v6(&read("/proc/self/net/if_inet6")).into_iter().map(IpAddr::V6);
     let mut all: Vec<IpAddr> = v4.chain(v6).collect();
@@ -114,7 +114,7 @@ pub fn local_addresses() -> Vec<IpAddr> {
     all
 }
 
-/// The leaves of the routing trie that are marked as local hosts; each is there several times.
+/// Extracts the distinct local addresses from `fib_trie`.
 fn local_v4(fib_trie: &str) -> BTreeSet<Ipv4Addr> {
     let mut found = BTreeSet::new();
     let mut leaf: Option<Ipv4Addr> = None;
@@ -128,7 +128,7 @@ fn local_v4(fib_trie: &str) -> BTreeSet<Ipv4Addr> {
     found
 }
 
-/// One address a line, as 32 hexadecimal digits.
+/// Parses `if_inet6`, whose lines start with an address as 32 hexadecimal digits.
 fn local_v6(if_inet6: &str) -> BTreeSet<Ipv6Addr> {
     let digits = if_inet6.lines().filter_map(|line| line.get(..32));
     digits.filter_map(|hex| u128::from_str_radix(hex, 16).ok()).map(Ipv6Addr::from_bits).collect()
@@ -140,7 +140,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn the_pid_file_holds_the_number_alone_and_is_private() {
+    fn pid_file_contains_only_the_pid_and_is_private() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("pid");
         fs::write(&path, "a longer text than any number").unwrap();
@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_file_is_named_after_program_and_process_and_goes_with_the_server() {
+    fn ports_file_is_named_by_program_and_pid_and_removed_on_drop() {
         let directory = tempfile::tempdir().unwrap();
         let ports = Ports { nats: vec!["nats://127.0.0.1:4222".into()], ..Ports::default() };
         let file = PortsFile::write(directory.path(), "ringmesh", &ports).unwrap();
@@ -165,20 +165,20 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_cannot_be_written_is_named() {
+    fn write_errors_include_the_path() {
         let directory = tempfile::tempdir().unwrap();
         let nowhere = directory.path().join("no/such");
         let open = format!("open {}", nowhere.display());
         let missing = "no such file or directory";
         assert_eq!(write_pid_file(&nowhere), Err(format!("{open}: {missing}")));
         let path = nowhere.join(format!("x_{}.ports", std::process::id()));
-        let said = PortsFile::write(&nowhere, "x", &Ports::default()).unwrap_err();
+        let message = PortsFile::write(&nowhere, "x", &Ports::default()).unwrap_err();
         let path = path.display();
-        assert_eq!(said, format!("Error writing ports file ({path}): open {path}: {missing}"));
+        assert_eq!(message, format!("Error writing ports file ({path}): open {path}: {missing}"));
     }
 
     #[test]
-    fn a_wildcard_stands_for_every_address_of_its_family() {
+    fn wildcard_expands_to_all_addresses_of_its_family() {
         let check = |listener: &str, url: &str, expected: bool| {
             let urls = listen_urls("nats", listener.parse().unwrap());
             assert_eq!(urls.iter().any(|u| u == url), expected, "{url} of {listener}: {urls:?}");

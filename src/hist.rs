@@ -1,15 +1,14 @@
-//! The broker's own latency histogram.
+//! A fixed-size latency histogram.
 //!
-//! A value falls into a log-linear bucket: sixteen steps a power of two, so that a percentile read
-//! back is at most 1/16 above the truth. The table is fixed; recording is two shifts and one addition
-//! and allocates nothing. The histogram knows no clock: callers hand in nanoseconds.
+//! Buckets are log-linear, with 16 per power of two, so percentiles are overestimated by at most
+//! 1/16. Recording takes constant time and does not allocate.
 //!
 //! Invariant: `count` is the sum of all buckets.
 
 use std::time::Duration;
 
-/// Counts of latencies from 0 ns to [`VALUE_MAX_NANOS`]; longer ones count as that long, but keep
-/// their part in [`sum`](Self::sum_nanos) and [`max`](Self::max_nanos).
+/// A histogram of latencies up to [`VALUE_MAX_NANOS`]. Larger values fall in the last bucket, but
+/// are exact in [`sum`](Self::sum_nanos) and [`max`](Self::max_nanos).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Hist {
     buckets: Box<[u64; BUCKETS]>,
@@ -37,7 +36,7 @@ impl Hist {
         self.record_n(nanos, 1);
     }
 
-    /// Counts `times` latencies of `nanos` nanoseconds each: a batch of messages that left together.
+    /// Records `times` observations of `nanos` nanoseconds, such as a batch of messages.
     #[inline]
     pub fn record_n(&mut self, nanos: u64, times: u64) {
         self.buckets[bucket_of(nanos)] += times;
@@ -64,7 +63,7 @@ impl Hist {
         self.count
     }
 
-    /// The sum of all latencies in nanoseconds; it stays at the largest number instead of wrapping.
+    /// The saturating sum of all latencies, in nanoseconds.
     #[must_use]
     pub const fn sum_nanos(&self) -> u64 {
         self.sum_nanos
@@ -76,8 +75,8 @@ impl Hist {
         self.max_nanos
     }
 
-    /// The latency in nanoseconds that `percent` of all (0 to 100) do not exceed. It is the upper
-    /// edge of a bucket, so at most 1/16 too high and never too low; zero when nothing was counted.
+    /// The given percentile (0 to 100) in nanoseconds, or zero if empty. Reports the upper edge of
+    /// the bucket, so it never underestimates.
     #[must_use]
     pub fn percentile_nanos(&self, percent: f64) -> u64 {
         let rank = self.rank(percent);
@@ -95,9 +94,9 @@ impl Hist {
         self.max_nanos
     }
 
-    /// Cumulative counts under [`CLASSIC_BOUNDS_NANOS`], for a classic Prometheus histogram (whose
-    /// `+Inf` is [`count`](Self::count)). A latency counts under a bound only when its whole bucket
-    /// lies there: the figure is never too good.
+    /// Cumulative counts for [`CLASSIC_BOUNDS_NANOS`], for a classic Prometheus histogram whose
+    /// `+Inf` is [`count`](Self::count). A bucket that straddles a bound counts towards the next
+    /// one, so latency is never underestimated.
     #[must_use]
     pub fn classic(&self) -> [u64; CLASSIC_BOUNDS_NANOS.len()] {
         let mut bucket = 0;
@@ -111,7 +110,7 @@ impl Hist {
         })
     }
 
-    /// Which observation, from 1, stands at `percent`.
+    /// The one-based rank of the observation at `percent`.
     #[expect(
         clippy::cast_precision_loss,
         clippy::cast_possible_truncation,
@@ -119,8 +118,8 @@ impl Hist {
         reason = "a rank is rounded up anyway, and the clamp keeps it in range"
     )]
     fn rank(&self, percent: f64) -> u64 {
-        let share = percent.clamp(0.0, 100.0) / 100.0;
-        ((self.count as f64 * share).ceil() as u64).clamp(1, self.count.max(1))
+        let fraction = percent.clamp(0.0, 100.0) / 100.0;
+        ((self.count as f64 * fraction).ceil() as u64).clamp(1, self.count.max(1))
     }
 }
 
@@ -134,7 +133,7 @@ impl Default for Hist {
 #[inline]
 fn bucket_of(nanos: u64) -> usize {
     let nanos = nanos.min(VALUE_MAX_NANOS);
-    // Below 2 * STEPS the step is one nanosecond, so the first two rows of the table are one run.
+    // Values below `2 * STEPS` map directly to their bucket.
     let shift = (nanos | (STEPS - 1)).ilog2() + 1 - STEP_BITS;
     let shift = shift.saturating_sub(1);
     // The sum stays under BUCKETS (checked below at compile time), far inside any usize.
@@ -193,7 +192,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_bucket_begins_where_the_one_before_ends() {
+    fn buckets_are_contiguous() {
         for bucket in 0..BUCKETS {
             assert_eq!(bucket_of(highest_of(bucket)), bucket, "upper edge of {bucket}");
             let next = (bucket + 1).min(BUCKETS - 1);
@@ -218,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_histogram_answers_zero() {
+    fn empty_histogram_reports_zero() {
         let hist = Hist::new();
         assert_eq!(hist.percentile_nanos(99.0), 0);
         assert_eq!(hist.classic(), [0; CLASSIC_BOUNDS_NANOS.len()]);
@@ -234,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn classic_buckets_are_cumulative_and_never_too_good() {
+    fn classic_buckets_are_cumulative_and_conservative() {
         let mut hist = Hist::new();
         hist.record_n(900, 3);
         hist.record_n(1_000, 1);

@@ -1,4 +1,4 @@
-//! Numbers by which the parts of a server name things to each other.
+//! Typed identifiers for shards, connections, accounts and table slots.
 
 use std::fmt;
 use std::num::NonZeroU64;
@@ -9,7 +9,7 @@ use ring::Token;
 
 /// A connection of this server: the shard that serves it, and its token there.
 ///
-/// A token carries a generation, so a name that outlives its connection names nothing.
+/// The token includes a generation, so a stale id never refers to another connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId {
     /// The shard.
@@ -18,20 +18,20 @@ pub struct ConnId {
     pub token: Token,
 }
 
-/// A shard of this server, by its number from 0.
+/// A zero-based shard index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u16);
 
 impl ShardId {
-    /// The shard that speaks for the server.
+    /// The shard that handles server-wide work.
     pub const FIRST: Self = Self(0);
 
-    /// So many shards, the first one first.
+    /// The first `count` shards, in order.
     pub fn first(count: u16) -> impl Iterator<Item = Self> {
         (0..count).map(Self)
     }
 
-    /// The shard's place in a table.
+    /// The shard as a table index.
     #[must_use]
     pub const fn index(self) -> usize {
         self.0 as usize
@@ -44,42 +44,41 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// An account of this server, by its place in the table of accounts.
+/// An index into the server's account table.
 ///
-/// Places are given once and never to another account, so that a number may travel between threads.
+/// Ids are never reused, so they are safe to pass between threads.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccountId(pub u16);
 
 impl AccountId {
     /// The account of all clients that belong to no other: `$G`.
     pub const GLOBAL: Self = Self(0);
-    /// The account in which servers speak to each other.
+    /// The system account.
     pub const SYSTEM: Self = Self(1);
 
-    /// The account's place in a table.
+    /// The account as a table index.
     #[must_use]
     pub const fn index(self) -> usize {
         self.0 as usize
     }
 }
 
-/// The permissions of a user as they were read once. Others never get the same number, also not those of the
-/// same user after a reload.
+/// Identifies one version of a user's permissions. Never reused, even for the same user after a
+/// reload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PermissionsId(NonZeroU64);
 
 impl PermissionsId {
-    /// A number that was never given before.
+    /// Allocates a unique id.
     #[must_use]
     pub fn next() -> Self {
-        static GIVEN: AtomicU64 = AtomicU64::new(0);
-        let before = GIVEN.fetch_add(1, Ordering::Relaxed);
+        static ALLOCATED: AtomicU64 = AtomicU64::new(0);
+        let before = ALLOCATED.fetch_add(1, Ordering::Relaxed);
         Self(NonZeroU64::MIN.saturating_add(before))
     }
 }
 
-/// Defines a place in one kind of table: a number that fits no other table, in half of the memory of a
-/// `usize`.
+/// Defines a typed 32-bit index into one kind of table.
 macro_rules! slot {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*
@@ -109,32 +108,31 @@ macro_rules! slot {
 }
 
 slot! {
-    /// A connection, a client's or a route's, by its place among those of its shard.
+    /// An index into a shard's connection table.
     ///
-    /// A later connection gets the same place. Where that may have happened, a [`Token`] names the connection.
+    /// Slots are reused. Use a [`Token`] for references that may outlive the connection.
     ConnSlot
 }
 
 slot! {
-    /// A subscription of one shard, by its place in the shard's table. The client has a name of its own for
-    /// it, the sid.
+    /// An index into a shard's subscription table. Unrelated to the client's sid.
     SubscriptionId
 }
 
 slot! {
-    /// Something that is wanted, by its place in a [`LocalInterest`](crate::router::LocalInterest).
+    /// An index into [`LocalInterest`](crate::router::LocalInterest).
     InterestSlot
 }
 
 impl ConnSlot {
-    /// The place of the connection that a token names.
+    /// The slot of `token`.
     #[must_use]
     #[inline]
     pub const fn of(token: Token) -> Self {
         Self(token.index)
     }
 
-    /// The token of a connection in this place.
+    /// The token for this slot and `generation`.
     #[must_use]
     #[inline]
     pub const fn token(self, generation: u32) -> Token {
@@ -142,7 +140,7 @@ impl ConnSlot {
     }
 }
 
-/// Some shards of this server, one bit each: it has at most 64.
+/// A bit set of up to 64 shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ShardSet(u64);
 
@@ -179,12 +177,12 @@ impl ShardSet {
         self.0 |= 1 << shard.0;
     }
 
-    /// Takes a shard out.
+    /// Removes a shard.
     pub const fn remove(&mut self, shard: ShardId) {
         self.0 &= !(1 << shard.0);
     }
 
-    /// The shards that the other set does not have.
+    /// The set difference.
     #[must_use]
     pub const fn without(self, other: Self) -> Self {
         Self(self.0 & !other.0)

@@ -1,7 +1,6 @@
-//! Bounds of the wire: what a client may send before it is refused.
+//! Protocol size limits.
 //!
-//! Only numbers live here, each with the reason for its value. Configuration may change the ones
-//! called `DEFAULT`; the others are part of the protocol.
+//! Constants named `DEFAULT` are configurable; the others are fixed.
 
 /// The longest argument list of a control line, in bytes, unless `max_control_line` says otherwise.
 pub const MAX_CONTROL_LINE_DEFAULT: usize = 4096;
@@ -22,25 +21,24 @@ pub const SIZE_DIGITS_MAX: usize = 9;
 /// It holds the subject of a client's longest line, an account and a long list of queue groups.
 pub const ROUTE_CONTROL_LINE_MAX: usize = 16 * MAX_CONTROL_LINE_DEFAULT;
 
-/// Bytes of a control line beside its arguments: the longest verb with its separator
-/// (`CONNECT `) and the line end.
+/// The overhead of a control line: the longest operation with its separator (`CONNECT `) and CRLF.
 pub const CONTROL_LINE_FRAME_MAX: usize = 8 + 2;
 
-/// How many bytes a receive buffer must be able to hold so that every control line that
-/// `max_control_line` allows can be parsed from it.
+/// The buffer size needed for any control line that `max_control_line` allows.
 pub const fn control_line_bytes_max(max_control_line: usize) -> usize {
     max_control_line.saturating_add(CONTROL_LINE_FRAME_MAX)
 }
 
 const _: () = assert!(SIZE_DIGITS_MAX == 9 && 999_999_999_u64 < 1 << 32, "a size fits u32");
 
-/// Bytes of the headers of a 503, for a subject of this many bytes.
+/// The header size of a no-responders (503) message.
 #[must_use]
 pub const fn no_responders_size(subject_len: usize) -> usize {
     "NATS/1.0 503\r\nNats-Subject: \r\n\r\n".len() + subject_len
 }
 
-/// The most bytes of a whole 503, with this many bytes of reply, sid and subject together.
+/// An upper bound on the size of a no-responders message. `text_len` is the combined length of
+/// reply, sid and subject.
 #[must_use]
 pub const fn no_responders_len_max(text_len: usize) -> usize {
     64 + no_responders_size(text_len)

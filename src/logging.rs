@@ -1,10 +1,10 @@
-//! Log lines in nats-server's format, written by a thread of their own.
+//! Asynchronous logging in nats-server's format.
 //!
-//! Any thread logs with `tracing`'s macros. A line goes through a bounded channel to the writer; when
-//! that is full, the line is dropped and counted, and the writer says how many: no thread ever waits for
-//! a disk. A fatal line (`FTL`) is an error with the target [`FATAL`].
+//! Threads log with the `tracing` macros, and lines go through a bounded channel to a writer
+//! thread. If the channel is full, the line is dropped and counted, so logging never blocks on I/O.
+//! A fatal line (`FTL`) is an error with the target [`FATAL`].
 //!
-//! Invariant: one event is one line, whatever a peer sent as its name.
+//! Invariant: each event is exactly one line, so peer input cannot forge log entries.
 
 use std::fmt::{self, Write as _};
 use std::fs::{self, File, OpenOptions};
@@ -30,7 +30,7 @@ use crate::files;
 /// The target that makes an error a fatal one: `error!(target: FATAL, "…")`.
 pub const FATAL: &str = "fatal";
 
-/// Options of the log: which lines are written, where and how.
+/// Logging options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
     /// The file; standard error without one.
@@ -43,9 +43,9 @@ pub struct LogOptions {
     pub debug: bool,
     /// Whether TRC lines are written.
     pub trace: bool,
-    /// A file that is longer is put aside; zero is no bound.
+    /// The size at which the file is rotated; zero disables rotation.
     pub file_bytes_max: u64,
-    /// The number of files that are kept, the current one included; zero is no bound.
+    /// The number of files to keep, including the current one; zero keeps all.
     pub files_max: usize,
 }
 
@@ -63,7 +63,7 @@ impl Default for LogOptions {
     }
 }
 
-/// The log of this process. Dropping it writes what was logged before.
+/// A handle to the process-wide logger. Flushes on drop.
 #[derive(Debug)]
 pub struct Logging {
     sender: SyncSender<Message>,
@@ -72,11 +72,10 @@ pub struct Logging {
 }
 
 impl Logging {
-    /// Starts the writer and makes this the log of all threads.
+    /// Starts the writer thread and installs the global subscriber.
     ///
     /// # Errors
-    /// The text to print: the file cannot be opened, the thread cannot be started, or the process
-    /// has a log already.
+    /// If the file cannot be opened, the thread cannot be spawned, or a subscriber is already set.
     pub fn install(options: LogOptions) -> Result<Self, String> {
         let (logging, layer) = Self::start(options)?;
         let subscriber = tracing_subscriber::registry().with(layer);
@@ -84,7 +83,7 @@ impl Logging {
         Ok(logging)
     }
 
-    /// Starts the writer; what the layer sees is logged.
+    /// Starts the writer thread and returns the layer that feeds it.
     fn start(options: LogOptions) -> Result<(Self, LogLayer), String> {
         let levels = Arc::new(Levels::default());
         levels.set(&options);
@@ -97,30 +96,29 @@ impl Logging {
         Ok((Self { sender, levels, writer: Some(writer) }, layer))
     }
 
-    /// Opens the file again, after it was moved; says so in the log.
+    /// Reopens the log file, for external log rotation.
     pub fn reopen(&self) {
-        self.tell(Message::Reopen);
+        self.send(Message::Reopen);
     }
 
-    /// Goes on with other options. When their file cannot be opened, the log says so and the old
-    /// file stays.
+    /// Applies new options. If the new file cannot be opened, logs an error and keeps the old one.
     pub fn reconfigure(&self, options: LogOptions) {
         self.levels.set(&options);
         tracing::callsite::rebuild_interest_cache();
-        self.tell(Message::Reconfigure(Box::new(options)));
+        self.send(Message::Reconfigure(Box::new(options)));
     }
 
-    /// Waits until what was logged before is written, at most two seconds: call it before the process
-    /// exits. False when it was not written: the disk or the terminal hangs.
+    /// Waits up to two seconds for queued lines to be written. Returns `false` on timeout. Call
+    /// this before the process exits.
     pub fn flush(&self) -> bool {
         let (done, wait) = sync_channel(1);
-        self.tell(Message::Flush(done)) && wait.recv_timeout(PATIENCE).is_ok()
+        self.send(Message::Flush(done)) && wait.recv_timeout(WRITER_TIMEOUT).is_ok()
     }
 
-    /// The control thread may wait for room, but not for ever.
-    fn tell(&self, message: Message) -> bool {
+    /// Sends a command to the writer, waiting up to [`WRITER_TIMEOUT`] for channel capacity.
+    fn send(&self, message: Message) -> bool {
         let mut message = message;
-        for _ in 0..PATIENCE.as_millis() {
+        for _ in 0..WRITER_TIMEOUT.as_millis() {
             match self.sender.try_send(message) {
                 Ok(()) => return true,
                 Err(TrySendError::Full(back)) => message = back,
@@ -134,9 +132,9 @@ impl Logging {
 
 impl Drop for Logging {
     fn drop(&mut self) {
-        // A writer that hangs is left behind, so that the process can end.
+        // Do not join a blocked writer, so that the process can exit.
         if self.flush()
-            && self.tell(Message::End)
+            && self.send(Message::Shutdown)
             && let Some(writer) = self.writer.take()
         {
             // Its panic was reported when it happened.
@@ -154,13 +152,13 @@ struct Levels {
 }
 
 impl Levels {
-    // The switches stand alone, nothing is published with them, so relaxed accesses do.
+    // Relaxed ordering is enough: the flags guard no other data.
     fn set(&self, options: &LogOptions) {
         self.debug.store(options.debug, Ordering::Relaxed);
         self.trace.store(options.trace, Ordering::Relaxed);
     }
 
-    /// TRC lines can be on without DBG lines, so a level does not imply those above it.
+    /// Debug and trace are independent: neither implies the other.
     fn is_on(&self, level: Level) -> bool {
         match level {
             Level::TRACE => self.trace.load(Ordering::Relaxed),
@@ -177,7 +175,7 @@ enum Message {
     Reopen,
     Reconfigure(Box<LogOptions>),
     Flush(SyncSender<()>),
-    End,
+    Shutdown,
 }
 
 #[derive(Debug)]
@@ -229,7 +227,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     }
 }
 
-/// Other crates log for their own developers.
+/// Filters out events from dependencies.
 fn is_ours(target: &str) -> bool {
     matches!(target.split("::").next(), Some("ringmesh" | "ring" | FATAL))
 }
@@ -256,7 +254,7 @@ impl Visit for Text {
     }
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
-        // A full line takes no more; that is no error.
+        // An error only means that the line was truncated.
         let _ = if field.name() == "message" {
             write!(self, "{value:?}")
         } else {
@@ -306,25 +304,25 @@ impl Writer {
                 }
                 next = receiver.try_recv().ok();
             }
-            self.say_dropped();
+            self.log_dropped();
             self.write_out();
         }
     }
 
-    /// Handles one message; false when it was the last.
+    /// Handles one message. Returns `false` on shutdown.
     fn handle(&mut self, message: Message) -> bool {
         match message {
             Message::Line(line) => self.line(&line),
             Message::Reopen => self.reopen(),
             Message::Reconfigure(options) => self.reconfigure(*options),
             Message::Flush(done) => {
-                self.say_dropped();
+                self.log_dropped();
                 self.write_out();
-                // The thread that asked may have given up.
+                // The caller may have timed out.
                 let _ = done.send(());
             }
-            Message::End => {
-                self.say_dropped();
+            Message::Shutdown => {
+                self.log_dropped();
                 self.write_out();
                 return false;
             }
@@ -334,14 +332,14 @@ impl Writer {
 
     fn line(&mut self, line: &Line) {
         self.append(line);
-        // With a bound on the file every line is written at once, so that none goes past it.
+        // With a size limit, check for rotation after every line.
         if self.options.file_bytes_max > 0 || self.batch.len() >= BATCH_BYTES_MAX {
             self.write_out();
             self.rotate_if_long();
         }
     }
 
-    fn say(&mut self, label: &'static str, text: String) {
+    fn log(&mut self, label: &'static str, text: String) {
         self.append(&Line::new(label, text));
     }
 
@@ -355,10 +353,10 @@ impl Writer {
         let _ = writeln!(self.batch, "[{}] {}", line.label, line.text);
     }
 
-    fn say_dropped(&mut self) {
+    fn log_dropped(&mut self) {
         let dropped = self.levels.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 {
-            self.say("WRN", format!("log lines dropped, the log is too slow count={dropped}"));
+            self.log("WRN", format!("log lines dropped, the log is too slow count={dropped}"));
         }
     }
 
@@ -372,14 +370,14 @@ impl Writer {
     fn reopen(&mut self) {
         self.write_out();
         let Some(path) = self.options.file.clone() else {
-            return self.say("INF", "File log re-open ignored, not a file logger".into());
+            return self.log("INF", "File log re-open ignored, not a file logger".into());
         };
         match Output::open(Some(&path)) {
             Ok(output) => {
                 self.output = output;
-                self.say("INF", "File log re-opened".into());
+                self.log("INF", "File log re-opened".into());
             }
-            Err(error) => self.say("ERR", format!("Unable to re-open the log file: {error}")),
+            Err(error) => self.log("ERR", format!("Unable to re-open the log file: {error}")),
         }
     }
 
@@ -389,7 +387,7 @@ impl Writer {
             match Output::open(options.file.as_deref()) {
                 Ok(output) => self.output = output,
                 Err(error) => {
-                    self.say("ERR", format!("Unable to open the log file: {error}"));
+                    self.log("ERR", format!("Unable to open the log file: {error}"));
                     options.file = self.options.file.take();
                 }
             }
@@ -407,18 +405,18 @@ impl Writer {
         }
         match self.rotate(&path) {
             Ok(backup) => {
-                self.say("INF", format!("Rotated log, backup saved as \"{}\"", backup.display()));
+                self.log("INF", format!("Rotated log, backup saved as \"{}\"", backup.display()));
                 self.purge(&path);
             }
             Err(error) => {
                 self.output.postpone();
-                self.say("ERR", format!("Unable to rotate the log, trying later: {error}"));
+                self.log("ERR", format!("Unable to rotate the log, trying later: {error}"));
             }
         }
         self.write_out();
     }
 
-    /// Puts the file aside under a name with the time, and opens a new one.
+    /// Renames the file with a timestamp suffix and opens a new one.
     fn rotate(&mut self, path: &Path) -> Result<PathBuf, String> {
         let now = Timestamp::now().to_zoned(self.zone.clone());
         let mut backup = path.as_os_str().to_owned();
@@ -440,16 +438,16 @@ impl Writer {
         for backup in backups.into_iter().take(surplus) {
             let name = backup.file_name().unwrap_or_default().to_string_lossy().into_owned();
             match fs::remove_file(&backup) {
-                Ok(()) => self.say("INF", format!("Purged log file \"{name}\"")),
+                Ok(()) => self.log("INF", format!("Purged log file \"{name}\"")),
                 Err(error) => {
-                    self.say("ERR", format!("Unable to purge log file \"{name}\": {error}"));
+                    self.log("ERR", format!("Unable to purge log file \"{name}\": {error}"));
                 }
             }
         }
     }
 }
 
-/// The files put aside, the oldest first: their names differ in the time only.
+/// The rotated files, oldest first.
 fn backups(path: &Path) -> io::Result<Vec<PathBuf>> {
     let directory = path.parent().filter(|parent| !parent.as_os_str().is_empty());
     let mut prefix = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
@@ -477,7 +475,7 @@ fn zone(options: &LogOptions) -> TimeZone {
     if options.utc { TimeZone::UTC } else { TimeZone::system() }
 }
 
-/// Where the lines go.
+/// The log destination.
 #[derive(Debug)]
 enum Output {
     Stderr,
@@ -485,7 +483,7 @@ enum Output {
 }
 
 impl Output {
-    /// Opens a file, or standard error without one. The error is what to say.
+    /// Opens `path`, or standard error if it is `None`.
     fn open(path: Option<&Path>) -> Result<Self, String> {
         let Some(path) = path else {
             return Ok(Self::Stderr);
@@ -515,7 +513,7 @@ impl Output {
         }
     }
 
-    /// After a failure the next attempt is made at twice the size.
+    /// Defers a failed rotation until the file has doubled in size.
     const fn postpone(&mut self) {
         if let Self::File { bytes, rotate_at, .. } = self {
             *rotate_at = bytes.saturating_mul(2);
@@ -524,15 +522,15 @@ impl Output {
 }
 
 /// How long the control thread waits for the writer.
-const PATIENCE: Duration = Duration::from_secs(1);
+const WRITER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Lines that may wait for the writer: a few MB at most in practice, 64 MB at worst.
+/// The channel capacity: typically a few MB when full, at most 64 MB.
 const LINES_MAX: usize = 4096;
 
-/// The longest text of a line.
+/// Longer messages are truncated.
 const LINE_BYTES_MAX: usize = 16 * 1024;
 
-/// Bytes that are written at once.
+/// The batch size at which lines are written.
 const BATCH_BYTES_MAX: usize = 64 * 1024;
 
 #[cfg(test)]
@@ -540,7 +538,7 @@ mod tests {
     use super::*;
     use tracing::{debug, error, info, trace, warn};
 
-    /// Runs `log` with a log in a file, and gives back the files' lines, the oldest first.
+    /// Runs `log` with file logging and returns the lines of all files, oldest first.
     fn logged(options: &LogOptions, log: impl FnOnce(&Logging)) -> Vec<String> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s.log");
@@ -559,7 +557,7 @@ mod tests {
         LogOptions { time: false, ..LogOptions::default() }
     }
 
-    /// The lines without the process's number.
+    /// Strips the pid prefix.
     fn texts(lines: &[String]) -> Vec<&str> {
         let pid = format!("[{}] ", std::process::id());
         lines.iter().map(|line| line.strip_prefix(&pid).unwrap()).collect()
@@ -588,7 +586,7 @@ mod tests {
     }
 
     #[test]
-    fn debug_and_trace_are_switched_apart() {
+    fn debug_and_trace_are_independent() {
         let check = |debug, trace, expected: &[&str]| {
             let options = LogOptions { debug, trace, ..untimed() };
             let lines = logged(&options, |_| {
@@ -604,7 +602,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_begins_with_process_and_time() {
+    fn lines_start_with_pid_and_time() {
         let options = LogOptions { utc: true, ..LogOptions::default() };
         let lines = logged(&options, |_| info!("x"));
         let shape: String =
@@ -614,7 +612,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_peer_sends_never_makes_a_second_line() {
+    fn peer_input_cannot_inject_lines() {
         let lines = logged(&untimed(), |_| {
             info!(name = "a\nb\u{1b}[31m", "c\r\nd");
             info!("{}", "x".repeat(2 * LINE_BYTES_MAX));
@@ -626,7 +624,7 @@ mod tests {
     }
 
     #[test]
-    fn options_change_while_the_log_is_open() {
+    fn options_can_be_reloaded() {
         let lines = logged(&untimed(), |logging| {
             debug!("too early");
             let directory = tempfile::tempdir().unwrap();
@@ -640,7 +638,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_was_moved_is_left_alone_after_reopening() {
+    fn reopen_supports_external_rotation() {
         let directory = tempfile::tempdir().unwrap();
         let (path, moved) = (directory.path().join("s.log"), directory.path().join("moved"));
         let options = LogOptions { file: Some(path.clone()), ..untimed() };
@@ -659,19 +657,19 @@ mod tests {
     }
 
     #[test]
-    fn a_long_file_is_put_aside_and_the_oldest_go() {
+    fn files_are_rotated_and_purged() {
         let options = LogOptions { file_bytes_max: 200, files_max: 3, ..untimed() };
         let lines = logged(&options, |_| (0..40).for_each(|n| info!("line {n} of many")));
-        let said = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
-        assert!(said("Rotated log, backup saved as \"") > 0, "{lines:?}");
-        assert!(said("Purged log file \"s.log.2") > 0, "{lines:?}");
+        let messages = |text: &str| lines.iter().filter(|line| line.contains(text)).count();
+        assert!(messages("Rotated log, backup saved as \"") > 0, "{lines:?}");
+        assert!(messages("Purged log file \"s.log.2") > 0, "{lines:?}");
         let last = lines.iter().rfind(|line| line.contains(" of many")).unwrap();
         assert!(last.ends_with("line 39 of many"));
-        assert!(said("line 0 of many") == 0, "the oldest file is gone");
+        assert!(messages("line 0 of many") == 0, "the oldest file is gone");
     }
 
     #[test]
-    fn a_full_channel_drops_lines_and_says_so() {
+    fn full_channel_drops_lines_and_reports_the_count() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("s.log");
         let options = LogOptions { file: Some(path.clone()), ..untimed() };

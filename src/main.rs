@@ -1,4 +1,4 @@
-//! The `ringmesh` program: flags to options, options to a server.
+//! The `ringmesh` executable: parses the command line and runs the server.
 
 #![forbid(unsafe_code)]
 
@@ -17,27 +17,27 @@ fn main() -> ExitCode {
     ExitCode::from(match config::command_line(std::env::args_os()) {
         Invocation::Run(loaded) => {
             for warning in &loaded.warnings {
-                say(&mut std::io::stderr(), &format!("{warning}\n"));
+                print(&mut std::io::stderr(), &format!("{warning}\n"));
             }
             server::run(*loaded, &program).unwrap_or_else(|text| {
-                say(&mut std::io::stderr(), &format!("{text}\n"));
+                print(&mut std::io::stderr(), &format!("{text}\n"));
                 1
             })
         }
         Invocation::Exit { stdout, stderr, code } => {
-            say(&mut std::io::stderr(), &stderr);
-            say(&mut std::io::stdout(), &stdout);
+            print(&mut std::io::stderr(), &stderr);
+            print(&mut std::io::stdout(), &stdout);
             code
         }
         Invocation::Doctor => {
             let (text, can_serve) = doctor::examine();
-            say(&mut std::io::stdout(), &text);
+            print(&mut std::io::stdout(), &text);
             u8::from(!can_serve)
         }
         Invocation::Signal(request) => match signals::send(&request, &program) {
             Ok(()) => 0,
             Err(text) => {
-                say(&mut std::io::stderr(), &format!("{program}: {text}\n"));
+                print(&mut std::io::stderr(), &format!("{program}: {text}\n"));
                 1
             }
         },
@@ -51,7 +51,7 @@ fn program() -> String {
     name.to_string_lossy().into_owned()
 }
 
-/// Prints; a reader that is gone is no reason to fail.
-fn say(out: &mut impl Write, text: &str) {
+/// Writes `text`, ignoring errors such as a closed pipe.
+fn print(out: &mut impl Write, text: &str) {
     let _ = out.write_all(text.as_bytes());
 }

@@ -1,8 +1,8 @@
-//! Reports of shards, and the monitor's requests for them.
+//! Monitoring data: the requests that the monitor sends to shards, and their reports.
 //!
-//! A shard never walks all its connections in one turn: the monitor asks for a [`Slots`] range of the
-//! slab that holds them, and asks again until [`ShardReport::connection_slots`] is reached. A
-//! connection keeps its slot as long as it lives, so nothing is seen twice.
+//! Large tables are paged so that a shard never scans one in a single turn. The monitor requests
+//! successive [`Slots`] ranges up to, for example, [`ShardReport::connection_slots`]. Entries never
+//! move between slots, so none is reported twice.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -24,31 +24,31 @@ pub use jetstream::{JetStreamReport, JetStreamRequest};
 pub use route::{RouteReport, Sealing, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
 
-/// The monitor's request to every shard. Counters, gauges and sublist statistics always come; the
-/// lists only when asked for.
+/// Selects the optional parts of a [`ShardReport`]. Counters, gauges and sublist statistics are
+/// always included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReportRequest {
     /// Reports of the open connections in these slots.
     pub connections: Option<Slots>,
-    /// Reports of closed connections at these places of the ring of closed ones.
+    /// Reports of the closed connections at these indexes of the ring buffer.
     pub closed: Option<Slots>,
     /// Reports of the subscriptions in these slots.
     pub subscriptions: Option<Slots>,
-    /// Reports of the routes, of which there are few.
+    /// All routes, unpaged.
     pub routes: bool,
-    /// Reports of the gateways, of which there are few.
+    /// All gateways, unpaged.
     pub gateways: bool,
-    /// Reports of what other servers want over routes, as far as it is in these slots.
+    /// Reports of the remote subscriptions in these slots.
     pub route_subscriptions: Option<Slots>,
     /// The latency histograms (4 KiB each).
     pub latency: bool,
-    /// Reports of what the clients of each account do.
+    /// Per-account statistics.
     pub accounts: bool,
-    /// Reports of what is stored.
+    /// JetStream statistics.
     pub jetstream: Option<JetStreamRequest>,
 }
 
-/// The slots `from..to` of a slab; slots at or past its end, and vacant ones, give nothing.
+/// The slots `from..to` of a slab. Vacant and out-of-range slots are skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Slots {
     /// The first slot.
@@ -76,36 +76,37 @@ pub struct ShardReport {
     pub subscriptions_routed: u64,
     /// Bytes queued for all its connections.
     pub pending_bytes: u64,
-    /// Publishers held right now.
+    /// Publishers currently paused by backpressure.
     pub paused_publishers: u64,
     /// Statistics of the subscription table.
     pub sublist: SublistStats,
     /// One past the last slot in use by a connection; where [`ReportRequest::connections`] ends.
     pub connection_slots: u32,
-    /// The reports that [`ReportRequest::connections`] asked for.
+    /// The reports that [`ReportRequest::connections`] selected.
     pub connections: Vec<ConnectionReport>,
     /// How many closed connections are kept; where [`ReportRequest::closed`] ends.
     pub closed_slots: u32,
-    /// The reports that [`ReportRequest::closed`] asked for, with `end` set.
+    /// The reports that [`ReportRequest::closed`] selected, with `end` set.
     pub closed: Vec<ConnectionReport>,
-    /// One past the last slot in use by a subscription; where [`ReportRequest::subscriptions`] ends.
+    /// One past the last slot in use by a subscription; where [`ReportRequest::subscriptions`]
+    /// ends.
     pub subscription_slots: u32,
-    /// The reports that [`ReportRequest::subscriptions`] asked for.
+    /// The reports that [`ReportRequest::subscriptions`] selected.
     pub subscriptions: Vec<SubscriptionReport>,
-    /// The routes, if asked for.
+    /// The routes, if requested.
     pub routes: Vec<RouteReport>,
-    /// The gateways, if asked for.
+    /// The gateways, if requested.
     pub gateways: Vec<GatewayReport>,
-    /// The reports that [`ReportRequest::route_subscriptions`] asked for.
+    /// The reports that [`ReportRequest::route_subscriptions`] selected.
     pub route_subscriptions: Vec<SubscriptionReport>,
-    /// Latencies by stage, if asked for.
+    /// Latencies by stage, if requested.
     pub latency: Vec<(Stage, Hist)>,
-    /// Accounts that have, or had, clients, in the order of their numbers, if asked for.
+    /// Accounts that have or had clients, ordered by id, if requested.
     pub accounts: Vec<AccountReport>,
-    /// Statistics of the accounts' tables by their numbers, if accounts are asked for; what shards
-    /// tell each other is among the subscriptions.
+    /// Sublist statistics indexed by account id, if accounts were requested. The subscription
+    /// counts include cross-shard interest.
     pub account_sublists: Vec<SublistStats>,
-    /// The report on what is stored, of the shard that has it, if asked for.
+    /// JetStream statistics, if requested and this shard runs JetStream.
     pub jetstream: Option<JetStreamReport>,
 }
 
@@ -117,7 +118,7 @@ impl ShardReport {
     }
 }
 
-/// Counts of what the clients of one account do, those that are gone included.
+/// Statistics of one account. Traffic counters include closed connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AccountReport {
     /// The account.
@@ -136,12 +137,12 @@ pub struct AccountReport {
     pub out_msgs: u64,
     /// Payload bytes that they received.
     pub out_bytes: u64,
-    /// How many were closed because they were slow.
+    /// Connections closed as slow consumers.
     pub slow_consumers: u64,
 }
 
 impl AccountReport {
-    /// Nothing yet.
+    /// An all-zero report.
     #[must_use]
     pub fn blank(account: AccountId) -> Self {
         Self { account, ..Self::default() }
@@ -154,14 +155,14 @@ impl AccountReport {
         self.in_bytes += bytes;
     }
 
-    /// Counts messages that its clients have been handed.
+    /// Counts messages delivered to its clients.
     #[inline]
     pub const fn count_out(&mut self, msgs: u64, bytes: u64) {
         self.out_msgs += msgs;
         self.out_bytes += bytes;
     }
 
-    /// The reports of all shards, joined by account, in the order of the accounts' numbers.
+    /// Merges the reports of all shards by account, ordered by id.
     #[must_use]
     pub fn joined(reports: &[ShardReport]) -> Vec<Self> {
         let mut joined: BTreeMap<AccountId, Self> = BTreeMap::new();
@@ -172,11 +173,11 @@ impl AccountReport {
         joined.into_values().collect()
     }
 
-    /// The report of one account among those that were [joined](Self::joined); blank if nothing was reported.
+    /// Looks up an account in the result of [`joined`](Self::joined). All zero if it is absent.
     #[must_use]
     pub fn find(joined: &[Self], account: AccountId) -> Self {
         match joined.binary_search_by_key(&account, |report| report.account) {
-            Ok(place) => joined[place],
+            Ok(index) => joined[index],
             Err(_) => Self::blank(account),
         }
     }
@@ -197,15 +198,15 @@ impl AccountReport {
 /// The stage that a latency was measured over. The names are those of `/latencyz` and `/metrics`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stage {
-    /// From the end of the turn before, as the upper bound of arrival, to the completion of the send.
+    /// From the end of the previous turn (the earliest possible arrival) to send completion.
     Delivery,
-    /// From the end of the turn before to the end of the flush: what the broker itself spent.
+    /// From the end of the previous turn to the end of the flush: time spent in the broker.
     Processing,
-    /// From the flush to the completion of the send: what the kernel and the socket took.
+    /// From the flush to send completion: time spent in the kernel.
     Send,
-    /// The time that a turn spends on the work it found, without its sleep and the kernel's work.
+    /// The busy time of one turn of the event loop, excluding sleep and kernel work.
     Turn,
-    /// From the turn that posts into another shard's mailbox to the turn that takes it out.
+    /// Time spent in the mailbox between two shards.
     Mailbox,
 }
 
@@ -236,7 +237,7 @@ pub struct SublistStats {
     pub removes: u64,
     /// Matches since the start, cached ones included.
     pub matches: u64,
-    /// Matches that the cache answered.
+    /// Matches served from the cache.
     pub cache_hits: u64,
     /// The largest number of subscriptions in one cached result.
     pub fanout_max: u64,
@@ -258,7 +259,7 @@ impl SublistStats {
     }
 }
 
-/// The kind of peer that a connection is.
+/// The kind of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConnectionKind {
     /// A client.
@@ -284,7 +285,7 @@ impl ConnectionKind {
     }
 }
 
-/// Facts about the server that change at most with its configuration.
+/// The server's identity and configuration. Changes only on reload.
 ///
 /// The names and the order are those of `/varz`.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -293,35 +294,35 @@ pub struct ServerFacts {
     pub server_id: String,
     /// Its name; the id when none is configured.
     pub server_name: String,
-    /// The version of nats-server that this one stands for; clients gate on it.
+    /// The nats-server version that is advertised; clients enable features by it.
     pub version: String,
     /// Our own version.
     pub ringmesh: String,
-    /// The kernel's interface through which it reaches its sockets.
+    /// The I/O backend.
     pub io: String,
-    /// Why it is this one.
+    /// Why that backend was selected.
     pub io_reason: String,
     /// The commit that was built, if known.
     pub git_commit: String,
     /// The value of `go`: the language and its version.
     pub runtime: String,
-    /// The host that clients are told; `client_advertise` if that is set.
+    /// The host advertised to clients.
     pub host: String,
-    /// The port that clients are told.
+    /// The port advertised to clients.
     pub port: u16,
     /// Whether a client must authenticate.
     pub auth_required: bool,
-    /// Whether a client must speak TLS.
+    /// Whether clients must use TLS.
     pub tls_required: bool,
-    /// Whether it must show a certificate.
+    /// Whether clients must present a certificate.
     pub tls_verify: bool,
-    /// Addresses that clients are told besides.
+    /// The cluster's client URLs.
     pub connect_urls: Vec<String>,
-    /// The same for clients by WebSocket.
+    /// The cluster's WebSocket URLs.
     pub ws_connect_urls: Vec<String>,
-    /// The highest number of clients.
+    /// The maximum number of clients.
     pub max_connections: i64,
-    /// The highest number of subscriptions of a connection; zero is no bound.
+    /// The maximum subscriptions per connection; zero is unlimited.
     pub max_subscriptions: u64,
     /// Time between PINGs.
     pub ping_interval: Duration,
@@ -331,7 +332,7 @@ pub struct ServerFacts {
     pub http_host: String,
     /// The monitor's port; zero when it does not listen.
     pub http_port: u16,
-    /// The prefix of every endpoint's path: empty, or `/` and a path without one at its end.
+    /// The path prefix of all endpoints: empty, or with a leading and no trailing slash.
     pub http_base_path: String,
     /// The monitor's TLS port; zero when it does not listen.
     pub https_port: u16,
@@ -343,11 +344,11 @@ pub struct ServerFacts {
     pub max_payload: i64,
     /// The most bytes queued for one client.
     pub max_pending: i64,
-    /// How the server is part of a cluster, if it is.
+    /// The cluster settings, if clustered.
     pub cluster: Option<ClusterSettings>,
-    /// How clients connect by WebSocket, if they may.
+    /// The WebSocket listener, if enabled.
     pub websocket: Option<WebSocketSettings>,
-    /// How clients connect that speak MQTT, if they may.
+    /// The MQTT listener, if enabled.
     pub mqtt: Option<MqttSettings>,
     /// Hubs of which this server is a leaf node.
     pub hubs: Vec<HubSettings>,
@@ -355,17 +356,17 @@ pub struct ServerFacts {
     pub gateway: Option<GatewaySettings>,
     /// The listener for leaf nodes, if there is one.
     pub leafnodes: Option<LeafnodeSettings>,
-    /// Whether this server stores streams.
+    /// Whether JetStream is enabled.
     pub jetstream: bool,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
-    /// When the certificate for clients ends, in seconds of the Unix epoch.
+    /// When the client listener's certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
-    /// How long a peer may take no byte.
+    /// How long pending output may make no progress.
     pub write_deadline: Duration,
     /// When the server started.
     pub start: Time,
-    /// Shards, as what the peer calls `gomaxprocs`.
+    /// The number of shards, reported as `gomaxprocs`.
     pub shards: u16,
     /// When the configuration was last loaded.
     pub config_load_time: Time,
@@ -383,15 +384,14 @@ pub struct ServerFacts {
     pub accounts: Vec<String>,
 }
 
-/// How a server is part of a cluster. The names and the order are those of `/varz`; what is empty or
-/// zero is not told.
+/// The `cluster` section of `/varz`. Empty and zero values are omitted there.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterSettings {
     /// The cluster's name.
     pub name: String,
-    /// Where routes are accepted.
+    /// The route listener's host.
     pub addr: String,
-    /// The port for them.
+    /// The route listener's port.
     pub cluster_port: u16,
     /// Seconds that a route has to authenticate.
     pub auth_timeout: f64,
@@ -399,17 +399,17 @@ pub struct ClusterSettings {
     pub urls: Vec<String>,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
-    /// Whether routes speak TLS.
+    /// Whether routes use TLS.
     pub tls_required: bool,
-    /// Whether they show certificates.
+    /// Whether routes must present a certificate.
     pub tls_verify: bool,
-    /// When the certificate for them ends, in seconds of the Unix epoch.
+    /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
-    /// Connections that the accounts share; -1 is no pooling.
+    /// The route pool size; -1 disables pooling.
     pub pool_size: i64,
-    /// How long a peer may take no byte, where that is not what clients may.
+    /// The write deadline, if overridden for routes.
     pub write_deadline: Duration,
-    /// The action after that time, where it is configured.
+    /// The `write_timeout` policy, if configured.
     pub write_timeout: String,
 }
 
@@ -418,7 +418,7 @@ pub struct ClusterSettings {
 pub struct ConnectionReport {
     /// The client id, unique in the server.
     pub cid: u64,
-    /// The kind of peer that it is.
+    /// The connection kind.
     pub kind: ConnectionKind,
     /// The peer's address.
     pub peer: SocketAddr,
@@ -440,7 +440,7 @@ pub struct ConnectionReport {
     pub in_bytes: u64,
     /// Payload bytes it received.
     pub out_bytes: u64,
-    /// Times it was held as a publisher.
+    /// How often it was paused by backpressure.
     pub stalls: u64,
     /// How many subscriptions it has.
     pub subscriptions: u32,
@@ -452,38 +452,37 @@ pub struct ConnectionReport {
     pub lang: String,
     /// `version` of its CONNECT.
     pub version: String,
-    /// The way that it speaks: `nats`, `websocket` or `mqtt`.
+    /// The protocol: `nats`, `websocket` or `mqtt`.
     pub client_type: &'static str,
-    /// Its name for its session, if it speaks MQTT.
+    /// The MQTT client id, if any.
     pub mqtt_client: String,
-    /// Its TLS, if it uses that.
+    /// TLS details, if it uses TLS.
     pub tls: Option<Box<TlsReport>>,
-    /// `user` of its CONNECT, also when the server did not ask for it; for a token the redacted
-    /// form that `/connz` shows.
+    /// The `user` from CONNECT, even if authentication is disabled. Tokens are redacted.
     pub authorized_user: String,
     /// Its account; `$G` for the global one.
     pub account: String,
-    /// The account's name for people; empty where it has no other one.
+    /// The account's display name; empty if it has none.
     pub account_title: String,
-    /// The key that has signed its JWT, if it has one.
+    /// The issuer of its JWT, if any.
     pub issuer: String,
-    /// Subscriptions that a closed connection had; empty for an open one, whose subscriptions are
-    /// asked for apart.
+    /// The subscriptions that it had when it closed. Those of open connections are requested
+    /// separately.
     pub closed_subscriptions: Vec<SubscriptionReport>,
 }
 
 impl ConnectionReport {
-    /// The name by which people know its account.
+    /// The account's display name, falling back to its name.
     #[must_use]
     pub fn account_tag(&self) -> &str {
         if self.account_title.is_empty() { &self.account } else { &self.account_title }
     }
 }
 
-/// A hub of which the server is a leaf node, for monitoring.
+/// A leaf node remote, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct HubSettings {
-    /// The account that is joined to one of the hub.
+    /// The local account that is bound to the remote.
     pub account: String,
     /// Where the hub listens.
     pub urls: Vec<String>,
@@ -500,11 +499,11 @@ pub struct LeafnodeSettings {
     pub auth_timeout: f64,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
-    /// Leaf nodes must speak TLS.
+    /// Whether leaf nodes must use TLS.
     pub tls_required: bool,
-    /// They must show a certificate.
+    /// Whether leaf nodes must present a certificate.
     pub tls_verify: bool,
-    /// When the certificate ends, in seconds of the Unix epoch.
+    /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
 }
 
@@ -515,67 +514,67 @@ pub struct WebSocketSettings {
     pub host: String,
     /// Its port.
     pub port: u16,
-    /// The address that clients are told instead; empty when there is none.
+    /// The advertised address; empty if not configured.
     pub advertise: String,
-    /// The user of clients without credentials; empty when there is none of their own.
+    /// The listener's `no_auth_user`; empty if not configured.
     pub no_auth_user: String,
-    /// How long a request may take to come, where that is configured.
+    /// The upgrade request timeout, if configured.
     pub handshake_timeout: Duration,
     /// Seconds that a client has to authenticate, where that is configured.
     pub auth_timeout: f64,
-    /// It speaks no TLS.
+    /// Whether TLS is disabled.
     pub no_tls: bool,
-    /// Certificates say who clients are.
+    /// Whether client certificates are mapped to users.
     pub tls_map: bool,
-    /// The public keys that clients may have, as digests; any when there are none.
+    /// The pinned public key digests; empty allows any key.
     pub tls_pinned_certs: Vec<String>,
-    /// Pages must come from the host that they ask.
+    /// Whether the `Origin` header must match the requested host.
     pub same_origin: bool,
-    /// Pages must come from one of these, where there are any.
+    /// The allowed origins; any if empty.
     pub allowed_origins: Vec<String>,
     /// Messages may be compressed.
     pub compression: bool,
-    /// When its certificate ends, in seconds of the Unix epoch.
+    /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
 }
 
-/// The listener for clients that speak MQTT, for monitoring.
+/// The MQTT listener, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct MqttSettings {
     /// Its host.
     pub host: String,
     /// Its port.
     pub port: u16,
-    /// The user of clients without credentials; empty when there is none of their own.
+    /// The listener's `no_auth_user`; empty if not configured.
     pub no_auth_user: String,
     /// Seconds that a client has to authenticate, where that is configured.
     pub auth_timeout: f64,
-    /// Certificates say who clients are.
+    /// Whether client certificates are mapped to users.
     pub tls_map: bool,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
-    /// The public keys that clients may have, as digests; any when there are none.
+    /// The pinned public key digests; empty allows any key.
     pub tls_pinned_certs: Vec<String>,
     /// How long a client may take to acknowledge a message.
     pub ack_wait: Duration,
-    /// Messages of a subscription that may wait for that.
+    /// The maximum unacknowledged messages per subscription.
     pub max_ack_pending: u16,
-    /// When its certificate ends, in seconds of the Unix epoch.
+    /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
 }
 
-/// How a client speaks TLS.
+/// The TLS parameters of a connection.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsReport {
     /// The version.
     pub version: &'static str,
     /// The cipher suite.
     pub cipher_suite: &'static str,
-    /// The certificates that it has shown, its own first.
+    /// The peer's certificate chain, leaf first.
     pub certificates: Vec<CertificateReport>,
 }
 
-/// A certificate, as monitoring tells of it.
+/// A peer certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateReport {
     /// Its subject.
@@ -586,12 +585,12 @@ pub struct CertificateReport {
     pub cert_sha256: String,
 }
 
-/// The end of a connection.
+/// When and why a connection closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct End {
-    /// When.
+    /// The time of the close.
     pub at: Time,
-    /// Why, in the words of `/connz`.
+    /// The close reason, as shown in `/connz`.
     pub reason: &'static str,
 }
 
@@ -608,7 +607,7 @@ pub struct SubscriptionReport {
     pub sid: String,
     /// Messages delivered to it.
     pub msgs: u64,
-    /// After how many messages it ends; zero when it does not.
+    /// The auto-unsubscribe limit; zero if there is none.
     pub max: u64,
     /// The id of the client that it belongs to.
     pub cid: u64,

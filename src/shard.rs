@@ -1,7 +1,7 @@
-//! One shard: a ring, an engine, and the loop between them.
+//! A shard's event loop, which connects an I/O ring to an engine. One iteration is a *turn*.
 //!
-//! Generic over the ring, so that the same loop runs on the kernel and in simulations. The shard that
-//! has the listener accepts for all and hands connections out in turn.
+//! The loop is generic over the ring, so that it runs unchanged in simulations. The shard that owns
+//! a listener accepts all its connections and distributes them round-robin.
 
 use crate::ids::ShardId;
 use std::io;
@@ -13,15 +13,15 @@ use ring::{Completion, Errno, Op, Outcome, OwnedSocket, Ring, Time, Token};
 use crate::engine::Engine;
 use crate::mailbox::ListenerKind;
 
-/// Tokens of listeners have this index, which no link has, and tell them apart by the generation.
+/// The token index reserved for listeners. The generation holds the listener kind.
 const LISTENERS: u32 = u32::MAX;
-/// After an error of the accept, such as no descriptor left, it is tried again this much later.
-const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+/// The backoff after an accept error such as `EMFILE`.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Completions that a turn brings without growing the list of them.
-const COMPLETIONS_USUAL: usize = 256;
+/// The initial capacity of the completion buffer.
+const COMPLETIONS_CAPACITY: usize = 256;
 
-/// See the module's documentation.
+/// One thread's event loop.
 pub struct Shard<R> {
     ring: R,
     engine: Engine,
@@ -35,7 +35,7 @@ struct Acceptor {
     kind: ListenerKind,
     armed: bool,
     closing: bool,
-    again_at: Time,
+    retry_at: Time,
     shards: u16,
     next: u16,
 }
@@ -44,24 +44,25 @@ impl<R: Ring> Shard<R> {
     /// A shard without a listener.
     #[must_use]
     pub fn new(ring: R, engine: Engine) -> Self {
-        let done = Vec::with_capacity(COMPLETIONS_USUAL);
+        let done = Vec::with_capacity(COMPLETIONS_CAPACITY);
         Self { ring, engine, done, acceptors: Vec::new(), pushed: false }
     }
 
-    /// Accepts connections from now on, for `shards` shards. For each door once.
+    /// Starts accepting on `listener`, distributing connections over `shards` shards. Call at most
+    /// once per kind.
     pub fn listen(&mut self, listener: OwnedSocket, kind: ListenerKind, shards: u16) {
         self.acceptors.push(Acceptor {
             listener,
             kind,
             armed: false,
             closing: false,
-            again_at: Time::ZERO,
+            retry_at: Time::ZERO,
             shards,
             next: 0,
         });
     }
 
-    /// The ring, for what belongs to it alone.
+    /// The I/O ring.
     pub const fn ring_mut(&mut self) -> &mut R {
         &mut self.ring
     }
@@ -71,7 +72,7 @@ impl<R: Ring> Shard<R> {
         &mut self.engine
     }
 
-    /// Runs until the server ends it.
+    /// Runs until shutdown.
     ///
     /// # Errors
     /// Only when the ring is broken.
@@ -82,35 +83,36 @@ impl<R: Ring> Shard<R> {
         Ok(())
     }
 
-    /// One turn: waits at most `longest`, handles everything that came, and starts what follows.
+    /// Runs one turn: waits up to `timeout`, handles all completions and queues new operations.
     ///
     /// # Errors
     /// Only when the ring is broken.
-    pub fn turn(&mut self, longest: Duration) -> io::Result<()> {
+    pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
         self.arm_accept();
-        let wait = self.wait().min(longest);
+        let wait = self.wait().min(timeout);
         self.ring.give_way(self.engine.has_steps_away());
         let (before, sleeps_before) = (self.ring.now(), self.ring.counters().sleeps);
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
-            // Operations that the turn before pushed have been carried out.
+            // A close queued in the previous turn has now been executed.
             self.engine.listener_is_closed();
         }
         let now = self.ring.now();
         let counters = self.ring.counters();
         let slept = counters.sleeps != sleeps_before;
         if slept && self.done.is_empty() && now == before {
-            // A simulated ring has fallen asleep; the kernel's is away from here until that is over.
+            // Only a simulated ring returns while it is asleep.
             return Ok(());
         }
-        // The upper bound of when what is handled now came in.
+        // The arrival time used for latency measurement.
         let waited = slept || (!wait.is_zero() && !self.pushed);
-        let came_at = if waited { now } else { before };
-        self.engine.begin_turn(now, came_at);
+        let arrived_at = if waited { now } else { before };
+        self.engine.begin_turn(now, arrived_at);
         self.engine.note_ring(&counters);
         let mut done = std::mem::take(&mut self.done);
         let mut all = done.drain(..).peekable();
-        // Bytes that left before the ring slept do not count as waiting when the shard messages are read.
+        // Handle completed sends first, so that they do not count as pending when mailbox messages
+        // are delivered.
         while let Some(sent) = all.next_if(|it| matches!(it.outcome, Outcome::Sent { .. })) {
             self.engine.complete(sent);
         }
@@ -130,20 +132,20 @@ impl<R: Ring> Shard<R> {
             self.ring.push(token, op);
         }
         self.engine.measure_turn(self.ring.clock());
-        self.end_accept_if_told();
+        self.close_stopped_listeners();
         Ok(())
     }
 
     fn wait(&self) -> Duration {
         let unarmed = self.acceptors.iter().filter(|acceptor| !acceptor.armed);
         let now = self.ring.now();
-        unarmed.fold(self.engine.wait(), |wait, acceptor| wait.min(acceptor.again_at - now))
+        unarmed.fold(self.engine.wait(), |wait, acceptor| wait.min(acceptor.retry_at - now))
     }
 
     fn complete(&mut self, completion: Completion) {
         let token = completion.token;
-        let place = self.acceptors.iter().position(|acceptor| acceptor.token() == token);
-        let Some(acceptor) = place else { return self.engine.complete(completion) };
+        let index = self.acceptors.iter().position(|acceptor| acceptor.token() == token);
+        let Some(acceptor) = index else { return self.engine.complete(completion) };
         match completion.outcome {
             Outcome::Accepted { socket, peer } => self.accepted(acceptor, socket, peer),
             Outcome::AcceptEnded { error } => self.accept_ended(acceptor, error),
@@ -168,26 +170,26 @@ impl<R: Ring> Shard<R> {
         let now = self.ring.now();
         let acceptor = &mut self.acceptors[acceptor];
         acceptor.armed = false;
-        acceptor.again_at = now;
+        acceptor.retry_at = now;
         if let Some(error) = error {
             self.engine.note_accept_error();
             tracing::error!("Error accepting a connection: {error}");
-            acceptor.again_at = now + ACCEPT_AGAIN_AFTER;
+            acceptor.retry_at = now + ACCEPT_BACKOFF;
         }
     }
 
     fn arm_accept(&mut self) {
         let now = self.ring.now();
         for acceptor in &mut self.acceptors {
-            if !acceptor.armed && !acceptor.closing && now >= acceptor.again_at {
+            if !acceptor.armed && !acceptor.closing && now >= acceptor.retry_at {
                 acceptor.armed = true;
                 self.ring.push(acceptor.token(), Op::Accept { listener: acceptor.listener.id() });
             }
         }
     }
 
-    /// Takes the listeners down through which the engine was told to accept no more.
-    fn end_accept_if_told(&mut self) {
+    /// Closes the listeners on which the engine has stopped accepting.
+    fn close_stopped_listeners(&mut self) {
         let mut at = 0;
         while let Some(acceptor) = self.acceptors.get_mut(at) {
             let token = acceptor.token();

@@ -1,4 +1,4 @@
-//! Signals: those that the server acts on, and those that `--signal` sends to another one.
+//! Signal handling, and the `--signal` command.
 
 use std::fs;
 use std::io;
@@ -11,18 +11,18 @@ use signal_hook::iterator::{Handle, Signals};
 
 use crate::config::{ServerSignal, SignalRequest, SignalTarget};
 
-/// The request that a signal makes to the server.
+/// A signal that the server handles.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Signal {
     /// SIGINT: shut down.
     Interrupt,
     /// SIGTERM: shut down, unless in lame duck mode.
     Terminate,
-    /// SIGHUP: load the configuration again.
+    /// SIGHUP: reload the configuration.
     Reload,
-    /// SIGUSR1: open the log file again.
+    /// SIGUSR1: reopen the log file.
     ReopenLog,
-    /// SIGUSR2: send the clients away, then shut down.
+    /// SIGUSR2: enter lame duck mode.
     LameDuck,
 }
 
@@ -59,15 +59,15 @@ pub struct SignalListener {
 }
 
 impl SignalListener {
-    /// From now on the signals of [`Signal`] do not end the process; `take` is called with each, on
-    /// a thread of its own, and must not block for long.
+    /// Installs handlers for every [`Signal`]. `handler` runs on a dedicated thread and must not
+    /// block for long.
     ///
     /// # Errors
     /// When the handlers cannot be installed or the thread cannot be started.
-    pub fn start(mut take: impl FnMut(Signal) + Send + 'static) -> io::Result<Self> {
+    pub fn start(mut handler: impl FnMut(Signal) + Send + 'static) -> io::Result<Self> {
         let mut signals = Signals::new([SIGINT, SIGTERM, SIGHUP, SIGUSR1, SIGUSR2])?;
         let handle = signals.handle();
-        let wait = move || signals.forever().filter_map(Signal::of).for_each(&mut take);
+        let wait = move || signals.forever().filter_map(Signal::of).for_each(&mut handler);
         let thread = thread::Builder::new().name("signals".into()).spawn(wait)?;
         Ok(Self { handle, thread: Some(thread) })
     }
@@ -83,7 +83,7 @@ impl Drop for SignalListener {
     }
 }
 
-/// Carries out `--signal`. Without a pid the one running process called `program` is meant.
+/// Executes `--signal`. Without a pid, signals the only running process named `program`.
 ///
 /// # Errors
 /// The text to print after the program's name; the exit status is 1 then, otherwise 0.
@@ -101,27 +101,27 @@ pub fn send(request: &SignalRequest, program: &str) -> Result<(), String> {
     if failures.is_empty() { Ok(()) } else { Err(failures) }
 }
 
-/// The processes that are meant; a number that no process can have is `missing`.
+/// Resolves `target` to pids. `missing` builds the error for an out-of-range pid.
 fn resolve(
     target: &SignalTarget,
     program: &str,
     missing: impl Fn(u64) -> String,
 ) -> Result<Vec<Pid>, String> {
-    let nobody = || format!("no {program} processes running");
+    let not_found = || format!("no {program} processes running");
     match target {
         SignalTarget::Process(pid) => {
             let found = i32::try_from(*pid).ok().and_then(Pid::from_raw);
             Ok(vec![found.ok_or_else(|| missing(*pid))?])
         }
         SignalTarget::Only => match running(program).as_slice() {
-            [] => Err(nobody()),
+            [] => Err(not_found()),
             [one] => Ok(vec![*one]),
             several => Err(ambiguous(program, several)),
         },
         SignalTarget::Prefix(digits) => {
             let running = running(program);
             if running.is_empty() && digits.is_empty() {
-                return Err(nobody());
+                return Err(not_found());
             }
             Ok(running.into_iter().filter(|pid| starts_with(*pid, digits)).collect())
         }
@@ -146,14 +146,14 @@ fn running(program: &str) -> Vec<Pid> {
         .into_iter()
         .flatten()
         .filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok())
-        .filter(|pid| i64::from(*pid) != i64::from(std::process::id()) && is_called(*pid, program))
+        .filter(|pid| i64::from(*pid) != i64::from(std::process::id()) && has_name(*pid, program))
         .collect();
     found.sort_unstable();
     found.into_iter().filter_map(Pid::from_raw).collect()
 }
 
-/// Whether a process has that name (of which the kernel keeps 15 bytes) and is not dead already.
-fn is_called(pid: i32, program: &str) -> bool {
+/// Whether a live process has this name. The kernel truncates names to 15 bytes.
+fn has_name(pid: i32, program: &str) -> bool {
     let Ok(stat) = fs::read_to_string(format!("/proc/{pid}/stat")) else {
         return false;
     };
@@ -161,8 +161,8 @@ fn is_called(pid: i32, program: &str) -> bool {
         return false;
     };
     let name = head.split_once('(').map_or("", |(_, name)| name);
-    let kept = program.get(..NAME_BYTES_MAX).unwrap_or(program);
-    name == kept && !tail.starts_with(['Z', 'X'])
+    let truncated = program.get(..NAME_BYTES_MAX).unwrap_or(program);
+    name == truncated && !tail.starts_with(['Z', 'X'])
 }
 
 fn number_of(signal: ServerSignal) -> rustix::process::Signal {
@@ -193,29 +193,37 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    fn ask(signal: ServerSignal, target: SignalTarget, program: &str) -> Result<(), String> {
+    fn send_signal(
+        signal: ServerSignal,
+        target: SignalTarget,
+        program: &str,
+    ) -> Result<(), String> {
         send(&SignalRequest { signal, target }, program)
     }
 
     #[track_caller]
     fn check_refused(target: SignalTarget, expected: &str) {
-        let said = ask(ServerSignal::Reload, target.clone(), "no-such-name");
-        assert_eq!(said, Err(expected.to_owned()), "{target:?}");
+        let result = send_signal(ServerSignal::Reload, target.clone(), "no-such-name");
+        assert_eq!(result, Err(expected.to_owned()), "{target:?}");
     }
 
     #[test]
-    fn what_cannot_be_signalled_is_named() {
+    fn errors_name_the_target() {
         check_refused(SignalTarget::Only, "no no-such-name processes running");
         check_refused(SignalTarget::Prefix(String::new()), "no no-such-name processes running");
         let gone = "\nsignal \"reload\" 999999999: no such process";
         check_refused(SignalTarget::Process(999_999_999), gone);
         let gone = "\nsignal \"reload\" 4000000000: no such process";
         check_refused(SignalTarget::Process(4_000_000_000), gone);
-        let nobody = SignalTarget::Prefix("99999".into());
-        assert_eq!(ask(ServerSignal::Reload, nobody, "no-such-name"), Ok(()), "no pid begins so");
+        let not_found = SignalTarget::Prefix("99999".into());
+        assert_eq!(
+            send_signal(ServerSignal::Reload, not_found, "no-such-name"),
+            Ok(()),
+            "no pid begins so"
+        );
     }
 
-    /// A process that ends with its signal.
+    /// Spawns a process that sleeps until it is signalled.
     fn sleeper(directory: &tempfile::TempDir, name: &str) -> Child {
         let program = directory.path().join(name);
         let _ = std::os::unix::fs::symlink("/bin/sleep", &program);
@@ -227,13 +235,13 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_found_by_number_beginning_and_name() {
+    fn process_is_found_by_pid_prefix_and_name() {
         let directory = tempfile::tempdir().unwrap();
-        // Longer than the kernel keeps, and of this process alone.
+        // Longer than the kernel's limit, and unique to this process.
         let name = &format!("{}-sleeps-longer", std::process::id());
         let check = |target: &dyn Fn(u32) -> SignalTarget| {
             let child = sleeper(&directory, name);
-            assert_eq!(ask(ServerSignal::Term, target(child.id()), name), Ok(()));
+            assert_eq!(send_signal(ServerSignal::Term, target(child.id()), name), Ok(()));
             assert_eq!(ended_by(child), Some(SIGTERM));
         };
         check(&|pid| SignalTarget::Process(pid.into()));
@@ -245,14 +253,14 @@ mod tests {
         pids.sort_unstable();
         let [first, second] = pids;
         let expected = format!("multiple {name} processes running:\n{first}\n{second}");
-        assert_eq!(ask(ServerSignal::Term, SignalTarget::Only, name), Err(expected));
+        assert_eq!(send_signal(ServerSignal::Term, SignalTarget::Only, name), Err(expected));
         let all = SignalTarget::Prefix(String::new());
-        assert_eq!(ask(ServerSignal::Stop, all, name), Ok(()));
+        assert_eq!(send_signal(ServerSignal::Stop, all, name), Ok(()));
         assert_eq!((ended_by(one), ended_by(two)), (Some(9), Some(9)));
     }
 
     #[test]
-    fn each_signal_is_told_by_what_it_asks() {
+    fn each_signal_reaches_the_handler() {
         let (sender, receiver) = mpsc::channel();
         let listener = SignalListener::start(move |signal| sender.send(signal).unwrap()).unwrap();
         let check = |number, expected: Signal, name| {

@@ -1,20 +1,20 @@
-//! Slots by the hash of what stands there.
+//! A hash index of table slots with bounded rehash latency.
 //!
-//! A hash table grows by moving all its entries at once. With a million of them that takes tens of
-//! milliseconds, for which every client would wait. So a large index consists of many tables, each of which
-//! grows by itself, at a time of its own. Hashes are kept beside the slots: growth reads nothing else.
+//! Rehashing a million entries takes tens of milliseconds, which would stall every client. A large
+//! index is therefore partitioned into tables that grow independently. Hashes are stored with the
+//! slots, so rehashing never reads the keys.
 
 use std::hash::{BuildHasher, Hash};
 
 use hashbrown::HashTable;
 
-/// See the module's documentation.
+/// Maps key hashes to slots. The caller stores and compares the keys.
 #[derive(Debug)]
 pub struct SlotIndex<S> {
-    /// All entries, while they are few.
+    /// All entries, until the index is partitioned.
     small: HashTable<Entry<S>>,
-    /// Once they are many: none, or [`PARTS`].
-    parts: Vec<HashTable<Entry<S>>>,
+    /// Empty, or [`PARTITIONS`] tables.
+    partitions: Vec<HashTable<Entry<S>>>,
     len: usize,
 }
 
@@ -24,14 +24,14 @@ struct Entry<S> {
     slot: S,
 }
 
-/// Tables of a large index.
-const PARTS: usize = 64;
-/// An index with more entries than this is a large one.
+/// The number of tables in a partitioned index.
+const PARTITIONS: usize = 64;
+/// The index is partitioned when it grows beyond this size.
 const SMALL_MAX: usize = 1 << 14;
-/// The lowest bit of a hash that chooses the part. Higher ones tell entries of a bucket apart, lower ones
-/// choose the bucket.
-const PART_SHIFT: u32 = 19;
-/// Tables with room for at most this many entries do not give memory back.
+/// The partition is selected by the hash bits from here up. Lower bits select the bucket, and the
+/// top seven are hashbrown's tag.
+const PARTITION_SHIFT: u32 = 19;
+/// Tables up to this capacity are never shrunk.
 const CAPACITY_KEPT: usize = 1024;
 
 impl<S> Entry<S> {
@@ -40,14 +40,14 @@ impl<S> Entry<S> {
     }
 }
 
-/// The hash by which an index knows a key.
+/// The 32-bit hash of `key`.
 #[must_use]
 #[expect(clippy::cast_possible_truncation, reason = "a hash is as good in half of its bits")]
 pub fn hash_of(hasher: &impl BuildHasher, key: impl Hash) -> u32 {
     hasher.hash_one(key) as u32
 }
 
-/// A hash for a table that takes its bucket from the low bits and its tag from the top ones.
+/// Widens a hash for hashbrown, which takes the bucket from the low bits and the tag from the top.
 #[must_use]
 pub fn spread(hash: u32) -> u64 {
     u64::from(hash) << 32 | u64::from(hash)
@@ -55,22 +55,22 @@ pub fn spread(hash: u32) -> u64 {
 
 impl<S> Default for SlotIndex<S> {
     fn default() -> Self {
-        Self { small: HashTable::new(), parts: Vec::new(), len: 0 }
+        Self { small: HashTable::new(), partitions: Vec::new(), len: 0 }
     }
 }
 
 impl<S: Copy + PartialEq> SlotIndex<S> {
-    /// The slot with this hash that is the right one.
+    /// Finds the slot with this hash for which `eq` returns true.
     #[inline]
-    pub fn find(&self, hash: u32, is_it: impl Fn(S) -> bool) -> Option<S> {
-        let is_entry = |entry: &Entry<S>| entry.hash == hash && is_it(entry.slot);
+    pub fn find(&self, hash: u32, eq: impl Fn(S) -> bool) -> Option<S> {
+        let is_entry = |entry: &Entry<S>| entry.hash == hash && eq(entry.slot);
         self.table(hash).find(spread(hash), is_entry).map(|entry| entry.slot)
     }
 
     /// Adds a slot that is not there yet.
     pub fn insert(&mut self, hash: u32, slot: S) {
-        if self.len == SMALL_MAX && self.parts.is_empty() {
-            self.parts.resize_with(PARTS, HashTable::new);
+        if self.len == SMALL_MAX && self.partitions.is_empty() {
+            self.partitions.resize_with(PARTITIONS, HashTable::new);
             for entry in std::mem::take(&mut self.small) {
                 self.table_mut(entry.hash).insert_unique(entry.spread(), entry, Entry::spread);
             }
@@ -79,7 +79,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         self.len += 1;
     }
 
-    /// Removes a slot, and says whether it was there. Memory goes with the last of many.
+    /// Removes a slot and returns whether it was present. Shrinks tables that become sparse.
     pub fn remove(&mut self, hash: u32, slot: S) -> bool {
         let table = self.table_mut(hash);
         let Ok(found) = table.find_entry(spread(hash), |entry| entry.slot == slot) else {
@@ -91,16 +91,16 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
         }
         self.len -= 1;
         if self.len == 0 {
-            self.parts = Vec::new();
+            self.partitions = Vec::new();
         }
         true
     }
 
-    /// Removes the slots that `is_one` chooses, and returns them.
-    pub fn take(&mut self, mut is_one: impl FnMut(S) -> bool) -> Vec<S> {
+    /// Removes and returns the slots that match `predicate`.
+    pub fn take(&mut self, mut predicate: impl FnMut(S) -> bool) -> Vec<S> {
         let mut taken = Vec::new();
-        for table in self.parts.iter_mut().chain([&mut self.small]) {
-            taken.extend(table.extract_if(|entry| is_one(entry.slot)).map(|entry| entry.slot));
+        for table in self.partitions.iter_mut().chain([&mut self.small]) {
+            taken.extend(table.extract_if(|entry| predicate(entry.slot)).map(|entry| entry.slot));
         }
         self.len -= taken.len();
         taken
@@ -108,7 +108,7 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
 
     /// All slots, in no order.
     pub fn iter(&self) -> impl Iterator<Item = S> {
-        self.parts.iter().chain([&self.small]).flatten().map(|entry| entry.slot)
+        self.partitions.iter().chain([&self.small]).flatten().map(|entry| entry.slot)
     }
 
     /// The number of slots.
@@ -126,34 +126,34 @@ impl<S: Copy + PartialEq> SlotIndex<S> {
     /// Memory of the tables, in bytes.
     #[must_use]
     pub fn heap_bytes(&self) -> usize {
-        self.parts.iter().chain([&self.small]).map(HashTable::allocation_size).sum()
+        self.partitions.iter().chain([&self.small]).map(HashTable::allocation_size).sum()
     }
 
     #[inline]
     fn table(&self, hash: u32) -> &HashTable<Entry<S>> {
-        self.parts.get(part(hash)).unwrap_or(&self.small)
+        self.partitions.get(partition(hash)).unwrap_or(&self.small)
     }
 
     fn table_mut(&mut self, hash: u32) -> &mut HashTable<Entry<S>> {
-        self.parts.get_mut(part(hash)).unwrap_or(&mut self.small)
+        self.partitions.get_mut(partition(hash)).unwrap_or(&mut self.small)
     }
 }
 
-const fn part(hash: u32) -> usize {
-    (hash >> PART_SHIFT) as usize % PARTS
+const fn partition(hash: u32) -> usize {
+    (hash >> PARTITION_SHIFT) as usize % PARTITIONS
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Slots stand for themselves; `hash` makes some collide.
+    /// Pairs of slots collide.
     fn hash(slot: u32) -> u32 {
         (slot / 2).wrapping_mul(0x9e37_79b9)
     }
 
     #[test]
-    fn a_large_index_finds_what_a_small_one_finds() {
+    fn lookups_survive_partitioning() {
         let mut index = SlotIndex::default();
         let many = u32::try_from(SMALL_MAX * 8).unwrap();
         for slot in 0..many {
@@ -172,12 +172,12 @@ mod tests {
         let mut index = SlotIndex::default();
         let many = u32::try_from(SMALL_MAX * 16).unwrap();
         let capacities = |index: &SlotIndex<u32>| -> Vec<usize> {
-            index.parts.iter().chain([&index.small]).map(HashTable::capacity).collect()
+            index.partitions.iter().chain([&index.small]).map(HashTable::capacity).collect()
         };
         for slot in 0..many {
             let before = capacities(&index);
             index.insert(hash(slot), slot);
-            if before.len() == PARTS + 1 {
+            if before.len() == PARTITIONS + 1 {
                 let grown = before.iter().zip(capacities(&index)).filter(|(a, b)| **a != *b);
                 let moved: usize = grown.map(|(before, _)| *before).sum();
                 assert!(moved <= SMALL_MAX, "{moved} entries moved at once");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_goes_with_the_entries() {
+    fn removal_releases_memory() {
         let mut index = SlotIndex::default();
         let many = u32::try_from(SMALL_MAX * 4).unwrap();
         (0..many).for_each(|slot| index.insert(hash(slot), slot));

@@ -1,10 +1,10 @@
-//! Counters that one shard keeps about itself.
+//! Per-shard counters.
 //!
-//! Plain numbers, written by the shard's own thread and copied out on request; nothing here
-//! is shared. Every field only grows, so that a rate is the difference of two readings.
+//! Only the shard's thread writes them, and reports take a copy, so no atomics are needed. All
+//! counters are monotonic.
 
-/// Makes the struct, its `merge` and its `each` from one list, so that a new counter cannot be
-/// forgotten in one of them.
+/// Generates the struct, `merge` and `each` from one list. The doc comments become the help texts
+/// in `/metrics`.
 macro_rules! counters {
     ($($(#[doc = $help:literal])+ $name:ident,)+) => {
         /// The counters of one shard, or of several after [`merge`](Self::merge).
@@ -19,9 +19,9 @@ macro_rules! counters {
                 $(self.$name = self.$name.saturating_add(other.$name);)+
             }
 
-            /// Calls `take` with each counter's name, what it counts, and its value.
-            pub fn each(&self, mut take: impl FnMut(&'static str, &'static str, u64)) {
-                $(take(stringify!($name), concat!($($help),+).trim(), self.$name);)+
+            /// Calls `visit` with each counter's name, help text and value.
+            pub fn each(&self, mut visit: impl FnMut(&'static str, &'static str, u64)) {
+                $(visit(stringify!($name), concat!($($help),+).trim(), self.$name);)+
             }
         }
     };
@@ -56,53 +56,53 @@ counters! {
     slow_consumers_gateways,
     /// Leaf nodes closed as slow consumers.
     slow_consumers_leafs,
-    /// Clients closed because they did not answer PING.
+    /// Clients closed as stale connections.
     stale_clients,
-    /// Routes that did not answer a client's barrier in time.
+    /// Client barriers that timed out waiting for a route.
     barrier_timeouts,
-    /// Routes closed because they did not answer PING.
+    /// Routes closed as stale connections.
     stale_routes,
-    /// Subjects that other servers wanted when their route was lost, kept for when it comes back.
+    /// Remote subscriptions retained after a route disconnected.
     interest_kept,
-    /// Subjects of those that were in force again without being announced.
+    /// Retained subscriptions restored without being resent.
     interest_restored,
-    /// Subjects announced to other servers as part of everything that is wanted here.
+    /// Subscriptions sent to other servers in full interest syncs.
     interest_announced,
-    /// Gateways closed because they did not answer PING.
+    /// Gateways closed as stale connections.
     stale_gateways,
-    /// Leaf nodes closed because they did not answer PING.
+    /// Leaf nodes closed as stale connections.
     stale_leafs,
-    /// Times a publisher was held because all its recipients were slow.
+    /// Times a publisher was paused because all its recipients were slow.
     stalled_clients,
     /// Messages matched against the subscriptions of this shard.
     routed_msgs,
     /// Messages that reached no subscription.
     unrouted_msgs,
-    /// Times messages for the server itself, or news of its clients, were dropped: too many waited.
+    /// Times internal messages or client events were dropped because their queue was full.
     unheard,
-    /// Messages handed to other shards.
+    /// Messages sent to other shards.
     mailbox_out_msgs,
-    /// Messages taken from other shards.
+    /// Messages received from other shards.
     mailbox_in_msgs,
-    /// Turns of the ring.
+    /// Event loop iterations.
     turns,
-    /// Waits that polling ended before a sleep.
+    /// Waits satisfied by busy polling.
     spins,
     /// Waits that slept.
     sleeps,
-    /// Times spinning was given up because the core is shared.
+    /// Times busy polling backed off because the core is shared.
     spin_backoffs,
-    /// Times the kernel was entered, to hand something over, to look, or to sleep.
+    /// System calls made to submit, poll or wait.
     enters,
-    /// Sends given to the ring.
+    /// Sends submitted.
     sends,
-    /// Sends that the socket took only in part.
+    /// Short writes.
     short_sends,
     /// Zero-copy sends.
     zero_copy_sends,
     /// Zero-copy sends that the kernel copied after all.
     zero_copy_copied,
-    /// Receives armed again after they ended without an error.
+    /// Receives rearmed after ending without an error.
     receive_rearms,
     /// Receives that ended because all provided buffers were taken (ENOBUFS).
     receive_no_buffers,

@@ -1,10 +1,9 @@
 //! Deadlines of one shard: a hierarchical timer wheel.
 //!
-//! Each level has 64 slots, each as wide as the whole level below; together they reach to the end
-//! of time. An entry lies at the level where its tick first differs from the wheel's, so an entry
-//! that is far off is touched once a level on its way down, and an empty stretch of time costs
-//! nothing, however long. Nothing is ever cancelled: the owner of a key asks itself, when the key
-//! comes due, whether it still matters.
+//! Each level has 64 slots, each spanning the whole level below; together they cover every
+//! [`Time`]. An entry is stored at the level where its tick first differs from the current tick. It
+//! cascades at most once per level, and idle time costs nothing. There is no cancellation: when a
+//! timer fires, its owner checks whether it still applies.
 //!
 //! Invariant: at every level, the occupied slots lie after the one that holds the wheel's tick, and
 //! all slots of a level come before those of the next.
@@ -13,15 +12,15 @@ use std::time::Duration;
 
 use ring::Time;
 
-/// Keys, each with the time it is due.
+/// A timer wheel of keys with deadlines.
 #[derive(Debug)]
 pub struct Wheel<K> {
-    /// Everything up to this tick, inclusive, has come due.
+    /// All timers up to and including this tick have fired.
     tick: u64,
     entries: Vec<Entry<K>>,
-    /// The first of the unused entries.
-    unused: u32,
-    /// The first of the entries that were due when they were scheduled.
+    /// The head of the free list.
+    free: u32,
+    /// The head of the list of entries that were already due when scheduled.
     overdue: u32,
     len: usize,
     levels: Box<[Level; LEVELS]>,
@@ -36,7 +35,7 @@ struct Entry<K> {
 
 #[derive(Clone, Copy, Debug)]
 struct Level {
-    /// One bit a slot.
+    /// A bitmap of the occupied slots.
     occupied: u64,
     first: [u32; SLOTS],
     /// The earliest tick in the slot, while it is occupied.
@@ -51,24 +50,23 @@ impl<K: Copy> Wheel<K> {
         Self {
             tick: tick_before(now),
             entries: Vec::new(),
-            unused: NIL,
+            free: NIL,
             overdue: NIL,
             len: 0,
             levels: Box::new([level; LEVELS]),
         }
     }
 
-    /// Lets `key` come due at `at`, rounded up to the next tick of [`TICK`]; when that is past, with
-    /// the next [`advance`](Self::advance).
+    /// Schedules `key` for `at`, rounded up to a [`TICK`]. A deadline in the past fires on the next
+    /// [`advance`](Self::advance).
     pub fn schedule(&mut self, at: Time, key: K) {
         let entry = Entry { tick: tick_after(at), key, next: NIL };
-        let index = self.take_unused(entry);
+        let index = self.allocate(entry);
         self.len += 1;
         self.link(index);
     }
 
-    /// Moves on to `now`, and appends to `due` every key whose time has come. The order of those
-    /// that come due together says nothing.
+    /// Advances to `now` and appends the expired keys to `due`, in no particular order.
     pub fn advance(&mut self, now: Time, due: &mut Vec<K>) {
         let target = tick_before(now).max(self.tick);
         let mut passed = std::mem::replace(&mut self.overdue, NIL);
@@ -79,13 +77,13 @@ impl<K: Copy> Wheel<K> {
             passed = self.prepend(level, slot, passed);
         }
         self.tick = target;
-        self.sort_out(passed, due);
+        self.cascade(passed, due);
         if self.is_empty() && self.entries.capacity() > ENTRIES_KEPT {
-            (self.entries, self.unused) = (Vec::new(), NIL);
+            (self.entries, self.free) = (Vec::new(), NIL);
         }
     }
 
-    /// When the earliest key comes due, to the tick; nothing when the wheel is empty.
+    /// The earliest deadline, rounded up to a tick, or `None` if the wheel is empty.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let tick = if self.overdue == NIL {
@@ -109,17 +107,17 @@ impl<K: Copy> Wheel<K> {
         self.len == 0
     }
 
-    fn take_unused(&mut self, entry: Entry<K>) -> u32 {
-        if self.unused == NIL {
+    fn allocate(&mut self, entry: Entry<K>) -> u32 {
+        if self.free == NIL {
             self.entries.push(entry);
             return u32::try_from(self.entries.len() - 1).expect("fewer than 2^32 timers");
         }
-        let index = self.unused;
-        self.unused = std::mem::replace(&mut self.entries[index as usize], entry).next;
+        let index = self.free;
+        self.free = std::mem::replace(&mut self.entries[index as usize], entry).next;
         index
     }
 
-    /// Puts an entry where its tick belongs as seen from the wheel's tick.
+    /// Links an entry into its slot, relative to the current tick.
     fn link(&mut self, index: u32) {
         let entry = &mut self.entries[index as usize];
         if entry.tick <= self.tick {
@@ -162,15 +160,15 @@ impl<K: Copy> Wheel<K> {
         first
     }
 
-    /// Hands out what is due of a list, and links the rest again, further down.
-    fn sort_out(&mut self, mut next: u32, due: &mut Vec<K>) {
+    /// Fires the expired entries of a list and cascades the others to lower levels.
+    fn cascade(&mut self, mut next: u32, due: &mut Vec<K>) {
         while next != NIL {
             let index = next;
             let entry = &mut self.entries[index as usize];
             next = entry.next;
             if entry.tick <= self.tick {
                 due.push(entry.key);
-                entry.next = std::mem::replace(&mut self.unused, index);
+                entry.next = std::mem::replace(&mut self.free, index);
                 self.len -= 1;
             } else {
                 self.link(index);
@@ -179,7 +177,7 @@ impl<K: Copy> Wheel<K> {
     }
 }
 
-/// How finely the wheel tells times apart: a key is never early, and late by less than this.
+/// The timer resolution. Timers never fire early, and fire less than one tick late.
 pub const TICK: Duration = Duration::from_nanos(TICK_NANOS);
 
 fn tick_before(time: Time) -> u64 {
@@ -200,7 +198,7 @@ const SLOTS: usize = 1 << SLOT_BITS;
 /// Enough levels for every tick of a [`Time`].
 const LEVELS: usize = 8;
 
-/// A wheel with room for this many entries does not give it back when it is empty.
+/// An empty wheel releases its storage only above this capacity.
 const ENTRIES_KEPT: usize = 16 << 10;
 
 /// No entry.
@@ -215,7 +213,7 @@ mod tests {
 
     use super::*;
 
-    /// The simplest thing that could be right: all entries in a list.
+    /// A reference model: a flat list of entries.
     struct Model {
         now: u64,
         entries: Vec<(u64, u32)>,
@@ -231,15 +229,15 @@ mod tests {
             wheel.schedule(Time::from_nanos(at), key);
         }
 
-        /// Moves both on, and holds the wheel to its promises.
+        /// Advances both, and checks the wheel against the model.
         fn advance(&mut self, wheel: &mut Wheel<u32>, now: u64) {
             self.now = self.now.max(now);
             let mut due = Vec::new();
             wheel.advance(Time::from_nanos(now), &mut due);
             due.sort_unstable();
             for key in due {
-                let place = self.entries.iter().position(|entry| entry.1 == key);
-                let (at, _) = self.entries.swap_remove(place.expect("due once"));
+                let index = self.entries.iter().position(|entry| entry.1 == key);
+                let (at, _) = self.entries.swap_remove(index.expect("due once"));
                 assert!(at <= self.now, "early: {at} at {now}");
             }
             let late = self.entries.iter().find(|entry| entry.0 + TICK_NANOS <= self.now);
@@ -250,12 +248,12 @@ mod tests {
         fn check_deadline(&self, wheel: &Wheel<u32>) {
             assert_eq!(wheel.len(), self.entries.len());
             let earliest = self.entries.iter().map(|entry| entry.0).min();
-            let told = wheel.next_deadline().map(Time::nanos);
-            assert_eq!(told.is_some(), earliest.is_some());
-            if let (Some(told), Some(earliest)) = (told, earliest) {
+            let reported = wheel.next_deadline().map(Time::nanos);
+            assert_eq!(reported.is_some(), earliest.is_some());
+            if let (Some(reported), Some(earliest)) = (reported, earliest) {
                 let range = earliest..=earliest.saturating_add(TICK_NANOS - 1);
-                let is_past = earliest <= self.now && told <= self.now;
-                assert!(range.contains(&told) || is_past, "told {told} for {earliest}");
+                let is_past = earliest <= self.now && reported <= self.now;
+                assert!(range.contains(&reported) || is_past, "reported {reported} for {earliest}");
             }
         }
     }
@@ -264,7 +262,7 @@ mod tests {
     enum Step {
         Schedule(u64),
         Advance(u64),
-        /// As a shard does: sleep until the wheel says.
+        /// Advance to the next deadline, as a shard does.
         Sleep,
     }
 
@@ -282,7 +280,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_key_comes_due_once_never_early_and_less_than_a_tick_late(
+        fn timer_fires_once_never_early_and_within_a_tick(
             start in span(),
             steps in proptest::collection::vec(step(), 1..200),
         ) {
@@ -311,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn sleeping_until_the_deadline_wakes_once_for_a_far_key() {
+    fn distant_timer_needs_only_one_wakeup() {
         let mut wheel = Wheel::new(Time::from_nanos(123_456_789));
         let at = Time::from_nanos(123_456_789) + Duration::from_secs(120);
         wheel.schedule(at, 1);
@@ -322,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_that_is_past_comes_due_with_the_next_advance_even_at_the_same_time() {
+    fn overdue_timer_fires_on_the_next_advance() {
         let now = Time::from_nanos(50 * TICK_NANOS);
         let mut wheel = Wheel::new(now);
         wheel.schedule(Time::ZERO, 1);
@@ -335,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_stands_or_steps_back_moves_nothing() {
+    fn stalled_or_reversed_clock_fires_nothing() {
         let mut wheel = Wheel::new(Time::from_nanos(1000 * TICK_NANOS));
         wheel.schedule(Time::from_nanos(1001 * TICK_NANOS), 1);
         let mut due = Vec::new();
@@ -346,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_time_is_a_deadline_like_any_other() {
+    fn maximum_time_is_a_valid_deadline() {
         let mut wheel = Wheel::new(Time::ZERO);
         wheel.schedule(Time::MAX, 1);
         wheel.schedule(Time::from_nanos(1), 2);
@@ -357,7 +355,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_of_years_brings_everything_at_once() {
+    fn large_time_jump_fires_all_timers() {
         let mut wheel = Wheel::new(Time::ZERO);
         for key in 0..10_000_u64 {
             wheel.schedule(Time::from_nanos(key * 12_345_678_901), key);
@@ -370,12 +368,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_comes_down_through_every_level() {
+    fn timer_cascades_through_every_level() {
         for bits in 0..63 {
             for at in [1_u64 << bits, (1 << bits) + TICK_NANOS, (1 << bits) - 1] {
                 let (mut model, mut wheel) = Model::new(0);
                 model.schedule(&mut wheel, at, 1);
-                // One wake-up for each power of two, as other keys would bring them.
+                // One wake-up per power of two, as other timers would cause.
                 for passed in 0..=bits {
                     model.advance(&mut wheel, (1 << passed) - 1);
                 }
@@ -387,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn a_crowd_that_has_left_gives_its_memory_back() {
+    fn large_wheel_releases_memory_when_empty() {
         let mut wheel = Wheel::new(Time::ZERO);
         (0..100_000).for_each(|key| wheel.schedule(Time::from_nanos(1), key));
         let mut due = Vec::new();
@@ -399,7 +397,7 @@ mod tests {
     }
 
     #[test]
-    fn a_warm_wheel_keeps_its_entries() {
+    fn small_wheel_reuses_its_entries() {
         let mut wheel = Wheel::new(Time::ZERO);
         let mut due = Vec::new();
         for round in 0..1000_u64 {

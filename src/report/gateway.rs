@@ -7,11 +7,11 @@ use super::ConnectionReport;
 pub struct GatewayReport {
     /// The name of that cluster.
     pub cluster: String,
-    /// This server has dialled it.
+    /// Whether this server dialled the connection.
     pub is_outbound: bool,
-    /// The configuration names it.
+    /// Whether the gateway is configured rather than discovered.
     pub is_configured: bool,
-    /// The accounts whose interest has crossed.
+    /// Interest by account.
     pub accounts: Vec<AccountInterest>,
     /// The connection itself. Its name is the server's id.
     pub connection: ConnectionReport,
@@ -22,9 +22,9 @@ pub struct GatewayReport {
 pub struct AccountInterest {
     /// The account.
     pub name: String,
-    /// Subjects that are wanted, those of queue groups included.
+    /// Subjects with interest, including queue subscriptions.
     pub subscriptions: u32,
-    /// Those of queue groups.
+    /// Queue subscriptions.
     pub queue_subscriptions: u32,
 }
 
@@ -33,24 +33,24 @@ pub struct AccountInterest {
 pub struct GatewaySettings {
     /// The name of this cluster.
     pub name: String,
-    /// Where this server listens.
+    /// The listener's host.
     pub host: String,
-    /// The port to that.
+    /// The listener's port.
     pub port: u16,
-    /// Seconds that a server has to log in.
+    /// The authentication timeout, in seconds.
     pub auth_timeout: f64,
     /// Seconds that a TLS handshake may take.
     pub tls_timeout: f64,
-    /// TLS is spoken, and both ends show certificates.
+    /// Whether mutual TLS is enabled.
     pub is_secure: bool,
-    /// The address that others are told instead.
+    /// The advertised address.
     pub advertise: String,
-    /// Dials of a cluster that others told of, after the first.
+    /// Dial retries for discovered gateways.
     pub connect_retries: u32,
-    /// Clusters that are not configured are turned away.
+    /// Whether unconfigured clusters are rejected.
     pub rejects_unknown: bool,
-    /// The configured clusters and where they listen.
+    /// The configured gateways: name and URLs.
     pub remotes: Vec<(String, Vec<String>)>,
-    /// When the certificate ends, in seconds of the Unix epoch.
+    /// When the certificate expires, in Unix seconds.
     pub tls_cert_not_after: Option<i64>,
 }

@@ -1,12 +1,12 @@
-//! The report of the shard that has the streams.
+//! JetStream monitoring data.
 
 use serde_json::Value;
 
-/// The details that a report on streams will have.
+/// Selects the details of a [`JetStreamReport`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[expect(clippy::struct_excessive_bools, reason = "each is an option of a request")]
 pub struct JetStreamRequest {
-    /// The accounts, one by one.
+    /// Per-account details.
     pub accounts: bool,
     /// Their streams.
     pub streams: bool,
@@ -18,22 +18,22 @@ pub struct JetStreamRequest {
     pub account: String,
 }
 
-/// Streams of a server, added up.
+/// Server-wide JetStream statistics.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JetStreamReport {
     /// Bytes of messages in memory.
     pub memory: u64,
     /// Bytes of messages in files.
     pub storage: u64,
-    /// Bytes that streams may take in memory, as far as they say how many.
+    /// Memory reserved by the streams' `max_bytes`.
     pub reserved_memory: u64,
-    /// The same in files.
+    /// File storage reserved by the streams' `max_bytes`.
     pub reserved_storage: u64,
-    /// Accounts that may have streams.
+    /// Accounts with JetStream enabled.
     pub accounts: u64,
-    /// Requests to the interface.
+    /// API requests.
     pub requests: u64,
-    /// Those that were refused.
+    /// API errors.
     pub refusals: u64,
     /// Streams.
     pub streams: u64,
@@ -43,22 +43,22 @@ pub struct JetStreamReport {
     pub messages: u64,
     /// Their bytes.
     pub bytes: u64,
-    /// The level of the interface.
+    /// The API level.
     pub level: u64,
-    /// The most bytes in memory.
+    /// The memory limit, in bytes.
     pub max_memory: u64,
-    /// The most bytes in files.
+    /// The file storage limit, in bytes.
     pub max_storage: u64,
-    /// Where files lie.
+    /// The storage directory.
     pub store_dir: String,
     /// The domain; empty for none.
     pub domain: String,
-    /// The accounts one by one, in the form of the peer.
+    /// Per-account details, in nats-server's format.
     pub details: Vec<Value>,
-    /// The servers with copies of the streams, in the form of the peer; null where there is one server.
+    /// The replica group, in nats-server's format; null on a standalone server.
     pub meta_cluster: Value,
-    /// The server decides what happens to the streams of its cluster.
+    /// Whether this server is the leader.
     pub leads: bool,
-    /// Why clients cannot use the streams of the cluster now; empty if they can.
+    /// Why JetStream is unavailable; empty if it is available.
     pub problem: &'static str,
 }

@@ -1,4 +1,4 @@
-//! Reports of a shard on its connections to other servers.
+//! Route monitoring data.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use ring::Time;
 /// One registered connection to another server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteReport {
-    /// Its number, unique in the server among all connections.
+    /// The route id, unique among all connections of the server.
     pub rid: u64,
     /// The other server's id.
     pub remote_id: String,
@@ -16,9 +16,9 @@ pub struct RouteReport {
     pub remote_name: String,
     /// This server dialled.
     pub did_solicit: bool,
-    /// The connection is one that the configuration asks for.
+    /// Whether the route is configured rather than discovered.
     pub is_configured: bool,
-    /// The other server is one of our kind.
+    /// Whether the peer runs Ringmesh.
     pub is_ringmesh: bool,
     /// The address at the other end.
     pub peer: SocketAddr,
@@ -38,62 +38,62 @@ pub struct RouteReport {
     pub in_bytes: u64,
     /// Bytes of headers and payload that were queued for it.
     pub out_bytes: u64,
-    /// How much the other server wants over it.
+    /// The number of remote subscriptions.
     pub subscriptions: u32,
-    /// The account that has it for itself.
+    /// The pinned account of a dedicated route.
     pub account: Option<String>,
-    /// Its place in the pool; none for an account's own, and where there are no pools.
+    /// The pool index; `None` for a dedicated route or without pooling.
     pub pool_index: Option<u16>,
-    /// How what is sent is compressed now, in the words of `/routez`.
+    /// The current outbound compression mode, as shown in `/routez`.
     pub compression: &'static str,
-    /// Bytes on both sides of what stands between it and its socket.
+    /// Byte counts before and after the transport layers.
     pub wire: WireCounts,
-    /// The recent cost of sealing its bytes.
+    /// The recent CPU cost of compression and encryption.
     pub sealing: Sealing,
 }
 
 /// Bytes before and after compression and encryption; all zero where there is neither.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WireCounts {
-    /// Bytes that arrived.
+    /// Wire bytes received.
     pub wire_in: u64,
-    /// Plain bytes that came of them.
+    /// Plaintext bytes received.
     pub plain_in: u64,
-    /// Plain bytes that were sealed.
+    /// Plaintext bytes sent.
     pub plain_out: u64,
-    /// Bytes that they left as.
+    /// Wire bytes sent.
     pub wire_out: u64,
 }
 
-/// The cost of sealing. The sums are of the last batches, older ones counting less.
+/// The CPU cost of compression and encryption, as exponentially decaying sums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sealing {
-    /// How long it took.
+    /// Time spent.
     pub nanos: u64,
-    /// Plain bytes.
+    /// Plaintext bytes processed.
     pub bytes: u64,
-    /// How often bytes were sealed together, and left together.
+    /// Batches processed.
     pub batches: u64,
 }
 
 impl Sealing {
-    /// The number of batches that count in full; then all that came before counts half.
+    /// All sums are halved when this many batches have accumulated.
     const BATCHES: u64 = 256;
 
-    /// Some bytes were sealed together.
-    pub fn note(&mut self, bytes: usize, took: Duration) {
+    /// Records one batch.
+    pub fn note(&mut self, bytes: usize, elapsed: Duration) {
         if self.batches >= Self::BATCHES {
             self.nanos /= 2;
             self.bytes /= 2;
             self.batches /= 2;
         }
-        let nanos = u64::try_from(took.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from(elapsed.as_nanos()).unwrap_or(u64::MAX);
         self.nanos = self.nanos.saturating_add(nanos);
         self.bytes += bytes as u64;
         self.batches += 1;
     }
 
-    /// How much later a batch leaves because it is sealed.
+    /// The mean latency added to a batch.
     #[must_use]
     pub fn delay(&self) -> Duration {
         Duration::from_nanos(self.nanos.checked_div(self.batches).unwrap_or(0))
@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_sealing_costs_now_outweighs_what_it_cost_long_ago() {
+    fn recent_batches_outweigh_old_ones() {
         let mut sealing = Sealing::default();
         assert_eq!(sealing.delay(), Duration::ZERO);
         for _ in 0..1000 {

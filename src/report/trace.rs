@@ -1,33 +1,33 @@
-//! The way of a message through one server.
+//! Message trace events.
 
 use ring::Time;
 use serde::{Serialize, Serializer};
 
 use crate::ids::AccountId;
 
-/// The way of a message whose publisher asked to be told.
+/// The events of one traced message on this server.
 #[derive(Debug)]
 pub struct MessageTrace {
-    /// The account in which it is told.
+    /// The account in which the trace is published.
     pub account: AccountId,
-    /// The subject to which it is.
+    /// The subject to which the trace is published.
     pub dest: Box<[u8]>,
-    /// The headers of the message as they came.
+    /// The message's original headers.
     pub headers: Box<[u8]>,
     /// Bytes of headers and payload.
     pub size: u32,
-    /// Its steps, in their order.
+    /// The events, in order.
     pub steps: Vec<Step>,
 }
 
-/// A part of the way, with the names and the order of nats-server.
+/// A trace event, in nats-server's format.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(tag = "type")]
 pub enum Step {
-    /// It came in.
+    /// The message was received.
     #[serde(rename = "in")]
     Ingress {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
         /// The sender.
@@ -37,72 +37,72 @@ pub enum Step {
         acc: String,
         /// The subject.
         subj: String,
-        /// Why it went no further.
+        /// Why it was rejected.
         #[serde(skip_serializing_if = "str::is_empty")]
         error: String,
     },
-    /// The account's mappings gave it another subject.
+    /// A subject mapping was applied.
     #[serde(rename = "sm")]
     Mapped {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
         /// The subject.
         to: String,
     },
-    /// It is a request to a service of another account.
+    /// The message crossed a service import.
     #[serde(rename = "si")]
     Service {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
-        /// The account that has the service.
+        /// The exporting account.
         acc: String,
-        /// The subject in the account that asks.
+        /// The subject in the importing account.
         from: String,
-        /// The subject in the account that answers.
+        /// The subject in the exporting account.
         to: String,
     },
-    /// It is part of a stream that another account imports.
+    /// The message crossed a stream export.
     #[serde(rename = "se")]
     Export {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
-        /// That account.
+        /// The importing account.
         acc: String,
-        /// The subject there.
+        /// The subject in the importing account.
         to: String,
     },
-    /// It went to a client or to another server, or should have.
+    /// Delivery to a client or another server was attempted.
     #[serde(rename = "eg")]
     Egress {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
         /// The receiver.
         #[serde(flatten)]
         peer: Peer,
-        /// The name of the hop to another server.
+        /// The hop id, if the receiver is a server.
         #[serde(skip_serializing_if = "str::is_empty")]
         hop: String,
-        /// The name of the client's account, if the message came into another one.
+        /// The client's account, if it differs from the ingress account.
         #[serde(skip_serializing_if = "str::is_empty")]
         acc: String,
         /// The subject that the client subscribed to.
         #[serde(skip_serializing_if = "str::is_empty")]
         sub: String,
-        /// The queue group in which it did.
+        /// The subscription's queue group.
         #[serde(skip_serializing_if = "str::is_empty")]
         queue: String,
         /// Why it was not delivered.
         #[serde(skip_serializing_if = "str::is_empty")]
         error: &'static str,
     },
-    /// It went to a stream.
+    /// The message reached a JetStream stream.
     #[serde(rename = "js")]
     Stream {
-        /// When.
+        /// The event time.
         #[serde(serialize_with = "time")]
         ts: Time,
         /// The stream's name.
@@ -110,7 +110,7 @@ pub enum Step {
         /// The subject under which it is stored.
         #[serde(skip_serializing_if = "str::is_empty")]
         subject: String,
-        /// No consumer wants it, so it is not kept.
+        /// Whether it was discarded for lack of consumer interest.
         #[serde(rename = "nointerest", skip_serializing_if = "is_false")]
         is_unwanted: bool,
         /// Why it was not stored.
@@ -122,9 +122,9 @@ pub enum Step {
 /// The other end of a connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Peer {
-    /// The kind, as nats-server counts.
+    /// The connection kind, in nats-server's numbering.
     pub kind: u8,
-    /// The connection's number.
+    /// The connection id.
     pub cid: u64,
     /// The name of the client or of the server.
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -143,14 +143,14 @@ impl Peer {
 }
 
 impl Step {
-    /// Whether the message went on to another server.
+    /// Whether the message was forwarded to another server.
     #[must_use]
     pub fn is_hop(&self) -> bool {
         matches!(self, Self::Egress { hop, error: "", .. } if !hop.is_empty())
     }
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_false(value: &bool) -> bool {
     !*value
 }
