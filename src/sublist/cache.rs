@@ -1,12 +1,11 @@
-//! Results of the subjects that come again and again.
+//! The match cache.
 //!
-//! Sets of four ways. A set also remembers the hashes of the subjects it saw last, and a subject is
-//! stored only when it comes a second time: subjects that never repeat cost the cache nothing and
-//! push no other subject out. A slot keeps its buffers when another subject moves in, so a warm
-//! cache allocates nothing. A slot of an older generation counts as free.
+//! The cache is four-way set-associative. A subject is admitted only on its second lookup, tracked
+//! by ghost entries, so one-off subjects such as inboxes evict nothing. Slots keep their buffers
+//! across evictions, so a warm cache does not allocate. Stale slots are evicted first.
 //!
-//! A slot also keeps which users may publish to its subject. That does not depend on the subscriptions, so it
-//! outlives the result.
+//! A slot also caches which users may publish to its subject. That is independent of subscriptions,
+//! so it survives invalidation.
 //!
 //! Invariant: the slots' buffers together hold at most [`BYTES_MAX`] (and the last one stored).
 
@@ -14,28 +13,28 @@ use crate::ids::PermissionsId;
 
 use super::Matches;
 
-/// The cache of one table. Empty, it has no memory.
+/// The match cache of one sublist. Allocated on first use.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     sets: Box<[Set]>,
     slots: Vec<Slot>,
     heap_bytes: usize,
-    /// The slot that gives up its buffers next when they are too much.
+    /// The clock hand for evictions that enforce [`BYTES_MAX`].
     hand: usize,
     /// Counts evictions, to spread them over the ways.
-    turn: usize,
+    evictions: usize,
 }
 
-/// What is known of a subject.
+/// The result of a cache lookup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
     /// The result in this slot is valid.
     Hit(usize),
     /// The result in this slot is out of date.
     Stale(usize),
-    /// It is not there, but was asked for before.
+    /// A miss with a ghost entry, so the subject is admitted.
     Seen,
-    /// It is new.
+    /// A first miss.
     New,
 }
 
@@ -43,7 +42,7 @@ pub(super) enum Probe {
 struct Set {
     /// Hashes of the subjects in `slots`; 0 for none.
     tags: [u32; WAYS],
-    /// Hashes of subjects that were asked for once, the latest first.
+    /// Hashes of recent first misses, newest first.
     ghosts: [u32; WAYS],
     slots: [u16; WAYS],
 }
@@ -57,18 +56,18 @@ struct Slot {
     publishers: Publishers,
 }
 
-/// The users that were last found to be allowed to publish to a subject, by their permissions.
+/// The permission sets most recently authorized to publish to a subject.
 #[derive(Debug, Default)]
 pub struct Publishers([Option<PermissionsId>; PUBLISHERS]);
 
 impl Publishers {
-    /// Whether users with these permissions are among them.
+    /// Whether `user` is cached as authorized.
     #[must_use]
     pub fn contains(&self, user: PermissionsId) -> bool {
         self.0.contains(&Some(user))
     }
 
-    /// Adds users in the place of those that were added first.
+    /// Adds `user`, evicting the oldest entry.
     pub fn add(&mut self, user: PermissionsId) {
         self.0.rotate_right(1);
         self.0[0] = Some(user);
@@ -76,20 +75,20 @@ impl Publishers {
 }
 
 impl Cache {
-    /// Looks a subject up; a new one is new only once.
+    /// Looks up a subject, and records a ghost entry on a first miss.
     pub(super) fn probe(&mut self, hash: u64, subject: &[u8], generation: u64) -> Probe {
         if self.sets.is_empty() {
             self.sets = vec![Set::default(); SETS].into_boxed_slice();
         }
         let tag = tag(hash);
-        let set = &mut self.sets[index(hash)];
+        let set = &mut self.sets[set_index(hash)];
         for way in 0..WAYS {
             if set.tags[way] == tag {
-                let place = usize::from(set.slots[way]);
-                let slot = &self.slots[place];
+                let index = usize::from(set.slots[way]);
+                let slot = &self.slots[index];
                 if slot.subject == subject {
                     let is_valid = slot.generation == generation;
-                    return if is_valid { Probe::Hit(place) } else { Probe::Stale(place) };
+                    return if is_valid { Probe::Hit(index) } else { Probe::Stale(index) };
                 }
             }
         }
@@ -101,13 +100,13 @@ impl Cache {
         Probe::New
     }
 
-    /// The slot of a subject, whatever its result is worth. The subject is not asked for by that.
+    /// The slot of a subject, even if stale. Does not record a ghost entry.
     pub(super) fn find(&self, hash: u64, subject: &[u8]) -> Option<usize> {
-        let (set, tag) = (self.sets.get(index(hash))?, tag(hash));
+        let (set, tag) = (self.sets.get(set_index(hash))?, tag(hash));
         (0..WAYS)
             .filter(|way| set.tags[*way] == tag)
             .map(|way| usize::from(set.slots[way]))
-            .find(|place| self.slots[*place].subject == subject)
+            .find(|index| self.slots[*index].subject == subject)
     }
 
     /// Whether a slot has a valid result of that subject.
@@ -128,7 +127,7 @@ impl Cache {
         &mut self.slots[slot].publishers
     }
 
-    /// Keeps the result of a subject that [`probe`](Self::probe) has seen before.
+    /// Stores a result, if `probe` admits the subject and it is within the size limits.
     pub(super) fn store(
         &mut self,
         probe: Probe,
@@ -139,12 +138,12 @@ impl Cache {
         if found.len() > MEMBERS_MAX || subject.len() > SUBJECT_MAX {
             return;
         }
-        let place = match probe {
+        let index = match probe {
             Probe::Hit(_) | Probe::New => return,
-            Probe::Stale(place) => place,
-            Probe::Seen => self.make_room(hash, generation),
+            Probe::Stale(index) => index,
+            Probe::Seen => self.allocate(hash, generation),
         };
-        let slot = &mut self.slots[place];
+        let slot = &mut self.slots[index];
         let before = slot.heap_bytes();
         slot.generation = generation;
         if slot.subject != subject {
@@ -154,7 +153,7 @@ impl Cache {
         }
         slot.matches.copy_from(found);
         self.heap_bytes = self.heap_bytes - before + slot.heap_bytes();
-        self.shrink(place);
+        self.shrink(index);
     }
 
     /// The bytes that the slots' buffers take.
@@ -169,7 +168,7 @@ impl Cache {
         assert!(counted <= BYTES_MAX);
     }
 
-    /// Plain members and queue groups of each valid result.
+    /// The fan-out of each valid result.
     pub(super) fn fanouts(&self, generation: u64) -> impl Iterator<Item = u64> {
         self.slots
             .iter()
@@ -177,30 +176,30 @@ impl Cache {
             .map(|slot| slot.matches.fanout())
     }
 
-    /// A slot for the subject with this hash: a new one, an outdated one, or that of another subject.
-    fn make_room(&mut self, hash: u64, generation: u64) -> usize {
-        let set = &mut self.sets[index(hash)];
+    /// Allocates a way in the subject's set, preferring empty and then stale ones.
+    fn allocate(&mut self, hash: u64, generation: u64) -> usize {
+        let set = &mut self.sets[set_index(hash)];
         if let Some(way) = set.tags.iter().position(|&tag| tag == 0) {
-            let place = self.slots.len();
+            let index = self.slots.len();
             self.slots.push(Slot::default());
             set.tags[way] = tag(hash);
-            set.slots[way] = u16::try_from(place).expect("all ways together have u16 places");
-            return place;
+            set.slots[way] = u16::try_from(index).expect("slot indexes fit in u16");
+            return index;
         }
-        let is_outdated = |&place: &u16| self.slots[usize::from(place)].generation != generation;
-        let way = set.slots.iter().position(is_outdated).unwrap_or(self.turn % WAYS);
-        self.turn = self.turn.wrapping_add(1);
+        let is_outdated = |&index: &u16| self.slots[usize::from(index)].generation != generation;
+        let way = set.slots.iter().position(is_outdated).unwrap_or(self.evictions % WAYS);
+        self.evictions = self.evictions.wrapping_add(1);
         set.tags[way] = tag(hash);
         usize::from(set.slots[way])
     }
 
-    /// Takes the buffers of other slots in turn until all together are within bounds.
-    fn shrink(&mut self, but: usize) {
+    /// Frees slots other than `except`, round-robin, until the cache is within [`BYTES_MAX`].
+    fn shrink(&mut self, except: usize) {
         let mut tries = self.slots.len();
         while self.heap_bytes > BYTES_MAX && tries > 0 {
             tries -= 1;
             self.hand = (self.hand + 1) % self.slots.len();
-            if self.hand != but {
+            if self.hand != except {
                 let slot = std::mem::take(&mut self.slots[self.hand]);
                 self.heap_bytes -= slot.heap_bytes();
             }
@@ -214,18 +213,18 @@ impl Slot {
     }
 }
 
-/// Never 0, which stands for nothing.
+/// Never 0, which marks an empty way.
 fn tag(hash: u64) -> u32 {
     ((hash >> 32) as u32).max(1)
 }
 
-fn index(hash: u64) -> usize {
+fn set_index(hash: u64) -> usize {
     (hash & SETS_MASK) as usize
 }
 
 const WAYS: usize = 4;
 
-/// Users that are kept for a subject.
+/// Permission sets cached per subject.
 const PUBLISHERS: usize = 4;
 
 /// A thousand subjects fill an eighth of the ways: hardly ever do five of them share a set.
@@ -235,7 +234,7 @@ const SETS_MASK: u64 = 0x7ff;
 /// The heap memory of all slots together. The slots themselves take 1.25 MiB more at most.
 const BYTES_MAX: usize = 8 << 20;
 
-/// The largest result that is stored: a fan-out to more costs far more than finding them.
+/// Larger results are not cached: delivery costs far more than matching them.
 const MEMBERS_MAX: usize = 32 << 10;
 
 /// The longest subject that is stored, in bytes.

@@ -1,8 +1,8 @@
 //! Queue groups: the members that share one filter and one queue name.
 //!
-//! The groups of one filter form a list that begins in the filter's node; a hash table finds one
-//! of them by node and name. Names are interned: a match joins the groups of one name, whichever
-//! filter they come from, by a mark on the name instead of a search through the result.
+//! The groups of one filter form a linked list from its trie node, and are also indexed by node and
+//! name. Names are interned, so a match can merge same-named groups from different filters by
+//! stamping the name instead of searching the result.
 
 use slab::Slab;
 
@@ -11,7 +11,7 @@ use crate::slot_index::SlotIndex;
 use crate::subject::{self, SharedName};
 
 use super::hashing::{self, Hashing, NIL, slot};
-use super::shares::Shares;
+use super::weighted::WeightedMembers;
 use super::{Matches, Member, QueueMatch, Seat};
 
 /// All queue groups of a table.
@@ -25,7 +25,7 @@ pub struct Groups {
 
 #[derive(Debug)]
 struct Group {
-    members: Shares,
+    members: WeightedMembers,
     name: u32,
     node: u32,
     next: u32,
@@ -36,22 +36,22 @@ struct Group {
 struct Name {
     text: SharedName,
     groups: u32,
-    /// The match that met this name last, and the place the name has in its result.
-    met: u64,
-    place: usize,
+    /// The stamp of the last match that saw this name, and the name's index in that result.
+    stamp: u64,
+    result_index: usize,
 }
 
 /// A node of the trie, and its head of the list of groups.
 type Head<'a> = (u32, &'a mut u32);
 
-/// The members that may take a message of a queue group.
+/// Restricts which queue group members may be selected.
 #[derive(Clone, Copy, Debug)]
 pub struct Takers<F> {
-    /// Whether clients may, all but one.
+    /// Whether local clients are eligible.
     pub clients: bool,
-    /// The client that may not.
+    /// A client to exclude.
     pub except: Option<ConnSlot>,
-    /// Whether a member may that is no client's.
+    /// A predicate for the non-client members.
     pub others: F,
 }
 
@@ -60,27 +60,27 @@ pub struct Takers<F> {
 pub struct Chosen {
     /// The member.
     pub member: Member,
-    /// The client that has it, if one has.
+    /// The owning client, if it is a local client's subscription.
     pub client: Option<ConnSlot>,
-    /// The group of the filter by which it is a member.
+    /// The per-filter group that contains it.
     group: u32,
 }
 
 impl Groups {
-    /// Adds a member, or gives it a new weight; true when it is new.
+    /// Adds a member or updates its weight. Returns whether it is new.
     pub(super) fn insert(
         &mut self,
         hashing: &Hashing,
         (node, first): Head<'_>,
-        seat: Seat<'_>,
+        membership: Seat<'_>,
         member: Member,
     ) -> bool {
-        let name = self.name_or_add(hashing, seat.group);
+        let name = self.name_or_add(hashing, membership.group);
         let group = match self.group(node, name) {
             Some(group) => group,
             None => self.add(node, first, name),
         };
-        self.groups[group as usize].members.insert(seat.client, member)
+        self.groups[group as usize].members.insert(membership.client, member)
     }
 
     /// Removes a member, and its group with the last one; false when it is not there.
@@ -88,13 +88,13 @@ impl Groups {
         &mut self,
         hashing: &Hashing,
         (node, first): Head<'_>,
-        seat: Seat<'_>,
+        membership: Seat<'_>,
         id: SubscriptionId,
     ) -> bool {
-        let Some(name) = self.name(hashing, seat.group) else { return false };
+        let Some(name) = self.name(hashing, membership.group) else { return false };
         let Some(group) = self.group(node, name) else { return false };
         let members = &mut self.groups[group as usize].members;
-        let is_removed = members.remove(seat.client, id);
+        let is_removed = members.remove(membership.client, id);
         if members.is_empty() {
             self.free(hashing, first, group);
         }
@@ -106,56 +106,57 @@ impl Groups {
         hashing: &Hashing,
         node: u32,
         name: &[u8],
-    ) -> Option<&mut Shares> {
+    ) -> Option<&mut WeightedMembers> {
         let group = self.group(node, self.name(hashing, name)?)?;
         Some(&mut self.groups[group as usize].members)
     }
 
-    /// Adds the groups of a list to a result. `stamp` is another one for each result.
+    /// Adds the list of groups starting at `first` to a result. `stamp` must be unique per result.
     pub(super) fn collect(&mut self, first: u32, stamp: u64, found: &mut Matches) {
         let mut next = first;
         while next != NIL {
             let group = &self.groups[next as usize];
             let name = &mut self.names[group.name as usize];
-            if name.met != stamp {
-                name.met = stamp;
-                name.place = found.open_queue(&name.text);
+            if name.stamp != stamp {
+                name.stamp = stamp;
+                name.result_index = found.open_queue(&name.text);
             }
-            found.queues[name.place].groups.push(next);
+            found.queues[name.result_index].groups.push(next);
             next = group.next;
         }
     }
 
-    /// Chooses one of those that may take a message, each as often as its weight says. `random` is any
-    /// number; a fresh one for each choice.
+    /// Selects an eligible member at random, in proportion to its weight. `random` must be a fresh
+    /// random number.
     ///
-    /// The work grows with the filters and with the members that are no clients', which are few; with the
-    /// clients only by the logarithm.
+    /// The cost is linear in the filters and non-client members, which are few, and logarithmic in
+    /// the clients.
     pub fn choose(
         &self,
         queue: &QueueMatch,
-        takers: &Takers<impl Fn(Member) -> bool>,
+        eligible: &Takers<impl Fn(Member) -> bool>,
         random: u64,
     ) -> Option<Chosen> {
-        let of_clients = |group: &Group| match takers.clients {
-            true => u64::from(group.members.of_clients(takers.except)),
+        let client_weight = |group: &Group| match eligible.clients {
+            true => u64::from(group.members.client_weight(eligible.except)),
             false => 0,
         };
         let others = |group: u32| {
             let others = self.groups[group as usize].members.others().iter();
-            others.copied().filter(|member| (takers.others)(*member))
+            others.copied().filter(|member| (eligible.others)(*member))
         };
-        let share = |group: u32| {
+        let total_weight = |group: u32| {
             let weights: u64 = others(group).map(|member| u64::from(member.weight)).sum();
-            of_clients(&self.groups[group as usize]) + weights
+            client_weight(&self.groups[group as usize]) + weights
         };
-        let all: u64 = queue.groups.iter().map(|group| share(*group)).sum();
+        let all: u64 = queue.groups.iter().map(|group| total_weight(*group)).sum();
         let mut at = random.checked_rem(all)?;
         for &group in &queue.groups {
             let members = &self.groups[group as usize].members;
-            let clients = of_clients(&self.groups[group as usize]);
+            let clients = client_weight(&self.groups[group as usize]);
             if at < clients {
-                let (client, member) = members.client_at(takers.except, u32::try_from(at).ok()?)?;
+                let (client, member) =
+                    members.client_at(eligible.except, u32::try_from(at).ok()?)?;
                 return Some(Chosen { member, client: Some(client), group });
             }
             at -= clients;
@@ -169,7 +170,7 @@ impl Groups {
         None
     }
 
-    /// Leaves the client of a chosen member out, with all members that it has there, or counts it again.
+    /// Excludes the chosen member's client from selection in its group, or includes it again.
     pub fn set_counted(&mut self, chosen: &Chosen, is_counted: bool) {
         if let (Some(client), Some(group)) =
             (chosen.client, self.groups.get_mut(chosen.group as usize))
@@ -178,7 +179,7 @@ impl Groups {
         }
     }
 
-    /// Whether members of a queue group are clients'.
+    /// Whether a queue group has local client members.
     #[must_use]
     pub fn has_clients(&self, queue: &QueueMatch) -> bool {
         queue.groups.iter().any(|group| self.groups[*group as usize].members.has_clients())
@@ -198,15 +199,15 @@ impl Groups {
     }
 
     fn name(&self, hashing: &Hashing, text: &[u8]) -> Option<u32> {
-        let is_it = |name: u32| *self.names[name as usize].text == *text;
-        self.by_name.find(name_hash(hashing, text), is_it)
+        let is_target = |name: u32| *self.names[name as usize].text == *text;
+        self.by_name.find(name_hash(hashing, text), is_target)
     }
 
     fn name_or_add(&mut self, hashing: &Hashing, text: &subject::Name) -> u32 {
         if let Some(name) = self.name(hashing, text) {
             return name;
         }
-        let name = Name { text: text.into(), groups: 0, met: 0, place: 0 };
+        let name = Name { text: text.into(), groups: 0, stamp: 0, result_index: 0 };
         let slot = slot(self.names.insert(name));
         self.by_name.insert(name_hash(hashing, text), slot);
         slot
@@ -220,7 +221,7 @@ impl Groups {
     }
 
     fn add(&mut self, node: u32, first: &mut u32, name: u32) -> u32 {
-        let members = Shares::None;
+        let members = WeightedMembers::None;
         let group = Group { members, name, node, next: *first, previous: NIL };
         let slot = slot(self.groups.insert(group));
         if *first != NIL {
@@ -264,5 +265,5 @@ fn name_hash(hashing: &Hashing, text: &[u8]) -> u32 {
     hashing::owned(NIL, hashing.bytes(text))
 }
 
-/// A table with capacity for at most this many groups does not bother to give memory back.
+/// An empty table releases its storage only above this capacity.
 const GROUPS_KEPT: usize = 1024;

@@ -1,4 +1,4 @@
-//! Hashes that a peer cannot foresee.
+//! Seeded hashing, to resist collision attacks.
 
 use std::fmt;
 use std::hash::Hasher;
@@ -14,7 +14,7 @@ pub(super) struct Hashing {
 
 impl Hashing {
     pub(super) fn new(seed: u64) -> Self {
-        // A small seed would leave short texts nearly as they are.
+        // Mix the seed, because a small one would hash short keys poorly.
         let seed = fastrand::Rng::with_seed(seed).u64(..);
         Self { seed, shared: SharedSeed::from_u64(seed) }
     }
@@ -32,7 +32,7 @@ impl fmt::Debug for Hashing {
     }
 }
 
-/// The hash of something (`inner`) that belongs to the slot `owner`.
+/// Combines the hash `inner` with the slot of its `owner`.
 pub(super) fn owned(owner: u32, inner: u64) -> u32 {
     let product = (inner ^ u64::from(owner).wrapping_mul(ODD)).wrapping_mul(ODD);
     (product >> 32) as u32

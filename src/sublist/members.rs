@@ -1,7 +1,7 @@
 //! The members of one filter, or of one queue group of one filter.
 //!
-//! One member, the usual case, takes no memory of its own; a crowd has an index, so that leaving
-//! it does not cost a search through all of it.
+//! A single member, the common case, is stored inline. Large sets are indexed, so that removal
+//! takes constant time.
 
 use hashbrown::HashTable;
 
@@ -16,27 +16,27 @@ use super::hashing::{owned, slot};
 pub(super) enum Members {
     None,
     One(Member),
-    Many(Box<Crowd>),
+    Many(Box<MemberList>),
 }
 
 /// Two members or more.
 #[derive(Debug)]
-pub(super) struct Crowd {
+pub(super) struct MemberList {
     list: Vec<Member>,
-    /// Places in `list`, keyed by the id there. Empty while the list is short.
-    places: HashTable<u32>,
+    /// Positions in `list` by member id. Empty while the list is short.
+    positions: HashTable<u32>,
 }
 
 impl Members {
-    /// Adds a member, or gives it a new weight; true when it is new.
+    /// Adds a member or updates its weight. Returns whether it is new.
     pub(super) fn insert(&mut self, member: Member) -> bool {
         if self.set_weight(member.id, member.weight) {
             return false;
         }
         match self {
             Self::None => *self = Self::One(member),
-            Self::One(first) => *self = Self::Many(Box::new(Crowd::new(*first, member))),
-            Self::Many(crowd) => crowd.push(member),
+            Self::One(first) => *self = Self::Many(Box::new(MemberList::new(*first, member))),
+            Self::Many(many) => many.push(member),
         }
         true
     }
@@ -46,15 +46,15 @@ impl Members {
         match self {
             Self::None => false,
             Self::One(member) => {
-                let is_it = member.id == id;
-                if is_it {
+                let is_target = member.id == id;
+                if is_target {
                     *self = Self::None;
                 }
-                is_it
+                is_target
             }
-            Self::Many(crowd) => {
-                let is_removed = crowd.remove(id);
-                if let [last] = crowd.list[..] {
+            Self::Many(many) => {
+                let is_removed = many.remove(id);
+                if let [last] = many.list[..] {
                     *self = Self::One(last);
                 }
                 is_removed
@@ -67,7 +67,7 @@ impl Members {
         let member = match self {
             Self::None => None,
             Self::One(member) => (member.id == id).then_some(member),
-            Self::Many(crowd) => crowd.place(id).map(|place| &mut crowd.list[place]),
+            Self::Many(many) => many.position(id).map(|position| &mut many.list[position]),
         };
         member.map(|member| member.weight = weight).is_some()
     }
@@ -76,68 +76,68 @@ impl Members {
         match self {
             Self::None => &[],
             Self::One(member) => std::slice::from_ref(member),
-            Self::Many(crowd) => &crowd.list,
+            Self::Many(many) => &many.list,
         }
     }
 }
 
-impl Crowd {
+impl MemberList {
     fn new(first: Member, second: Member) -> Self {
-        Self { list: vec![first, second], places: HashTable::new() }
+        Self { list: vec![first, second], positions: HashTable::new() }
     }
 
     fn push(&mut self, member: Member) {
         self.list.push(member);
-        if !self.places.is_empty() {
+        if !self.positions.is_empty() {
             self.index(self.list.len() - 1);
         } else if self.list.len() > LIST_MAX {
-            (0..self.list.len()).for_each(|place| self.index(place));
+            (0..self.list.len()).for_each(|position| self.index(position));
         }
     }
 
     fn remove(&mut self, id: SubscriptionId) -> bool {
-        let Some(place) = self.place(id) else { return false };
+        let Some(position) = self.position(id) else { return false };
         let last = self.list.len() - 1;
-        let is_indexed = !self.places.is_empty();
+        let is_indexed = !self.positions.is_empty();
         if is_indexed {
-            self.forget(place);
-            if place != last {
-                self.forget(last);
+            self.unindex(position);
+            if position != last {
+                self.unindex(last);
             }
         }
-        self.list.swap_remove(place);
-        if is_indexed && place != last {
-            self.index(place);
+        self.list.swap_remove(position);
+        if is_indexed && position != last {
+            self.index(position);
         }
         self.shrink();
         true
     }
 
-    fn place(&self, id: SubscriptionId) -> Option<usize> {
-        if self.places.is_empty() {
+    fn position(&self, id: SubscriptionId) -> Option<usize> {
+        if self.positions.is_empty() {
             return self.list.iter().position(|member| member.id == id);
         }
-        let is_it = |place: &u32| self.list[*place as usize].id == id;
-        self.places.find(hash(id), is_it).map(|place| *place as usize)
+        let is_target = |position: &u32| self.list[*position as usize].id == id;
+        self.positions.find(hash(id), is_target).map(|position| *position as usize)
     }
 
-    fn index(&mut self, place: usize) {
-        let Self { list, places } = self;
-        let hasher = |place: &u32| hash(list[*place as usize].id);
-        places.insert_unique(hash(list[place].id), slot(place), hasher);
+    fn index(&mut self, position: usize) {
+        let Self { list, positions } = self;
+        let hasher = |position: &u32| hash(list[*position as usize].id);
+        positions.insert_unique(hash(list[position].id), slot(position), hasher);
     }
 
-    fn forget(&mut self, place: usize) {
-        let wanted = slot(place);
-        self.places
-            .find_entry(hash(self.list[place].id), |place| *place == wanted)
-            .expect("an index holds every place")
+    fn unindex(&mut self, position: usize) {
+        let wanted = slot(position);
+        self.positions
+            .find_entry(hash(self.list[position].id), |position| *position == wanted)
+            .expect("every position is indexed")
             .remove();
     }
 
     fn shrink(&mut self) {
         if self.list.len() <= LIST_MAX / 2 {
-            self.places = HashTable::new();
+            self.positions = HashTable::new();
         }
         if self.list.len() < self.list.capacity() / 4 {
             self.list.shrink_to(self.list.len() * 2);
@@ -149,5 +149,5 @@ fn hash(id: SubscriptionId) -> u64 {
     spread(owned(slot(id.index()), 0))
 }
 
-/// The longest list that is searched from end to end.
+/// Longer lists are indexed instead of searched linearly.
 const LIST_MAX: usize = 64;

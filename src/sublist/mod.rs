@@ -1,22 +1,21 @@
-//! The subscribers to a subject: the subscription table of one account in one shard.
+//! The sublist: subject matching for the subscriptions of one account on one shard.
 //!
-//! A [`Sublist`] is a trie over the tokens of the filters, and a bounded cache of results in front
-//! of it. Of a subscription it knows only the [id](SubscriptionId): whose it is (a client's, another shard's, a
-//! server's) is the caller's business. Of a queue group it chooses one member among those that the caller
-//! allows.
+//! A [`Sublist`] is a trie of filter tokens behind a bounded match cache. It stores only
+//! subscription [ids](SubscriptionId); the caller maps them to clients, shards and servers. It also
+//! selects queue group members by weight.
 //!
-//! Invariant: a cached result is served only while nothing was inserted, removed or re-weighted
-//! since it was computed; `generation` says so.
+//! Invariant: a cached result is served only if its generation is current. Every insertion, removal
+//! and weight change advances the generation.
 
 mod cache;
 mod groups;
 mod hashing;
 mod members;
-mod shares;
 mod subscription;
 #[cfg(test)]
 mod tests;
 mod trie;
+mod weighted;
 
 pub use cache::Publishers;
 pub use groups::{Chosen, Groups, Takers};
@@ -30,51 +29,51 @@ use crate::ids::{ConnSlot, SubscriptionId};
 use crate::subject::{Filter, Name, SharedName};
 use crate::work;
 
-/// One receiver, as the caller numbers it.
+/// A subscription as stored in a sublist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Member {
     /// The subscription; unique within one filter and queue group.
     pub id: SubscriptionId,
-    /// How many receivers stand behind it: 1 for a local one. It counts only in a queue group.
+    /// The queue weight: how many subscribers it represents. 1 for a local client.
     pub weight: u32,
 }
 
-/// A place in a queue group.
+/// A subscription's queue group membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Seat<'a> {
     /// The group's name.
     pub group: &'a Name,
-    /// The client whose member it is, by its connection's slot. Its weight is 1.
+    /// The owning local client, if any. Client members have weight 1.
     pub client: Option<ConnSlot>,
 }
 
-/// Everyone who wants a message on one subject. The order says nothing.
+/// The subscriptions that match a subject, in no particular order.
 #[derive(Debug, Default)]
 pub struct Matches {
-    /// These all get the message.
+    /// Subscriptions without a queue group. Each receives the message.
     pub plain: Vec<Member>,
-    /// So many of them, the first ones, are [known](Sublist::sort_out) to be free to get it.
-    free: Option<u32>,
-    /// Of each of these one member gets the message.
+    /// How many leading entries of `plain` are [known](Sublist::sort_out) to be permitted.
+    permitted: Option<u32>,
+    /// Queue groups. One member of each receives the message.
     pub queues: Vec<QueueMatch>,
-    /// The cost of finding them, in the unit of [`work`]; nothing for a cached result.
+    /// The cost of the match in [`work`] units; zero for a cached result.
     pub work: u64,
     /// Emptied lists of groups, kept for their capacity.
     spare: Vec<Vec<u32>>,
 }
 
-/// One queue group; [`Groups`] knows its members from all filters that match.
+/// A matching queue group, merged across filters. Its members are in [`Groups`].
 #[derive(Debug)]
 pub struct QueueMatch {
     /// The queue group's name; unique within one [`Matches`].
     pub name: SharedName,
-    /// One for each filter, never empty. A member that subscribed by two of them is there by two ids.
+    /// The per-filter groups; never empty.
     groups: Vec<u32>,
-    /// All members are [known](Sublist::sort_out) to be free to get it.
-    is_free: bool,
+    /// Whether all members are [known](Sublist::sort_out) to be permitted.
+    is_permitted: bool,
 }
 
-/// The figures of a table for `/subsz`. Those of several tables add up with [`merge`](Self::merge).
+/// Sublist statistics for `/subsz`. Combine several with [`merge`](Self::merge).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SublistStats {
     /// Members that are in the table.
@@ -87,7 +86,7 @@ pub struct SublistStats {
     pub num_removes: u64,
     /// Calls of [`Sublist::matches`] since the beginning.
     pub num_matches: u64,
-    /// How many of those the cache answered.
+    /// Matches served from the cache.
     pub cache_hits: u64,
     /// The most plain members and queue groups that one valid cached result holds.
     pub max_fanout: u64,
@@ -95,22 +94,22 @@ pub struct SublistStats {
     pub total_fanout: u64,
 }
 
-/// The subscription table of one account in one shard. See the module.
+/// The subscription table of one account on one shard.
 #[derive(Debug)]
 pub struct Sublist {
     hashing: Hashing,
     trie: Trie,
     groups: Groups,
     cache: Cache,
-    /// Where the cache has the subject whose publishers were asked for just now.
+    /// The cache slot found by the last call of `publishers`.
     publishers_of: Option<usize>,
-    /// Where it has the result of the last search.
+    /// The cache slot of the last search, if it was a hit.
     latest: Option<usize>,
     walk: Walk,
     found: Matches,
     generation: u64,
     stats: SublistStats,
-    /// Whether results are kept (`disable_sublist_cache`).
+    /// Whether the cache is enabled (see `disable_sublist_cache`).
     is_cached: bool,
 }
 
@@ -133,15 +132,14 @@ impl Sublist {
         }
     }
 
-    /// Adds a member under `filter`, which `subject::is_valid_filter` has passed, as a plain
-    /// subscriber or in a queue group. A member that is there already gets the new weight.
+    /// Adds a plain or queue subscription under `filter`, or updates the weight of an existing one.
     pub fn insert(&mut self, filter: &Filter, queue: Option<Seat<'_>>, member: Member) {
         let node = self.trie.find_or_add(&self.hashing, filter);
         let is_new = match queue {
             None => self.trie.node_mut(node).plain.insert(member),
-            Some(seat) => {
+            Some(membership) => {
                 let first = &mut self.trie.node_mut(node).first_group;
-                self.groups.insert(&self.hashing, (node, first), seat, member)
+                self.groups.insert(&self.hashing, (node, first), membership, member)
             }
         };
         self.generation += 1;
@@ -149,14 +147,14 @@ impl Sublist {
         self.stats.num_subscriptions += u64::from(is_new);
     }
 
-    /// Takes a member out; false when it was not there.
+    /// Removes a subscription. Returns whether it was present.
     pub fn remove(&mut self, filter: &[u8], queue: Option<Seat<'_>>, id: SubscriptionId) -> bool {
         let Some(node) = self.trie.find(&self.hashing, filter) else { return false };
         let is_removed = match queue {
             None => self.trie.node_mut(node).plain.remove(id),
-            Some(seat) => {
+            Some(membership) => {
                 let first = &mut self.trie.node_mut(node).first_group;
-                self.groups.remove(&self.hashing, (node, first), seat, id)
+                self.groups.remove(&self.hashing, (node, first), membership, id)
             }
         };
         if is_removed {
@@ -169,7 +167,7 @@ impl Sublist {
         is_removed
     }
 
-    /// Sets how many receivers stand behind a queue member that is no client's; false when it is not there.
+    /// Sets the weight of a non-client queue member. Returns whether it was present.
     pub fn set_weight(
         &mut self,
         filter: &[u8],
@@ -186,15 +184,15 @@ impl Sublist {
         is_set
     }
 
-    /// The members that want a message on `subject`, which may be anything that a client published to.
+    /// The subscriptions that match `subject`.
     ///
-    /// The tokens of `subject` are taken literally, also `*` and `>`; one with an empty token is
-    /// wanted by no member. Allocates nothing once its buffers have grown.
+    /// All tokens of `subject` are literal, including `*` and `>`. A subject with an empty token
+    /// matches nothing. Does not allocate once the buffers have grown.
     pub fn matches(&mut self, subject: &[u8]) -> &Matches {
         self.search(subject).0
     }
 
-    /// The same, and the queue groups, to choose members of those that match.
+    /// Like [`matches`](Self::matches), but also returns the groups for queue member selection.
     pub fn search(&mut self, subject: &[u8]) -> (&Matches, &mut Groups) {
         self.stats.num_matches += 1;
         let known = self.publishers_of.take();
@@ -228,8 +226,8 @@ impl Sublist {
         (self.cache.matches(slot), &mut self.groups)
     }
 
-    /// The users known to be allowed to publish to `subject`, if it comes again and again. A search for the same
-    /// subject is short afterwards.
+    /// The cached publish authorizations for `subject`, if it is in the cache. An immediately
+    /// following search for the same subject skips the lookup.
     pub fn publishers(&mut self, subject: &[u8]) -> Option<&mut Publishers> {
         if !self.is_cached {
             return None;
@@ -237,7 +235,7 @@ impl Sublist {
         let hash = self.hashing.bytes(subject);
         self.publishers_of = self.cache.find(hash, subject);
         if self.publishers_of.is_none() && self.is_empty() {
-            // No search will keep it.
+            // Searches of an empty sublist bypass the cache, so admit the subject here.
             self.found.clear();
             let probe = self.cache.probe(hash, subject, self.generation);
             self.cache.store(probe, (hash, subject), self.generation, &self.found);
@@ -245,20 +243,20 @@ impl Sublist {
         self.publishers_of.map(|slot| self.cache.publishers(slot))
     }
 
-    /// After a search: notes which members are free to get everything on its subject, if its result is kept.
-    /// `is_free` is told of each with its queue group.
-    pub fn sort_out(&mut self, is_free: impl FnMut(Member, Option<&[u8]>) -> bool) {
+    /// Caches which members of the last search result may receive its subject, if that search was a
+    /// cache hit. `is_permitted` gets each member and its queue name.
+    pub fn sort_out(&mut self, is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool) {
         if let Some(slot) = self.latest {
-            self.cache.matches_mut(slot).sort_out(&self.groups, is_free);
+            self.cache.matches_mut(slot).sort_out(&self.groups, is_permitted);
         }
     }
 
-    /// Keeps results from now on, or does not.
+    /// Enables or disables the cache.
     pub fn set_cached(&mut self, is_cached: bool) {
         self.is_cached = is_cached;
     }
 
-    /// Notes that a subscription has changed in a way that makes kept results outdated.
+    /// Invalidates all cached results.
     pub fn invalidate(&mut self) {
         self.generation += 1;
     }
@@ -269,7 +267,7 @@ impl Sublist {
         self.generation
     }
 
-    /// The counters so far; looks at every cached result.
+    /// The current statistics. Scans the whole cache.
     #[must_use]
     pub fn stats(&self) -> SublistStats {
         let mut stats = self.stats;
@@ -281,7 +279,7 @@ impl Sublist {
         stats
     }
 
-    /// Whether a member without a queue group subscribed by just this filter.
+    /// Whether there is a plain subscription with exactly this filter.
     #[must_use]
     pub fn has_filter(&self, filter: &[u8]) -> bool {
         let node = self.trie.find(&self.hashing, filter);
@@ -300,7 +298,7 @@ impl Sublist {
         self.stats.num_subscriptions == 0
     }
 
-    /// Gives back the memory of results, when no member is left and it is much.
+    /// Releases large result buffers once the sublist is empty.
     fn release(&mut self) {
         if self.is_empty() && self.cache.heap_bytes() + self.found.heap_bytes() > RESULT_BYTES_KEPT
         {
@@ -321,41 +319,44 @@ impl Sublist {
 }
 
 impl Matches {
-    /// How many plain members, the first ones, are free to get everything on this subject.
+    /// How many leading entries of `plain` need no permission check.
     #[must_use]
     pub fn free(&self) -> usize {
-        self.free.unwrap_or(0) as usize
+        self.permitted.unwrap_or(0) as usize
     }
 
-    /// Puts the plain members first that are free, and marks the queue groups of which all are, unless that was
-    /// done.
+    /// Moves the permitted plain members to the front, and marks fully permitted queue groups. Runs
+    /// once per result.
     fn sort_out(
         &mut self,
         groups: &Groups,
-        mut is_free: impl FnMut(Member, Option<&[u8]>) -> bool,
+        mut is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool,
     ) {
-        if self.free.is_some() {
+        if self.permitted.is_some() {
             return;
         }
-        let mut free = 0;
+        let mut permitted = 0;
         for at in 0..self.plain.len() {
-            if is_free(self.plain[at], None) {
-                self.plain.swap(free, at);
-                free += 1;
+            if is_permitted(self.plain[at], None) {
+                self.plain.swap(permitted, at);
+                permitted += 1;
             }
         }
-        self.free = u32::try_from(free).ok();
+        self.permitted = u32::try_from(permitted).ok();
         for queue in &mut self.queues {
             let name = Some(queue.name.as_bytes());
             let mut members = groups.members(queue);
-            let few_are_free = members.by_ref().take(ASKED_MAX).all(|member| is_free(member, name));
-            let is_free = few_are_free && members.next().is_none();
+            let sample_is_permitted = members
+                .by_ref()
+                .take(PRECHECKED_MEMBERS_MAX)
+                .all(|member| is_permitted(member, name));
+            let is_permitted = sample_is_permitted && members.next().is_none();
             drop(members);
-            queue.is_free = is_free;
+            queue.is_permitted = is_permitted;
         }
     }
 
-    /// Whether no member wants the message.
+    /// Whether nothing matched.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.plain.is_empty() && self.queues.is_empty()
@@ -363,7 +364,7 @@ impl Matches {
 
     fn clear(&mut self) {
         self.work = 0;
-        self.free = None;
+        self.permitted = None;
         self.plain.clear();
         // Backwards, so that the same result finds the same capacities again.
         for mut queue in self.queues.drain(..).rev() {
@@ -372,10 +373,10 @@ impl Matches {
         }
     }
 
-    /// Adds a queue group and says where in `queues` it is.
+    /// Adds a queue group and returns its index in `queues`.
     fn open_queue(&mut self, name: &SharedName) -> usize {
         let groups = self.spare.pop().unwrap_or_default();
-        self.queues.push(QueueMatch { name: SharedName::clone(name), groups, is_free: false });
+        self.queues.push(QueueMatch { name: SharedName::clone(name), groups, is_permitted: false });
         self.queues.len() - 1
     }
 
@@ -383,8 +384,8 @@ impl Matches {
         self.clear();
         self.plain.extend_from_slice(&other.plain);
         for queue in &other.queues {
-            let place = self.open_queue(&queue.name);
-            self.queues[place].groups.extend_from_slice(&queue.groups);
+            let index = self.open_queue(&queue.name);
+            self.queues[index].groups.extend_from_slice(&queue.groups);
         }
     }
 
@@ -408,21 +409,21 @@ impl Matches {
 }
 
 impl QueueMatch {
-    /// Whether all members are free to get everything on this subject.
+    /// Whether no member needs a permission check.
     #[must_use]
     pub const fn is_free(&self) -> bool {
-        self.is_free
+        self.is_permitted
     }
 }
 
 impl SublistStats {
-    /// The share of matches that the cache answered, 0 to 1.
+    /// The cache hit rate, from 0 to 1.
     #[must_use]
     pub fn cache_hit_rate(&self) -> f64 {
         ratio(self.cache_hits, self.num_matches)
     }
 
-    /// Plain members and queue groups that a valid cached result holds on average.
+    /// The mean fan-out of the valid cached results.
     #[must_use]
     pub fn avg_fanout(&self) -> f64 {
         ratio(self.total_fanout, self.num_cache)
@@ -441,8 +442,8 @@ impl SublistStats {
     }
 }
 
-/// Members of a queue group that are asked about for one message, of which one gets it.
-const ASKED_MAX: usize = 64;
+/// Larger queue groups are not checked in advance, since only one member receives each message.
+const PRECHECKED_MEMBERS_MAX: usize = 64;
 
 /// An empty table keeps at most this many bytes of old results for their capacity.
 const RESULT_BYTES_KEPT: usize = 256 << 10;

@@ -1,24 +1,24 @@
-//! The subscriptions that the members of a subscription table stand for.
+//! Subscriptions and their owners.
 
 use crate::ids::{AccountId, ConnSlot, ShardId};
 use crate::subject::{FilterBuf, NameBuf};
 
-/// The holder of a subscription.
+/// The owner of a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Owner {
     /// A client of this shard, by its link's slot.
     Client(ConnSlot),
-    /// A client of this shard that has imported the subject into its own account, by its link's slot.
+    /// A client of this shard that subscribes through a stream import.
     Import(ConnSlot),
-    /// The server itself, by its own number for the subscription.
+    /// The server itself, with an internal subscription id.
     Internal(u32),
-    /// Another server, by the slot of the link of a route of this shard.
+    /// A cluster peer, through a route on this shard.
     Route(ConnSlot),
-    /// Leaf nodes of another server, by the slot of a route of this shard and the number of their cluster.
+    /// A cluster peer's leaf nodes: the route, and the id of their origin cluster.
     RouteLeafs(ConnSlot, u32),
     /// A leaf node of this shard, by its link's slot.
     Leaf(ConnSlot),
-    /// The server of another cluster, by the slot of the link of a gateway of this shard.
+    /// A remote cluster, through a gateway on this shard.
     Gateway(ConnSlot),
     /// Another shard, for all its clients.
     Shard(ShardId),
@@ -41,19 +41,19 @@ impl Owner {
 /// One subscription.
 #[derive(Debug)]
 pub struct Subscription {
-    /// Its holder.
+    /// Its owner.
     pub owner: Owner,
     /// The account that it belongs to.
     pub account: AccountId,
-    /// How many receivers stand behind it: 1 for a client's own. It counts only in a queue group.
+    /// The queue weight: how many subscribers it represents. 1 for a local client.
     pub weight: u32,
-    /// The client's own name for it.
+    /// The client's subscription id.
     pub sid: Box<[u8]>,
-    /// The subject that it wants.
+    /// The subject filter.
     pub subject: FilterBuf,
     /// The queue group that it is a member of.
     pub queue: Option<NameBuf>,
-    /// It ends with this message; 0 for never.
+    /// The auto-unsubscribe limit; zero if there is none.
     pub max: u64,
     /// Messages delivered so far.
     pub delivered: u64,

@@ -1,4 +1,4 @@
-//! The table beside the simplest thing that could be right.
+//! Sublist tests, including a comparison with a reference model.
 
 mod choice;
 
@@ -10,13 +10,13 @@ use super::*;
 use crate::ids::PermissionsId;
 use crate::subject::valid;
 
-/// The simplest thing that could be right: all subscriptions in a list.
+/// A reference model: a flat list of subscriptions.
 #[derive(Default)]
 struct Model {
     entries: Vec<(Vec<u8>, Option<Vec<u8>>, Member)>,
 }
 
-/// A result in an order of its own: the plain members, and the members of each queue group.
+/// A normalized result: the plain members and the members of each queue group.
 type Sorted = (Vec<(SubscriptionId, u32)>, BTreeMap<Vec<u8>, Vec<(SubscriptionId, u32)>>);
 
 impl Model {
@@ -32,10 +32,10 @@ impl Model {
     }
 
     fn set_weight(&mut self, filter: &[u8], queue: &[u8], id: SubscriptionId, weight: u32) -> bool {
-        let is_it = |e: &&mut (Vec<u8>, Option<Vec<u8>>, Member)| {
+        let is_target = |e: &&mut (Vec<u8>, Option<Vec<u8>>, Member)| {
             e.0 == filter && e.1.as_deref() == Some(queue) && e.2.id == id
         };
-        self.entries.iter_mut().find(is_it).map(|entry| entry.2.weight = weight).is_some()
+        self.entries.iter_mut().find(is_target).map(|entry| entry.2.weight = weight).is_some()
     }
 
     fn matches(&self, subject: &[u8]) -> Sorted {
@@ -80,16 +80,16 @@ fn sorted((matches, groups): (&Matches, &mut Groups)) -> Sorted {
     (pairs(&mut matches.plain.iter().copied()), queues)
 }
 
-/// The client that has a member of a queue group: of each four neighbours two are one client's.
+/// The client of a queue member. Even ids belong to clients, two per client.
 fn client_of(id: SubscriptionId) -> Option<ConnSlot> {
     id.index().is_multiple_of(2).then(|| ConnSlot::at(id.index() / 4))
 }
 
-fn seat(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
+fn membership(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
     queue.map(|group| Seat { group: valid::name(group), client: client_of(id) })
 }
 
-/// In a queue group a client's member counts once.
+/// Client members of a queue group have weight 1.
 fn counted(queue: Option<&[u8]>, member: Member) -> Member {
     let is_clients = queue.is_some() && client_of(member.id).is_some();
     Member { weight: if is_clients { 1 } else { member.weight }, ..member }
@@ -103,7 +103,7 @@ fn local(number: u32) -> Member {
     Member { id: numbered(number), weight: 1 }
 }
 
-/// Of the filters in order, which get `subject`, by their place.
+/// Asserts the indexes of the filters that match `subject`.
 #[track_caller]
 fn check(filters: &[&str], subject: &str, expected: &[u32]) {
     let mut list = Sublist::new(1);
@@ -129,7 +129,7 @@ fn a_filter_matches_token_by_token() {
 }
 
 #[test]
-fn a_wildcard_inside_a_token_is_a_letter() {
+fn wildcard_inside_a_token_is_literal() {
     let filters = ["foo*", "*x", "a>", "foo", "**"];
     check(&filters, "foo*", &[0]);
     check(&filters, "foox", &[]);
@@ -139,7 +139,7 @@ fn a_wildcard_inside_a_token_is_a_letter() {
 }
 
 #[test]
-fn a_published_wildcard_is_a_letter() {
+fn published_wildcard_is_literal() {
     let filters = ["foo.*", "foo.bar", "foo.>", "*", ">", "foo.*.x"];
     check(&filters, "foo.*", &[0, 2, 4]);
     check(&filters, "foo.>", &[0, 2, 4]);
@@ -157,11 +157,11 @@ fn a_subject_with_an_empty_token_matches_nothing() {
 }
 
 #[test]
-fn queue_groups_of_one_name_are_one_group_whichever_filter_they_come_from() {
+fn same_named_queue_groups_merge_across_filters() {
     let mut list = Sublist::new(1);
-    list.insert(valid::filter(b"a.b"), seat(Some(b"q"), numbered(2)), local(2));
-    list.insert(valid::filter(b"a.*"), seat(Some(b"q"), numbered(1)), local(1));
-    list.insert(valid::filter(b"a.>"), seat(Some(b"r"), numbered(3)), local(3));
+    list.insert(valid::filter(b"a.b"), membership(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"a.*"), membership(Some(b"q"), numbered(1)), local(1));
+    list.insert(valid::filter(b"a.>"), membership(Some(b"r"), numbered(3)), local(3));
     list.insert(valid::filter(b"a.b"), None, local(4));
     for _ in 0..3 {
         let (plain, queues) = sorted(list.search(b"a.b"));
@@ -179,7 +179,7 @@ fn queue_groups_of_one_name_are_one_group_whichever_filter_they_come_from() {
 fn what_was_not_inserted_is_not_removed() {
     let mut list = Sublist::new(1);
     list.insert(valid::filter(b"a.b"), None, local(1));
-    list.insert(valid::filter(b"a.b"), seat(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"a.b"), membership(Some(b"q"), numbered(2)), local(2));
     let generation = list.generation();
     for (filter, queue, id) in [
         (&b"a.b"[..], None, 2),
@@ -190,7 +190,7 @@ fn what_was_not_inserted_is_not_removed() {
         (b"a.b.c", None, 1),
     ] {
         assert!(
-            !list.remove(filter, seat(queue, numbered(id)), numbered(id)),
+            !list.remove(filter, membership(queue, numbered(id)), numbered(id)),
             "{filter:?} {queue:?} {id}"
         );
     }
@@ -198,7 +198,7 @@ fn what_was_not_inserted_is_not_removed() {
     assert_eq!(list.len(), 2);
     assert!(
         list.remove(b"a.b", None, numbered(1))
-            && list.remove(b"a.b", seat(Some(b"q"), numbered(2)), numbered(2))
+            && list.remove(b"a.b", membership(Some(b"q"), numbered(2)), numbered(2))
     );
     check_empty(&mut list);
 }
@@ -222,7 +222,7 @@ fn a_deep_filter_and_a_long_subject_cost_no_recursion() {
 }
 
 #[test]
-fn both_branches_at_every_level_cost_no_more_than_the_nodes_there_are() {
+fn wildcard_branching_is_bounded_by_the_node_count() {
     let mut list = Sublist::new(1);
     for id in 0..1 << 10 {
         let token = |level: u32| if id >> level & 1_u32 == 0 { "a" } else { "*" };
@@ -235,16 +235,17 @@ fn both_branches_at_every_level_cost_no_more_than_the_nodes_there_are() {
 }
 
 #[test]
-fn a_crowd_leaves_one_by_one_in_any_order() {
+fn many_members_can_be_removed_in_any_order() {
     for queue in [None, Some(&b"q"[..])] {
         let mut list = Sublist::new(1);
-        (0..10_000)
-            .for_each(|id| list.insert(valid::filter(b"a"), seat(queue, numbered(id)), local(id)));
+        (0..10_000).for_each(|id| {
+            list.insert(valid::filter(b"a"), membership(queue, numbered(id)), local(id))
+        });
         // 7 and 10,000 have no common factor: every id comes once.
         for step in 0..10_000 {
             let id = step * 7 % 10_000;
-            assert!(list.remove(b"a", seat(queue, numbered(id)), numbered(id)));
-            assert!(!list.remove(b"a", seat(queue, numbered(id)), numbered(id)));
+            assert!(list.remove(b"a", membership(queue, numbered(id)), numbered(id)));
+            assert!(!list.remove(b"a", membership(queue, numbered(id)), numbered(id)));
         }
         check_empty(&mut list);
     }
@@ -255,15 +256,15 @@ fn ten_thousand_queue_groups_of_one_filter_come_and_go() {
     let mut list = Sublist::new(1);
     let name = |id: u32| id.to_string().into_bytes();
     for id in 0..10_000 {
-        list.insert(valid::filter(b"a.b"), seat(Some(&name(id)), numbered(id)), local(id));
-        list.insert(valid::filter(b"a.*"), seat(Some(&name(id)), numbered(id)), local(id));
+        list.insert(valid::filter(b"a.b"), membership(Some(&name(id)), numbered(id)), local(id));
+        list.insert(valid::filter(b"a.*"), membership(Some(&name(id)), numbered(id)), local(id));
     }
     let (matches, groups) = list.search(b"a.b");
     assert_eq!(matches.queues.len(), 10_000);
     assert!(matches.queues.iter().all(|queue| groups.members(queue).count() == 2));
     for id in (0..10_000).rev() {
-        assert!(list.remove(b"a.b", seat(Some(&name(id)), numbered(id)), numbered(id)));
-        assert!(list.remove(b"a.*", seat(Some(&name(id)), numbered(id)), numbered(id)));
+        assert!(list.remove(b"a.b", membership(Some(&name(id)), numbered(id)), numbered(id)));
+        assert!(list.remove(b"a.*", membership(Some(&name(id)), numbered(id)), numbered(id)));
     }
     check_empty(&mut list);
 }
@@ -329,17 +330,17 @@ fn the_cache_stays_within_its_bytes() {
 }
 
 #[test]
-fn a_result_that_takes_the_place_of_another_has_nothing_of_it() {
+fn reused_cache_slot_has_no_stale_members() {
     let mut list = Sublist::new(1);
     let (mut rng, mut model) = (fastrand::Rng::with_seed(7), Model::default());
     for id in 0..60 {
         let filter = format!("{}.>", id % 20).into_bytes();
         let queue = (id % 3 > 0).then(|| vec![b'a' + rng.u8(..9)]);
-        list.insert(valid::filter(&filter), seat(queue.as_deref(), numbered(id)), local(id));
+        list.insert(valid::filter(&filter), membership(queue.as_deref(), numbered(id)), local(id));
         model.insert(&filter, queue.as_deref(), local(id));
     }
     for id in 0..20_000 {
-        // Asked for twice, it moves in; the cache has room for fewer.
+        // The second lookup admits the subject. There are more subjects than cache slots.
         let subject = format!("{}.{id}", id % 20).into_bytes();
         let expected = model.matches(&subject);
         (0..3).for_each(|_| assert_eq!(sorted(list.search(&subject)), expected));
@@ -351,14 +352,14 @@ fn a_result_that_takes_the_place_of_another_has_nothing_of_it() {
 }
 
 #[test]
-fn who_may_publish_is_kept_for_subjects_that_repeat() {
+fn publish_permissions_are_cached_for_repeated_subjects() {
     let users = [(); 5].map(|()| PermissionsId::next());
     for subscribers in [0, 1] {
         let mut list = Sublist::new(1);
         if subscribers > 0 {
             list.insert(valid::filter(b"a.*"), None, local(1));
         }
-        // As a message does.
+        // Mimics the publish path.
         let mut publish = |subject: &str, user: PermissionsId| {
             let known = list.publishers(subject.as_bytes());
             let is_known = known.as_ref().is_some_and(|known| known.contains(user));
@@ -384,7 +385,7 @@ fn who_may_publish_is_kept_for_subjects_that_repeat() {
 fn stats_count_what_happened() {
     let mut list = Sublist::new(1);
     list.insert(valid::filter(b"a"), None, local(1));
-    list.insert(valid::filter(b"a"), seat(Some(b"q"), numbered(2)), local(2));
+    list.insert(valid::filter(b"a"), membership(Some(b"q"), numbered(2)), local(2));
     list.insert(valid::filter(b"b"), None, local(3));
     assert!(list.remove(b"b", None, numbered(3)));
     (0..4).for_each(|_| drop(sorted(list.search(b"a"))));
@@ -422,12 +423,12 @@ enum Step {
         queue: Option<Vec<u8>>,
         member: Member,
     },
-    /// Removes the subscription that stands at this place of the model, or anything.
+    /// Removes the model's subscription at this index, modulo the length.
     Remove {
-        place: usize,
+        index: usize,
     },
     SetWeight {
-        place: usize,
+        index: usize,
         weight: u32,
     },
     Matches {
@@ -459,32 +460,32 @@ fn step() -> impl Strategy<Value = Step> {
     });
     prop_oneof![
         4 => insert,
-        3 => any::<usize>().prop_map(|place| Step::Remove { place }),
+        3 => any::<usize>().prop_map(|index| Step::Remove { index }),
         1 => (any::<usize>(), 1_u32..5)
-            .prop_map(|(place, weight)| Step::SetWeight { place, weight }),
+            .prop_map(|(index, weight)| Step::SetWeight { index, weight }),
         6 => subject().prop_map(|subject| Step::Matches { subject }),
     ]
 }
 
 fn run(list: &mut Sublist, model: &mut Model, step: Step) {
-    let at = |place: usize, model: &Model| {
+    let at = |index: usize, model: &Model| {
         let len = model.entries.len();
-        (len > 0).then(|| model.entries[place % len].clone())
+        (len > 0).then(|| model.entries[index % len].clone())
     };
     match step {
         Step::Insert { filter, queue, member } => {
             let member = counted(queue.as_deref(), member);
-            list.insert(valid::filter(&filter), seat(queue.as_deref(), member.id), member);
+            list.insert(valid::filter(&filter), membership(queue.as_deref(), member.id), member);
             model.insert(&filter, queue.as_deref(), member);
         }
-        Step::Remove { place } => {
-            if let Some((filter, queue, member)) = at(place, model) {
-                assert!(list.remove(&filter, seat(queue.as_deref(), member.id), member.id));
+        Step::Remove { index } => {
+            if let Some((filter, queue, member)) = at(index, model) {
+                assert!(list.remove(&filter, membership(queue.as_deref(), member.id), member.id));
                 assert!(model.remove(&filter, queue.as_deref(), member.id));
             }
         }
-        Step::SetWeight { place, weight } => {
-            if let Some((filter, Some(queue), member)) = at(place, model)
+        Step::SetWeight { index, weight } => {
+            if let Some((filter, Some(queue), member)) = at(index, model)
                 && client_of(member.id).is_none()
             {
                 assert!(list.set_weight(&filter, &queue, member.id, weight));
@@ -504,14 +505,14 @@ fn run(list: &mut Sublist, model: &mut Model, step: Step) {
 
 fn empty(list: &mut Sublist, model: &mut Model) {
     for (filter, queue, member) in std::mem::take(&mut model.entries) {
-        assert!(list.remove(&filter, seat(queue.as_deref(), member.id), member.id));
+        assert!(list.remove(&filter, membership(queue.as_deref(), member.id), member.id));
     }
     check_empty(list);
 }
 
 proptest! {
     #[test]
-    fn the_table_finds_what_a_list_finds(
+    fn sublist_matches_the_model(
         seed: u64,
         steps in proptest::collection::vec(step(), 1..120),
     ) {
@@ -522,7 +523,7 @@ proptest! {
 }
 
 #[test]
-fn a_long_life_of_a_table_finds_what_a_list_finds() {
+fn sublist_matches_the_model_over_a_long_run() {
     let mut rng = fastrand::Rng::with_seed(20_260_511);
     let (mut list, mut model) = (Sublist::new(rng.u64(..)), Model::default());
     let token = |rng: &mut fastrand::Rng| *rng.choice(["a", "b", "c", "*", "long"].iter()).unwrap();
@@ -534,8 +535,8 @@ fn a_long_life_of_a_table_finds_what_a_list_finds() {
         let is_growing = round / 1000 % 2 == 0;
         let step = match rng.u32(0..10) {
             0..4 if is_growing => Step::Insert { filter: text, queue, member: local(rng.u32(..)) },
-            0..=4 => Step::Remove { place: rng.usize(..) },
-            5 => Step::SetWeight { place: rng.usize(..), weight: rng.u32(1..9) },
+            0..=4 => Step::Remove { index: rng.usize(..) },
+            5 => Step::SetWeight { index: rng.usize(..), weight: rng.u32(1..9) },
             _ => Step::Matches { subject: text },
         };
         run(&mut list, &mut model, step);

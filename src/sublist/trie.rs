@@ -1,9 +1,8 @@
-//! The tokens of all filters as a tree.
+//! The subject trie.
 //!
-//! Nodes lie in one slab, and one hash table for the whole tree holds the edges, keyed by parent
-//! and token: a node with one child and one with a million cost the same, and an idle leaf is one
-//! cache line. `*` and `>` have a place of their own in the node, so a literal token that happens
-//! to be a wildcard never finds them.
+//! Nodes live in one slab, and all edges in one hash table keyed by parent and token. A node's size
+//! is therefore independent of its fan-out, and a leaf is one cache line. The `*` and `>` children
+//! have dedicated fields, so literal lookups never find them.
 //!
 //! Invariant: every node but the root has a member, a queue group or a child below it.
 
@@ -14,7 +13,7 @@ use crate::slot_index::SlotIndex;
 use super::hashing::{self, Hashing, NIL, slot};
 use super::members::Members;
 
-/// The tree.
+/// A trie of filter tokens.
 #[derive(Debug)]
 pub(super) struct Trie {
     nodes: Slab<Node>,
@@ -25,7 +24,7 @@ pub(super) struct Trie {
 #[derive(Debug)]
 pub(super) struct Node {
     token: Token,
-    /// The members that subscribed by the filter that ends here, without a queue group.
+    /// The plain subscriptions whose filter ends here.
     pub(super) plain: Members,
     /// The first of the queue groups of the filter that ends here.
     pub(super) first_group: u32,
@@ -35,25 +34,25 @@ pub(super) struct Node {
     any_rest: u32,
 }
 
-/// The buffers that a walk over the tree needs besides the tree; they keep their capacity.
+/// Reusable buffers for a trie traversal.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
-    pieces: Vec<Piece>,
-    /// Nodes to visit, and how many tokens led there.
-    open: Vec<(u32, u32)>,
+    spans: Vec<TokenSpan>,
+    /// The nodes still to visit, with their depth.
+    stack: Vec<(u32, u32)>,
     /// Nodes that the last walk has visited.
     pub(super) visited: u64,
 }
 
 /// A token of the subject.
 #[derive(Debug)]
-struct Piece {
+struct TokenSpan {
     hash: u64,
     start: u32,
     end: u32,
 }
 
-/// The text of a token; short ones, among them the 22 letters of an inbox, lie in the node.
+/// A token's text. Short tokens, including 22-character inbox ids, are stored inline.
 #[derive(Debug)]
 enum Token {
     Short { len: u8, bytes: [u8; TOKEN_INLINE] },
@@ -87,9 +86,9 @@ impl Trie {
         node
     }
 
-    /// Frees `node` and those above it that nothing holds any more.
+    /// Frees `node` and its ancestors while they are empty.
     pub(super) fn prune(&mut self, hashing: &Hashing, mut node: u32) {
-        while node != ROOT && self.node(node).is_bare() {
+        while node != ROOT && self.node(node).is_empty() {
             let parent = self.node(node).parent;
             self.unlink(hashing, parent, node);
             self.nodes.remove(node as usize);
@@ -109,7 +108,7 @@ impl Trie {
         self.nodes.len() - 1
     }
 
-    /// The bytes that the tree itself takes, without long tokens and crowds.
+    /// The memory of the nodes and edges, excluding long tokens and member lists.
     #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         self.nodes.capacity() * size_of::<Option<Node>>() + self.edges.heap_bytes()
@@ -163,7 +162,7 @@ impl Trie {
         }
     }
 
-    /// Gives memory back after a crowd has left.
+    /// Releases the storage of a large trie that has become empty.
     fn shrink(&mut self) {
         if self.nodes.len() == 1 && self.nodes.capacity() > NODES_KEPT {
             *self = Self::new();
@@ -184,7 +183,7 @@ impl Node {
         }
     }
 
-    fn is_bare(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.plain.as_slice().is_empty()
             && self.first_group == NIL
             && self.literals == 0
@@ -194,10 +193,10 @@ impl Node {
 }
 
 impl Walk {
-    /// Visits every node at which a filter ends that matches `subject`, each once.
+    /// Visits each node whose filter matches `subject`, exactly once.
     ///
-    /// The work is bounded by the nodes of the tree, since each has one depth; the memory by the
-    /// tokens of the subject, since a level leaves at most one node open.
+    /// Time is bounded by the number of nodes. The stack is bounded by the number of tokens, since
+    /// each level defers at most one node.
     pub(super) fn run(
         &mut self,
         trie: &Trie,
@@ -209,12 +208,12 @@ impl Walk {
         if !self.split(hashing, subject) {
             return;
         }
-        self.open.clear();
-        self.open.push((ROOT, 0));
-        while let Some((at, depth)) = self.open.pop() {
+        self.stack.clear();
+        self.stack.push((ROOT, 0));
+        while let Some((at, depth)) = self.stack.pop() {
             self.visited += 1;
             let node = trie.node(at);
-            let Some(piece) = self.pieces.get(depth as usize) else {
+            let Some(span) = self.spans.get(depth as usize) else {
                 visit(node);
                 continue;
             };
@@ -222,20 +221,20 @@ impl Walk {
                 visit(trie.node(node.any_rest));
             }
             if node.any_one != NIL {
-                self.open.push((node.any_one, depth + 1));
+                self.stack.push((node.any_one, depth + 1));
             }
             if node.literals > 0 {
-                let token = &subject[piece.start as usize..piece.end as usize];
-                if let Some(child) = trie.literal(at, token, piece.hash) {
-                    self.open.push((child, depth + 1));
+                let token = &subject[span.start as usize..span.end as usize];
+                if let Some(child) = trie.literal(at, token, span.hash) {
+                    self.stack.push((child, depth + 1));
                 }
             }
         }
     }
 
-    /// Cuts the subject into its tokens; false when one is empty.
+    /// Tokenizes the subject. Returns `false` if a token is empty.
     fn split(&mut self, hashing: &Hashing, subject: &[u8]) -> bool {
-        self.pieces.clear();
+        self.spans.clear();
         let mut start = 0;
         loop {
             let rest = &subject[start..];
@@ -245,7 +244,7 @@ impl Walk {
             }
             let end = start + len;
             let hash = hashing.bytes(&subject[start..end]);
-            self.pieces.push(Piece { hash, start: slot(start), end: slot(end) });
+            self.spans.push(TokenSpan { hash, start: slot(start), end: slot(end) });
             if end == subject.len() {
                 return true;
             }
@@ -281,10 +280,10 @@ fn tokens(filter: &[u8]) -> impl Iterator<Item = &[u8]> {
 /// The root is the first node ever, and never freed.
 const ROOT: u32 = 0;
 
-/// The longest token that lies in the node itself.
+/// The longest inline token.
 const TOKEN_INLINE: usize = 22;
 
-/// A tree with capacity for at most this many nodes does not bother to give memory back.
+/// An empty trie releases its storage only above this capacity.
 const NODES_KEPT: usize = 1024;
 
 const _: () = assert!(size_of::<Option<Node>>() <= 64, "an idle subscription is one cache line");

@@ -1,4 +1,4 @@
-//! Choosing a member of a queue group, beside a walk over all of them.
+//! Queue member selection, compared with a linear scan.
 
 use std::collections::BTreeMap;
 
@@ -6,35 +6,35 @@ use crate::ids::{ConnSlot, SubscriptionId};
 use crate::subject::valid;
 use crate::sublist::{Member, Seat, Sublist, Takers};
 
-/// A member, the client that has it, and the filter by which it is one.
+/// A member with its filter and client.
 type Entry = (&'static [u8], Option<ConnSlot>, Member);
 
-/// A group of members of several filters, some of them no client's, after others have come and gone.
+/// A queue group with mixed filters and owners, after random insertions and removals.
 fn group(rng: &mut fastrand::Rng, members: u32) -> (Sublist, Vec<Entry>) {
     let (mut list, mut entries) = (Sublist::new(rng.u64(..)), Vec::new());
-    let seat = |client| Some(Seat { group: valid::name(b"q"), client });
+    let membership = |client| Some(Seat { group: valid::name(b"q"), client });
     for number in 0..members as usize * 2 {
         let id = SubscriptionId::at(number);
         let filter = *rng.choice([&b"a.b"[..], b"a.*", b">"].iter()).unwrap();
         let client = rng.bool().then(|| ConnSlot::at(rng.usize(..members as usize)));
         let weight = if client.is_some() { 1 } else { rng.u32(..4) };
-        list.insert(valid::filter(filter), seat(client), Member { id, weight });
+        list.insert(valid::filter(filter), membership(client), Member { id, weight });
         entries.push((filter, client, Member { id, weight }));
         if entries.len() > members as usize {
             let (filter, client, member) = entries.swap_remove(rng.usize(..entries.len()));
-            assert!(list.remove(filter, seat(client), member.id));
+            assert!(list.remove(filter, membership(client), member.id));
         }
     }
     (list, entries)
 }
 
 #[test]
-fn each_number_chooses_one_and_each_member_as_often_as_its_weight_says() {
+fn selection_is_proportional_to_weight() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);
         let members = rng.u32(1..40);
         let (mut list, entries) = group(&mut rng, members);
-        let takers = Takers {
+        let eligible = Takers {
             clients: rng.u8(..4) > 0,
             except: rng.bool().then(|| ConnSlot::at(rng.usize(..members as usize))),
             others: |member: Member| !member.id.index().is_multiple_of(3),
@@ -42,8 +42,8 @@ fn each_number_chooses_one_and_each_member_as_often_as_its_weight_says() {
         let expected: BTreeMap<SubscriptionId, u32> = entries
             .iter()
             .filter(|(_, client, member)| match client {
-                Some(client) => takers.clients && Some(*client) != takers.except,
-                None => (takers.others)(*member),
+                Some(client) => eligible.clients && Some(*client) != eligible.except,
+                None => (eligible.others)(*member),
             })
             .map(|(_, _, member)| (member.id, member.weight))
             .filter(|(_, weight)| *weight > 0)
@@ -51,7 +51,7 @@ fn each_number_chooses_one_and_each_member_as_often_as_its_weight_says() {
         let (matches, groups) = list.search(b"a.b");
         let mut chosen = BTreeMap::new();
         for random in 0..expected.values().sum::<u32>().max(1) {
-            if let Some(it) = groups.choose(&matches.queues[0], &takers, random.into()) {
+            if let Some(it) = groups.choose(&matches.queues[0], &eligible, random.into()) {
                 *chosen.entry(it.member.id).or_default() += 1;
             }
         }
@@ -60,14 +60,14 @@ fn each_number_chooses_one_and_each_member_as_often_as_its_weight_says() {
 }
 
 #[test]
-fn a_client_that_is_left_out_has_no_share_until_it_counts_again() {
+fn excluded_client_is_not_selected_until_included_again() {
     for members in [1, 2, 5, 1000] {
         let (mut list, entries) = group(&mut fastrand::Rng::with_seed(7), members);
         let (matches, groups) = list.search(b"a.b");
         let queue = &matches.queues[0];
-        let takers = Takers { clients: true, except: None, others: |_: Member| false };
+        let eligible = Takers { clients: true, except: None, others: |_: Member| false };
         let mut out = Vec::new();
-        while let Some(chosen) = groups.choose(queue, &takers, 7 + out.len() as u64) {
+        while let Some(chosen) = groups.choose(queue, &eligible, 7 + out.len() as u64) {
             groups.set_counted(&chosen, false);
             out.push(chosen);
         }
@@ -77,7 +77,7 @@ fn a_client_that_is_left_out_has_no_share_until_it_counts_again() {
         assert_eq!(out.len(), seats.len(), "each client is met once in each filter");
         for chosen in &out {
             groups.set_counted(chosen, true);
-            assert_eq!(groups.choose(queue, &takers, 0).map(|it| it.client), Some(chosen.client));
+            assert_eq!(groups.choose(queue, &eligible, 0).map(|it| it.client), Some(chosen.client));
             groups.set_counted(chosen, false);
         }
     }
