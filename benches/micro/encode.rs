@@ -1,4 +1,4 @@
-//! The line in front of a message, to a client and to another server.
+//! Encoding of MSG, HMSG and RMSG control lines.
 
 use std::hint::black_box;
 

@@ -1,4 +1,4 @@
-//! Received bytes to operations: a receive buffer full of lines, with the payloads between them.
+//! Parsing of a full receive buffer.
 
 use std::hint::black_box;
 
@@ -18,7 +18,7 @@ const CASES: &[Case] = &[
     ("client/pub", |n| format!("PUB orders.{n} 4\r\nabcd\r\n"), client_lines),
     ("client/pub reply", |n| format!("PUB orders.{n} _INBOX.{n} 4\r\nabcd\r\n"), client_lines),
     ("client/hpub", |n| format!("HPUB orders.{n} 12 16\r\n{HEADERS}abcd\r\n"), client_lines),
-    // Not as clients write it, so that the parser for any line has to look.
+    // Unusual spacing forces the general parser.
     ("client/pub spaced", |n| format!("PUB  orders.{n} 4\r\nabcd\r\n"), client_lines),
     ("client/pub repeated", |_| "PUB orders.eu 4\r\nabcd\r\n".to_owned(), repeated_lines),
     ("client/sub", |n| format!("SUB orders.{n}.* {n}\r\n"), client_lines),

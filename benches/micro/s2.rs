@@ -1,4 +1,4 @@
-//! The cost of compression for a route: batches as lanes give them, and incompressible ones.
+//! S2 compression of typical and of incompressible route batches.
 
 use std::fmt::Write;
 use std::hint::black_box;
@@ -49,7 +49,7 @@ fn bench_decode(criterion: &mut Criterion, name: &str, level: Level, batch: &[u8
     });
 }
 
-/// Messages of an application that speaks JSON.
+/// Typical JSON messages.
 fn text() -> Vec<u8> {
     let mut random = fastrand::Rng::with_seed(1);
     let mut text = String::with_capacity(BATCH_LEN + 256);

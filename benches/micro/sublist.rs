@@ -1,19 +1,17 @@
-//! The search for subscribers of a subject: tables of different sizes and filters, with remembered
-//! results and without.
+//! Subject matching by table size and filter type, with and without the match cache.
 //!
-//! Each message is wanted by one member. The messages go over the whole table in no order, so that
-//! a large table does not lie in the processor's caches; only what comes from the table's own cache
-//! is few enough to be there.
+//! Each subject matches one subscription. Uncached runs visit the whole table in random order, so
+//! that large tables miss the CPU caches.
 
 use criterion::{BenchmarkId, Criterion, Throughput};
 use ringmesh::ids::{ConnSlot, SubscriptionId};
 use ringmesh::subject::{Filter, Name};
 use ringmesh::sublist::{Member, Seat, Sublist, Takers};
 
-/// The filter of a subscription that takes the subject `orders.<number>.new`.
-type Filter = fn(u32) -> String;
+/// Builds a filter that matches `orders.<number>.new`.
+type MakeFilter = fn(u32) -> String;
 
-const FILTERS: [(&str, Filter); 3] = [
+const FILTERS: [(&str, MakeFilter); 3] = [
     ("literal", |n| format!("orders.{n}.new")),
     ("star", |n| format!("*.{n}.new")),
     ("tail", |n| format!("orders.{n}.>")),
@@ -21,7 +19,7 @@ const FILTERS: [(&str, Filter); 3] = [
 
 const SIZES: [u32; 3] = [1, 1000, 100_000];
 
-/// This many different subjects are nearly all remembered.
+/// Few enough subjects that nearly all stay cached.
 const WARM_SUBJECTS: usize = 1000;
 
 pub(crate) fn bench(criterion: &mut Criterion) {
@@ -32,7 +30,7 @@ pub(crate) fn bench(criterion: &mut Criterion) {
     }
 }
 
-fn bench_table(criterion: &mut Criterion, name: &str, filter: Filter, size: u32) {
+fn bench_table(criterion: &mut Criterion, name: &str, filter: MakeFilter, size: u32) {
     let subjects = shuffled_subjects(size);
     // Made at the first use: most runs measure a few benches only.
     let mut table = None;
@@ -44,7 +42,7 @@ fn bench_table(criterion: &mut Criterion, name: &str, filter: Filter, size: u32)
         group.bench_function(BenchmarkId::new(name, size), |bencher| {
             let table = table.get_or_insert_with(|| table_of(filter, size));
             table.set_cached(is_cached);
-            // A result is remembered when its subject comes a second time.
+            // A subject is cached on its second lookup.
             for subject in few.iter().chain(few) {
                 assert_eq!(table.matches(subject.as_bytes()).plain.len(), 1, "{subject}");
             }
@@ -56,7 +54,7 @@ fn bench_table(criterion: &mut Criterion, name: &str, filter: Filter, size: u32)
     }
 }
 
-/// They lie one behind the other, as in a receive buffer, whatever their numbers are.
+/// Shuffled before allocation, so that they are sequential in memory, as in a receive buffer.
 fn shuffled_subjects(size: u32) -> Vec<String> {
     let mut numbers: Vec<_> = (0..size).collect();
     fastrand::Rng::with_seed(1).shuffle(&mut numbers);
@@ -67,7 +65,7 @@ fn member(number: u32) -> Member {
     Member { id: SubscriptionId::at(number as usize), weight: 1 }
 }
 
-fn table_of(filter: Filter, size: u32) -> Sublist {
+fn table_of(filter: MakeFilter, size: u32) -> Sublist {
     let mut table = Sublist::new(1);
     for id in 0..size {
         table.insert(Filter::new(filter(id).as_bytes()).expect("a valid filter"), None, member(id));
@@ -81,13 +79,14 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
     for (name, leaving) in [("members", 0), ("members, 99 % leaving", 99)] {
         for size in [1, 100, 10_000] {
             let mut table = group_of(size);
-            let takers = Takers { clients: true, except: None, others: |_: Member| false };
+            let eligible = Takers { clients: true, except: None, others: |_: Member| false };
             let mut random = fastrand::Rng::with_seed(1);
             group.bench_function(BenchmarkId::new(name, size), |bencher| {
                 bencher.iter(|| {
                     let (matches, groups) = table.search(b"orders.1.new");
                     loop {
-                        let chosen = groups.choose(&matches.queues[0], &takers, random.u64(..))?;
+                        let chosen =
+                            groups.choose(&matches.queues[0], &eligible, random.u64(..))?;
                         if chosen.member.id.index() % 100 >= leaving {
                             return Some(chosen.member.id);
                         }
@@ -102,9 +101,9 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
 fn group_of(size: u32) -> Sublist {
     let mut table = Sublist::new(1);
     for id in 0..size {
-        let seat =
+        let membership =
             Seat { group: Name::from_static("workers"), client: Some(ConnSlot::at(id as usize)) };
-        table.insert(Filter::from_static("orders.*.new"), Some(seat), member(id));
+        table.insert(Filter::from_static("orders.*.new"), Some(membership), member(id));
     }
     table
 }

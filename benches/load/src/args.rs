@@ -1,4 +1,4 @@
-//! The command line, and the checks that need nothing but the arguments.
+//! Command-line parsing and validation.
 
 use crate::sys::SECOND_NS;
 use crate::url::ServerUrl;
@@ -7,7 +7,8 @@ use std::path::PathBuf;
 
 /// Latency histograms and throughput of any server that speaks the NATS client protocol.
 ///
-/// Exit codes: 0 done; 1 messages were lost or connections cut; 2 wrong arguments, or no connection.
+/// Exit codes: 0 success; 1 messages were lost or connections closed; 2 invalid arguments, or no
+/// connection.
 #[derive(Debug, Parser)]
 #[command(version, max_term_width = 100, args_override_self = true)]
 pub(crate) struct Cli {
@@ -21,11 +22,11 @@ pub(crate) enum Mode {
     Latency(LatencyArgs),
     /// Request and reply, one in flight.
     Request(RequestArgs),
-    /// As fast as it goes; every delivery is awaited.
+    /// Maximum throughput; waits for every delivery.
     Throughput(ThroughputArgs),
     /// As throughput, from one publisher to many subscribers.
     FanOut(FanOutArgs),
-    /// Connections with one subscription each, held: memory and CPU of the server.
+    /// Server memory and CPU for idle connections with one subscription each.
     Idle(IdleArgs),
     /// A healthy subscriber, alone and then beside one that never reads.
     Stall(StallArgs),
@@ -35,7 +36,7 @@ pub(crate) enum Mode {
     Plot(PlotArgs),
 }
 
-/// Which server, and how it is looked at.
+/// The server under test.
 #[derive(Args, Debug)]
 pub(crate) struct TargetArgs {
     /// Server: nats://[user:password@|token@]host[:port], or tls:// for one with TLS
@@ -47,26 +48,26 @@ pub(crate) struct TargetArgs {
     /// Pin the load to this CPU
     #[arg(short, long, value_name = "CPU")]
     pub(crate) cpu: Option<usize>,
-    /// Give up when something due has not come for this long
+    /// Give up after this long without an expected message
     #[arg(long, default_value = "10s", value_name = "TIME", value_parser = duration)]
     pub(crate) lost_after: u64,
     #[command(flatten)]
     pub(crate) tls: TlsArgs,
 }
 
-/// How TLS is spoken, with servers of tls:// and those that require it. Any of these asks for TLS.
+/// TLS options. Setting any of them makes TLS mandatory.
 #[derive(Args, Debug, Default)]
 pub(crate) struct TlsArgs {
-    /// Authorities to trust instead of the system's, as PEM
+    /// CA certificates to trust instead of the system roots, as PEM
     #[arg(long, visible_alias = "tlsca", value_name = "FILE")]
     pub(crate) tls_ca: Option<PathBuf>,
-    /// Certificate to show, and those that lead to its authority, as PEM
+    /// Client certificate chain, as PEM
     #[arg(long, visible_alias = "tlscert", value_name = "FILE", requires = "tls_key")]
     pub(crate) tls_cert: Option<PathBuf>,
     /// The certificate's private key, as PEM
     #[arg(long, visible_alias = "tlskey", value_name = "FILE", requires = "tls_cert")]
     pub(crate) tls_key: Option<PathBuf>,
-    /// Begin with TLS and get INFO in it, for servers with handshake_first
+    /// Do the TLS handshake before INFO, for servers with handshake_first
     #[arg(long, visible_alias = "tlsfirst")]
     pub(crate) tls_first: bool,
 }
@@ -82,15 +83,16 @@ pub(crate) struct PrintArgs {
     pub(crate) quiet: bool,
 }
 
-/// Where latencies go besides.
+/// Latency output options.
 #[derive(Args, Debug, Default)]
 pub(crate) struct OutputArgs {
     #[command(flatten)]
     pub(crate) print: PrintArgs,
-    /// Name of this run in files and pictures (default: the server's product and version)
+    /// Name of this run in files and plots (default: the server's product and version)
     #[arg(long, value_name = "TEXT")]
     pub(crate) label: Option<String>,
-    /// Write the latencies as a percentile distribution; a run of several gets its name put in
+    /// Write the latencies as a percentile distribution; with several runs, each file name includes
+    /// the run's name
     #[arg(long, value_name = "FILE", value_parser = new_file)]
     pub(crate) hgrm: Option<PathBuf>,
     /// Draw the percentiles
@@ -101,7 +103,7 @@ pub(crate) struct OutputArgs {
 /// What is sent.
 #[derive(Args, Debug)]
 pub(crate) struct PayloadArgs {
-    /// Payload in bytes; at least 8, which carry the time
+    /// Payload in bytes; at least 8, for the timestamp
     #[arg(short = 'b', long, default_value_t = 128, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(8..=64 << 20))]
     pub(crate) size: u32,
@@ -121,14 +123,14 @@ pub(crate) struct PayloadArgs {
 pub(crate) enum Wait {
     /// Never sleeps: sees a message as soon as it can be read.
     Spin,
-    /// Sleeps like most applications. Latency then counts from the send, because the load's own
-    /// waking is not the server's; what waited for room in the socket still counts from its due time.
+    /// Sleeps like most applications. Latency is then measured from the actual send, to exclude the
+    /// generator's own wakeup; messages delayed by a full socket still count from their due time.
     Sleep,
 }
 
 impl Wait {
     /// For reports.
-    pub(crate) fn in_words(self) -> &'static str {
+    pub(crate) fn describe(self) -> &'static str {
         match self {
             Self::Spin => "spinning",
             Self::Sleep => "sleeping",
@@ -142,7 +144,8 @@ pub(crate) struct LatencyArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) payload: PayloadArgs,
-    /// Messages a second: 1000, or a sweep: 1k,20k,200k, or 1k..100k (doubling), or 1k..100k/5 (five rates)
+    /// Messages a second: 1000, or a sweep: 1k,20k,200k, or 1k..100k (doubling), or 1k..100k/5
+    /// (five rates)
     #[arg(short, long, default_value = "1000", value_parser = rates)]
     pub(crate) rate: Rates,
     /// Length of the run of each rate; its first tenth warms up and is not recorded
@@ -178,7 +181,7 @@ pub(crate) struct ThroughputArgs {
     pub(crate) target: TargetArgs,
     #[command(flatten)]
     pub(crate) payload: PayloadArgs,
-    /// Messages, shared out among the publishers
+    /// Messages, divided among the publishers
     #[arg(short = 'n', long, default_value = "1m", value_parser = count)]
     pub(crate) count: u64,
     /// Publishers
@@ -259,10 +262,10 @@ pub(crate) struct StormArgs {
     /// Connections to make and close
     #[arg(short = 'n', long, default_value = "4k", value_parser = count)]
     pub(crate) count: u64,
-    /// This many at once
+    /// Concurrent connections
     #[arg(short, long, default_value_t = 32, value_parser = clap::value_parser!(u32).range(1..=10_000))]
     pub(crate) at_once: u32,
-    /// Begin no more than this many a second (default: as many as the server takes)
+    /// Maximum new connections per second (default: unlimited)
     #[arg(short, long, value_parser = rate)]
     pub(crate) rate: Option<f64>,
     #[command(flatten)]
@@ -274,10 +277,10 @@ pub(crate) struct PlotArgs {
     /// Percentile distributions in microseconds: FILE, or LABEL=FILE
     #[arg(required = true, value_name = "HGRM")]
     pub(crate) files: Vec<String>,
-    /// The picture
+    /// Output file
     #[arg(short, long, value_name = "SVG", value_parser = new_file)]
     pub(crate) output: PathBuf,
-    /// Line above the picture
+    /// Title of the plot
     #[arg(short, long, default_value = "Latency by percentile")]
     pub(crate) title: String,
 }
@@ -286,12 +289,12 @@ pub(crate) struct PlotArgs {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Rates(pub(crate) Vec<f64>);
 
-/// Most rates of a sweep: more is a slip of the keyboard.
+/// Maximum rates in a sweep; more is probably a typo.
 const RATES_MAX: usize = 100;
-/// Longest time that an option may name.
+/// Maximum value of a duration option.
 const DURATION_NS_MAX: f64 = 86_400.0 * SECOND_NS as f64;
 
-/// A file that may be there after the run: that its directory is missing shows before.
+/// Validates an output path before the run starts.
 fn new_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     let directory = path.parent().filter(|it| !it.as_os_str().is_empty());
@@ -320,7 +323,7 @@ fn rate_or_range(text: &str) -> Result<Vec<f64>, String> {
     }
     let Some(steps) = steps else { return Ok(doubling(from, to)) };
     match steps.parse::<u32>() {
-        Ok(steps @ 2..=100) => Ok(evenly(from, to, steps)),
+        Ok(steps @ 2..=100) => Ok(geometric(from, to, steps)),
         _ => Err(format!("{steps:?} is not a number of rates from 2 to {RATES_MAX}")),
     }
 }
@@ -330,10 +333,10 @@ fn doubling(from: f64, to: f64) -> Vec<f64> {
     below.take_while(|rate| *rate < to).chain([to]).collect()
 }
 
-/// Rates that grow by the same factor each.
-fn evenly(from: f64, to: f64, steps: u32) -> Vec<f64> {
-    let share = |step: u32| f64::from(step) / f64::from(steps - 1);
-    (0..steps).map(|step| (from * (to / from).powf(share(step))).round()).collect()
+/// A geometric progression of rates.
+fn geometric(from: f64, to: f64, steps: u32) -> Vec<f64> {
+    let fraction = |step: u32| f64::from(step) / f64::from(steps - 1);
+    (0..steps).map(|step| (from * (to / from).powf(fraction(step))).round()).collect()
 }
 
 fn rate(text: &str) -> Result<f64, String> {
@@ -350,7 +353,7 @@ fn count(text: &str) -> Result<u64, String> {
     Ok(number as u64)
 }
 
-/// A number with k or m behind it for thousands and millions.
+/// Parses a number with an optional `k` or `m` suffix.
 fn scaled(text: &str) -> Result<f64, String> {
     let (digits, factor) = match text.to_ascii_lowercase() {
         lower if lower.ends_with('k') => (&text[..text.len() - 1], 1e3),

@@ -1,9 +1,7 @@
-//! One connection to a server: INFO, TLS where it is wanted, CONNECT, and from then on a socket that never waits.
+//! A non-blocking client connection, including the INFO, TLS and CONNECT handshake.
 //!
-//! It knows no mode and no clock but the bound of the handshake.
-//!
-//! Invariant: after [`Client::dial`] the server has answered our PING, so it has seen CONNECT; after
-//! [`Client::subscribe`] it has seen the subscription. The login leaves only when INFO has told whether it needs TLS.
+//! Invariant: [`Client::dial`] and [`Client::subscribe`] return only after a PONG confirms them.
+//! Credentials are sent only after INFO has shown whether TLS is required.
 
 use crate::error::Fault;
 use crate::server::{Server, ServerInfo, connect_fault};
@@ -14,13 +12,13 @@ use std::io;
 use std::net::TcpStream;
 use std::time::Duration;
 
-/// How long a connect and each answer of the handshake may take.
+/// The timeout of the connect and of each handshake step.
 pub(crate) const HANDSHAKE_NS_MAX: u64 = 10 * SECOND_NS;
-/// Read buffer of a connection that carries load: one read takes what the kernel holds.
+/// The read buffer of a busy connection: enough to drain the socket in one read.
 const BUSY_INBOX_BYTES: usize = 1 << 20;
-/// Read buffer of a connection that says next to nothing: room for INFO.
+/// The read buffer of an idle connection: enough for INFO.
 const IDLE_INBOX_BYTES: usize = 2 << 10;
-/// The answer to a PING.
+/// The response to a PING.
 pub(crate) const PONG: &[u8] = b"PONG\r\n";
 
 /// How much a connection is going to carry; it decides the size of its buffer.
@@ -30,9 +28,9 @@ pub(crate) enum Traffic {
     Idle,
 }
 
-/// The answer that the handshake waits for.
+/// The response that the handshake waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum Response {
     Info,
     Pong,
 }
@@ -41,31 +39,31 @@ enum Answer {
 pub(crate) struct Client {
     stream: Stream,
     inbox: Inbox,
-    /// PINGs that the caller has to answer at the next place between two messages.
+    /// PONGs that the caller must send at the next message boundary.
     pongs_owed: u32,
-    /// For faults: which of the connections this is.
-    whom: &'static str,
+    /// The connection's role, for error messages.
+    role: &'static str,
     pub(crate) info: ServerInfo,
 }
 
 impl Client {
-    /// Connects, logs in and waits for the server's answer.
+    /// Connects, authenticates and waits for the PONG.
     ///
     /// # Errors
     /// [`Fault::Connect`] when there is no session within [`HANDSHAKE_NS_MAX`].
-    pub(crate) fn dial(server: &Server, whom: &'static str, kind: Traffic) -> Result<Self, Fault> {
-        let bound = Duration::from_nanos(HANDSHAKE_NS_MAX);
-        let socket = TcpStream::connect_timeout(&server.address, bound)
+    pub(crate) fn dial(server: &Server, role: &'static str, kind: Traffic) -> Result<Self, Fault> {
+        let timeout = Duration::from_nanos(HANDSHAKE_NS_MAX);
+        let socket = TcpStream::connect_timeout(&server.address, timeout)
             .map_err(|error| connect_fault(&server.url, error))?;
-        socket.set_nodelay(true).map_err(Fault::machine("TCP_NODELAY"))?;
-        socket.set_nonblocking(true).map_err(Fault::machine("O_NONBLOCK"))?;
+        socket.set_nodelay(true).map_err(Fault::os("TCP_NODELAY"))?;
+        socket.set_nonblocking(true).map_err(Fault::os("O_NONBLOCK"))?;
         let stream = Stream::new(socket);
         let capacity = if kind == Traffic::Busy { BUSY_INBOX_BYTES } else { IDLE_INBOX_BYTES };
         let inbox = Inbox::with_capacity(capacity);
-        let mut client = Self { stream, inbox, pongs_owed: 0, whom, info: ServerInfo::default() };
+        let mut client = Self { stream, inbox, pongs_owed: 0, role, info: ServerInfo::default() };
         client.log_in(server).map_err(|fault| match fault {
-            Fault::Connect { .. } | Fault::Machine { .. } => fault,
-            Fault::Cut { why, .. } => connect_fault(&server.url, why),
+            Fault::Connect { .. } | Fault::Os { .. } => fault,
+            Fault::Disconnected { why, .. } => connect_fault(&server.url, why),
             other => connect_fault(&server.url, other),
         })?;
         Ok(client)
@@ -80,19 +78,19 @@ impl Client {
             server.secure(&mut self.stream, &self.inbox)?;
         }
         self.send_all(&server.hello())?;
-        self.await_answer(Answer::Pong)
+        self.await_response(Response::Pong)
     }
 
     /// Subscribes and waits until the server has it.
     ///
     /// # Errors
-    /// [`Fault::Cut`] when the server closes, refuses, or does not answer in time.
+    /// [`Fault::Disconnected`] when the server closes, refuses, or does not answer in time.
     pub(crate) fn subscribe(&mut self, subject: &str) -> Result<(), Fault> {
         self.send_all(format!("SUB {subject} 1\r\nPING\r\n").as_bytes())?;
-        self.await_answer(Answer::Pong)
+        self.await_response(Response::Pong)
     }
 
-    /// For epoll; see [`Stream`] for what it tells.
+    /// The socket, for epoll registration.
     pub(crate) fn socket(&self) -> &TcpStream {
         self.stream.socket()
     }
@@ -101,20 +99,20 @@ impl Client {
         self.stream.is_secure()
     }
 
-    /// Reads once what is there; false when nothing was.
+    /// Reads once. Returns whether any data arrived.
     ///
     /// # Errors
-    /// [`Fault::Cut`] when the server has closed.
+    /// [`Fault::Disconnected`] when the server has closed.
     #[inline]
     pub(crate) fn receive(&mut self) -> Result<bool, Fault> {
-        self.stream.receive(&mut self.inbox).map_err(|error| self.cut(error))
+        self.stream.receive(&mut self.inbox).map_err(|error| self.disconnected(error))
     }
 
-    /// Hands every whole message that was received to `take`. PINGs are counted, see
+    /// Calls `take` for every complete message. PINGs are counted; see
     /// [`take_pong`](Self::take_pong).
     ///
     /// # Errors
-    /// [`Fault::Cut`] on -ERR, [`Fault::Protocol`] on bytes that no server sends, and what `take` says.
+    /// [`Fault::Disconnected`] on -ERR, [`Fault::Protocol`] on invalid input, or `take`'s error.
     #[inline]
     pub(crate) fn take_messages(
         &mut self,
@@ -125,7 +123,7 @@ impl Client {
                 Event::Message(message) => take(&message)?,
                 Event::Ping => self.pongs_owed += 1,
                 Event::Pong | Event::Info(_) => {}
-                Event::Error(text) => return Err(cut(self.whom, text)),
+                Event::Error(text) => return Err(disconnected(self.role, text)),
             }
         }
         Ok(())
@@ -145,7 +143,7 @@ impl Client {
     /// Answers the PINGs of a connection that does not publish.
     ///
     /// # Errors
-    /// [`Fault::Cut`] when the server takes nothing any more.
+    /// [`Fault::Disconnected`] when the server takes nothing any more.
     pub(crate) fn answer_pings(&mut self) -> Result<(), Fault> {
         while self.take_pong() {
             self.send_all(PONG)?;
@@ -153,26 +151,26 @@ impl Client {
         Ok(())
     }
 
-    /// Writes once as much as the socket takes, which may be nothing. See [`has_unsent`](Self::has_unsent).
+    /// Writes once and returns the byte count, which may be zero. See
+    /// [`has_unsent`](Self::has_unsent).
     ///
     /// # Errors
-    /// [`Fault::Cut`] when the server has closed.
+    /// [`Fault::Disconnected`] when the server has closed.
     #[inline]
     pub(crate) fn send(&mut self, bytes: &[u8]) -> Result<usize, Fault> {
-        self.stream.send(bytes).map_err(|error| self.cut_after_send(&error))
+        self.stream.send(bytes).map_err(|error| self.send_error(&error))
     }
 
-    /// Whether something of what was sent still has to leave, which the next [`send`](Self::send) brings
-    /// about, even one of nothing. Only under TLS.
+    /// Whether TLS has buffered output. Any [`send`](Self::send), even an empty one, flushes it.
     #[inline]
     pub(crate) fn has_unsent(&self) -> bool {
         self.stream.has_unsent()
     }
 
-    /// Writes everything, and waits for room where there is none.
+    /// Writes all of `bytes`, waiting for the socket as needed.
     ///
     /// # Errors
-    /// [`Fault::Cut`] when the server has closed, or takes nothing for [`HANDSHAKE_NS_MAX`].
+    /// [`Fault::Disconnected`] if the server closes or stalls for [`HANDSHAKE_NS_MAX`].
     pub(crate) fn send_all(&mut self, mut bytes: &[u8]) -> Result<(), Fault> {
         loop {
             let sent = self.send(bytes)?;
@@ -181,63 +179,63 @@ impl Client {
                 return Ok(());
             }
             if sent == 0 && !self.is_ready(Interest::Write, HANDSHAKE_NS_MAX)? {
-                return Err(self.cut("it takes no bytes any more"));
+                return Err(self.disconnected("it takes no bytes any more"));
             }
         }
     }
 
     fn await_info(&mut self, tls_first: bool) -> Result<(), Fault> {
         let hint = if tls_first { "" } else { "; a server that waits for TLS needs --tls-first" };
-        self.await_answer(Answer::Info).map_err(|fault| match fault {
-            Fault::Cut { whom, why } => Fault::Cut { whom, why: why + hint },
+        self.await_response(Response::Info).map_err(|fault| match fault {
+            Fault::Disconnected { role, why } => Fault::Disconnected { role, why: why + hint },
             other => other,
         })
     }
 
-    fn await_answer(&mut self, awaited: Answer) -> Result<(), Fault> {
+    fn await_response(&mut self, awaited: Response) -> Result<(), Fault> {
         let deadline = sys::now_ns() + HANDSHAKE_NS_MAX;
         loop {
             while let Some(event) = self.inbox.next()? {
-                let came = match event {
+                let response = match event {
                     Event::Info(json) => {
                         self.info = ServerInfo::parse(json)?;
-                        Answer::Info
+                        Response::Info
                     }
-                    Event::Pong => Answer::Pong,
-                    Event::Error(text) => return Err(cut(self.whom, text)),
+                    Event::Pong => Response::Pong,
+                    Event::Error(text) => return Err(disconnected(self.role, text)),
                     Event::Ping => {
                         self.pongs_owed += 1;
                         continue;
                     }
                     Event::Message(_) => continue,
                 };
-                if came == awaited {
+                if response == awaited {
                     return Ok(());
                 }
             }
             let left = deadline.saturating_sub(sys::now_ns());
             if !self.receive()? && !self.is_ready(self.stream.interest(), left)? {
-                return Err(self.cut("no answer in time"));
+                return Err(self.disconnected("no answer in time"));
             }
         }
     }
 
     fn is_ready(&self, what: Interest, timeout_ns: u64) -> Result<bool, Fault> {
-        let mut poller = Poller::new().map_err(Fault::machine("epoll"))?;
-        poller.add(self.socket(), 0, what).map_err(Fault::machine("epoll"))?;
-        let ready = poller.wait(timeout_ns).map_err(Fault::machine("epoll"))?.count();
+        let mut poller = Poller::new().map_err(Fault::os("epoll"))?;
+        poller.add(self.socket(), 0, what).map_err(Fault::os("epoll"))?;
+        let ready = poller.wait(timeout_ns).map_err(Fault::os("epoll"))?.count();
         Ok(ready > 0)
     }
 
-    /// Reads and drops what the server still has for us, which nothing is received after; true when it has
-    /// closed the connection. Ends when nothing came for `quiet_ns`, or after `bytes_max`.
+    /// Discards input until it is quiet for `quiet_ns` or `bytes_max` is reached. Returns whether
+    /// the server closed the connection. The client cannot receive afterwards.
     ///
     /// # Errors
     /// When this process has no descriptor left to wait with.
     pub(crate) fn drain(&mut self, quiet_ns: u64, bytes_max: u64) -> Result<bool, Fault> {
-        let (mut scrap, mut taken) = (vec![0; BUSY_INBOX_BYTES], 0);
+        let (mut buffer, mut taken) = (vec![0; BUSY_INBOX_BYTES], 0);
         while taken < bytes_max {
-            match self.stream.scrap(&mut scrap) {
+            match self.stream.discard(&mut buffer) {
                 Ok(0) if !self.is_ready(Interest::Read, quiet_ns)? => return Ok(false),
                 Ok(len) => taken += len as u64,
                 Err(_) => return Ok(true),
@@ -246,35 +244,36 @@ impl Client {
         Ok(false)
     }
 
-    /// A failed send mostly means that the server closed a moment ago: its -ERR may still wait to be read.
-    fn cut_after_send(&mut self, error: &io::Error) -> Fault {
+    /// A failed send mostly means that the server closed a moment ago: its -ERR may still wait to
+    /// be read.
+    fn send_error(&mut self, error: &io::Error) -> Fault {
         while matches!(self.receive(), Ok(true)) {
             if let Err(fault) = self.take_messages(|_| Ok(())) {
                 return fault;
             }
         }
-        self.cut(error)
+        self.disconnected(error)
     }
 
-    fn cut(&self, why: impl ToString) -> Fault {
-        cut(self.whom, why)
+    fn disconnected(&self, why: impl ToString) -> Fault {
+        disconnected(self.role, why)
     }
 }
 
-/// Watches all of `clients` for reading, each by its place.
+/// Registers `clients` for reading, keyed by index.
 ///
 /// # Errors
 /// When the kernel has no descriptor or memory for it.
 pub(crate) fn watch(clients: &[Client]) -> Result<Poller, Fault> {
-    let poller = Poller::new().map_err(Fault::machine("epoll"))?;
+    let poller = Poller::new().map_err(Fault::os("epoll"))?;
     for (key, client) in clients.iter().enumerate() {
-        poller.add(client.socket(), key, Interest::Read).map_err(Fault::machine("epoll"))?;
+        poller.add(client.socket(), key, Interest::Read).map_err(Fault::os("epoll"))?;
     }
     Ok(poller)
 }
 
-fn cut(whom: &str, why: impl ToString) -> Fault {
-    Fault::Cut { whom: whom.into(), why: why.to_string() }
+fn disconnected(role: &str, why: impl ToString) -> Fault {
+    Fault::Disconnected { role: role.into(), why: why.to_string() }
 }
 
 #[cfg(test)]
@@ -282,6 +281,6 @@ impl Client {
     /// A session on a stream that needs no login.
     pub(crate) fn over(stream: Stream) -> Self {
         let inbox = Inbox::with_capacity(IDLE_INBOX_BYTES);
-        Self { stream, inbox, pongs_owed: 0, whom: "a test", info: ServerInfo::default() }
+        Self { stream, inbox, pongs_owed: 0, role: "a test", info: ServerInfo::default() }
     }
 }

@@ -5,7 +5,7 @@
 use hdrhistogram::Histogram;
 use std::fmt::Write as _;
 
-/// Longest latency told apart: beyond it is counted as this long.
+/// Longer latencies are clamped to this.
 const LATENCY_NS_MAX: u64 = 600 * crate::sys::SECOND_NS;
 /// Percentile lines between one halving of the distance to 100 % and the next.
 const TICKS_PER_HALF: u32 = 5;
@@ -13,7 +13,7 @@ const NS_PER_US: f64 = 1000.0;
 /// The first line of a percentile distribution.
 const HGRM_HEAD: &str = "       Value     Percentile TotalCount 1/(1-Percentile)\n\n";
 
-/// Latencies with three exact digits.
+/// A latency histogram with three significant digits.
 #[derive(Clone)]
 pub(crate) struct Latencies {
     histogram: Histogram<u64>,
@@ -67,11 +67,11 @@ impl Latencies {
     }
 }
 
-fn push_line(text: &mut String, value: f64, share: f64, count: u64) {
-    let _ = write!(text, "{value:12.3} {share:14.12} {count:10}");
-    // The last line stands at 100 %, where the last column has no number.
-    let _ = match share < 1.0 {
-        true => writeln!(text, " {:14.2}", 1.0 / (1.0 - share)),
+fn push_line(text: &mut String, value: f64, quantile: f64, count: u64) {
+    let _ = write!(text, "{value:12.3} {quantile:14.12} {count:10}");
+    // The 100 % line omits the last column.
+    let _ = match quantile < 1.0 {
+        true => writeln!(text, " {:14.2}", 1.0 / (1.0 - quantile)),
         false => writeln!(text),
     };
 }
@@ -80,7 +80,7 @@ fn push_line(text: &mut String, value: f64, share: f64, count: u64) {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Curve {
     pub(crate) label: String,
-    /// Share of all latencies (0 to 1) and the microseconds that they do not exceed, both ascending.
+    /// Ascending pairs of quantile (0 to 1) and latency in microseconds.
     pub(crate) points: Vec<(f64, f64)>,
 }
 
@@ -88,20 +88,20 @@ impl Curve {
     /// Reads a `.hgrm` file in microseconds.
     ///
     /// # Errors
-    /// Says which line is not one of a percentile distribution.
+    /// If a line is malformed or out of order.
     pub(crate) fn parse(label: &str, text: &str) -> Result<Self, String> {
         let mut points: Vec<(f64, f64)> = Vec::new();
         for (number, line) in (1..).zip(text.lines().map(str::trim)) {
             if line.is_empty() || line.starts_with('#') || line.starts_with("Value") {
                 continue;
             }
-            let Some((share, value)) = parse_line(line) else {
+            let Some((quantile, value)) = parse_line(line) else {
                 return Err(format!("line {number} is not `value percentile count`: {line:.40}"));
             };
-            if points.last().is_some_and(|before| share < before.0 || value < before.1) {
+            if points.last().is_some_and(|before| quantile < before.0 || value < before.1) {
                 return Err(format!("line {number}: the percentiles do not ascend"));
             }
-            points.push((share, value));
+            points.push((quantile, value));
         }
         if points.is_empty() {
             return Err("no percentile in it".into());
@@ -113,9 +113,9 @@ impl Curve {
 fn parse_line(line: &str) -> Option<(f64, f64)> {
     let mut words = line.split_whitespace();
     let value: f64 = words.next()?.parse().ok()?;
-    let share: f64 = words.next()?.parse().ok()?;
+    let quantile: f64 = words.next()?.parse().ok()?;
     words.next()?.parse::<u64>().ok()?;
-    (value >= 0.0 && (0.0..=1.0).contains(&share)).then_some((share, value))
+    (value >= 0.0 && (0.0..=1.0).contains(&quantile)).then_some((quantile, value))
 }
 
 #[cfg(test)]
@@ -128,9 +128,9 @@ mod tests {
         latencies
     }
 
-    /// Microseconds at `share`, by the first point that reaches it.
-    fn at(curve: &Curve, share: f64) -> f64 {
-        curve.points.iter().find(|point| point.0 >= share).expect("a curve ends at 1").1
+    /// Microseconds at `quantile`, by the first point that reaches it.
+    fn at(curve: &Curve, quantile: f64) -> f64 {
+        curve.points.iter().find(|point| point.0 >= quantile).expect("a curve ends at 1").1
     }
 
     #[test]
@@ -144,14 +144,14 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_beyond_the_range_is_kept_as_the_longest() {
+    fn out_of_range_latency_is_clamped() {
         let mut latencies = Latencies::new();
         latencies.record(u64::MAX);
         assert!(latencies.max_us() >= 600e6 * 0.999);
     }
 
     #[test]
-    fn what_is_written_as_hgrm_reads_back() {
+    fn hgrm_round_trips() {
         let text = one_to_a_thousand_us().to_hgrm();
         let curve = Curve::parse("a", &text).unwrap();
         assert!((at(&curve, 0.5) - 500.0).abs() < 1.0, "{}", at(&curve, 0.5));
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_is_no_hgrm_is_refused() {
+    fn invalid_hgrm_is_rejected() {
         for text in ["", "hello\n", "1 2 3\n", "1 0.5 x\n", "2 0.9 3\n1 0.5 9\n", "-1 0.5 1\n"] {
             assert!(Curve::parse("x", text).is_err(), "{text:?}");
         }

@@ -1,9 +1,10 @@
-//! `ringmesh-load`: latency histograms and throughput of any server that speaks the NATS client protocol.
+//! `ringmesh-load`: latency histograms and throughput of any server that speaks the NATS client
+//! protocol.
 //!
-//! One thread, non-blocking sockets and epoll, so that the server and not the load is measured:
-//! [`client`] is one connection to a [`server`], on a [`stream`] that may be in [`tls`] and with the protocol of
-//! [`wire`]; the modes in [`modes`] drive many of them, and [`report`] says what they found. [`sys`] is the only
-//! module that talks to the kernel without the standard library.
+//! The generator uses one thread, non-blocking sockets and epoll to keep its own overhead low. A
+//! [`client`] connects to a [`server`] over a [`stream`], optionally with [`tls`], using the codec
+//! in [`wire`]. The [`modes`] drive clients and produce a [`report`]. Raw system calls are in
+//! [`sys`].
 
 mod args;
 mod client;
@@ -44,28 +45,28 @@ fn main() -> ExitCode {
 
 fn run(mode: Mode) -> Result<(), Fault> {
     match mode {
-        Mode::Latency(args) => keep(modes::latency::run(&args)?, &args.output),
-        Mode::Request(args) => keep(modes::request::run(&args)?, &args.output),
+        Mode::Latency(args) => finish_with_files(modes::latency::run(&args)?, &args.output),
+        Mode::Request(args) => finish_with_files(modes::request::run(&args)?, &args.output),
         Mode::Throughput(args) => finish(modes::throughput::run("throughput", &args)?, &args.print),
         Mode::FanOut(args) => {
             let args = args.into();
             finish(modes::throughput::run("fan-out", &args)?, &args.print)
         }
         Mode::Idle(args) => finish(modes::idle::run(&args)?, &args.print),
-        Mode::Stall(args) => keep(modes::stall::run(&args)?, &args.output),
-        Mode::Storm(args) => keep(modes::storm::run(&args)?, &args.output),
+        Mode::Stall(args) => finish_with_files(modes::stall::run(&args)?, &args.output),
+        Mode::Storm(args) => finish_with_files(modes::storm::run(&args)?, &args.output),
         Mode::Plot(args) => plot(&args),
     }
 }
 
-/// Prints and writes what was found; what went wrong in the run comes after it.
-fn keep(report: Report, output: &OutputArgs) -> Result<(), Fault> {
+/// Prints the report and writes its files, then returns the run's error, if any.
+fn finish_with_files(report: Report, output: &OutputArgs) -> Result<(), Fault> {
     print(&report, &output.print)?;
     report.write_files(output)?;
     report.fault.map_or(Ok(()), Err)
 }
 
-/// As [`keep`], of a mode that measures no latencies.
+/// Prints the report of a mode that measures no latencies.
 fn finish(report: Report, output: &PrintArgs) -> Result<(), Fault> {
     print(&report, output)?;
     report.fault.map_or(Ok(()), Err)
@@ -73,12 +74,12 @@ fn finish(report: Report, output: &PrintArgs) -> Result<(), Fault> {
 
 fn print(report: &Report, output: &PrintArgs) -> Result<(), Fault> {
     let text = if output.json { format!("{}\n", report.to_json()) } else { report.to_table() };
-    io::stdout().write_all(text.as_bytes()).map_err(Fault::machine("standard output"))
+    io::stdout().write_all(text.as_bytes()).map_err(Fault::os("standard output"))
 }
 
 fn plot(args: &PlotArgs) -> Result<(), Fault> {
     let curves = args.files.iter().map(|file| read_curve(file)).collect::<Result<Vec<_>, _>>()?;
-    report::write_picture(&args.output, &args.title, &curves)
+    report::write_plot(&args.output, &args.title, &curves)
 }
 
 /// `LABEL=FILE`, or a file whose name is its label.
@@ -91,6 +92,6 @@ fn read_curve(argument: &str) -> Result<Curve, Fault> {
         Some((label, path)) => (label.to_owned(), path),
         None => (stem(argument), argument),
     };
-    let text = fs::read_to_string(path).map_err(Fault::machine(path))?;
+    let text = fs::read_to_string(path).map_err(Fault::os(path))?;
     Curve::parse(&label, &text).map_err(|why| Fault::Usage(format!("{path}: {why}")))
 }

@@ -1,4 +1,4 @@
-//! The picture: percentile curves side by side, as SVG.
+//! Plots percentile curves as SVG.
 //!
 //! The horizontal axis spreads the tail: 90 %, 99 %, 99.9 % and 99.99 % stand equally far apart.
 
@@ -14,7 +14,7 @@ const NINES_MAX: f64 = 4.0;
 const US_MIN: f64 = 0.01;
 /// Percentiles with a line and a label.
 const TICKS: [f64; 8] = [0.0, 50.0, 75.0, 90.0, 95.0, 99.0, 99.9, 99.99];
-/// Colours that people who confuse red and green tell apart, too.
+/// A colour-blind-safe palette.
 const COLOURS: [RGBColor; 7] = [
     RGBColor(0, 114, 178),
     RGBColor(213, 94, 0),
@@ -30,7 +30,7 @@ const GRID: RGBColor = RGBColor(222, 222, 222);
 /// Draws `curves` and returns the SVG's text.
 ///
 /// # Errors
-/// Says what the drawing library refuses.
+/// If the drawing library fails.
 pub(crate) fn draw(title: &str, curves: &[Curve]) -> Result<String, String> {
     let mut svg = String::new();
     {
@@ -92,14 +92,14 @@ fn paint(area: &Area<'_>, title: &str, curves: &[Curve]) -> Result<(), Failure> 
     Ok(())
 }
 
-/// Where a share of latencies (0 to 1) stands on the axis: 0 for none, 1 for 90 %, 2 for 99 % and on.
-fn nines(share: f64) -> f64 {
-    if share >= 1.0 { f64::INFINITY } else { -(1.0 - share).log10() }
+/// The axis position of a quantile: 0 for 0 %, 1 for 90 %, 2 for 99 %, and so on.
+fn nines(quantile: f64) -> f64 {
+    if quantile >= 1.0 { f64::INFINITY } else { -(1.0 - quantile).log10() }
 }
 
 /// The curve on the axis: up to 99.99 %, where the next known percentile closes it.
 fn on_axis(curve: &Curve) -> Vec<(f64, f64)> {
-    let points = curve.points.iter().map(|&(share, us)| (nines(share), us.max(US_MIN)));
+    let points = curve.points.iter().map(|&(quantile, us)| (nines(quantile), us.max(US_MIN)));
     let mut points: Vec<_> = points.take_while(|&(at, _)| at <= NINES_MAX).collect();
     if let Some(&(_, beyond)) = curve.points.get(points.len()) {
         points.push((NINES_MAX, beyond.max(US_MIN)));

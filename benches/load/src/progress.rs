@@ -1,6 +1,7 @@
-//! A bar on a terminal, and nothing anywhere else.
+//! A progress bar, shown only on a terminal.
 //!
-//! The bar is drawn by a thread of its own from one number, so that the load never waits for a terminal.
+//! The bar is drawn by a thread of its own from one number, so that the load never waits for a
+//! terminal.
 
 use crate::sys;
 use indicatif::{ProgressBar, ProgressStyle};
@@ -24,7 +25,7 @@ impl Display {
         Self { on: !quiet && std::io::stderr().is_terminal() }
     }
 
-    /// A bar named `name` that is full at `total`; it goes when the [`Progress`] goes.
+    /// Starts a bar that is full at `total`. It is removed when the [`Progress`] is dropped.
     pub(crate) fn start(self, name: &str, total: u64) -> Progress {
         let shared = Arc::new(Shared::default());
         let drawer = self.on.then(|| draw(name.to_owned(), total, Arc::clone(&shared)));
@@ -58,7 +59,7 @@ impl Drop for Progress {
         self.shared.over.store(true, Ordering::Relaxed);
         if let Some(drawer) = self.drawer.take() {
             drawer.thread().unpark();
-            // A drawer that panicked has cost the bar, not the figures.
+            // A panic in the drawing thread does not affect the results.
             let _ = drawer.join();
         }
     }
@@ -66,7 +67,7 @@ impl Drop for Progress {
 
 fn draw(name: String, total: u64, shared: Arc<Shared>) -> JoinHandle<()> {
     std::thread::spawn(move || {
-        // Off the CPU that the load is pinned to; a bar that must share it is still a bar.
+        // Move off the generator's CPU, best effort.
         let _ = sys::unpin();
         let style = ProgressStyle::with_template("{msg:24} {wide_bar} {percent:>3} %  {elapsed}");
         let bar = ProgressBar::new(total).with_message(name);

@@ -55,21 +55,21 @@ impl Run {
     }
 }
 
-/// Everything that one start of the program found.
+/// The results of one invocation.
 pub(crate) struct Report {
     pub(crate) mode: &'static str,
     /// Product and version of the server.
     pub(crate) server: String,
     pub(crate) url: String,
-    /// The load that was asked for, in words.
+    /// A description of the load.
     pub(crate) load: String,
     pub(crate) runs: Vec<Run>,
-    /// The fault that occurred after figures were there already.
+    /// An error that occurred after results were collected.
     pub(crate) fault: Option<Fault>,
 }
 
 impl Report {
-    /// A line that says what was measured, and a table: a line a figure, a column a run.
+    /// A heading and a table with one row per metric and one column per run.
     pub(crate) fn to_table(&self) -> String {
         let mut keys: Vec<&str> = Vec::new();
         for figure in self.runs.iter().flat_map(|run| &run.figures) {
@@ -82,7 +82,7 @@ impl Report {
         push_row(&mut text, "", width, self.runs.iter().map(|run| run.name.clone()));
         for key in keys {
             let cells = self.runs.iter().map(|run| run.value(key).map_or_else(|| "-".into(), show));
-            push_row(&mut text, &key_in_words(key), width, cells);
+            push_row(&mut text, &key_label(key), width, cells);
         }
         text
     }
@@ -95,7 +95,7 @@ impl Report {
         })
     }
 
-    /// Writes the `.hgrm` files and the picture that were asked for.
+    /// Writes the requested `.hgrm` files and plot.
     ///
     /// # Errors
     /// When there are no latencies, or a file cannot be written.
@@ -114,7 +114,7 @@ impl Report {
             .iter()
             .map(|(run, latencies)| curve(&format!("{label}, {}", run.name), latencies))
             .collect();
-        write_picture(path, &format!("{}: {}", self.mode, self.load), &curves)
+        write_plot(path, &format!("{}: {}", self.mode, self.load), &curves)
     }
 }
 
@@ -126,13 +126,13 @@ fn curve(label: &str, latencies: &Latencies) -> Curve {
 ///
 /// # Errors
 /// When the drawing fails, or the file cannot be written.
-pub(crate) fn write_picture(path: &Path, title: &str, curves: &[Curve]) -> Result<(), Fault> {
-    let refused = |why| Fault::machine(format!("{}", path.display()))(std::io::Error::other(why));
+pub(crate) fn write_plot(path: &Path, title: &str, curves: &[Curve]) -> Result<(), Fault> {
+    let refused = |why| Fault::os(format!("{}", path.display()))(std::io::Error::other(why));
     write_file(path, &plot::draw(title, curves).map_err(refused)?)
 }
 
 fn write_file(path: &Path, text: &str) -> Result<(), Fault> {
-    fs::write(path, text).map_err(Fault::machine(path.display().to_string()))
+    fs::write(path, text).map_err(Fault::os(path.display().to_string()))
 }
 
 /// `x.hgrm` of the run `1,000/s` among several becomes `x.1000-s.hgrm`.
@@ -153,7 +153,7 @@ fn path_of_run(path: &Path, run: &str, runs: usize) -> PathBuf {
 fn run_json(run: &Run) -> Value {
     let mut figures = Map::new();
     for figure in &run.figures {
-        // Three digits behind the point are what the histogram and the clock are good for.
+        // Three decimal places match the precision of the histogram and the clock.
         figures.insert(figure.key.into(), json!((figure.value * 1e3).round() / 1e3));
     }
     json!({ "name": run.name, "figures": figures })
@@ -167,7 +167,7 @@ fn push_row(text: &mut String, head: &str, width: usize, cells: impl Iterator<It
     text.push('\n');
 }
 
-fn key_in_words(key: &str) -> String {
+fn key_label(key: &str) -> String {
     let (name, unit) = match key.rsplit_once('_') {
         Some((name, "us")) => (name, ", us"),
         Some((name, "s")) => (name, "/s"),
@@ -181,7 +181,7 @@ fn key_in_words(key: &str) -> String {
     name.replace('_', " ") + unit
 }
 
-/// With thousands apart, and digits behind the point only where they say something.
+/// Formats with thousands separators and only significant decimals.
 pub(crate) fn show(value: f64) -> String {
     let digits = match value.abs() {
         size if value.fract() == 0.0 || size >= 1000.0 => 0,
@@ -192,8 +192,8 @@ pub(crate) fn show(value: f64) -> String {
     let text = format!("{value:.digits$}");
     let (whole, rest) = text.split_at(text.find('.').unwrap_or(text.len()));
     let mut shown = String::new();
-    for (place, digit) in whole.chars().enumerate() {
-        if place > 0 && (whole.len() - place).is_multiple_of(3) && !shown.ends_with('-') {
+    for (index, digit) in whole.chars().enumerate() {
+        if index > 0 && (whole.len() - index).is_multiple_of(3) && !shown.ends_with('-') {
             shown.push(',');
         }
         shown.push(digit);

@@ -1,6 +1,4 @@
-//! A server: where it is, what it says of itself, what it is told at the beginning, and when TLS begins.
-//!
-//! It knows no connection's progress: [`Client`](crate::client::Client) and the storm have their own.
+//! The server's address and INFO, the CONNECT line, and TLS negotiation.
 
 use crate::error::Fault;
 use crate::stream::Stream;
@@ -35,21 +33,21 @@ impl Server {
         if self.tls.first {
             return Ok(false);
         }
-        let demanded = self.url.tls || self.tls.demanded;
+        let required = self.url.tls || self.tls.required;
         match info.tls {
-            TlsOffer::None if demanded => {
+            TlsOffer::None if required => {
                 Err(connect_fault(&self.url, "TLS was asked for, and the server has none"))
             }
             TlsOffer::None => Ok(false),
-            TlsOffer::Optional => Ok(demanded),
+            TlsOffer::Optional => Ok(required),
             TlsOffer::Required => Ok(true),
         }
     }
 
-    /// Turns to TLS. Earlier bytes must have been taken: nothing vouches for what follows INFO in plain.
+    /// Starts TLS. The inbox must be empty, because plaintext after INFO is unauthenticated.
     ///
     /// # Errors
-    /// [`Fault::Connect`] when no certificate can be for the host; [`Fault::Protocol`] on bytes after INFO.
+    /// [`Fault::Connect`] for an invalid server name; [`Fault::Protocol`] for data after INFO.
     pub(crate) fn secure(&self, stream: &mut Stream, inbox: &Inbox) -> Result<(), Fault> {
         if !inbox.is_empty() {
             return Err(Fault::Protocol("something between INFO and TLS".into()));
@@ -60,7 +58,7 @@ impl Server {
         Ok(())
     }
 
-    /// CONNECT and the PING whose answer says that it was taken.
+    /// CONNECT, followed by a PING to confirm it.
     pub(crate) fn hello(&self) -> Vec<u8> {
         let mut options = serde_json::json!({
             "verbose": false, "pedantic": false, "echo": true, "headers": true,
@@ -152,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn tls_is_spoken_when_the_url_asks_for_it_or_the_server_requires_it() {
+    fn tls_is_used_when_the_url_or_the_server_requires_it() {
         let (plain, secure) = ("nats://127.0.0.1", "tls://127.0.0.1");
         for (info, of_plain, of_secure) in [
             ("{}", Some(false), None),

@@ -1,11 +1,10 @@
-//! One connection's bytes: a socket that never waits, plain or in TLS.
+//! A non-blocking socket with optional TLS.
 //!
-//! It knows no protocol but TLS, and nothing of trust, which [`crate::tls`] has settled. Plain bytes pass as
-//! they are, for one branch a call.
+//! Certificates are configured in [`crate::tls`]. Plain connections pay one branch per call.
 //!
-//! Invariant: when [`receive`](Stream::receive) returns, everything taken from the socket is in the inbox, but for
-//! the beginning of a record. So epoll, which sees only the socket, tells of all that is left to read; what is
-//! left to send, [`has_unsent`](Stream::has_unsent) tells.
+//! Invariant: after [`receive`](Stream::receive), all data read from the socket is in the inbox,
+//! except for a partial record. epoll readiness therefore covers all remaining input. Buffered
+//! output is reported by [`has_unsent`](Stream::has_unsent).
 
 use crate::sys::Interest;
 use crate::wire::Inbox;
@@ -13,7 +12,7 @@ use rustls::{ClientConnection, InvalidMessage};
 use std::io::{self, Read as _, Write as _};
 use std::net::TcpStream;
 
-/// Most bytes of TLS that one read takes: several records, and little enough for the cache.
+/// Maximum bytes per TLS read: several records, but small enough for the CPU cache.
 const WIRE_BYTES_MAX: usize = 128 << 10;
 
 pub(crate) struct Stream {
@@ -21,10 +20,10 @@ pub(crate) struct Stream {
     tls: Option<Box<Session>>,
 }
 
-/// TLS over a socket that is not its own.
+/// The TLS state of a stream.
 struct Session {
     connection: ClientConnection,
-    /// The bytes that a read took from the socket; empty between two reads.
+    /// The ciphertext read buffer.
     wire: Vec<u8>,
 }
 
@@ -34,8 +33,8 @@ impl Stream {
         Self { socket, tls: None }
     }
 
-    /// From here on everything is in TLS. The handshake goes on with every call; what is sent before its end
-    /// leaves after it. A read takes about `read_bytes` at most.
+    /// Enables TLS. Every call advances the handshake, and output is buffered until it completes.
+    /// `read_bytes` limits the size of a read.
     pub(crate) fn secure(&mut self, connection: ClientConnection, read_bytes: usize) {
         let wire = vec![0; read_bytes.min(WIRE_BYTES_MAX)];
         self.tls = Some(Box::new(Session { connection, wire }));
@@ -49,47 +48,47 @@ impl Stream {
         self.tls.is_some()
     }
 
-    /// Reads once what is there; false when nothing for the inbox was.
+    /// Reads once. Returns whether the inbox received data.
     ///
     /// # Errors
-    /// When the other side has closed, or breaks TLS, or is not to be trusted.
+    /// If the peer closed the connection or TLS failed.
     #[inline]
     pub(crate) fn receive(&mut self, inbox: &mut Inbox) -> io::Result<bool> {
         if let Some(session) = &mut self.tls {
             return session.receive(&self.socket, inbox);
         }
-        let len = read(&self.socket, inbox.room())?;
+        let len = read(&self.socket, inbox.spare())?;
         inbox.filled(len);
         Ok(len > 0)
     }
 
-    /// Writes once and returns how much of `bytes` need not be given again, which may be nothing.
+    /// Writes once and returns the bytes consumed, which may be zero.
     ///
     /// # Errors
     /// When the other side has closed.
     #[inline]
     pub(crate) fn send(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &mut self.tls {
-            None => or_not_yet((&self.socket).write(bytes)),
+            None => zero_if_blocked((&self.socket).write(bytes)),
             Some(session) => session.send(&self.socket, bytes),
         }
     }
 
-    /// Reads once whatever arrived, to drop it; 0 when there is nothing yet. Under TLS nothing can be received after it.
+    /// Reads raw bytes to discard them; 0 if none are available. This breaks a TLS session.
     ///
     /// # Errors
     /// When the other side has closed.
-    pub(crate) fn scrap(&mut self, room: &mut [u8]) -> io::Result<usize> {
-        read(&self.socket, room)
+    pub(crate) fn discard(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        read(&self.socket, buffer)
     }
 
-    /// Whether bytes that were given to [`send`](Self::send) wait for room in the socket. Any call moves them on.
+    /// Whether TLS has buffered output. Any send or receive flushes it.
     #[inline]
     pub(crate) fn has_unsent(&self) -> bool {
         self.tls.as_ref().is_some_and(|session| session.connection.wants_write())
     }
 
-    /// The events to watch the socket for while an answer is awaited.
+    /// The epoll interest while waiting for a response.
     pub(crate) fn interest(&self) -> Interest {
         if self.has_unsent() { Interest::ReadWrite } else { Interest::Read }
     }
@@ -99,23 +98,22 @@ impl Session {
     fn receive(&mut self, socket: &TcpStream, inbox: &mut Inbox) -> io::Result<bool> {
         let len = read(socket, &mut self.wire)?;
         let opened = self.open(len, inbox);
-        // Sends what TLS has to say: its part of the handshake, or the alert that says why we leave. A socket
-        // that takes nothing any more says so at the next read, after everything that it still holds.
+        // Flush handshake records or an alert. A write error resurfaces on a later read.
         let _ = self.flush(socket);
         opened
     }
 
-    /// Opens the first `len` bytes of `wire` into the inbox; true when any came of it.
+    /// Decrypts the first `len` bytes of `wire` into the inbox. Returns whether there was output.
     fn open(&mut self, len: usize, inbox: &mut Inbox) -> io::Result<bool> {
         let (mut wire, mut any) = (&self.wire[..len], false);
-        // After the server's farewell nothing more is taken.
+        // `read_tls` returns 0 after `close_notify`.
         while !wire.is_empty() && self.connection.read_tls(&mut wire)? > 0 {
-            let verdict = self.connection.process_new_packets();
-            while let Ok(len @ 1..) = self.connection.reader().read(inbox.room()) {
+            let result = self.connection.process_new_packets();
+            while let Ok(len @ 1..) = self.connection.reader().read(inbox.spare()) {
                 inbox.filled(len);
                 any = true;
             }
-            verdict.map_err(|error| io::Error::other(in_words(&error)))?;
+            result.map_err(|error| io::Error::other(describe(&error)))?;
         }
         Ok(any)
     }
@@ -134,10 +132,10 @@ impl Session {
         Ok(taken)
     }
 
-    /// Writes what is sealed; false when the socket took only a part.
+    /// Writes buffered ciphertext. Returns whether all of it was written.
     fn flush(&mut self, mut socket: &TcpStream) -> io::Result<bool> {
         while self.connection.wants_write() {
-            if or_not_yet(self.connection.write_tls(&mut socket))? == 0 {
+            if zero_if_blocked(self.connection.write_tls(&mut socket))? == 0 {
                 return Ok(false);
             }
         }
@@ -146,15 +144,15 @@ impl Session {
 }
 
 /// Reads once; 0 when there is nothing yet.
-fn read(mut socket: &TcpStream, room: &mut [u8]) -> io::Result<usize> {
-    match socket.read(room) {
+fn read(mut socket: &TcpStream, buffer: &mut [u8]) -> io::Result<usize> {
+    match socket.read(buffer) {
         Ok(0) => Err(io::Error::new(io::ErrorKind::UnexpectedEof, "closed without a word")),
-        done => or_not_yet(done),
+        done => zero_if_blocked(done),
     }
 }
 
-/// 0 from a socket that has nothing, or no room: that is no failure.
-fn or_not_yet(done: io::Result<usize>) -> io::Result<usize> {
+/// Maps `WouldBlock` and `Interrupted` to 0.
+fn zero_if_blocked(done: io::Result<usize>) -> io::Result<usize> {
     use io::ErrorKind::{Interrupted, WouldBlock};
     match done {
         Err(error) if matches!(error.kind(), WouldBlock | Interrupted) => Ok(0),
@@ -162,7 +160,7 @@ fn or_not_yet(done: io::Result<usize>) -> io::Result<usize> {
     }
 }
 
-fn in_words(error: &rustls::Error) -> String {
+fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidMessage(
             InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
@@ -187,13 +185,13 @@ pub(crate) mod tests {
     use std::sync::mpsc::{self, Sender};
     use std::thread::{self, JoinHandle};
 
-    /// The bytes that the other end read, when it has.
-    type Heard = JoinHandle<Vec<u8>>;
+    /// The peer thread, which returns what it read.
+    type PeerThread = JoinHandle<Vec<u8>>;
 
     /// Longest wait for an event that must come.
     const BOUND_NS: u64 = 20 * SECOND_NS;
 
-    /// A stream in TLS, and its other end, which does as `play` says in a thread of its own.
+    /// A TLS stream whose peer runs `play` on another thread.
     fn pair<T: Send + 'static>(
         version: &'static SupportedProtocolVersion,
         play: impl FnOnce(StreamOwned<ServerConnection, TcpStream>) -> T + Send + 'static,
@@ -228,31 +226,33 @@ pub(crate) mod tests {
         (stream, thread)
     }
 
-    /// As `pair`, after the handshake; the other end reads nothing more until it is told how much.
-    fn deaf_pair(version: &'static SupportedProtocolVersion) -> (Stream, Sender<usize>, Heard) {
-        let (tell, told) = mpsc::channel();
+    /// Like `pair`, but after the handshake the peer stalls until it is sent a byte count to read.
+    fn stalled_pair(
+        version: &'static SupportedProtocolVersion,
+    ) -> (Stream, Sender<usize>, PeerThread) {
+        let (resume, resumed) = mpsc::channel();
         let (mut stream, peer) = pair(version, move |mut peer| {
             while peer.conn.is_handshaking() {
                 peer.conn.complete_io(&mut peer.sock).unwrap();
             }
-            let mut heard = vec![0; told.recv().unwrap_or(0)];
-            peer.read_exact(&mut heard).unwrap();
-            heard
+            let mut received = vec![0; resumed.recv().unwrap_or(0)];
+            peer.read_exact(&mut received).unwrap();
+            received
         });
         let mut inbox = Inbox::with_capacity(64);
         loop {
             stream.receive(&mut inbox).unwrap();
             if !stream.tls.as_ref().unwrap().connection.is_handshaking() {
-                return (stream, tell, peer);
+                return (stream, resume, peer);
             }
             await_ready(&stream, stream.interest());
         }
     }
 
-    /// A stream that fills up: its other end is not read while the sender is there.
-    pub(crate) fn unheard() -> (Stream, Sender<usize>) {
-        let (stream, tell, _) = deaf_pair(&rustls::version::TLS13);
-        (stream, tell)
+    /// A stream whose peer does not read while the returned sender exists.
+    pub(crate) fn stalled() -> (Stream, Sender<usize>) {
+        let (stream, resume, _) = stalled_pair(&rustls::version::TLS13);
+        (stream, resume)
     }
 
     #[track_caller]
@@ -263,15 +263,15 @@ pub(crate) mod tests {
     }
 
     #[track_caller]
-    fn check_that_epoll_tells_of_everything(version: &'static SupportedProtocolVersion) {
+    fn check_epoll_reports_all_input(version: &'static SupportedProtocolVersion) {
         const PINGS: usize = 20_000;
-        let (said_all, listen) = mpsc::channel();
+        let (done, listen) = mpsc::channel();
         let (mut stream, peer) = pair(version, move |mut peer| {
             // Records of all sizes, and lines that begin in one and end in the next.
             let text = b"PING\r\n".repeat(PINGS);
             let (short, long) = text.split_at(text.len() / 4);
-            for piece in short.chunks(101).chain(long.chunks(100_001)) {
-                peer.write_all(piece).unwrap();
+            for chunk in short.chunks(101).chain(long.chunks(100_001)) {
+                peer.write_all(chunk).unwrap();
             }
             // Open until the other side has it all: an end of stream would wake it as well.
             listen.recv().unwrap();
@@ -287,26 +287,26 @@ pub(crate) mod tests {
                 await_ready(&stream, stream.interest());
             }
         }
-        said_all.send(()).unwrap();
+        done.send(()).unwrap();
         peer.join().unwrap();
     }
 
     #[test]
-    fn whatever_is_left_to_read_epoll_tells_of() {
-        check_that_epoll_tells_of_everything(&rustls::version::TLS12);
-        check_that_epoll_tells_of_everything(&rustls::version::TLS13);
+    fn epoll_reports_all_remaining_input() {
+        check_epoll_reports_all_input(&rustls::version::TLS12);
+        check_epoll_reports_all_input(&rustls::version::TLS13);
     }
 
     #[track_caller]
-    fn check_that_all_that_was_taken_leaves(version: &'static SupportedProtocolVersion) {
-        let (mut stream, tell, peer) = deaf_pair(version);
+    fn check_output_is_flushed(version: &'static SupportedProtocolVersion) {
+        let (mut stream, resume, peer) = stalled_pair(version);
         let bytes: Vec<u8> = (0..=250).cycle().take(64 << 20).collect();
         let mut taken = 0;
         while let more @ 1.. = stream.send(&bytes[taken..]).unwrap() {
             taken += more;
         }
         assert!(taken < bytes.len(), "what waits has a bound");
-        tell.send(taken).unwrap();
+        resume.send(taken).unwrap();
         while stream.has_unsent() {
             assert_eq!(stream.interest(), Interest::ReadWrite);
             await_ready(&stream, Interest::Write);
@@ -316,8 +316,8 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn whatever_was_taken_leaves_also_when_the_socket_was_full() {
-        check_that_all_that_was_taken_leaves(&rustls::version::TLS12);
-        check_that_all_that_was_taken_leaves(&rustls::version::TLS13);
+    fn buffered_output_is_flushed_after_the_socket_drains() {
+        check_output_is_flushed(&rustls::version::TLS12);
+        check_output_is_flushed(&rustls::version::TLS13);
     }
 }

@@ -1,9 +1,10 @@
-//! The few things of the operating system that the standard library does not give: the monotonic clock as one
-//! number, epoll, a connect that does not wait, the CPU this thread may use.
+//! System calls that the standard library lacks: raw clocks, epoll, non-blocking connect and CPU
+//! affinity.
 //!
 //! The only module with `unsafe`. It knows nothing of the protocol.
 //!
-//! Invariant: every function here is safe to call with any arguments; what the kernel refuses comes back as an error.
+//! Invariant: every function here is safe to call with any arguments; what the kernel refuses comes
+//! back as an error.
 
 use std::io;
 use std::mem::{MaybeUninit, size_of};
@@ -50,7 +51,7 @@ pub(crate) fn pin_to_cpu(cpu: usize) -> io::Result<()> {
     set_affinity(&mask)
 }
 
-/// Lets this thread run on every CPU that the process may use, whatever the thread that made it is bound to.
+/// Clears this thread's inherited CPU affinity.
 ///
 /// # Errors
 /// The kernel's error.
@@ -58,7 +59,7 @@ pub(crate) fn unpin() -> io::Result<()> {
     set_affinity(&[u64::MAX; MASK_WORDS])
 }
 
-/// CPUs that a mask names: 64 a word.
+/// The size of an affinity mask, at 64 CPUs per word.
 const MASK_WORDS: usize = 16;
 
 fn set_affinity(mask: &[u64; MASK_WORDS]) -> io::Result<()> {
@@ -83,8 +84,8 @@ pub(crate) fn raise_descriptor_limit() -> u64 {
     limit.rlim_cur
 }
 
-/// Begins to connect and does not wait: the socket turns writable when it is decided, and
-/// [`TcpStream::take_error`] then says how.
+/// Starts a non-blocking connect. When the socket becomes writable, [`TcpStream::take_error`] gives
+/// the result.
 ///
 /// # Errors
 /// The kernel's error when it refuses at once: no descriptor, no local port, no route.
@@ -155,14 +156,14 @@ impl Interest {
     }
 }
 
-/// One socket that has something to do.
+/// A readiness event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ready {
     /// The number that the socket was watched with.
     pub(crate) key: usize,
     /// Bytes, an end of stream or an error wait to be read.
     pub(crate) readable: bool,
-    /// The socket takes bytes again.
+    /// The socket is writable.
     pub(crate) writable: bool,
 }
 
@@ -173,8 +174,8 @@ pub(crate) struct Poller {
 }
 
 /// Events taken by one wait; the rest come with the next one.
-const EVENTS_MAX: usize = EVENTS_ROOM as usize;
-const EVENTS_ROOM: u8 = 255;
+const EVENTS_MAX: usize = EVENTS_CAPACITY as usize;
+const EVENTS_CAPACITY: u8 = 255;
 
 impl Poller {
     /// # Errors
@@ -229,7 +230,7 @@ impl Poller {
         checked(unsafe { libc::epoll_ctl(epoll, operation, fd, &raw mut event) }).map(|_| ())
     }
 
-    /// Waits at most `timeout_ns` (0: does not wait) and hands over what is ready; a signal counts as nothing.
+    /// Waits up to `timeout_ns` and returns the ready sockets. An interrupted wait returns none.
     ///
     /// # Errors
     /// The kernel's error, which with these arguments is nothing that a caller could mend.
@@ -239,11 +240,11 @@ impl Poller {
     ) -> io::Result<impl Iterator<Item = Ready> + use<'_>> {
         let timeout = timespec(timeout_ns);
         let events = self.events.as_mut_ptr().cast::<libc::epoll_event>();
-        let (epoll, room) = (self.epoll.as_raw_fd(), libc::c_int::from(EVENTS_ROOM));
-        // SAFETY: `events` and `room` describe `self.events`, which the kernel fills from the front;
-        // `timeout` lives past the call, and a null signal mask changes no mask.
+        let (epoll, capacity) = (self.epoll.as_raw_fd(), libc::c_int::from(EVENTS_CAPACITY));
+        // SAFETY: `events` and `capacity` describe `self.events`, which the kernel fills from the
+        // front; `timeout` lives past the call, and a null signal mask changes no mask.
         let found =
-            unsafe { libc::epoll_pwait2(epoll, events, room, &raw const timeout, ptr::null()) };
+            unsafe { libc::epoll_pwait2(epoll, events, capacity, &raw const timeout, ptr::null()) };
         let found = match checked(found) {
             Err(error) if error.kind() == io::ErrorKind::Interrupted => 0,
             other => other?.unsigned_abs() as usize,

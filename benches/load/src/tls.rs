@@ -1,9 +1,7 @@
-//! The certificates that we trust and show, read from files once and shared by every connection.
+//! The TLS client configuration, shared by all connections.
 //!
-//! It knows no socket and no record: [`Stream`](crate::stream::Stream) speaks what begins here.
-//!
-//! Invariant: every handshake is a whole one, as with most clients of NATS. Nothing is resumed, so the
-//! thousandth connection of a storm costs a server what the first did.
+//! Session resumption is disabled, as in most NATS clients, so every connection costs the server a
+//! full handshake.
 
 use crate::args::TlsArgs;
 use crate::error::Fault;
@@ -14,21 +12,21 @@ use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use std::path::Path;
 use std::sync::Arc;
 
-/// The TLS settings that were asked for, ready for use. URL and server decide whether they are used.
+/// Loaded TLS settings. The URL and the server's INFO determine whether they are used.
 #[derive(Clone, Debug)]
 pub(crate) struct Tls {
     config: Arc<ClientConfig>,
-    /// TLS begins at once, and INFO comes in it.
+    /// Whether the handshake precedes INFO.
     pub(crate) first: bool,
-    /// Some option asked for it, so that a server without will not do.
-    pub(crate) demanded: bool,
+    /// Whether an option makes TLS mandatory.
+    pub(crate) required: bool,
 }
 
 impl Tls {
-    /// Reads the files, also when no server may ask for them: what is wrong with them is told at the start.
+    /// Loads all files eagerly, so that errors are reported at startup.
     ///
     /// # Errors
-    /// [`Fault::Usage`] names the file that is of no use, and says why.
+    /// [`Fault::Usage`] if a file is unreadable or invalid.
     pub(crate) fn new(args: &TlsArgs) -> Result<Self, Fault> {
         let TlsArgs { tls_ca, tls_cert, tls_key, tls_first } = args;
         let provider = rustls::crypto::ring::default_provider();
@@ -38,28 +36,30 @@ impl Tls {
             .with_root_certificates(roots(tls_ca.as_deref())?);
         let mut config = match (tls_cert, tls_key) {
             (Some(cert), Some(key)) => {
-                let key = PrivateKeyDer::from_pem_file(key).map_err(useless(key))?;
-                builder.with_client_auth_cert(certificates(cert)?, key).map_err(useless(cert))?
+                let key = PrivateKeyDer::from_pem_file(key).map_err(invalid_file(key))?;
+                builder
+                    .with_client_auth_cert(certificates(cert)?, key)
+                    .map_err(invalid_file(cert))?
             }
-            // The command line has one with the other.
+            // The command line requires both or neither.
             (None, _) | (_, None) => builder.with_no_client_auth(),
         };
         config.resumption = Resumption::disabled();
-        let demanded = *tls_first || tls_ca.is_some() || tls_cert.is_some();
-        Ok(Self { config: config.into(), first: *tls_first, demanded })
+        let required = *tls_first || tls_ca.is_some() || tls_cert.is_some();
+        Ok(Self { config: config.into(), first: *tls_first, required })
     }
 
-    /// The beginning of TLS with a server that has to show a certificate for `host`.
+    /// Starts a session that verifies the server as `host`.
     ///
     /// # Errors
-    /// When no certificate can be for such a name.
+    /// If `host` is not a valid server name.
     pub(crate) fn connect(&self, host: &str) -> Result<ClientConnection, String> {
         let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
         ClientConnection::new(Arc::clone(&self.config), name).map_err(|error| error.to_string())
     }
 }
 
-/// The authorities in `file`; the system's without one. Of those some may be unusable, and are not asked.
+/// The CA certificates in `file`, or else the parsable system roots.
 fn roots(file: Option<&Path>) -> Result<RootCertStore, Fault> {
     let mut roots = RootCertStore::empty();
     match file {
@@ -68,7 +68,7 @@ fn roots(file: Option<&Path>) -> Result<RootCertStore, Fault> {
         }
         Some(file) => {
             for certificate in certificates(file)? {
-                roots.add(certificate).map_err(useless(file))?;
+                roots.add(certificate).map_err(invalid_file(file))?;
             }
         }
     }
@@ -77,15 +77,15 @@ fn roots(file: Option<&Path>) -> Result<RootCertStore, Fault> {
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, Fault> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect);
-    let certificates: Vec<_> = read.map_err(useless(file))?;
+    let certificates: Vec<_> = read.map_err(invalid_file(file))?;
     if certificates.is_empty() {
-        Err(useless(file)("no certificate in it"))
+        Err(invalid_file(file)("no certificate in it"))
     } else {
         Ok(certificates)
     }
 }
 
 /// For `map_err`: names the file.
-fn useless<E: ToString>(file: &Path) -> impl FnOnce(E) -> Fault {
+fn invalid_file<E: ToString>(file: &Path) -> impl FnOnce(E) -> Fault {
     move |why| Fault::Usage(format!("{}: {}", file.display(), why.to_string()))
 }

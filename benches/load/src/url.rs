@@ -1,4 +1,4 @@
-//! Where a server is and who we say we are: `nats://[user[:password]@]host[:port]`, or `token@`; `tls://` the same in TLS.
+//! Server URLs: `nats://[user:password@|token@]host[:port]`, or `tls://` to require TLS.
 
 use std::fmt;
 use std::net::{SocketAddr, ToSocketAddrs};
@@ -7,19 +7,19 @@ use std::str::FromStr;
 /// The port that a URL without one means.
 const DEFAULT_PORT: u16 = 4222;
 
-/// A server's address, taken apart; made only by parsing.
+/// A parsed server URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ServerUrl {
-    /// Whether TLS is asked for; a server may require it without.
+    /// Whether the scheme is `tls://`.
     pub(crate) tls: bool,
     /// The name that the server's certificate must be for.
     pub(crate) host: String,
     port: u16,
-    /// The credentials that CONNECT shows.
+    /// The credentials from the URL.
     pub(crate) credentials: Credentials,
 }
 
-/// The credentials that CONNECT carries to be let in.
+/// The credentials to send in CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Credentials {
     None,
@@ -51,8 +51,8 @@ impl FromStr for ServerUrl {
             }
         };
         let rest = rest.trim_end_matches('/');
-        let (login, place) = rest.rsplit_once('@').map_or((None, rest), |(l, p)| (Some(l), p));
-        let (host, port) = split_port(place)?;
+        let (login, host_port) = rest.rsplit_once('@').map_or((None, rest), |(l, p)| (Some(l), p));
+        let (host, port) = split_port(host_port)?;
         Ok(Self { tls, host, port, credentials: credentials(login)? })
     }
 }
@@ -68,13 +68,15 @@ fn credentials(login: Option<&str>) -> Result<Credentials, String> {
 }
 
 /// Splits `host:port`, `[v6]:port`, or either without a port.
-fn split_port(place: &str) -> Result<(String, u16), String> {
-    let (host, port) = match place.strip_prefix('[') {
+fn split_port(host_port: &str) -> Result<(String, u16), String> {
+    let (host, port) = match host_port.strip_prefix('[') {
         Some(v6) => {
             let (host, after) = v6.split_once(']').ok_or("the address lacks a ]")?;
             (host, after.strip_prefix(':'))
         }
-        None => place.split_once(':').map_or((place, None), |(host, port)| (host, Some(port))),
+        None => {
+            host_port.split_once(':').map_or((host_port, None), |(host, port)| (host, Some(port)))
+        }
     };
     if host.is_empty() {
         return Err("the host is missing".into());
@@ -86,7 +88,7 @@ fn split_port(place: &str) -> Result<(String, u16), String> {
     Ok((host.into(), port))
 }
 
-/// Turns `%40` into `@` and so on.
+/// Percent-decodes `text`.
 fn unescape(text: &str) -> Result<String, String> {
     let mut parts = text.split('%');
     let mut bytes = parts.next().unwrap_or("").as_bytes().to_vec();

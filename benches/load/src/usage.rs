@@ -1,5 +1,4 @@
-//! The cost of the servers under test to this machine, read from /proc. They must run here, which
-//! their process ids say.
+//! CPU and memory usage of local server processes, from `/proc`.
 
 use crate::error::Fault;
 use std::fs;

@@ -1,9 +1,9 @@
-//! The client side of the NATS protocol as bytes: what a server sends, taken apart, and what a publisher sends, put together.
+//! The client-side NATS protocol codec.
 //!
-//! Built to cost next to nothing a message, so that the server and not the generator is measured: a subscription's
-//! messages mostly carry one header, and a header equal to the last one is compared, not parsed. It knows no socket.
+//! The per-message cost is minimal, so that the generator is not the bottleneck. Most messages of a
+//! subscription share one control line, so a line equal to the previous one is not parsed again.
 //!
-//! Invariant: a message is handed out only whole and with its line end where its header says.
+//! Invariant: only complete, correctly terminated messages are returned.
 
 use crate::error::Fault;
 use std::io::Write as _;
@@ -12,12 +12,12 @@ use std::io::Write as _;
 const LINE_BYTES_MAX: usize = 1 << 20;
 /// Largest payload taken: the largest `max_payload` that a server may be given.
 const BODY_BYTES_MAX: usize = 64 << 20;
-/// The number of bytes that a publisher sends in one piece.
+/// The target size of a publisher's write.
 const BATCH_BYTES: usize = 64 << 10;
-/// Up to this many bytes are moved to the front without a thought.
+/// A remainder up to this size is always moved to the front of the buffer.
 const CHEAP_MOVE_BYTES: usize = 4 << 10;
 
-/// One thing that a server said. It borrows the receive buffer.
+/// A server operation, borrowed from the receive buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Event<'a> {
     Message(Message<'a>),
@@ -36,20 +36,20 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// Where an answer goes; `None` when none was asked for.
+    /// The reply subject, if any.
     pub(crate) fn reply(&self) -> Option<&'a [u8]> {
         let words = self.line.split(|&byte| byte == b' ').filter(|word| !word.is_empty());
         let without_reply = if self.line.starts_with(b"HMSG") { 5 } else { 4 };
         (words.clone().count() > without_reply).then(|| words.clone().nth(3)).flatten()
     }
 
-    /// The server's answer to a request that no client serves.
+    /// Whether this is a no-responders (503) status.
     pub(crate) fn is_no_responders(&self) -> bool {
         self.line.starts_with(b"HMSG") && self.body.starts_with(b"NATS/1.0 503")
     }
 }
 
-/// Received bytes, and the place in them that has been taken apart.
+/// A receive buffer with its parse position.
 #[derive(Debug, Default)]
 pub(crate) struct Inbox {
     bytes: Vec<u8>,
@@ -67,22 +67,22 @@ impl Inbox {
         Self { bytes: vec![0; capacity], capacity, ..Self::default() }
     }
 
-    /// Free space for one read, after what is there; [`filled`](Self::filled) tells how much came.
-    pub(crate) fn room(&mut self) -> &mut [u8] {
-        // The rest is mostly the beginning of one message: moving it to the front keeps the same few pages
-        // warm. A large one moves only when the space runs out.
-        let (left, room_min) = (self.end - self.start, self.capacity / 2);
-        if left <= CHEAP_MOVE_BYTES || self.bytes.len() - self.end < room_min {
+    /// The free space for one read. Call [`filled`](Self::filled) afterwards.
+    pub(crate) fn spare(&mut self) -> &mut [u8] {
+        // The rest is mostly the beginning of one message: moving it to the front keeps the same
+        // few pages warm. A large one moves only when the space runs out.
+        let (left, spare_min) = (self.end - self.start, self.capacity / 2);
+        if left <= CHEAP_MOVE_BYTES || self.bytes.len() - self.end < spare_min {
             self.bytes.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, left);
         }
-        if self.bytes.len() - self.end < room_min {
-            self.bytes.resize((self.end + room_min).next_power_of_two(), 0);
+        if self.bytes.len() - self.end < spare_min {
+            self.bytes.resize((self.end + spare_min).next_power_of_two(), 0);
         }
         &mut self.bytes[self.end..]
     }
 
-    /// Bytes that it began with.
+    /// The initial capacity.
     pub(crate) fn capacity(&self) -> usize {
         self.capacity
     }
@@ -92,36 +92,38 @@ impl Inbox {
         self.start == self.end
     }
 
-    /// Forgets what was received, to serve another connection.
+    /// Discards buffered data, for reuse with another connection.
     pub(crate) fn clear(&mut self) {
         (self.start, self.end) = (0, 0);
     }
 
-    /// Counts `len` bytes that were read into [`room`](Self::room).
+    /// Counts `len` bytes that were read into [`spare`](Self::spare).
     pub(crate) fn filled(&mut self, len: usize) {
         self.end += len;
-        assert!(self.end <= self.bytes.len(), "a read cannot fill more than the room it had");
+        assert!(self.end <= self.bytes.len(), "a read cannot fill more than the spare capacity");
     }
 
-    /// Takes the next whole thing; `None` until more bytes come.
+    /// Parses the next operation, or returns `None` if it is incomplete.
     ///
     /// # Errors
     /// [`Fault::Protocol`] when the bytes cannot be a server's.
     #[inline]
     pub(crate) fn next(&mut self) -> Result<Option<Event<'_>>, Fault> {
-        let held = &self.bytes[self.start..self.end];
-        if self.known.is_empty() || !held.starts_with(&self.known) {
+        let buffered = &self.bytes[self.start..self.end];
+        if self.known.is_empty() || !buffered.starts_with(&self.known) {
             return self.next_line();
         }
         self.next_body()
     }
 
-    /// The header at the front is `known`: hands the message out when it is whole.
+    /// Returns the message whose control line equals `known`, once it is complete.
     #[inline]
     fn next_body(&mut self) -> Result<Option<Event<'_>>, Fault> {
         let head = self.known.len();
-        let held = &self.bytes[self.start..self.end];
-        let Some(rest) = held.get(head..head + self.known_body_len + 2) else { return Ok(None) };
+        let buffered = &self.bytes[self.start..self.end];
+        let Some(rest) = buffered.get(head..head + self.known_body_len + 2) else {
+            return Ok(None);
+        };
         let (body, line_end) = rest.split_at(self.known_body_len);
         if line_end != b"\r\n" {
             return Err(Fault::Protocol("a payload does not end where its header says".into()));
@@ -132,15 +134,19 @@ impl Inbox {
 
     fn next_line(&mut self) -> Result<Option<Event<'_>>, Fault> {
         loop {
-            let held = &self.bytes[self.start..self.end];
-            let Some(at) = held.iter().position(|&byte| byte == b'\n') else {
-                return if held.len() > LINE_BYTES_MAX { Err(line_too_long()) } else { Ok(None) };
+            let buffered = &self.bytes[self.start..self.end];
+            let Some(at) = buffered.iter().position(|&byte| byte == b'\n') else {
+                return if buffered.len() > LINE_BYTES_MAX {
+                    Err(line_too_long())
+                } else {
+                    Ok(None)
+                };
             };
             let (line, from) = (self.start..self.start + at, self.start);
-            if matches!(held[0], b'M' | b'H') {
-                self.known_body_len = body_len(&held[..at])?;
+            if matches!(buffered[0], b'M' | b'H') {
+                self.known_body_len = body_len(&buffered[..at])?;
                 self.known.clear();
-                self.known.extend_from_slice(&held[..=at]);
+                self.known.extend_from_slice(&buffered[..=at]);
                 return self.next_body();
             }
             self.start += at + 1;
@@ -151,7 +157,7 @@ impl Inbox {
     }
 }
 
-/// +OK and empty lines say nothing.
+/// Whether the line is `+OK` or empty, and so is ignored.
 fn is_quiet(line: &[u8]) -> bool {
     matches!(line.trim_ascii(), b"" | b"+OK")
 }
@@ -201,14 +207,15 @@ pub(crate) fn encode_pub(out: &mut Vec<u8>, subject: &[u8], reply: Option<&[u8]>
     out.extend_from_slice(b"\r\n");
 }
 
-/// Many PUBs in one piece, encoded once and sent over and over; it knows where each one ends.
+/// Pre-encoded PUBs that are sent repeatedly, with their boundaries.
 pub(crate) struct Batch {
     pub(crate) bytes: Vec<u8>,
     ends: Vec<usize>,
 }
 
 impl Batch {
-    /// PUBs of `body` to each of `subjects` in turn: every subject at least once, and about `BATCH_BYTES` bytes.
+    /// PUBs of `body` to each of `subjects` in turn: every subject at least once, and about
+    /// `BATCH_BYTES` bytes.
     pub(crate) fn new(subjects: &[String], body: &[u8]) -> Self {
         let mut batch = Self { bytes: Vec::new(), ends: Vec::new() };
         for subject in subjects.iter().cycle() {
@@ -230,7 +237,8 @@ impl Batch {
         whole * self.bytes.len() as u64 + rest_bytes as u64
     }
 
-    /// The end of the message that holds the byte at `offset`; `offset` itself when a message begins there.
+    /// The end of the message that holds the byte at `offset`; `offset` itself when a message
+    /// begins there.
     pub(crate) fn boundary(&self, offset: usize) -> usize {
         if offset == 0 {
             return 0;
@@ -243,17 +251,17 @@ impl Batch {
 mod tests {
     use super::*;
 
-    /// Everything a server's bytes say, in a form that can be compared, when they come in pieces of `cut` bytes.
-    fn told(bytes: &[u8], cut: usize) -> Result<Vec<String>, String> {
+    /// Parses `bytes` in fragments of `cut` bytes and formats the events.
+    fn parse_all(bytes: &[u8], cut: usize) -> Result<Vec<String>, String> {
         let (mut inbox, mut all) = (Inbox::with_capacity(8), Vec::new());
-        for piece in bytes.chunks(cut) {
-            let mut piece = piece;
-            while !piece.is_empty() {
-                let room = inbox.room();
-                let (now, later) = piece.split_at(piece.len().min(room.len()));
-                room[..now.len()].copy_from_slice(now);
+        for fragment in bytes.chunks(cut) {
+            let mut fragment = fragment;
+            while !fragment.is_empty() {
+                let spare = inbox.spare();
+                let (now, later) = fragment.split_at(fragment.len().min(spare.len()));
+                spare[..now.len()].copy_from_slice(now);
                 inbox.filled(now.len());
-                piece = later;
+                fragment = later;
             }
             while let Some(event) = inbox.next().map_err(|fault| fault.to_string())? {
                 all.push(match event {
@@ -273,12 +281,16 @@ mod tests {
     #[track_caller]
     fn check(bytes: &str, expected: &[&str]) {
         for cut in 1..=bytes.len() {
-            assert_eq!(told(bytes.as_bytes(), cut).unwrap(), expected, "cut at {cut}: {bytes:?}");
+            assert_eq!(
+                parse_all(bytes.as_bytes(), cut).unwrap(),
+                expected,
+                "cut at {cut}: {bytes:?}"
+            );
         }
     }
 
     #[test]
-    fn messages_come_out_whole_wherever_the_bytes_are_cut() {
+    fn messages_parse_with_any_fragmentation() {
         check("MSG a 1 2\r\nhi\r\n", &["MSG a 1 2|hi|None"]);
         check(
             "MSG a 1 2\r\nhi\r\nMSG a 1 2\r\nho\r\n",
@@ -313,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_nobody_serves_is_recognised() {
+    fn no_responders_status_is_recognised() {
         let message = Message { line: b"HMSG in 1 16 16", body: b"NATS/1.0 503\r\n\r\n" };
         assert!(message.is_no_responders());
         assert_eq!(message.reply(), None);
@@ -321,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_no_server_sends_are_refused() {
+    fn invalid_input_is_rejected() {
         for bytes in [
             "HTTP/1.1 400 Bad Request\r\n",
             "MSG a 1 x\r\n",
@@ -332,13 +344,13 @@ mod tests {
             "MSG a 1 1\r\nxyz",
             "PONGO\r\n",
         ] {
-            assert!(told(bytes.as_bytes(), bytes.len()).is_err(), "{bytes:?}");
+            assert!(parse_all(bytes.as_bytes(), bytes.len()).is_err(), "{bytes:?}");
         }
     }
 
     #[test]
     fn a_line_without_an_end_is_refused_at_the_bound() {
-        assert!(told(&vec![b'x'; LINE_BYTES_MAX + 2], LINE_BYTES_MAX + 2).is_err());
+        assert!(parse_all(&vec![b'x'; LINE_BYTES_MAX + 2], LINE_BYTES_MAX + 2).is_err());
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Connections that hold one subscription each and get nothing: what they cost the server.
+//! Measures the server's cost of idle connections with one subscription each.
 
 use super::{Bench, seconds};
 use crate::args::IdleArgs;
@@ -15,7 +15,7 @@ const WAIT_NS_MAX: u64 = 100_000_000;
 /// Opens the connections, lets them rest, and measures.
 ///
 /// # Errors
-/// When there are too few descriptors or ports, or the server cuts a connection.
+/// When there are too few descriptors or ports, or the server closes a connection.
 pub(crate) fn run(args: &IdleArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.print)?;
     let allowed = sys::raise_descriptor_limit();
@@ -73,7 +73,7 @@ fn rest(
             return Ok(());
         }
         let timeout_ns = WAIT_NS_MAX.min(length_ns - passed_ns);
-        for ready in poller.wait(timeout_ns).map_err(Fault::machine("epoll"))? {
+        for ready in poller.wait(timeout_ns).map_err(Fault::os("epoll"))? {
             let client = &mut clients[ready.key];
             client.receive()?;
             client.take_messages(|_| Ok(()))?;

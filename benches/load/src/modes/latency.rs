@@ -1,7 +1,7 @@
 //! Latency at one or several rates, each on fresh connections.
 
 use super::paced::{self, Pace, Subscriber};
-use super::{Bench, Meter, body, in_words, publisher, settle, subscriber};
+use super::{Bench, Meter, body, describe, publisher, settle, subscriber};
 use crate::args::LatencyArgs;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
@@ -9,11 +9,11 @@ use crate::report::{Report, Run, show};
 /// Runs every rate; ends early when messages are lost.
 ///
 /// # Errors
-/// When there is no session, or the server cuts one.
+/// If a connection fails or the server closes one.
 pub(crate) fn run(args: &LatencyArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.output.print)?;
     let probe = publisher(&bench.server, &args.payload)?;
-    let load = format!("{}, {}", in_words(&args.payload, args.subs), args.wait.in_words());
+    let load = format!("{}, {}", describe(&args.payload, args.subs), args.wait.describe());
     let mut report = bench.report("latency", &probe, load);
     drop(probe);
     for &rate in &args.rate.0 {

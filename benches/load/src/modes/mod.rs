@@ -1,4 +1,4 @@
-//! The modes, one a module, and what several of them need: the servers, the payload, the cost of a run.
+//! The benchmark modes and their shared setup.
 
 pub(crate) mod idle;
 pub(crate) mod latency;
@@ -18,7 +18,7 @@ use crate::sys::{self, SECOND_NS};
 use crate::tls::Tls;
 use crate::usage::ServerProcesses;
 
-/// Between the last subscription and the first message: the server's own work of the set-up is done by then.
+/// The pause between the last subscription and the first message, for the server to settle.
 const SETTLE_NS: u64 = 300_000_000;
 
 /// The target of a run, its arguments checked and its CPU chosen.
@@ -38,7 +38,7 @@ impl Bench {
         let server = Server::resolve(&target.server, Tls::new(&target.tls)?)?;
         let display = Display::new(print.quiet);
         if let Some(cpu) = target.cpu {
-            sys::pin_to_cpu(cpu).map_err(Fault::machine(format!("--cpu {cpu}")))?;
+            sys::pin_to_cpu(cpu).map_err(Fault::os(format!("--cpu {cpu}")))?;
         }
         Ok(Self { server, processes, lost_after_ns: target.lost_after, display })
     }
@@ -51,7 +51,7 @@ impl Bench {
         }
     }
 
-    /// The report of a run against the server of `client`; its URL says whether TLS is spoken.
+    /// An empty report for the server of `client`. The URL scheme shows whether TLS is used.
     pub(crate) fn report(&self, mode: &'static str, client: &Client, load: String) -> Report {
         let mut url = self.server.url.clone();
         url.tls = client.is_secure();
@@ -107,7 +107,7 @@ fn noise() -> impl Iterator<Item = u8> {
 }
 
 /// "128 B to 16 subscribers, ..." for the report.
-pub(crate) fn in_words(payload: &PayloadArgs, subs: u32) -> String {
+pub(crate) fn describe(payload: &PayloadArgs, subs: u32) -> String {
     let plural = if subs == 1 { "" } else { "s" };
     let what = if payload.random { " of noise" } else { "" };
     format!("{} B{what} to {subs} subscriber{plural}", payload.size)
@@ -147,7 +147,7 @@ impl<'a> Meter<'a> {
         }
     }
 
-    /// Share of the time that the load was busy: near 1, the load and not the server was the limit.
+    /// The generator's CPU utilization. Near 1, the generator was the bottleneck.
     pub(crate) fn load_busy(&self) -> f64 {
         seconds(sys::own_cpu_ns() - self.own_cpu_ns) / self.elapsed_s()
     }

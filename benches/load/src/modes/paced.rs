@@ -1,9 +1,10 @@
-//! The open loop: messages leave at the times of a plan, whatever the server does, and their latency counts from the plan.
+//! Open-loop load: messages are sent on a fixed schedule, and latency is measured from the
+//! scheduled time.
 //!
-//! A publisher that is late sends all that is due in one piece, as client libraries do, and what came late by
-//! that has its waiting time in the histogram: nothing is omitted because the server was slow.
+//! A late publisher sends all due messages in one write, as client libraries do. Their queuing time
+//! is included in the histogram, which avoids coordinated omission.
 //!
-//! Invariant: stamps ascend strictly, so a message that comes twice or out of order is noticed.
+//! Invariant: timestamps increase strictly, so duplicates and reordering are detected.
 
 use crate::args::Wait;
 use crate::client::{Client, PONG};
@@ -13,15 +14,15 @@ use crate::progress::Progress;
 use crate::sys::{self, Interest, Poller, SECOND_NS};
 use crate::wire::encode_pub;
 
-/// Bytes of messages that are sent in one piece.
+/// Maximum bytes per write.
 const BURST_BYTES_MAX: usize = 64 << 10;
-/// The stamp: eight bytes at the front of the payload.
+/// The timestamp at the start of each payload.
 const STAMP_BYTES: usize = 8;
-/// How often a spinning load looks after the publisher's PINGs.
-const LOOK_ROUND_NS: u64 = 20_000_000;
-/// Longest sleep: after it the bound of the run is looked at again.
+/// How often a spinning generator checks the publisher for PINGs.
+const PING_CHECK_NS: u64 = 20_000_000;
+/// The maximum sleep between timeout checks.
 const SLEEP_NS_MAX: u64 = 100_000_000;
-/// Sleep while the socket takes nothing.
+/// The sleep while the socket is full.
 const BLOCKED_SLEEP_NS: u64 = 200_000;
 
 /// When each message is due.
@@ -42,7 +43,8 @@ impl Plan {
         Self { start_ns, gap_ns, count }
     }
 
-    /// The time of message `number`, counted from 0; each is computed anew, so that no error adds up.
+    /// The time of message `number`, counted from 0; each is computed anew, so that no error adds
+    /// up.
     #[inline]
     pub(crate) fn due_ns(&self, number: u64) -> u64 {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "saturates")]
@@ -60,7 +62,7 @@ impl Plan {
     }
 }
 
-/// A subscription and what it has got.
+/// A subscriber and its delivery counts.
 pub(crate) struct Subscriber {
     pub(crate) client: Client,
     got: u64,
@@ -102,14 +104,14 @@ fn stamp_of(body: &[u8]) -> Result<u64, Fault> {
     stamp.map(|bytes| u64::from_le_bytes(*bytes)).ok_or_else(wrong)
 }
 
-/// Equal messages side by side, ready to be sent as one piece: only the stamps change.
+/// Pre-encoded messages for one write. Only the timestamps change.
 struct Burst {
     bytes: Vec<u8>,
     frame_len: usize,
     stamp_at: usize,
     filled: usize,
     written: usize,
-    /// The kernel did not take the last piece at once.
+    /// Whether the last write was short.
     blocked: bool,
 }
 
@@ -123,7 +125,7 @@ impl Burst {
         Self { bytes, frame_len, stamp_at, filled: 0, written: 0, blocked: false }
     }
 
-    fn has_room(&self) -> bool {
+    fn has_capacity(&self) -> bool {
         self.written == 0 && self.filled + self.frame_len <= self.bytes.len()
     }
 
@@ -169,19 +171,19 @@ pub(crate) struct Outcome {
     pub(crate) fault: Option<Fault>,
 }
 
-/// Publishes by the plan and receives until everything came, or the bound after the plan's end is over.
+/// Publishes on schedule, and receives until all messages have arrived or the timeout expires.
 ///
 /// # Errors
-/// [`Fault::Cut`] when the server closes one of the connections; lost messages are in the [`Outcome`].
+/// [`Fault::Disconnected`] if the server closes a connection. Losses are in the [`Outcome`].
 pub(crate) fn run(
     pace: &Pace<'_>,
     publisher: &mut Client,
     subscribers: &mut [Subscriber],
     progress: &Progress,
 ) -> Result<Outcome, Fault> {
-    let mut poller = Poller::new().map_err(Fault::machine("epoll"))?;
+    let mut poller = Poller::new().map_err(Fault::os("epoll"))?;
     let watch = |client: &Client, key| {
-        poller.add(client.socket(), key, Interest::Read).map_err(Fault::machine("epoll"))
+        poller.add(client.socket(), key, Interest::Read).map_err(Fault::os("epoll"))
     };
     for (key, subscriber) in subscribers.iter_mut().enumerate() {
         (subscriber.got, subscriber.disordered) = (0, 0);
@@ -198,7 +200,7 @@ pub(crate) fn run(
         sent: 0,
         delivered: 0,
         stamp: 0,
-        looked_round_ns: 0,
+        ping_checked_ns: 0,
         latencies: Latencies::new(),
     };
     open_loop.turn_until_done(&mut poller, progress)?;
@@ -217,7 +219,7 @@ struct Loop<'a> {
     delivered: u64,
     /// The last stamp given.
     stamp: u64,
-    looked_round_ns: u64,
+    ping_checked_ns: u64,
     latencies: Latencies,
 }
 
@@ -244,7 +246,7 @@ impl Loop<'_> {
         if self.burst.is_empty() && self.publisher.owes_pong() {
             self.answer_ping()?;
         }
-        while self.sent < self.plan.count && self.burst.has_room() {
+        while self.sent < self.plan.count && self.burst.has_capacity() {
             let due = self.plan.due_ns(self.sent);
             if due > now {
                 break;
@@ -278,22 +280,22 @@ impl Loop<'_> {
         self.plan.due_ns(self.sent).saturating_sub(now).min(SLEEP_NS_MAX)
     }
 
-    /// One subscriber is asked directly; of several, epoll tells which ones to ask.
+    /// Polls a single subscriber directly, and several through epoll.
     fn receive_spinning(&mut self, poller: &mut Poller, now: u64) -> Result<(), Fault> {
         if let [only] = &mut *self.subscribers {
             let recorded_from = self.plan.recorded_from_ns();
             self.delivered += only.receive(recorded_from, &mut self.latencies)?;
-            if now - self.looked_round_ns < LOOK_ROUND_NS {
+            if now - self.ping_checked_ns < PING_CHECK_NS {
                 return Ok(());
             }
-            self.looked_round_ns = now;
+            self.ping_checked_ns = now;
         }
         self.receive_ready(poller, 0)
     }
 
     fn receive_ready(&mut self, poller: &mut Poller, timeout_ns: u64) -> Result<(), Fault> {
         let recorded_from = self.plan.recorded_from_ns();
-        for ready in poller.wait(timeout_ns).map_err(Fault::machine("epoll"))? {
+        for ready in poller.wait(timeout_ns).map_err(Fault::os("epoll"))? {
             match self.subscribers.get_mut(ready.key) {
                 Some(subscriber) => {
                     self.delivered += subscriber.receive(recorded_from, &mut self.latencies)?;
@@ -311,7 +313,7 @@ impl Loop<'_> {
         let wanted = self.plan.count * self.subscribers.len() as u64;
         let disordered: u64 = self.subscribers.iter().map(|one| one.disordered).sum();
         let fault = if self.delivered < wanted {
-            Some(Fault::Lost { came: self.delivered, wanted })
+            Some(Fault::Lost { received: self.delivered, wanted })
         } else if disordered > 0 || self.delivered > wanted {
             Some(Fault::Disordered { messages: disordered.max(self.delivered - wanted) })
         } else {
@@ -324,7 +326,7 @@ impl Loop<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::tests::unheard;
+    use crate::stream::tests::stalled;
 
     #[test]
     fn a_plan_keeps_its_rate_without_drift() {
@@ -352,27 +354,27 @@ mod tests {
         let expected = [&b"PUB a 12\r\n"[..], &1u64.to_le_bytes(), b"rest\r\n"].concat();
         assert_eq!(&sent[..expected.len()], expected);
         assert_eq!(stamp_of(&sent[expected.len() + 10..]).unwrap(), u64::MAX);
-        assert!(burst.has_room() && !burst.is_empty());
+        assert!(burst.has_capacity() && !burst.is_empty());
     }
 
     #[test]
     fn a_burst_of_large_messages_holds_one() {
         let mut burst = Burst::new("a", &[b'x'; BURST_BYTES_MAX + 1]);
-        assert!(burst.has_room());
+        assert!(burst.has_capacity());
         burst.push(1);
-        assert!(!burst.has_room());
+        assert!(!burst.has_capacity());
     }
 
     #[test]
-    fn a_burst_in_tls_is_sent_when_it_has_left() {
-        let (stream, _silence) = unheard();
+    fn tls_burst_is_complete_only_when_flushed() {
+        let (stream, _silence) = stalled();
         let (mut publisher, mut burst) = (Client::over(stream), Burst::new("a", &[b'x'; 1000]));
         while !publisher.has_unsent() {
             burst.push(1);
             burst.send(&mut publisher).unwrap();
             assert_eq!(burst.is_empty(), !publisher.has_unsent());
         }
-        assert!(!burst.has_room());
+        assert!(!burst.has_capacity());
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Request and reply, a closed loop with one request in flight: a responder and a requester, both here.
+//! Request and reply, a closed loop with one request in flight: a responder and a requester, both
+//! here.
 
 use super::{Bench, Meter, body, publisher, settle, subscriber};
 use crate::args::{PayloadArgs, RequestArgs, Wait};
@@ -12,7 +13,7 @@ use crate::wire::encode_pub;
 /// Sends the requests one after the other, each with an inbox of its own.
 ///
 /// # Errors
-/// When there is no session, or the server cuts one.
+/// If a connection fails or the server closes one.
 pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.output.print)?;
     let inbox = format!("_INBOX.load{}", std::process::id());
@@ -20,7 +21,7 @@ pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
     let requester = subscriber(&bench.server, &format!("{inbox}.*"))?;
     let probe = publisher(&bench.server, &args.payload)?;
     let PayloadArgs { size, .. } = args.payload;
-    let load = format!("{size} B each way, one in flight, {}", args.wait.in_words());
+    let load = format!("{size} B each way, one in flight, {}", args.wait.describe());
     let mut report = bench.report("request", &probe, load);
     drop(probe);
 
@@ -35,7 +36,7 @@ pub(crate) fn run(args: &RequestArgs) -> Result<Report, Fault> {
     let meter = Meter::start(&bench.processes);
     while answered < args.count && report.fault.is_none() {
         match pair.round_trip(args, answered, bench.lost_after_ns)? {
-            None => report.fault = Some(Fault::Lost { came: answered, wanted: args.count }),
+            None => report.fault = Some(Fault::Lost { received: answered, wanted: args.count }),
             // The first tenth warms up.
             Some(ns) if answered >= args.count / 10 => latencies.record(ns),
             Some(_) => {}
@@ -58,12 +59,12 @@ struct Pair {
     poller: Poller,
     inbox: Vec<u8>,
     body: Vec<u8>,
-    /// The bytes of one request or answer.
+    /// The encoding buffer for one request or reply.
     out: Vec<u8>,
 }
 
 impl Pair {
-    /// One request; its time in nanoseconds, or `None` when no answer came within the bound.
+    /// Sends one request. Returns its RTT in nanoseconds, or `None` on timeout.
     fn round_trip(
         &mut self,
         args: &RequestArgs,
@@ -73,17 +74,17 @@ impl Pair {
         let reply = [&self.inbox[..], b".", number.to_string().as_bytes()].concat();
         self.out.clear();
         encode_pub(&mut self.out, args.payload.subject.as_bytes(), Some(&reply), &self.body);
-        let asked_ns = sys::now_ns();
+        let sent_ns = sys::now_ns();
         self.requester.send_all(&self.out)?;
         loop {
             if args.wait == Wait::Sleep {
-                self.poller.wait(lost_after_ns).map_err(Fault::machine("epoll"))?.count();
+                self.poller.wait(lost_after_ns).map_err(Fault::os("epoll"))?.count();
             }
             self.respond()?;
-            if self.take_answer(&reply)? {
-                return Ok(Some(sys::now_ns() - asked_ns));
+            if self.take_reply(&reply)? {
+                return Ok(Some(sys::now_ns() - sent_ns));
             }
-            if sys::now_ns() - asked_ns > lost_after_ns {
+            if sys::now_ns() - sent_ns > lost_after_ns {
                 return Ok(None);
             }
         }
@@ -104,21 +105,24 @@ impl Pair {
         self.responder.answer_pings()
     }
 
-    fn take_answer(&mut self, reply: &[u8]) -> Result<bool, Fault> {
+    fn take_reply(&mut self, reply: &[u8]) -> Result<bool, Fault> {
         if !self.requester.receive()? {
             return Ok(false);
         }
-        let mut answers = 0;
+        let mut replies = 0;
         self.requester.take_messages(|message| {
             if message.is_no_responders() {
-                return Err(Fault::Cut { whom: "a request".into(), why: "no responders".into() });
+                return Err(Fault::Disconnected {
+                    role: "a request".into(),
+                    why: "no responders".into(),
+                });
             }
-            answers += 1;
+            replies += 1;
             let subject = message.line.split(|&byte| byte == b' ').nth(1);
             if subject == Some(reply) { Ok(()) } else { Err(Fault::Disordered { messages: 1 }) }
         })?;
         self.requester.answer_pings()?;
-        match answers {
+        match replies {
             0 => Ok(false),
             1 => Ok(true),
             more => Err(Fault::Disordered { messages: more - 1 }),

@@ -1,13 +1,14 @@
-//! The cost of a subscriber that never reads, for one that does.
+//! Measures the effect of a stalled subscriber on a healthy one.
 
 use super::paced::{self, Outcome, Pace, Subscriber};
-use super::{Bench, body, in_words, publisher, settle, subscriber};
+use super::{Bench, body, describe, publisher, settle, subscriber};
 use crate::args::StallArgs;
 use crate::client::Client;
 use crate::error::Fault;
 use crate::report::{Report, Run, show};
 
-/// After the run the stalled subscriber reads until nothing came for this long, to see whether it was cut.
+/// After the run, the stalled subscriber drains until it is quiet for this long, to detect whether
+/// it was disconnected.
 const DRAIN_QUIET_NS: u64 = 300_000_000;
 /// It reads at most this many bytes: more than a server queues for one client by default.
 const DRAIN_BYTES_MAX: u64 = 256 << 20;
@@ -15,14 +16,14 @@ const DRAIN_BYTES_MAX: u64 = 256 << 20;
 /// Runs the load twice: alone, and beside the stalled subscriber.
 ///
 /// # Errors
-/// When there is no session, or the server cuts the healthy subscriber or the publisher.
+/// When there is no session, or the server closes the healthy subscriber or the publisher.
 pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.output.print)?;
     let from = bench.subscribe_server(&args.payload)?;
     let subject = &args.payload.subject;
     let mut healthy = [Subscriber::new(subscriber(&from, subject)?)];
     let mut publisher = publisher(&bench.server, &args.payload)?;
-    let load = format!("{} at {}/s", in_words(&args.payload, 1), show(args.rate));
+    let load = format!("{} at {}/s", describe(&args.payload, 1), show(args.rate));
     let mut report = bench.report("stall", &publisher, load);
 
     settle();
@@ -37,10 +38,10 @@ pub(crate) fn run(args: &StallArgs) -> Result<Report, Fault> {
     let beside = phase(&bench, args, "beside", &mut publisher, &mut healthy)?;
     let ratio = beside.latencies.percentile_us(99.0) / alone_p99_us;
     push(&mut report, "beside", beside);
-    let was_cut = stalled.drain(DRAIN_QUIET_NS, DRAIN_BYTES_MAX)?;
+    let was_disconnected = stalled.drain(DRAIN_QUIET_NS, DRAIN_BYTES_MAX)?;
     let last = report.runs.last_mut().expect("both runs were pushed");
     last.add("p99_ratio", ratio);
-    last.add("stalled_was_cut", f64::from(u8::from(was_cut)));
+    last.add("stalled_was_cut", f64::from(u8::from(was_disconnected)));
     Ok(report)
 }
 

@@ -1,4 +1,4 @@
-//! Connections made and closed, several at once: connect, TLS where it is spoken, log in, wait for PONG, close.
+//! A connection storm: concurrent cycles of connect, optional TLS, CONNECT, PONG and close.
 
 use super::{Bench, Meter};
 use crate::args::StormArgs;
@@ -18,10 +18,10 @@ const WAIT_NS_MAX: u64 = 1_000_000_000;
 /// First size of a slot's read buffer: INFO, PONG and the second INFO.
 const INBOX_BYTES: usize = 4 << 10;
 
-/// Keeps `at_once` connections under way until `count` were made; gives up when none came through for the bound.
+/// Keeps `at_once` connections in flight until `count` have completed or progress times out.
 ///
 /// # Errors
-/// When there is no session, or the server cuts one.
+/// If a connection fails or the server closes one.
 pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.output.print)?;
     let probe = Client::dial(&bench.server, "the first connection", Traffic::Idle)?;
@@ -33,7 +33,7 @@ pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
     let progress = bench.display.start("connecting", args.count);
     let mut storm = Storm {
         bench: &bench,
-        greeting: Greeting { server: &bench.server, hello: bench.server.hello(), upgrades },
+        handshake: Handshake { server: &bench.server, hello: bench.server.hello(), upgrades },
         slots: Vec::new(),
         free: Vec::new(),
         begun: 0,
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
     run.add_count("connections", storm.done);
     run.add("connects_per_s", storm.done as f64 / meter.elapsed_s());
     if storm.done < args.count {
-        report.fault = Some(Fault::Lost { came: storm.done, wanted: args.count });
+        report.fault = Some(Fault::Lost { received: storm.done, wanted: args.count });
     }
     run.add_latencies(storm.latencies);
     meter.add_to(&mut run, &[("cpu_per_connect_us", args.count)]);
@@ -55,8 +55,8 @@ pub(crate) fn run(args: &StormArgs) -> Result<Report, Fault> {
     Ok(report)
 }
 
-/// How every connection begins; the first one has shown it.
-struct Greeting<'a> {
+/// The handshake parameters, learned from a probe connection.
+struct Handshake<'a> {
     server: &'a Server,
     /// CONNECT and PING.
     hello: Vec<u8>,
@@ -64,19 +64,19 @@ struct Greeting<'a> {
     upgrades: bool,
 }
 
-/// One connection on its way.
+/// One connection in flight.
 struct Slot {
     stream: Stream,
     /// The events that epoll watches the socket for: writing while it connects.
     watched: Interest,
     began_ns: u64,
-    said_hello: bool,
+    sent_connect: bool,
     inbox: Inbox,
 }
 
 struct Storm<'a> {
     bench: &'a Bench,
-    greeting: Greeting<'a>,
+    handshake: Handshake<'a>,
     slots: Vec<Option<Slot>>,
     /// Slots without a connection, and their buffers.
     free: Vec<(usize, Inbox)>,
@@ -87,7 +87,7 @@ struct Storm<'a> {
 
 impl Storm<'_> {
     fn run(&mut self, args: &StormArgs, progress: &Progress) -> Result<(), Fault> {
-        let mut poller = Poller::new().map_err(Fault::machine("epoll"))?;
+        let mut poller = Poller::new().map_err(Fault::os("epoll"))?;
         let slots = 0..args.at_once as usize;
         self.free = slots.map(|key| (key, Inbox::with_capacity(INBOX_BYTES))).collect();
         self.slots.resize_with(self.free.len(), || None);
@@ -95,8 +95,7 @@ impl Storm<'_> {
         let (mut moved_ns, mut seen) = (began_ns, 0);
         while self.done < args.count {
             let wait_ns = self.begin_due(&poller, args, began_ns)?;
-            let ready: Vec<Ready> =
-                poller.wait(wait_ns).map_err(Fault::machine("epoll"))?.collect();
+            let ready: Vec<Ready> = poller.wait(wait_ns).map_err(Fault::os("epoll"))?.collect();
             for ready in ready {
                 self.on_ready(&poller, ready)?;
             }
@@ -111,7 +110,7 @@ impl Storm<'_> {
         Ok(())
     }
 
-    /// Begins the connections whose time has come; how long to wait until the next one's has.
+    /// Starts the connections that are due. Returns the time until the next one.
     fn begin_due(
         &mut self,
         poller: &Poller,
@@ -145,24 +144,24 @@ impl Storm<'_> {
         let socket = sys::connect_nonblocking(server.address)
             .map_err(|error| connect_fault(&server.url, error))?;
         let watched = Interest::Write;
-        poller.add(&socket, key, watched).map_err(Fault::machine("epoll"))?;
+        poller.add(&socket, key, watched).map_err(Fault::os("epoll"))?;
         inbox.clear();
-        Ok(Slot { stream: Stream::new(socket), watched, began_ns, said_hello: false, inbox })
+        Ok(Slot { stream: Stream::new(socket), watched, began_ns, sent_connect: false, inbox })
     }
 
     fn on_ready(&mut self, poller: &Poller, ready: Ready) -> Result<(), Fault> {
         let Some(slot) = &mut self.slots[ready.key] else { return Ok(()) };
         let has_pong = match slot.watched {
-            Interest::Write => slot.on_connected(&self.greeting).map(|()| false)?,
-            Interest::Read | Interest::ReadWrite => slot.has_pong(&self.greeting)?,
+            Interest::Write => slot.on_connected(&self.handshake).map(|()| false)?,
+            Interest::Read | Interest::ReadWrite => slot.has_pong(&self.handshake)?,
         };
         if !has_pong {
-            return slot.watch(poller, ready.key).map_err(Fault::machine("epoll"));
+            return slot.watch(poller, ready.key).map_err(Fault::os("epoll"));
         }
         self.done += 1;
         self.latencies.record(sys::now_ns() - slot.began_ns);
-        // Out of the set before it closes: the next connection may get the same descriptor.
-        poller.remove(slot.stream.socket()).map_err(Fault::machine("epoll"))?;
+        // Deregister before closing, because the descriptor may be reused.
+        poller.remove(slot.stream.socket()).map_err(Fault::os("epoll"))?;
         slot.close();
         self.free.push((ready.key, std::mem::take(&mut slot.inbox)));
         self.slots[ready.key] = None;
@@ -170,45 +169,45 @@ impl Storm<'_> {
     }
 }
 
-/// The server has let the first connection in, and not this one.
-fn cut(why: String) -> Fault {
-    Fault::Cut { whom: "a new connection".into(), why }
+/// The error for a connection that failed although the probe succeeded.
+fn disconnected(why: String) -> Fault {
+    Fault::Disconnected { role: "a new connection".into(), why }
 }
 
 impl Slot {
-    fn on_connected(&mut self, greeting: &Greeting<'_>) -> Result<(), Fault> {
-        let fault = |error: io::Error| cut(error.to_string());
+    fn on_connected(&mut self, handshake: &Handshake<'_>) -> Result<(), Fault> {
+        let fault = |error: io::Error| disconnected(error.to_string());
         if let Some(error) = self.stream.socket().take_error().map_err(fault)? {
             return Err(fault(error));
         }
         self.stream.socket().set_nodelay(true).map_err(fault)?;
-        if greeting.server.tls.first {
-            greeting.server.secure(&mut self.stream, &self.inbox)?;
+        if handshake.server.tls.first {
+            handshake.server.secure(&mut self.stream, &self.inbox)?;
         }
-        if greeting.upgrades { Ok(()) } else { self.say_hello(greeting) }
+        if handshake.upgrades { Ok(()) } else { self.send_connect(handshake) }
     }
 
-    fn say_hello(&mut self, Greeting { hello, .. }: &Greeting<'_>) -> Result<(), Fault> {
-        self.said_hello = true;
+    fn send_connect(&mut self, Handshake { hello, .. }: &Handshake<'_>) -> Result<(), Fault> {
+        self.sent_connect = true;
         match self.stream.send(hello) {
             Ok(sent) if sent == hello.len() => Ok(()),
-            // A fresh socket has room for a few hundred bytes.
-            Ok(_) => Err(cut("it has no room for CONNECT".into())),
-            Err(error) => Err(cut(error.to_string())),
+            // CONNECT always fits in an empty send buffer.
+            Ok(_) => Err(disconnected("short write of CONNECT".into())),
+            Err(error) => Err(disconnected(error.to_string())),
         }
     }
 
-    fn has_pong(&mut self, greeting: &Greeting<'_>) -> Result<bool, Fault> {
-        if !self.stream.receive(&mut self.inbox).map_err(|error| cut(error.to_string()))? {
+    fn has_pong(&mut self, handshake: &Handshake<'_>) -> Result<bool, Fault> {
+        if !self.stream.receive(&mut self.inbox).map_err(|error| disconnected(error.to_string()))? {
             return Ok(false);
         }
         while let Some(event) = self.inbox.next()? {
             match event {
                 Event::Pong => return Ok(true),
-                Event::Error(text) => return Err(cut(text.into())),
-                Event::Info(_) if !self.said_hello => {
-                    greeting.server.secure(&mut self.stream, &self.inbox)?;
-                    self.say_hello(greeting)?;
+                Event::Error(text) => return Err(disconnected(text.into())),
+                Event::Info(_) if !self.sent_connect => {
+                    handshake.server.secure(&mut self.stream, &self.inbox)?;
+                    self.send_connect(handshake)?;
                 }
                 Event::Info(_) | Event::Ping | Event::Message(_) => {}
             }
@@ -226,7 +225,7 @@ impl Slot {
     }
 
     fn close(&self) {
-        // A connection that the server has closed already is closed as well.
+        // Fails only if the server has already closed the connection.
         let _ = self.stream.socket().shutdown(std::net::Shutdown::Both);
     }
 }

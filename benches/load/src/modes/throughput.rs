@@ -1,6 +1,7 @@
-//! As fast as it goes: publishers send batches whenever their sockets take bytes, and every delivery is awaited.
+//! Maximum throughput: publishers write whenever their sockets allow, and every delivery is
+//! awaited.
 
-use super::{Bench, Meter, body, in_words, publisher, settle, subscriber};
+use super::{Bench, Meter, body, describe, publisher, settle, subscriber};
 use crate::args::ThroughputArgs;
 use crate::client::{Client, PONG};
 use crate::error::Fault;
@@ -9,13 +10,13 @@ use crate::report::{Report, Run};
 use crate::sys::{self, Interest, Poller};
 use crate::wire::Batch;
 
-/// Longest wait for an event: after it the bound of the run is looked at again.
+/// The maximum wait between timeout checks.
 const WAIT_NS_MAX: u64 = 1_000_000_000;
 
-/// Sends all messages and waits for all deliveries; gives up when nothing came for the bound.
+/// Sends all messages and waits for all deliveries, unless progress times out.
 ///
 /// # Errors
-/// When there is no session, or the server cuts one.
+/// If a connection fails or the server closes one.
 pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, Fault> {
     let bench = Bench::new(&args.target, &args.print)?;
     let (subjects, filter) = subjects(&args.payload.subject, args.subjects);
@@ -29,7 +30,7 @@ pub(crate) fn run(mode: &'static str, args: &ThroughputArgs) -> Result<Report, F
         Ok(Publisher { client, left, offset: 0, pong_written: 0 })
     };
     let publishers = (0..args.pubs).map(dial).collect::<Result<Vec<_>, Fault>>()?;
-    let load = format!("{} from {}", in_words(&args.payload, args.subs), args.pubs);
+    let load = format!("{} from {}", describe(&args.payload, args.subs), args.pubs);
     let mut report = bench.report(mode, &publishers[0].client, load);
 
     settle();
@@ -59,7 +60,7 @@ fn figures(mode: &str, args: &ThroughputArgs, delivered: u64, elapsed_s: f64) ->
     run
 }
 
-/// The subjects published to, and the filter that takes them all.
+/// The subjects to publish to, and a filter that matches them all.
 fn subjects(subject: &str, many: Option<u32>) -> (Vec<String>, String) {
     match many {
         None => (vec![subject.to_owned()], subject.to_owned()),
@@ -85,9 +86,9 @@ struct Publisher {
     client: Client,
     /// Bytes of the batch not yet sent.
     left: u64,
-    /// Place in the batch of the next byte.
+    /// The offset of the next byte in the batch.
     offset: usize,
-    /// Bytes of the PONG being sent that are on their way.
+    /// Bytes of a partially written PONG.
     pong_written: usize,
 }
 
@@ -96,7 +97,7 @@ impl Publisher {
         self.left == 0 && !self.client.owes_pong() && !self.client.has_unsent()
     }
 
-    /// Writes once. A PONG goes in where a message ends.
+    /// Writes once. PONGs are inserted at message boundaries.
     fn push(&mut self, batch: &Batch) -> Result<(), Fault> {
         let boundary = batch.boundary(self.offset);
         let pong_is_due = self.client.owes_pong() || self.pong_written > 0;
@@ -104,8 +105,8 @@ impl Publisher {
             return self.push_pong();
         }
         let end = if pong_is_due { boundary } else { batch.bytes.len() };
-        let room = usize::try_from(self.left).unwrap_or(usize::MAX).min(end - self.offset);
-        let sent = self.client.send(&batch.bytes[self.offset..self.offset + room])?;
+        let len = usize::try_from(self.left).unwrap_or(usize::MAX).min(end - self.offset);
+        let sent = self.client.send(&batch.bytes[self.offset..self.offset + len])?;
         self.left -= sent as u64;
         self.offset = (self.offset + sent) % batch.bytes.len();
         Ok(())
@@ -140,13 +141,13 @@ impl Flow<'_> {
         let (mut moved_ns, mut seen) = (sys::now_ns(), 0);
         while self.delivered < wanted || sending > 0 {
             let mut stopped = Vec::new();
-            for ready in poller.wait(WAIT_NS_MAX).map_err(Fault::machine("epoll"))? {
+            for ready in poller.wait(WAIT_NS_MAX).map_err(Fault::os("epoll"))? {
                 stopped.extend(self.on_ready(ready)?);
             }
             for key in stopped {
                 let publisher = &self.publishers[key - self.subscribers.len()];
                 let changed = poller.change(publisher.client.socket(), key, Interest::Read);
-                changed.map_err(Fault::machine("epoll"))?;
+                changed.map_err(Fault::os("epoll"))?;
                 sending -= 1;
             }
             progress.set(self.delivered);
@@ -162,17 +163,17 @@ impl Flow<'_> {
 
     /// Subscribers have the first keys, publishers the ones after them.
     fn watch(&self) -> Result<Poller, Fault> {
-        let poller = Poller::new().map_err(Fault::machine("epoll"))?;
+        let poller = Poller::new().map_err(Fault::os("epoll"))?;
         let subscribers = self.subscribers.iter().map(|one| (one.client.socket(), Interest::Read));
         let publishers =
             self.publishers.iter().map(|one| (one.client.socket(), Interest::ReadWrite));
         for (key, (socket, what)) in subscribers.chain(publishers).enumerate() {
-            poller.add(socket, key, what).map_err(Fault::machine("epoll"))?;
+            poller.add(socket, key, what).map_err(Fault::os("epoll"))?;
         }
         Ok(poller)
     }
 
-    /// Serves one socket; the key of a publisher that has just sent its last byte comes back.
+    /// Serves one socket. Returns the key of a publisher that has just finished.
     #[inline]
     fn on_ready(&mut self, ready: sys::Ready) -> Result<Option<usize>, Fault> {
         if let Some(subscriber) = self.subscribers.get_mut(ready.key) {
@@ -196,7 +197,7 @@ impl Flow<'_> {
         let missing: u64 = self.subscribers.iter().map(|one| each.saturating_sub(one.got)).sum();
         let twice: u64 = self.subscribers.iter().map(|one| one.got.saturating_sub(each)).sum();
         if missing > 0 {
-            return Some(Fault::Lost { came: wanted - missing, wanted });
+            return Some(Fault::Lost { received: wanted - missing, wanted });
         }
         (twice > 0).then_some(Fault::Disordered { messages: twice })
     }
@@ -218,11 +219,11 @@ fn take_deliveries(subscriber: &mut Subscriber) -> Result<u64, Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::stream::tests::unheard;
+    use crate::stream::tests::stalled;
 
     #[test]
-    fn a_publisher_in_tls_is_done_when_everything_has_left() {
-        let (stream, _silence) = unheard();
+    fn tls_publisher_is_done_only_when_flushed() {
+        let (stream, _silence) = stalled();
         let batch = Batch::new(&["a".into()], &[b'x'; 1000]);
         let mut publisher =
             Publisher { client: Client::over(stream), left: 0, offset: 0, pong_written: 0 };

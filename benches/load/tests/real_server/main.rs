@@ -1,4 +1,4 @@
-//! The program as a whole against the real nats-server: counts, files and exit codes, no timings.
+//! End-to-end tests against nats-server. They check counts, files and exit codes, never timings.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
@@ -69,7 +69,7 @@ fn idle_connections_and_storms_are_counted() {
 }
 
 #[test]
-fn a_stalled_subscriber_that_overflows_is_seen_to_be_cut() {
+fn slow_consumer_disconnect_is_detected() {
     let directory = tempfile();
     let config = directory.join("pending.conf");
     std::fs::write(&config, "max_pending: 1MB\nmax_payload: 64KB\n").unwrap();
@@ -82,7 +82,7 @@ fn a_stalled_subscriber_that_overflows_is_seen_to_be_cut() {
 }
 
 #[test]
-fn histograms_of_a_run_become_a_picture() {
+fn histograms_are_plotted() {
     let directory = tempfile();
     let Some(server) = Server::start(&[]) else { return };
     let path = |name: &str| directory.join(name).to_str().unwrap().to_owned();
@@ -100,7 +100,7 @@ fn histograms_of_a_run_become_a_picture() {
 }
 
 #[test]
-fn a_login_in_the_url_lets_in_and_a_wrong_one_does_not() {
+fn url_credentials_are_used() {
     let Some(server) = Server::start(&["--user", "ann", "--pass", "p@ss"]) else { return };
     let with = |login: &str| server.url.replace("nats://", &format!("nats://{login}@"));
     let run = |url: &str| load(&["request", "--count", "10", "--server", url]).status.code();
@@ -110,7 +110,7 @@ fn a_login_in_the_url_lets_in_and_a_wrong_one_does_not() {
 }
 
 #[test]
-fn what_cannot_run_says_why() {
+fn setup_errors_are_explained() {
     let free = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
     let nobody = format!("nats://{free}");
     check_fails(&["latency", "--server", &nobody], 2, "refused");
@@ -123,12 +123,12 @@ fn what_cannot_run_says_why() {
 }
 
 #[test]
-fn a_server_that_answers_something_else_is_no_server() {
+fn non_nats_server_is_rejected() {
     let (listener, address) = listener();
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").unwrap();
-        // Held until the other side closes, so that no reset overtakes the answer.
+        // Stay open until the client closes, so that a reset cannot discard the response.
         let _ = stream.read_to_end(&mut Vec::new());
     });
     check_fails(&["latency", "--server", &address], 2, "not the NATS protocol");
@@ -136,7 +136,7 @@ fn a_server_that_answers_something_else_is_no_server() {
 }
 
 #[test]
-fn lost_messages_end_the_run_after_the_bound() {
+fn lost_messages_time_out() {
     let (listener, address) = listener();
     let server = std::thread::spawn(move || swallow_everything(&listener));
     let line = ["latency", "--duration", "100ms", "--lost-after", "200ms", "--server", &address];
@@ -147,7 +147,7 @@ fn lost_messages_end_the_run_after_the_bound() {
     server.join().unwrap();
 }
 
-/// Greets clients, answers PING, and delivers nothing; ends with a client that says nothing at all.
+/// A server that responds to PING but delivers nothing. Stops when a client sends no data.
 fn swallow_everything(listener: &TcpListener) {
     let mut sessions = Vec::new();
     loop {

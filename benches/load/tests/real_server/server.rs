@@ -1,4 +1,4 @@
-//! The real server, this program beside it, and what is expected of a run.
+//! Helpers that run nats-server and the load generator.
 
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -13,7 +13,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts one with `arguments` more; `None`, said aloud, where there is none to start.
+    /// Starts nats-server with extra `arguments`. Prints a notice and returns `None` if it is
+    /// missing.
     pub(crate) fn start(arguments: &[&str]) -> Option<Self> {
         let program = real_server()?;
         let process = Command::new(program)
@@ -27,7 +28,7 @@ impl Server {
         Some(server)
     }
 
-    /// The server chooses its port and says it in its log; the rest of the log is read away.
+    /// Reads the port from the server's log, and discards the rest of the log.
     fn await_port(&mut self) {
         let log = BufReader::new(self.process.stderr.take().unwrap());
         let mut lines = log.lines().map_while(Result::ok);
@@ -66,7 +67,7 @@ fn find_server() -> Option<PathBuf> {
     if let Some(found) = found {
         return Some(PathBuf::from(String::from_utf8(found.stdout).unwrap().trim()));
     }
-    // Written past the test's capture: a skipped test that is not seen looks like a passed one.
+    // Bypass output capture, so that a skipped test is visible.
     let _ = writeln!(std::io::stderr(), "SKIPPED: scripts/tools provides no nats-server here");
     None
 }
@@ -75,13 +76,13 @@ pub(crate) fn load(arguments: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_ringmesh-load")).args(arguments).output().unwrap()
 }
 
-/// Runs a mode against `server` and returns its runs; the mode must end well.
+/// Runs a mode against `server`, asserts success and returns its runs.
 #[track_caller]
 pub(crate) fn runs(server: &Server, arguments: &[&str]) -> Vec<Value> {
     let target = ["--json", "--server", &server.url, "--server-pid", &server.pid()];
     let done = load(&[arguments, &target[..]].concat());
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert_eq!(done.status.code(), Some(0), "{arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    assert_eq!(done.status.code(), Some(0), "{arguments:?}: {stderr}");
     let report: Value = serde_json::from_slice(&done.stdout).unwrap();
     assert_eq!(report["server"], "nats-server 2.15.1");
     report["runs"].as_array().unwrap().clone()
@@ -97,9 +98,9 @@ pub(crate) fn check(run: &Value, counts: &[(&str, f64)]) {
 #[track_caller]
 pub(crate) fn check_fails(arguments: &[&str], code: i32, why: &str) {
     let done = load(arguments);
-    let said = String::from_utf8_lossy(&done.stderr);
-    assert_eq!(done.status.code(), Some(code), "{arguments:?}: {said}");
-    assert!(said.contains(why), "{arguments:?}: {said}");
+    let stderr = String::from_utf8_lossy(&done.stderr);
+    assert_eq!(done.status.code(), Some(code), "{arguments:?}: {stderr}");
+    assert!(stderr.contains(why), "{arguments:?}: {stderr}");
 }
 
 /// A directory of the test's own.

@@ -6,7 +6,7 @@ use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// An authority, and a directory with the certificates that it signs.
+/// A test CA and a directory for the certificates that it issues.
 struct Authority {
     directory: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -34,7 +34,8 @@ impl Authority {
         ]
     }
 
-    /// A server that shows a certificate for `host`, with `tls` more in its block and `more` beside it.
+    /// A server with a certificate for `host`. `tls` and `more` add TLS and top-level
+    /// configuration.
     fn server(&self, host: &str, tls: &str, more: &str) -> Option<Server> {
         let [cert, key] = self.issue(host);
         let ca = &self.file;
@@ -63,7 +64,7 @@ fn secure(server: &Server) -> String {
     server.url.replace("nats://", "tls://")
 }
 
-/// Runs every mode with `options`. The server has to let a client wait with no more than 1 MB.
+/// Runs every mode with `options`. The server's `max_pending` must be at most 1 MB.
 #[track_caller]
 fn check_every_mode(server: &Server, options: &[&str]) {
     let run = |line: &str, counts: &[&[(&str, f64)]]| {
@@ -106,7 +107,7 @@ fn every_mode_runs_after_an_upgrade_to_tls() {
 }
 
 #[test]
-fn every_mode_runs_where_tls_comes_first_and_both_sides_show_a_certificate() {
+fn every_mode_runs_with_handshake_first_and_mutual_tls() {
     let authority = Authority::new();
     let tls = "verify: true, handshake_first: true";
     let Some(server) = authority.server("127.0.0.1", tls, "max_pending: 1MB, max_payload: 64KB")
@@ -128,7 +129,7 @@ fn url_of_report(server: &str, options: &[&str]) -> String {
 }
 
 #[test]
-fn tls_is_spoken_where_the_url_or_the_server_asks_for_it_and_the_report_says_so() {
+fn tls_is_negotiated_and_reported() {
     let authority = Authority::new();
     let ca = ["--tls-ca", &authority.file];
     let Some(server) = authority.server("127.0.0.1", "", "") else { return };
@@ -145,7 +146,7 @@ fn tls_is_spoken_where_the_url_or_the_server_asks_for_it_and_the_report_says_so(
 }
 
 #[test]
-fn the_names_that_the_nats_command_gives_the_options_are_understood() {
+fn nats_cli_option_aliases_work() {
     let authority = Authority::new();
     let tls = "verify: true, handshake_first: true";
     let Some(server) = authority.server("localhost", tls, "") else { return };
@@ -156,7 +157,7 @@ fn the_names_that_the_nats_command_gives_the_options_are_understood() {
 }
 
 #[test]
-fn the_system_s_authorities_are_trusted_unless_others_are_named() {
+fn system_roots_are_the_default() {
     let authority = Authority::new();
     let Some(server) = authority.server("127.0.0.1", "", "") else { return };
     let run = std::process::Command::new(env!("CARGO_BIN_EXE_ringmesh-load"))
@@ -180,11 +181,11 @@ fn pings_in_the_middle_of_a_run_in_tls_are_answered() {
 }
 
 #[test]
-fn a_server_that_is_not_to_be_trusted_gets_no_login() {
-    let (authority, stranger) = (Authority::new(), Authority::new());
+fn untrusted_server_gets_no_credentials() {
+    let (authority, other_ca) = (Authority::new(), Authority::new());
     let Some(server) = authority.server("127.0.0.1", "", "") else { return };
     for mode in ["latency", "idle", "storm"] {
-        let line = [mode, "--server", &secure(&server), "--tls-ca", &stranger.file];
+        let line = [mode, "--server", &secure(&server), "--tls-ca", &other_ca.file];
         check_fails(&line, 2, "invalid peer certificate");
     }
     check_fails(&["latency", "--server", &server.url], 2, "invalid peer certificate");
@@ -200,13 +201,13 @@ fn a_server_that_demands_a_certificate_says_so() {
     let Some(server) = authority.server("127.0.0.1", "verify: true", "") else { return };
     let line = ["latency", "--server", &server.url, "--tls-ca", &authority.file];
     check_fails(&line, 2, "CertificateRequired");
-    let stranger = Authority::new();
-    let [cert, key] = stranger.issue("client");
+    let other_ca = Authority::new();
+    let [cert, key] = other_ca.issue("client");
     check_fails(&[&line[..], &["--tls-cert", &cert, "--tls-key", &key]].concat(), 2, "UnknownCA");
 }
 
 #[test]
-fn a_server_without_tls_does_not_do_where_tls_was_asked_for() {
+fn required_tls_fails_against_a_plain_server() {
     let (authority, Some(server)) = (Authority::new(), Server::start(&[])) else { return };
     let why = "TLS was asked for, and the server has none";
     check_fails(&["latency", "--server", &secure(&server)], 2, why);
@@ -217,7 +218,7 @@ fn a_server_without_tls_does_not_do_where_tls_was_asked_for() {
 }
 
 #[test]
-fn a_server_that_waits_for_tls_is_told_from_one_that_is_dead() {
+fn handshake_first_server_gets_a_specific_hint() {
     let authority = Authority::new();
     let tls = "handshake_first: true, timeout: 0.3";
     let Some(server) = authority.server("127.0.0.1", tls, "") else { return };
@@ -231,16 +232,16 @@ fn nothing_may_come_between_info_and_tls() {
     let server = std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(b"INFO {\"tls_required\":true}\r\nPING\r\n").unwrap();
-        let mut heard = Vec::new();
-        stream.read_to_end(&mut heard).unwrap();
-        heard
+        let mut received = Vec::new();
+        stream.read_to_end(&mut received).unwrap();
+        received
     });
     check_fails(&["latency", "--server", &address], 2, "between INFO and TLS");
     assert_eq!(server.join().unwrap(), b"", "not a byte to a server that cannot be told");
 }
 
 #[test]
-fn a_file_that_is_of_no_use_is_named() {
+fn invalid_file_is_named_in_the_error() {
     let authority = Authority::new();
     let [cert, key] = authority.issue("client");
     let [_, other_key] = authority.issue("other");
