@@ -72,6 +72,13 @@ pub enum ShardMessage {
     Slow(Token),
     /// One of them is not slow any more.
     CaughtUp(Token),
+    /// A publisher must wait for its account's JetStream queue, or may continue.
+    Throttle {
+        /// A connection of the receiving shard.
+        publisher: Token,
+        /// Whether it must wait.
+        is_throttled: bool,
+    },
     /// Messages for the server itself. To the first shard, which publishes the answers: what the sender's
     /// clients want stands there when they come.
     ForControl(Inbound<Delivered>),

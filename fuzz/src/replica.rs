@@ -78,6 +78,7 @@ impl Store {
         accounts.add(GLOBAL, true);
         let accounts = Arc::new(accounts);
         let options = Arc::new(JetStreamOptions {
+            inbox_limits: ringmesh::jetstream::InboxLimits::default(),
             max_memory: 1 << 30,
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),

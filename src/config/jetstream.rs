@@ -4,6 +4,7 @@ use super::duration::quote;
 use super::keys::{Reading, decode};
 use super::not_yet;
 use super::tree::{ConfigError, Node, Value};
+use crate::jetstream::InboxLimits;
 use crate::journal::{Algorithm, Encryption};
 
 /// The settings as they were given, unchecked.
@@ -13,6 +14,8 @@ pub(super) struct JetStreamSettings {
     pub(super) store_dir: Option<String>,
     max_memory: Option<i64>,
     max_storage: Option<i64>,
+    max_buffered_msgs: Option<i64>,
+    max_buffered_size: Option<i64>,
     domain: Option<String>,
     max_ack_pending: Option<i64>,
     max_request_batch: Option<i64>,
@@ -30,6 +33,8 @@ pub struct JetStreamConfig {
     pub max_memory: u64,
     /// `max_file_store`: bytes of messages in files; `None` for three quarters of the room on the disk.
     pub max_storage: Option<u64>,
+    /// `max_buffered_msgs` and `max_buffered_size`.
+    pub inbox_limits: InboxLimits,
     /// `domain`; empty for none.
     pub domain: String,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
@@ -56,7 +61,13 @@ impl JetStreamSettings {
             key: key.into(),
             previous: given(self.previous_key).map(Into::into),
         });
+        let positive = |number: Option<i64>| usize::try_from(number?).ok().filter(|it| *it > 0);
+        let default = InboxLimits::default();
         Some(JetStreamConfig {
+            inbox_limits: InboxLimits {
+                messages: positive(self.max_buffered_msgs).unwrap_or(default.messages),
+                bytes: positive(self.max_buffered_size).unwrap_or(default.bytes),
+            },
             store_dir: format!("{}/jetstream", root.trim_end_matches('/')),
             max_memory: limit(self.max_memory).unwrap_or(memory_bytes / 4 * 3),
             max_storage: limit(self.max_storage),
@@ -130,8 +141,8 @@ impl Reading {
             }
             // Nothing is acknowledged before it is stored as it was asked for, which is never less.
             "sync_interval" | "sync" => {}
-            // Messages that are not stored yet wait at their publisher.
-            "max_buffered_size" | "max_buffered_msgs" => {}
+            "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
+            "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
             "limits" if matches!(node.value, Value::Map(_)) => {
                 for (key, value) in node.entries() {
                     self.consumer_limit(key, value);

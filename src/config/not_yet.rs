@@ -130,14 +130,11 @@ pub(super) const JETSTREAM: &[NotYet] = &[
     not_yet(&["extension_hint"], "remove it, no leaf node shares streams"),
     not_even_empty(&["strict"], "remove it, unknown fields are refused"),
     not_yet(
-        &[
-            "request_queue_limit",
-            "info_queue_limit",
-            "meta_compact",
-            "meta_compact_size",
-            "meta_compact_sync",
-            "max_concurrent_io",
-        ],
+        &["request_queue_limit", "info_queue_limit"],
+        "use max_buffered_msgs, which limits each account's queued requests and messages",
+    ),
+    not_yet(
+        &["meta_compact", "meta_compact_size", "meta_compact_sync", "max_concurrent_io"],
         "remove it, nothing of that kind needs to be tuned",
     ),
 ];

@@ -217,6 +217,7 @@ fn jetstream_is_on_or_off_and_has_limits() {
     let text = "jetstream { store_dir: /a, max_mem: 1M, max_file: 2G, domain: hub, sync: always, \
                 limits { max_ack_pending: 5, max_request_batch: 6 }, key: a, prev_ek: b, cipher: AES }";
     let expected = JetStreamConfig {
+        inbox_limits: crate::jetstream::InboxLimits::default(),
         store_dir: "/a/jetstream".into(),
         max_memory: 1_000_000,
         max_storage: Some(2_000_000_000),

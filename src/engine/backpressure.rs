@@ -7,7 +7,7 @@
 //! | caught up | less waits than half of the high-water mark |
 //! | paused | a publisher that is not read from, so that TCP slows it down |
 //!
-//! A publisher is paused in four cases, each a [`PauseReason`]:
+//! A publisher is paused in five cases, each a [`PauseReason`]:
 //!
 //! 1. *All* recipients of its turn are slow, and at least one of them is not stalled. It goes on when one has
 //!    caught up or left, or when all have stalled. Recipients on other shards report by
@@ -15,6 +15,7 @@
 //! 2. It filled the mailbox of another shard. It goes on when there is room.
 //! 3. All queues of the server together hold more than `max_pending_total`.
 //! 4. More than `cluster.max_pending` waits for a route or a gateway, and no account has more in it than the publisher's.
+//! 5. It adds to an account's JetStream backlog; see [`jetstream_inbox`](super::jetstream_inbox).
 //!
 //! With `no_fast_producer_stall` publishers are not paused in the first case; a recipient with more than three
 //! quarters of `max_pending` waiting misses messages instead. A connection is closed as a slow consumer when
@@ -28,7 +29,7 @@
 //! Invariant: a recipient that does not keep up costs its own bounded queue, then its own connection, and no
 //! one else's messages.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -40,6 +41,7 @@ use crate::mailbox::{MessageSource, ShardMessage};
 use crate::outbound::{Closing, Inflow, Link, LinkTable, OutboundLimits, PendingMarks};
 use crate::session::{Door, PauseReason};
 
+use super::jetstream_inbox::PublisherId;
 use super::timers::Timer;
 use super::{Disconnect, Engine, EngineOptions};
 
@@ -126,6 +128,8 @@ pub(super) struct Backpressure {
     paused: VecDeque<Token>,
     /// Those of other shards that were told that their recipients here are slow.
     reported: Vec<ReportedSlow>,
+    /// Those of this shard that the JetStream inbox has throttled and not yet released.
+    throttled: BTreeSet<Token>,
     checked_at: Time,
     /// A recipient that refused bytes took some in this turn.
     has_progress: bool,
@@ -152,6 +156,7 @@ impl Backpressure {
         Self {
             paused: VecDeque::new(),
             reported: Vec::new(),
+            throttled: BTreeSet::new(),
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
@@ -171,6 +176,16 @@ impl Backpressure {
     /// A recipient that publishers may wait for took bytes, or is gone.
     pub(super) const fn note_progress(&mut self) {
         self.has_progress = true;
+    }
+
+    /// Pauses a publisher after its next message, or lets it resume.
+    pub(super) fn set_throttled(&mut self, publisher: Token, is_throttled: bool) {
+        if is_throttled {
+            self.throttled.insert(publisher);
+        } else {
+            self.throttled.remove(&publisher);
+            self.note_progress();
+        }
     }
 
     /// Whether a publisher waits, here or on another shard.
@@ -200,9 +215,17 @@ impl Engine {
         if self.router.load.is_light() && self.backpressure.reached_shards.is_empty() {
             return;
         }
+        if let Some(account) = self.router.load.congested.take() {
+            let publisher = PublisherId { shard: self.mail.shard, token: self.links.token(slot) };
+            self.throttle(publisher, account);
+        }
         let Some(client) = self.sessions.client(slot) else { return };
         // By a gateway come the messages of many publishers: they do not wait for a client of one of them.
         let waits_for_room = client.door.is_of_gateways();
+        let throttled = &self.backpressure.throttled;
+        if !throttled.is_empty() && !waits_for_room && throttled.contains(&self.links.token(slot)) {
+            return self.pause(slot, PauseReason::JetStreamBacklog);
+        }
         let is_needed = |reason: &PauseReason| {
             !(waits_for_room && matches!(reason, PauseReason::SlowRecipients { .. }))
         };
@@ -251,6 +274,7 @@ impl Engine {
             PauseReason::FullRoutes(over) => (over, false),
             PauseReason::FullMailboxes(_)
             | PauseReason::FullMemory
+            | PauseReason::JetStreamBacklog
             | PauseReason::Login
             | PauseReason::Barrier(_)
             | PauseReason::Streams
@@ -313,6 +337,9 @@ impl Engine {
         let Some(client) = self.sessions.client(ConnSlot::of(publisher)) else { return true };
         match client.publisher.pause_reason() {
             Some(PauseReason::FullMemory) => !self.is_over_memory(),
+            Some(PauseReason::JetStreamBacklog) => {
+                !self.backpressure.throttled.contains(&publisher)
+            }
             Some(PauseReason::FullRoutes(over)) => {
                 let most = self.options.routes.outbound.max_pending;
                 over.iter().all(|token| self.is_gone_or(*token, |it| it.pending_bytes() <= most))
@@ -360,6 +387,9 @@ impl Engine {
         shard: ShardId,
         source: Option<(MessageSource, AccountId)>,
     ) {
+        if let (Some((source, _)), Some(account)) = (source, self.router.load.congested) {
+            self.throttle(PublisherId { shard: source.home, token: source.publisher }, account);
+        }
         if let Some((MessageSource { publisher, hops: 0, .. }, account)) = source {
             if self.router.load.all_slow() {
                 self.report_slow(shard, publisher, account);

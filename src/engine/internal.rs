@@ -95,7 +95,7 @@ impl Engine {
     /// Sets aside the messages that the server itself will get when the turn ends: copies of this one.
     pub(super) fn hand_over_inbox(&mut self, message: &Message<'_>) {
         let client = message.origin.client();
-        self.hand_to_jetstream(client);
+        self.hand_to_jetstream(&message.origin);
         if self.router.inbox.is_empty() {
             return;
         }

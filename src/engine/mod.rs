@@ -41,6 +41,7 @@ mod hubs;
 mod imports;
 mod interest;
 mod internal;
+mod jetstream_inbox;
 mod latency;
 mod leaf_compression;
 mod leaf_interest;
@@ -322,6 +323,8 @@ impl Engine {
         if !gives_way {
             self.run_jetstream();
         }
+        // MQTT sessions publish next, and must not be paused for the previous publisher.
+        self.router.load.clear();
         self.hear_answers();
         self.end_mqtt_sessions();
         self.settle_overflowed();

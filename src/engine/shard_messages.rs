@@ -97,6 +97,9 @@ impl Engine {
             ShardMessage::UnansweredRequest(request) => self.on_unanswered(&request),
             ShardMessage::Slow(token) => self.on_slow(from, token, true),
             ShardMessage::CaughtUp(token) => self.on_slow(from, token, false),
+            ShardMessage::Throttle { publisher, is_throttled } => {
+                self.backpressure.set_throttled(publisher, is_throttled);
+            }
             ShardMessage::ForControl(list) => self.emit(ShardEvent::Deliveries(list)),
             ShardMessage::Traced { number, steps } => self.add_to_trace(number, steps),
         }

@@ -4,26 +4,28 @@
 //! for a client leave in one send. Work that follows from answers (a copy that another stream takes) is for
 //! the next turn.
 
-use std::collections::VecDeque;
 use std::time::Duration;
 
 use ring::{FileOutcome, Time, Token};
 
-use crate::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::ids::{AccountId, SubscriptionId};
 use crate::jetstream::{JetStream, Outside, Part, Sent};
 use crate::permissions::Principal;
+use crate::mailbox::ShardMessage;
 use crate::report::{JetStreamReport, JetStreamRequest, Step};
-use crate::router::{Delivered, InterestKey, Message, Requester, WITH_LINE_END};
+use crate::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
 
 use super::Engine;
+use super::jetstream_inbox::{Inbox, Ingress, PublisherId};
 
 /// A shard's part of JetStream.
 #[derive(Default)]
 pub(super) struct Storing {
     /// They are not in their place while they handle messages.
     jetstream: Option<Box<JetStream>>,
-    /// Messages for it, in the order in which they came.
-    inbox: VecDeque<Delivered>,
+    inbox: Inbox,
+    /// Rejections are not logged again before this time.
+    quiet_until: Time,
     /// Until when it takes short steps, because others are served beside it.
     steps_until: Time,
 }
@@ -34,6 +36,17 @@ const STEP: usize = 128;
 const STEPS_FOR: Duration = Duration::from_millis(20);
 /// When more messages than this wait, they are handled at once: publishers may bring more in a turn than a step.
 const WAITING_MAX: usize = 2048;
+/// The most messages that a turn processes, which is more than a turn can read.
+const BACKLOG: usize = 16_384;
+/// Extra budget per message while the backlog is twice that. Ordinary publications then drain
+/// faster than a route, which is never throttled, can add them; expensive requests gain nothing.
+const CATCH_UP_WORK: u64 = 1_000;
+/// The shortest interval between two warnings about rejected messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+
+fn is_request(message: &Delivered) -> bool {
+    message.subject.starts_with(b"$JS.API.")
+}
 
 impl Storing {
     /// When something of it is due.
@@ -57,14 +70,15 @@ impl Storing {
         if now < self.steps_until && waiting <= WAITING_MAX { waiting.min(STEP) } else { waiting }
     }
 
-    /// Whether messages wait for it.
+    /// Whether messages wait that it can process now.
     pub(super) fn has_messages(&self) -> bool {
-        !self.inbox.is_empty()
+        let Some(jetstream) = &self.jetstream else { return false };
+        self.inbox.has_work(|account| jetstream.is_blocked(account))
     }
 
     /// Whether nothing is left for another turn.
     pub(super) fn is_at_rest(&self) -> bool {
-        self.inbox.is_empty() && self.jetstream.as_ref().is_none_or(|it| it.is_at_rest())
+        !self.has_messages() && self.jetstream.as_ref().is_none_or(|it| it.is_at_rest())
     }
 }
 
@@ -72,6 +86,9 @@ impl Engine {
     /// Begins to answer requests for streams; this is the shard that has them.
     pub fn store(&mut self, jetstream: JetStream) {
         self.storing.jetstream = Some(Box::new(jetstream));
+        if let Some(options) = &self.options.jetstream {
+            self.storing.inbox = Inbox::new(options.inbox_limits);
+        }
         self.tell_jetstream_accounts();
         if self.options.jetstream.as_ref().is_none_or(|options| !options.is_grouped) {
             self.with_jetstream(|jetstream, engine| jetstream.serve(true, engine));
@@ -95,23 +112,52 @@ impl Engine {
         });
     }
 
-    /// Sets aside the messages that JetStream will get when the turn ends. All of them were published by
-    /// this client, if by one of this shard.
-    pub(super) fn hand_to_jetstream(&mut self, client: Option<ConnSlot>) {
-        if self.router.inbox.is_empty() {
-            return;
+    /// Queues the copies of one message that the router has made for JetStream.
+    pub(super) fn hand_to_jetstream(&mut self, origin: &Origin<'_>) {
+        let is_shared = matches!(
+            origin,
+            Origin::Route { .. } | Origin::Gateway { .. } | Origin::Shard { routed: true, .. }
+        );
+        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
+        let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
+        let requester = client.and_then(|slot| self.requester(slot));
+        let requester = requester.map(|it| Requester { permissions: None, ..it });
+        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_LINE_END) {
+            let account = message.account;
+            message.requester.clone_from(&requester);
+            if self.storing.inbox.push(message, ingress) {
+                self.router.load.congested = Some(account);
+            }
         }
-        let is_ours = |one: &mut Delivered| one.subscription >= WITH_LINE_END;
-        let from = self.storing.inbox.len();
-        self.storing.inbox.extend(self.router.inbox.extract_if(.., is_ours));
-        let is_request = |one: &Delivered| one.subject.starts_with(b"$JS.API.");
-        if !self.storing.inbox.range(from..).any(is_request) {
-            return;
+    }
+
+    /// Makes a publisher wait for the congested queue of `account`.
+    pub(super) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
+        if self.storing.inbox.throttle(publisher, account) {
+            self.notify_throttled(publisher, true);
         }
-        let Some(requester) = client.and_then(|slot| self.requester(slot)) else { return };
-        let requester = Requester { permissions: None, ..requester };
-        for one in self.storing.inbox.range_mut(from..).filter(|one| is_request(one)) {
-            one.requester = Some(requester.clone());
+    }
+
+    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
+        let PublisherId { shard, token } = publisher;
+        if shard == self.mail.shard {
+            self.backpressure.set_throttled(token, is_throttled);
+        } else {
+            self.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
+        }
+    }
+
+    fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
+        for message in self.storing.inbox.take_rejected() {
+            if self.storing.quiet_until <= self.now {
+                self.storing.quiet_until = self.now + WARNING_INTERVAL;
+                tracing::warn!(
+                    "JetStream is rejecting messages of account {}: its queue has reached \
+                     max_buffered_msgs or max_buffered_size",
+                    self.options.accounts.label(message.account)
+                );
+            }
+            jetstream.reject(&message, self);
         }
     }
 
@@ -144,17 +190,30 @@ impl Engine {
         if self.has_delivered() {
             self.storing.steps_until = self.now + STEPS_FOR;
         }
+        while let Some(message) = self.storing.inbox.pop_replication() {
+            jetstream.handle(message, self);
+        }
+        self.respond_to_rejected(&mut jetstream);
         // Copies that other streams take come behind, and are for the next turn. So is the rest, once
         // answers have cost as much as a turn may.
         let before = self.router.work;
-        let mut looked = 0;
-        for _ in 0..self.storing.step(self.now) {
-            let Some(message) = self.storing.inbox.pop_front() else { break };
+        let (mut looked, mut budget) = (0, self.options.work_a_turn);
+        for _ in 0..self.storing.step(self.now).min(BACKLOG) {
+            let Some(message) = self.storing.inbox.pop(|it| jetstream.is_blocked(it)) else {
+                break;
+            };
             jetstream.handle(message, self);
             looked += jetstream.take_visits();
-            if self.router.work.saturating_sub(before) + looked > self.options.work_a_turn {
+            if self.storing.inbox.len() > 2 * BACKLOG {
+                budget += CATCH_UP_WORK;
+            }
+            if self.router.work.saturating_sub(before) + looked > budget {
                 break;
             }
+        }
+        self.storing.inbox.end_quantum();
+        for publisher in self.storing.inbox.take_released() {
+            self.notify_throttled(publisher, false);
         }
         jetstream.end_turn(self);
         jetstream.take_visits();
@@ -193,13 +252,19 @@ impl Outside for Engine {
     fn publish(&mut self, message: &Message<'_>) -> Sent {
         self.router.load.clear();
         let delivery = self.publish_internal(message);
+        let fills_inbox =
+            self.router.load.congested.is_some_and(|it| self.storing.inbox.is_full(it));
         if delivery.has_no_recipient() {
             Sent::Nobody
-        } else if self.router.load.all_slow() {
+        } else if fills_inbox || self.router.load.all_slow() {
             Sent::Slow
         } else {
             Sent::Taken
         }
+    }
+
+    fn max_payload(&self) -> u32 {
+        self.options.limits.max_payload
     }
 
     fn tell_way(&mut self, trace: u32, step: Option<Step>) {
@@ -225,13 +290,18 @@ mod tests {
             traced: None,
         };
         let now = Time::from_nanos(1);
-        let mut storing =
-            Storing { inbox: vec![message.clone(); 1000].into(), ..Storing::default() };
+        let fill = |inbox: &mut Inbox, len| {
+            while inbox.len() < len {
+                inbox.push(message.clone(), Ingress::Local);
+            }
+        };
+        let mut storing = Storing::default();
+        fill(&mut storing.inbox, 1000);
         assert_eq!(storing.step(now), 1000, "nobody waits");
         storing.steps_until = now + STEPS_FOR;
         assert_eq!(storing.step(now), STEP);
         assert_eq!(storing.step(now + STEPS_FOR), 1000, "the others have gone");
-        storing.inbox.resize(WAITING_MAX + 1, message);
+        fill(&mut storing.inbox, WAITING_MAX + 1);
         assert_eq!(storing.step(now), WAITING_MAX + 1, "what publishers can feed has a bound");
     }
 }

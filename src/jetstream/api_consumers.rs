@@ -9,20 +9,18 @@ use super::consumer::{Consumer, Place};
 use super::consumer_config::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy};
 use super::core::{Core, Outside, subscribe};
 use super::error::{
-    ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
-    CONSUMER_NOT_FOUND, CONSUMERS_MAX, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET,
-    EPHEMERAL_WITH_DURABLE, FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_UNKNOWN,
-    NAME_IS_NOT_SUBJECTS, NOT_EMPTY, STREAM_NAME_MISMATCH, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL,
-    WORKQUEUE_FILTERS, WORKQUEUE_UNFILTERED,
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
+    CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
+    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY,
+    STREAM_NAME_MISMATCH, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS,
+    WORKQUEUE_UNFILTERED,
 };
 use super::filters::OverlapIndex;
 use super::group::ClusterInfo;
 use super::json::{self, Stamp, is_default};
+use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
 use super::{CONSUMER_ID, JetStream};
-
-/// Consumers of a stream that says nothing of them.
-const CONSUMERS_A_STREAM: usize = 100_000;
 
 #[derive(Serialize)]
 pub(super) struct ConsumerInfo<'a> {
@@ -218,7 +216,7 @@ impl Stream {
 
     /// Refuses a consumer that would share a queue's messages with another one.
     fn check_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
-        if self.config.retention != Retention::WorkQueue || config.direct || config.sourcing {
+        if self.config.retention != Retention::WorkQueue || config.direct || config.feeds_stream() {
             return Ok(());
         }
         if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
@@ -257,7 +255,20 @@ impl Stream {
         self.consumers.len() - self.feeds
     }
 
-    /// Adds a consumer; requests for it are not listened to yet.
+    /// Adds a new consumer if the limits allow it. It is not subscribed to requests yet.
+    pub(super) fn add_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        config: ConsumerConfig,
+    ) -> Result<u32, ApiError> {
+        self.admit_consumer(core, &config)?;
+        self.check_queue(&config, None)?;
+        Ok(self.insert_consumer(core, name, config))
+    }
+
+    /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
+    /// restart or on another server.
     pub(super) fn insert_consumer(
         &mut self,
         core: &mut Core,
@@ -267,7 +278,10 @@ impl Stream {
         let entry = self.consumers.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
         let stream = &*self.config.name;
-        let mut consumer = Consumer::new(core, (stream, slot), name, config, &self.messages);
+        let permit =
+            core.quotas.charge(self.account, Resource::MetadataBytes, metadata_size(&config));
+        let mut consumer =
+            Consumer::new(core, (stream, slot), name, config, &self.messages, permit);
         let is_kept = self.is_kept && !consumer.config.mem_storage && !consumer.config.direct;
         consumer.kept_in = is_kept.then_some(self.life);
         self.feeds += usize::from(consumer.config.direct);
@@ -359,14 +373,8 @@ impl JetStream {
     ) -> Result<u32, ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[place as usize];
-        let most = core.shares.consumers_max(stream.account, &stream.config);
-        let most = most.unwrap_or(CONSUMERS_A_STREAM);
-        if !config.direct && !config.sourcing && stream.consumer_count() >= most {
-            return Err(CONSUMERS_MAX);
-        }
-        stream.check_queue(&config, None)?;
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
-        let slot = stream.insert_consumer(core, &name, config);
+        let slot = stream.add_consumer(core, &name, config)?;
         stream.open_consumer(core, out, slot);
         stream.consumers[slot as usize].log_state(core);
         let news = ConsumerNews { stream: &stream.config.name, consumer: &name, action: "create" };
@@ -393,6 +401,9 @@ impl JetStream {
         }
         let account = stream.account;
         let consumer = &mut stream.consumers[slot as usize];
+        if !consumer.permit.try_resize(metadata_size(&config)) {
+            return Err(ACCOUNT_MAX);
+        }
         consumer.configure(config, &stream.messages);
         if consumer.config.sourcing {
             // Messages that the other stream has not confirmed come again.

@@ -362,8 +362,6 @@ impl JetStream {
         let mut stream = self.streams.remove(place as usize);
         self.accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.give_back_bytes(&mut self.core);
-        stream.drop_batches(&mut self.core);
-        stream.expire_fast_batches(&mut self.core, true);
         stream.log_end(&mut self.core);
         stream.unsubscribe(out);
         stream.stop_following(&mut self.core, out);

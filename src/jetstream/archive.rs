@@ -41,13 +41,16 @@ pub(super) struct StoredState {
 impl StoredState {
     /// Whether the numbers can be those of a stream.
     pub(super) const fn is_possible(&self) -> bool {
+        if self.last_seq >= SEQUENCE_MAX {
+            return false;
+        }
         if self.first_seq == 0 {
             return self.last_seq == 0 && self.messages == 0;
         }
         if self.first_seq > self.last_seq {
             return self.first_seq - 1 == self.last_seq && self.messages == 0;
         }
-        self.messages <= self.last_seq - self.first_seq + 1 && self.last_seq < u64::MAX / 2
+        self.messages <= self.last_seq - self.first_seq + 1
     }
 }
 
@@ -83,6 +86,23 @@ pub(super) struct ConsumerState {
     pub(super) redelivered: BTreeMap<u64, u32>,
 }
 
+impl ConsumerState {
+    /// Whether all sequences are in the range that a consumer can reach.
+    pub(super) fn is_possible(&self) -> bool {
+        let cursors = [self.delivered, self.ack_floor];
+        let mut seqs = self.pending.keys().chain(self.redelivered.keys());
+        cursors.iter().all(|it| it.stream_seq.max(it.consumer_seq) < SEQUENCE_MAX)
+            && seqs.all(|seq| (1..SEQUENCE_MAX).contains(seq))
+            && self.pending.values().all(|it| it.sequence < SEQUENCE_MAX)
+    }
+
+    /// Estimates the bytes that a consumer needs to track these deliveries.
+    pub(super) fn memory_size(&self) -> usize {
+        const PER_DELIVERY: usize = 96;
+        (self.pending.len() + self.redelivered.len()) * PER_DELIVERY
+    }
+}
+
 /// A delivery that waits for its acknowledgement.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
@@ -111,7 +131,8 @@ impl From<ConsumerState> for Progress {
     fn from(state: ConsumerState) -> Self {
         let is_open = |seq: &u64| state.pending.contains_key(seq);
         let exhausted = state.redelivered.keys().copied().filter(|seq| !is_open(seq)).collect();
-        let pending = state.pending.iter().map(|(seq, it)| (*seq, it.sequence, it.timestamp));
+        let pending =
+            state.pending.iter().map(|(seq, it)| (*seq, it.sequence.max(1), it.timestamp));
         let deliveries = state.redelivered.iter();
         Self {
             next: state.delivered.stream_seq.saturating_add(1),
@@ -135,9 +156,13 @@ struct ConsumerBody {
 pub(super) const MAGIC: &[u8; 8] = b"NATSARC1";
 const STATE: &[u8] = b"state.json";
 const CONSUMERS: &str = "consumers/";
-/// Bytes of an entry at the most, and of its name.
-const ENTRY_MAX: u64 = 128 << 20;
-const NAME_MAX: u64 = 64 << 10;
+/// Bytes of an entry that is not a message: a consumer with about 250,000 pending deliveries.
+const METADATA_MAX: usize = 16 << 20;
+/// Bytes of an entry's name, which for a message is its subject.
+pub(super) const NAME_MAX: usize = 64 << 10;
+/// Restored sequences stay below this, so that incrementing them never overflows.
+pub(super) const SEQUENCE_MAX: u64 = u64::MAX / 2;
+pub(super) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_payload";
 
 /// Writes the beginning of an archive.
 pub(super) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
@@ -200,7 +225,11 @@ pub(super) fn read_number(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
 }
 
 /// Reads the next entry, and how many bytes it takes; `None` while it is incomplete.
-pub(super) fn read_entry(bytes: &[u8]) -> Result<Option<(Part, usize)>, String> {
+/// A message longer than `message_max` bytes is refused by its header, before it is buffered.
+pub(super) fn read_entry(
+    bytes: &[u8],
+    message_max: usize,
+) -> Result<Option<(Part, usize)>, String> {
     let mut rest = bytes;
     let mut numbers = [0; 5];
     for number in &mut numbers {
@@ -208,7 +237,11 @@ pub(super) fn read_entry(bytes: &[u8]) -> Result<Option<(Part, usize)>, String> 
         *number = found;
     }
     let [name_len, time, seq, header_len, payload_len] = numbers;
-    if name_len > NAME_MAX || header_len.saturating_add(payload_len) > ENTRY_MAX {
+    let body_len = header_len.saturating_add(payload_len);
+    if seq > 0 && body_len > message_max as u64 {
+        return Err(MESSAGE_TOO_LONG.into());
+    }
+    if name_len > NAME_MAX as u64 || (seq == 0 && body_len > METADATA_MAX as u64) {
         return Err("an entry is too long".into());
     }
     let lens = [name_len, header_len, payload_len].map(|len| usize::try_from(len).unwrap_or(0));
@@ -270,9 +303,9 @@ mod tests {
         end(&mut out);
         let mut rest = out.strip_prefix(MAGIC).unwrap();
         let mut next = || {
-            let cut = read_entry(&rest[..rest.len().min(3)]).unwrap();
+            let cut = read_entry(&rest[..rest.len().min(3)], 100).unwrap();
             assert!(cut.is_none() || rest.len() <= 5);
-            let (part, used) = read_entry(rest).unwrap().unwrap();
+            let (part, used) = read_entry(rest, 100).unwrap().unwrap();
             rest = &rest[used..];
             part
         };
@@ -303,6 +336,6 @@ mod tests {
         check(3, 3, 4, false);
         check(0, 9, 4, false);
         check(1, 1, u64::MAX, false);
-        assert!(read_entry(&[0xff; 20]).is_err());
+        assert!(read_entry(&[0xff; 20], 100).is_err());
     }
 }

@@ -3,7 +3,7 @@
 //! A batch waits in memory until its last message has come. Then each is checked against the stream as it would be with
 //! those before it, and all are stored at once. The journal writes them in one block, so that also a crash leaves all or none.
 //!
-//! Bounds: the messages and bytes of a batch, the batches of a stream, batches and bytes of the server, and how long one may
+//! Bounds: the messages and bytes of a batch, the batches of a stream, batches and bytes of an account, and how long one may
 //! be silent.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,8 +18,10 @@ use super::error::{
     BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
 };
 use super::headers::{Wishes, number, with_line};
+use super::limits::Demand;
 use super::messages::{Body, Incoming, message_size};
 use super::publish::{Effects, Way};
+use super::quotas::{Permit, Resource};
 use super::stream::Stream;
 use crate::journal::Place;
 use crate::router::Delivered;
@@ -30,11 +32,8 @@ const MESSAGES_MAX: u64 = 1000;
 const BATCH_BYTES_MAX: usize = 7 << 20;
 /// Bytes that a record has beside its message, and a bit more.
 const RECORD: u64 = 100;
-/// Open batches of a stream, and of the server.
+/// Open batches of a stream.
 const OF_STREAM_MAX: usize = 50;
-const OF_SERVER_MAX: usize = 1000;
-/// Bytes of all open batches.
-const BYTES_MAX: usize = 256 << 20;
 /// How long a batch waits for its next message.
 const PATIENCE: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
@@ -45,8 +44,10 @@ pub(super) struct Batches {
     open: BTreeMap<Box<[u8]>, Batch>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Batch {
+    _slot: Permit,
+    memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
     /// When its last message came.
@@ -90,15 +91,6 @@ enum End {
 
 /// Why a batch is over, and how those who listen are told.
 type Failure = (ApiError, Option<&'static str>);
-
-/// Sums of all streams' open batches.
-#[derive(Debug, Default)]
-pub(super) struct Staging {
-    batches: usize,
-    bytes: usize,
-    /// Open fast batches.
-    pub(super) fast: usize,
-}
 
 /// All messages of a batch are stored.
 struct Committed {
@@ -176,14 +168,14 @@ impl Stream {
             staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
         }
         if let Err((error, reason)) = staged {
-            self.drop_batch(core, &id);
+            self.batches.open.remove(&id);
             self.tell_abandoned(core, out, &id, reason);
             return Err(error);
         }
         if part.end == End::None {
             return Ok(None);
         }
-        let mut messages = self.drop_batch(core, &id).messages;
+        let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
         if let Some(last) = messages.last_mut().filter(|_| part.end == End::Behind) {
             let line = ("Nats-Batch-Commit", "1");
             (last.header_len, last.body) = with_line(&last.body, last.header_len, line);
@@ -204,10 +196,7 @@ impl Stream {
         if self.config.sealed {
             return Err(SEALED);
         }
-        if self.is_full_of_bytes(core, size) {
-            return Err(INSUFFICIENT);
-        }
-        core.shares.check(self.account, &self.config, size)?;
+        self.admit(core, Demand { bytes: size, ids: 0 })?;
         if usize::try_from(self.config.max_msg_size).is_ok_and(|most| len > most) {
             return Err(MESSAGE_TOO_LARGE);
         }
@@ -221,11 +210,18 @@ impl Stream {
             if part.seq != 1 {
                 return Err(if part.size > MESSAGES_MAX { too_large() } else { BATCH_INCOMPLETE });
             }
-            if open.len() >= OF_STREAM_MAX || core.staging.batches >= OF_SERVER_MAX {
+            if open.len() >= OF_STREAM_MAX {
                 return Err(BATCHES_MAX);
             }
-            core.staging.batches += 1;
-            open.insert(id.into(), Batch { heard: core.now, ..Batch::default() });
+            let slot = core.quotas.acquire(self.account, Resource::AtomicBatches, 1);
+            let batch = Batch {
+                _slot: slot.ok_or(BATCHES_MAX)?,
+                memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
+                messages: Vec::new(),
+                bytes: 0,
+                heard: core.now,
+            };
+            open.insert(id.into(), batch);
         }
         Ok(())
     }
@@ -246,34 +242,18 @@ impl Stream {
         }
     }
 
-    fn add_to_batch(&mut self, core: &mut Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
+    fn add_to_batch(&mut self, core: &Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
         let bytes = staged.subject.len() + staged.body.len();
-        if core.staging.bytes + bytes > BYTES_MAX {
-            return Err((BATCHES_MAX, Some("large")));
-        }
         let batch = self.batches.open.get_mut(id);
         let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
         let batch = batch.ok_or_else(|| (too_large(), Some("large")))?;
+        if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
+            return Err((BATCHES_MAX, Some("large")));
+        }
         batch.bytes += bytes;
         batch.heard = core.now;
         batch.messages.push(staged);
-        core.staging.bytes += bytes;
         Ok(())
-    }
-
-    fn drop_batch(&mut self, core: &mut Core, id: &[u8]) -> Batch {
-        let Some(batch) = self.batches.open.remove(id) else { return Batch::default() };
-        core.staging.batches -= 1;
-        core.staging.bytes -= batch.bytes;
-        batch
-    }
-
-    /// Forgets all open batches, since the stream goes.
-    pub(super) fn drop_batches(&mut self, core: &mut Core) {
-        while let Some((id, _)) = self.batches.open.first_key_value() {
-            let id = id.clone();
-            self.drop_batch(core, &id);
-        }
     }
 
     /// Ends the batches whose publishers are silent.
@@ -282,7 +262,7 @@ impl Stream {
         let over = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
         let over: Vec<Box<[u8]>> = over.map(|(id, _)| id.clone()).collect();
         for id in over {
-            self.drop_batch(core, &id);
+            self.batches.open.remove(&id);
             self.tell_abandoned(core, out, &id, Some("timeout"));
         }
     }
@@ -310,7 +290,7 @@ impl Stream {
     ) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
-        self.ids.expire(core.now, self.config.duplicate_window.unsigned_abs());
+        self.expire_ids(core.now);
         let visits_max =
             core.visited.get() + VISITS_A_REQUEST + self.messages.subject_count() as u64;
         for mut message in messages {
@@ -323,10 +303,8 @@ impl Stream {
             }
             checked.push(self.check_in_batch(core, &mut draft, message)?);
         }
-        if self.is_full_of_bytes(core, draft.bytes) {
-            return Err(INSUFFICIENT);
-        }
-        core.shares.check(self.account, &self.config, draft.bytes)?;
+        let mut admission =
+            self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
         // The journal writes down in the same block what goes.
         self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD)?;
         if let Some(journal) = &mut core.journal {
@@ -337,8 +315,8 @@ impl Stream {
             let (time, subject) = (core.now, &*subject);
             let (body, place) = (Body::Owned(body), Place::default());
             let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
-            let is_wanted = self.is_wanted(subject);
-            self.keep(core, out, self.messages.last_seq + 1, message, effects, is_wanted);
+            let admission = self.is_wanted(subject).then_some(&mut admission);
+            self.keep(core, out, self.messages.last_seq + 1, message, effects, admission);
         }
         if let Some(journal) = &mut core.journal {
             journal.keep_together(false);
@@ -362,13 +340,10 @@ impl Stream {
         self.check_shape(header_len, body.len() - 2)?;
         self.check_headers(&wishes, body.len() - 2 > header_len as usize)?;
         let expires = self.end_of(core.now, &wishes, Way::Publisher)?;
-        if let Some(id) = wishes.msg_id {
-            if self.ids.find(id).is_some() || !draft.ids.insert(id.into()) {
-                return Err(BATCH_DUPLICATE);
-            }
-            if !self.ids.has_room(id) {
-                return Err(INSUFFICIENT);
-            }
+        if let Some(id) = wishes.msg_id
+            && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
+        {
+            return Err(BATCH_DUPLICATE);
         }
         self.check_order(draft, &wishes, &subject)?;
         self.check_schedule(&wishes, &subject, core.now)?;
@@ -489,7 +464,8 @@ mod tests {
     #[test]
     fn a_batch_with_an_id_waits_for_room_like_any_message() {
         let mut process = start(&SimWorld::with(SimOptions::default()));
-        process.jetstream.streams[0].ids.fill();
+        let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
+        let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());
         send_batch(&mut process, "Nats-Msg-Id: y");
         assert_eq!(process.jetstream.streams[0].messages.last_seq, 0);
         send_batch(&mut process, "A: b");

@@ -5,7 +5,7 @@
 //! Invariant: no client reads a message of a stream in files before it is on disk. After a crash another message could have
 //! its sequence, and a consumer that goes on behind it would miss that one.
 //!
-//! Bound: requests that wait.
+//! Bound: the bytes of each account's waiting requests.
 
 use std::collections::BTreeMap;
 
@@ -13,8 +13,10 @@ use super::JetStream;
 use super::core::{Core, Outside};
 use super::jobs::Job;
 use super::messages::{Messages, Stored};
+use super::quotas::{Permit, Resource};
 use super::reads::Reading;
 use super::records;
+use crate::ids::AccountId;
 use crate::journal::{Fetched, Position};
 use crate::router::Delivered;
 
@@ -32,10 +34,15 @@ pub(super) enum Reader {
 /// Readers by the records that they wait for.
 #[derive(Default)]
 pub(super) struct Readers {
-    waiting: BTreeMap<Position, Vec<Reader>>,
+    waiting: BTreeMap<Position, Vec<Waiting>>,
     /// The same for records that are still being written.
-    early: BTreeMap<Position, Vec<Reader>>,
-    requests: usize,
+    early: BTreeMap<Position, Vec<Waiting>>,
+}
+
+struct Waiting {
+    reader: Reader,
+    /// Consumers and jobs need none: their number is limited already.
+    permit: Option<Permit>,
 }
 
 /// A message and its body.
@@ -66,8 +73,8 @@ pub(super) enum Read {
     Damaged,
 }
 
-/// Requests that may wait for the disk.
-const REQUESTS_MAX: usize = 4096;
+/// The least that a waiting request is charged, which also limits the disk reads in flight.
+const REQUEST_BYTES_MIN: usize = 4096;
 
 impl Core {
     /// Reads a message for a client: `body` has its body then.
@@ -108,17 +115,23 @@ impl Core {
 
     /// Has a reader go on when the disk has brought a message, or has taken it.
     pub(super) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
-        let is_request = matches!(reader, Reader::Request(_) | Reader::Direct(_));
+        let request = match &reader {
+            Reader::Request(message) => Some((message.account, message.memory_size())),
+            Reader::Direct(reading) => Some((reading.account(), reading.memory_size())),
+            Reader::Consumer(..) | Reader::Job(_) => None,
+        };
+        let permit = request.map(|(account, size)| {
+            self.quotas.charge(account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
+        });
         let is_written = self.is_written(stored);
-        let Readers { waiting, early, requests } = &mut self.readers;
-        *requests += usize::from(is_request);
+        let Readers { waiting, early } = &mut self.readers;
         let records = if is_written { waiting } else { early };
-        records.entry(stored.place.at).or_default().push(reader);
+        records.entry(stored.place.at).or_default().push(Waiting { reader, permit });
     }
 
     /// Whether one more request may wait for the disk.
-    pub(super) const fn may_wait(&self) -> bool {
-        self.readers.requests < REQUESTS_MAX
+    pub(super) fn may_wait(&self, account: AccountId) -> bool {
+        self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN)
     }
 }
 
@@ -139,7 +152,9 @@ impl JetStream {
             waiting.append(&mut later);
             ready.extend(rest.into_values().flatten());
         }
-        for reader in ready {
+        for Waiting { reader, permit } in ready {
+            // The reader may have to wait again.
+            drop(permit);
             match reader {
                 Reader::Consumer(place, slot) => {
                     let stream = self.streams.get_mut(place as usize);
@@ -151,11 +166,9 @@ impl JetStream {
                 }
                 Reader::Job(job) => self.jobs.wake(job),
                 Reader::Request(message) => {
-                    self.core.readers.requests -= 1;
                     self.handle(*message, out);
                 }
                 Reader::Direct(reading) => {
-                    self.core.readers.requests -= 1;
                     self.go_on_reading(reading, out);
                 }
             }

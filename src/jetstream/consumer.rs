@@ -17,6 +17,7 @@ use super::messages::{Messages, Stored};
 use super::pace::Pace;
 use super::pull::{Pin, Pull};
 use super::push::Push;
+use super::quotas::{Permit, metadata_size};
 use crate::ids::SubscriptionId;
 use crate::journal::Position;
 
@@ -87,6 +88,8 @@ pub(super) struct Consumer {
     /// Nothing is delivered before: its recipient does not keep up, or it must not go faster.
     pub(super) slow_until: u64,
     pub(super) pace: Pace,
+    /// Covers its definition.
+    pub(super) permit: Permit,
 }
 
 /// Where a consumer is, as it is written down.
@@ -120,6 +123,7 @@ impl Consumer {
         name: &str,
         config: ConsumerConfig,
         messages: &Messages,
+        permit: Permit,
     ) -> Self {
         let mut consumer = Self {
             slot,
@@ -151,6 +155,7 @@ impl Consumer {
             active_at: core.now,
             slow_until: 0,
             pace: Pace::default(),
+            permit,
             config: Box::new(config),
         };
         consumer.begin(messages);
@@ -235,6 +240,9 @@ impl Consumer {
         if config.rate_limit_bps != self.config.rate_limit_bps {
             // The pause that is left belongs to the rate before.
             (self.pace, self.slow_until) = (Pace::default(), 0);
+        }
+        if *self.config != config {
+            self.permit.resize(metadata_size(&config));
         }
         *self.config = config;
         if filters != self.filters {

@@ -157,6 +157,11 @@ impl ConsumerConfig {
         !self.deliver_subject.is_empty()
     }
 
+    /// Whether this is the kind of consumer that a mirror or a source creates on its origin.
+    pub(super) const fn feeds_stream(&self) -> bool {
+        (self.direct || self.sourcing) && self.flow_control
+    }
+
     /// The consumer's subject filters, sorted; empty if it receives everything.
     pub(super) fn filters(&self) -> Vec<Box<[u8]>> {
         let one = std::iter::once(&self.filter_subject).filter(|filter| !filter.is_empty());

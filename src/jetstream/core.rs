@@ -8,7 +8,6 @@ use std::sync::Arc;
 use ring::Time;
 use slab::Slab;
 
-use super::batches::Staging;
 use super::bodies::Readers;
 use super::group::View;
 use super::jobs::Job;
@@ -16,6 +15,8 @@ use super::json::{self, Stamp};
 use super::limits::Shares;
 use super::messages::Messages;
 use super::options::JetStreamOptions;
+use super::overload::Unsynced;
+use super::quotas::{Permit, Quotas, Resource};
 use super::records::Kind;
 use crate::account::Accounts;
 use crate::fields::Fields;
@@ -55,6 +56,10 @@ pub trait Outside {
     fn is_named(&self, account: AccountId, subject: &[u8]) -> bool;
     /// A number that changes with an account's subscriptions.
     fn generation(&self, account: AccountId) -> u64;
+    /// The server's `max_payload`, in bytes.
+    fn max_payload(&self) -> u32 {
+        crate::limits::MAX_PAYLOAD_DEFAULT
+    }
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> Sent;
     /// Tells what has become of a message whose way is told, if it was for a stream.
@@ -100,8 +105,8 @@ pub(super) struct Core {
     pub(super) view: View,
     /// Bytes that are stored, and that accounts may store.
     pub(super) shares: Shares,
-    /// Batches that wait for their last message.
-    pub(super) staging: Staging,
+    pub(super) quotas: Quotas,
+    pub(super) unsynced: Unsynced,
     /// Streams that copy from others, by the numbers of their links.
     pub(super) numbers: Slab<u32>,
     /// For texts on their way out, and for bodies that were read.
@@ -141,6 +146,7 @@ struct Held {
     subject: Box<[u8]>,
     header_len: u32,
     body: Box<[u8]>,
+    _permit: Permit,
 }
 
 /// Digits and letters, in the order in which nats-server names servers by them.
@@ -171,7 +177,8 @@ impl Core {
             accounts: Arc::default(),
             view: View::default(),
             shares,
-            staging: Staging::default(),
+            quotas: Quotas::default(),
+            unsynced: Unsynced::default(),
             numbers: Slab::new(),
             scratch: Vec::new(),
             body: Vec::new(),
@@ -305,8 +312,18 @@ impl Core {
             let until = journal.appended();
             if until > self.mark && until > journal.safe() {
                 let Destination { principal, account, subject } = to;
+                let size = size_of::<Held>() + subject.len() + body.len();
+                let permit = self.quotas.charge(account, Resource::HeldReplyBytes, size);
                 let (subject, body) = (subject.into(), body.into());
-                self.held.push_back(Held { until, principal, account, subject, header_len, body });
+                self.held.push_back(Held {
+                    until,
+                    principal,
+                    account,
+                    subject,
+                    header_len,
+                    body,
+                    _permit: permit,
+                });
                 return;
             }
         }

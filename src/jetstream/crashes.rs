@@ -97,6 +97,7 @@ impl Process {
     fn start_for(sim: &SimWorld, segment_bytes: u64, accounts: &Arc<Accounts>) -> Self {
         let mut ring = sim.ring_at([10, 0, 0, 1].into());
         let options = JetStreamOptions {
+            inbox_limits: crate::jetstream::InboxLimits::default(),
             max_memory: 1 << 30,
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),

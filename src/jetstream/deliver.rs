@@ -72,6 +72,9 @@ impl Stream {
         let place = self.place;
         let Some(consumer) = self.consumers.get_mut(slot as usize) else { return };
         consumer.is_ready = false;
+        if core.shares.is_disabled(self.account) {
+            return;
+        }
         let mut settled = Vec::new();
         if !consumer.is_paused(core.now) && consumer.slow_until <= core.now {
             let mut served = 0;

@@ -17,13 +17,13 @@ use super::error::{
 use super::headers::number;
 use super::json;
 use super::publish::{Accepted, Arrival, Way};
+use super::quotas::{Permit, Resource};
 use super::stream::Stream;
 use crate::journal::Position;
 use crate::router::Delivered;
 
-/// Open batches of a stream, and of the server.
+/// Open batches of a stream.
 const OF_STREAM_MAX: usize = 1000;
-const OF_SERVER_MAX: usize = 50_000;
 /// How long a batch waits for its next message.
 const PATIENCE: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
@@ -44,6 +44,7 @@ pub(super) struct FastBatches {
 
 #[derive(Debug, Default)]
 struct FastBatch {
+    _slot: Option<Permit>,
     /// The last message that came.
     last: u64,
     /// The stream's sequence of the last one that was stored.
@@ -188,7 +189,7 @@ impl Stream {
         self.open_fast(core, &part)?;
         let headers = &message.body[..message.header_len as usize];
         if !super::api::has_level(headers, super::config::LEVEL) {
-            self.drop_fast(core, part.id);
+            self.fast_batches.open.remove(part.id);
             return Err(API_LEVEL);
         }
         if !self.goes_on(core, out, reply, &part) {
@@ -217,11 +218,12 @@ impl Stream {
         if part.seq != 1 || part.operation == Operation::Ping {
             return Err(FAST_BATCH_UNKNOWN);
         }
-        if others >= OF_STREAM_MAX || core.staging.fast >= OF_SERVER_MAX {
+        let slot = core.quotas.acquire(self.account, Resource::FastBatches, 1);
+        if others >= OF_STREAM_MAX || slot.is_none() {
             return Err(FAST_BATCHES_MAX);
         }
-        core.staging.fast += 1;
         let batch = FastBatch {
+            _slot: slot,
             // One of many begins slowly.
             flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
             flow_max: part.flow,
@@ -314,7 +316,7 @@ impl Stream {
         error: ApiError,
     ) -> Result<(), ApiError> {
         if part.seq == 1 && !part.gaps_are_fine {
-            self.drop_fast(core, part.id);
+            self.fast_batches.open.remove(part.id);
             return Err(error);
         }
         self.tell_fast(core, out, reply, &News::Err { seq: part.seq, error: &error });
@@ -330,7 +332,7 @@ impl Stream {
 
     /// Ends a batch, and says what was stored of it.
     fn commit_fast(&mut self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], id: &[u8]) {
-        if let Some(batch) = self.drop_fast(core, id) {
+        if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
             let seq = (batch.stored, batch.is_old);
             self.write_batch_ack(&mut text, seq, id, batch.last);
@@ -353,22 +355,14 @@ impl Stream {
         }
     }
 
-    fn drop_fast(&mut self, core: &mut Core, id: &[u8]) -> Option<FastBatch> {
-        let batch = self.fast_batches.open.remove(id);
-        core.staging.fast -= usize::from(batch.is_some());
-        batch
-    }
-
-    /// Forgets batches whose publishers are silent, or all of them.
-    pub(super) fn expire_fast_batches(&mut self, core: &mut Core, is_over: bool) {
+    /// Forgets batches whose publishers are silent.
+    pub(super) fn expire_fast_batches(&mut self, core: &Core) {
         let batches = &mut self.fast_batches;
-        if !is_over && batches.deadline() > core.now {
+        if batches.deadline() > core.now {
             return;
         }
-        let before = batches.open.len();
         let end = |batch: &FastBatch| batch.heard.saturating_add(PATIENCE);
-        batches.open.retain(|_, batch| !is_over && end(batch) > core.now);
-        core.staging.fast -= before - batches.open.len();
+        batches.open.retain(|_, batch| end(batch) > core.now);
         batches.check_at = batches.open.values().map(end).min();
     }
 }

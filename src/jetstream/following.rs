@@ -161,12 +161,16 @@ impl Stream {
             // The link's number was reused since the message was queued.
             return;
         }
+        if upstream.account != message.account {
+            // The number was reused while the message was queued.
+            return;
+        }
         let is_answer = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
             Phase::Asked if is_answer => return self.on_answer(core, out, number, &message),
             Phase::Following if *message.subject == *upstream.deliver.as_bytes() => {}
             Phase::Asked if *message.subject == *upstream.deliver.as_bytes() => {
-                return upstream.keep_early(message);
+                return upstream.keep_early(core, self.account, message);
             }
             Phase::Waiting | Phase::Asked | Phase::Following => return,
         }

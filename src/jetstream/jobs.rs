@@ -1,15 +1,17 @@
 //! Long work, so that no client waits for that of others: backups and their return in pieces, and lists of subjects one by one.
 //!
-//! Bound: a turn does one piece of one job and makes one list, and there is a fixed number of jobs.
+//! Bound: a turn does one piece of one job and makes one list, and each account has a quota of both.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 use slab::Slab;
 
 use super::core::{Due, Outside};
+use super::quotas::{Permit, Quotas, Resource};
 use super::restore::Restore;
 use super::snapshot::Snapshot;
 use super::{JetStream, RESTORES, SNAPSHOTS};
+use crate::ids::AccountId;
 use crate::router::Delivered;
 
 /// See the module's documentation.
@@ -20,7 +22,9 @@ pub(super) struct Jobs {
     /// Jobs that can go on, each once, the longest wait first.
     ready: VecDeque<Job>,
     /// Requests for lists of a stream's subjects, of which there may be very many.
-    listings: VecDeque<Delivered>,
+    listings: BTreeMap<AccountId, VecDeque<(Delivered, Permit)>>,
+    /// The keys of `listings`, in round-robin order.
+    listing_order: VecDeque<AccountId>,
 }
 
 /// A job, by its place.
@@ -40,10 +44,9 @@ pub(super) enum Step {
     Over,
 }
 
-/// Jobs of each kind at the same time.
-pub(super) const JOBS_MAX: usize = 64;
-/// Requests for lists that wait; others are answered at once, so that their clients are slowed down.
-const LISTINGS_MAX: usize = 1024;
+/// The least that a deferred listing is charged. Those beyond the quota are served from the inbox,
+/// which slows their account down.
+const LISTING_BYTES_MIN: usize = 1024;
 /// The work of one piece, in bytes of messages.
 pub(super) const PIECE: usize = 256 << 10;
 /// The work for a message beside its bytes.
@@ -58,14 +61,38 @@ impl Jobs {
     }
 
     /// Sets a request aside if it is for a list of subjects; gives back all others.
-    pub(super) fn set_aside(&mut self, request: Delivered) -> Option<Delivered> {
+    pub(super) fn set_aside(
+        &mut self,
+        quotas: &mut Quotas,
+        request: Delivered,
+    ) -> Option<Delivered> {
         let is_listing = request.subject.starts_with(b"$JS.API.STREAM.INFO.")
             && memchr::memmem::find(&request.body, b"\"subjects_filter\"").is_some();
-        if !is_listing || self.listings.len() >= LISTINGS_MAX {
+        if !is_listing {
             return Some(request);
         }
-        self.listings.push_back(request);
+        let (account, size) = (request.account, request.memory_size().max(LISTING_BYTES_MIN));
+        let Some(permit) = quotas.acquire(account, Resource::ListingBytes, size) else {
+            return Some(request);
+        };
+        let queue = self.listings.entry(account).or_default();
+        if queue.is_empty() {
+            self.listing_order.push_back(account);
+        }
+        queue.push_back((request, permit));
         None
+    }
+
+    fn next_listing(&mut self) -> Option<Delivered> {
+        let account = self.listing_order.pop_front()?;
+        let queue = self.listings.get_mut(&account)?;
+        let (request, _permit) = queue.pop_front()?;
+        if queue.is_empty() {
+            self.listings.remove(&account);
+        } else {
+            self.listing_order.push_back(account);
+        }
+        Some(request)
     }
 
     /// When a job will be looked at, where it waits.
@@ -99,10 +126,18 @@ impl Jobs {
 impl JetStream {
     /// Makes the list and does a piece of the job that have waited longest.
     pub(super) fn work_on_jobs(&mut self, out: &mut dyn Outside) {
-        if let Some(request) = self.jobs.listings.pop_front() {
+        // Each has its own budget, so that neither starves the other or the deliveries.
+        let visited = self.core.visited.take();
+        if let Some(request) = self.jobs.next_listing() {
             self.core.begin_message();
             self.on_request(&request, out);
         }
+        self.core.visited.set(0);
+        self.step_next_job(out);
+        self.core.visited.set(visited);
+    }
+
+    fn step_next_job(&mut self, out: &mut dyn Outside) {
         let Some(job) = self.jobs.ready.pop_front() else { return };
         let step = match job {
             Job::Snapshot(slot) => self.go_on_with_snapshot(slot, out),

@@ -1,15 +1,19 @@
-//! Shares of accounts: bytes, streams and consumers that each may have, and what it has.
+//! The storage ledger: each account's configured limits, and its usage.
 //!
-//! A share that is made smaller takes nothing away: it holds for what comes.
+//! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
+//! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
 use super::JetStream;
 use super::config::{Storage, StreamConfig};
 use super::consumer_config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
+use super::core::Core;
 use super::error::{
-    ACCOUNT_MAX, ApiError, CONSUMERS_MAX, MAX_BYTES_MISSING, MEMORY_MAX, NO_TIER, STORAGE_MAX,
-    STREAM_BYTES_MAX, STREAMS_MAX,
+    ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, MAX_BYTES_MISSING, MEMORY_MAX, NO_TIER,
+    NOT_ENABLED, STORAGE_MAX, STREAM_BYTES_MAX, STREAMS_MAX,
 };
 use super::options::ConsumerLimits;
+use super::quotas::{Resource, metadata_size};
+use super::stream::Stream;
 use crate::account::{Accounts, StorageLimits, Tiers};
 use crate::ids::AccountId;
 
@@ -25,6 +29,8 @@ pub(super) struct Shares {
 
 #[derive(Clone, Debug, Default)]
 struct Share {
+    /// The account may not use JetStream. Its streams are kept, but suspended.
+    is_disabled: bool,
     limits: StorageLimits,
     /// Limits by the number of copies; where there are some, they hold instead.
     tiers: Tiers,
@@ -55,7 +61,12 @@ impl Shares {
         for (id, account) in accounts.iter() {
             let share = self.of(id);
             (share.limits, share.tiers) = (account.storage, account.tiers.clone());
+            share.is_disabled = !account.jetstream;
         }
+    }
+
+    pub(super) fn is_disabled(&self, account: AccountId) -> bool {
+        self.accounts.get(account.index()).is_some_and(|share| share.is_disabled)
     }
 
     fn of(&mut self, account: AccountId) -> &mut Share {
@@ -108,13 +119,6 @@ impl Shares {
         self.of(account).used[copies(stream)][stream.storage as usize] -= bytes;
     }
 
-    /// The consumers that a stream may have; none if neither it nor its account says so.
-    pub(super) fn consumers_max(&self, account: AccountId, stream: &StreamConfig) -> Option<usize> {
-        let of_account = self.limits_of(account, stream).unwrap_or_default();
-        let both = [stream.max_consumers, of_account.max_consumers];
-        both.into_iter().filter(|most| *most > 0).min().and_then(|most| usize::try_from(most).ok())
-    }
-
     /// Has a consumer that does not say how many acknowledgements it waits for, or how many messages a request may
     /// ask for, keep to the limits of its account and of the server, and refuses one that wants more.
     pub(super) fn limit_consumer(
@@ -125,7 +129,7 @@ impl Shares {
     ) -> Result<(), ApiError> {
         let longest = self.consumers.max_request_batch;
         if longest > 0 && !config.is_push() {
-            if config.max_batch == 0 {
+            if config.max_batch <= 0 {
                 config.max_batch = longest;
             }
             if config.max_batch > longest {
@@ -136,28 +140,35 @@ impl Shares {
         let of_account = self.limits_of(account, stream)?;
         let both = [self.consumers.max_ack_pending, of_account.max_ack_pending];
         let Some(most) = both.into_iter().filter(|most| *most > 0).min() else { return Ok(()) };
-        let is_open = config.max_ack_pending == 0 && stream.consumer_limits.max_ack_pending <= 0;
-        if is_open && config.ack_policy != AckPolicy::None {
-            config.max_ack_pending = most.min(MAX_ACK_PENDING);
+        let has_acks = config.ack_policy != AckPolicy::None;
+        if config.max_ack_pending == 0 && has_acks {
+            match stream.consumer_limits.max_ack_pending {
+                ..=0 => config.max_ack_pending = most.min(MAX_ACK_PENDING),
+                inherited if inherited > most => config.max_ack_pending = most,
+                _ => {}
+            }
         }
-        if config.max_ack_pending <= most { Ok(()) } else { Err(too_many_acks(most)) }
+        let is_unlimited = config.max_ack_pending < 0 && has_acks;
+        if is_unlimited || config.max_ack_pending > most {
+            Err(too_many_acks(most))
+        } else {
+            Ok(())
+        }
     }
 
     /// Refuses a message for which the account has no bytes left.
-    pub(super) fn check(
-        &self,
-        account: AccountId,
-        stream: &StreamConfig,
-        more: u64,
-    ) -> Result<(), ApiError> {
+    fn check(&self, account: AccountId, stream: &StreamConfig, more: u64) -> Result<(), ApiError> {
         let Some(share) = self.accounts.get(account.index()) else { return Ok(()) };
+        if share.is_disabled {
+            return Err(NOT_ENABLED);
+        }
         let storage = stream.storage;
         let (limits, used) = if share.tiers.is_empty() {
             (share.limits, share.used(storage))
         } else {
             (self.limits_of(account, stream)?, share.used[copies(stream)][storage as usize])
         };
-        let is_over = |most: u64| used + more > most;
+        let is_over = |most: u64| more > 0 && used + more > most;
         if u64::try_from(bytes_max(&limits, storage)).is_ok_and(is_over) {
             Err(ACCOUNT_MAX)
         } else {
@@ -173,6 +184,90 @@ const fn bytes_max(limits: &StorageLimits, storage: Storage) -> i64 {
     }
 }
 
+/// Consumers of a stream for which no limit is configured.
+const CONSUMERS_DEFAULT_MAX: usize = 100_000;
+/// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
+/// nats-server does not count these, but any client can imitate their requests.
+const SOURCING_ALLOWANCE: usize = 64;
+
+/// What one or more messages would add to a stream.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Demand {
+    /// The sum of their [`message_size`](super::messages::message_size).
+    pub(super) bytes: u64,
+    /// How many of them have a message id.
+    pub(super) ids: usize,
+}
+
+/// Proof that a [`Demand`] fits the limits. It reserves nothing, and must be used at once.
+#[derive(Debug)]
+pub(super) struct Admission {
+    bytes: u64,
+}
+
+impl Admission {
+    /// Enters a stored message in the ledger.
+    pub(super) fn spend(&mut self, core: &mut Core, stream: &Stream, bytes: u64) {
+        debug_assert!(bytes <= self.bytes, "stored more than was admitted");
+        self.bytes = self.bytes.saturating_sub(bytes);
+        core.shares.add(stream.account, &stream.config, bytes);
+    }
+}
+
+impl Stream {
+    /// Checks a demand against the limits of the server and of the account.
+    pub(super) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
+        let Demand { bytes, ids } = demand;
+        let capacity = match self.config.storage {
+            Storage::Memory => core.options.max_memory,
+            Storage::File => core.options.max_storage,
+        };
+        if core.shares.used(self.config.storage) + bytes > capacity {
+            return Err(INSUFFICIENT);
+        }
+        core.shares.check(self.account, &self.config, bytes)?;
+        let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
+        if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
+            return Err(INSUFFICIENT);
+        }
+        Ok(Admission { bytes })
+    }
+
+    /// Checks one more consumer against the limits of the stream and of the account.
+    pub(super) fn admit_consumer(
+        &self,
+        core: &Core,
+        config: &ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        let positive = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
+        let of_account = positive(core.shares.limits_of(self.account, &self.config)?.max_consumers);
+        let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
+        let limit = limit.unwrap_or(CONSUMERS_DEFAULT_MAX);
+        let total = self.consumers.len();
+        if total >= limit {
+            core.charge(total);
+            let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.feeds_stream());
+            let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
+            if total >= ceiling + SOURCING_ALLOWANCE
+                || (!config.feeds_stream() && ordinary.count() >= limit)
+            {
+                return Err(CONSUMERS_MAX);
+            }
+        }
+        let fits = core.quotas.allows(self.account, Resource::MetadataBytes, metadata_size(config));
+        if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
+    }
+
+    /// Charges a stream that was rebuilt from records to its account, regardless of limits.
+    pub(super) fn charge_account(&mut self, core: &mut Core) {
+        core.shares.add(self.account, &self.config, self.messages.bytes);
+        let consumers = self.consumers.iter_mut().map(|(_, consumer)| &mut consumer.permit);
+        for permit in consumers.chain([&mut self.permit, &mut self.ids.permit]) {
+            core.quotas.transfer(permit, self.account);
+        }
+    }
+}
+
 impl JetStream {
     /// Refuses a stream that is new, or changes, beyond its account's share.
     pub(super) fn check_share(
@@ -182,6 +277,11 @@ impl JetStream {
     ) -> Result<(), ApiError> {
         let shares = &self.core.shares;
         let limits = shares.limits_of(account, config)?;
+        let before = self.config_of(account, &config.name).map_or(0, metadata_size);
+        let growth = metadata_size(config).saturating_sub(before);
+        if !self.core.quotas.allows(account, Resource::MetadataBytes, growth) {
+            return Err(ACCOUNT_MAX);
+        }
         let has_tiers = shares.tiers(account).is_some();
         let streams = self.streams.iter().map(|(_, stream)| stream);
         let others = streams

@@ -157,6 +157,13 @@ impl Messages {
         Self { storage, last_seq, ..Self::default() }
     }
 
+    /// Sets the storage type, which replay may learn only after the messages, and recounts bytes.
+    pub(super) fn set_storage(&mut self, storage: Storage) {
+        if std::mem::replace(&mut self.storage, storage) != storage {
+            self.bytes = self.from(0).map(|(_, stored)| stored.size(storage)).sum();
+        }
+    }
+
     pub(super) const fn len(&self) -> u64 {
         self.len
     }

@@ -46,10 +46,12 @@ mod messages;
 mod moving;
 mod old_archive;
 mod options;
+mod overload;
 mod pace;
 mod publish;
 mod pull;
 mod push;
+mod quotas;
 mod reads;
 mod records;
 mod report;
@@ -72,7 +74,7 @@ use slab::Slab;
 
 pub use self::core::{Outside, Sent};
 pub use group::{Home, Part};
-pub use options::{ConsumerLimits, JetStreamOptions};
+pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
 pub use records::Recovery;
 
 use self::core::{Core, Due, MESSAGE_VISITS};
@@ -167,6 +169,8 @@ pub struct JetStream {
     home: Option<std::rc::Rc<Home>>,
     /// The state of the accounts' interest when sleeping consumers were looked at.
     generation: u64,
+    /// When a follower next expires the message ids of idle streams.
+    id_sweep_at: u64,
 }
 
 impl JetStream {
@@ -183,6 +187,7 @@ impl JetStream {
             replay: None,
             home: None,
             generation: 0,
+            id_sweep_at: 0,
         }
     }
 
@@ -194,10 +199,21 @@ impl JetStream {
         let others = accounts.iter().filter(|(id, _)| *id != AccountId::SYSTEM);
         for (id, account) in others {
             let ours = &mut self.accounts[id.index()];
-            ours.is_enabled = account.jetstream;
+            let was_enabled = std::mem::replace(&mut ours.is_enabled, account.jetstream);
             ours.name = (*account.name).into();
             let asks = |service: &Arc<ServiceImport>| service.request(b"$JS.API.INFO").is_some();
             ours.asks_another = !account.jetstream && account.services.iter().any(asks);
+            if !self.is_serving || was_enabled == ours.is_enabled {
+                continue;
+            }
+            for index in ours.streams.values() {
+                let stream = &mut self.streams[*index as usize];
+                if ours.is_enabled {
+                    stream.open(&mut self.core, out, &ours.name);
+                } else {
+                    stream.suspend(&mut self.core, out);
+                }
+            }
         }
         self.adopt(out);
         if self.is_serving {
@@ -218,7 +234,7 @@ impl JetStream {
             }
             stream.give_back_bytes(core);
             stream.account = id;
-            core.shares.add(id, &stream.config, stream.messages.bytes);
+            stream.charge_account(core);
             stream.expire(core);
             stream.arm(core);
             if self.is_serving {
@@ -265,6 +281,7 @@ impl JetStream {
     pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
         if let Some(journal) = &mut self.core.journal {
             journal.complete(token, outcome);
+            self.core.unsynced.release(journal.durable());
         }
     }
 
@@ -372,7 +389,7 @@ impl JetStream {
         self.core.begin_message();
         match message.subscription {
             API_ID => {
-                if let Some(request) = self.jobs.set_aside(message) {
+                if let Some(request) = self.jobs.set_aside(&mut self.core.quotas, message) {
                     self.on_request(&request, out);
                 }
             }
@@ -410,6 +427,7 @@ impl JetStream {
         } else {
             // One that hands the lead over decides nothing more, and tells what it has decided.
             self.core.release_replies(out);
+            self.sweep_ids();
         }
         if let Some(journal) = self.core.journal.as_mut().filter(|_| self.replay.is_some()) {
             // A follower reads only for compaction, and has no readers to wake.
@@ -418,6 +436,15 @@ impl JetStream {
         self.core.forget_leaving();
         self.close_entry(1, out);
         self.move_records();
+    }
+
+    /// Expires message ids on a follower, where stream timers do not run.
+    fn sweep_ids(&mut self) {
+        let now = self.core.now;
+        if self.id_sweep_at <= now {
+            self.id_sweep_at = now + 5 * core::SECOND;
+            self.streams.iter_mut().for_each(|(_, stream)| stream.expire_ids(now));
+        }
     }
 
     /// Does what follows from this turn's messages and from time.
@@ -540,9 +567,9 @@ impl JetStream {
         }
     }
 
-    /// The place of an account's stream.
+    /// The index of an account's stream. An account without JetStream has none.
     fn find(&self, account: AccountId, name: &str) -> Option<u32> {
-        self.accounts.get(account.index())?.streams.get(name).copied()
+        self.accounts.get(account.index()).filter(|it| it.is_enabled)?.streams.get(name).copied()
     }
 
     /// Removes a consumer: requests that wait at it end, and messages that only it needed go.

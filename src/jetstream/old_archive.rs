@@ -3,12 +3,11 @@
 //! Files come in this order: the configuration, blocks of messages, and three files for each consumer. Checksums
 //! inside of them are not looked at, as the compression around them has its own.
 
-use std::collections::VecDeque;
-
 use serde::Deserialize;
 
 use super::archive::{
-    ConsumerState, Part, PendingState, StoredConsumer, StoredMessage, read_number,
+    ConsumerState, MESSAGE_TOO_LONG, NAME_MAX, Part, PendingState, StoredConsumer, StoredMessage,
+    read_number,
 };
 use super::consumer::Place;
 use super::consumer_config::ConsumerConfig;
@@ -25,8 +24,6 @@ pub(super) struct OldArchive {
     padding: u64,
     /// The name of the next file, where it is too long for its own header.
     long_name: Option<String>,
-    /// Messages that were removed. Blocks before tell of them.
-    removed: VecDeque<u64>,
     /// The consumer whose progress comes next.
     consumer: Option<(u64, ConsumerConfig)>,
     is_over: bool,
@@ -52,13 +49,13 @@ enum File {
 #[serde(default)]
 struct Made {
     name: String,
+    #[serde(alias = "Created")]
     created: Stamp,
 }
 
 const BLOCK: usize = 512;
 /// Files that are read as a whole.
-const FILE_MAX: u64 = 64 << 20;
-const RECORD_MAX: usize = 128 << 20;
+const FILE_MAX: u64 = 2 << 20;
 /// A record without a subject, headers and a payload.
 const RECORD_MIN: usize = 30;
 const HAS_HEADERS: u32 = 1 << 31;
@@ -68,15 +65,20 @@ const REMOVED: u64 = 1 << 62;
 impl OldArchive {
     /// Reads the next part, and how many bytes were used up; `None` for a part that says nothing. Nothing
     /// was used up where more must come.
-    pub(super) fn read(&mut self, bytes: &[u8]) -> Result<(Option<Part>, usize), String> {
-        if self.padding > 0 || (self.file == File::Other && self.left > 0) {
+    pub(super) fn read(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
+        let skips = if self.left > 0 { self.file == File::Other } else { self.padding > 0 };
+        if skips {
             return Ok((None, self.pass_over(bytes)));
         }
         if self.left > 0 {
-            return self.read_file(bytes);
+            return self.read_file(bytes, message_max);
         }
         if self.is_over {
-            return Ok((Some(self.removed.pop_front().map_or(Part::End, Part::Removed)), 0));
+            return Ok((Some(Part::End), 0));
         }
         let Some(header) = bytes.first_chunk::<BLOCK>() else { return Ok((None, 0)) };
         if header.iter().all(|byte| *byte == 0) {
@@ -118,15 +120,13 @@ impl OldArchive {
         Ok(())
     }
 
-    fn read_file(&mut self, bytes: &[u8]) -> Result<(Option<Part>, usize), String> {
+    fn read_file(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
         if self.file == File::Messages {
-            return self.read_record(bytes);
-        }
-        // Consumers know nothing of messages that were removed.
-        if self.file == File::Consumer
-            && let Some(removed) = self.removed.pop_front()
-        {
-            return Ok((Some(Part::Removed(removed)), 0));
+            return self.read_record(bytes, message_max);
         }
         let len = usize::try_from(self.left).unwrap_or(usize::MAX);
         let Some(body) = bytes.get(..len) else { return Ok((None, 0)) };
@@ -145,7 +145,8 @@ impl OldArchive {
                 let made: Made = serde_json::from_slice(body).map_err(bad)?;
                 let mut value: serde_json::Value = serde_json::from_slice(body).map_err(bad)?;
                 if let Some(fields) = value.as_object_mut() {
-                    fields.retain(|name, value| name != "created" && !value.is_null());
+                    let is_config = |name: &str| !matches!(name, "created" | "Created" | "Name");
+                    fields.retain(|name, value| is_config(name) && !value.is_null());
                 }
                 let config = serde_json::from_value(value).map_err(bad)?;
                 self.consumer = Some((made.created.0, config));
@@ -164,12 +165,19 @@ impl OldArchive {
     }
 
     /// Reads a message, or that one was removed.
-    fn read_record(&mut self, bytes: &[u8]) -> Result<(Option<Part>, usize), String> {
+    fn read_record(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
         let bad = || "a message cannot be read".to_owned();
         let Some((word, _)) = bytes.split_first_chunk() else { return Ok((None, 0)) };
         let word = u32::from_le_bytes(*word);
         let len = (word & !HAS_HEADERS) as usize;
-        if !(RECORD_MIN..=RECORD_MAX).contains(&len) || len as u64 > self.left {
+        if len > RECORD_MIN + NAME_MAX + message_max {
+            return Err(MESSAGE_TOO_LONG.into());
+        }
+        if len < RECORD_MIN || len as u64 > self.left {
             return Err(bad());
         }
         let Some(record) = bytes.get(4..len) else { return Ok((None, 0)) };
@@ -179,8 +187,7 @@ impl OldArchive {
         let (subject_len, rest) = rest.split_first_chunk().ok_or_else(bad)?;
         let seq = u64::from_le_bytes(*seq);
         if seq & REMOVED != 0 {
-            self.removed.push_back(seq & !(REMOVED | ERASED));
-            return Ok((None, len));
+            return Ok((Some(Part::Removed(seq & !(REMOVED | ERASED))), len));
         }
         if seq & ERASED != 0 || seq == 0 {
             return Ok((None, len));

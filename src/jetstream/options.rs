@@ -13,6 +13,29 @@ pub struct ConsumerLimits {
     pub max_request_batch: i64,
 }
 
+/// Limits of each account's queue of requests and publications; both are at least 1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct InboxLimits {
+    /// `max_buffered_msgs`.
+    pub messages: usize,
+    /// `max_buffered_size`, including about 130 bytes of overhead per message.
+    pub bytes: usize,
+}
+
+impl InboxLimits {
+    /// Half of each limit, rounded up.
+    #[must_use]
+    pub const fn halved(self) -> Self {
+        Self { messages: self.messages.div_ceil(2), bytes: self.bytes.div_ceil(2) }
+    }
+}
+
+impl Default for InboxLimits {
+    fn default() -> Self {
+        Self { messages: 1_000_000, bytes: 128 << 20 }
+    }
+}
+
 /// Limits of this server, and of each account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JetStreamOptions {
@@ -20,6 +43,8 @@ pub struct JetStreamOptions {
     pub max_memory: u64,
     /// Bytes of messages in files.
     pub max_storage: u64,
+    /// Limits of what may wait to be processed.
+    pub inbox_limits: InboxLimits,
     /// Where files lie.
     pub store_dir: PathBuf,
     /// The name of this island of streams; empty for none.

@@ -7,13 +7,14 @@ use super::config::{Discard, Retention};
 use super::core::{Core, Destination, Outside, publish};
 use super::counters::Count;
 use super::error::{
-    ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, INSUFFICIENT, LAST_SUBJECT_WITHOUT_SEQUENCE,
-    MESSAGE_TOO_LARGE, OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS,
-    TTL_DISABLED, WRONG_SEQUENCE,
+    ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
+    OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS, TTL_DISABLED,
+    WRONG_SEQUENCE,
 };
 use super::fast_batches::is_fast;
 use super::headers::{Ttl, Wishes, forget_asker, number, ttl, with_line};
 use super::json::{self, Stamp};
+use super::limits::{Admission, Demand};
 use super::messages::{Body, Incoming, message_size};
 use super::sequences::Sequences;
 use super::sources::{SourceProgress, read_header};
@@ -82,7 +83,7 @@ fn is_schedule(wishes: &Wishes<'_>) -> bool {
 }
 
 /// The longest block of headers that is stored.
-const HEADERS_MAX: u32 = 65_535;
+pub(super) const HEADERS_MAX: u32 = 65_535;
 
 /// The error for a message whose subject cannot be stored.
 pub(super) fn invalid_subject(error: SubjectError) -> ApiError {
@@ -215,7 +216,7 @@ impl Stream {
             self.check_sequences(&wishes, subject, self.messages.last_seq, false)?;
             self.check_schedule(&wishes, subject, core.now)?;
         }
-        if let Some(seq) = self.find_duplicate(core, &wishes, way)? {
+        if let Some(seq) = self.find_duplicate(core, &wishes, way) {
             return Ok(Accepted { seq, is_duplicate: true, is_stored: false, count: None });
         }
         if way == Way::Publisher {
@@ -227,9 +228,9 @@ impl Stream {
         let (header_len, len) =
             finished.as_ref().map_or((header_len, body.len()), |it| (it.header_len, it.body.len()));
         let size = message_size(self.config.storage, subject.len(), header_len as usize, len - 2);
-        if self.is_full_of_bytes(core, size) {
-            return Err(INSUFFICIENT);
-        }
+        let is_wanted = self.is_wanted(subject);
+        let (bytes, ids) = (if is_wanted { size } else { 0 }, usize::from(effects.id.is_some()));
+        let mut admission = self.admit(core, Demand { bytes, ids })?;
         self.check_disk(core, size)?;
         let (seq, time) = match way {
             Way::Mirror(seq, time) => (seq, time),
@@ -237,9 +238,7 @@ impl Stream {
         };
         let expires = self.end_of(time, &wishes, way)?;
         let is_marker = wishes.marker.is_some();
-        let is_wanted = self.is_wanted(subject);
         if is_wanted {
-            core.shares.check(self.account, &self.config, size)?;
             self.check_room(subject, size, effects.rollup.is_some())?;
         }
         if is_probe {
@@ -248,7 +247,8 @@ impl Stream {
         let (body, count) = finished.map_or((body, None), |it| (it.body, it.count));
         let (body, place) = (Body::Owned(body), Place::default());
         let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
-        Ok(Accepted { count, ..self.keep(core, out, seq, message, effects, is_wanted) })
+        let admission = is_wanted.then_some(&mut admission);
+        Ok(Accepted { count, ..self.keep(core, out, seq, message, effects, admission) })
     }
 
     /// Puts a message into the form in which it is stored; none if that is its own. `before` is the state of a counter that
@@ -284,7 +284,8 @@ impl Stream {
         }
     }
 
-    /// Stores a message that was checked, if it [is wanted](Self::is_wanted), and does what follows from that.
+    /// Stores a checked message and applies its effects. One that is not [wanted](Self::is_wanted)
+    /// comes without an admission, and only consumes its sequence.
     pub(super) fn keep(
         &mut self,
         core: &mut Core,
@@ -292,12 +293,13 @@ impl Stream {
         seq: u64,
         message: Incoming<'_>,
         effects: Effects,
-        is_stored: bool,
+        admission: Option<&mut Admission>,
     ) -> Accepted {
         let Effects { id, rollup, source, ended } = effects;
-        if is_stored {
+        let is_stored = admission.is_some();
+        if let Some(admission) = admission {
             self.messages.skip_to(seq - 1);
-            self.store(core, out, message, rollup);
+            self.store(core, out, message, rollup, admission);
             if let Some((key, progress)) = source {
                 let progress = SourceProgress { told_by: seq, ..progress };
                 core.forget(self.progresses.note(&key, progress));
@@ -326,10 +328,11 @@ impl Stream {
         out: &mut dyn Outside,
         message: Incoming<'_>,
         rollup: Option<bool>,
+        admission: &mut Admission,
     ) {
         let subject = message.subject;
         let before = self.republish.as_ref().map(|_| self.last_of(subject));
-        let seq = self.put(core, message);
+        let seq = self.put(core, message, admission);
         self.roll_up(core, subject, seq, rollup);
         self.enforce(core, subject);
         if let Some(before) = before {
@@ -338,24 +341,15 @@ impl Stream {
     }
 
     /// Looks whether the message was stored before. A mirror has no opinion of its own.
-    fn find_duplicate(
-        &mut self,
-        core: &mut Core,
-        wishes: &Wishes<'_>,
-        way: Way,
-    ) -> Result<Option<u64>, ApiError> {
-        let Some(id) = wishes.msg_id.filter(|_| !matches!(way, Way::Mirror(..))) else {
-            return Ok(None);
-        };
-        self.ids.expire(core.now, self.config.duplicate_window.unsigned_abs());
+    fn find_duplicate(&mut self, core: &mut Core, wishes: &Wishes<'_>, way: Way) -> Option<u64> {
+        let id = wishes.msg_id.filter(|_| !matches!(way, Way::Mirror(..)))?;
+        self.expire_ids(core.now);
         let found = self.ids.find(id);
         if found.is_some() {
             // The first one may not be on disk yet.
             core.mark = Position(0);
-        } else if !self.ids.has_room(id) {
-            return Err(INSUFFICIENT);
         }
-        Ok(found)
+        found
     }
 
     fn check_last_id(&self, wishes: &Wishes<'_>) -> Result<(), ApiError> {
@@ -382,6 +376,11 @@ impl Stream {
         if self.config.sealed {
             return Err(SEALED);
         }
+        self.check_size(header_len, size)
+    }
+
+    /// Refuses a message whose headers, or whose `size` including them, are too large.
+    pub(super) fn check_size(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
         if usize::try_from(self.config.max_msg_size).is_ok_and(|most| size > most) {
             return Err(MESSAGE_TOO_LARGE);
         }

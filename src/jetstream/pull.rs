@@ -6,6 +6,7 @@ use super::consumer::Consumer;
 use super::consumer_config::PriorityPolicy;
 use super::core::Outside;
 use super::json;
+use super::quotas::Permit;
 use crate::ids::AccountId;
 
 /// Bytes of a priority group or pin id. Valid ones are much shorter.
@@ -74,6 +75,8 @@ pub(super) struct Pull {
     pub(super) min_ack_pending: u64,
     pub(super) id: Box<str>,
     pub(super) priority: u8,
+    /// Covers it once it is queued.
+    pub(super) permit: Option<Permit>,
 }
 
 impl Pull {
@@ -99,7 +102,13 @@ impl Pull {
             min_ack_pending: request.min_ack_pending,
             id: request.id.into(),
             priority: u8::try_from(request.priority).unwrap_or(0),
+            permit: None,
         }
+    }
+
+    /// The bytes that it occupies while it waits.
+    pub(super) fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.reply.len() + self.group.len() + self.id.len()
     }
 
     /// The time at which the request must be looked at again.

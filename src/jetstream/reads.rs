@@ -236,6 +236,15 @@ impl Stream {
 }
 
 impl Reading {
+    pub(super) const fn account(&self) -> AccountId {
+        self.to.0
+    }
+
+    /// The bytes that it occupies while it waits for the disk.
+    pub(super) fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.to.1.len() + self.seqs.capacity() * size_of::<u64>()
+    }
+
     /// Says that these were all messages of several.
     fn end(&self, core: &mut Core, out: &mut dyn Outside) {
         let Some(Batch { left, before, up_to }) = self.batch else { return };
@@ -272,7 +281,7 @@ impl JetStream {
                         let found = Found { stored: &stored, body: &core.body };
                         stream.send_found(out, seq, found, &reading);
                     }
-                    Read::Later if core.may_wait() => {
+                    Read::Later if core.may_wait(stream.account) => {
                         return core.wait_for(&stored, Reader::Direct(reading));
                     }
                     Read::Later => {
@@ -304,7 +313,7 @@ impl JetStream {
         let (seq, stored) =
             stream.find(&wish).filter(|_| wish.is_possible() && wish.is_single())?;
         let read = self.core.read_body(&stream.messages, (seq, &stored));
-        (read == Read::Later && self.core.may_wait()).then_some(stored)
+        (read == Read::Later && self.core.may_wait(stream.account)).then_some(stored)
     }
 
     pub(super) fn get_message(&mut self, request: &Request<'_>) -> Answer {

@@ -366,7 +366,7 @@ impl JetStream {
                 consumer.count_pending(messages);
             }
             stream.forget_unwanted();
-            core.shares.add(stream.account, &stream.config, stream.messages.bytes);
+            stream.charge_account(core);
             if stream.is_served() {
                 stream.expire(core);
                 stream.arm(core);
@@ -467,6 +467,7 @@ impl Stream {
         let wishes = Wishes::of(headers);
         let id = wishes.msg_id.unwrap_or_default();
         if !id.is_empty() {
+            self.expire_ids(time);
             self.ids.insert(time, id, seq);
         }
         if is_newest {

@@ -9,6 +9,7 @@ use super::core::{Core, Destination, Outside};
 use super::error::{API_LEVEL, ApiError};
 use super::json;
 use super::pull::{Pull, PullRequest};
+use super::quotas::Resource;
 use super::stream::Stream;
 use super::{API_ID, JetStream, config};
 use crate::api::JsOp;
@@ -101,10 +102,15 @@ impl Stream {
             }
             Ok(request) => {
                 let is_over = request.expires < 0;
-                let pull = Pull::new(request, reply, core.now);
+                let mut pull = Pull::new(request, reply, core.now);
                 if is_over {
                     let to = (account, reply);
                     core.send_status(out, to, "408 Request Timeout", &pull.rest());
+                    return;
+                }
+                pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
+                if pull.permit.is_none() {
+                    core.send_status(out, (account, reply), EXCEEDED_WAITING, "");
                     return;
                 }
                 consumer.waiting.push_back(pull);

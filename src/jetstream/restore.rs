@@ -3,28 +3,34 @@
 //! Until all of it has come the stream is hidden. A stream whose backup breaks off is removed again, also after a
 //! restart in between.
 //!
-//! Bound: pieces that come without waiting for answers.
+//! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
+//! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
 
 use serde::{Deserialize, Serialize};
 
 use super::JetStream;
 use super::api::{Answer, Client, Request, answer, write_answer};
-use super::archive::{Part, StoredConsumer, StoredMessage, StoredState};
+use super::archive::{
+    MESSAGE_TOO_LONG, Part, SEQUENCE_MAX, StoredConsumer, StoredMessage, StoredState,
+};
 use super::config::StreamConfig;
 use super::consumer::Progress;
 use super::core::{Core, Outside, SECOND, subscribe};
 use super::error::{
-    ApiError, BAD_REQUEST, NAME_TAKEN_FOR_RESTORE, STORAGE_MAX, STREAM_NAME_MISMATCH,
-    TOO_MANY_REQUESTS,
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
+    STORAGE_MAX, STREAM_NAME_MISMATCH, TOO_MANY_REQUESTS,
 };
 use super::headers::{Ttl, Wishes, ttl};
-use super::jobs::{JOBS_MAX, Job, MESSAGE, PIECE, Step};
+use super::jobs::{Job, Jobs, MESSAGE, PIECE, Step};
 use super::json::{self, Stamp};
+use super::limits::Demand;
 use super::messages::{Body, Incoming, message_size};
+use super::publish::HEADERS_MAX;
+use super::quotas::{Permit, Resource};
 use super::snapshot::Completed;
 use super::sources::read_header;
 use super::stream::{NEVER, Stream};
-use super::unpack::Unpacker;
+use super::unpack::{Unpacked, Unpacker};
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Place, Position};
 use crate::router::Delivered;
@@ -32,6 +38,17 @@ use crate::subject::Subject;
 
 /// A stream on its way back.
 pub(super) struct Restore {
+    _permit: Permit,
+    /// Covers the consumers' pending deliveries until they are checked against the messages.
+    memory: Permit,
+    /// The subject that receives the chunks.
+    inbox: String,
+    /// The server's `max_payload` when the restore began.
+    max_payload: usize,
+    /// Bytes of the distinct source names in message headers, which outlive their messages.
+    source_bytes: usize,
+    /// Consumers that were reconciled with the messages after the end of the archive.
+    reconciled: usize,
     account: AccountId,
     /// The stream's place.
     stream: u32,
@@ -39,7 +56,7 @@ pub(super) struct Restore {
     pub(super) subscription: Option<SubscriptionId>,
     state: StoredState,
     unpacker: Unpacker,
-    /// A message that the disk had no time for.
+    /// The message to store next, as soon as the disk accepts it.
     kept: Option<StoredMessage>,
     /// Where to say that a piece was read.
     replies: Vec<Box<[u8]>>,
@@ -88,9 +105,16 @@ const PATIENCE: u64 = 5 * SECOND;
 const REST: u64 = SECOND / 200;
 /// Bytes that may wait to be read.
 const WAITING_MAX: usize = 16 << 20;
+/// Chunks that may wait for their responses.
+const CHUNKS_MAX: usize = 1024;
+/// Limit of [`Restore::source_bytes`].
+const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// Characters of an error description, which may quote the archive.
+const ERROR_MAX: usize = 1024;
 
 fn failed(text: impl std::fmt::Display) -> ApiError {
-    ApiError::new(500, 10062, format!("restore failed: {text}"))
+    let text = text.to_string();
+    ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
 }
 
 impl JetStream {
@@ -117,11 +141,10 @@ impl JetStream {
         if !state.is_possible() {
             return Err(failed("invalid stream state"));
         }
-        if self.jobs.restores.len() >= JOBS_MAX {
-            return Err(TOO_MANY_REQUESTS);
-        }
+        let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
+        let permit = permit.ok_or(TOO_MANY_REQUESTS)?;
         let stream = self.insert_stream(account, config)?;
-        self.begin_restore(request.client(), stream, state, out)
+        self.begin_restore(request.client(), stream, state, permit, out)
     }
 
     /// Refuses a name that a stream has, also one that is on its way back.
@@ -142,6 +165,7 @@ impl JetStream {
         client: Client,
         place: u32,
         state: StoredState,
+        permit: Permit,
         out: &mut dyn Outside,
     ) -> Answer {
         let core = &mut self.core;
@@ -156,13 +180,21 @@ impl JetStream {
         let entry = self.jobs.restores.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
         let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
+        let max_payload = out.max_payload() as usize;
         entry.insert(Restore {
+            _permit: permit,
+            memory: core.quotas.charge(account, Resource::BackupBytes, 0),
+            inbox: inbox.clone(),
+            max_payload,
+            source_bytes: 0,
+            reconciled: 0,
             account,
             stream: place,
             client,
             subscription: subscribe(out, account, &inbox, None, super::RESTORES + slot),
             state,
-            unpacker: Unpacker::new(),
+            // Servers add headers to the messages that they store.
+            unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
             kept: None,
             replies: Vec::new(),
             is_sent: false,
@@ -176,15 +208,37 @@ impl JetStream {
         answer(&RestoreAnswer { deliver_subject: &inbox })
     }
 
+    /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
+    fn restore_of<'a>(jobs: &'a mut Jobs, slot: u32, chunk: &Delivered) -> Option<&'a mut Restore> {
+        let restore = jobs.restores.get_mut(slot as usize);
+        restore
+            .filter(|it| it.account == chunk.account && *it.inbox.as_bytes() == chunk.subject[..])
+    }
+
+    /// Aborts a restore, since it would otherwise continue with a gap.
+    pub(super) fn on_chunk_rejected(
+        &mut self,
+        slot: u32,
+        chunk: &Delivered,
+        out: &mut dyn Outside,
+    ) {
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
+        restore.replies.extend(chunk.reply.clone());
+        self.end_restore(slot, Err(TOO_MANY_REQUESTS), out);
+    }
+
     /// Takes a piece of a backup; an empty one says that there are no more.
     pub(super) fn on_piece(&mut self, slot: u32, message: Delivered, out: &mut dyn Outside) {
-        let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return };
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
         let piece = &message.body[message.header_len as usize..message.body.len() - 2];
         restore.heard = self.core.now;
         restore.bytes += piece.len() as u64;
         restore.is_sent |= piece.is_empty();
-        restore.unpacker.feed(piece);
-        let is_too_much = restore.unpacker.waiting() > WAITING_MAX;
+        if !restore.is_read {
+            restore.unpacker.feed(piece);
+        }
+        let is_too_much =
+            restore.unpacker.waiting() > WAITING_MAX || restore.replies.len() >= CHUNKS_MAX;
         match message.reply {
             None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), out),
             Some(reply) => {
@@ -202,6 +256,10 @@ impl JetStream {
         let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Over };
         let stream = &mut self.streams[restore.stream as usize];
         let now = self.core.now;
+        if !restore.replies.is_empty() {
+            // The client is waiting for the server, so its timeout does not run.
+            restore.heard = now;
+        }
         let result = match restore.read(&mut self.core, stream) {
             Ok(Pause::Turn) => return Step::More,
             Ok(Pause::Disk) => return Step::Waits(now + REST),
@@ -265,14 +323,6 @@ impl JetStream {
     fn open_restored(&mut self, restore: &Restore, out: &mut dyn Outside) {
         let Self { core, streams, accounts, .. } = self;
         let stream = &mut streams[restore.stream as usize];
-        stream.messages.skip_to(restore.state.last_seq);
-        stream.log_last(core);
-        let Stream { consumers, messages, .. } = stream;
-        for (_, consumer) in consumers {
-            consumer.count_pending(messages);
-            consumer.log_state(core);
-        }
-        stream.enforce_all(core);
         stream.expire(core);
         stream.arm(core);
         stream.is_whole = true;
@@ -286,70 +336,106 @@ impl JetStream {
 impl Restore {
     /// Reads on, as far as what has come and a turn's work allow.
     fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
+        if core.shares.is_disabled(self.account) {
+            return Err(NOT_ENABLED);
+        }
         let mut work = 0;
-        while work < PIECE {
-            let part = match self.kept.take() {
-                Some(message) => Part::Message(message),
-                None => match self.unpacker.next().map_err(failed)? {
-                    Some(part) => part,
-                    None => return Ok(Pause::Input),
-                },
-            };
-            work += MESSAGE;
-            match part {
-                Part::End => {
-                    self.is_read = true;
-                    return Ok(Pause::Input);
+        loop {
+            if core.is_blocked(self.account) {
+                return Ok(Pause::Disk);
+            }
+            if let Some(message) = self.kept.take() {
+                let checked = stream.check_disk(core, stream.size_of(&message));
+                if checked == Err(TOO_MANY_REQUESTS) {
+                    self.kept = Some(message);
+                    return Ok(Pause::Disk);
                 }
-                Part::State(state) if !state.is_possible() => {
-                    return Err(failed("invalid stream state"));
-                }
-                Part::State(state) => {
-                    self.state = state;
-                    stream.messages.skip_to(state.first_seq.saturating_sub(1));
-                }
-                Part::Made { name, .. } if name != stream.config.name => {
-                    return Err(failed("stream names do not match"));
-                }
-                Part::Made { created, .. } => {
-                    stream.created = created;
-                    stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
-                }
-                Part::Consumer(consumer) => stream.put_back_consumer(core, *consumer)?,
-                Part::Removed(seq) => drop(stream.take(core, seq)),
-                Part::Message(message) => {
-                    work += message.body.len();
-                    let checked = stream.check_space(core, &message);
-                    if checked == Err(TOO_MANY_REQUESTS) {
-                        self.kept = Some(message);
-                        return Ok(Pause::Disk);
-                    }
-                    checked?;
-                    stream.put_back(core, message)?;
+                checked?;
+                stream.put_back(core, message, &mut self.source_bytes)?;
+            } else if self.is_read {
+                // No consumer is removed during a restore, so their slots are consecutive.
+                let consumer = stream.consumers.get_mut(self.reconciled);
+                let Some(consumer) = consumer else { return Ok(Pause::Input) };
+                self.reconciled += 1;
+                work += consumer.permit.amount()
+                    + MESSAGE * (consumer.pending.len() + consumer.deliveries.len());
+                consumer.forget_missing(&stream.messages);
+                consumer.count_pending(&stream.messages);
+                consumer.log_state(core);
+            } else {
+                let step = self.unpacker.step().map_err(failed)?;
+                let Some(Unpacked { part, bytes }) = step else { return Ok(Pause::Input) };
+                work += MESSAGE + bytes;
+                if let Some(part) = part {
+                    self.apply(core, stream, part)?;
                 }
             }
+            if work >= PIECE || core.is_turn_over() {
+                return Ok(Pause::Turn);
+            }
         }
-        Ok(Pause::Turn)
+    }
+
+    fn apply(&mut self, core: &mut Core, stream: &mut Stream, part: Part) -> Result<(), ApiError> {
+        match part {
+            Part::End => {
+                self.is_read = true;
+                stream.messages.skip_to(self.state.last_seq);
+                stream.log_last(core);
+            }
+            Part::State(state) if !state.is_possible() => {
+                return Err(failed("invalid stream state"));
+            }
+            Part::State(state) => {
+                self.state = state;
+                stream.messages.skip_to(state.first_seq.saturating_sub(1));
+            }
+            Part::Made { name, .. } if name != stream.config.name => {
+                return Err(failed("stream names do not match"));
+            }
+            Part::Made { created, .. } => {
+                stream.created = created;
+                stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
+            }
+            Part::Consumer(consumer) => {
+                if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
+                    return Err(ACCOUNT_MAX);
+                }
+                stream.put_back_consumer(core, *consumer)?;
+            }
+            Part::Removed(seq) => drop(stream.take(core, seq)),
+            Part::Message(message)
+                if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
+            Part::Message(message) => {
+                let len = message.body.len() - 2;
+                if len - message.header_len as usize > self.max_payload {
+                    return Err(failed(MESSAGE_TOO_LONG));
+                }
+                if message.seq >= SEQUENCE_MAX || i64::try_from(message.time).is_err() {
+                    return Err(failed("message sequence or timestamp out of range"));
+                }
+                stream.check_size(message.header_len, len)?;
+                self.kept = Some(message);
+            }
+        }
+        Ok(())
     }
 }
 
 impl Stream {
-    fn check_space(&self, core: &Core, message: &StoredMessage) -> Result<(), ApiError> {
-        let len = message.body.len() - 2;
-        let size = message_size(
-            self.config.storage,
-            message.subject.len(),
-            message.header_len as usize,
-            len,
-        );
-        if self.is_full_of_bytes(core, size) {
-            return Err(STORAGE_MAX);
-        }
-        self.check_disk(core, size)
+    fn size_of(&self, message: &StoredMessage) -> u64 {
+        let StoredMessage { subject, header_len, body, .. } = message;
+        message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
     }
 
     /// Stores a message under the sequence and the time that it had.
-    fn put_back(&mut self, core: &mut Core, message: StoredMessage) -> Result<(), ApiError> {
+    fn put_back(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+        source_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
+        let bytes = self.size_of(&message);
         let StoredMessage { seq, time, subject, header_len, body } = message;
         // Publishers may name many subjects by a wildcard, which is stored like any other.
         Subject::parse(&subject)
@@ -367,20 +453,37 @@ impl Stream {
             self.messages.skip_to(seq);
             return Ok(());
         }
+        if self.config.allow_msg_schedules && wishes.schedule.is_some_and(|it| !it.is_empty()) {
+            self.check_schedule(&wishes, &subject, time.min(core.now))?;
+        }
         if let Some((key, progress)) = wishes.source.and_then(read_header) {
+            let before = self.progresses.get(&key).map_or(0, |it| key.len() + it.identity.len());
+            *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
+            if *source_bytes > SOURCE_BYTES_MAX {
+                return Err(failed("messages name too many sources"));
+            }
             let progress = super::sources::SourceProgress { told_by: seq, ..progress };
             core.forget(self.progresses.note(&key, progress));
         }
         let id = wishes.msg_id.unwrap_or_default();
         let window = self.config.duplicate_window.unsigned_abs();
-        if !id.is_empty() && time.saturating_add(window) > core.now {
-            self.ids.insert(time, id, seq);
+        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;
+        let mut admission = self
+            .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
+            .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
+        if tracks_id {
+            self.ids.insert(time.min(core.now), id, seq);
         }
         self.last_msg_id = id.into();
         self.messages.skip_to(seq - 1);
         let is_marker = wishes.marker.is_some();
         let (subject, body, place) = (&*subject, Body::Borrowed(&body), Place::default());
-        self.put(core, Incoming { time, subject, header_len, expires, is_marker, body, place });
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        self.put(core, message, &mut admission);
+        // Messages are restored in order, so no schedule can follow a message that it produced.
+        self.schedules.forget_announced();
+        self.enforce(core, subject);
+        self.enforce_sums(core);
         Ok(())
     }
 
@@ -389,13 +492,20 @@ impl Stream {
         core: &mut Core,
         consumer: StoredConsumer,
     ) -> Result<(), ApiError> {
-        let StoredConsumer { name, created, config, state } = consumer;
+        let StoredConsumer { name, created, mut config, state } = consumer;
         let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
         if !super::config::is_name(&name) || self.names.contains_key(&*name) {
             return Err(bad("its name cannot be"));
         }
-        let config = config.check(&self.config, false).map_err(|error| bad(&error.description))?;
-        let slot = self.insert_consumer(core, &name, config);
+        if !state.is_possible() {
+            return Err(bad("invalid consumer state"));
+        }
+        let refused = |error: ApiError| bad(&error.description);
+        // The checks of a configuration cover its name, and that `durable_name` agrees with it.
+        config.name.clone_from(&name);
+        core.shares.limit_consumer(self.account, &self.config, &mut config).map_err(refused)?;
+        let config = config.check(&self.config, false).map_err(refused)?;
+        let slot = self.add_consumer(core, &name, config).map_err(refused)?;
         let consumer = &mut self.consumers[slot as usize];
         consumer.restore(Progress::from(state));
         if created > 0 {

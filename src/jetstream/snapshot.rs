@@ -17,8 +17,9 @@ use super::config::StreamConfig;
 use super::consumer_config::ConsumerConfig;
 use super::core::{Core, Destination, Outside, SECOND, Sent, publish, subscribe};
 use super::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
-use super::jobs::{JOBS_MAX, Job, MESSAGE, PIECE, Step};
+use super::jobs::{Job, MESSAGE, PIECE, Step};
 use super::json::{self, Stamp};
+use super::quotas::{Permit, Resource};
 use super::stream::Stream;
 use crate::ids::{AccountId, SubscriptionId};
 use crate::router::Delivered;
@@ -28,6 +29,9 @@ use crate::transport::s2::Encoder;
 
 /// A backup that is under way.
 pub(super) struct Snapshot {
+    _permit: Permit,
+    /// Covers `consumers`.
+    memory: Permit,
     slot: u32,
     account: AccountId,
     /// The place and the life of the stream.
@@ -122,7 +126,9 @@ impl JetStream {
         if !subject::is_valid_literal(wish.deliver_subject.as_bytes()) {
             return Err(DELIVER_NOT_VALID);
         }
-        if self.jobs.snapshots.len() >= JOBS_MAX {
+        // The copy of the consumers may overdraw its quota, so that any one stream can be backed up.
+        let allows = |resource| self.core.quotas.allows(request.message.account, resource, 1);
+        if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
             return Err(TOO_MANY_REQUESTS);
         }
         let stream = &self.streams[place as usize];
@@ -154,6 +160,9 @@ impl JetStream {
         let (place, life) = snapshot.stream;
         let stream = self.streams.get(place as usize).filter(|stream| stream.life == life);
         let result = match stream {
+            Some(_) if self.core.shares.is_disabled(snapshot.account) => {
+                Err("503 JetStream not enabled for account")
+            }
             Some(stream) => snapshot.step(&mut self.core, out, stream),
             None => Err("500 stream is gone"),
         };
@@ -194,7 +203,15 @@ impl Snapshot {
         };
         let mut plain = Vec::new();
         archive::begin(&mut plain, core.now, &state);
+        let copied = consumers.iter().map(|(name, _, state)| {
+            let consumer = stream.names.get(name).map(|slot| &stream.consumers[*slot as usize]);
+            state.memory_size() + consumer.map_or(0, |it| it.permit.amount())
+        });
+        let copied: usize = copied.sum();
+        core.charge(copied / 64);
         Self {
+            _permit: core.quotas.charge(stream.account, Resource::Snapshots, 1),
+            memory: core.quotas.charge(stream.account, Resource::BackupBytes, copied),
             slot,
             account: stream.account,
             stream: (stream.place, stream.life),
@@ -282,6 +299,8 @@ impl Snapshot {
                 work = self.plain.len().max(work + MESSAGE * 4);
                 continue;
             }
+            self.consumers.shrink_to_fit();
+            self.memory.resize(0);
             let next = stream.messages.from(self.next).next();
             let Some((seq, stored)) = next.filter(|(seq, _)| *seq <= self.last) else {
                 archive::end(&mut self.plain);

@@ -16,7 +16,9 @@ use super::counters::Counters;
 use super::fast_batches::FastBatches;
 use super::ids::Ids;
 use super::json;
-use super::messages::{Body, Incoming, Messages, Stored};
+use super::limits::{Admission, Demand};
+use super::messages::{Body, Incoming, Messages, Stored, message_size};
+use super::quotas::{Permit, Resource, metadata_size};
 use super::schedules::Schedules;
 use super::sources::Progresses;
 use super::upstream::Upstream;
@@ -34,6 +36,8 @@ pub(super) struct Stream {
     pub(super) created: u64,
     pub(super) messages: Messages,
     pub(super) ids: Ids,
+    /// Covers its definition.
+    pub(super) permit: Permit,
     pub(super) last_msg_id: Box<[u8]>,
     pub(super) batches: Batches,
     pub(super) fast_batches: FastBatches,
@@ -102,7 +106,8 @@ impl Stream {
             account,
             created: core.now,
             messages: Messages::new(config.storage, config.first_seq),
-            ids: Ids::default(),
+            ids: Ids::new(core.quotas.charge(account, Resource::MessageIds, 0)),
+            permit: core.quotas.charge(account, Resource::MetadataBytes, 0),
             last_msg_id: Box::default(),
             batches: Batches::default(),
             fast_batches: FastBatches::default(),
@@ -149,17 +154,38 @@ impl Stream {
         }
         head.extend_from_slice(b",\"seq\":");
         self.ack_head = head.into();
+        self.permit.resize(metadata_size(&config));
+        self.messages.set_storage(config.storage);
         self.config = config;
     }
 
     /// Listens to all that the stream and its consumers want. `account` is the name of its account.
     pub(super) fn open(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
+        if core.shares.is_disabled(self.account) {
+            return;
+        }
         self.subscribe(out, core.options.is_clustered);
         let slots: Vec<u32> = self.names.values().copied().collect();
         for slot in slots {
             self.open_consumer(core, out, slot);
         }
         self.follow(core, out, account);
+    }
+
+    /// Undoes [`open`](Self::open) because the account has lost JetStream. The data is kept.
+    pub(super) fn suspend(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        self.unsubscribe(out);
+        self.read_for_origin(core, out, false);
+        // Durable consumers on the origins stay, so that sourcing can resume without a gap.
+        for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
+            core.numbers.remove(number as usize);
+            upstream.stop(out);
+        }
+        for (_, consumer) in &mut self.consumers {
+            while !consumer.waiting.is_empty() {
+                consumer.end_pull(core, out, self.account, 0, "409 JetStream Not Enabled");
+            }
+        }
     }
 
     /// Subscribes to the stream's subjects, and to reads of it where they are allowed.
@@ -249,7 +275,12 @@ impl Stream {
     }
 
     /// Stores a message behind all others, and tells the consumers. Returns its sequence.
-    pub(super) fn put(&mut self, core: &mut Core, mut message: Incoming<'_>) -> u64 {
+    pub(super) fn put(
+        &mut self,
+        core: &mut Core,
+        mut message: Incoming<'_>,
+        admission: &mut Admission,
+    ) -> u64 {
         let seq = self.messages.last_seq + 1;
         message.place = self.log_message(core, seq, &message).unwrap_or_default();
         for (slot, consumer) in &mut self.consumers {
@@ -260,9 +291,13 @@ impl Stream {
                 }
             }
         }
-        let before = self.messages.bytes;
+        let (before, position) = (self.messages.bytes, message.place.at);
         self.index(seq, message);
-        core.shares.add(self.account, &self.config, self.messages.bytes - before);
+        let size = self.messages.bytes - before;
+        admission.spend(core, self, size);
+        if self.is_kept {
+            core.unsynced.add(&mut core.quotas, self.account, position, size);
+        }
         seq
     }
 
@@ -351,7 +386,7 @@ impl Stream {
     }
 
     /// Removes from the front while there is too much.
-    fn enforce_sums(&mut self, core: &mut Core) {
+    pub(super) fn enforce_sums(&mut self, core: &mut Core) {
         let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|most| sum > most);
         while over(self.config.max_msgs, self.messages.len())
             || over(self.config.max_bytes, self.messages.bytes)
@@ -388,7 +423,15 @@ impl Stream {
                 self.mark_end(core, &stored);
             }
         }
-        self.ids.expire(now, self.config.duplicate_window.unsigned_abs());
+        self.expire_ids(now);
+    }
+
+    /// Expires the message ids that are outside the duplicate window at `now`.
+    pub(super) fn expire_ids(&mut self, now: u64) {
+        // Replay can reach a stream's messages before its configuration.
+        if !self.config.name.is_empty() {
+            self.ids.expire(now, self.config.duplicate_window.unsigned_abs());
+        }
     }
 
     /// Says in the stream that the last message of a subject has gone by age, where that is wanted.
@@ -401,6 +444,9 @@ impl Stream {
         let headers = format!(
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
+        let bytes =
+            message_size(self.config.storage, ended.subject.len(), headers.len(), headers.len());
+        let Ok(mut admission) = self.admit(core, Demand { bytes, ids: 0 }) else { return };
         let header_len = u32::try_from(headers.len()).unwrap_or(u32::MAX);
         let message = Incoming {
             time: core.now,
@@ -411,7 +457,7 @@ impl Stream {
             body: Body::Owned((headers + "\r\n").into_bytes().into()),
             place: Place::default(),
         };
-        self.put(core, message);
+        self.put(core, message, &mut admission);
         self.enforce(core, &ended.subject);
     }
 
@@ -420,7 +466,7 @@ impl Stream {
         self.armed = 0;
         self.expire(core);
         self.expire_batches(core, out);
-        self.expire_fast_batches(core, false);
+        self.expire_fast_batches(core);
         self.fire_schedules(core, out);
         self.arm(core);
     }
@@ -517,13 +563,5 @@ impl Stream {
     /// Counts the messages no longer, since the stream goes.
     pub(super) fn give_back_bytes(&self, core: &mut Core) {
         core.shares.remove(self.account, &self.config, self.messages.bytes);
-    }
-
-    pub(super) fn is_full_of_bytes(&self, core: &Core, more: u64) -> bool {
-        let most = match self.config.storage {
-            Storage::Memory => core.options.max_memory,
-            Storage::File => core.options.max_storage,
-        };
-        core.shares.used(self.config.storage) + more > most
     }
 }

@@ -1,7 +1,7 @@
 //! A backup that comes in pieces, cut anywhere, to the parts of a stream.
 //!
-//! Bounds: a piece is taken apart step by step, so that a few compressed bytes cannot fill the memory; a part is as
-//! long as a message may be.
+//! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
+//! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
 use super::archive::{MAGIC, Part, read_entry};
 use super::old_archive::OldArchive;
@@ -16,6 +16,16 @@ pub(super) struct Unpacker {
     /// Bytes of `plain` that were used.
     used: usize,
     form: Form,
+    /// The longest message, in bytes of headers and payload.
+    message_max: usize,
+}
+
+/// The result of one [`Unpacker::step`].
+pub(super) struct Unpacked {
+    /// `None` if the step only decompressed or skipped bytes.
+    pub(super) part: Option<Part>,
+    /// Uncompressed bytes processed.
+    pub(super) bytes: usize,
 }
 
 enum Form {
@@ -28,9 +38,16 @@ enum Form {
 const MOVED_MIN: usize = 1 << 20;
 
 impl Unpacker {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(message_max: usize) -> Self {
         let decoder = Decoder::new(usize::MAX);
-        Self { decoder, is_paused: false, plain: Vec::new(), used: 0, form: Form::Unknown }
+        Self {
+            decoder,
+            is_paused: false,
+            plain: Vec::new(),
+            used: 0,
+            form: Form::Unknown,
+            message_max,
+        }
     }
 
     /// Bytes that have come and were not decompressed.
@@ -44,26 +61,29 @@ impl Unpacker {
         self.is_paused = true;
     }
 
-    /// Returns the next part; `None` where more of the backup is needed.
-    pub(super) fn next(&mut self) -> Result<Option<Part>, String> {
-        loop {
-            let before = self.used;
-            if let Some(part) = self.read()? {
-                return Ok(Some(part));
-            }
-            if self.used > before {
-                continue;
-            }
-            if !self.is_paused {
-                return Ok(None);
-            }
-            if self.used >= MOVED_MIN || self.used == self.plain.len() {
-                self.plain.drain(..self.used);
-                self.used = 0;
-            }
-            let progress = self.decoder.open(&[], &mut self.plain);
-            self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
+    /// Does a bounded amount of work. Returns `None` when more input is needed.
+    pub(super) fn step(&mut self) -> Result<Option<Unpacked>, String> {
+        let before = self.used;
+        let part = self.read()?;
+        if part.is_some() || self.used > before {
+            return Ok(Some(Unpacked { part, bytes: self.used - before }));
         }
+        if !self.is_paused {
+            return Ok(None);
+        }
+        if self.used >= MOVED_MIN || self.used == self.plain.len() {
+            self.plain.drain(..self.used);
+            self.used = 0;
+        }
+        let before = self.plain.len();
+        let progress = self.decoder.open(&[], &mut self.plain);
+        self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
+        Ok(Some(Unpacked { part: None, bytes: self.plain.len() - before }))
+    }
+
+    /// Whether the archive is a copy of storage blocks, which may still contain deleted messages.
+    pub(super) const fn has_raw_blocks(&self) -> bool {
+        matches!(self.form, Form::Old(_))
     }
 
     fn read(&mut self) -> Result<Option<Part>, String> {
@@ -80,12 +100,14 @@ impl Unpacker {
                 self.read()
             }
             Form::Current => {
-                let Some((part, used)) = read_entry(bytes)? else { return Ok(None) };
+                let Some((part, used)) = read_entry(bytes, self.message_max)? else {
+                    return Ok(None);
+                };
                 self.used += used;
                 Ok(Some(part))
             }
             Form::Old(archive) => {
-                let (part, used) = archive.read(bytes)?;
+                let (part, used) = archive.read(bytes, self.message_max)?;
                 self.used += used;
                 Ok(part)
             }
@@ -110,17 +132,18 @@ mod tests {
         archive::end(&mut plain);
         let mut sealed = Vec::new();
         Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
-        let mut unpacker = Unpacker::new();
+        let mut unpacker = Unpacker::new(1000);
         let (mut messages, mut is_over) = (0, false);
         for piece in sealed.chunks(7) {
             unpacker.feed(piece);
-            while let Some(part) = unpacker.next().unwrap() {
+            while let Some(Unpacked { part, .. }) = unpacker.step().unwrap() {
+                let Some(part) = part else { continue };
                 messages += usize::from(matches!(part, Part::Message(_)));
                 is_over = part == Part::End;
             }
         }
         assert_eq!((messages, is_over), (199, true));
         unpacker.feed(b"no backup");
-        assert!(unpacker.next().is_err());
+        assert!(unpacker.step().is_err());
     }
 }

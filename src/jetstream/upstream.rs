@@ -12,6 +12,7 @@ use super::core::{Core, Due, Outside, subscribe};
 use super::error::ApiError;
 use super::json::{self, Stamp, is_default};
 use super::publish::line;
+use super::quotas::{Permit, Resource};
 use super::sources::{External, Source};
 use crate::account::{Account, Accounts};
 use crate::ids::{AccountId, SubscriptionId};
@@ -56,7 +57,7 @@ pub(super) struct Upstream {
     pub(super) account: AccountId,
     subscriptions: Vec<SubscriptionId>,
     /// Messages that came before the answer, and their bytes.
-    early: (Vec<Delivered>, usize),
+    early: (Vec<Delivered>, Option<Permit>),
     failures: u32,
     /// When it must be looked at.
     pub(super) due: u64,
@@ -234,10 +235,12 @@ impl Upstream {
     }
 
     /// Keeps a message until the answer comes. Those beyond the bound are asked for again.
-    pub(super) fn keep_early(&mut self, message: Delivered) {
-        let (messages, bytes) = &mut self.early;
-        *bytes += message.body.len() + size_of::<Delivered>();
-        if messages.is_empty() || *bytes <= EARLY_MAX {
+    pub(super) fn keep_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
+        let (messages, permit) = &mut self.early;
+        let permit = permit
+            .get_or_insert_with(|| core.quotas.charge(owner, Resource::EarlyDeliveryBytes, 0));
+        let bytes = permit.amount() + message.memory_size();
+        if (messages.is_empty() || bytes <= EARLY_MAX) && permit.try_resize(bytes) {
             messages.push(message);
         }
     }

@@ -229,6 +229,8 @@ pub struct RecipientLoad {
     pub refused: bool,
     /// Routes for which more waits than may, of which this publisher's account is the most.
     pub over: Vec<ConnSlot>,
+    /// An account whose JetStream queue they filled beyond its high-water mark.
+    pub congested: Option<AccountId>,
 }
 
 /// Slow recipients that are remembered; with more of them, one at least will move again.
@@ -240,6 +242,7 @@ impl RecipientLoad {
         (self.moving, self.refused) = (false, false);
         self.slow.clear();
         self.over.clear();
+        self.congested = None;
     }
 
     fn note(&mut self, slot: ConnSlot, link: &Link, slow: bool) {
@@ -269,7 +272,7 @@ impl RecipientLoad {
     /// Whether one recipient at least keeps up, and no limit is near: the publisher need not wait.
     #[must_use]
     pub const fn is_light(&self) -> bool {
-        self.moving && !self.refused && self.over.is_empty()
+        self.moving && !self.refused && self.over.is_empty() && self.congested.is_none()
     }
 
     /// Whether there were recipients, and all of them are slow.
@@ -353,6 +356,15 @@ pub struct Delivered {
     pub principal: Principal,
     /// Its way is told.
     pub traced: Option<Traced>,
+}
+
+impl Delivered {
+    /// The bytes that it occupies while queued.
+    #[must_use]
+    pub fn memory_size(&self) -> usize {
+        let reply = self.reply.as_ref().map_or(0, |reply| reply.len());
+        size_of::<Self>() + self.subject.len() + reply + self.body.len()
+    }
 }
 
 /// The client that asks the server itself for something.

@@ -112,6 +112,11 @@ pub(super) fn advertised(advertise: Option<&Advertise>, host: &str, port: u16) -
 /// The accounts under these options; those that were there before keep their numbers.
 pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts {
     let mut accounts = before.map_or_else(|| Accounts::new(&options.system_account), Clone::clone);
+    // A removed account keeps its id, but its mirrors, sources and schedules must stop.
+    let known = before.into_iter().flat_map(Accounts::iter);
+    for (_, account) in known.filter(|(id, _)| *id != AccountId::GLOBAL) {
+        accounts.add(&account.name, false);
+    }
     for account in &options.accounts {
         let id = accounts.add(&account.name, account.jetstream);
         accounts.limit(id, account.storage, account.tiers.clone());
@@ -224,6 +229,7 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
     let config = options.jetstream.as_ref()?;
     let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
     Some(Arc::new(JetStreamOptions {
+        inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
         max_storage: config.max_storage.unwrap_or_else(|| room_for_streams(&config.store_dir)),
         store_dir: config.store_dir.as_str().into(),

@@ -56,6 +56,8 @@ pub enum PauseReason {
     FullMailboxes(ShardSet),
     /// The server holds as many bytes as it may.
     FullMemory,
+    /// The JetStream queue that it publishes to is above its high-water mark.
+    JetStreamBacklog,
     /// Its password is being hashed, or its TLS handshake goes on.
     Login,
     /// Other shards have not yet seen what came before its PING.

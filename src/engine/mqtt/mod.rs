@@ -131,6 +131,10 @@ impl Engine {
             Step::Failed(refusal) => Err(self.refuse_packet(slot, refusal)),
             Step::Packet(packet, len) => {
                 self.on_packet(slot, &packet)?;
+                // The server publishes to the session's streams on the client's behalf.
+                if self.router.load.congested.is_some() && !self.sessions.is_paused(slot) {
+                    self.pause_if_slow(slot);
+                }
                 Ok(len)
             }
         }

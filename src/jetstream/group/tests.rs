@@ -100,6 +100,7 @@ impl Server {
         accounts.add(GLOBAL, true);
         let accounts = Arc::new(accounts);
         let options = JetStreamOptions {
+            inbox_limits: crate::jetstream::InboxLimits::default(),
             max_memory: 1 << 30,
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),
