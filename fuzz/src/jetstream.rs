@@ -8,7 +8,9 @@ use ring::sim::{SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
 use ringmesh::account::Accounts;
 use ringmesh::ids::{AccountId, SubscriptionId};
-use ringmesh::jetstream::{ConsumerLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent};
+use ringmesh::jetstream::{
+    ConsumerLimits, InboxLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent,
+};
 use ringmesh::journal::{JournalOptions, recover};
 use ringmesh::permissions::Principal;
 use ringmesh::report::Step;
@@ -141,6 +143,7 @@ impl Harness {
         let tenants = ["A", "B"].map(|name| accounts.add(name, true));
         let accounts = Arc::new(accounts);
         let options = JetStreamOptions {
+            inbox_limits: InboxLimits::default(),
             max_memory: 16 << 20,
             max_storage: 16 << 20,
             store_dir: "store".into(),

@@ -203,3 +203,56 @@ impl Inbox {
         released
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const A: AccountId = AccountId(2);
+    const B: AccountId = AccountId(3);
+
+    fn message(account: AccountId) -> Delivered {
+        Delivered {
+            subscription: crate::jetstream::FIRST_ID,
+            account,
+            subject: Box::default(),
+            reply: None,
+            header_len: 0,
+            body: Box::default(),
+            requester: None,
+            traced: None,
+            principal: crate::permissions::Principal::User,
+        }
+    }
+
+    #[test]
+    fn a_backlog_delays_another_account_by_one_quantum_at_most() {
+        let mut inbox = Inbox::default();
+        for account in [A; 1000].into_iter().chain([B]) {
+            inbox.push(message(account), Ingress::Local);
+        }
+        let mut served = std::iter::from_fn(|| inbox.pop(|_| false));
+        assert_eq!(served.position(|it| it.account == B), Some(QUANTUM));
+        assert!(!inbox.has_work(|it| it == A));
+        inbox.push(message(B), Ingress::Local);
+        assert_eq!(inbox.pop(|it| it == A).map(|it| it.account), Some(B));
+    }
+
+    #[test]
+    fn a_route_that_keeps_a_queue_full_starves_nobody() {
+        let mut inbox = Inbox::new(InboxLimits { messages: 4, ..InboxLimits::default() });
+        for account in [A, A, A, A, A, B] {
+            inbox.push(message(account), Ingress::Shared);
+        }
+        assert!(inbox.push(message(A), Ingress::Local));
+        assert!(inbox.take_rejected().iter().map(|it| it.account).eq([A]));
+        let publisher = PublisherId { shard: ShardId(0), token: Token::new(1, 1) };
+        assert!(inbox.throttle(publisher, A));
+        for _ in 0..5 {
+            assert_eq!(inbox.take_released(), []);
+            inbox.pop(|it| it == B);
+            inbox.push(message(A), Ingress::Shared);
+        }
+        assert_eq!(inbox.take_released(), [publisher]);
+    }
+}

@@ -10,8 +10,8 @@ use ring::{FileOutcome, Time, Token};
 
 use crate::ids::{AccountId, SubscriptionId};
 use crate::jetstream::{JetStream, Outside, Part, Sent};
-use crate::permissions::Principal;
 use crate::mailbox::ShardMessage;
+use crate::permissions::Principal;
 use crate::report::{JetStreamReport, JetStreamRequest, Step};
 use crate::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
 

@@ -21,6 +21,7 @@ use super::json::{self, Stamp, is_default};
 use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
 use super::{CONSUMER_ID, JetStream};
+use crate::permissions::Principal;
 
 #[derive(Serialize)]
 pub(super) struct ConsumerInfo<'a> {
@@ -261,8 +262,9 @@ impl Stream {
         core: &mut Core,
         name: &str,
         config: ConsumerConfig,
+        creator: Principal,
     ) -> Result<u32, ApiError> {
-        self.admit_consumer(core, &config)?;
+        self.admit_consumer(core, &config, creator)?;
         self.check_queue(&config, None)?;
         Ok(self.insert_consumer(core, name, config))
     }
@@ -359,7 +361,7 @@ impl JetStream {
                 slot
             }
             None if action == Action::Update => return Err(CONSUMER_MISSING),
-            None => self.new_consumer(place, config, out)?,
+            None => self.new_consumer(place, config, request.message.principal, out)?,
         };
         let stream = &self.streams[place as usize];
         answer(&stream.consumer_info(&self.core, out, slot))
@@ -369,12 +371,13 @@ impl JetStream {
         &mut self,
         place: u32,
         config: ConsumerConfig,
+        creator: Principal,
         out: &mut dyn Outside,
     ) -> Result<u32, ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[place as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
-        let slot = stream.add_consumer(core, &name, config)?;
+        let slot = stream.add_consumer(core, &name, config, creator)?;
         stream.open_consumer(core, out, slot);
         stream.consumers[slot as usize].log_state(core);
         let news = ConsumerNews { stream: &stream.config.name, consumer: &name, action: "create" };

@@ -16,6 +16,7 @@ use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
 use crate::account::{Accounts, StorageLimits, Tiers};
 use crate::ids::AccountId;
+use crate::permissions::Principal;
 
 /// The bytes that are stored, by memory and by files, and how they are shared.
 #[derive(Debug, Default)]
@@ -187,7 +188,7 @@ const fn bytes_max(limits: &StorageLimits, storage: Storage) -> i64 {
 /// Consumers of a stream for which no limit is configured.
 const CONSUMERS_DEFAULT_MAX: usize = 100_000;
 /// Consumers that mirrors and sources may add to a stream beyond the account's `max_consumers`.
-/// nats-server does not count these, but any client can imitate their requests.
+/// nats-server does not count these, but a client of another server can imitate their requests.
 const SOURCING_ALLOWANCE: usize = 64;
 
 /// What one or more messages would add to a stream.
@@ -238,6 +239,7 @@ impl Stream {
         &self,
         core: &Core,
         config: &ConsumerConfig,
+        creator: Principal,
     ) -> Result<(), ApiError> {
         let positive = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
         let of_account = positive(core.shares.limits_of(self.account, &self.config)?.max_consumers);
@@ -248,9 +250,12 @@ impl Stream {
             core.charge(total);
             let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.feeds_stream());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
-            if total >= ceiling + SOURCING_ALLOWANCE
-                || (!config.feeds_stream() && ordinary.count() >= limit)
-            {
+            let is_refused = if config.feeds_stream() {
+                creator == Principal::User
+            } else {
+                ordinary.count() >= limit
+            };
+            if is_refused || total >= ceiling + SOURCING_ALLOWANCE {
                 return Err(CONSUMERS_MAX);
             }
         }

@@ -33,6 +33,7 @@ use super::stream::{NEVER, Stream};
 use super::unpack::{Unpacked, Unpacker};
 use crate::ids::{AccountId, SubscriptionId};
 use crate::journal::{Place, Position};
+use crate::permissions::Principal;
 use crate::router::Delivered;
 use crate::subject::Subject;
 
@@ -505,7 +506,7 @@ impl Stream {
         config.name.clone_from(&name);
         core.shares.limit_consumer(self.account, &self.config, &mut config).map_err(refused)?;
         let config = config.check(&self.config, false).map_err(refused)?;
-        let slot = self.add_consumer(core, &name, config).map_err(refused)?;
+        let slot = self.add_consumer(core, &name, config, Principal::User).map_err(refused)?;
         let consumer = &mut self.consumers[slot as usize];
         consumer.restore(Progress::from(state));
         if created > 0 {

@@ -11,4 +11,6 @@ mod hostile_tenant;
 mod jetstream_api;
 mod jwt;
 mod login_matrix;
+mod quotas;
+mod restore;
 mod subjects;

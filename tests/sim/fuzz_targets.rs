@@ -45,6 +45,7 @@ macro_rules! targets {
 }
 
 targets! {
+    backup: "../../fuzz/fuzz_targets/backup.rs";
     client_parser: "../../fuzz/fuzz_targets/client_parser.rs";
     config: "../../fuzz/fuzz_targets/config.rs";
     headers: "../../fuzz/fuzz_targets/headers.rs";
@@ -87,8 +88,8 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
     for seed in &seeds {
         target(seed);
     }
-    let starts_server =
-        name.starts_with("jetstream_") || ["replication_message", "stored_records"].contains(&name);
+    let starts_server = name.starts_with("jetstream_")
+        || ["backup", "replication_message", "stored_records"].contains(&name);
     let runs = if starts_server { JETSTREAM_RUNS } else { RUNS };
     for run in 0..runs {
         let mut random = fastrand::Rng::with_seed(run);

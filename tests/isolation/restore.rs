@@ -1,0 +1,133 @@
+//! Backups are untrusted input: a restore obeys the same limits as publishers and the API.
+
+use ringmesh::transport::Level;
+use ringmesh::transport::s2::Encoder;
+use serde_json::{Value, json};
+use support::{Broker, Client};
+
+use crate::quotas::config;
+
+/// The start of an entry in the current archive format, announcing a body of `len` bytes.
+fn entry_header(name: &str, seq: u64, len: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for mut number in [name.len() as u64, 2, seq, 0, len as u64] {
+        while number >= 0x80 {
+            bytes.push(number.to_le_bytes()[0] | 0x80);
+            number >>= 7;
+        }
+        bytes.push(number.to_le_bytes()[0]);
+    }
+    [&bytes, name.as_bytes()].concat()
+}
+
+fn message(seq: u64, len: usize) -> Vec<u8> {
+    [entry_header("S", seq, len), vec![b'x'; len]].concat()
+}
+
+fn consumer(name: &str, config: &str, state: &str) -> Vec<u8> {
+    let body = format!(r#"{{"config":{{"ack_policy":"explicit"{config}}},"state":{{{state}}}}}"#);
+    [entry_header(&format!("consumers/{name}"), 0, body.len()), body.into_bytes()].concat()
+}
+
+fn archive(entries: &[Vec<u8>]) -> Vec<u8> {
+    [b"NATSARC1".as_slice(), &entries.concat(), &[0; 5]].concat()
+}
+
+fn tar_header(name: &str, len: usize) -> Vec<u8> {
+    format!("{name:\0<124}{len:011o}{:\0<122}{:\0<255}", "", "ustar").into_bytes()
+}
+
+fn compress(plain: &[u8]) -> Vec<u8> {
+    let mut compressed = Vec::new();
+    Encoder::new().seal(Level::Fast, [plain], &mut compressed);
+    compressed
+}
+
+/// Starts to restore stream S, and returns the subject for its chunks.
+fn begin(client: &mut Client, config: &Value) -> String {
+    let response = client.js_ok("STREAM.RESTORE.S", json!({"config": config}));
+    response["deliver_subject"].as_str().unwrap().to_owned()
+}
+
+fn restore(client: &mut Client, config: &Value, plain: &[u8]) -> Value {
+    let subject = begin(client, config);
+    let response = client.request_with_headers(&subject, &[], compress(plain));
+    if response.payload.is_empty() { client.request(&subject, "").json() } else { response.json() }
+}
+
+#[test]
+fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
+    let limits = "{max_mem: 10KB, max_file: 10KB, max_consumers: 1, max_ack_pending: 10}";
+    let broker = Broker::new(&config("", limits));
+    let mut client = broker.login("a", "p");
+    let overflowing = format!(r#""delivered":{{"consumer_seq":{}}}"#, u64::MAX);
+    let huge_record = [tar_header("msgs/1.blk", 100 << 20), (100_u32 << 20).to_le_bytes().into()];
+    let cases = [
+        (archive(&[message(1, 6000), message(2, 6000)]), "limits exceeded for account"),
+        (archive(&[message(1, 7001)]), "message size exceeds"),
+        (archive(&[message(u64::MAX, 1)]), "out of range"),
+        (archive(&[entry_header("S", 1, 100 << 20)]), "max_payload"),
+        (huge_record.concat(), "max_payload"),
+        (archive(&[entry_header("state.json", 0, 100 << 20)]), "too long"),
+        (tar_header("meta.inf", 50 << 20), "too long"),
+        (archive(&[consumer("C", "", ""), consumer("D", "", "")]), "maximum consumers"),
+        (archive(&[consumer("C", r#","max_ack_pending":11"#, "")]), "max ack pending"),
+        (archive(&[consumer("C", r#","durable_name":"D""#, "")]), "have to be equal"),
+        (archive(&[consumer("C", "", &overflowing)]), "invalid consumer state"),
+    ];
+    for storage in ["file", "memory"] {
+        let stream = json!({"storage": storage, "max_msg_size": 7000});
+        for (plain, expected) in &cases {
+            let response = restore(&mut client, &stream, plain);
+            assert!(response["error"].to_string().contains(expected), "{expected}: {response}");
+        }
+    }
+    // `max_bytes` applies during the restore, so this one never exceeds the account's limit.
+    let messages: Vec<_> = (1..=5).map(|seq| message(seq, 4000)).collect();
+    let state = &restore(&mut client, &json!({"max_bytes": 5000}), &archive(&messages))["state"];
+    assert!(state["messages"] == 1 && state["last_seq"] == 5, "{state}");
+}
+
+#[test]
+fn a_tar_backup_restores_messages_tombstones_and_consumers() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    // Messages 1 to 3, a tombstone for 2, and a consumer with message 1 pending.
+    let tar = include_bytes!("../../fuzz/seeds/backup/tar");
+    let state = &restore(&mut client, &json!({}), tar)["state"];
+    assert!(state["messages"] == 2 && state["last_seq"] == 3, "{state}");
+    let consumer = client.js_ok("CONSUMER.INFO.S.C", "");
+    assert!(consumer["num_ack_pending"] == 1 && consumer["num_pending"] == 1, "{consumer}");
+}
+
+#[test]
+fn requests_are_served_while_a_restore_skips_padding() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    let file = compress(&[tar_header("other", 1 << 19), vec![0; 1 << 19]].concat());
+    let subject = begin(&mut client, &json!({}));
+    client.subscribe("done");
+    // Gigabytes of padding, which take thousands of turns.
+    client.publish_with_reply(&subject, "done", file.repeat(1_000_000 / file.len()));
+    for _ in 0..3 {
+        client.js_ok("INFO", "");
+    }
+    assert!(client.take_all().is_empty(), "the chunk was unpacked in one go");
+}
+
+#[test]
+fn restore_and_snapshot_slots_are_per_account() {
+    let broker = Broker::new(&config("", "enabled"));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    let (stream, snapshot) = (json!({"storage": "memory"}), r#"{"deliver_subject":"nobody"}"#);
+    restore(&mut a, &stream, &archive(&[]));
+    a.subscribe("responses");
+    for number in 0..70 {
+        let request = json!({"config": stream}).to_string();
+        a.publish_with_reply(&format!("$JS.API.STREAM.RESTORE.R{number}"), "responses", request);
+        a.publish_with_reply("$JS.API.STREAM.SNAPSHOT.S", "responses", snapshot);
+    }
+    assert!(a.messages(140).iter().any(|response| response.json()["error"]["code"] == 429));
+    assert_eq!(restore(&mut b, &stream, &archive(&[message(1, 1)]))["state"]["messages"], 1);
+    b.js_ok("STREAM.SNAPSHOT.S", snapshot);
+}
