@@ -19,7 +19,7 @@ use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
 use crate::report::{MessageTrace, Peer, Step};
 use crate::router::{Message, Origin, Refusal, Traced};
-use crate::subject::{self, Name};
+use crate::subject::{self, Name, Subject};
 use crate::sublist::Owner;
 
 use super::pipeline::{Policy, Sender, Trust};
@@ -227,8 +227,8 @@ impl Engine {
     }
 
     /// The step to the subject that an account's mappings gave a message.
-    pub(super) fn mapped(&self, subject: &[u8]) -> Step {
-        Step::Mapped { ts: self.now, to: text(subject) }
+    pub(super) fn mapped(&self, subject: &Subject) -> Step {
+        Step::Mapped { ts: self.now, to: text(subject.reported()) }
     }
 
     /// Notes where the message that was just delivered went.

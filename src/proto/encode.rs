@@ -75,11 +75,12 @@ impl MsgHead<'_> {
 pub fn no_responders(out: &mut Vec<u8>, reply: &Subject, sid: &[u8], subject: &Subject) {
     const STATUS: &[u8] = b"NATS/1.0 503\r\nNats-Subject: ";
     const END: &[u8] = b"\r\n\r\n";
+    let subject = subject.reported();
     let len = STATUS.len() + subject.len() + END.len();
     // A subject comes from a control line, whose length is far below 32 bits.
     let size = u32::try_from(len).unwrap_or(u32::MAX);
     MsgHead { subject: reply, sid, reply: None, header_len: size, size }.encode(out);
-    for part in [STATUS, subject.as_bytes(), END, CRLF] {
+    for part in [STATUS, subject, END, CRLF] {
         out.extend_from_slice(part);
     }
 }

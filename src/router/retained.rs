@@ -250,7 +250,9 @@ mod tests {
     fn what_is_kept_has_bounds() {
         let (mut kept, now) = (RetainedInterest::default(), Time::ZERO);
         let large = |id| {
-            let wanted = vec![subscription(&"x".repeat(BYTES_MAX / 2), None, 1)];
+            let filter = "x".repeat(8192);
+            let wanted =
+                (0..BYTES_MAX / 2 / filter.len()).map(|_| subscription(&filter, None, 1)).collect();
             Arc::new(LostRoute::new(id, &LANE, wanted, now))
         };
         assert!(kept.insert(large("A"), now));

@@ -27,9 +27,9 @@ pub struct Bounds {
 impl Bounds {
     /// For subjects and filters from tenants: twice the default `max_control_line`, and more tokens
     /// than the highest `max_sub_tokens`.
-    pub const INPUT: Self = Self { bytes: 8 << 10, tokens: 256 };
+    pub const INPUT: Self = Self { bytes: 8 << 10, tokens: 512 };
     /// For every [`Subject`] and [`Filter`].
-    pub const WIRE: Self = Self { bytes: 16 << 10, tokens: 512 };
+    pub const WIRE: Self = Self { bytes: 16 << 10, tokens: 1024 };
     /// For every [`Name`]: any queue group that fits the default `max_control_line`.
     pub const NAME: Self = Self { bytes: 4 << 10, tokens: 4 << 10 };
 
@@ -252,7 +252,13 @@ validated! {
 
 impl Subject {
     /// Matches no subscription: the destination of messages that a mapping drops.
-    pub const UNROUTABLE: &'static Self = Self::from_static(".");
+    pub const UNROUTABLE: &'static Self = Self::from_static(".dropped.");
+
+    /// The subject as reported to its publisher: empty for a dropped message, as in nats-server.
+    #[must_use]
+    pub fn reported(&self) -> &[u8] {
+        if self == Self::UNROUTABLE { b"" } else { self.as_bytes() }
+    }
 
     /// Validates the subject and reply subject of a message that a server composed.
     ///

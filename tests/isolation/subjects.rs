@@ -11,7 +11,7 @@ const JETSTREAM: &str = "jetstream { store_dir: {dir} }";
 #[test]
 fn a_raised_control_line_does_not_raise_the_bounds_of_subjects() {
     let broker = Broker::new("max_control_line: 1MB");
-    for subject in ["x".repeat(8192), "x.".repeat(255) + "x"] {
+    for subject in ["x".repeat(8192), "x.".repeat(511) + "x"] {
         let mut client = broker.client();
         client.subscribe(&subject);
         client.publish_with_reply(&subject, &subject, "");
@@ -49,7 +49,7 @@ fn invalid_subjects_in_a_stream_configuration_are_rejected() {
         ("mirror", json!({"name": "O", "filter_subject": "a b"}), 10151),
         ("mirror", json!({"name": "a\r\nb", "external": {"api": "far"}}), 10142),
         ("mirror", json!({"name": "O", "filter_subject": long, "external": {"api": long}}), 10052),
-        ("subject_transform", json!({"src": "*", "dest": "$1.".repeat(300) + "x"}), 10156),
+        ("subject_transform", json!({"src": "*", "dest": "$1.".repeat(600) + "x"}), 10156),
         ("subject_transform", json!({"src": "*", "dest": "{{\r\nwildcard(1)}}"}), 10156),
     ] {
         let response = client.js("STREAM.CREATE.S", json!({"name": "S", field: value}));

@@ -7,9 +7,9 @@ use std::fmt;
 
 use crate::subject::Bounds;
 
-/// Half of what a subject may have, which leaves room for the prefixes of the MQTT streams.
+/// Less than a subject may have, which leaves room for the prefixes of the MQTT streams.
 pub const BOUNDS: Bounds =
-    Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 2 };
+    Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 4 };
 
 /// Why a topic cannot be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -100,6 +100,10 @@ impl Model {
         let verdict = router.may_publish(links, slot, AccountId::GLOBAL, bytes);
         assert_eq!(verdict == Publishing::Allowed, may, "{subject} by {:?}", self.rules[user]);
 
+        // No message has an empty subject.
+        if bytes.is_empty() {
+            return;
+        }
         let wanted = |(_, user, filter, queue): &&(_, usize, String, Option<&str>)| {
             subject::matches(filter.as_bytes(), bytes)
                 && !has_match(&self.rules[*user].subscribe.deny, subject, *queue)

@@ -41,7 +41,7 @@ fn hostile_values() -> Vec<String> {
         // The largest that are accepted, to which the server may add prefixes.
         "x".repeat(4096),
         "x".repeat(8192),
-        "x.".repeat(255) + "x",
+        "x.".repeat(511) + "x",
     ];
     values.extend(["", "+", "|", "a b\tc", "a\rb", "a\nb", "a..>.b", ">"].map(String::from));
     let fragments = ["x", ".", "*", ">", "+", "@", "0", " ", "\0", "\u{85}", "\r\n", "$1", forged];
