@@ -1,7 +1,7 @@
 //! Ringmesh: a message broker on io_uring that speaks the NATS protocols.
 //!
 //! The modules stand in reading order, from the vocabulary up; a module imports its own layer or a
-//! lower one (`tests/tidy.rs` holds it). See ARCHITECTURE.md for the picture.
+//! lower one (`tests/tidy` holds it). See ARCHITECTURE.md for the picture.
 
 #![forbid(unsafe_code)]
 

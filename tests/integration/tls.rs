@@ -308,7 +308,7 @@ fn monitoring_goes_through_tls(kind: Kind) {
         stream
     };
     // It asks for no certificate, whatever clients must show.
-    let body = http::ask(secure(dial(), &authority.client(None)), "/varz").unwrap();
+    let body = http::fetch(secure(dial(), &authority.client(None)), "/varz").unwrap();
     let varz: serde_json::Value = serde_json::from_slice(&body).unwrap();
     assert_eq!(varz["tls_cert_not_after"], "4096-01-01T00:00:00Z");
     let renewed = authority.sign("server", vec![SanType::IpAddress([127, 0, 0, 1].into())]);

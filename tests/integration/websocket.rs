@@ -3,9 +3,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
+use support::Listener;
 use support::tls::{Authority, secure};
-use support::websocket::{WebSocket, ask, deflated, frame};
-use support::{Broker, Kind, TIMEOUT, on_each_kind};
+use support::websocket::{WebSocket, deflated, frame, upgrade};
+use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
     a_client_talks_in_frames
@@ -34,17 +35,8 @@ fn start(kind: Kind, inside: &str, behind: &str) -> (Broker, tempfile::TempDir) 
     (Broker::start(kind, &["-c", path.to_str().unwrap()]), home)
 }
 
-fn dial(broker: &Broker) -> TcpStream {
-    let log = broker.log();
-    let (_, rest) = log.split_once("Listening for websocket clients on ").unwrap();
-    let (_, address) = rest.lines().next().unwrap().trim().split_once("://").unwrap();
-    let stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream
-}
-
 fn connect(broker: &Broker, lines: &str) -> Client {
-    WebSocket::connect(dial(broker), lines)
+    WebSocket::connect(broker.dial(Listener::WebSocket), lines)
 }
 
 fn a_client_talks_in_frames(kind: Kind) {
@@ -52,22 +44,22 @@ fn a_client_talks_in_frames(kind: Kind) {
     let mut client = connect(&broker, "");
     let info = client.await_text("\r\n");
     assert!(info.starts_with("INFO {") && !info.contains("tls_required"), "{info}");
-    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPI");
-    client.say(0x81, b"NG\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPI");
+    client.send_frame(0x81, b"NG\r\n");
     client.await_text("PONG\r\n");
     // A large message in three frames, with a ping between them.
     let body = "x".repeat(100_000);
-    client.say(0x02, format!("PUB a {}\r\n", body.len()).as_bytes());
-    client.say(0x00, &body.as_bytes()[..50_000]);
-    client.say(0x89, b"still there?");
-    client.say(0x80, format!("{}\r\n", &body[50_000..]).as_bytes());
+    client.send_frame(0x02, format!("PUB a {}\r\n", body.len()).as_bytes());
+    client.send_frame(0x00, &body.as_bytes()[..50_000]);
+    client.send_frame(0x89, b"still there?");
+    client.send_frame(0x80, format!("{}\r\n", &body[50_000..]).as_bytes());
     assert_eq!(client.await_text("still there?"), "still there?");
     assert!(client.await_text(&format!("{body}\r\n")).starts_with("MSG a 1 100000\r\n"));
     // From there to a client that comes by TCP, and its farewell is answered in kind.
     let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
     plain.write_all(b"CONNECT {}\r\nPUB a 2\r\nhi\r\n").unwrap();
     client.await_text("MSG a 1 2\r\nhi\r\n");
-    client.say(0x88, &[3, 232, b'b', b'y', b'e']);
+    client.send_frame(0x88, &[3, 232, b'b', b'y', b'e']);
     while client.read_frame() {}
     assert_eq!(client.end, Some((1000, "bye".to_owned())));
 }
@@ -83,14 +75,14 @@ fn compressed_clients_get_compressed_answers(kind: Kind) {
     let body = "abc".repeat(30_000);
     let text =
         format!("CONNECT {{\"verbose\":false}}\r\nSUB a 1\r\nPUB a {}\r\n{body}\r\n", body.len());
-    client.say(0xc2, &deflated(text.as_bytes()));
+    client.send_frame(0xc2, &deflated(text.as_bytes()));
     client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
 }
 
 fn messages_that_compress_well_may_come_all_at_once(kind: Kind) {
     let (broker, _home) = start(kind, "compression: true", "");
     let mut client = connect(&broker, "Sec-WebSocket-Extensions: permessage-deflate\r\n");
-    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPING\r\n");
     client.await_text("PONG\r\n");
     let body = "x".repeat(100_000);
     let message = deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes());
@@ -102,16 +94,16 @@ fn messages_that_compress_well_may_come_all_at_once(kind: Kind) {
 
 fn a_request_that_is_no_handshake_may_be_followed_by_one(kind: Kind) {
     let (broker, _home) = start(kind, "allowed_origins: [\"http://a.test\"]", "");
-    let mut stream = dial(&broker);
+    let mut stream = broker.dial(Listener::WebSocket);
     for (method, lines, answer) in [
         ("POST", "", "HTTP/1.1 405 Method Not Allowed"),
         ("GET", "Origin: http://b.test\r\n", "HTTP/1.1 403 Forbidden"),
     ] {
-        assert!(ask(&mut stream, method, lines).starts_with(answer), "{answer}");
+        assert!(upgrade(&mut stream, method, lines).starts_with(answer), "{answer}");
         let mut body = vec![0; answer.len() - "HTTP/1.1 405 ".len() + 1];
         stream.read_exact(&mut body).unwrap();
     }
-    let answer = ask(&mut stream, "GET", "Origin: http://A.test\r\n");
+    let answer = upgrade(&mut stream, "GET", "Origin: http://A.test\r\n");
     assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
     broker.await_log("websocket handshake error: request method must be GET");
 }
@@ -121,7 +113,7 @@ const USERS: &str = "authorization { users: [ { user: ann, password: secret } ] 
 fn cookies_log_in(kind: Kind) {
     let (broker, _home) = start(kind, "user_cookie: u, pass_cookie: p", USERS);
     let mut client = connect(&broker, "Cookie: u=ann; p=secret\r\n");
-    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
     client.await_text("PONG\r\n");
     assert!(!broker.log().contains("secret"));
 }
@@ -129,7 +121,7 @@ fn cookies_log_in(kind: Kind) {
 fn a_last_frame_says_why(kind: Kind) {
     let (broker, _home) = start(kind, "", USERS);
     let mut client = connect(&broker, "");
-    client.say(0x82, b"CONNECT {\"user\":\"bob\"}\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"user\":\"bob\"}\r\nPING\r\n");
     client.await_text("-ERR 'Authorization Violation'\r\n");
     while client.read_frame() {}
     assert_eq!(client.end, Some((1008, "Authentication Failure".to_owned())));
@@ -138,7 +130,7 @@ fn a_last_frame_says_why(kind: Kind) {
 fn monitoring_tells_who_came_by_websocket(kind: Kind) {
     let (broker, _home) = start(kind, "compression: true", "http: \"127.0.0.1:-1\"");
     let mut client = connect(&broker, "");
-    client.say(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
     client.await_text("PONG\r\n");
     let ask = |path: &str| broker.monitor(path);
     assert_eq!(ask("/connz")["connections"][0]["type"], "websocket");
@@ -161,15 +153,18 @@ fn websockets_go_through_tls(kind: Kind) {
     let broker = Broker::start(kind, &["-c", path.to_str().unwrap()]);
     broker.await_log("Listening for websocket clients on wss://");
     let enter = |shows: Option<&str>, lines: &str| {
-        WebSocket::connect(secure(dial(&broker), &authority.client(shows)), lines)
+        WebSocket::connect(
+            secure(broker.dial(Listener::WebSocket), &authority.client(shows)),
+            lines,
+        )
     };
     let mut client = enter(Some("ann"), "Sec-WebSocket-Extensions: permessage-deflate\r\n");
     let info = client.await_text("\r\n");
     assert!(info.contains("\"tls_required\":true"), "{info}");
-    client.say(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nSUB a 1\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nSUB a 1\r\nPING\r\n");
     client.await_text("PONG\r\n");
     let body = "abc".repeat(100_000);
-    client.say(0xc2, &deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes()));
+    client.send_frame(0xc2, &deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes()));
     client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
     // A user that a certificate stands for has no password, and so cannot come without one.
     let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
@@ -225,7 +220,7 @@ fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
     let (broker, _home) = start(kind, "no_auth_user: page", users);
     let mut client = connect(&broker, "");
     assert_eq!(log_in(&mut client, ""), "");
-    client.say(0x82, b"PUB b 0\r\n\r\n");
+    client.send_frame(0x82, b"PUB b 0\r\n\r\n");
     client.await_text("-ERR 'Permissions Violation for Publish to \"b\"'\r\n");
     let mut tcp = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
     assert_eq!(log_in(&mut tcp, ""), REFUSED, "it holds for WebSockets only");
@@ -234,10 +229,10 @@ fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
 fn pings_come_as_often_as_the_block_says(kind: Kind) {
     let (broker, _home) = start(kind, "ping_interval: \"100ms\"", "");
     let mut client = connect(&broker, "");
-    client.say(0x82, b"CONNECT {\"verbose\":false}\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\n");
     for _ in 0..3 {
         client.await_text("PING\r\n");
-        client.say(0x82, b"PONG\r\n");
+        client.send_frame(0x82, b"PONG\r\n");
     }
 }
 
@@ -247,13 +242,14 @@ fn clients_are_told_where_else_they_can_connect(kind: Kind) {
     };
     let (one, _home) = start(kind, "", &cluster(""));
     let mut client = connect(&one, "");
-    client.say(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
+    client.send_frame(0x82, b"CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
     client.await_text("PONG\r\n");
     let log = one.log();
     let (_, rest) = log.split_once("Listening for route connections on ").unwrap();
     let (other, _home) =
         start(kind, "", &cluster(&format!("\"nats://{}\"", rest.lines().next().unwrap())));
-    let mut urls = [&one, &other].map(|broker| dial(broker).peer_addr().unwrap().to_string());
+    let mut urls = [&one, &other]
+        .map(|broker| broker.dial(Listener::WebSocket).peer_addr().unwrap().to_string());
     urls.sort();
     let told = loop {
         let info = client.await_text("\r\n");

@@ -1,4 +1,4 @@
-//! Operator mode. The real server runs on such configurations in `tests/access/jwts.rs`.
+//! Operator mode. The real server runs on such configurations in `tests/integration/auth/operator.rs`.
 
 use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};

@@ -1,4 +1,4 @@
-"""nats-py in a cluster: reconnecting to another node, and JetStream from a node that has none.
+"""nats-py in a cluster: reconnecting to another node, and JetStream on either server.
 
 `PEER` is the path of nats-server; `BROKER` is the program of the node that clients connect to;
 `NATS_CLI` is the path of the `nats` command, if there is one. The nodes of a cluster are started
@@ -192,14 +192,15 @@ class Reconnect(ClusterTest):
 
 
 class JetStream:
-    """Streams live on three nodes of nats-server; clients are at a node without any."""
+    """Three nodes of `storage` hold the streams; clients connect to a node without JetStream."""
 
+    storage = PEER
     top = ""
     options = {}
 
     @classmethod
     def plan(cls):
-        storing = [Node(cls.folder, f"js{number}", PEER) for number in range(3)]
+        storing = [Node(cls.folder, f"js{number}", cls.storage) for number in range(3)]
         for node in storing:
             store = os.path.join(cls.folder, f"store-{node.name}")
             node.configure(storing, f"jetstream {{ store_dir: {json.dumps(store)} }}\n{cls.top}")
@@ -510,6 +511,12 @@ class WithAccounts(JetStream, ClusterTest):
         client = await self.connect(self.nodes[3], user="bare", password="bare")
         with self.assertRaises((nats.js.errors.Error, NoRespondersError)):
             await client.jetstream(timeout=LIMIT).account_info()
+
+
+class OwnStorage(WithAccounts):
+    """The server under test also stores and replicates the streams."""
+
+    storage = COMMAND
 
 
 if __name__ == "__main__":

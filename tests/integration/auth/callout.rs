@@ -1,6 +1,5 @@
 //! Log-ins that a service decides about (`auth_callout`): every scene on the real nats-server first, then here.
 
-use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
 
@@ -8,7 +7,9 @@ use data_encoding::BASE64URL_NOPAD;
 use nkeys::{KeyPair, KeyPairType, XKey};
 use serde_json::{Value, json};
 
+use support::Event;
 use support::Listener;
+use support::client::encode_pub;
 use support::http;
 use support::jwt::now;
 use support::{Broker, Kind, on_each_kind, poll};
@@ -78,28 +79,27 @@ impl Service {
         answer: impl Fn(&Value) -> Option<String> + Send + 'static,
     ) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
-        let mut stream = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-        let mut reader = BufReader::new(stream.try_clone().unwrap());
-        let mut line = String::new();
-        reader.read_line(&mut line).unwrap();
-        let nonce =
-            line.split_once("\"nonce\":\"").map(|(_, rest)| rest.split('"').next().unwrap());
-        let fields = fields(nonce.unwrap_or_default());
-        let connect = format!("CONNECT {{\"verbose\":false,\"headers\":true{fields}}}");
-        write!(stream, "{connect}\r\nSUB $SYS.REQ.USER.AUTH q 1\r\nPING\r\n").unwrap();
-        while line != "PONG\r\n" {
-            line.clear();
-            assert!(reader.read_line(&mut line).unwrap() > 0, "the service may not log in");
-        }
+        let client = broker.connect(Listener::Client);
+        let fields = fields(client.info["nonce"].as_str().unwrap_or_default());
+        let mut client = client.handshake(fields.trim_start_matches(',')).unwrap();
+        client.queue_subscribe("$SYS.REQ.USER.AUTH", "q");
+        client.flush();
+        // The service runs until the server exits.
+        client.socket().set_read_timeout(None).unwrap();
         let heard = Arc::clone(&requests);
         std::thread::spawn(move || {
-            while let Some((reply, head, body)) = next_message(&mut reader, &mut stream) {
-                let sender = head.lines().find_map(|line| line.strip_prefix("Nats-Server-Xkey: "));
+            loop {
+                let request = match client.next_event() {
+                    Event::Message(request) => request,
+                    Event::Closed => return,
+                    _ => continue,
+                };
+                let sender = request.header("Nats-Server-Xkey");
                 let sender = sender.map(|key| XKey::from_public_key(key).unwrap());
                 let own = sealing.map(XKey::new_from_raw);
                 let jwt = match (&own, &sender) {
-                    (Some(own), Some(sender)) => own.open(&body, sender).unwrap(),
-                    _ => body,
+                    (Some(own), Some(sender)) => own.open(&request.payload, sender).unwrap(),
+                    _ => request.payload,
                 };
                 let jwt = String::from_utf8(jwt).unwrap();
                 let answer = answer(&decode(&jwt));
@@ -109,40 +109,10 @@ impl Service {
                     (Some(own), Some(sender)) => own.seal(answer.as_bytes(), sender).unwrap(),
                     _ => answer.into_bytes(),
                 };
-                let mut message = format!("PUB {reply} {}\r\n", answer.len()).into_bytes();
-                message.extend(answer);
-                message.extend(b"\r\n");
-                let _ = stream.write_all(&message);
+                let _ = client.try_send(encode_pub(&request.reply.unwrap(), "", &answer));
             }
         });
         Self { requests }
-    }
-}
-
-/// The reply, the headers and the payload of the next message.
-fn next_message(
-    reader: &mut BufReader<TcpStream>,
-    stream: &mut TcpStream,
-) -> Option<(String, String, Vec<u8>)> {
-    loop {
-        let mut line = String::new();
-        if reader.read_line(&mut line).ok()? == 0 {
-            return None;
-        }
-        let words: Vec<&str> = line.split_whitespace().collect();
-        let (head_len, whole) = match *words.as_slice() {
-            ["MSG", _, _, _, len] => (0, len.parse().unwrap()),
-            ["HMSG", _, _, _, head, len] => (head.parse().unwrap(), len.parse::<usize>().unwrap()),
-            ["PING"] => {
-                stream.write_all(b"PONG\r\n").unwrap();
-                continue;
-            }
-            _ => continue,
-        };
-        let mut bytes = vec![0; whole + 2];
-        reader.read_exact(&mut bytes).ok()?;
-        let head = String::from_utf8(bytes[..head_len].to_vec()).unwrap();
-        return Some((words[3].to_owned(), head, bytes[head_len..whole].to_vec()));
     }
 }
 
@@ -302,7 +272,12 @@ pub(crate) fn scene(broker: &Broker, fields: &str) -> String {
             "PUB may.not 0\n",
             "PUB $SYS.REQ.USER.AUTH 0\n",
         ] {
-            let said = client.exchange(line).replace("\r\n", " ");
+            let mut said = client.exchange(line);
+            if line.contains("USER.INFO") && said.is_empty() {
+                // The response is asynchronous and may follow the PONG.
+                said = client.await_text("}\r\n");
+            }
+            let said = said.replace("\r\n", " ");
             let said = said.split_once("\"data\":").map_or(&*said, |(_, data)| data);
             answer.push_str(&format!(" / {said}"));
         }
@@ -426,16 +401,11 @@ fn a_service_decides_about_leaf_nodes_too(kind: Kind) {
     let service = Service::start(&server, &Keys::PLAIN);
     server.await_log("Listening for leafnode connections on ");
     let answer = |name: &str| {
-        let at = server.address(Listener::Leaf);
-        let mut stream = TcpStream::connect(at).unwrap();
-        let fields = login(name, "x");
-        let connect = format!("CONNECT {{\"name\":\"L\",\"server_id\":\"L\"{fields}}}\r\nPING\r\n");
-        stream.write_all(connect.as_bytes()).unwrap();
-        let lines = BufReader::new(stream).lines().map_while(Result::ok);
-        lines.into_iter().find(|line| line == "PONG" || line.starts_with("-ERR"))
+        let fields = format!(r#""name":"L","server_id":"L"{}"#, login(name, "x"));
+        server.connect(Listener::Leaf).leaf_handshake(&fields)
     };
-    assert_eq!(answer("ok").as_deref(), Some("PONG"));
-    assert_eq!(answer("refused").as_deref(), Some("-ERR 'Authorization Violation'"));
+    answer("ok").unwrap();
+    assert_eq!(answer("refused").unwrap_err(), "-ERR 'Authorization Violation'");
     let requests = service.requests.lock().unwrap();
     assert_eq!(decode(&requests[0])["nats"]["client_info"]["kind"], "Leafnode");
 }

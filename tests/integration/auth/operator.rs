@@ -484,7 +484,7 @@ fn accounts_are_pushed_to_a_running_server(kind: Kind) {
     let subject = format!("$SYS.REQ.ACCOUNT.{account}.CLAIMS.UPDATE");
     let newer = tree.usual_account(&revoked);
     assert_eq!(request(&mut tool, &subject, &newer), done.to_string());
-    assert_eq!(client.ping(), "-ERR 'User Authentication Revoked'\r\n<closed>");
+    assert_eq!(client.read_until_closed(), "-ERR 'User Authentication Revoked'\r\n<closed>");
     tool.send_lines("PUB $SYS.REQ.CLAIMS.PACK in 0\n");
     let mut packed = Vec::new();
     while packed.last().is_none_or(|line: &String| !line.is_empty()) {

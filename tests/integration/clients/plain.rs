@@ -1,7 +1,7 @@
 //! Clients that users have, as they are: nats-py and the `nats` command line.
 //!
 //! The Python tests are in `tests/data/python/`; here they run with each broker, but for those of a
-//! cluster, which `tests/cluster` runs. The tools that they need are made by `scripts/tools`;
+//! cluster, which `cluster::clients` runs. The tools that they need are made by `scripts/tools`;
 //! without Go there is no `nats` command, and its test says SKIPPED.
 
 use std::path::Path;

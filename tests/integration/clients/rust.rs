@@ -8,27 +8,10 @@ use futures_util::future::join_all;
 use support::ports::Port;
 use support::{Broker, Kind, TIMEOUT};
 
-#[tokio::test]
-async fn async_nats_works_with_the_real_server() {
-    everything(Kind::NatsServer).await;
-}
+support::on_each_kind! { async_nats_works }
 
-#[tokio::test]
-async fn async_nats_works_with_one_shard() {
-    everything(Kind::Ringmesh { shards: 1 }).await;
-}
-
-#[tokio::test]
-async fn async_nats_works_with_two_shards() {
-    everything(Kind::Ringmesh { shards: 2 }).await;
-}
-
-#[tokio::test]
-async fn async_nats_works_with_four_shards() {
-    everything(Kind::Ringmesh { shards: 4 }).await;
-}
-
-async fn everything(kind: Kind) {
+#[tokio::main(flavor = "current_thread")]
+async fn async_nats_works(kind: Kind) {
     let broker = Broker::start(kind, &[] as &[&str]);
     messages_arrive_in_order(&broker).await;
     requests_are_answered(&broker).await;

@@ -46,6 +46,11 @@ fn nats_py_uses_jetstream_of_other_nodes_in_its_account() {
 }
 
 #[test]
+fn nats_py_uses_streams_key_value_and_object_stores_on_ringmesh_storage() {
+    nats_py_and_the_command("OwnStorage");
+}
+
+#[test]
 fn async_nats_goes_to_another_node_when_its_own_is_lost() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();

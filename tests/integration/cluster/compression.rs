@@ -60,11 +60,16 @@ fn carry(from: &mut Client, to: &mut Client, bodies: &[Vec<u8>]) {
 #[test]
 fn two_nodes_agree_on_compression_in_every_pair_of_modes() {
     let bodies = bodies();
-    let cases: Vec<_> = layouts(2)
-        .iter()
-        .flat_map(|layout| MODES.map(|one| MODES.map(|other| Modes(layout.clone(), [one, other]))))
-        .flatten()
-        .collect();
+    let layouts = layouts(2);
+    let mut cases = Vec::new();
+    for (row, one) in MODES.into_iter().enumerate() {
+        for (column, other) in MODES.into_iter().enumerate() {
+            // By default each pair runs once, and the layouts take turns.
+            let turn = (row + column) % layouts.len();
+            let chosen = support::scaled(&layouts[turn..=turn], &layouts);
+            cases.extend(chosen.iter().map(|layout| Modes(layout.clone(), [one, other])));
+        }
+    }
     on_each(&cases, |Modes(layout, modes)| {
         let plan = Plan::new(layout).each(|index, node| {
             node.pool_size = Some(1);

@@ -1,6 +1,6 @@
 //! Messages that no client wants any more are not sent.
 
-use support::layout::{on_each, ours};
+use support::layout::{on_each, ringmesh};
 use support::poll;
 use support::{Client, Layout, Message, Plan, await_interest, on_each_layout};
 
@@ -130,7 +130,7 @@ fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() 
 #[test]
 fn a_node_that_joins_learns_every_one_of_many_subscriptions() {
     // Of nats-server it is known, and on a busy machine it takes its time.
-    on_each(&[Layout(vec![ours(0), ours(1)])], |layout| {
+    on_each(&[Layout(vec![ringmesh(0), ringmesh(1)])], |layout| {
         const SUBJECTS: usize = 50_000;
         let mut cluster = Plan::new(layout).start();
         cluster.kill(1);

@@ -3,7 +3,7 @@
 //!
 //! Every stream has a connection of its own and comes from a number: a handshake that is good, cut,
 //! damaged or missing, and behind it lines of the route protocol with damage in them, or under them
-//! where they are compressed. `STREAMS=1000000 cargo test --release --test bad_routes` plays this many;
+//! where they are compressed. `STREAMS=1000000 cargo test --test integration malformed_routes` plays this many;
 //! `SHARDS=2 FIRST=n STREAMS=m` plays some of them again with this many shards.
 
 #![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
@@ -18,8 +18,8 @@ use ringmesh::transport::{Level, Progress, Scratch, Transport};
 use serde_json::Value;
 use support::mutate;
 use support::ports::Port;
-use support::soak::{play_all, pour};
-use support::{Kind, TIMEOUT, poll};
+use support::soak::{for_each_shard_count, soak};
+use support::{Client, Kind, TIMEOUT, poll};
 
 /// Streams that are played in all, unless `STREAMS` asks for another number.
 const STREAMS_USUAL: u64 = 4_000;
@@ -29,7 +29,7 @@ const PEERS: u64 = 60;
 const STREAM_BYTES_MAX: usize = 128 << 10;
 #[test]
 fn whatever_comes_in_by_routes_the_server_answers_as_documented_and_keeps_nothing() {
-    play_all(STREAMS_USUAL, &[1, 2], play);
+    for_each_shard_count(STREAMS_USUAL, &[1, 2], play);
 }
 
 /// Plays some streams against one server.
@@ -37,13 +37,13 @@ fn play(shards: u8, from: u64, count: u64) {
     let server = Server::start(shards);
     let tally = Tally::default();
     // Members hear of it, and so show that they are members.
-    let mut client = Talk::dial(&server.client, "CONNECT {\"verbose\":false}\r\n");
-    client.say("SUB wanted 1\r\nPING\r\n");
-    client.hears("PONG\r\n");
-    pour(
+    let mut client = connect(&server.client, "CONNECT {\"verbose\":false}\r\n");
+    client.send("SUB wanted 1\r\nPING\r\n");
+    client.await_text("PONG\r\n");
+    soak(
         shards,
         (from, count),
-        |number| pour_one(&server, number, &tally),
+        |number| soak_one(&server, number, &tally),
         || server.serves(),
         || server.at_rest(),
     );
@@ -69,7 +69,7 @@ impl Tally {
 }
 
 /// Sends one stream, ends its connection in one of two ways, and looks at what was answered.
-fn pour_one(server: &Server, number: u64, tally: &Tally) {
+fn soak_one(server: &Server, number: u64, tally: &Tally) {
     let mut random = fastrand::Rng::with_seed(number);
     let stream = Stream::make(&mut random);
     let mut socket = TcpStream::connect(("127.0.0.1", server.cluster.number)).unwrap();
@@ -380,18 +380,18 @@ impl Server {
 
     /// Clients are served, and a good server is let in and gets their messages.
     fn serves(&self) {
-        let mut client = Talk::dial(&self.client, "CONNECT {\"verbose\":false}\r\n");
-        client.say("SUB well 1\r\nPING\r\n");
-        client.hears("PONG\r\n");
+        let mut client = connect(&self.client, "CONNECT {\"verbose\":false}\r\n");
+        client.send("SUB well 1\r\nPING\r\n");
+        client.await_text("PONG\r\n");
         let fill = |text: &str| {
             let text = text.replace("{id}", "NGOODROUTE").replace("{name}", "good");
             text.replace("{mode}", "off").replace("{more}", ",\"route_pool_idx\":2")
         };
-        let mut route = Talk::dial(&self.cluster, &fill(CONNECT));
-        route.say(&fill(INFO));
-        route.hears("RS+ $G well\r\n");
-        route.say("RMSG $G well 2\r\nhi\r\n");
-        client.hears("MSG well 1 2\r\nhi\r\n");
+        let mut route = connect(&self.cluster, &fill(CONNECT));
+        route.send(fill(INFO));
+        route.await_text("RS+ $G well\r\n");
+        route.send("RMSG $G well 2\r\nhi\r\n");
+        client.await_text("MSG well 1 2\r\nhi\r\n");
     }
 }
 
@@ -405,31 +405,8 @@ impl Drop for Server {
     }
 }
 
-/// A connection as usual.
-struct Talk {
-    socket: TcpStream,
-    heard: Vec<u8>,
-}
-
-impl Talk {
-    fn dial(port: &Port, greeting: &str) -> Self {
-        let socket = TcpStream::connect(("127.0.0.1", port.number)).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut talk = Self { socket, heard: Vec::new() };
-        talk.say(greeting);
-        talk
-    }
-
-    fn say(&mut self, text: &str) {
-        self.socket.write_all(text.as_bytes()).unwrap();
-    }
-
-    fn hears(&mut self, wanted: &str) {
-        let mut buffer = [0; 4096];
-        while memchr::memmem::find(&self.heard, wanted.as_bytes()).is_none() {
-            let count = self.socket.read(&mut buffer).expect("an answer in time");
-            assert!(count > 0, "the end: {:?}", String::from_utf8_lossy(&self.heard));
-            self.heard.extend_from_slice(&buffer[..count]);
-        }
-    }
+fn connect(port: &Port, greeting: &str) -> Client {
+    let mut client = Client::new(TcpStream::connect(port.address()).unwrap());
+    client.send(greeting);
+    client
 }

@@ -1,8 +1,7 @@
 //! Clusters of real processes: nodes of nats-server, of Ringmesh, and of both.
 //!
-//! Each test runs on every layout that [`support::layout`] gives. A new test has to pass with the real server
-//! first: `CLUSTER_MIXES=peer`. Bytes on the wire are not looked at, only what clients and
-//! operators see.
+//! Each test runs on the [`support::layout::layouts`]. Validate a new test against the reference
+//! first: `CLUSTER_MIXES=nats-server`.
 
 mod accounts;
 mod authentication;

@@ -1,6 +1,6 @@
 //! Clients of MQTT in a cluster: their sessions are there on every server.
 
-use support::layout::{Layout, on_each, ours};
+use support::layout::{Layout, on_each, ringmesh};
 use support::mqtt::{Client, Options, dial};
 use support::{Cluster, Plan};
 use support::{Kind, poll};
@@ -22,8 +22,8 @@ fn sessions_move_between_servers() {
     let real = Kind::NatsServer;
     let layouts = [
         Layout(vec![real; 3]),
-        Layout((0..3).map(ours).collect()),
-        Layout(vec![ours(0), real, real, real]),
+        Layout((0..3).map(ringmesh).collect()),
+        Layout(vec![ringmesh(0), real, real, real]),
     ];
     on_each(&layouts, |layout| {
         let home = tempfile::tempdir().unwrap();

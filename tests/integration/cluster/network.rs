@@ -362,7 +362,7 @@ fn clients_are_told_addresses_that_other_hosts_can_reach() {
                 hosts.contains("[fd00:95::1]").then_some(hosts)
             })
         };
-        let ours = hosts(layout::ours(0)).expect("an address of the first node");
+        let ours = hosts(layout::ringmesh(0)).expect("an address of the first node");
         assert!(!ours.iter().any(|host| host.contains("fe80")), "{host}: {ours:?}");
     }
 }

@@ -2,7 +2,6 @@
 //!
 //! The wire between them is looked at here, as how much is said again is the point.
 
-use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
@@ -190,16 +189,12 @@ fn a_server_that_starts_again_is_told_everything_and_what_it_wanted_is_gone() {
     });
 }
 
-/// A connection whose lines are looked at one by one.
-struct Wire {
-    stream: TcpStream,
-    heard: Vec<u8>,
-}
+/// Line-oriented assertions on a connection.
+struct Wire(Client);
 
 impl Wire {
     fn new(stream: TcpStream) -> Self {
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        Self { stream, heard: Vec::new() }
+        Self(Client::new(stream))
     }
 
     /// A server with one connection for everything, which adds this to its INFO.
@@ -215,7 +210,7 @@ impl Wire {
     }
 
     fn send(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).unwrap();
+        self.0.send(bytes);
     }
 
     /// PING, and what comes before its PONG.
@@ -230,35 +225,17 @@ impl Wire {
     fn lines_until(&mut self, beginning: &str) -> Vec<String> {
         let mut lines = Vec::new();
         while announced(&lines, beginning) == 0 {
-            let line = self.line();
+            let line = self.0.line();
             lines.push(line.unwrap_or_else(|| panic!("the end after {lines:?}")));
         }
         lines
     }
 
-    /// The next line, or the end.
-    #[track_caller]
-    fn line(&mut self) -> Option<String> {
-        loop {
-            if let Some(end) = self.heard.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.heard.drain(..=end).collect();
-                return Some(String::from_utf8_lossy(&line).trim_end().to_owned());
-            }
-            let mut bytes = [0; 4096];
-            match self.stream.read(&mut bytes) {
-                Ok(0) => return None,
-                Ok(count) => self.heard.extend_from_slice(&bytes[..count]),
-                Err(error) if error.kind() == ErrorKind::ConnectionReset => return None,
-                Err(error) => panic!("{error}"),
-            }
-        }
-    }
-
     /// Whether more comes in a short time.
     fn hears_soon(&mut self) -> bool {
-        self.stream.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let hears = self.stream.peek(&mut [0]).is_ok();
-        self.stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        self.0.socket().set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+        let hears = self.0.socket().peek(&mut [0]).is_ok();
+        self.0.socket().set_read_timeout(Some(TIMEOUT)).unwrap();
         hears
     }
 
@@ -299,7 +276,7 @@ fn a_peer_that_does_not_keep_interest_is_told_all_of_it_each_time() {
             let mut peer = Wire::peer(&cluster, extension);
             peer.send(b"RI- $G\r\n");
             let mut last = None;
-            while let Some(line) = peer.line() {
+            while let Some(line) = peer.0.line() {
                 last = Some(line);
             }
             assert_eq!(last.as_deref(), Some("-ERR 'Unknown Protocol Operation'"));

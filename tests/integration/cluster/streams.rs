@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use support::layout::{Layout, layouts, on_each, ours};
+use support::layout::{Layout, layouts, on_each, ringmesh};
 use support::{Client, Cluster, Plan};
 use support::{Kind, poll};
 
@@ -80,7 +80,7 @@ const REPLICATED: &str = r#"{"name":"S","subjects":["s.>"],"num_replicas":3}"#;
 
 #[test]
 fn clients_of_every_member_use_the_same_streams() {
-    on_each(&[Layout((0..3).map(ours).collect())], |layout| {
+    on_each(&[Layout((0..3).map(ringmesh).collect())], |layout| {
         let home = tempfile::tempdir().unwrap();
         let cluster = plan(layout, &home).start();
         let mut clients = cluster.clients();
@@ -147,7 +147,7 @@ fn without_names(mut info: Value) -> Value {
 
 #[test]
 fn information_tells_of_copies_and_mirrors() {
-    let layouts = [ours(0), Kind::NatsServer].map(|kind| Layout(vec![kind; 3]));
+    let layouts = [ringmesh(0), Kind::NatsServer].map(|kind| Layout(vec![kind; 3]));
     on_each(&layouts, |layout| {
         let home = tempfile::tempdir().unwrap();
         let cluster = linked_plan(layout, &home).start();
@@ -175,7 +175,7 @@ fn information_tells_of_copies_and_mirrors() {
 #[test]
 fn streams_are_left_to_nats_server_members() {
     on_each(
-        &[Layout(vec![ours(0), Kind::NatsServer, Kind::NatsServer, Kind::NatsServer])],
+        &[Layout(vec![ringmesh(0), Kind::NatsServer, Kind::NatsServer, Kind::NatsServer])],
         |layout| {
             let home = tempfile::tempdir().unwrap();
             let cluster = plan(layout, &home).start();

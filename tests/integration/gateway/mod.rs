@@ -3,8 +3,6 @@
 mod peers;
 mod supercluster;
 
-use std::net::TcpStream;
-
 use support::client::{Client, await_interest};
 use support::{Broker, Kind, on_each_kind, poll};
 
@@ -73,7 +71,7 @@ impl Site {
     }
 
     fn client_as(&self, login: &str) -> Client {
-        Client::login(TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap(), login)
+        self.broker.client_with(login)
     }
 
     fn ask(&self, path: &str) -> serde_json::Value {

@@ -35,7 +35,7 @@ fn dial(site: &Site) -> Client {
 /// The same, and introduces itself.
 fn join(site: &Site) -> Client {
     let mut peer = dial(site);
-    peer.send(&format!("CONNECT {{\"name\":\"NX\",\"gateway\":\"X\"}}\r\nINFO {INFO}\r\n"));
+    peer.send(format!("CONNECT {{\"name\":\"NX\",\"gateway\":\"X\"}}\r\nINFO {INFO}\r\n"));
     peer
 }
 
@@ -46,7 +46,7 @@ fn join_as(site: &Site, cluster: &str, at: &str) -> (Client, String) {
     let info = info.replace("\"gateway\":\"X\"", &format!("\"gateway\":\"{cluster}\""));
     let info =
         info.replace('}', &format!(",\"gateway_url\":\"{at}\",\"gateway_urls\":[\"{at}\"]}}"));
-    peer.send(&format!(
+    peer.send(format!(
         "CONNECT {{\"name\":\"N{cluster}\",\"gateway\":\"{cluster}\"}}\r\nINFO {info}\r\n"
     ));
     let told = peer.drain();
@@ -56,7 +56,7 @@ fn join_as(site: &Site, cluster: &str, at: &str) -> (Client, String) {
 /// Accepts the server's own connection; it has heard the INFO then, and has introduced itself.
 fn accept(listener: &TcpListener) -> Client {
     let mut peer = Client::new(listener.accept().unwrap().0);
-    peer.send(&format!("INFO {INFO}\r\n"));
+    peer.send(format!("INFO {INFO}\r\n"));
     let connect = peer.await_text("PING\r\n");
     assert!(connect.starts_with("CONNECT {") && connect.contains(r#""gateway":"A""#));
     peer.send("PONG\r\n");
@@ -149,7 +149,7 @@ fn an_answer_is_told_its_way(kind: Kind) {
     let mut out = accept(&listener);
     let mut back = join(&site);
     let account = r#"{"gateway":"X","gateway_cmd":2,"gateway_cmd_payload":"JEc="}"#;
-    out.send(&format!("INFO {account}\r\nINFO {}\r\n", account.replace(":2", ":3")));
+    out.send(format!("INFO {account}\r\nINFO {}\r\n", account.replace(":2", ":3")));
     out.send("RS+ $G svc\r\nRS+ $G work\r\nRS+ $G work q 1\r\n");
     out.drain();
     let mut client = site.client();
@@ -160,7 +160,7 @@ fn an_answer_is_told_its_way(kind: Kind) {
     // The first hash is that of the cluster.
     assert!(way.starts_with("_GR_.NUmM6c.") && way.ends_with(".inb.1"), "{line}");
     assert_eq!(way.len(), "_GR_.NUmM6c.P6govl.inb.1".len());
-    back.send(&format!("RMSG $G {way} 3\r\nyes\r\n"));
+    back.send(format!("RMSG $G {way} 3\r\nyes\r\n"));
     let answer = client.message();
     assert_eq!((&*answer.subject, &*answer.text()), ("inb.1", "yes"));
     client.publish("work", "hi");
@@ -193,7 +193,7 @@ fn clients_and_strangers_are_turned_away(kind: Kind) {
     assert!(end.contains("-ERR 'Authorization Violation'\r\n"), "{end}");
     let mut peer = dial(&locked);
     let connect = r#"{"user":"g","pass":"s3cret","name":"NX","gateway":"X"}"#;
-    peer.send(&format!("CONNECT {connect}\r\nINFO {INFO}\r\n"));
+    peer.send(format!("CONNECT {connect}\r\nINFO {INFO}\r\n"));
     peer.drain();
 }
 
@@ -213,7 +213,7 @@ fn a_server_that_is_another_than_was_dialled_is_left(kind: Kind) {
     ] {
         // It comes again each time.
         let mut peer = Client::new(listener.accept().unwrap().0);
-        peer.send(&format!("INFO {info}\r\n"));
+        peer.send(format!("INFO {info}\r\n"));
         let end = peer.read_to_end();
         assert!(end.contains(error), "{info}: {end}");
         assert!(!error.is_empty() || !end.contains("CONNECT"), "{info}: {end}");
@@ -322,11 +322,11 @@ fn a_queue_group_far_away_is_served_by_the_nearest_cluster(kind: Kind) {
     );
     let site = Site::run(kind, &text);
     let [mut far, mut near] = listeners.each_ref().map(|it| Client::new(it.accept().unwrap().0));
-    far.send(&format!("INFO {INFO}\r\n"));
+    far.send(format!("INFO {INFO}\r\n"));
     far.await_text("PING\r\n");
     let since = support::now();
     let info = INFO.replace("\"X\"", "\"Y\"").replace("X1", "Y1").replace("NX", "NY");
-    near.send(&format!("INFO {info}\r\n"));
+    near.send(format!("INFO {info}\r\n"));
     near.await_text("PING\r\n");
     near.send("PONG\r\n");
     near.drain();
@@ -335,7 +335,7 @@ fn a_queue_group_far_away_is_served_by_the_nearest_cluster(kind: Kind) {
     far.send("PONG\r\n");
     for (peer, name) in [(&mut far, "X"), (&mut near, "Y")] {
         let begins = r#""gateway_cmd":2,"gateway_cmd_payload":"JEc=""#;
-        peer.send(&format!("INFO {{\"gateway\":{name:?},{begins}}}\r\n"));
+        peer.send(format!("INFO {{\"gateway\":{name:?},{begins}}}\r\n"));
         peer.send("RS+ $G work q 1\r\nRS+ $G work\r\n");
         peer.drain();
     }
@@ -355,7 +355,7 @@ fn a_flood_of_news_keeps_no_client_waiting() {
     peer.drain();
     for number in 0..5000 {
         let urls = r#""gateway_urls":["127.0.0.1:1"],"gateway_cmd":1"#;
-        peer.send(&format!("INFO {{\"server_id\":\"NX\",\"gateway\":\"N{number}\",{urls}}}\r\n"));
+        peer.send(format!("INFO {{\"server_id\":\"NX\",\"gateway\":\"N{number}\",{urls}}}\r\n"));
     }
     peer.drain();
     let mut clients = [site.client(), site.client()];

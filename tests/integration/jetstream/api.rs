@@ -1,15 +1,16 @@
-//! Requests to JetStream, and what comes back: the same from Ringmesh as from the real nats-server.
+//! Differential tests of the JetStream API against nats-server.
 //!
-//! Each file in `tests/data/jetstream/` is a conversation that both servers have, side by side; their answers
-//! must be equal to the letter, but for times, names that a server makes up, and its version. A line
-//! `> subject body` is a request with one answer, `>3 …` one with three, and `>? …` one that is made until its answer
-//! is no error; `+ Name: value` before it is a header, and `= rest` the rest of its subject for answers. A file `.conf` of the same name is the servers' configuration.
+//! Each script in `tests/data/jetstream/` runs on both servers, configured by the `.conf` file of
+//! the same name. Responses must be identical except for timestamps and generated names.
+//!
+//! - `> subject body`: a request with one response; `>3` expects three.
+//! - `>? subject body`: repeated until the response is not an error.
+//! - `>! subject body`: the response is awaited but not compared.
+//! - `+ Name: value` adds a header to the next request, and `= suffix` extends its reply subject.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
-use support::{Broker, Kind, TIMEOUT, on_each_kind, root};
+use support::{Broker, Client, Kind, on_each_kind, root};
 
 on_each_kind! {
     every_answer_is_that_of_the_peer
@@ -47,7 +48,7 @@ fn every_answer_is_that_of_the_peer(kind: Kind) {
             }
             let name = path.file_name().unwrap().to_string_lossy();
             let Request { subject, body, .. } = &request;
-            if found != expected {
+            if found != expected && !request.is_barrier {
                 let request = format!("{kind}: {name}:{number}: {subject} {body}");
                 wrong.push(format!("{request}\n  found {found:?}\n  not   {expected:?}"));
             }
@@ -98,17 +99,15 @@ fn a_client_that_waits_for_messages_hears_that_the_server_ends(kind: Kind) {
 fn a_push_consumer_that_nobody_hears_ends_though_messages_are_open(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Conversation::begin(kind, directory.path());
-    let mut listener =
-        BufReader::new(TcpStream::connect(("127.0.0.1", client.broker.port)).unwrap());
-    listener.get_mut().write_all(b"CONNECT {}\r\nSUB to 1\r\nPING\r\n").unwrap();
-    let mut lines = listener.by_ref().lines().map(Result::unwrap);
-    assert!(lines.any(|line| line == "PONG"));
+    let mut listener = client.broker.client();
+    listener.subscribe("to");
+    listener.flush();
     client.ask_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > S 1
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"name":"C","ack_policy":"explicit","deliver_subject":"to","inactive_threshold":100000000}}"#,
     );
-    assert!(lines.any(|line| line.starts_with("MSG S ")));
+    assert_eq!(listener.message().subject, "S");
     drop(listener);
     client.await_info("consumer not found");
 }
@@ -138,10 +137,10 @@ fn of_requests_that_come_together_the_first_by_priority_is_served() {
         let body = format!("{{\"group\":\"a\",\"priority\":{priority}}}");
         format!("PUB $JS.API.CONSUMER.MSG.NEXT.S.C {to} {}\r\n{body}\r\n", body.len())
     };
-    client.send("SUB first first\r\nSUB second second\r\n");
+    let [first, _second] = ["first", "second"].map(|inbox| client.client.subscribe(inbox));
     client.send(&(request("second", 1) + &request("first", 0)));
-    let found = client.message();
-    assert!(found.starts_with("MSG S first "), "{found}");
+    let found = client.client.message();
+    assert_eq!((found.subject.as_str(), found.sid), ("S", first));
 }
 
 #[test]
@@ -236,6 +235,8 @@ struct Request {
     answers: usize,
     /// It is made until its answer is no error.
     is_patient: bool,
+    /// Its response is awaited but not compared.
+    is_barrier: bool,
 }
 
 /// The requests of a file, each with the number of its line.
@@ -250,10 +251,16 @@ fn requests(text: &str) -> Vec<(usize, Request)> {
             let (count, rest) = rest.split_once(' ').expect("a subject");
             let (subject, body) = rest.split_once(' ').unwrap_or((rest, ""));
             let is_patient = count == "?";
-            let answers = if is_patient || count.is_empty() { 1 } else { count.parse().unwrap() };
+            let is_barrier = count == "!";
+            let answers = if is_patient || is_barrier || count.is_empty() {
+                1
+            } else {
+                count.parse().unwrap()
+            };
             let (subject, body) = (subject.to_owned(), body.to_owned());
             let (headers, reply) = (std::mem::take(&mut headers), std::mem::take(&mut reply));
-            let request = Request { subject, body, headers, reply, answers, is_patient };
+            let request =
+                Request { subject, body, headers, reply, answers, is_patient, is_barrier };
             requests.push((number, request));
         } else {
             assert!(line.is_empty() || line.starts_with('#'), "line {number}: {line}");
@@ -265,7 +272,7 @@ fn requests(text: &str) -> Vec<(usize, Request)> {
 /// A client of a server of its own.
 struct Conversation {
     broker: Broker,
-    input: BufReader<TcpStream>,
+    client: Client,
     asked: usize,
 }
 
@@ -278,24 +285,14 @@ impl Conversation {
         let mut args = vec!["-js", "-sd", directory.to_str().unwrap(), "-n", "one"];
         args.extend(config.iter().flat_map(|path| ["-c", path.to_str().unwrap()]));
         let broker = Broker::start(kind, &args);
-        let socket = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut conversation = Self { broker, input: BufReader::new(socket), asked: 0 };
-        let connect =
-            r#"CONNECT {"verbose":false,"pedantic":false,"headers":true,"no_responders":true}"#;
-        conversation.send(&format!("{connect}\r\nSUB in.> 1\r\nPING\r\n"));
-        while conversation.line() != "PONG" {}
-        conversation
+        let mut client = broker.client();
+        client.subscribe("in.>");
+        client.flush();
+        Self { broker, client, asked: 0 }
     }
 
     fn send(&mut self, text: &str) {
-        self.input.get_mut().write_all(text.as_bytes()).unwrap();
-    }
-
-    fn line(&mut self) -> String {
-        let mut line = String::new();
-        self.input.read_line(&mut line).unwrap();
-        line.trim_end().to_owned()
+        self.client.send(text);
     }
 
     /// Sends all requests of a text, one after the other.
@@ -345,27 +342,13 @@ impl Conversation {
         found
     }
 
-    /// The next message: its line without the sizes, and its content.
+    /// The next message as text: subject, reply subject, headers and payload.
     fn message(&mut self) -> String {
-        loop {
-            let line = self.line();
-            if line == "PING" {
-                self.send("PONG\r\n");
-            } else if let Some((head, size)) = line.rsplit_once(' ')
-                && head.contains("MSG ")
-            {
-                let mut content = vec![0; size.parse::<usize>().unwrap() + 2];
-                self.input.read_exact(&mut content).unwrap();
-                // The peer writes two spaces in some lines.
-                let fields = head.split(' ').filter(|it| !it.is_empty());
-                let head: Vec<_> = fields.filter(|it| it.parse::<u32>().is_err()).collect();
-                let head = head.join(" ");
-                let head = head.strip_prefix('H').unwrap_or(&head);
-                return format!("{head}\n{}", String::from_utf8(content).unwrap());
-            } else {
-                assert!(line.starts_with("INFO"), "{line:?}");
-            }
-        }
+        let message = self.client.message();
+        let reply = message.reply.map(|reply| format!(" {reply}")).unwrap_or_default();
+        let headers = message.headers.unwrap_or_default();
+        let payload = String::from_utf8(message.payload).unwrap();
+        format!("MSG {}{reply}\n{headers}{payload}\r\n", message.subject)
     }
 }
 

@@ -1,12 +1,10 @@
 //! Backups of streams: one that Ringmesh makes can be restored by the real nats-server, and one of nats-server by
 //! Ringmesh. Afterwards both tell the same of the stream.
 
-use std::io::{BufRead, BufReader, Read, Write};
-use std::net::TcpStream;
 use std::path::Path;
 
 use serde_json::{Value, json};
-use support::{Broker, Kind, TIMEOUT};
+use support::{Broker, Client, Kind};
 
 /// Messages of the stream that is moved; enough for several chunks.
 const MESSAGES: u64 = 3000;
@@ -15,18 +13,18 @@ const OURS: Kind = Kind::Ringmesh { shards: 1 };
 #[test]
 fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
     let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
-    let mut first = Client::begin(Kind::NatsServer, directories[0].path());
+    let mut first = Fixture::begin(Kind::NatsServer, directories[0].path());
     first.fill();
     let expected = first.describe();
-    let mut ours = Client::begin(OURS, directories[1].path());
+    let mut ours = Fixture::begin(OURS, directories[1].path());
     ours.restore(&first.back_up(), "");
     assert_eq!(ours.describe(), expected);
-    let mut last = Client::begin(Kind::NatsServer, directories[2].path());
+    let mut last = Fixture::begin(Kind::NatsServer, directories[2].path());
     last.restore(&ours.back_up(), "");
     assert_eq!(last.describe(), expected);
     // It goes on where it was, also after a restart.
     ours.broker.kill();
-    let mut again = Client::begin(OURS, directories[1].path());
+    let mut again = Fixture::begin(OURS, directories[1].path());
     assert_eq!(again.describe(), expected);
     let ack = again.json("a.9", b"more");
     assert_eq!(ack["seq"], MESSAGES + 1);
@@ -35,7 +33,7 @@ fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
 #[test]
 fn a_backup_that_breaks_off_leaves_nothing() {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Client::begin(OURS, directory.path());
+    let mut client = Fixture::begin(OURS, directory.path());
     client.fill();
     let mut backup = client.back_up();
     client.json("$JS.API.STREAM.DELETE.S", b"");
@@ -49,7 +47,7 @@ fn a_backup_that_breaks_off_leaves_nothing() {
     backup.bytes = whole;
     client.begin_to_restore(&backup);
     client.broker.kill();
-    let mut client = Client::begin(OURS, directory.path());
+    let mut client = Fixture::begin(OURS, directory.path());
     assert_eq!(client.json("$JS.API.STREAM.INFO.S", b"")["error"]["err_code"], 10059);
     client.restore(&backup, "");
     client.restore_is_refused(&backup, 10130);
@@ -62,73 +60,24 @@ struct Backup {
     bytes: Vec<u8>,
 }
 
-struct Message {
-    subject: String,
-    reply: Option<String>,
-    headers: String,
-    body: Vec<u8>,
-}
-
 /// A client of a server of its own.
-struct Client {
+struct Fixture {
     broker: Broker,
-    input: BufReader<TcpStream>,
+    client: Client,
 }
 
-impl Client {
+impl Fixture {
     fn begin(kind: Kind, directory: &Path) -> Self {
         let broker = Broker::start(kind, &["-js", "-sd", directory.to_str().unwrap(), "-n", "one"]);
-        let socket = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        socket.set_nodelay(true).unwrap();
-        let mut client = Self { broker, input: BufReader::new(socket) };
-        let hello = r#"CONNECT {"verbose":false,"headers":true,"no_responders":true}"#;
-        client.send(format!("{hello}\r\nSUB in 1\r\nSUB backup 2\r\n").as_bytes());
-        client
-    }
-
-    fn send(&mut self, bytes: &[u8]) {
-        self.input.get_mut().write_all(bytes).unwrap();
-    }
-
-    fn publish(&mut self, subject: &str, reply: &str, body: &[u8]) {
-        let line = format!("PUB {subject} {reply} {}\r\n", body.len());
-        self.send(&[line.as_bytes(), body, b"\r\n"].concat());
-    }
-
-    fn message(&mut self) -> Message {
-        loop {
-            let mut line = String::new();
-            self.input.read_line(&mut line).unwrap();
-            let fields: Vec<&str> = line.split_ascii_whitespace().collect();
-            let sizes = match fields[0] {
-                "PING" => {
-                    self.send(b"PONG\r\n");
-                    continue;
-                }
-                "MSG" => 1,
-                "HMSG" => 2,
-                _ => continue,
-            };
-            let (names, sizes) = fields.split_at(fields.len() - sizes);
-            let sizes: Vec<usize> = sizes.iter().map(|size| size.parse().unwrap()).collect();
-            let mut body = vec![0; sizes[sizes.len() - 1] + 2];
-            self.input.read_exact(&mut body).unwrap();
-            body.truncate(body.len() - 2);
-            let head = if sizes.len() == 2 { sizes[0] } else { 0 };
-            let rest = body.split_off(head);
-            return Message {
-                subject: names[1].to_owned(),
-                reply: names.get(3).map(|reply| (*reply).to_owned()),
-                headers: String::from_utf8(body).unwrap(),
-                body: rest,
-            };
-        }
+        let mut client = broker.client();
+        client.subscribe("in");
+        client.subscribe("backup");
+        Self { broker, client }
     }
 
     fn json(&mut self, subject: &str, body: &[u8]) -> Value {
-        self.publish(subject, "in", body);
-        serde_json::from_slice(&self.message().body).unwrap()
+        self.client.publish_with_reply(subject, "in", body);
+        serde_json::from_slice(&self.client.message().payload).unwrap()
     }
 
     /// Makes a stream with holes, headers and a consumer.
@@ -142,23 +91,24 @@ impl Client {
                 random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
                 body.extend_from_slice(&random.to_le_bytes());
             }
-            self.publish(&format!("a.{}", number % 10), "in", &body);
-            self.message();
+            self.client.publish_with_reply(&format!("a.{}", number % 10), "in", &body);
+            self.client.message();
         }
         // A subject may hold a wildcard: clients purge keys by it.
         let block = "NATS/1.0\r\nNats-Msg-Id: last\r\nA: b\r\n\r\n";
-        self.send(format!("HPUB a.* in {} {}\r\n{block}\r\n", block.len(), block.len()).as_bytes());
-        assert!(String::from_utf8(self.message().body).unwrap().contains("3000"));
+        self.client
+            .send(format!("HPUB a.* in {} {}\r\n{block}\r\n", block.len(), block.len()).as_bytes());
+        assert!(String::from_utf8(self.client.message().payload).unwrap().contains("3000"));
         for seq in [2, 5, 6] {
             self.json("$JS.API.STREAM.MSG.DELETE.S", format!("{{\"seq\":{seq}}}").as_bytes());
         }
         let consumer =
             br#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
         assert!(self.json("$JS.API.CONSUMER.CREATE.S.C", consumer)["error"].is_null());
-        self.publish("$JS.API.CONSUMER.MSG.NEXT.S.C", "in", br#"{"batch":3}"#);
-        let replies = [(); 3].map(|()| self.message().reply.unwrap());
-        self.publish(&replies[1], "in", b"+ACK");
-        self.message();
+        self.client.publish_with_reply("$JS.API.CONSUMER.MSG.NEXT.S.C", "in", br#"{"batch":3}"#);
+        let replies = [(); 3].map(|()| self.client.message().reply.unwrap());
+        self.client.publish_with_reply(&replies[1], "in", b"+ACK");
+        self.client.message();
     }
 
     /// All that must be the same afterwards.
@@ -189,15 +139,15 @@ impl Client {
         assert!(answer["error"].is_null(), "{answer}");
         let mut bytes = Vec::new();
         loop {
-            let message = self.message();
+            let message = self.client.message();
             assert_eq!(message.subject, "backup");
-            if message.body.is_empty() {
-                assert!(message.headers.starts_with("NATS/1.0 204"), "{}", message.headers);
+            if message.payload.is_empty() {
+                assert_eq!(message.status(), Some(204), "{message:?}");
                 break;
             }
-            bytes.extend_from_slice(&message.body);
+            bytes.extend_from_slice(&message.payload);
             if let Some(reply) = message.reply {
-                self.publish(&reply, "", b"");
+                self.client.publish_with_reply(&reply, "", b"");
             }
         }
         Backup { config: answer["config"].take(), state: answer["state"].take(), bytes }
@@ -208,8 +158,8 @@ impl Client {
         let answer = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
         let to =
             answer["deliver_subject"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned();
-        self.publish(&to, "in", &backup.bytes[..backup.bytes.len().min(60_000)]);
-        assert_eq!(self.message().body, b"");
+        self.client.publish_with_reply(&to, "in", &backup.bytes[..backup.bytes.len().min(60_000)]);
+        assert_eq!(self.client.message().payload, b"");
         to
     }
 
@@ -220,8 +170,8 @@ impl Client {
         let to =
             answer["deliver_subject"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned();
         for chunk in backup.bytes.chunks(60_000).chain([&[][..]]) {
-            self.publish(&to, "in", chunk);
-            let answer = self.message().body;
+            self.client.publish_with_reply(&to, "in", chunk);
+            let answer = self.client.message().payload;
             if answer.is_empty() {
                 continue;
             }

@@ -1,6 +1,5 @@
 //! Streams that are encrypted on disk: nothing is readable there, and keys can be changed.
 
-use std::net::TcpStream;
 use std::path::Path;
 
 use support::client::Client;
@@ -21,7 +20,7 @@ fn configure(home: &Path, lines: &str) -> [String; 2] {
 }
 
 fn connect(broker: &Broker) -> Client {
-    Client::login(TcpStream::connect(("127.0.0.1", broker.port)).unwrap(), "")
+    broker.client()
 }
 
 fn store_messages(broker: &Broker) {

@@ -134,7 +134,7 @@ impl Hub {
     /// A leaf node that speaks as the test says.
     fn raw(&self, connect: &str) -> Client {
         let mut raw = self.greeted();
-        raw.send(&format!("CONNECT {{\"headers\":true,\"protocol\":3{connect}}}\r\n"));
+        raw.send(format!("CONNECT {{\"headers\":true,\"protocol\":3{connect}}}\r\n"));
         raw
     }
 
@@ -163,7 +163,7 @@ fn start(kind: Kind, text: &str, args: &[&str]) -> (Broker, tempfile::TempDir) {
 }
 
 fn client_of(broker: &Broker, login: &str) -> Client {
-    Client::login(TcpStream::connect(("127.0.0.1", broker.port)).unwrap(), login)
+    broker.client_with(login)
 }
 
 fn messages_and_requests_cross_in_both_directions(kind: Kind) {
@@ -510,7 +510,7 @@ fn loops_are_noticed(kind: Kind) {
     raw.await_text("LS+ $LDS.");
     let id = raw.await_text("\r\n");
     assert_eq!(id.trim().len(), 22);
-    raw.send(&format!("LS+ $LDS.{id}"));
+    raw.send(format!("LS+ $LDS.{id}"));
     let error = "-ERR 'Loop detected for leafnode account=\"$G\". \
                  Delaying attempt to reconnect for 30s'\r\n";
     let end = raw.read_to_end();

@@ -38,7 +38,7 @@ impl Server {
     }
 
     fn client(&self) -> Client {
-        Client::login(TcpStream::connect(("127.0.0.1", self.broker.port)).unwrap(), "")
+        self.broker.client()
     }
 
     /// The routes that the server tells of.

@@ -11,20 +11,21 @@ mod reload;
 mod seccomp;
 mod zero_copy;
 
-use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
 use std::process::Command;
 
-use support::{Broker, Kind, TIMEOUT, http, poll, send_signal};
+use support::Listener;
+use support::{Broker, Kind, http, poll, send_signal};
 use tempfile::TempDir;
 
 const OURS: Kind = Kind::Ringmesh { shards: 1 };
 
-/// Runs a test on the real server, then on Ringmesh.
+/// Runs a test on Ringmesh, and in a full run on nats-server first.
 fn on_each_broker(test: impl Fn(Kind)) {
-    for kind in [Kind::NatsServer, OURS, Kind::Ringmesh { shards: 4 }] {
+    let all = vec![Kind::NatsServer, OURS, Kind::Ringmesh { shards: 4 }];
+    for kind in support::scaled(vec![Kind::DEFAULT], all) {
         test(kind);
     }
 }
@@ -581,9 +582,9 @@ fn a_server_whose_only_users_are_the_system_accounts_takes_in_who_says_nothing()
             .unwrap();
         let broker = Broker::start(kind, &[text("-c"), text(&path)]);
         for first in ["PING\r\n", "SUB a 1\r\nPING\r\n"] {
-            let mut client = Client::connect(broker.port);
-            client.say(first);
-            client.hear("PONG\r\n");
+            let mut client = broker.connect(Listener::Client);
+            client.send(first);
+            client.await_text("PONG\r\n");
         }
     });
 }
@@ -596,17 +597,17 @@ fn a_lame_duck_listens_no_more_and_ignores_sigterm() {
         std::fs::write(&path, "lame_duck_grace_period: \"1s\"\nlame_duck_duration: \"30s\"\n")
             .unwrap();
         let mut broker = Broker::start(kind, &[text("-c"), text(&path)]);
-        let mut client = Client::connect(broker.port);
-        client.say("CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
-        client.hear("PONG\r\n");
+        let mut client = broker.connect(Listener::Client);
+        client.send("CONNECT {\"verbose\":false,\"protocol\":1}\r\nPING\r\n");
+        client.await_text("PONG\r\n");
         broker.signal("USR2");
-        client.hear("\"ldm\":true");
+        client.await_text("\"ldm\":true");
         assert!(TcpStream::connect(("127.0.0.1", broker.port)).is_err(), "{kind} still listens");
         broker.signal("TERM");
         broker.await_log("Trapped \"terminated\" signal");
-        client.say("PING\r\n");
-        client.hear("PONG\r\n");
-        client.hear_end();
+        client.send("PING\r\n");
+        client.await_text("PONG\r\n");
+        client.read_to_eof();
         assert_eq!(broker.wait_exit().code(), Some(0), "{kind}");
     });
 }
@@ -615,14 +616,14 @@ fn a_lame_duck_listens_no_more_and_ignores_sigterm() {
 fn who_only_listens_is_active_when_a_message_comes() {
     on_each_broker(|kind| {
         let broker = Broker::start(kind, &["-m", "-1"]);
-        let mut clients = [(); 2].map(|()| Client::connect(broker.port));
+        let mut clients = [(); 2].map(|()| broker.connect(Listener::Client));
         for (client, sub) in clients.iter_mut().zip(["SUB x 1\r\n", ""]) {
-            client.say(&format!("CONNECT {{\"verbose\":false}}\r\n{sub}PING\r\n"));
-            client.hear("PONG\r\n");
+            client.send(format!("CONNECT {{\"verbose\":false}}\r\n{sub}PING\r\n"));
+            client.await_text("PONG\r\n");
         }
         let [listener, talker] = &mut clients;
-        talker.say("PUB x 2\r\nhi\r\n");
-        listener.hear("MSG x 1 2\r\nhi\r\n");
+        talker.send("PUB x 2\r\nhi\r\n");
+        listener.await_text("MSG x 1 2\r\nhi\r\n");
         let stream = TcpStream::connect(broker.monitor_address()).unwrap();
         let connz = http::get(stream, "/connz").expect("/connz answers");
         let active = |at: usize| connz["connections"][at]["last_activity"].as_str().unwrap();
@@ -673,68 +674,14 @@ impl Drop for Quiet {
     }
 }
 
-/// A client that speaks the protocol by hand.
-struct Client {
-    stream: TcpStream,
-    heard: String,
-}
-
-impl Client {
-    fn connect(port: u16) -> Self {
-        let stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut client = Self { stream, heard: String::new() };
-        client.hear("\r\n");
-        client
-    }
-
-    fn say(&mut self, text: &str) {
-        self.stream.write_all(text.as_bytes()).unwrap();
-    }
-
-    /// Reads until `wanted` has come, and forgets what came up to its end.
-    #[track_caller]
-    fn hear(&mut self, wanted: &str) {
-        while !self.heard.contains(wanted) {
-            assert!(self.read() > 0, "no {wanted:?}, only {:?}", self.heard);
-        }
-        let (_, rest) = self.heard.split_once(wanted).unwrap();
-        self.heard = rest.to_owned();
-    }
-
-    /// Reads until one of the two has come, or the server closes.
-    fn hear_either(&mut self, one: &str, other: &str) {
-        while !self.heard.contains(one) && !self.heard.contains(other) && self.read() > 0 {}
-    }
-
-    /// Reads until the server closes, without a word before.
-    #[track_caller]
-    fn hear_silent_end(&mut self) {
-        self.hear_end();
-        assert_eq!(self.heard, "");
-    }
-
-    /// Reads until the server closes.
-    fn hear_end(&mut self) {
-        while self.read() > 0 {}
-    }
-
-    fn read(&mut self) -> usize {
-        let mut chunk = [0; 4096];
-        let length = self.stream.read(&mut chunk).expect("bytes or the end");
-        self.heard.push_str(&String::from_utf8_lossy(&chunk[..length]));
-        length
-    }
-}
-
 #[test]
 fn a_trace_shows_both_directions_and_no_secret() {
     on_each_broker(|kind| {
         let broker = Broker::start(kind, &["-V"]);
-        let mut client = Client::connect(broker.port);
-        client.say("CONNECT {\"verbose\":false,\"pass\":\"hush\"}\r\nSUB t 1\r\n");
-        client.say("PUB t r 2\r\nhi\r\nPING\r\n");
-        client.hear("PONG\r\n");
+        let mut client = broker.connect(Listener::Client);
+        client.send("CONNECT {\"verbose\":false,\"pass\":\"hush\"}\r\nSUB t 1\r\n");
+        client.send("PUB t r 2\r\nhi\r\nPING\r\n");
+        client.await_text("PONG\r\n");
         for text in [
             "\"pass\":\"[REDACTED]\"",
             "<<- [SUB t 1]",
@@ -760,38 +707,16 @@ fn where_producers_are_not_stalled_a_slow_recipient_misses_what_does_not_fit() {
             let text = format!("no_fast_producer_stall: true\nmax_pending: {max_pending}\n");
             std::fs::write(&config, text).unwrap();
             let broker = Broker::start(kind, &["-c".as_ref(), config.as_os_str()]);
-            let join = |subscribe: &str| {
-                let mut stream = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-                stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-                let hello = format!("CONNECT {{\"verbose\":false}}\r\n{subscribe}PING\r\n");
-                stream.write_all(hello.as_bytes()).unwrap();
-                hear_pong(&mut stream);
-                stream
-            };
-            let (mut slow, mut publisher) = (join("SUB a 1\r\n"), join(""));
-            let message = [format!("PUB a {SIZE}\r\n").as_bytes(), &[b'x'; SIZE], b"\r\n"].concat();
+            let (mut slow, mut publisher) = (broker.client(), broker.client());
+            slow.subscribe("a");
+            slow.flush();
             for _ in 0..COUNT {
-                publisher.write_all(&message).unwrap();
+                publisher.publish("a", vec![b'x'; SIZE]);
             }
-            publisher.write_all(b"PING\r\n").unwrap();
-            hear_pong(&mut publisher);
-            slow.write_all(b"PING\r\n").unwrap();
-            let got = hear_pong(&mut slow) / SIZE;
+            publisher.flush();
+            slow.flush();
+            let got = slow.take_all().len();
             assert!(got >= 6 && (got < COUNT) == misses, "{kind:?}, {max_pending}: {got}");
         }
     });
-}
-
-/// Reads to the end of a PONG; returns how many bytes that was.
-fn hear_pong(stream: &mut TcpStream) -> usize {
-    let (mut count, mut end) = (0, Vec::new());
-    let mut bytes = vec![0; 1 << 16];
-    while !end.ends_with(b"PONG\r\n") {
-        let len = stream.read(&mut bytes).unwrap();
-        assert!(len > 0, "closed after {count} bytes");
-        count += len;
-        end.extend_from_slice(&bytes[..len]);
-        end.drain(..end.len().saturating_sub(6));
-    }
-    count
 }

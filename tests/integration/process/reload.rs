@@ -1,6 +1,7 @@
 //! A running server reads its configuration again.
 
-use super::{Client, on_each_broker, text};
+use super::{on_each_broker, text};
+use support::Listener;
 use support::{Broker, Kind};
 
 #[test]
@@ -23,7 +24,7 @@ fn a_reload_acts_or_is_refused_whole() {
         let write = |config: &str| std::fs::write(&path, config).unwrap();
         write("max_payload: 100\n");
         let broker = Broker::start(kind, &[text("-c"), text(&path)]);
-        let mut client = Client::connect(broker.port);
+        let mut client = broker.connect(Listener::Client);
 
         write("max_payload: 200\nmax_subscriptions: 5\n");
         broker.signal("HUP");
@@ -34,16 +35,16 @@ fn a_reload_acts_or_is_refused_whole() {
         write("max_payload: 200\nnonsense: 1\n");
         broker.signal("HUP");
         broker.await_log("x.conf:2:1: unknown field \"nonsense\"");
-        client.say("PUB a 50\r\n");
-        client.say(&format!("{}\r\nPING\r\n", "x".repeat(50)));
-        client.hear("PONG\r\n");
+        client.send("PUB a 50\r\n");
+        client.send(format!("{}\r\nPING\r\n", "x".repeat(50)));
+        client.await_text("PONG\r\n");
 
         write("max_payload: 40\n");
         broker.signal("HUP");
         broker.await_log("[INF] Reloaded: max_payload = 40");
         broker.await_log("[INF] Reloaded server configuration (sha256:");
-        client.say("PUB a 50\r\n");
-        client.hear("-ERR 'Maximum Payload Violation'\r\n");
+        client.send("PUB a 50\r\n");
+        client.await_text("-ERR 'Maximum Payload Violation'\r\n");
     });
 }
 
@@ -57,24 +58,24 @@ fn a_reload_that_removes_a_user_or_changes_its_password_closes_it() {
         };
         users("{user: ann, pass: a}, {user: bob, pass: b}");
         let broker = Broker::start(kind, &[text("-c"), text(&path)]);
-        let mut ann = Client::connect(broker.port);
-        ann.say("CONNECT {\"verbose\":false,\"user\":\"ann\",\"pass\":\"a\"}\r\nPING\r\n");
-        ann.hear("PONG\r\n");
-        let mut bob = Client::connect(broker.port);
-        bob.say("CONNECT {\"verbose\":false,\"user\":\"bob\",\"pass\":\"b\"}\r\nPING\r\n");
-        bob.hear("PONG\r\n");
+        let mut ann = broker.connect(Listener::Client);
+        ann.send("CONNECT {\"verbose\":false,\"user\":\"ann\",\"pass\":\"a\"}\r\nPING\r\n");
+        ann.await_text("PONG\r\n");
+        let mut bob = broker.connect(Listener::Client);
+        bob.send("CONNECT {\"verbose\":false,\"user\":\"bob\",\"pass\":\"b\"}\r\nPING\r\n");
+        bob.await_text("PONG\r\n");
 
         users("{user: ann, pass: a}");
         broker.signal("HUP");
-        bob.hear_silent_end();
-        ann.say("PING\r\n");
-        ann.hear("PONG\r\n");
+        assert_eq!(bob.read_to_eof(), "");
+        ann.send("PING\r\n");
+        ann.await_text("PONG\r\n");
         broker.await_log("[INF] Reloaded: authorization users");
 
         users("{user: ann, pass: changed}");
         broker.signal("HUP");
-        ann.hear("-ERR 'Authorization Violation'\r\n");
-        ann.hear_end();
+        ann.await_text("-ERR 'Authorization Violation'\r\n");
+        ann.read_to_eof();
     });
 }
 
@@ -151,28 +152,28 @@ fn reload_with_a_client(
     let path = dir.path().join("x.conf");
     std::fs::write(&path, before).unwrap();
     let broker = Broker::start(kind, &[text("-c"), text(&path), "-D".to_owned()]);
-    let mut client = Client::connect(broker.port);
-    client.say(&format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
-    client.hear("PONG\r\n");
+    let mut client = broker.connect(Listener::Client);
+    client.send(format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
+    client.await_text("PONG\r\n");
     std::fs::write(&path, after).unwrap();
     broker.signal("HUP");
     broker.await_log("[INF] Reloaded server configuration (sha256:");
     match expected {
         After::Stays => {
             // A log-in that needs a hash comes behind the hash that the reload needs.
-            let mut next = Client::connect(broker.port);
-            next.say(&format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
-            next.hear_either("PONG\r\n", "-ERR");
-            client.say("PING\r\n");
-            client.hear("PONG\r\n");
+            let mut next = broker.connect(Listener::Client);
+            next.send(format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
+            next.read_until("PONG\r\n");
+            client.send("PING\r\n");
+            client.await_text("PONG\r\n");
         }
         After::Leaves => {
-            client.hear_silent_end();
+            assert_eq!(client.read_to_eof(), "");
             broker.await_log("Client connection closed: Client Closed");
         }
         After::Refused => {
-            client.hear("-ERR 'Authorization Violation'\r\n");
-            client.hear_silent_end();
+            client.await_text("-ERR 'Authorization Violation'\r\n");
+            assert_eq!(client.read_to_eof(), "");
             broker.await_log("Client connection closed: Authentication Failure");
         }
     }

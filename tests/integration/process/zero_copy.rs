@@ -7,7 +7,7 @@
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 
-use support::{Broker, Kind, TIMEOUT};
+use support::{Broker, Client, Kind};
 
 /// More than the smallest send that may go without copying.
 const PAYLOAD_LEN: usize = 100_000;
@@ -28,32 +28,6 @@ fn own_address() -> Option<Ipv4Addr> {
     None
 }
 
-struct Client(TcpStream);
-
-impl Client {
-    fn connect(host: IpAddr, port: u16) -> Self {
-        let socket = TcpStream::connect((host, port)).unwrap();
-        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-        let mut client = Self(socket);
-        client.say(b"CONNECT {\"verbose\":false}\r\n");
-        client
-    }
-
-    fn say(&mut self, bytes: &[u8]) {
-        self.0.write_all(bytes).unwrap();
-    }
-
-    /// Reads up to and with an ending.
-    fn hear(&mut self, ending: &[u8]) {
-        let (mut heard, mut buffer) = (Vec::new(), vec![0; 64 << 10]);
-        while !heard.ends_with(ending) {
-            let count = self.0.read(&mut buffer).unwrap();
-            assert!(count > 0, "the broker closes");
-            heard.extend_from_slice(&buffer[..count]);
-        }
-    }
-}
-
 /// The value of a counter of the only shard.
 fn counter(broker: &Broker, host: IpAddr, name: &str) -> u64 {
     let port: u16 = broker.monitor_address().rsplit(':').next().unwrap().parse().unwrap();
@@ -71,16 +45,14 @@ fn counter(broker: &Broker, host: IpAddr, name: &str) -> u64 {
 fn tried_and_copied(host: IpAddr) -> (u64, u64) {
     let args = ["-a", "0.0.0.0", "-m", "-1"];
     let broker = Broker::start(Kind::Ringmesh { shards: 1 }, &args);
-    let mut taker = Client::connect(host, broker.port);
-    taker.say(b"SUB big 1\r\nPING\r\n");
-    taker.hear(b"PONG\r\n");
-    let mut giver = Client::connect(host, broker.port);
+    let connect = || Client::login(TcpStream::connect((host, broker.port)).unwrap(), "");
+    let (mut subscriber, mut publisher) = (connect(), connect());
+    subscriber.subscribe("big");
+    subscriber.flush();
     for number in 0..5_u8 {
         let payload = vec![b'a' + number; PAYLOAD_LEN];
-        giver.say(format!("PUB big {PAYLOAD_LEN}\r\n").as_bytes());
-        giver.say(&payload);
-        giver.say(b"\r\n");
-        taker.hear(&[&payload[..], b"\r\n"].concat());
+        publisher.publish("big", &payload);
+        assert!(subscriber.message().payload == payload);
     }
     let counted = |name| counter(&broker, host, name);
     (counted("zero_copy_sends"), counted("zero_copy_copied"))

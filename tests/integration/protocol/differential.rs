@@ -5,7 +5,7 @@
 //! order of deliveries and how often a pedantic publisher is warned are left out, because
 //! nats-server itself varies there. After all of it the broker must still serve.
 //!
-//! `DIFFERENTIAL_SEEDS=100000 cargo test --test differential` plays more of them;
+//! `DIFFERENTIAL_SEEDS=100000 cargo test --test integration differential` plays more of them;
 //! `DIFFERENTIAL_SEED=7` plays one and is what a failure names.
 
 use std::fmt::Write as _;

@@ -1,28 +1,10 @@
 //! Clients that ask for much, and what is left for the others.
 
 use std::io::{Read, Write};
-use std::net::{Shutdown, TcpStream};
+use std::net::Shutdown;
 
-use support::{Broker, Kind, TIMEOUT};
+use support::{Broker, Client, Kind, Listener};
 use tempfile::TempDir;
-
-/// A client that has sent its CONNECT and a PING.
-fn client(broker: &Broker, connect: &str) -> TcpStream {
-    let mut stream = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-    stream.write_all(format!("CONNECT {{{connect}}}\r\nPING\r\n").as_bytes()).unwrap();
-    stream
-}
-
-/// Reads until `wanted` comes.
-fn hear(stream: &mut TcpStream, wanted: &str) {
-    let (mut heard, mut some) = (String::new(), [0; 4096]);
-    while !heard.contains(wanted) {
-        let len = stream.read(&mut some).unwrap();
-        assert!(len > 0, "no {wanted:?}, only {heard:?}");
-        heard.push_str(&String::from_utf8_lossy(&some[..len]));
-    }
-}
 
 #[test]
 fn wrong_passwords_of_clients_that_have_left_keep_no_log_in_waiting() {
@@ -36,9 +18,10 @@ fn wrong_passwords_of_clients_that_have_left_keep_no_log_in_waiting() {
         std::fs::write(&config, format!("authorization {{ {users} }}\n")).unwrap();
         let broker = Broker::start(Kind::Ringmesh { shards }, &["-c".as_ref(), config.as_os_str()]);
         for _ in 0..WRONG {
-            drop(client(&broker, r#""user":"ann","pass":"wrong""#));
+            Client::new(broker.dial(Listener::Client))
+                .send_lines("CONNECT {\"user\":\"ann\",\"pass\":\"wrong\"}\nPING");
         }
-        hear(&mut client(&broker, r#""verbose":false,"user":"ann","pass":"right""#), "PONG");
+        broker.login("ann", "right");
         let refused = broker.log().matches("authentication error").count();
         assert!(refused < WRONG / 2, "{refused} were served first, {shards} shards");
     }
@@ -48,8 +31,8 @@ fn wrong_passwords_of_clients_that_have_left_keep_no_log_in_waiting() {
 fn a_client_that_pings_in_bulk_and_reads_every_answer_is_served() {
     const PINGS: usize = 12_000_000;
     let broker = Broker::start::<&str>(Kind::Ringmesh { shards: 1 }, &[]);
-    let mut stream = client(&broker, r#""verbose":false"#);
-    hear(&mut stream, "PONG\r\n");
+    let client = broker.bare_client("");
+    let mut stream = client.socket();
     let mut writer = stream.try_clone().unwrap();
     let sender = std::thread::spawn(move || {
         let many = b"PING\r\n".repeat(10_000);

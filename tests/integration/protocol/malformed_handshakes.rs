@@ -1,7 +1,7 @@
 //! Handshakes that are damaged, repeated or without an end: the server bears them, and keeps little for clients
 //! that have not logged in.
 //!
-//! `STREAMS=100000 cargo test --test bad_handshakes` damages that many; `SEED=n` begins elsewhere.
+//! `STREAMS=100000 cargo test --test integration malformed_handshakes` damages that many; `SEED=n` begins elsewhere.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -9,10 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use rustls::ClientConfig;
+use support::Listener;
 use support::mutate;
 use support::tls::{Authority, secure};
 use support::websocket::{WebSocket, deflated, frame, request};
-use support::{Broker, Kind, TIMEOUT};
+use support::{Broker, Kind};
 
 /// Handshakes that are damaged unless `STREAMS` asks for another number.
 const STREAMS: u64 = 600;
@@ -21,13 +22,6 @@ struct Server {
     broker: Broker,
     client: Arc<ClientConfig>,
     _authority: Authority,
-}
-
-/// Where a handshake goes.
-#[derive(Clone, Copy)]
-enum Door {
-    Clients,
-    WebSockets,
 }
 
 impl Server {
@@ -46,18 +40,9 @@ impl Server {
         Self { broker, client: authority.client(None), _authority: authority }
     }
 
-    fn dial(&self, door: Door) -> TcpStream {
-        let address = match door {
-            Door::Clients => format!("127.0.0.1:{}", self.broker.port),
-            Door::WebSockets => {
-                let log = self.broker.log();
-                let (_, rest) = log.split_once("Listening for websocket clients on ").unwrap();
-                rest.lines().next().unwrap().split_once("://").unwrap().1.trim().to_owned()
-            }
-        };
-        let mut stream = TcpStream::connect(address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
-        if matches!(door, Door::Clients) {
+    fn dial(&self, listener: Listener) -> TcpStream {
+        let mut stream = self.broker.dial(listener);
+        if matches!(listener, Listener::Client) {
             // INFO ends with the line.
             let mut byte = [0];
             while byte != *b"\n" {
@@ -69,7 +54,7 @@ impl Server {
 
     /// A client that behaves is served, whatever the others did.
     fn serves(&self) {
-        let mut stream = self.dial(Door::Clients);
+        let mut stream = self.dial(Listener::Client);
         stream
             .write_all(b"CONNECT {\"user\":\"u\",\"pass\":\"p\",\"verbose\":false}\r\nPING\r\n")
             .unwrap();
@@ -80,10 +65,7 @@ impl Server {
 
     /// The most memory that it has used so far, in bytes.
     fn peak(&self) -> usize {
-        let status =
-            std::fs::read_to_string(format!("/proc/{}/status", self.broker.pid())).unwrap();
-        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
-        line.trim().split(' ').next().unwrap().parse::<usize>().unwrap() << 10
+        usize::try_from(self.broker.peak_rss()).unwrap()
     }
 }
 
@@ -147,17 +129,17 @@ fn damaged_handshakes_do_no_harm() {
         for number in seed..seed + environment("STREAMS", STREAMS) / 2 {
             let mut random = fastrand::Rng::with_seed(number);
             let random = &mut random;
-            let door = if random.bool() { Door::Clients } else { Door::WebSockets };
+            let listener = if random.bool() { Listener::Client } else { Listener::WebSocket };
             let whole = random.usize(..WRITES_MAX);
-            let stream = Damaging { stream: server.dial(door), random, whole };
-            match door {
-                Door::Clients => {
+            let stream = Damaging { stream: server.dial(listener), random, whole };
+            match listener {
+                Listener::Client => {
                     play(secure(stream, &server.client), &[CONNECT; WRITES_MAX]);
                 }
-                Door::WebSockets if websocket == "wss" => {
+                _ if websocket == "wss" => {
                     upgrade(secure(stream, &server.client));
                 }
-                Door::WebSockets => upgrade(stream),
+                _ => upgrade(stream),
             }
             assert!(!server.broker.log().contains("panicked"), "SEED={number}");
         }
@@ -189,7 +171,7 @@ impl Read for Dribbling {
 fn a_handshake_may_come_byte_by_byte() {
     let server = Server::start(1, "ws");
     for _ in 0..100 {
-        let stream = server.dial(Door::Clients);
+        let stream = server.dial(Listener::Client);
         stream.set_nodelay(true).unwrap();
         let mut stream = secure(Dribbling(stream), &server.client);
         let login = b"CONNECT {\"user\":\"u\",\"pass\":\"p\",\"verbose\":false}\r\nPING\r\n";
@@ -229,20 +211,20 @@ fn strangers_make_the_server_keep_little() {
     let part = frame(0x00, &block);
     let mut held: Vec<Box<dyn Write>> = Vec::new();
     for _ in 0..FLOODS {
-        let dial = |door| {
-            let stream = server.dial(door);
+        let dial = |listener| {
+            let stream = server.dial(listener);
             stream.set_write_timeout(Some(Duration::from_millis(20))).unwrap();
             stream
         };
         let framed = || {
             let lines = "Sec-WebSocket-Extensions: permessage-deflate\r\n";
-            WebSocket::connect(dial(Door::WebSockets), lines).stream
+            WebSocket::connect(dial(Listener::WebSocket), lines).stream
         };
         held.extend([
-            flood(dial(Door::Clients), b"CONNECT {", &block),
-            flood(dial(Door::Clients), b"", &handshake),
-            flood(secure(dial(Door::Clients), &server.client), b"CONNECT {", &block),
-            flood(dial(Door::WebSockets), b"GET / HTTP/1.1\r\nHost: ", &block),
+            flood(dial(Listener::Client), b"CONNECT {", &block),
+            flood(dial(Listener::Client), b"", &handshake),
+            flood(secure(dial(Listener::Client), &server.client), b"CONNECT {", &block),
+            flood(dial(Listener::WebSocket), b"GET / HTTP/1.1\r\nHost: ", &block),
             flood(framed(), &frame(0x02, b"CONNECT {"), &part),
             flood(framed(), &frame(0x42, b""), &part),
             flood(framed(), b"", &bomb),

@@ -1,8 +1,8 @@
 //! Bad input: whatever clients send, the broker goes on serving, and nothing of them is left in it.
 //!
 //! Every stream has a connection of its own and comes from a number: parts of real conversations, cut,
-//! doubled, mixed and with bytes changed, or noise. `STREAMS=1000000 cargo test --release --test
-//! bad_input` plays this many; `SHARDS=2 FIRST=n STREAMS=m` plays some of them again with this many shards.
+//! doubled, mixed and with bytes changed, or noise. `STREAMS=1000000 cargo test --test integration
+//! malformed_input` plays this many; `SHARDS=2 FIRST=n STREAMS=m` plays some of them again with this many shards.
 
 #![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
 
@@ -12,7 +12,7 @@ use std::net::{Shutdown, TcpStream};
 
 use serde_json::Value;
 use support::mutate;
-use support::soak::{play_all, pour};
+use support::soak::{for_each_shard_count, soak};
 use support::{Broker, Kind, TIMEOUT, poll};
 
 /// Streams that are played in all, unless `STREAMS` asks for another number.
@@ -21,7 +21,7 @@ const STREAMS_USUAL: u64 = 6_000;
 const STREAM_BYTES_MAX: usize = 24 << 10;
 #[test]
 fn whatever_clients_send_the_broker_serves_on_and_keeps_nothing_of_them() {
-    play_all(STREAMS_USUAL, &[1, 2, 4], play);
+    for_each_shard_count(STREAMS_USUAL, &[1, 2, 4], play);
 }
 
 /// Plays some streams against one broker.
@@ -35,10 +35,10 @@ fn play(shards: u8, from: u64, count: u64) {
     let args = ["-m", "-1", "-c", config.to_str().unwrap()];
     let broker = Broker::start(Kind::Ringmesh { shards }, &args);
     let monitor = Monitor::of(&broker);
-    pour(
+    soak(
         shards,
         (from, count),
-        |number| pour_one(broker.port, number),
+        |number| soak_one(broker.port, number),
         || serves(&broker),
         || monitor.at_rest(),
     );
@@ -47,7 +47,7 @@ fn play(shards: u8, from: u64, count: u64) {
 }
 
 /// Sends one stream and ends its connection in one of three ways.
-fn pour_one(port: u16, number: u64) {
+fn soak_one(port: u16, number: u64) {
     let mut random = fastrand::Rng::with_seed(number);
     let stream = make(&mut random);
     let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("the broker accepts");
@@ -185,21 +185,10 @@ fn part(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
 
 // --- What is left ---
 
-/// A conversation as usual.
+/// A well-behaved client is still served.
 fn serves(broker: &Broker) {
-    let mut socket = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
-    socket.set_read_timeout(Some(TIMEOUT)).unwrap();
-    socket
-        .write_all(b"CONNECT {\"verbose\":false}\r\nSUB well 1\r\nPUB well 2\r\nhi\r\nPING\r\n")
-        .unwrap();
-    let mut heard = Vec::new();
-    let mut buffer = [0; 4096];
-    while !heard.ends_with(b"PONG\r\n") {
-        let count = socket.read(&mut buffer).unwrap();
-        assert!(count > 0, "the broker closes: {:?}", String::from_utf8_lossy(&heard));
-        heard.extend_from_slice(&buffer[..count]);
-    }
-    assert!(String::from_utf8_lossy(&heard).contains("MSG well 1 2\r\nhi\r\n"));
+    let response = broker.bare_client("").exchange("SUB well 1\nPUB well 2\nhi");
+    assert!(response.contains("MSG well 1 2\r\nhi\r\n"), "{response}");
 }
 
 /// The broker's monitoring.

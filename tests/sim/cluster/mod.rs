@@ -1,7 +1,7 @@
 //! Clusters of whole servers, simulated: whatever broke between them, the mesh is whole again, and
 //! every client of every server sees one subject space.
 //!
-//! A failure prints its seed; `SEED=n cargo test --test cluster_sim NAME` plays that one alone.
+//! A failure prints its seed; `SEED=n cargo test --test sim NAME` plays that one alone.
 //! `CLUSTER_SIM_SEEDS=0..1000` plays these instead of the usual ones and names all that fail;
 //! `CLUSTER_SIM_NODES=3..41` says how many servers a cluster has. As in Rust, ends are left out.
 
@@ -20,14 +20,14 @@ use std::panic::catch_unwind;
 
 use plan::{Findings, Plan};
 use scenarios::play;
-use support::OnPanic;
+use support::{OnPanic, scaled};
 
 /// Says how to play a seed again when its test fails.
 fn blame(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || {
         let key = "CLUSTER_SIM_NODES";
         let nodes = std::env::var(key).map(|nodes| format!("{key}={nodes} "));
-        format!("{}SEED={seed} cargo test --test cluster_sim {name}", nodes.unwrap_or_default())
+        format!("{}SEED={seed} cargo test --test sim {name}", nodes.unwrap_or_default())
     })
 }
 
@@ -81,13 +81,13 @@ fn play_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> F
 #[test]
 fn while_nothing_fails_everything_comes_once_and_in_order_across_the_cluster() {
     let name = "while_nothing_fails_everything_comes_once_and_in_order_across_the_cluster";
-    play_seeds(name, 0..256, Plan::calm);
+    play_seeds(name, 0..scaled(80, 256), Plan::calm);
 }
 
 #[test]
 fn whatever_broke_the_mesh_is_whole_again_and_interest_is_the_union_of_all() {
     let name = "whatever_broke_the_mesh_is_whole_again_and_interest_is_the_union_of_all";
-    let found = play_seeds(name, 0..384, Plan::trouble);
+    let found = play_seeds(name, 0..scaled(120, 384), Plan::trouble);
     let many = found.runs >= 20;
     assert!(found.restored > 0 || !many, "no server went on from interest that it had kept");
 }

@@ -1,7 +1,7 @@
 //! Any bytes at all from clients: the server lives, says only what is documented, says the same
 //! however the bytes are cut, and keeps nothing of those who are gone.
 //!
-//! `STREAMS=n cargo test --test streams` sends this many instead of the usual number, and `SEED=n`
+//! `STREAMS=n cargo test --test sim input::` sends this many instead of the usual number, and `SEED=n`
 //! begins with that one; a failure prints its number.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
@@ -33,7 +33,7 @@ fn a_server_answers_any_stream_as_documented_however_it_is_cut() {
     let number = |key, usual| {
         std::env::var(key).map_or(usual, |text| text.parse::<u64>().expect("a number"))
     };
-    let (first, count) = (number("SEED", 0), number("STREAMS", 20_000));
+    let (first, count) = (number("SEED", 0), number("STREAMS", support::scaled(10_000, 20_000)));
     let mut tally = Tally::default();
     for from in (first..first + count).step_by(usize::try_from(STREAMS_PER_SERVER).unwrap()) {
         let to = (first + count).min(from + STREAMS_PER_SERVER);
@@ -140,5 +140,5 @@ fn check_nothing_kept(server: &mut Server) {
 
 /// Says how to play a stream again when the test fails.
 fn blame(number: u64) -> OnPanic<impl Fn() -> String> {
-    OnPanic(move || format!("SEED={number} STREAMS=1 cargo test --test streams"))
+    OnPanic(move || format!("SEED={number} STREAMS=1 cargo test --test sim input::"))
 }

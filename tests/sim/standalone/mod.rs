@@ -11,7 +11,7 @@ mod oracle;
 mod scenarios;
 mod workload;
 
-use support::OnPanic;
+use support::{OnPanic, scaled};
 use workload::{Findings, Kind, play};
 
 /// Says how to play a seed again when its test fails.
@@ -39,19 +39,19 @@ fn play_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Findings> {
 
 #[test]
 fn whoever_stays_gets_everything_once_and_in_order() {
-    play_seeds("whoever_stays_gets_everything_once_and_in_order", Kind::Roomy, 120);
+    play_seeds("whoever_stays_gets_everything_once_and_in_order", Kind::Roomy, scaled(60, 120));
 }
 
 #[test]
 fn with_little_room_slow_clients_are_closed_and_nobody_else_loses_anything() {
     let name = "with_little_room_slow_clients_are_closed_and_nobody_else_loses_anything";
-    play_seeds(name, Kind::Tight, 120);
+    play_seeds(name, Kind::Tight, scaled(60, 120));
 }
 
 #[test]
 fn whatever_breaks_nothing_comes_twice_or_out_of_order_and_nothing_is_left_behind() {
     let name = "whatever_breaks_nothing_comes_twice_or_out_of_order_and_nothing_is_left_behind";
-    let Some(found) = play_seeds(name, Kind::Chaos, 120) else { return };
+    let Some(found) = play_seeds(name, Kind::Chaos, scaled(60, 120)) else { return };
     let moved = |name: &str| {
         let mut value = 0;
         found.counters.each(|of, _, count| value += if of == name { count } else { 0 });

@@ -1,13 +1,13 @@
-//! Certificates for routes: an authority of our own, and what it signs.
+//! Certificates for route TLS, written to a directory of the caller.
 
 use std::path::{Path, PathBuf};
 
 use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
 
-/// An authority that exists for one test.
+/// A throwaway CA.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
-    /// Its certificate.
+    /// The CA certificate.
     pub file: PathBuf,
 }
 
@@ -22,8 +22,7 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), file }
     }
 
-    /// Signs a certificate for these names and addresses; gives the lines of a `tls {}` that
-    /// shows it and trusts this authority.
+    /// Issues a certificate for `hosts`; returns a `tls` block that presents it and trusts this CA.
     pub fn tls(&self, dir: &Path, name: &str, hosts: &[&str]) -> String {
         let key = KeyPair::generate().unwrap();
         let hosts: Vec<_> = hosts.iter().map(|host| (*host).to_owned()).collect();
@@ -41,7 +40,7 @@ impl Authority {
     }
 }
 
-/// Certificates that no authority has signed but they themselves; each `tls {}` shows one and trusts all.
+/// One `tls` block per self-signed certificate; each block trusts all of the certificates.
 pub fn self_signed(dir: &Path, count: usize, hosts: &[&str]) -> Vec<String> {
     let all = dir.join("all.pem");
     let mut trusted = String::new();

@@ -10,7 +10,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::KeyPair;
@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 
 use crate::tls::{TlsStream, secure};
 use crate::websocket::WebSocket;
-use crate::{TIMEOUT, poll};
+use crate::{TIMEOUT, now, poll};
 
 /// Marks the end of the connection in returned text.
 pub const CLOSED: &str = "<closed>";
@@ -112,6 +112,8 @@ pub struct Client {
     pending: VecDeque<Message>,
     last_sid: u32,
     is_leaf: bool,
+    /// The earliest time of the server's first timer-driven PING; `None` once it was seen.
+    first_ping: Option<Instant>,
     /// The latest INFO.
     pub info: Value,
 }
@@ -137,6 +139,7 @@ impl Client {
             pending: VecDeque::new(),
             last_sid: 0,
             is_leaf: false,
+            first_ping: Some(now() + Duration::from_secs(1)),
             info: Value::Null,
         }
     }
@@ -463,11 +466,16 @@ impl Client {
         let _ = self.try_send(format!("{}\r\n", lines.replace('\n', "\r\n")));
     }
 
-    /// Sends PING; then [`Self::read_until`] the PONG.
+    /// Sends PING; then [`Self::read_until`] the PONG. Omits the one PING that a server sends
+    /// shortly after CONNECT, which only a slow run would see.
     #[track_caller]
     pub fn ping(&mut self) -> String {
         self.send_lines("PING");
-        self.read_until("PONG\r\n")
+        let text = self.read_until("PONG\r\n");
+        if text.contains("PING\r\n") && self.first_ping.take_if(|due| now() >= *due).is_some() {
+            return text.replacen("PING\r\n", "", 1);
+        }
+        text
     }
 
     /// Like [`Self::ping`] on a connection that must stay open; omits the server's own PINGs.
@@ -511,6 +519,13 @@ impl Client {
     #[track_caller]
     pub fn read_to_end(&mut self) -> String {
         while self.fill() {}
+        self.take_text(self.unread().len())
+    }
+
+    /// Like [`Self::read_to_end`], but a reset fails the test.
+    #[track_caller]
+    pub fn read_to_eof(&mut self) -> String {
+        self.stream.read_to_end(&mut self.buffer).expect("an orderly close");
         self.take_text(self.unread().len())
     }
 
@@ -600,11 +615,10 @@ pub fn new_inbox() -> String {
     format!("_INBOX.{}", NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Comes back when one client's messages reach the other.
+/// A barrier: waits until a message published by `from` reaches `to`.
 ///
-/// Interest and messages of an account travel in order. So by then all that `to` has subscribed to
-/// or given up before is known where `from` is, and all that `from` has published before has
-/// arrived.
+/// An account's interest and messages propagate in order, so afterwards `from`'s server knows all
+/// earlier subscription changes of `to`, and all earlier messages of `from` have arrived.
 #[track_caller]
 pub fn await_interest(from: &mut Client, to: &mut Client) {
     let inbox = new_inbox();
@@ -623,7 +637,7 @@ pub fn await_interest(from: &mut Client, to: &mut Client) {
     to.pending.retain(|message| message.sid != sid);
 }
 
-/// Introduces every client to every other one.
+/// [`await_interest`] for every ordered pair.
 #[track_caller]
 pub fn await_interest_all(clients: &mut [Client]) {
     for one in 0..clients.len() {
@@ -637,7 +651,7 @@ pub fn await_interest_all(clients: &mut [Client]) {
     }
 }
 
-/// Each client publishes this many messages, and each hears all of them once, in order for each publisher.
+/// Each client publishes `each` messages; all must arrive everywhere once, in publisher order.
 #[track_caller]
 pub fn exchange_all(clients: &mut [Client], each: usize, place: &str) {
     let sids: Vec<u32> = clients.iter_mut().map(|client| client.subscribe("x.*")).collect();
@@ -648,11 +662,11 @@ pub fn exchange_all(clients: &mut [Client], each: usize, place: &str) {
     await_interest_all(clients);
     let expected: Vec<_> = (0..each).map(|count| count.to_string()).collect();
     for (at, client) in clients.iter_mut().enumerate() {
-        let heard = client.take_all();
-        assert!(heard.iter().all(|message| message.sid == sids[at]));
+        let received = client.take_all();
+        assert!(received.iter().all(|message| message.sid == sids[at]));
         for from in 0..sids.len() {
             let subject = format!("x.{from}");
-            let theirs = heard.iter().filter(|message| message.subject == subject);
+            let theirs = received.iter().filter(|message| message.subject == subject);
             let texts: Vec<_> = theirs.map(Message::text).collect();
             assert_eq!(texts, expected, "{place}: from {from} to {at}");
         }

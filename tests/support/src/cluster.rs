@@ -1,4 +1,4 @@
-//! A cluster of processes, from its plan to its end.
+//! A cluster of server processes. Nodes keep their ports across restarts.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use crate::layout::Layout;
 use crate::node::{Node, NodePlan, Ports};
 use crate::{Kind, poll};
 
-/// How often a cluster is started anew because another process has taken one of its ports.
+/// Start attempts when another process has taken a port.
 const STARTS_MAX: usize = 5;
 
-/// The plan of a cluster's nodes.
+/// A cluster builder.
 #[derive(Clone)]
 pub struct Plan {
     pub nodes: Vec<NodePlan>,
 }
 
 impl Plan {
-    /// Nodes `a`, `b`, `c` … of a cluster `mesh`, of which all know the first one only.
+    /// Nodes `a`, `b`, ... of the cluster `mesh`, with the first one as the seed.
     pub fn new(layout: &Layout) -> Self {
         let plan = |(index, kind): (usize, &Kind)| NodePlan {
             kind: *kind,
@@ -51,7 +51,7 @@ impl Plan {
         self.each(|_, node| append(&mut node.top, lines))
     }
 
-    /// Starts the nodes and waits until each has all its connections to each other.
+    /// Starts the nodes and waits for the full mesh.
     #[track_caller]
     pub fn start(self) -> Cluster {
         let cluster = self.launch();
@@ -59,10 +59,7 @@ impl Plan {
         cluster
     }
 
-    /// Starts the nodes, the first one first, and waits until they serve; they need not have met.
-    ///
-    /// # Panics
-    /// With the log of a node that does not start.
+    /// Starts the seed, then the other nodes. Does not wait for routes.
     #[track_caller]
     pub fn launch(self) -> Cluster {
         for _ in 1..STARTS_MAX {
@@ -98,7 +95,7 @@ fn append(text: &mut String, lines: &str) {
     text.push('\n');
 }
 
-/// Running nodes; they end with it, and when a test fails their logs are shown.
+/// A running cluster. Dropping it kills the nodes.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     addresses: Vec<String>,
@@ -112,13 +109,13 @@ impl Cluster {
         Plan::new(&Layout(vec![Kind::DEFAULT; nodes])).top(config).start()
     }
 
-    /// A client of a node, logged in.
+    /// An anonymous client of a node.
     #[track_caller]
     pub fn client(&self, node: usize) -> Client {
         self.client_with(node, "")
     }
 
-    /// A client whose CONNECT has more fields, as `"user":"a","pass":"b"`.
+    /// A client with additional CONNECT fields, such as `"user":"a","pass":"b"`.
     #[track_caller]
     pub fn client_with(&self, node: usize, fields: &str) -> Client {
         let node = &self.nodes[node];
@@ -132,7 +129,7 @@ impl Cluster {
         (0..self.nodes.len()).map(|node| self.client(node)).collect()
     }
 
-    /// Where clients of a node connect, as servers tell it: `host:port`.
+    /// The `host:port` that a node advertises to clients.
     pub fn client_address(&self, node: usize) -> String {
         let node = &self.nodes[node];
         format!("{}:{}", node.plan.host(), node.ports.client.number)
@@ -143,19 +140,19 @@ impl Cluster {
         &self.addresses[node]
     }
 
-    /// Ends a node as a crash would.
+    /// Simulates a crash with SIGKILL.
     pub fn kill(&mut self, node: usize) {
         self.nodes[node].kill();
     }
 
-    /// Ends a node in order.
+    /// Shuts a node down gracefully.
     #[track_caller]
     pub fn stop(&mut self, node: usize) {
         self.nodes[node].signal("TERM");
         self.nodes[node].wait_exit();
     }
 
-    /// Starts a node again, on its own ports, and waits until it serves.
+    /// Restarts a node on the same ports and waits until it is ready.
     #[track_caller]
     pub fn restart(&mut self, node: usize) {
         // A port may be refused for a moment while the old process's connections end.
@@ -170,7 +167,7 @@ impl Cluster {
         assert!(served.is_some(), "a node's ports do not come back");
     }
 
-    /// Adds one more node and waits until it serves; it may name the others in its routes.
+    /// Adds a node, waits until it is ready and returns its index.
     #[track_caller]
     pub fn join(&mut self, plan: NodePlan) -> usize {
         let ports = Ports::reserve();
@@ -183,7 +180,7 @@ impl Cluster {
         self.nodes.len() - 1
     }
 
-    /// Changes a node's options and tells it to read them again.
+    /// Changes a node's configuration and sends SIGHUP. Does not wait for the reload.
     pub fn reload(&mut self, node: usize, change: impl FnOnce(&mut NodePlan)) {
         let mut plan = self.nodes[node].plan.clone();
         change(&mut plan);
@@ -191,19 +188,19 @@ impl Cluster {
         self.nodes[node].signal("HUP");
     }
 
-    /// The answer of a node's `/routez`.
+    /// A node's `/routez`.
     #[track_caller]
     pub fn routez(&self, node: usize) -> Value {
         self.nodes[node].try_monitor("/routez").expect("/routez answers")
     }
 
-    /// The answer of a node's `/varz`.
+    /// A node's `/varz`.
     #[track_caller]
     pub fn varz(&self, node: usize) -> Value {
         self.nodes[node].try_monitor("/varz").expect("/varz answers")
     }
 
-    /// The connections that a node has, by the name of who is at the other end.
+    /// The number of route connections of a node, by remote server name.
     pub fn links(&self, node: usize) -> BTreeMap<String, usize> {
         let mut links = BTreeMap::new();
         let routez = self.nodes[node].try_monitor("/routez").unwrap_or_default();
@@ -213,7 +210,7 @@ impl Cluster {
         links
     }
 
-    /// Waits until each running node has all connections to each other, and none besides.
+    /// Waits until every pair of running nodes has exactly the expected route connections.
     #[track_caller]
     pub fn await_full_mesh(&self) {
         let running: Vec<_> =
@@ -241,8 +238,8 @@ impl Cluster {
         }
     }
 
-    /// Two nodes that agree on pools keep the larger one, and a connection for each account that
-    /// both want to have one; the system account always has.
+    /// The larger of the two pools, plus a dedicated route for the system account and for each
+    /// account that both nodes pin.
     pub fn expected_links(&self, one: usize, other: usize) -> usize {
         let (one, other) = (&self.nodes[one].plan, &self.nodes[other].plan);
         let (Some(pool), Some(other_pool)) = (one.pool(), other.pool()) else { return 1 };

@@ -11,9 +11,9 @@ pub struct Operator {
     pub operator: KeyPair,
     pub system: KeyPair,
     pub account: KeyPair,
-    /// Signs users of the account.
+    /// A signing key of the account.
     pub signer: KeyPair,
-    /// The same, and says what they may do.
+    /// A scoped signing key of the account.
     pub scope: KeyPair,
     pub user: KeyPair,
 }
@@ -54,7 +54,7 @@ impl Operator {
         self.config(&[]).replace("resolver: MEMORY", &resolver)
     }
 
-    /// The JWT of an account without limits, but for these claims.
+    /// An account JWT: unlimited defaults merged with `claims`.
     pub fn account_jwt(&self, account: &KeyPair, name: &str, claims: &Value) -> String {
         self.account_until(account, name, 0, claims)
     }
@@ -88,7 +88,7 @@ impl Operator {
         self.account_jwt(&self.account, "Acme", &all)
     }
 
-    /// A user's JWT with these standard claims and rights, signed by this key.
+    /// A user JWT. `standard` holds top-level claims and `rights` those under `nats`.
     pub fn user_jwt(&self, signer: &KeyPair, standard: &Value, rights: &Value) -> String {
         let mut all = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
         if signer.public_key() == self.scope.public_key() {
@@ -106,7 +106,7 @@ pub fn key(kind: KeyPairType, number: u8) -> KeyPair {
     KeyPair::new_from_raw(kind, [number; 32]).unwrap()
 }
 
-/// Puts fields into an object, and into objects in it.
+/// Merges two JSON objects recursively.
 pub fn merge(into: &mut Value, from: &Value) {
     for (key, value) in from.as_object().unwrap() {
         match into.get_mut(key) {

@@ -1,25 +1,14 @@
-//! Which program each node of a cluster runs.
+//! Cluster layouts: which server implementation each node runs.
 
-use std::collections::BTreeSet;
 use std::fmt;
-use std::sync::{Condvar, Mutex, Once};
+use std::sync::{Condvar, Mutex};
 
-use crate::Kind;
+use crate::{Kind, is_full, scaled};
 
-/// The mixes that run unless the variable `CLUSTER_MIXES` names others, in the same form.
-///
-/// `ours` is Ringmesh alone, and `mixed` all Ringmesh but one node, which takes every place in turn. `peer`
-/// is nats-server alone: it says whether a test is right, not whether Ringmesh is, and so runs only when
-/// asked for.
-const MIXES: &str = "ours,mixed";
+/// Concurrent cases of [`on_each`] across the whole test binary.
+const PERMITS: usize = 8;
 
-/// Every mix there is.
-const ALL: [&str; 3] = ["peer", "ours", "mixed"];
-
-/// The number of clusters that run at once in a test binary; more would only wait for the processors.
-const CLUSTERS_AT_ONCE: usize = 4;
-
-/// Which program each node runs, the first being the one that the others know.
+/// The kind of each node; the first is the seed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Layout(pub Vec<Kind>);
 
@@ -30,63 +19,59 @@ impl fmt::Display for Layout {
     }
 }
 
-/// The layouts of that many nodes in the mixes that run here.
+/// The layouts to test, selected by the comma-separated `CLUSTER_MIXES` (default `ringmesh,mixed`).
+///
+/// A `mixed` layout has one nats-server: the second node, or in a full run each node in turn.
+/// `nats-server` alone validates a test rather than Ringmesh, so it runs only on request.
 pub fn layouts(nodes: usize) -> Vec<Layout> {
-    let mut found = Vec::new();
-    for mix in chosen() {
-        match mix.as_str() {
-            "peer" => found.push(Layout(vec![Kind::NatsServer; nodes])),
-            "ours" => found.push(Layout((0..nodes).map(ours).collect())),
-            _ => found.extend((0..nodes).map(|place| {
-                let kind = |node| if node == place { Kind::NatsServer } else { ours(node) };
-                Layout((0..nodes).map(kind).collect())
-            })),
+    let mixed = |reference: usize| {
+        let kind = |node| if node == reference { Kind::NatsServer } else { ringmesh(node) };
+        Layout((0..nodes).map(kind).collect())
+    };
+    let mut layouts = Vec::new();
+    for mix in mixes().split(',') {
+        match mix {
+            "nats-server" => layouts.push(Layout(vec![Kind::NatsServer; nodes])),
+            "ringmesh" => layouts.push(Layout((0..nodes).map(ringmesh).collect())),
+            "mixed" => layouts.extend((0..nodes).filter(|it| is_full() || *it == 1).map(mixed)),
+            _ => panic!("CLUSTER_MIXES: {mix:?} is not ringmesh, mixed or nats-server"),
         }
     }
-    found
+    layouts
 }
 
-/// The programs that a single node runs, where all others are nats-server.
+/// The kinds to test where a test chooses the rest of the cluster itself.
 pub fn kinds() -> Vec<Kind> {
-    let chosen = chosen();
-    let peer = chosen.contains("peer").then_some(Kind::NatsServer);
-    let ours = if chosen.len() > usize::from(peer.is_some()) { 2 } else { 0 };
-    peer.into_iter().chain((0..ours).map(self::ours)).collect()
+    let mut kinds = Vec::new();
+    if mixes().contains("nats-server") {
+        kinds.push(Kind::NatsServer);
+    }
+    if mixes() != "nats-server" {
+        kinds.extend(scaled(1..2, 0..2).map(ringmesh));
+    }
+    kinds
 }
 
-/// Ringmesh with another number of shards in each place.
-pub fn ours(place: usize) -> Kind {
-    Kind::Ringmesh { shards: [1, 2, 4][place % 3] }
+/// Ringmesh with a shard count that varies by node index.
+pub fn ringmesh(node: usize) -> Kind {
+    Kind::Ringmesh { shards: [1, 2, 4][node % 3] }
 }
 
-fn chosen() -> BTreeSet<String> {
-    let mixes = std::env::var("CLUSTER_MIXES").unwrap_or_else(|_| MIXES.to_owned());
-    let chosen: BTreeSet<_> = mixes.split(',').map(|mix| mix.trim().to_owned()).collect();
-    assert!(chosen.iter().all(|mix| ALL.contains(&mix.as_str())), "CLUSTER_MIXES={mixes}");
-    static TOLD: Once = Once::new();
-    TOLD.call_once(|| {
-        let is_missing = |mix: &&&str| MIXES.contains(**mix) && !chosen.contains(**mix);
-        for mix in ALL.iter().filter(is_missing) {
-            crate::skipped(&format!("clusters of the mix {mix:?}: not in CLUSTER_MIXES={mixes}"));
-        }
-    });
-    chosen
+fn mixes() -> String {
+    std::env::var("CLUSTER_MIXES").unwrap_or_else(|_| "ringmesh,mixed".to_owned())
 }
 
-/// Runs a test on every layout of that many nodes, several at a time.
-///
-/// # Panics
-/// When one of them fails, with the names of all that failed.
+/// [`on_each`] of [`layouts`].
 #[track_caller]
 pub fn on_each_layout(nodes: usize, test: impl Fn(&Layout) + Sync) {
     on_each(&layouts(nodes), test);
 }
 
-/// Runs a test for every case, several at a time.
+/// Runs a test for all cases concurrently; panics with the list of those that failed.
 #[track_caller]
 pub fn on_each<T: fmt::Display + Sync>(cases: &[T], test: impl Fn(&T) + Sync) {
     let run = |case| {
-        let _place = Place::take();
+        let _permit = Permit::take();
         test(case);
     };
     let failed: Vec<_> = std::thread::scope(|scope| {
@@ -99,23 +84,23 @@ pub fn on_each<T: fmt::Display + Sync>(cases: &[T], test: impl Fn(&T) + Sync) {
     assert!(failed.is_empty(), "failed with {failed:#?}");
 }
 
-/// The right to run a cluster; given back when dropped.
-struct Place;
+/// A semaphore permit.
+struct Permit;
 
-static FREE_PLACES: Mutex<usize> = Mutex::new(CLUSTERS_AT_ONCE);
-static PLACE_FREED: Condvar = Condvar::new();
+static FREE_PERMITS: Mutex<usize> = Mutex::new(PERMITS);
+static PERMIT_FREED: Condvar = Condvar::new();
 
-impl Place {
+impl Permit {
     fn take() -> Self {
-        let free = FREE_PLACES.lock().unwrap();
-        *PLACE_FREED.wait_while(free, |free| *free == 0).unwrap() -= 1;
+        let free = FREE_PERMITS.lock().unwrap();
+        *PERMIT_FREED.wait_while(free, |free| *free == 0).unwrap() -= 1;
         Self
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        *FREE_PLACES.lock().unwrap() += 1;
-        PLACE_FREED.notify_one();
+        *FREE_PERMITS.lock().unwrap() += 1;
+        PERMIT_FREED.notify_one();
     }
 }

@@ -1,11 +1,11 @@
-//! A client of MQTT by hand: it says packets, and hears lines of text.
+//! An MQTT 3.1.1 client that renders received packets as text, for assertions.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
 use crate::{Broker, Listener};
 
-/// See the module's documentation.
+/// An MQTT connection.
 pub struct Client<S = TcpStream> {
     pub stream: S,
 }
@@ -17,7 +17,7 @@ pub struct Options<'a> {
     pub keeps_session: bool,
     pub keep_alive: u16,
     pub login: Option<(&'a str, &'a str)>,
-    /// Topic, payload, level, and whether it is retained.
+    /// Topic, payload, QoS and retain flag.
     pub will: Option<(&'a str, &'a str, u8, bool)>,
 }
 
@@ -46,7 +46,7 @@ impl<'a> Options<'a> {
     }
 }
 
-/// A text as packets have it.
+/// Encodes a length-prefixed string.
 pub fn text(text: &str) -> Vec<u8> {
     [&u16::try_from(text.len()).unwrap().to_be_bytes(), text.as_bytes()].concat()
 }
@@ -73,19 +73,19 @@ impl Client {
     pub fn connect(broker: &Broker, options: &Options<'_>) -> Self {
         let mut client = Self { stream: dial(broker) };
         client.send(&options.packet());
-        let answer = client.receive();
-        assert!(answer.starts_with("CONNACK") && answer.ends_with(" 0"), "{answer}");
+        let connack = client.receive();
+        assert!(connack.starts_with("CONNACK") && connack.ends_with(" 0"), "{connack}");
         client
     }
 
-    /// The same; says whether the session was there.
+    /// Like [`Self::connect`]; also returns the session-present flag.
     #[track_caller]
     pub fn resume(broker: &Broker, options: &Options<'_>) -> (Self, bool) {
         let mut client = Self { stream: dial(broker) };
         client.send(&options.packet());
-        let answer = client.receive();
-        assert!(answer.ends_with(" 0"), "{answer}");
-        (client, answer == "CONNACK 1 0")
+        let connack = client.receive();
+        assert!(connack.ends_with(" 0"), "{connack}");
+        (client, connack == "CONNACK 1 0")
     }
 }
 
@@ -95,7 +95,7 @@ impl<S: Read + Write> Client<S> {
         self.stream.write_all(bytes).unwrap();
     }
 
-    /// The next packet as a line of text; `END` at the end.
+    /// The next packet as text; `END` if the connection is closed.
     #[track_caller]
     pub fn receive(&mut self) -> String {
         let mut head = [0];
@@ -118,24 +118,24 @@ impl<S: Read + Write> Client<S> {
     }
 
     #[track_caller]
-    pub fn expect(&mut self, said: &str) {
-        assert_eq!(self.receive(), said);
+    pub fn expect(&mut self, expected: &str) {
+        assert_eq!(self.receive(), expected);
     }
 
-    /// Takes its leave; messages may come until the end.
+    /// Sends DISCONNECT and drains the connection.
     pub fn disconnect(&mut self) {
         self.send(&[0xe0, 0]);
         while self.receive() != "END" {}
     }
 
-    /// Nothing else has come.
+    /// Asserts by a PINGREQ round trip that no packet is pending.
     #[track_caller]
     pub fn expect_nothing(&mut self) {
         self.send(&[0xc0, 0]);
         self.expect("PINGRESP");
     }
 
-    /// Subscribes to one filter; the level that was granted.
+    /// Subscribes and asserts that `qos` is granted.
     #[track_caller]
     pub fn subscribe(&mut self, filter: &str, qos: u8) {
         self.send(&packet(0x82, &[&[0, 9][..], &text(filter), &[qos]].concat()));
@@ -148,7 +148,7 @@ impl<S: Read + Write> Client<S> {
         self.expect("UNSUBACK 8");
     }
 
-    /// Publishes, without waiting for the answer.
+    /// Publishes without waiting for an acknowledgement.
     pub fn publish(&mut self, topic: &str, payload: &str, (qos, id): (u8, u8)) {
         self.publish_with(qos << 1, topic, payload, id);
     }
@@ -159,7 +159,7 @@ impl<S: Read + Write> Client<S> {
         self.send(&packet(0x30 | flags, &[&text(topic), id, payload.as_bytes()].concat()));
     }
 
-    /// An answer to a message: PUBACK is 0x40, PUBREC 0x50, PUBREL 0x62, PUBCOMP 0x70.
+    /// Sends PUBACK (0x40), PUBREC (0x50), PUBREL (0x62) or PUBCOMP (0x70).
     pub fn acknowledge(&mut self, head: u8, id: u8) {
         self.send(&[head, 2, 0, id]);
     }

@@ -1,6 +1,6 @@
-//! Damage to bytes on their way to a server that must bear everything.
+//! Input mutation for robustness tests.
 
-/// Changes a stream in one place.
+/// Applies one random mutation.
 pub fn mutate(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
     if stream.is_empty() {
         return;
@@ -18,7 +18,7 @@ pub fn mutate(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
             let to = random.usize(..=stream.len());
             stream.splice(to..to, copy);
         }
-        // Numbers are where lengths and limits are.
+        // Boundary values for lengths and limits.
         _ => {
             if let Some(digit) = stream[at..].iter().position(u8::is_ascii_digit) {
                 let number = *random

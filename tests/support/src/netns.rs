@@ -1,7 +1,5 @@
-//! Network namespaces: separate networks on one machine, joined by virtual cables.
-//!
-//! They need a kernel that has them, the tools `ip` and `tc`, and the right to use both. A test
-//! asks [`available`] first, which says aloud when it has to be skipped.
+//! Network namespaces connected by veth pairs. They need `ip`, `tc` and `CAP_NET_ADMIN`, so tests
+//! check [`available`] first.
 
 use std::os::fd::AsFd;
 use std::process::Command;
@@ -17,14 +15,14 @@ pub struct Namespace {
     name: String,
 }
 
-/// Names of this process, short enough for an interface.
+/// A name unique on this machine and short enough for an interface.
 fn fresh_name() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     // Relaxed is enough: only the number's uniqueness counts.
     format!("rm{}n{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed))
 }
 
-/// Runs a tool; what it says when it fails.
+/// Runs a command; the error holds its stderr.
 fn run(program: &str, line: &str) -> Result<(), String> {
     let output = Command::new(program).args(line.split_whitespace()).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
@@ -36,7 +34,7 @@ fn run(program: &str, line: &str) -> Result<(), String> {
         .ok_or_else(|| format!("{program} {line}: {}", said.trim()))
 }
 
-/// Whether this machine lets tests have networks of their own; says so if not.
+/// Whether namespaces can be created; reports `what` as skipped otherwise.
 pub fn available(what: &str) -> bool {
     let trial = || -> Result<(), String> {
         let (one, other) = (Namespace::try_new()?, Namespace::try_new()?);
@@ -66,9 +64,9 @@ impl Namespace {
         run("ip", &format!("-n {} {line}", self.name))
     }
 
-    /// Does something with sockets in the namespace; they stay there.
+    /// Runs a closure inside the namespace. Sockets that it creates stay there.
     pub fn enter<T: Send>(&self, act: impl FnOnce() -> T + Send) -> T {
-        // The thread is in the namespace, not the process, and ends with what it does there.
+        // `setns` affects only the calling thread, so concurrent tests are safe.
         std::thread::scope(|scope| {
             let inside = scope.spawn(|| {
                 let file = std::fs::File::open(format!("/var/run/netns/{}", self.name)).unwrap();
@@ -86,7 +84,7 @@ impl Drop for Namespace {
     }
 }
 
-/// A cable between two namespaces, with an address at each end.
+/// A veth pair between two namespaces.
 pub struct Veth {
     ends: [(String, String); 2],
 }
@@ -120,7 +118,7 @@ impl Veth {
         Ok(Self { ends: [(one.name.clone(), near), (other.name.clone(), far)] })
     }
 
-    /// Takes the far end's plug out. The near end has lost its carrier and keeps its address.
+    /// Sets the far end down. The near end loses its carrier and keeps its address.
     pub fn cut(&self) {
         self.set_far_end("down");
     }
@@ -134,7 +132,7 @@ impl Veth {
         run("ip", &format!("-n {space} link set {name} {state}")).unwrap();
     }
 
-    /// Lets only this much through in each direction; false, said aloud, where the kernel cannot.
+    /// Limits bandwidth in both directions; reports a skip and returns false if unsupported.
     pub fn limit(&self, megabits: u32) -> bool {
         self.ends.iter().all(|(space, name)| {
             let shape = format!("rate {megabits}mbit burst 64kb latency 50ms");
@@ -144,7 +142,7 @@ impl Veth {
     }
 }
 
-/// Namespaces on one switch: `10.99.0.1` and so on, each with a cable of its own.
+/// Namespaces on one bridge, with addresses from `10.99.0.1`.
 pub struct Switch {
     pub spaces: Vec<Arc<Namespace>>,
     pub cables: Vec<Veth>,

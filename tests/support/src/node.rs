@@ -1,4 +1,4 @@
-//! One node of a cluster: its plan, and its process.
+//! A cluster member: its configuration and its process.
 
 use std::ffi::OsString;
 use std::fmt::Write;
@@ -16,7 +16,7 @@ use crate::netns::Namespace;
 use crate::ports::Port;
 use crate::{Broker, Kind};
 
-/// The plan of a node.
+/// The configuration of a node.
 #[derive(Clone)]
 pub struct NodePlan {
     /// Which program it runs.
@@ -28,19 +28,19 @@ pub struct NodePlan {
     /// The routes it dials; `{0}` stands for the cluster address of the first node, and `{0.port}`
     /// for its port.
     pub routes: Vec<String>,
-    /// `pool_size`; `None` says nothing.
+    /// `pool_size`; `None` omits it.
     pub pool_size: Option<i32>,
-    /// Accounts with a route of their own, beside the system account.
+    /// Pinned accounts, in addition to the system account.
     pub accounts: Vec<String>,
     /// More lines for `cluster {}`.
     pub cluster: String,
     /// More lines for the top level.
     pub top: String,
-    /// Where it lives, if not in the test's own network.
+    /// `None` runs it on loopback.
     pub home: Option<Host>,
 }
 
-/// A network of its own: a namespace, and the node's address there.
+/// A network namespace and the node's address in it.
 #[derive(Clone)]
 pub struct Host {
     pub space: Arc<Namespace>,
@@ -52,7 +52,7 @@ impl NodePlan {
         self.home.as_ref().map_or("127.0.0.1", |home| &home.address)
     }
 
-    /// How many pool connections it wants with each peer; `None` when it does not pool.
+    /// The effective route pool size; `None` if pooling is disabled.
     pub fn pool(&self) -> Option<usize> {
         match (self.kind, self.pool_size) {
             (_, None | Some(0)) | (Kind::Ringmesh { .. }, Some(-1)) => Some(3),
@@ -183,7 +183,7 @@ impl Node {
         }
     }
 
-    /// A connection to one of its ports, from where it lives.
+    /// Connects to a port from inside the node's namespace.
     pub fn dial_port(&self, port: u16) -> Option<TcpStream> {
         let host = self.plan.host();
         let dial = || TcpStream::connect((host, port)).ok();
@@ -193,7 +193,7 @@ impl Node {
         }
     }
 
-    /// The answer of monitoring; `None` when there is none.
+    /// The response of a monitoring endpoint; `None` if the node is down.
     pub fn try_monitor(&self, path: &str) -> Option<Value> {
         http::get(self.dial_port(self.ports.monitor.number)?, path)
     }
@@ -219,7 +219,7 @@ impl Drop for Node {
     }
 }
 
-/// The same command in a namespace. The tool replaces itself with it, so the process is the same.
+/// Wraps a command in `ip netns exec`, which keeps the pid.
 fn inside(space: &Namespace, command: &Command) -> Command {
     let mut wrapped = Command::new("ip");
     wrapped.args(["netns", "exec", space.name()]).stdin(Stdio::null());

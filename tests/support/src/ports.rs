@@ -1,4 +1,4 @@
-//! Ports that a node can leave and come back to.
+//! Port reservations that survive a server restart.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -22,7 +22,7 @@ impl Port {
             socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)
                 .unwrap();
         bind(&holder, &SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0)).unwrap();
-        // Only now may others share it: before, two holders might have been given the same one.
+        // Set after `bind`, or two reservations could get the same port.
         sockopt::set_socket_reuseaddr(&holder, true).unwrap();
         let address = SocketAddr::try_from(getsockname(&holder).unwrap()).unwrap();
         Self { number: address.port(), _holder: holder }

@@ -7,10 +7,7 @@ use std::sync::{Arc, Condvar, Mutex};
 
 use crate::{TIMEOUT, poll};
 
-/// Runs a program until it ends by itself.
-///
-/// # Panics
-/// When it does not: who serves instead of ending would hold the test forever.
+/// Runs a program to completion; panics after [`TIMEOUT`].
 pub fn run(program: &Path, args: &[&str], dir: &Path) -> Output {
     let mut command = Command::new(program);
     command.args(args).current_dir(dir).stdin(Stdio::null());
@@ -28,12 +25,12 @@ pub fn send_signal(pid: u32, name: &str) {
     assert!(status.success(), "cannot send {name} to {pid}");
 }
 
-/// Waits for a process to end by itself; `None` after [`TIMEOUT`].
+/// Waits for a process to exit; `None` after [`TIMEOUT`].
 pub fn wait_exit(child: &mut Child) -> Option<ExitStatus> {
     poll(|| child.try_wait().unwrap())
 }
 
-/// The text that a broker has written to its standard error.
+/// The captured stderr of a process.
 pub struct Log {
     state: Mutex<LogState>,
     grown: Condvar,
@@ -46,7 +43,7 @@ struct LogState {
 }
 
 impl Log {
-    /// Reads on until the source ends, on a thread of its own.
+    /// Captures `source` on a background thread.
     pub fn follow(source: impl BufRead + Send + 'static) -> Arc<Self> {
         let log = Arc::new(Self { state: Mutex::default(), grown: Condvar::new() });
         let writer = Arc::clone(&log);

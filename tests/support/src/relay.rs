@@ -1,8 +1,4 @@
-//! A TCP relay between two nodes: a wire that is long, stuck, or dead.
-//!
-//! The relay knows no protocol. It adds a delay to what it passes on, stops reading one direction
-//! as a peer without room would, or loses everything as a dead machine would. It can tell what it has
-//! passed on.
+//! A TCP proxy that injects latency, backpressure and blackholing, and can record traffic.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -13,22 +9,21 @@ use std::time::{Duration, Instant};
 
 use crate::netns::Namespace;
 
-/// How many reads may be on their way in one direction of a connection. It bounds what a delayed
-/// direction holds, and with it how much a fast sender gets rid of.
+/// Chunks buffered per direction of a connection.
 const IN_FLIGHT: usize = 64;
 
-/// How the relay treats what comes in one direction.
+/// What happens to the traffic of one direction.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Flow {
-    /// It passes on.
+    /// Forwarded.
     Pass,
-    /// It is not read, so that the sender's buffers fill.
+    /// Not read, so that the sender's buffers fill.
     Stall,
-    /// It is read and lost.
+    /// Read and discarded.
     Drop,
 }
 
-/// A direction, seen from who dials.
+/// A direction of traffic.
 #[derive(Clone, Copy)]
 pub enum Direction {
     /// From the dialling side to the target.
@@ -37,7 +32,7 @@ pub enum Direction {
     Back = 1,
 }
 
-/// A relay on a port of its own; it ends, with all its connections, when dropped.
+/// A running proxy. Dropping it closes its connections.
 pub struct Relay {
     /// Where to dial it.
     pub address: SocketAddr,
@@ -60,7 +55,7 @@ struct State {
     streams: Vec<TcpStream>,
     /// How many connections there were.
     connections: usize,
-    /// Bytes that were passed on, by connection and direction; `None` while no test wants to know.
+    /// Recorded bytes by connection and direction; `None` unless recording.
     tape: Option<BTreeMap<(usize, usize), Vec<u8>>>,
 }
 
@@ -95,23 +90,23 @@ impl Relay {
         Self { address, control }
     }
 
-    /// Says where connections go, those that wait and those that come.
+    /// Sets the target of pending and future connections.
     pub fn forward_to(&self, target: &str) {
         let target = target.parse().unwrap();
         self.control.change(|state| state.target = Some(target));
     }
 
-    /// Makes the way long: a round trip takes this much more.
+    /// Adds this much round-trip latency.
     pub fn set_round_trip(&self, time: Duration) {
         self.control.change(|state| state.delay = time / 2);
     }
 
-    /// Treats one direction of all connections, old and new, in this way.
+    /// Applies to existing and future connections.
     pub fn set_flow(&self, way: Direction, flow: Flow) {
         self.control.change(|state| state.flows[way as usize] = flow);
     }
 
-    /// Ends all connections; those that come wait until [`Self::forward_to`] names their target again.
+    /// Closes all connections; new ones wait for the next [`Self::forward_to`].
     pub fn cut(&self) {
         self.control.change(|state| {
             state.target = None;
@@ -121,12 +116,12 @@ impl Relay {
         });
     }
 
-    /// Remembers from now on what is passed on.
+    /// Starts recording.
     pub fn record(&self) {
         self.control.change(|state| state.tape = Some(BTreeMap::new()));
     }
 
-    /// The lines that were passed on in one direction.
+    /// The recorded lines of one direction.
     pub fn lines(&self, way: Direction) -> Vec<String> {
         let state = self.control.state.lock().unwrap();
         let heard = state.tape.iter().flatten().filter(|((_, of), _)| *of == way as usize);
@@ -164,7 +159,7 @@ impl Control {
         }
     }
 
-    /// Dials the target and passes on in both directions.
+    /// Connects to the target and forwards in both directions.
     fn join(self: Arc<Self>, dialler: TcpStream) {
         dialler.set_nonblocking(false).unwrap();
         let state = self.state.lock().unwrap();
@@ -223,7 +218,7 @@ impl Control {
     }
 }
 
-/// Writes what is due until the other side of the queue is gone; then this direction ends.
+/// Writes each chunk when it is due, and closes the socket when the queue ends.
 fn write_on(queue: &Receiver<(Instant, Vec<u8>)>, mut to: TcpStream) {
     while let Ok((due, chunk)) = queue.recv() {
         #[expect(clippy::disallowed_methods, reason = "a delay of real connections")]

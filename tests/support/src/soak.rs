@@ -1,4 +1,4 @@
-//! Streams that come from numbers, poured into a server that must keep nothing of them.
+//! Soak tests: many seeded inputs against one server, which must not leak memory.
 
 #![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
 
@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::OnPanic;
 
-/// Connections at once.
+/// Concurrent connections.
 const AT_ONCE: u64 = 8;
-/// Bytes that memory may grow by between two readings that should be equal: pools, and the allocator's whims.
+/// Tolerated growth in bytes, for buffer pools and allocator fragmentation.
 const MEMORY_SLACK: u64 = 12 << 20;
 
-/// Plays the streams that the environment names, or as many as usual: the same share of them with
-/// each number of shards, from a number on.
-pub fn play_all(usual: u64, shards: &[u8], play: impl Fn(u8, u64, u64)) {
+/// Splits the seeds evenly among shard counts. `STREAMS`, `FIRST` and `SHARDS` override the number
+/// of seeds, the first seed and the shard count.
+pub fn for_each_shard_count(usual: u64, shards: &[u8], play: impl Fn(u8, u64, u64)) {
     let streams = number("STREAMS").unwrap_or(usual);
     let first = number("FIRST").unwrap_or(0);
     if let Some(shards) = number("SHARDS") {
@@ -30,9 +30,9 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap())
 }
 
-/// Pours streams into a server. It serves before and afterwards, and its memory `at_rest` does not
-/// grow.
-pub fn pour(
+/// Runs `one` for each seed. Checks `serves` before and after, and that `at_rest`, the idle memory
+/// in bytes, does not grow.
+pub fn soak(
     shards: u8,
     (from, count): (u64, u64),
     one: impl Fn(u64) + Sync,
@@ -40,11 +40,11 @@ pub fn pour(
     at_rest: impl Fn() -> u64,
 ) {
     serves();
-    // Memory that every server grows to is there after the first tenth.
+    // The first tenth is warm-up.
     let warm = (count / 10).max(200).min(count);
-    pour_part(from, warm, &one);
+    soak_part(from, warm, &one);
     let before = at_rest();
-    pour_part(from + warm, count - warm, &one);
+    soak_part(from + warm, count - warm, &one);
     serves();
     let after = at_rest();
     let mib = |bytes: u64| bytes >> 20;
@@ -52,8 +52,8 @@ pub fn pour(
     assert!(after <= before + MEMORY_SLACK, "{shards} shards: {before} bytes, then {after}");
 }
 
-/// Several streams at once.
-fn pour_part(from: u64, count: u64, one: &(impl Fn(u64) + Sync)) {
+/// Runs a range of seeds concurrently.
+fn soak_part(from: u64, count: u64, one: &(impl Fn(u64) + Sync)) {
     let next = AtomicU64::new(from);
     std::thread::scope(|scope| {
         for _ in 0..AT_ONCE {

@@ -1,4 +1,4 @@
-//! TLS for tests: an authority, what it signs, and clients that trust it.
+//! A throwaway CA, its certificates and TLS clients.
 
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -13,8 +13,8 @@ use tempfile::TempDir;
 /// A client's end of a connection.
 pub type TlsStream<S = TcpStream> = StreamOwned<ClientConnection, S>;
 
-/// An authority with a directory for what it signs. A certificate for a server on this machine is there from
-/// the beginning.
+/// A CA in a temporary directory, which starts out with `ca.pem` and a `server` certificate for
+/// 127.0.0.1.
 pub struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     pub home: TempDir,
@@ -50,7 +50,7 @@ impl Authority {
         certificate.der().clone()
     }
 
-    /// A `tls` block with the server's certificate, this authority, and these lines.
+    /// A `tls` block with the server certificate, this CA and the options in `inside`.
     pub fn block(&self, inside: &str) -> String {
         let [cert, key, ca] = ["server.pem", "server.key", "ca.pem"].map(|name| self.path(name));
         format!(
@@ -58,7 +58,7 @@ impl Authority {
         )
     }
 
-    /// A client's trust and its certificate.
+    /// A client configuration that trusts this CA and presents the named certificate, if any.
     pub fn client(&self, shows: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();
@@ -79,7 +79,7 @@ impl Authority {
     }
 }
 
-/// Speaks TLS on a stream; the handshake begins with the first byte read or written.
+/// Wraps a stream in TLS; the handshake starts with the first read or write.
 pub fn secure<S: std::io::Read + std::io::Write>(
     stream: S,
     config: &Arc<ClientConfig>,

@@ -1,4 +1,4 @@
-//! Tools that tests need and that are not Rust, made by `scripts/tools` on first use.
+//! External tools, which `scripts/tools` installs on first use.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -7,15 +7,17 @@ use std::sync::OnceLock;
 
 use crate::Kind;
 
-/// The path of a tool, by the word that `scripts/tools` knows it by; `None` where it cannot be made.
+/// `None` if the tool is unavailable on this machine.
 fn tool(name: &str) -> Option<PathBuf> {
     let script = root().join("scripts/tools");
     let output = Command::new(script).arg(name).stderr(Stdio::inherit()).output().unwrap();
     let path = String::from_utf8(output.stdout).unwrap();
+    const UNAVAILABLE: i32 = 3;
+    assert!(matches!(output.status.code(), Some(0 | UNAVAILABLE)), "cannot install {name}");
     output.status.success().then(|| PathBuf::from(path.trim()))
 }
 
-/// The real nats-server, made by `scripts/tools` on first use.
+/// The nats-server executable.
 pub fn nats_server() -> PathBuf {
     static PATH: OnceLock<PathBuf> = OnceLock::new();
     PATH.get_or_init(|| tool("server").expect("scripts/tools makes nats-server")).clone()
@@ -27,10 +29,8 @@ pub fn python() -> PathBuf {
     PATH.get_or_init(|| tool("python").expect("scripts/tools makes a Python")).clone()
 }
 
-/// Runs modules or classes of `tests/data/python`, which start the broker themselves. `more` are variables that they read.
-///
-/// # Panics
-/// When one of their tests fails, or there is none.
+/// Runs modules or classes of `tests/data/python` with the environment variables in `more`. Panics
+/// if a test fails or none is found.
 #[track_caller]
 pub fn run_nats_py(kind: Kind, names: &[&str], more: &[(&str, &OsStr)]) {
     let mut broker = vec![kind.binary().to_str().unwrap().to_owned()];

@@ -1,20 +1,20 @@
-//! A client that speaks WebSocket by hand, on any stream. It reads and writes the stream inside the frames.
+//! WebSocket client framing over any stream.
 
 use std::io::{Read, Write};
 
-/// See the module's documentation.
+/// A WebSocket connection. `Read` and `Write` operate on frame payloads.
 pub struct WebSocket<S> {
     pub stream: S,
-    /// Bytes of the stream inside the frames.
-    said: Vec<u8>,
-    /// The status and the text of the last frame.
+    /// Unread payload bytes.
+    payloads: Vec<u8>,
+    /// The status code and reason of the close frame.
     pub end: Option<(u16, String)>,
     pub was_compressed: bool,
 }
 
 const MASK: [u8; 4] = [0x37, 0xfa, 0x21, 0x3d];
 
-/// The request of a handshake, with further lines.
+/// An upgrade request with additional header lines.
 pub fn request(method: &str, lines: &str) -> String {
     format!(
         "{method} / HTTP/1.1\r\nHost: 127.0.0.1\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n\
@@ -22,8 +22,8 @@ pub fn request(method: &str, lines: &str) -> String {
     )
 }
 
-/// Sends such a request; the head of the answer.
-pub fn ask(stream: &mut (impl Read + Write), method: &str, lines: &str) -> String {
+/// Sends an upgrade request and returns the response head.
+pub fn upgrade(stream: &mut (impl Read + Write), method: &str, lines: &str) -> String {
     exchange(stream, &request(method, lines))
 }
 
@@ -38,7 +38,7 @@ fn exchange(stream: &mut (impl Read + Write), request: &str) -> String {
     String::from_utf8(head).unwrap()
 }
 
-/// The bytes of a frame.
+/// Encodes a masked frame; `first` holds the flags and the opcode.
 pub fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     let mut wire = vec![first];
     if payload.len() < 126 {
@@ -52,7 +52,7 @@ pub fn frame(first: u8, payload: &[u8]) -> Vec<u8> {
     wire
 }
 
-/// A text as a compressed message has it.
+/// Compresses a payload for permessage-deflate.
 pub fn deflated(text: &[u8]) -> Vec<u8> {
     let mut deflate = flate2::Compress::new(flate2::Compression::fast(), false);
     let mut wire = Vec::with_capacity(text.len() + 1024);
@@ -62,21 +62,21 @@ pub fn deflated(text: &[u8]) -> Vec<u8> {
 }
 
 impl<S: Read + Write> WebSocket<S> {
-    /// Makes the handshake, with these further lines.
+    /// Performs the upgrade, with additional header lines.
     pub fn connect(stream: S, lines: &str) -> Self {
         Self::connect_at(stream, "/", lines)
     }
 
     /// Like [`Self::connect`], with a path such as `/mqtt` or `/leafnode`.
     pub fn connect_at(mut stream: S, path: &str, lines: &str) -> Self {
-        let answer = exchange(&mut stream, &request("GET", lines).replacen('/', path, 1));
-        assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+        let response = exchange(&mut stream, &request("GET", lines).replacen('/', path, 1));
+        assert!(response.starts_with("HTTP/1.1 101 "), "{response}");
         let key = "sec-websocket-accept: s3pplmbitxaq9kygzzhzrbk+xoo=";
-        assert!(answer.to_lowercase().contains(key), "{answer}");
-        Self { stream, said: Vec::new(), end: None, was_compressed: false }
+        assert!(response.to_lowercase().contains(key), "{response}");
+        Self { stream, payloads: Vec::new(), end: None, was_compressed: false }
     }
 
-    pub fn say(&mut self, first: u8, payload: &[u8]) {
+    pub fn send_frame(&mut self, first: u8, payload: &[u8]) {
         self.stream.write_all(&frame(first, payload)).unwrap();
     }
 
@@ -122,21 +122,21 @@ impl<S: Read + Write> WebSocket<S> {
             }
             payload = plain;
         }
-        self.said.extend(payload);
+        self.payloads.extend(payload);
         Ok(true)
     }
 
-    /// Waits until the server has said this, and forgets it with all before.
+    /// The payload up to and including `text`, which must arrive.
     #[track_caller]
     pub fn await_text(&mut self, text: &str) -> String {
         loop {
-            let found = memchr::memmem::find(&self.said, text.as_bytes());
+            let found = memchr::memmem::find(&self.payloads, text.as_bytes());
             if let Some(at) = found {
-                let rest = self.said.split_off(at + text.len());
-                return String::from_utf8(std::mem::replace(&mut self.said, rest)).unwrap();
+                let rest = self.payloads.split_off(at + text.len());
+                return String::from_utf8(std::mem::replace(&mut self.payloads, rest)).unwrap();
             }
-            let said = String::from_utf8_lossy(&self.said).into_owned();
-            assert!(self.read_frame(), "no {text:?} in {said:?}, {:?}", self.end);
+            let payloads = String::from_utf8_lossy(&self.payloads).into_owned();
+            assert!(self.read_frame(), "no {text:?} in {payloads:?}, {:?}", self.end);
         }
     }
 }
@@ -154,15 +154,15 @@ impl<S: Read + Write> Write for WebSocket<S> {
 }
 
 impl<S: Read + Write> Read for WebSocket<S> {
-    fn read(&mut self, room: &mut [u8]) -> std::io::Result<usize> {
-        while self.said.is_empty() {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        while self.payloads.is_empty() {
             if !self.next_frame()? {
                 return Ok(0);
             }
         }
-        let len = room.len().min(self.said.len());
-        room[..len].copy_from_slice(&self.said[..len]);
-        self.said.drain(..len);
+        let len = buffer.len().min(self.payloads.len());
+        buffer[..len].copy_from_slice(&self.payloads[..len]);
+        self.payloads.drain(..len);
         Ok(len)
     }
 }
