@@ -4,7 +4,7 @@
 //! length. Their number is charged to the account.
 
 use std::collections::VecDeque;
-use std::hash::{BuildHasher, RandomState};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
 use hashbrown::HashTable;
 
@@ -18,9 +18,8 @@ const CAPACITY_KEPT: usize = 64;
 /// See the module's documentation.
 #[derive(Debug)]
 pub(super) struct Ids {
-    /// Keyed by the OS, not by the shard's generator, whose output clients see in generated names.
-    /// The table is never iterated, so simulations stay reproducible.
-    key: RandomState,
+    /// One random key for each half of a digest.
+    keys: [u64; 2],
     log: Log,
     /// For each digest, the offset of its latest entry in `log`.
     index: HashTable<u32>,
@@ -52,13 +51,16 @@ impl Log {
 }
 
 impl Ids {
-    pub(super) fn new(permit: Permit) -> Self {
-        let (key, log, index) = (RandomState::new(), Log::default(), HashTable::new());
-        Self { key, log, index, expired_until: None, newest: 0, permit }
+    pub(super) fn new(permit: Permit, random: &mut fastrand::Rng) -> Self {
+        let keys = [random.u64(..), random.u64(..)];
+        let (log, index) = (Log::default(), HashTable::new());
+        Self { keys, log, index, expired_until: None, newest: 0, permit }
     }
 
     fn digest(&self, id: &[u8]) -> [u64; 2] {
-        [0_u8, 1].map(|half| self.key.hash_one((half, id)))
+        // SipHash, not the usual table hash: a collision would discard a message as a duplicate.
+        let hasher = BuildHasherDefault::<DefaultHasher>::new();
+        self.keys.map(|key| hasher.hash_one((key, id)))
     }
 
     fn has_expired(&self, time: u64) -> bool {
@@ -127,7 +129,10 @@ mod tests {
     use crate::ids::AccountId;
 
     fn empty() -> Ids {
-        Ids::new(Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0))
+        Ids::new(
+            Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0),
+            &mut fastrand::Rng::with_seed(1),
+        )
     }
 
     #[test]

@@ -106,7 +106,7 @@ impl Stream {
             account,
             created: core.now,
             messages: Messages::new(config.storage, config.first_seq),
-            ids: Ids::new(core.quotas.charge(account, Resource::MessageIds, 0)),
+            ids: Ids::new(core.quotas.charge(account, Resource::MessageIds, 0), &mut core.random),
             permit: core.quotas.charge(account, Resource::MetadataBytes, 0),
             last_msg_id: Box::default(),
             batches: Batches::default(),
