@@ -273,9 +273,10 @@ pub(crate) fn scene(broker: &Broker, fields: &str) -> String {
             "PUB $SYS.REQ.USER.AUTH 0\n",
         ] {
             let mut said = client.exchange(line);
-            if line.contains("USER.INFO") && said.is_empty() {
+            let is_resolved = ["MSG ", "-ERR", "<closed>"].iter().any(|it| said.contains(it));
+            if line.contains("USER.INFO") && !is_resolved {
                 // The response is asynchronous and may follow the PONG.
-                said = client.await_text("}\r\n");
+                said += &client.await_text("}}\r\n");
             }
             let said = said.replace("\r\n", " ");
             let said = said.split_once("\"data\":").map_or(&*said, |(_, data)| data);
