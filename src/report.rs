@@ -21,7 +21,7 @@ mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
 pub use jetstream::{JetStreamReport, JetStreamRequest};
-pub use route::{RouteReport, Sealing, WireCounts};
+pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
 
 /// Selects the optional parts of a [`ShardReport`]. Counters, gauges and sublist statistics are
@@ -289,7 +289,7 @@ impl ConnectionKind {
 ///
 /// The names and the order are those of `/varz`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct ServerFacts {
+pub struct ServerDetails {
     /// The server's public nkey.
     pub server_id: String,
     /// Its name; the id when none is configured.
@@ -463,7 +463,7 @@ pub struct ConnectionReport {
     /// Its account; `$G` for the global one.
     pub account: String,
     /// The account's display name; empty if it has none.
-    pub account_title: String,
+    pub account_display_name: String,
     /// The issuer of its JWT, if any.
     pub issuer: String,
     /// The subscriptions that it had when it closed. Those of open connections are requested
@@ -475,7 +475,11 @@ impl ConnectionReport {
     /// The account's display name, falling back to its name.
     #[must_use]
     pub fn account_tag(&self) -> &str {
-        if self.account_title.is_empty() { &self.account } else { &self.account_title }
+        if self.account_display_name.is_empty() {
+            &self.account
+        } else {
+            &self.account_display_name
+        }
     }
 }
 

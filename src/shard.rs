@@ -90,7 +90,7 @@ impl<R: Ring> Shard<R> {
     pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
         self.arm_accept();
         let wait = self.wait().min(timeout);
-        self.ring.give_way(self.engine.has_steps_away());
+        self.ring.set_yield(self.engine.has_steps_away());
         let (before, sleeps_before) = (self.ring.now(), self.ring.counters().sleeps);
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
@@ -152,7 +152,7 @@ impl<R: Ring> Shard<R> {
             Outcome::Received { .. }
             | Outcome::ReceiveEnded { .. }
             | Outcome::Sent { .. }
-            | Outcome::HasRoom
+            | Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {}

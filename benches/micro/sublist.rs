@@ -6,7 +6,7 @@
 use criterion::{BenchmarkId, Criterion, Throughput};
 use ringmesh::ids::{ConnSlot, SubscriptionId};
 use ringmesh::subject::{Filter, Name};
-use ringmesh::sublist::{Member, Seat, Sublist, Takers};
+use ringmesh::sublist::{Eligible, Member, QueueMembership, Sublist};
 
 /// Builds a filter that matches `orders.<number>.new`.
 type MakeFilter = fn(u32) -> String;
@@ -79,7 +79,7 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
     for (name, leaving) in [("members", 0), ("members, 99 % leaving", 99)] {
         for size in [1, 100, 10_000] {
             let mut table = group_of(size);
-            let eligible = Takers { clients: true, except: None, others: |_: Member| false };
+            let eligible = Eligible { clients: true, except: None, others: |_: Member| false };
             let mut random = fastrand::Rng::with_seed(1);
             group.bench_function(BenchmarkId::new(name, size), |bencher| {
                 bencher.iter(|| {
@@ -90,7 +90,7 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
                         if chosen.member.id.index() % 100 >= leaving {
                             return Some(chosen.member.id);
                         }
-                        groups.set_counted(&chosen, false);
+                        groups.set_selectable(&chosen, false);
                     }
                 });
             });
@@ -101,8 +101,10 @@ pub(crate) fn bench_groups(criterion: &mut Criterion) {
 fn group_of(size: u32) -> Sublist {
     let mut table = Sublist::new(1);
     for id in 0..size {
-        let membership =
-            Seat { group: Name::from_static("workers"), client: Some(ConnSlot::at(id as usize)) };
+        let membership = QueueMembership {
+            group: Name::from_static("workers"),
+            client: Some(ConnSlot::at(id as usize)),
+        };
         table.insert(Filter::from_static("orders.*.new"), Some(membership), member(id));
     }
     table

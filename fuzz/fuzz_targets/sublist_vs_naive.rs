@@ -8,7 +8,7 @@ use libfuzzer_sys::arbitrary::{self, Arbitrary};
 use libfuzzer_sys::fuzz_target;
 use ringmesh::ids::{ConnSlot, SubscriptionId};
 use ringmesh::subject;
-use ringmesh::sublist::{Groups, Matches, Member, QueueMatch, Seat, Sublist};
+use ringmesh::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
 
 #[derive(Arbitrary, Debug)]
 enum Op {
@@ -49,8 +49,8 @@ fn client_of(id: SubscriptionId) -> Option<ConnSlot> {
     id.index().is_multiple_of(2).then(|| ConnSlot::at(id.index() / 4))
 }
 
-fn seat(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
-    queue.map(|group| Seat {
+fn seat(queue: Option<&[u8]>, id: SubscriptionId) -> Option<QueueMembership<'_>> {
+    queue.map(|group| QueueMembership {
         group: subject::Name::new(group).expect("a valid name"),
         client: client_of(id),
     })

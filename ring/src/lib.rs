@@ -48,10 +48,10 @@ pub use pace::BusyPoll;
 pub use quota::cpu_quota;
 
 /// Bytes of the largest piece that [`Op::Receive`] gives out.
-pub const PIECE_MAX: usize = 16 << 10;
+pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
 /// Bytes of the largest piece that [`Op::ReceiveOnce`] gives out: with its copy still in the second-level
 /// cache, or near. Measured (1 KiB, 4 KiB, 1:1): 512 KiB a turn takes 10-15 % less CPU than 1 MiB.
-pub const BULK_PIECE_MAX: usize = 512 << 10;
+pub const BULK_RECEIVE_BYTES_MAX: usize = 512 << 10;
 
 /// Where the bytes and the time come from.
 pub trait Ring {
@@ -74,7 +74,7 @@ pub trait Ring {
 
     /// Whether other threads of ours have work to do, until told otherwise: where they have no processor but
     /// this thread's, the ring sleeps instead of polling. A ring that does not poll need not listen.
-    fn give_way(&mut self, _is_needed: bool) {}
+    fn set_yield(&mut self, _is_needed: bool) {}
 
     /// The last turn's bytes came from senders that need no polling: [`BusyPoll::Auto`] forgets that they came.
     fn discount_arrival(&mut self) {}
@@ -211,7 +211,7 @@ pub enum Op {
         /// A listening socket.
         listener: Socket,
     },
-    /// Receives until it ends: [`Outcome::Received`] for each piece of at most [`PIECE_MAX`] bytes, at
+    /// Receives until it ends: [`Outcome::Received`] for each piece of at most [`RECEIVE_BYTES_MAX`] bytes, at
     /// last [`Outcome::ReceiveEnded`]. For connections that send little at a time.
     Receive {
         /// A connected socket.
@@ -222,8 +222,8 @@ pub enum Op {
     ReceiveOnce {
         /// A connected socket.
         socket: Socket,
-        /// Bytes that the piece has at the most, up to [`BULK_PIECE_MAX`].
-        most: u32,
+        /// Bytes that the piece has at the most, up to [`BULK_RECEIVE_BYTES_MAX`].
+        max: u32,
     },
     /// Ends the [`Op::Receive`] (or [`Op::ReceiveOnce`], or [`Op::Accept`]) that was pushed with the same
     /// token. It has no completion of its own: the target's final one follows in any case.
@@ -241,9 +241,9 @@ pub enum Op {
         mode: SendMode,
     },
     /// Waits until the socket has room for a send by its own reckoning, or one of its directions has
-    /// ended: for callers that choose as late as may be what leaves next. Ends with [`Outcome::HasRoom`];
+    /// ended: for callers that choose as late as may be what leaves next. Ends with [`Outcome::Writable`];
     /// no send is in flight meanwhile.
-    AwaitRoom {
+    AwaitWritable {
         /// A connected socket.
         socket: Socket,
     },
@@ -266,7 +266,7 @@ pub enum Op {
     /// Adapts how much the socket may hold to what its wire carries, so that little waits where nothing
     /// overtakes it. For connections on which some bytes are urgent, now and then while more waits than
     /// the socket takes. It has no completion.
-    Fit {
+    TuneSendBuffer {
         /// A connected socket.
         socket: Socket,
         /// Bytes a second that the wire has carried; `None` where the system shall choose again.
@@ -354,7 +354,7 @@ pub enum Outcome {
         timely: bool,
     },
     /// The socket has room; or it is dead, or the peer has finished, and a send that waits says more.
-    HasRoom,
+    Writable,
     /// The dial succeeded.
     Connected {
         /// The new connection.

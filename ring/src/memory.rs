@@ -7,7 +7,7 @@ use std::io;
 use std::ptr::NonNull;
 
 use crate::block::LeasePool;
-use crate::{BULK_PIECE_MAX, PIECE_MAX};
+use crate::{BULK_RECEIVE_BYTES_MAX, RECEIVE_BYTES_MAX};
 
 /// Buffers of one size.
 #[derive(Clone, Copy)]
@@ -19,9 +19,9 @@ pub(crate) struct Shape {
 }
 
 /// For connections that send little at a time.
-pub(crate) const SMALL: Shape = Shape { bytes: PIECE_MAX, count: 256 };
+pub(crate) const SMALL: Shape = Shape { bytes: RECEIVE_BYTES_MAX, count: 256 };
 /// For bulk.
-pub(crate) const LARGE: Shape = Shape { bytes: BULK_PIECE_MAX, count: 16 };
+pub(crate) const LARGE: Shape = Shape { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
 
 /// This much lies between two buffers: their beginnings, which is all that small receives touch, lie in
 /// different sets of the processor's caches. Measured (routed, 1,000 and 20,000 a second): 3 % less CPU.

@@ -119,10 +119,10 @@ impl Pace {
             Outcome::Received { bytes } => Some(bytes.len()),
             _ => None,
         };
-        let most = done.iter().filter_map(received).max();
+        let max = done.iter().filter_map(received).max();
         self.before = (self.gap_nanos, self.last_arrival);
-        if rung || most.is_some() {
-            self.arrived(now, most.unwrap_or(0));
+        if rung || max.is_some() {
+            self.arrived(now, max.unwrap_or(0));
         }
         if rung {
             // Other threads' messages count, whatever else came.
@@ -147,7 +147,7 @@ impl Pace {
 
     /// Whether other threads of this process have work to do, until told otherwise. Those that stand back for
     /// this one would hardly run while it polls on their only processor, nor be noticed by it.
-    pub(crate) const fn give_way(&mut self, is_needed: bool) {
+    pub(crate) const fn set_yield(&mut self, is_needed: bool) {
         self.gives_way = is_needed;
     }
 
@@ -343,9 +343,9 @@ mod tests {
     fn the_only_processor_is_left_to_threads_of_ours_that_have_work() {
         for (is_confined, polls) in [(true, false), (false, true)] {
             let mut pace = Pace { is_confined, ..after_arrivals_every(50) };
-            pace.give_way(true);
+            pace.set_yield(true);
             assert_eq!(pace.poll_until(at(64 * 50)).is_some(), polls);
-            pace.give_way(false);
+            pace.set_yield(false);
             assert!(pace.poll_until(at(64 * 50)).is_some());
         }
     }

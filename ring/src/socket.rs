@@ -59,7 +59,7 @@ pub fn start_listening(socket: Socket) -> io::Result<()> {
 const UNSENT_BYTES_MAX: i32 = 256 << 10;
 
 /// Lets connections that `listener` accepts keep little unsent; a system that cannot do so keeps more.
-pub fn keep_unsent_short(listener: Socket) {
+pub fn set_notsent_lowat(listener: Socket) {
     let _ = set_number(listener.0, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
@@ -166,7 +166,7 @@ pub(crate) fn for_dialling(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     let socket = OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(fd) });
     // A socket without the option works, only slower.
     let _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY);
-    keep_unsent_short(socket.id());
+    set_notsent_lowat(socket.id());
     spare_pacing(fd, address);
     Ok(socket)
 }

@@ -271,11 +271,11 @@ fn a_waiting_send_goes_on_when_the_peer_reads<W: World>(mut bench: Bench<W>) {
 
 fn room_that_is_awaited_comes_when_the_peer_reads<W: World>(mut bench: Bench<W>) {
     let (mut peer, socket) = bench.connection();
-    let at_once = bench.push(Op::AwaitRoom { socket });
+    let at_once = bench.push(Op::AwaitWritable { socket });
     bench.until(|bench| bench.take_room(at_once));
     read_nothing(&mut peer);
     let taken = bench.fill(socket);
-    let room = bench.push(Op::AwaitRoom { socket });
+    let room = bench.push(Op::AwaitWritable { socket });
     for _ in 0..5 {
         bench.turn();
     }
@@ -308,7 +308,7 @@ fn a_shutdown_ends_a_wait_for_room<W: World>(mut bench: Bench<W>) {
     let (mut peer, socket) = bench.connection();
     read_nothing(&mut peer);
     bench.fill(socket);
-    let room = bench.push(Op::AwaitRoom { socket });
+    let room = bench.push(Op::AwaitWritable { socket });
     bench.turn();
     assert_eq!(bench.count(room), 0);
     bench.push(Op::Shutdown { socket, how: Direction::Both });
@@ -324,7 +324,7 @@ fn a_peer_that_finishes_ends_a_wait_for_room<W: World>(mut bench: Bench<W>) {
     read_nothing(&mut peer);
     let taken = bench.fill(socket);
     peer.finish();
-    let room = bench.push(Op::AwaitRoom { socket });
+    let room = bench.push(Op::AwaitWritable { socket });
     bench.until(|bench| bench.take_room(room));
     let heard = bench.send_all(socket, own(b"later"), SendMode::Wait, &mut peer);
     hear_later_at_last(&mut bench, &mut peer, heard, taken);
@@ -352,7 +352,7 @@ fn a_receive_for_one_piece_ends_after_it<W: World>(mut bench: Bench<W>) {
     bench.write_all(&mut peer, &sent);
     let (mut heard, mut pieces) = (Vec::new(), 0);
     while heard.len() < sent.len() {
-        let receive = bench.push(Op::ReceiveOnce { socket, most: 5000 });
+        let receive = bench.push(Op::ReceiveOnce { socket, max: 5000 });
         let reason = bench.end_of(receive);
         assert!(matches!(reason, EndReason::Rearm | EndReason::NoBuffers), "{reason:?}");
         assert!(bench.count(receive) <= 2, "one piece and the end");
@@ -362,7 +362,7 @@ fn a_receive_for_one_piece_ends_after_it<W: World>(mut bench: Bench<W>) {
         heard.extend(piece);
     }
     assert!(heard == sent && pieces > 1, "{pieces} pieces");
-    let receive = bench.push(Op::ReceiveOnce { socket, most: 5000 });
+    let receive = bench.push(Op::ReceiveOnce { socket, max: 5000 });
     bench.push_as(receive, Op::CancelReceive { socket });
     assert_eq!(bench.end_of(receive), EndReason::Cancelled);
 }

@@ -59,7 +59,7 @@ pub struct ServerKeys {
 
 /// The facts about this server that services are told.
 #[derive(Clone, Debug, Default)]
-pub struct ServerFacts {
+pub struct ServerDetails {
     /// Its name.
     pub name: String,
     /// Where it listens.
@@ -85,7 +85,7 @@ pub struct Callout {
     /// The keys of this server.
     pub keys: Arc<ServerKeys>,
     /// Further facts about this server.
-    pub server: ServerFacts,
+    pub server: ServerDetails,
 }
 
 /// A client that wants to log in.
@@ -277,7 +277,7 @@ impl Callout {
     }
 
     fn server_id(&self, id: &str) -> Value {
-        let ServerFacts { name, host, version, cluster, tags } = &self.server;
+        let ServerDetails { name, host, version, cluster, tags } = &self.server;
         let mut server = json!({ "name": name, "host": host, "id": id, "version": version });
         if !cluster.is_empty() {
             server["cluster"] = json!(cluster);
@@ -586,7 +586,7 @@ mod tests {
             places: None,
             xkey: is_sealed.then(|| sealing.public_key()),
             keys: Arc::default(),
-            server: ServerFacts { name: "S".to_owned(), ..ServerFacts::default() },
+            server: ServerDetails { name: "S".to_owned(), ..ServerDetails::default() },
         };
         let login =
             Login { user: Some("ann".into()), pass: Some("secret".into()), ..Login::default() };

@@ -238,7 +238,7 @@ impl Mesh {
         };
         let accounts = self.pinned_accounts(remote);
         for conn in remote.slots.iter().flatten() {
-            step.out.push(Action::SetApart { conn: *conn, accounts: accounts.clone() });
+            step.out.push(Action::SetPinnedAccounts { conn: *conn, accounts: accounts.clone() });
         }
     }
 

@@ -24,7 +24,7 @@ const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The server that bootstraps JetStream.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum StreamsAt {
+pub enum BootstrapServer {
     /// Not chosen yet.
     #[default]
     Unknown,
@@ -62,14 +62,14 @@ impl Mesh {
         }
     }
 
-    fn select_bootstrap(&self, now: Time) -> StreamsAt {
+    fn select_bootstrap(&self, now: Time) -> BootstrapServer {
         match self.choose_member(now) {
-            None => StreamsAt::Unknown,
-            Some(name) if name == self.options.server_name => StreamsAt::Here,
+            None => BootstrapServer::Unknown,
+            Some(name) if name == self.options.server_name => BootstrapServer::Here,
             Some(name) if self.foreign_members().any(|it| it == name) => {
-                StreamsAt::Foreign(name.to_owned())
+                BootstrapServer::Foreign(name.to_owned())
             }
-            Some(name) => StreamsAt::Member(name.to_owned()),
+            Some(name) => BootstrapServer::Member(name.to_owned()),
         }
     }
 
@@ -121,15 +121,18 @@ impl Mesh {
     /// The name of the current or persisted bootstrap server.
     pub(super) fn bootstrap_server(&self) -> Option<&str> {
         match &self.streams {
-            StreamsAt::Unknown => self.options.streams.as_deref().filter(|name| !name.is_empty()),
-            StreamsAt::Here => Some(&self.options.server_name),
-            StreamsAt::Member(name) | StreamsAt::Foreign(name) => Some(name),
+            BootstrapServer::Unknown => {
+                self.options.streams.as_deref().filter(|name| !name.is_empty())
+            }
+            BootstrapServer::Here => Some(&self.options.server_name),
+            BootstrapServer::Member(name) | BootstrapServer::Foreign(name) => Some(name),
         }
     }
 
     /// When to stop waiting for missing members.
     pub(super) fn bootstrap_deadline(&self) -> Option<Time> {
-        let is_undecided = self.options.streams.is_some() && self.streams == StreamsAt::Unknown;
+        let is_undecided =
+            self.options.streams.is_some() && self.streams == BootstrapServer::Unknown;
         (is_undecided && self.has_quorum()).then(|| self.started_at + BOOTSTRAP_TIMEOUT)
     }
 }

@@ -173,7 +173,7 @@ impl Remote {
     pub(super) fn at(&self, lane: &Lane) -> Option<ConnId> {
         match lane {
             Lane::Pool(index) => self.slots.get(usize::from(*index)).copied().flatten(),
-            Lane::Everything => self.slots.first().copied().flatten(),
+            Lane::Unpooled => self.slots.first().copied().flatten(),
             Lane::Account(account) => self.accounts.get(account).copied(),
         }
     }
@@ -182,7 +182,7 @@ impl Remote {
     pub(super) fn set(&mut self, lane: &Lane, conn: Option<ConnId>) {
         let index = match lane {
             Lane::Pool(index) => usize::from(*index),
-            Lane::Everything => 0,
+            Lane::Unpooled => 0,
             Lane::Account(account) => {
                 match conn {
                     Some(conn) => self.accounts.insert(account.clone(), conn),

@@ -9,8 +9,8 @@ use crate::ids::ConnId;
 use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
-use super::bootstrap::StreamsAt;
-use super::gateways::OtherClusters;
+use super::bootstrap::BootstrapServer;
+use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
 use super::urls::ClientUrls;
 
@@ -39,11 +39,11 @@ pub enum Event {
     /// This server's advertised URLs changed.
     ClientUrls(ClientUrls),
     /// The set of known remote gateways changed.
-    Gateways(OtherClusters),
+    Gateways(RemoteGateways),
     /// This server entered lame duck mode; peers must stop advertising it to clients.
     LameDuck,
     /// A server published a shutdown event, so its routes will not be reported as missing.
-    Leaving {
+    PeerShutdown {
         /// The server's id.
         id: String,
     },
@@ -136,7 +136,7 @@ pub enum Action {
         account: String,
     },
     /// Replace the set of accounts whose interest is not sent over the pool.
-    SetApart {
+    SetPinnedAccounts {
         /// The connection.
         conn: ConnId,
         /// The accounts.
@@ -172,7 +172,7 @@ pub enum Action {
         urls: Vec<String>,
     },
     /// The JetStream bootstrap server changed.
-    Streams(StreamsAt),
+    Streams(BootstrapServer),
     /// Whether JetStream members outside this server's domain are connected. Only for a server
     /// that has a domain.
     OtherDomains(bool),
@@ -200,15 +200,15 @@ pub struct Registration {
     /// Whether the peer runs Ringmesh.
     pub ringmesh: bool,
     /// Whether the peer supports messages flagged for queue groups only.
-    pub takes_passed_on: bool,
+    pub supports_queues_only: bool,
     /// Whether the peer retains interest for a grace period after a disconnect.
-    pub keeps_interest: bool,
+    pub retains_interest: bool,
     /// The accounts that the connection carries.
     pub lane: Lane,
     /// The negotiated pool size.
     pub pool_size: u16,
     /// Pinned accounts, whose interest is not sent over the pool.
-    pub apart: Vec<String>,
+    pub pinned_accounts: Vec<String>,
     /// Whether both servers support headers.
     pub headers: bool,
     /// The peer's protocol level.
@@ -243,7 +243,7 @@ pub enum Lane {
     /// A dedicated route for one pinned account.
     Account(String),
     /// All accounts, because at least one side does not use pooling.
-    Everything,
+    Unpooled,
 }
 
 impl Lane {
@@ -251,7 +251,7 @@ impl Lane {
     #[must_use]
     pub fn names_accounts(&self) -> bool {
         match self {
-            Self::Pool(_) | Self::Everything => true,
+            Self::Pool(_) | Self::Unpooled => true,
             Self::Account(_) => false,
         }
     }

@@ -14,11 +14,11 @@ use super::mesh::{Mesh, Step};
 use super::urls::sanitize_urls;
 
 /// Gateway URLs by remote cluster name.
-pub type OtherClusters = BTreeMap<String, Vec<String>>;
+pub type RemoteGateways = BTreeMap<String, Vec<String>>;
 
 impl Mesh {
     /// Replaces the known gateways and gossips the new or changed ones.
-    pub(super) fn handle_gateways(&mut self, known: OtherClusters, step: &mut Step<'_>) {
+    pub(super) fn handle_gateways(&mut self, known: RemoteGateways, step: &mut Step<'_>) {
         let before = std::mem::replace(&mut self.gateways, known);
         let is_new = |(name, urls): &(&String, &Vec<String>)| before.get(*name) != Some(*urls);
         for (name, urls) in self.gateways.iter().filter(is_new) {

@@ -13,10 +13,10 @@ use crate::proto::info::LANGUAGE;
 use crate::proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
 use crate::transport::Mode;
 
-use super::bootstrap::StreamsAt;
+use super::bootstrap::BootstrapServer;
 use super::conn::{Conn, Remote, Role};
 use super::event::{Action, Event};
-use super::gateways::OtherClusters;
+use super::gateways::RemoteGateways;
 use super::options::MeshOptions;
 use super::target::{Attempt, DialKey, Endpoint, Hostname, Target};
 use super::urls::KnownUrls;
@@ -34,13 +34,13 @@ pub struct Mesh {
     pub(super) attempts: BTreeMap<DialKey, Attempt>,
     pub(super) names: BTreeMap<Endpoint, Hostname>,
     pub(super) urls: KnownUrls,
-    pub(super) gateways: OtherClusters,
+    pub(super) gateways: RemoteGateways,
     /// Accounts pinned at a peer's request, whether or not they are also pinned locally.
     pub(super) peer_pinned: BTreeSet<String>,
     /// Pin requests sent since the last reload: account by request id.
     pub(super) pin_requests: BTreeMap<String, String>,
     pub(super) is_lame_duck: bool,
-    pub(super) streams: StreamsAt,
+    pub(super) streams: BootstrapServer,
     /// The last value of [`Action::OtherDomains`].
     pub(super) has_other_domains: bool,
     pub(super) started_at: Time,
@@ -81,11 +81,11 @@ impl Mesh {
             attempts: BTreeMap::new(),
             names: BTreeMap::new(),
             urls: KnownUrls::new(options.client_urls.clone()),
-            gateways: OtherClusters::new(),
+            gateways: RemoteGateways::new(),
             peer_pinned: BTreeSet::new(),
             pin_requests: BTreeMap::new(),
             is_lame_duck: false,
-            streams: StreamsAt::Unknown,
+            streams: BootstrapServer::Unknown,
             has_other_domains: false,
             started_at: now,
             last_id: 0,
@@ -120,7 +120,7 @@ impl Mesh {
             }
             Event::Gateways(known) => self.handle_gateways(known, step),
             Event::LameDuck => self.handle_lame_duck(step),
-            Event::Leaving { id } => self.handle_peer_shutdown(&id, step.now),
+            Event::PeerShutdown { id } => self.handle_peer_shutdown(&id, step.now),
             Event::Options(options) => self.handle_options(*options, step),
         }
         self.update_bootstrap(step);

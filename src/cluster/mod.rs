@@ -44,9 +44,9 @@ mod urls;
 #[cfg(test)]
 mod tests;
 
-pub use bootstrap::StreamsAt;
+pub use bootstrap::BootstrapServer;
 pub use event::{Action, Event, Lane, Registration};
-pub use gateways::OtherClusters;
+pub use gateways::RemoteGateways;
 pub use links::{Link, LinkConn};
 pub use mesh::Mesh;
 pub use options::{MeshOptions, RouteAuth, RouteUrl};

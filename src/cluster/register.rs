@@ -63,7 +63,7 @@ impl Mesh {
                      those servers"
                 )));
             }
-            None => return Ok(Lane::Everything),
+            None => return Ok(Lane::Unpooled),
             Some(_) if !is_acceptor && index != 0 => {
                 return Err(violation(format!(
                     "Route pool index should not be set but is set to {index}"
@@ -123,7 +123,7 @@ impl Mesh {
                     (remote.first_pooled(), lane)
                 }
             }
-            (Lane::Pool(_) | Lane::Everything, _) => (remote.first_pooled(), lane),
+            (Lane::Pool(_) | Lane::Unpooled, _) => (remote.first_pooled(), lane),
             (Lane::Account(_), _) => (remote.at(&lane), lane),
         };
         let Some(occupant) = occupant else { return Ok(lane) };
@@ -285,11 +285,11 @@ impl Mesh {
             remote_id: info.server_id.clone(),
             remote_name: info.server_name.clone(),
             ringmesh: info.ringmesh.is_some(),
-            takes_passed_on: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_QUEUES_ONLY)),
-            keeps_interest: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_INTEREST_GRACE)),
+            supports_queues_only: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_QUEUES_ONLY)),
+            retains_interest: info.ringmesh.as_ref().is_some_and(|it| it.can(CAP_INTEREST_GRACE)),
             lane: lane.clone(),
             pool_size: remote.pool_size.unwrap_or(1),
-            apart: self.pinned_accounts(remote),
+            pinned_accounts: self.pinned_accounts(remote),
             headers: self.options.headers && info.headers,
             proto: info.proto,
             lnoc: info.lnoc,

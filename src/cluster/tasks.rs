@@ -1,7 +1,7 @@
 //! Translates mesh actions into shard commands and control-plane tasks.
 //!
 //! The control plane and the simulator drive a mesh in the same way: build an [`Event`], call
-//! [`Mesh::ask`], and execute the [`Action::task`] of each resulting action.
+//! [`Mesh::step`], and execute the [`Action::task`] of each resulting action.
 //!
 //! Invariant: every INFO event yields an action that resumes or closes its connection.
 
@@ -15,7 +15,7 @@ use crate::ids::{ConnId, ShardId};
 use crate::proto::route_info::MESSAGE_TRACES;
 use crate::session::{self, RouteLane};
 
-use super::bootstrap::StreamsAt;
+use super::bootstrap::BootstrapServer;
 use super::event::{Action, Event, Lane, Registration};
 use super::mesh::Mesh;
 use super::urls::ClientUrls;
@@ -23,7 +23,7 @@ use super::urls::ClientUrls;
 /// Work that the mesh delegates to its driver.
 pub enum Task {
     /// Send a command to a shard.
-    Order(ShardId, RouteCommand),
+    Command(ShardId, RouteCommand),
     /// Resolve a hostname and respond with [`Event::Resolved`].
     Resolve {
         /// The lookup id.
@@ -47,7 +47,7 @@ pub enum Task {
     /// A peer gossiped a remote gateway: its name and URLs.
     Gateway(String, Vec<String>),
     /// The JetStream bootstrap server changed.
-    Streams(StreamsAt),
+    Streams(BootstrapServer),
     /// See [`Action::OtherDomains`].
     OtherDomains(bool),
     /// A peer joined.
@@ -58,7 +58,7 @@ pub enum Task {
 
 impl Mesh {
     /// Handles `event`, or runs due timers if it is `None`, and returns the resulting actions.
-    pub fn ask(&mut self, now: Time, event: Option<Event>) -> Vec<Action> {
+    pub fn step(&mut self, now: Time, event: Option<Event>) -> Vec<Action> {
         let mut actions = Vec::new();
         let paused = match &event {
             Some(Event::Route(RouteEvent::Info { conn, .. })) => Some(*conn),
@@ -82,12 +82,12 @@ impl Action {
     /// thresholds of [`Mode::Auto`](crate::transport::Mode::Auto).
     #[must_use]
     pub fn task(self, shards: u16, thresholds: &[Duration]) -> Option<Task> {
-        let command = |conn: ConnId, command| Some(Task::Order(conn.shard, command));
+        let command = |conn: ConnId, command| Some(Task::Command(conn.shard, command));
         match self {
             Self::Resolve { lookup, host, port } => Some(Task::Resolve { lookup, host, port }),
             Self::Dial { dial, address, tls_name, shard_hint } => {
                 let command = RouteCommand::Dial { dial, address, tls_name };
-                Some(Task::Order(ShardId(shard_hint % shards), command))
+                Some(Task::Command(ShardId(shard_hint % shards), command))
             }
             Self::CheckPassword { conn, job } => Some(Task::CheckPassword { conn, job }),
             Self::Send { conn, bytes } => {
@@ -109,8 +109,8 @@ impl Action {
             Self::DropAccountInterest { conn, account } => {
                 command(conn, RouteCommand::Forget { token: conn.token, account })
             }
-            Self::SetApart { conn, accounts } => {
-                command(conn, RouteCommand::SetApart { token: conn.token, accounts })
+            Self::SetPinnedAccounts { conn, accounts } => {
+                command(conn, RouteCommand::SetPinnedAccounts { token: conn.token, accounts })
             }
             Self::SetSolicited { conn, solicited, configured } => {
                 let token = conn.token;
@@ -143,7 +143,7 @@ impl Action {
             | Self::Compress { .. }
             | Self::Ping { .. }
             | Self::DropAccountInterest { .. }
-            | Self::SetApart { .. }
+            | Self::SetPinnedAccounts { .. }
             | Self::SetSolicited { .. }
             | Self::PeerPermissions { .. }
             | Self::ClientUrls(_)
@@ -165,14 +165,14 @@ fn session_registration(registration: Registration) -> session::Registration {
         lane: match registration.lane {
             Lane::Pool(index) => RouteLane::Pool(index),
             Lane::Account(name) => RouteLane::Account(name),
-            Lane::Everything => RouteLane::Everything,
+            Lane::Unpooled => RouteLane::Unpooled,
         },
-        apart: registration.apart,
+        pinned_accounts: registration.pinned_accounts,
         headers: registration.headers,
         is_ringmesh: registration.ringmesh,
-        takes_passed_on: registration.takes_passed_on,
-        takes_probes: registration.proto >= MESSAGE_TRACES,
-        keeps_interest: registration.keeps_interest,
+        supports_queues_only: registration.supports_queues_only,
+        supports_trace_only: registration.proto >= MESSAGE_TRACES,
+        retains_interest: registration.retains_interest,
         solicited: registration.solicited,
         configured: registration.configured,
         compression: registration.compression,

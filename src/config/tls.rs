@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::transport::tls;
 pub use crate::transport::tls::HandshakeFirst;
-use crate::transport::tls::names::{self, Named};
+use crate::transport::tls::names::{self, AlgorithmSupport};
 
 use super::authorization::timeout_seconds;
 use super::duration::{self, quote};
@@ -214,13 +214,15 @@ impl Names {
         for entry in named("cipher_suites", node)? {
             let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
             match names::suite(name) {
-                Named::Known => self.suites.push(name.clone()),
-                Named::Missing => warnings.push(not_spoken(entry, name)),
-                Named::Insecure => {
+                AlgorithmSupport::Known => self.suites.push(name.clone()),
+                AlgorithmSupport::Missing => warnings.push(not_spoken(entry, name)),
+                AlgorithmSupport::Insecure => {
                     self.insecure.push(name.clone());
                     warnings.push(not_spoken(entry, name));
                 }
-                Named::Unknown => return Err(entry.error(format!("unrecognized cipher {name}"))),
+                AlgorithmSupport::Unknown => {
+                    return Err(entry.error(format!("unrecognized cipher {name}")));
+                }
             }
         }
         self.none_left =
@@ -236,9 +238,11 @@ impl Names {
         for entry in named("curve_preferences", node)? {
             let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
             match names::curve(name) {
-                Named::Known => self.curves.push(name.clone()),
-                Named::Missing | Named::Insecure => warnings.push(not_spoken(entry, name)),
-                Named::Unknown => {
+                AlgorithmSupport::Known => self.curves.push(name.clone()),
+                AlgorithmSupport::Missing | AlgorithmSupport::Insecure => {
+                    warnings.push(not_spoken(entry, name))
+                }
+                AlgorithmSupport::Unknown => {
                     return Err(entry.error(format!("unrecognized curve preference {name}")));
                 }
             }

@@ -9,7 +9,7 @@ use crate::auth;
 use crate::close::CloseReason;
 use crate::ids::{ConnSlot, ShardId};
 use crate::mailbox::{ListenerKind, ShardMessage};
-use crate::outbound::{Inflow, Link};
+use crate::outbound::{Link, ReceiveMode};
 use crate::session::{Client, Door};
 
 use super::Engine;
@@ -134,7 +134,7 @@ impl Engine {
         }
         if let Some(link) = self.links.at_mut(slot).filter(|_| self.options.tls_of(door).is_some())
         {
-            link.inflow = Inflow::HANDSHAKE;
+            link.receive_mode = ReceiveMode::HANDSHAKE;
         }
         self.arm(slot);
         if open >= most {

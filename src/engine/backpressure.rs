@@ -22,7 +22,7 @@
 //! more than `max_pending` waits for it, or when no byte leaves for `write_deadline`.
 //!
 //! All thresholds are chosen here. The router compares each message with some of them. It is handed these as
-//! [`PendingMarks`], because a message must not cost a way back to the engine. For a route over a narrow wire
+//! [`PendingWatermarks`], because a message must not cost a way back to the engine. For a route over a narrow wire
 //! they are lower. Two bounds stand with their queues: that of a mailbox in `mailbox`, and that of the PONGs
 //! that another server has asked for in `route_ops`.
 //!
@@ -38,7 +38,7 @@ use ring::{Time, Token};
 use crate::close::CloseReason;
 use crate::ids::{AccountId, ConnSlot, ShardId, ShardSet};
 use crate::mailbox::{MessageSource, ShardMessage};
-use crate::outbound::{Closing, Inflow, Link, LinkTable, OutboundLimits, PendingMarks};
+use crate::outbound::{Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode};
 use crate::session::{Door, PauseReason};
 
 use super::jetstream_inbox::PublisherId;
@@ -64,16 +64,16 @@ const RESUMED_A_TURN: usize = 16;
 const TICK: Duration = Duration::from_millis(10);
 
 /// The marks of recipients with these limits.
-pub(super) fn marks(limits: &OutboundLimits) -> PendingMarks {
+pub(super) fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     // As with nats-server.
     let drop = limits.max_pending / 4 * 3;
-    PendingMarks {
+    PendingWatermarks {
         high_water: (limits.max_pending / 4).min(HIGH_WATER_MAX),
-        slow_anyway: drop.min(SLOW_ANYWAY_MAX),
+        hard_high_water: drop.min(SLOW_ANYWAY_MAX),
         drop,
         max: limits.max_pending,
-        narrow_millis: NARROW_MILLIS,
-        narrow_min: NARROW_MIN,
+        low_bandwidth_millis: NARROW_MILLIS,
+        low_bandwidth_min: NARROW_MIN,
     }
 }
 
@@ -280,12 +280,13 @@ impl Engine {
             | PauseReason::Streams
             | PauseReason::ControlPlane => (&[], false),
         };
-        let narrow = |link: &Link| link.narrow().is_some();
-        let is_narrow = |token: &Token| self.links.at(ConnSlot::of(*token)).is_some_and(narrow);
+        let low_bandwidth = |link: &Link| link.low_bandwidth().is_some();
+        let is_narrow =
+            |token: &Token| self.links.at(ConnSlot::of(*token)).is_some_and(low_bandwidth);
         let goes_narrow = may_be_narrow && awaited.iter().any(is_narrow);
         await_progress(&mut self.links, awaited);
         if let Some(link) = self.links.at_mut(slot).filter(|_| goes_narrow) {
-            link.inflow = Inflow::Narrow;
+            link.receive_mode = ReceiveMode::LowBandwidth;
         }
         if let Some(client) = self.sessions.client_mut(slot) {
             client.publisher.pause(reason);
@@ -534,7 +535,7 @@ mod tests {
     use ring::OwnedSocket;
 
     use super::*;
-    use crate::outbound::Outflow;
+    use crate::outbound::BandwidthEstimator;
 
     #[test]
     fn the_high_water_mark_follows_from_max_pending_and_from_the_wire() {
@@ -545,11 +546,11 @@ mod tests {
         };
         assert_eq!((high_water(&link, 4000), high_water(&link, 64 << 20)), (1000, 2 << 20));
         for (bytes_a_milli, expected) in [(50_000, 1_000_000), (1000, 256 << 10)] {
-            let mut outflow = Outflow::default();
+            let mut estimator = BandwidthEstimator::default();
             for milli in 1000..1050 {
-                outflow.record(Time::from_nanos(milli * 1_000_000), bytes_a_milli, false, true);
+                estimator.record(Time::from_nanos(milli * 1_000_000), bytes_a_milli, false, true);
             }
-            link.outflow = Some(Box::new(outflow));
+            link.estimator = Some(Box::new(estimator));
             assert_eq!(high_water(&link, 64 << 20), expected);
         }
     }

@@ -214,7 +214,7 @@ impl Engine {
         let publisher = self.sessions.publisher(slot).filter(awaits_turn);
         let rest = publisher.map_or(0, |publisher| publisher.input.waiting());
         if let Some(link) = self.links.at_mut(slot) {
-            link.inflow = link.inflow.adapted(len, rest);
+            link.receive_mode = link.receive_mode.adapted(len, rest);
         }
     }
 }

@@ -35,7 +35,7 @@ impl Engine {
         if link.is_awaited {
             self.backpressure.note_progress();
         }
-        let speaks = link.wire.transport().is_some_and(|transport| transport.has_last_words());
+        let speaks = link.wire.transport().is_some_and(|transport| transport.has_pending_close());
         let dead = end.reason == CloseReason::WriteError
             || (end.reason == CloseReason::ReadError && !speaks);
         let slow = matches!(
@@ -61,7 +61,7 @@ impl Engine {
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
         link.closing = Closing::Draining;
         if let Some(transport) = link.wire.transport_mut() {
-            transport.set_farewell(websocket::status(end.reason), end.reason.as_str());
+            transport.set_close_frame(websocket::status(end.reason), end.reason.as_str());
         }
         if dead || slow {
             if !link.is_sending() {

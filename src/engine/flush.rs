@@ -30,7 +30,7 @@ pub(super) struct Sends {
     /// This turn's change to the number of bytes that wait in the whole server.
     pending_change: isize,
     /// Memory of shared blocks, as far as the server's sum has been told.
-    lent_bytes: usize,
+    shared_bytes_in_use: usize,
 }
 
 impl Sends {
@@ -90,8 +90,8 @@ impl Engine {
 
     /// Adds this turn's change to the number of bytes that wait in the whole server.
     fn share_pending(&mut self) {
-        let lent = self.links.pool.lent_bytes();
-        let lent_before = std::mem::replace(&mut self.sends.lent_bytes, lent);
+        let lent = self.links.pool.shared_bytes_in_use();
+        let lent_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, lent);
         let change = std::mem::take(&mut self.sends.pending_change)
             + lent.cast_signed().wrapping_sub(lent_before.cast_signed());
         if change != 0 {
@@ -117,11 +117,11 @@ impl Engine {
         if matches!(link.closing, Closing::Ending | Closing::Gone) {
             return self.advance_closing(slot, false);
         }
-        if link.awaits_room() {
+        if link.awaits_writable() {
             return self.await_room(token);
         }
-        let has_room = std::mem::take(&mut link.send) == SendState::HasRoom;
-        let is_rest = link.queue.has_rest();
+        let has_room = std::mem::take(&mut link.send) == SendState::Writable;
+        let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
         if !is_rest {
             link.batch_at = self.now;
@@ -138,7 +138,7 @@ impl Engine {
         }
         link.send = SendState::InFlight;
         if !has_room {
-            link.came_at = self.latency.send();
+            link.arrived_at = self.latency.send();
         }
         self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.sends.count += 1;
@@ -156,11 +156,11 @@ impl Engine {
         let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
         link.batch_at = self.now;
-        link.came_at = self.latency.send();
-        if let Some(outflow) = &mut link.outflow {
-            outflow.asks_for_room(self.counters.turns);
+        link.arrived_at = self.latency.send();
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_poll(self.counters.turns);
         }
-        self.ops.push((token, Op::AwaitRoom { socket: link.socket }));
+        self.ops.push((token, Op::AwaitWritable { socket: link.socket }));
         self.watch_progress(token);
     }
 
@@ -169,9 +169,9 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.at_mut(slot) else { return };
         debug_assert!(link.is_sending(), "a completion for nothing");
-        link.send = SendState::HasRoom;
-        if let Some(outflow) = &mut link.outflow {
-            outflow.has_room(self.counters.turns);
+        link.send = SendState::Writable;
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_writable(self.counters.turns);
         }
         self.links.touch(slot);
     }
@@ -198,14 +198,14 @@ impl Engine {
         }
         link.queue.settle(pool, batch, bytes);
         link.is_awaited &= link.pending_bytes() > 0;
-        link.refused = !whole || (link.narrow().is_some() && link.has_work());
-        if link.note_outflow(now, bytes, whole) {
-            let rate = link.narrow().map(|narrow| narrow.rate);
-            self.ops.push((token, Op::Fit { socket: link.socket, rate }));
+        link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
+        if link.record_send(now, bytes, whole) {
+            let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
+            self.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
         }
         self.sends.count_pending(link);
         if timely {
-            self.latency.sent(now, link.came_at);
+            self.latency.sent(now, link.arrived_at);
         } else {
             self.latency.sent_at_some_time();
         }

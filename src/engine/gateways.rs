@@ -398,7 +398,7 @@ impl Engine {
         let (now, headers) = (self.now, info.headers && self.options.headers);
         if let Some(link) = self.links.at_mut(slot) {
             (link.is_gateway, link.names_accounts, link.headers) = (true, true, headers);
-            link.takes_probes = info.proto >= MESSAGE_TRACES;
+            link.supports_trace_only = info.proto >= MESSAGE_TRACES;
         }
         let Some(client) = self.sessions.client_mut(slot) else { return };
         // A dialled server is identified by its address and certificate, and is not a user.

@@ -24,7 +24,7 @@ use ring::{Time, Token};
 
 use crate::close::{CloseReason, ErrorText};
 use crate::ids::ConnSlot;
-use crate::outbound::{Closing, Inflow, Wire};
+use crate::outbound::{Closing, ReceiveMode, Wire};
 use crate::session::{Door, PauseReason, ReadState};
 use crate::transport::tls::{self, HandshakeFirst, Tls, TlsAcceptor, TlsError};
 use crate::transport::{Progress, Transport};
@@ -193,7 +193,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(tls) = self.tls_at(slot) else { return false };
         if let Some(link) = self.links.at_mut(slot) {
-            link.wire = Wire::Agreeing;
+            link.wire = Wire::Handshaking;
         }
         let is_greeted = tls.first == HandshakeFirst::No;
         let due = self.now + tls.timeout;
@@ -275,7 +275,7 @@ impl Engine {
             return self.received_sealed(token, bytes);
         };
         if let Some(link) = self.links.at_mut(slot) {
-            link.inflow = Inflow::HANDSHAKE;
+            link.receive_mode = ReceiveMode::HANDSHAKE;
         }
         match &mut entry.stage {
             Stage::Awaited => self.begin_handshake(token, bytes),
@@ -362,7 +362,7 @@ impl Engine {
             self.links.touch(slot);
             if let Some((link, pool)) = self.links.with_pool(slot) {
                 let mut block = pool.block(0);
-                tls.take_wire(&mut block);
+                tls.take_output(&mut block);
                 link.queue.append_block(pool, block);
             }
         }
@@ -458,7 +458,7 @@ impl Engine {
 
     /// The TLS state of a connection, if it has any.
     pub(super) fn tls_session(&self, slot: ConnSlot) -> Option<&Tls> {
-        self.links.at(slot)?.wire.transport()?.under_tls()
+        self.links.at(slot)?.wire.transport()?.tls_layer()
     }
 
     /// Fails if a connection with unparsed input is in its TLS handshake. TLS yields no data
@@ -513,7 +513,7 @@ impl Engine {
     /// Opens the frames that had to wait until a client's other bytes were carried out.
     pub(super) fn open_kept(&mut self, slot: ConnSlot) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let has_more = transport.is_some_and(|it| it.kept_bytes() > 0);
+        let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
         if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
             self.received_sealed(self.links.token(slot), &[]);
         }
@@ -522,7 +522,7 @@ impl Engine {
     /// Opens one step of a client's bytes and carries it out. Says whether there is more.
     fn open_sealed(&mut self, token: Token, bytes: &[u8]) -> Progress {
         let slot = ConnSlot::of(token);
-        self.size_messages(slot);
+        self.set_message_limits(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };
         let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
         let mut plain = self.memory.take_plain();

@@ -29,7 +29,7 @@ use crate::proto::route_info::{MESSAGE_TRACES, SubjectRules};
 use crate::session::{Client, Door, Introduction, Leaf, Phase};
 use crate::subject::{self, Name};
 use crate::transport::tls::{Tls, TlsConnector};
-use crate::transport::websocket::upgrade::{Key, Wishes};
+use crate::transport::websocket::upgrade::{ClientHandshake, Key};
 use crate::transport::{Compression, Transport};
 
 use super::leaf_interest::UNNAMED;
@@ -60,7 +60,7 @@ pub struct Hub {
     /// How this end compresses.
     pub compression: Compression,
     /// It is reached by WebSocket.
-    pub websocket: Option<Wishes>,
+    pub websocket: Option<ClientHandshake>,
 }
 
 /// How TLS is spoken with a hub.
@@ -130,7 +130,7 @@ impl Hubs {
     }
 
     /// The wishes of a hub's request to speak by WebSocket, and its key.
-    pub(super) fn request(&self, slot: ConnSlot) -> Option<(Wishes, Key)> {
+    pub(super) fn request(&self, slot: ConnSlot) -> Option<(ClientHandshake, Key)> {
         let link = self.0.iter().find(|link| link.slot == slot)?;
         Some((link.hub.websocket.clone()?, link.key))
     }
@@ -378,7 +378,7 @@ impl Engine {
         }));
         if let Some(link) = self.links.at_mut(slot) {
             (link.leaf, link.headers) = (rules, info.headers && self.options.headers);
-            link.takes_probes = info.proto >= MESSAGE_TRACES;
+            link.supports_trace_only = info.proto >= MESSAGE_TRACES;
         }
         if let Some(client) = self.sessions.client(slot) {
             let (label, remote) = (self.label(client), &info.domain);

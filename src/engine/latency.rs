@@ -19,7 +19,7 @@ pub(super) struct Latencies {
     turn: Hist,
     mailbox: Hist,
     /// The upper bound of when what this turn handles came in.
-    came_at: Time,
+    arrived_at: Time,
     /// The same of the turn before, and when its sends were handed to the ring.
     before: (Time, Time),
     /// Sends of this turn.
@@ -32,27 +32,27 @@ pub(super) struct Latencies {
 const UNTIMED_MAX: u64 = 16;
 
 impl Latencies {
-    pub(super) fn begin_turn(&mut self, came_at: Time) {
-        self.before.0 = std::mem::replace(&mut self.came_at, came_at);
+    pub(super) fn begin_turn(&mut self, arrived_at: Time) {
+        self.before.0 = std::mem::replace(&mut self.arrived_at, arrived_at);
     }
 
     /// A send begins. Returns what its link keeps for [`sent`](Self::sent).
     pub(super) fn send(&mut self) -> Time {
         self.sends += 1;
-        self.came_at
+        self.arrived_at
     }
 
-    /// A send is over whose bytes came in at `came_at`.
-    pub(super) fn sent(&mut self, now: Time, came_at: Time) {
+    /// A send is over whose bytes came in at `arrived_at`.
+    pub(super) fn sent(&mut self, now: Time, arrived_at: Time) {
         let (last_came_at, flushed_at) = self.before;
-        let (began, sends) = if came_at == last_came_at {
+        let (began, sends) = if arrived_at == last_came_at {
             (flushed_at, 1 + std::mem::take(&mut self.untimed))
         } else {
             // A send that waited is measured whole: what came before it is next to nothing. It stands for
             // itself alone.
-            (came_at, 1)
+            (arrived_at, 1)
         };
-        self.delivery.record_n(nanos(now - came_at), sends);
+        self.delivery.record_n(nanos(now - arrived_at), sends);
         self.send.record_n(nanos(now - began), sends);
     }
 
@@ -75,7 +75,7 @@ impl Latencies {
     pub(super) fn end_turn(&mut self, now: Time, clock: Time) {
         self.turn.record(clock - now);
         let sends = std::mem::take(&mut self.sends);
-        self.processing.record_n(nanos(clock - self.came_at), sends);
+        self.processing.record_n(nanos(clock - self.arrived_at), sends);
         self.before.1 = clock;
     }
 
@@ -111,10 +111,10 @@ mod tests {
     fn each_stage_is_measured_from_where_it_begins() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
-        let came_at = latencies.send();
+        let arrived_at = latencies.send();
         latencies.end_turn(at(1100), at(1400));
         latencies.begin_turn(at(1400));
-        latencies.sent(at(1600), came_at);
+        latencies.sent(at(1600), arrived_at);
         latencies.taken(at(1600), at(1500), 3);
         latencies.end_turn(at(1600), at(1610));
         let expected = [
@@ -131,7 +131,7 @@ mod tests {
     fn a_send_whose_end_was_slept_over_counts_as_the_next_one() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
-        let came_at = latencies.send();
+        let arrived_at = latencies.send();
         latencies.end_turn(at(1000), at(1200));
         for _ in 0..UNTIMED_MAX {
             assert!(!latencies.is_one_to_be_timed());
@@ -141,7 +141,7 @@ mod tests {
         latencies.sent(at(1300), at(200));
         assert_eq!(counted(&latencies)[0], ("delivery", 1, 1100), "it waited, and is no measure");
         latencies.begin_turn(at(1400));
-        latencies.sent(at(1500), came_at);
+        latencies.sent(at(1500), arrived_at);
         assert!(!latencies.is_one_to_be_timed());
         let all = 1 + UNTIMED_MAX;
         assert_eq!(counted(&latencies)[0], ("delivery", 1 + all, 1100 + all * 500));
@@ -151,14 +151,14 @@ mod tests {
     fn a_send_that_waited_for_turns_is_measured_whole() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
-        let came_at = latencies.send();
+        let arrived_at = latencies.send();
         latencies.end_turn(at(1100), at(1200));
         for turn in 2..5 {
             latencies.begin_turn(at(turn * 1000));
             latencies.end_turn(at(turn * 1000), at(turn * 1000 + 100));
         }
         latencies.begin_turn(at(5000));
-        latencies.sent(at(5000), came_at);
+        latencies.sent(at(5000), arrived_at);
         assert_eq!(counted(&latencies)[0], ("delivery", 1, 4000));
         assert_eq!(counted(&latencies)[2], ("send", 1, 4000));
     }

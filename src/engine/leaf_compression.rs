@@ -125,7 +125,7 @@ impl Engine {
         };
         self.write(slot, |out| info.encode(out));
         if let Some((link, pool)) = self.links.with_pool(slot) {
-            link.seal_before_more(pool);
+            link.seal_before_upgrade(pool);
         }
         self.compress(slot, how, rtt);
     }

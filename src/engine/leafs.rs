@@ -208,9 +208,9 @@ impl Engine {
         leaf.keeps_sessions = self.options.jetstream.is_some() && leaf.connect.jetstream;
         let name = self.leafs.cluster_name(leaf.cluster);
         let rules = Some(Box::new(link_rules(leaf, account, name)));
-        let takes_probes = leaf.connect.protocol >= MESSAGE_TRACES;
+        let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
         if let Some(link) = self.links.at_mut(slot) {
-            (link.leaf, link.takes_probes) = (rules, takes_probes);
+            (link.leaf, link.supports_trace_only) = (rules, supports_trace_only);
         }
         self.trust_leaf(slot);
         let joined = self.outcome(account, permissions.as_deref());

@@ -280,12 +280,12 @@ impl Engine {
         }
     }
 
-    /// A turn begins; what it handles came in at `came_at` at the latest.
-    pub fn begin_turn(&mut self, now: Time, came_at: Time) {
+    /// A turn begins; what it handles came in at `arrived_at` at the latest.
+    pub fn begin_turn(&mut self, now: Time, arrived_at: Time) {
         self.now = now;
         self.mail.now = now;
         self.router.now = now;
-        self.latency.begin_turn(came_at);
+        self.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
         self.heard = read::Heard::default();
         self.continue_teardowns();
@@ -304,7 +304,7 @@ impl Engine {
             Outcome::Sent { batch, bytes, error, copied, timely } => {
                 self.sent(token, flush::Sent { batch, bytes, error, copied, timely });
             }
-            Outcome::HasRoom => self.has_room(token),
+            Outcome::Writable => self.has_room(token),
             Outcome::Connected { socket } => self.connected(token, Ok(socket)),
             Outcome::ConnectFailed { error } => self.connected(token, Err(error)),
             Outcome::File(outcome) => self.file_completed(token, outcome),

@@ -11,7 +11,7 @@ use ring::Token;
 
 use crate::close::CloseReason;
 use crate::ids::ConnSlot;
-use crate::outbound::{Closing, Inflow, ReceiveState, Wire};
+use crate::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
 use crate::proto::client::{self, ClientOp, ParseError};
 use crate::proto::encode::{self, CRLF};
 use crate::proto::mqtt;
@@ -64,7 +64,7 @@ impl ReadMemory {
     /// Memory with room for a whole piece, for this many waiting bytes; `None` where they are few and no
     /// such memory is free.
     fn input(&mut self, len: usize) -> Option<Vec<u8>> {
-        let made = || (len > CARRIED_MAX).then(|| Vec::with_capacity(ring::BULK_PIECE_MAX));
+        let made = || (len > CARRIED_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
         self.inputs.pop().or_else(made)
     }
 }
@@ -93,10 +93,10 @@ impl Engine {
         if link.closing != Closing::No {
             return;
         }
-        link.inflow = link.inflow.after(bytes.len());
+        link.receive_mode = link.receive_mode.after(bytes.len());
         let is_wrapped = !matches!(link.wire, Wire::Plain);
         let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
-        if link.receive == ReceiveState::Continuous && link.inflow != Inflow::Light {
+        if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
             // The next receive is one for bulk.
             self.stop_receiving(slot);
         }
@@ -367,7 +367,7 @@ impl Engine {
             return self.close(slot, end);
         }
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
-        let waiting = waiting + transport.map_or(0, Transport::kept_bytes);
+        let waiting = waiting + transport.map_or(0, Transport::buffered_bytes);
         if waiting > UNVERIFIED_MAX && !is_open {
             return self.close(slot, CloseReason::AuthenticationFailure.into());
         }
@@ -410,7 +410,7 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
             && self.memory.inputs.len() < SPARE_INPUTS
-            && memory.capacity() == ring::BULK_PIECE_MAX
+            && memory.capacity() == ring::BULK_RECEIVE_BYTES_MAX
         {
             self.memory.inputs.push(memory);
             // For the next operation that is cut.

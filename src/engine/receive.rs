@@ -6,7 +6,7 @@ use ring::{EndReason, Op, Token};
 
 use crate::close::CloseReason;
 use crate::ids::ConnSlot;
-use crate::outbound::{Closing, Inflow, ReceiveState};
+use crate::outbound::{Closing, ReceiveMode, ReceiveState};
 
 use super::Engine;
 
@@ -30,12 +30,12 @@ impl Engine {
         let Some(link) = self.links.at_mut(slot).filter(|link| !link.is_receiving()) else {
             return false;
         };
-        link.receive = if link.inflow == Inflow::Light {
+        link.receive = if link.receive_mode == ReceiveMode::Light {
             ReceiveState::Continuous
         } else {
             ReceiveState::Once
         };
-        let receive = link.inflow.receive(link.socket);
+        let receive = link.receive_mode.receive(link.socket);
         self.ops.push((token, receive));
         true
     }
@@ -81,7 +81,7 @@ impl Engine {
             let is_over = matches!(reason, EndReason::Eof | EndReason::Error(_));
             if !is_over && matches!(link.closing, Closing::Draining | Closing::Lingering) {
                 // Bytes that the peer still sends are read and forgotten.
-                link.inflow = Inflow::Light;
+                link.receive_mode = ReceiveMode::Light;
                 self.arm(slot);
             }
             return self.advance_closing(slot, is_over);

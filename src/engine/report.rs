@@ -224,11 +224,11 @@ impl Engine {
             tls: link
                 .wire
                 .transport()
-                .and_then(|it| it.under_tls())
+                .and_then(|it| it.tls_layer())
                 .map(|tls| Box::new(tls.report())),
             authorized_user: said(|about| &about.user),
             account: self.options.accounts.name(client.account).to_owned(),
-            account_title: self.options.accounts.title(client.account).to_owned(),
+            account_display_name: self.options.accounts.title(client.account).to_owned(),
             issuer: said(|about| &about.issuer),
             closed_subscriptions: Vec::new(),
         }

@@ -200,5 +200,5 @@ impl Engine {
 
 /// The registration of a connection, if both its ends keep interest.
 fn retaining(route: &Route) -> Option<&Registration> {
-    route.registration.as_deref().filter(|registration| registration.keeps_interest)
+    route.registration.as_deref().filter(|registration| registration.retains_interest)
 }

@@ -67,7 +67,7 @@ pub enum RouteCommand {
         token: Token,
     },
     /// Interest of these accounts alone does not go with the pool from now on.
-    SetApart {
+    SetPinnedAccounts {
         /// The connection.
         token: Token,
         /// The accounts' names.

@@ -68,7 +68,7 @@ impl Engine {
         let opened = transport.open(&mut pool.scratch, wire, &mut plain);
         route.unopened = opened == Ok(Progress::Paused);
         let rtt = route.rtt;
-        link.answer_handshake(pool);
+        link.queue_transport_output(pool);
         self.links.touch(slot);
         match opened {
             Ok(Progress::Done | Progress::Paused) => self.read(slot, &plain),
@@ -98,7 +98,7 @@ impl Engine {
         let waiting = if route.is_paused() { route.publisher.input.waiting() } else { 0 };
         let link = self.links.at(slot).filter(|_| route.unopened);
         let transport = link.and_then(|link| link.wire.transport());
-        if waiting + transport.map_or(0, Transport::kept_bytes) > WAITING_MAX {
+        if waiting + transport.map_or(0, Transport::buffered_bytes) > WAITING_MAX {
             self.stop_receiving(slot);
         }
     }

@@ -35,7 +35,7 @@ impl Engine {
         let (pool_index, account) = match &registration.lane {
             RouteLane::Pool(slot) => (Some(*slot), None),
             RouteLane::Account(name) => (None, Some(name.clone())),
-            RouteLane::Everything => (None, None),
+            RouteLane::Unpooled => (None, None),
         };
         let transport = link.wire.transport();
         let level = transport.and_then(|transport| transport.level());

@@ -93,7 +93,7 @@ impl Engine {
         };
         let mut link = Link::new(socket, self.now, !peer.ip().is_loopback());
         link.account_queues = Some(Box::new(AccountQueues::default()));
-        link.outflow = (!peer.ip().is_loopback()).then(Box::default);
+        link.estimator = (!peer.ip().is_loopback()).then(Box::default);
         link.names_accounts = true;
         if let Some(tls) = tls {
             link.wire = Wire::Sealed(Box::new(Transport::tls(tls)));
@@ -110,7 +110,7 @@ impl Engine {
             self.timers.schedule(self.now + tls.timeout, token, Timer::Handshake);
         }
         if let Some((link, pool)) = self.links.with_pool(slot) {
-            link.answer_handshake(pool);
+            link.queue_transport_output(pool);
         }
         self.links.touch(slot);
         if dial.is_none()
@@ -170,7 +170,9 @@ impl Engine {
                     self.announce_all(ConnSlot::of(token), None);
                 }
             }
-            RouteCommand::SetApart { token, accounts } => self.set_apart(token, accounts),
+            RouteCommand::SetPinnedAccounts { token, accounts } => {
+                self.set_pinned_accounts(token, accounts)
+            }
             RouteCommand::SetSolicited { token, solicited, configured } => {
                 if self.links.is_live(token)
                     && let Some(route) = self.sessions.route_mut(ConnSlot::of(token))
@@ -242,15 +244,16 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(route) = self.sessions.route_mut(slot) else { return };
         route.phase = RoutePhase::Registered;
-        let (headers, takes_passed_on) = (registration.headers, registration.takes_passed_on);
-        let takes_probes = registration.takes_probes;
+        let (headers, supports_queues_only) =
+            (registration.headers, registration.supports_queues_only);
+        let supports_trace_only = registration.supports_trace_only;
         route.registration = Some(Box::new(registration));
         route.assign_accounts(&self.options.accounts, self.options.routes.pool_size);
         if let Some(link) = self.links.at_mut(slot) {
             link.names_accounts = route.names_accounts();
             link.headers = headers;
-            link.takes_passed_on = takes_passed_on;
-            link.takes_probes = takes_probes;
+            link.supports_queues_only = supports_queues_only;
+            link.supports_trace_only = supports_trace_only;
             if let Some(transport) = link.wire.transport_mut() {
                 transport.set_budget(usize::MAX);
             }
@@ -294,14 +297,14 @@ impl Engine {
     }
 
     /// Other accounts go with the pool to a server now.
-    fn set_apart(&mut self, token: Token, accounts: Vec<String>) {
+    fn set_pinned_accounts(&mut self, token: Token, accounts: Vec<String>) {
         let slot = ConnSlot::of(token);
         if !self.links.is_live(token) || !self.routes.registered.contains(&slot) {
             return;
         }
         let Some(route) = self.sessions.route_mut(slot) else { return };
         if let Some(registration) = &mut route.registration {
-            registration.apart = accounts;
+            registration.pinned_accounts = accounts;
         }
         let options = Arc::clone(&self.options);
         self.reassign(slot, &options.routes.import);

@@ -16,7 +16,7 @@ use crate::ids::ConnSlot;
 use crate::proto::connect::Connect;
 use crate::proto::info::InfoTemplate;
 use crate::session::{Client, Door};
-use crate::transport::websocket::upgrade::{self, Key, Outcome, Rules, Wishes};
+use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome, Rules};
 use crate::transport::websocket::{Limits, WebSocket};
 use crate::work;
 
@@ -145,7 +145,7 @@ impl Engine {
         let Some(websocket) = self.options.websocket.clone() else { return };
         let Some(request) = self.upgrades.0.get_mut(&slot) else { return };
         request.extend_from_slice(bytes);
-        match upgrade::answer(request, &websocket.rules) {
+        match upgrade::respond(request, &websocket.rules) {
             Outcome::Incomplete => {}
             Outcome::Refused(answer, why) => {
                 request.clear();
@@ -205,7 +205,7 @@ impl Engine {
     }
 
     /// A hub is asked to speak by WebSocket.
-    pub(super) fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &Wishes, key: &Key) {
+    pub(super) fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire.add_layers();
         }
@@ -214,7 +214,13 @@ impl Engine {
     }
 
     /// Bytes of a hub's answer came in.
-    fn received_answer(&mut self, slot: ConnSlot, wishes: &Wishes, key: &Key, bytes: &[u8]) {
+    fn received_answer(
+        &mut self,
+        slot: ConnSlot,
+        wishes: &ClientHandshake,
+        key: &Key,
+        bytes: &[u8],
+    ) {
         let Some(answer) = self.upgrades.0.get_mut(&slot) else { return };
         answer.extend_from_slice(bytes);
         let (len, agreed) = match wishes.agree(key, answer) {
@@ -241,7 +247,7 @@ impl Engine {
     }
 
     /// A client that has logged in may send larger messages.
-    pub(super) fn size_messages(&mut self, slot: ConnSlot) {
+    pub(super) fn set_message_limits(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
         let may_be_framed = matches!(client.door, Door::WebSockets | Door::MqttSockets);
         if (may_be_framed || client.door.is_of_leafs())
@@ -249,7 +255,7 @@ impl Engine {
             && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
         {
             let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);
-            transport.size_messages(Limits { message_max: largest.saturating_add(LINES_MAX) });
+            transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
         }
     }
 

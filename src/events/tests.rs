@@ -471,7 +471,7 @@ fn news_of_clients_are_told() {
         version: String::new(),
         authorized_user: "a".into(),
         account: "A".into(),
-        account_title: String::new(),
+        account_display_name: String::new(),
         issuer: String::new(),
         closed_subscriptions: Vec::new(),
     };

@@ -52,7 +52,7 @@ impl Unpacker {
 
     /// Bytes that have come and were not decompressed.
     pub(super) const fn waiting(&self) -> usize {
-        self.decoder.kept_bytes()
+        self.decoder.buffered_bytes()
     }
 
     /// Takes more of the backup.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 use std::fmt;
 use std::iter::Peekable;
 
-use ring::file::{Access, Disk, PAGE, Pages, Room};
+use ring::file::{Access, Disk, PAGE, Pages, Preallocation};
 use ring::{Errno, File, FileOp, FileOutcome, Time};
 
 use super::ahead::{Ahead, Content, blocks};
@@ -454,7 +454,12 @@ impl Files<'_> {
         let path = self.options.directory.join(segments::name(self.next));
         self.next += 1;
         let size = self.options.segment_bytes;
-        let make = |access| FileOp::Make { path: path.clone(), size, room: Room::Written, access };
+        let make = |access| FileOp::Create {
+            path: path.clone(),
+            size,
+            room: Preallocation::Written,
+            access,
+        };
         let (file, _) = self.opened(make, &path)?;
         Ok(Segment::new(path, file))
     }

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use ring::file::{Access, PAGE, Room};
+use ring::file::{Access, PAGE, Preallocation};
 use ring::{Errno, File, FileOp, Op, Time, Token};
 
 use super::Position;
@@ -456,9 +456,9 @@ impl Segments {
         }
         let path = self.directory.join(name(self.next));
         self.next += 1;
-        let room = if self.is_fast { Room::Reserved } else { Room::Written };
+        let room = if self.is_fast { Preallocation::Reserved } else { Preallocation::Written };
         let access = self.access;
-        let make = FileOp::Make { path: path.clone(), size: self.bytes, room, access };
+        let make = FileOp::Create { path: path.clone(), size: self.bytes, room, access };
         self.making = Some(path);
         ops.push((Token::new(MAKE, 0), Op::File(make)));
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use ring::file::Room;
+use ring::file::Preallocation;
 use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
 
@@ -146,7 +146,7 @@ fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
             process.append(&body(number, index(SEGMENT) / 2 - 100));
             process.journal.take_ops(process.ring.now(), &mut process.ops);
             rooms.extend(process.ops.iter().filter_map(|(_, op)| match op {
-                Op::File(FileOp::Make { room, .. }) => Some(*room),
+                Op::File(FileOp::Create { room, .. }) => Some(*room),
                 _ => None,
             }));
             process.settle();
@@ -155,9 +155,9 @@ fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
         rooms
     };
     let slow = rooms(Duration::from_secs(2));
-    assert!(slow.len() > 2 && slow.iter().all(|room| *room == Room::Written), "{slow:?}");
+    assert!(slow.len() > 2 && slow.iter().all(|room| *room == Preallocation::Written), "{slow:?}");
     let fast = rooms(Duration::from_millis(100));
-    assert_eq!(fast.last(), Some(&Room::Reserved), "{fast:?}");
+    assert_eq!(fast.last(), Some(&Preallocation::Reserved), "{fast:?}");
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn a_damaged_middle_is_reported_and_the_rest_is_there() {
 fn a_full_disk_refuses_messages_keeps_room_for_other_records_and_recovers() {
     let world = SimWorld::new(4);
     let (mut process, _) = Process::start(&world);
-    process.ring.disk().set_room(Some(5 * SEGMENT));
+    process.ring.disk().set_free_space(Some(5 * SEGMENT));
     let mut number = 0;
     while process.journal.accepts(1000) == Ok(()) {
         number += 1;
@@ -226,7 +226,7 @@ fn a_full_disk_refuses_messages_keeps_room_for_other_records_and_recovers() {
 fn a_disk_that_was_full_at_a_restart_has_room_once_its_records_are_forgotten() {
     let world = SimWorld::new(4);
     let (mut process, _) = Process::start(&world);
-    process.ring.disk().set_room(Some(5 * SEGMENT));
+    process.ring.disk().set_free_space(Some(5 * SEGMENT));
     while process.journal.accepts(1000) == Ok(()) {
         process.append(&body(1, 1000));
         process.settle();

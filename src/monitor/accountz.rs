@@ -10,7 +10,7 @@ use super::format::{is_false, time};
 use super::query::Query;
 use super::subsz::{Stats, of_account};
 use crate::ids::AccountId;
-use crate::report::{AccountReport, ReportRequest, ServerFacts, ShardReport};
+use crate::report::{AccountReport, ReportRequest, ServerDetails, ShardReport};
 
 /// The unvalidated `/accountz` options.
 #[derive(Debug, Default, Deserialize)]
@@ -41,7 +41,7 @@ impl Params {
             return Ok(Self(None));
         }
         // An account removed by a reload keeps its id, so check the configuration too.
-        let listed = source.facts().accounts.contains(name);
+        let listed = source.details().accounts.contains(name);
         let found = source.accounts().find(name.as_bytes());
         found
             .filter(|_| listed)
@@ -52,7 +52,7 @@ impl Params {
 
 /// The body of `/accountz`.
 pub(super) async fn accountz(source: &impl Source, params: &Params) -> Accountz {
-    let (info, accounts) = (source.facts(), source.accounts());
+    let (info, accounts) = (source.details(), source.accounts());
     let account_detail = match params.0 {
         Some(account) => {
             let reports = account_reports(source).await;
@@ -107,14 +107,14 @@ impl StatsParams {
 
     /// The options for `/metrics`. Unused accounts are included, as by prometheus-nats-exporter,
     /// unless there are more than [`METRICS_ACCOUNTS_MAX`] accounts.
-    pub(super) fn for_metrics(info: &ServerFacts) -> Self {
+    pub(super) fn for_metrics(info: &ServerDetails) -> Self {
         let include_unused = info.accounts.len() <= METRICS_ACCOUNTS_MAX;
         Self { accounts: Vec::new(), include_unused }
     }
 
     /// Statistics of the selected accounts. `reports` must have been requested with `accounts` set.
     pub(super) fn stats(&self, source: &impl Source, reports: &[ShardReport]) -> Vec<AccountStats> {
-        let (info, accounts) = (source.facts(), source.accounts());
+        let (info, accounts) = (source.details(), source.accounts());
         let reports = AccountReport::joined(reports);
         let names: BTreeSet<&String> = if self.accounts.is_empty() {
             info.accounts.iter().collect()
@@ -135,7 +135,7 @@ const METRICS_ACCOUNTS_MAX: usize = 1000;
 
 /// The body of `/accstatz`.
 pub(super) async fn accstatz(source: &impl Source, params: &StatsParams) -> Accstatz {
-    let info = source.facts();
+    let info = source.details();
     let account_statz = params.stats(source, &account_reports(source).await);
     Accstatz { server_id: info.server_id.clone(), now: time(source.now()), account_statz }
 }

@@ -16,7 +16,7 @@ use crate::subject::overlap;
 
 /// Builds the response.
 pub(super) async fn connz(source: &impl Source, mut params: Params) -> Connz {
-    let (info, now) = (source.facts(), source.now());
+    let (info, now) = (source.details(), source.now());
     if !params.account.is_empty() && !info.accounts.contains(&params.account) {
         // nats-server returns early here, leaving `server_id` empty.
         return Connz::unknown_account(&params, now);

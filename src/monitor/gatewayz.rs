@@ -37,7 +37,7 @@ impl Params {
 
 /// Builds the response.
 pub(super) async fn gatewayz(source: &impl Source, params: &Params) -> Gatewayz {
-    let info = source.facts();
+    let info = source.details();
     let request = ReportRequest { gateways: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     let now = source.now();

@@ -51,7 +51,7 @@ pub(super) fn reply(health: &Health) -> HttpReply {
 impl<S: Source> Monitor<S> {
     /// Runs the health checks.
     pub(super) async fn health(&self, params: &Params) -> Health {
-        let problem = match check_request(self.source.unready(), params) {
+        let problem = match check_request(self.source.readiness_error(), params) {
             None => self.check_shards(params).await,
             problem => problem,
         };
@@ -98,12 +98,12 @@ impl<S: Source> Monitor<S> {
 }
 
 /// Checks readiness and validates the parameters. Individual streams and consumers are not checked.
-fn check_request(unready: Option<String>, params: &Params) -> Option<Problem> {
+fn check_request(readiness_error: Option<String>, params: &Params) -> Option<Problem> {
     let missing = |name: &str, kind: &str| {
         let error = format!("\"{name}\" must not be empty when checking {kind} health");
         Some(Problem { status: 400, kind: "BAD_REQUEST", error })
     };
-    if let Some(error) = unready {
+    if let Some(error) = readiness_error {
         return Some(Problem { status: 500, kind: "CONNECTION", error });
     }
     if !params.stream.is_empty() && params.account.is_empty() {

@@ -33,7 +33,7 @@ use super::process::{self, ProcessMeter};
 use super::query::Query;
 use super::varz::{ProcessStats, Varz};
 use super::{ContentType, HttpReply, RequestCounts, Source, healthz, index};
-use crate::report::{JetStreamRequest, ReportRequest, ServerFacts, ShardReport};
+use crate::report::{JetStreamRequest, ReportRequest, ServerDetails, ShardReport};
 
 /// The resources that the monitor may use.
 #[derive(Clone, Copy, Debug)]
@@ -154,7 +154,7 @@ impl<S: Source> Monitor<S> {
         if let Some(clean) = normalized(path) {
             return redirect(&clean);
         }
-        let info = self.source.facts();
+        let info = self.source.details();
         let endpoint = path
             .strip_prefix(info.http_base_path.as_str())
             .and_then(|below| Endpoint::parse(below, !info.http_base_path.is_empty()));
@@ -167,7 +167,7 @@ impl<S: Source> Monitor<S> {
         response(timeout(self.limits.response_timeout, reply).await.unwrap_or_else(|_| timed_out()))
     }
 
-    async fn reply(&self, endpoint: Endpoint, query: &Query, info: &ServerFacts) -> HttpReply {
+    async fn reply(&self, endpoint: Endpoint, query: &Query, info: &ServerDetails) -> HttpReply {
         let body = match endpoint {
             Endpoint::Index => return index::reply(info),
             Endpoint::Metrics => return self.metrics(info).await,
@@ -188,10 +188,10 @@ impl<S: Source> Monitor<S> {
         let jetstream = Some(JetStreamRequest::default());
         let request = ReportRequest { jetstream, ..ReportRequest::default() };
         let reports = self.source.reports(request).await;
-        self.with_varz(&self.source.facts(), &reports, |varz| renderer.render(varz))
+        self.with_varz(&self.source.details(), &reports, |varz| renderer.render(varz))
     }
 
-    async fn metrics(&self, info: &ServerFacts) -> HttpReply {
+    async fn metrics(&self, info: &ServerDetails) -> HttpReply {
         let request = ReportRequest {
             accounts: true,
             latency: true,
@@ -207,7 +207,7 @@ impl<S: Source> Monitor<S> {
                 varz,
                 reports: &reports,
                 accounts: &accounts,
-                healthy: self.source.unready().is_none(),
+                healthy: self.source.readiness_error().is_none(),
                 missing_links: self.source.mesh().map(|mesh| mesh.missing_links()),
                 now: self.source.now(),
             }
@@ -217,7 +217,7 @@ impl<S: Source> Monitor<S> {
 
     fn with_varz<T>(
         &self,
-        info: &ServerFacts,
+        info: &ServerDetails,
         reports: &[ShardReport],
         render: impl FnOnce(&Varz<'_>) -> T,
     ) -> T {

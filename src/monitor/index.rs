@@ -1,10 +1,10 @@
 //! `/`: a page with links to the endpoints.
 
 use super::{ContentType, HttpReply};
-use crate::report::ServerFacts;
+use crate::report::ServerDetails;
 
 /// Renders the page.
-pub(super) fn reply(info: &ServerFacts) -> HttpReply {
+pub(super) fn reply(info: &ServerDetails) -> HttpReply {
     let base = info.http_base_path.trim_start_matches('/');
     let slash = if base.is_empty() { "" } else { "/" };
     let links: String = LINKS

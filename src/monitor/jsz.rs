@@ -76,7 +76,7 @@ pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
     let report = report.unwrap_or_default();
     Jsz {
         stats: Stats::new(&report),
-        server_id: source.facts().server_id.clone(),
+        server_id: source.details().server_id.clone(),
         now: time(source.now()),
         disabled: !has_streams,
         config: Config::new(&report),

@@ -14,7 +14,7 @@ pub(super) async fn latencyz(source: &impl Source) -> Latencyz {
     let request = ReportRequest { latency: true, ..ReportRequest::default() };
     let reports = source.reports(request).await;
     Latencyz {
-        server_id: source.facts().server_id.clone(),
+        server_id: source.details().server_id.clone(),
         now: time(source.now()),
         stages: merged(&reports).iter().map(|(stage, hist)| Latency::new(*stage, hist)).collect(),
         shards: reports.iter().map(ShardLatency::new).collect(),

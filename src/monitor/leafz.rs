@@ -57,7 +57,7 @@ pub(super) async fn leafz(source: &impl Source, params: &LeafParams) -> Leafz {
         .await;
     }
     Leafz {
-        server_id: source.facts().server_id.clone(),
+        server_id: source.details().server_id.clone(),
         now: time(source.now()),
         leafnodes: leafs.len(),
         leafs,

@@ -1,7 +1,7 @@
 //! The monitoring endpoints, served over HTTP and through the system account.
 //!
 //! Everything here runs on the control thread and gets its data through a [`Source`]: statistics as
-//! [`ShardReport`]s, identity and configuration as [`ServerFacts`].
+//! [`ShardReport`]s, identity and configuration as [`ServerDetails`].
 //!
 //! Option names, response fields and their order match nats-server's.
 
@@ -35,7 +35,7 @@ use std::sync::Arc;
 use ring::Time;
 
 use crate::account::Accounts;
-use crate::report::{ReportRequest, ServerFacts, ShardReport};
+use crate::report::{ReportRequest, ServerDetails, ShardReport};
 
 pub use account_stats::{AccountStats, Traffic};
 pub use body::{Body, Refused};
@@ -55,10 +55,10 @@ pub trait Source: 'static {
     }
 
     /// The server's identity and current configuration.
-    fn facts(&self) -> Arc<ServerFacts>;
+    fn details(&self) -> Arc<ServerDetails>;
 
     /// Why the server cannot serve clients; `None` when it can.
-    fn unready(&self) -> Option<String>;
+    fn readiness_error(&self) -> Option<String>;
 
     /// The accounts.
     fn accounts(&self) -> Arc<Accounts>;

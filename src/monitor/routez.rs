@@ -48,7 +48,7 @@ pub(super) async fn routez(source: &impl Source, params: &Params) -> Routez {
         Subs::No => BTreeMap::new(),
         Subs::Subjects | Subs::Detail => subscriptions(source).await,
     };
-    let (info, now, mesh) = (source.facts(), source.now(), source.mesh());
+    let (info, now, mesh) = (source.details(), source.now(), source.mesh());
     let rules = |rid| mesh.as_ref().and_then(|mesh| mesh.remote_rules.get(&rid)).cloned();
     let routes = reports.into_iter().map(|report| {
         let of_route = subscriptions.remove(&report.rid).unwrap_or_default();

@@ -25,7 +25,7 @@ pub(super) async fn subsz(source: &impl Source, params: &Params) -> Subsz {
         offset: params.offset,
         limit: params.limit,
         subscriptions_list: list,
-        ..Subsz::new(source.facts().server_id.clone(), &stats, source.now())
+        ..Subsz::new(source.details().server_id.clone(), &stats, source.now())
     }
 }
 

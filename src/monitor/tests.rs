@@ -18,7 +18,7 @@ use super::{MeshView, Monitor, MonitorLimits, Source};
 use crate::account::Accounts;
 use crate::hist::Hist;
 use crate::report::{
-    AccountReport, ConnectionReport, End, ReportRequest, ServerFacts, ShardReport, Slots, Stage,
+    AccountReport, ConnectionReport, End, ReportRequest, ServerDetails, ShardReport, Slots, Stage,
     SublistStats, SubscriptionReport,
 };
 use crate::stats::Counters;
@@ -29,8 +29,8 @@ mod options;
 /// A server with fixed state. Slices its prepared reports as a real shard would.
 #[derive(Clone, Debug)]
 struct FakeServer {
-    info: ServerFacts,
-    unready: Option<String>,
+    info: ServerDetails,
+    readiness_error: Option<String>,
     mesh: Option<MeshView>,
     hangs: bool,
     shards: Vec<ShardReport>,
@@ -42,12 +42,12 @@ impl Source for FakeServer {
         at(100)
     }
 
-    fn facts(&self) -> Arc<ServerFacts> {
+    fn details(&self) -> Arc<ServerDetails> {
         Arc::new(self.info.clone())
     }
 
-    fn unready(&self) -> Option<String> {
-        self.unready.clone()
+    fn readiness_error(&self) -> Option<String> {
+        self.readiness_error.clone()
     }
 
     fn accounts(&self) -> Arc<Accounts> {
@@ -101,8 +101,8 @@ fn at(seconds: u64) -> Time {
     Time::from_nanos((1_700_000_000 + seconds) * 1_000_000_000)
 }
 
-fn facts() -> ServerFacts {
-    ServerFacts {
+fn facts() -> ServerDetails {
+    ServerDetails {
         server_id: "NID".into(),
         server_name: "a<b>".into(),
         version: "2.15.1".into(),
@@ -133,7 +133,7 @@ fn facts() -> ServerFacts {
         feature_flags: FLAGS.iter().map(|flag| ((*flag).into(), false)).collect(),
         system_account: "$SYS".into(),
         accounts: vec!["$G".into(), "$SYS".into()],
-        ..ServerFacts::default()
+        ..ServerDetails::default()
     }
 }
 
@@ -165,7 +165,7 @@ fn connection(cid: u64) -> ConnectionReport {
         version: "1.0".into(),
         authorized_user: "al".into(),
         account: "$G".into(),
-        account_title: String::new(),
+        account_display_name: String::new(),
         issuer: String::new(),
         closed_subscriptions: Vec::new(),
     }
@@ -187,7 +187,7 @@ fn subscription(cid: u64, subject: &str) -> SubscriptionReport {
 
 fn server(shards: Vec<ShardReport>) -> FakeServer {
     let requests = Arc::default();
-    FakeServer { info: facts(), unready: None, mesh: None, hangs: false, shards, requests }
+    FakeServer { info: facts(), readiness_error: None, mesh: None, hangs: false, shards, requests }
 }
 
 /// A monitor on its own thread, stopped on drop.
@@ -755,8 +755,8 @@ fn latencies_are_reported_per_shard_and_merged() {
 
 #[test]
 fn a_server_that_cannot_serve_is_not_healthy() {
-    let unready = Some("not listening".into());
-    let running = Running::start(FakeServer { unready, ..two_shards() });
+    let readiness_error = Some("not listening".into());
+    let running = Running::start(FakeServer { readiness_error, ..two_shards() });
     let check = |path: &str, body: &str| {
         let reply = running.get(path);
         assert_eq!(reply.status, "HTTP/1.1 500 Internal Server Error");

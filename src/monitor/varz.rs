@@ -9,7 +9,7 @@ use super::RequestCounts;
 use super::format::{Float, is_false, is_zero, nanos, time, time_of_seconds, uptime};
 use super::jsz::Summary;
 use crate::report::{
-    ClusterSettings, GatewaySettings, HubSettings, MqttSettings, ServerFacts, ShardReport,
+    ClusterSettings, GatewaySettings, HubSettings, MqttSettings, ServerDetails, ShardReport,
     WebSocketSettings,
 };
 use crate::stats::Counters;
@@ -211,7 +211,7 @@ struct Leaf<'a> {
 }
 
 impl<'a> Leaf<'a> {
-    fn new(info: &'a ServerFacts) -> Self {
+    fn new(info: &'a ServerDetails) -> Self {
         let remotes = info.hubs.iter().map(Remote::new).collect();
         let Some(listener) = &info.leafnodes else { return Self { remotes, ..Self::default() } };
         Self {
@@ -383,7 +383,7 @@ struct DiskWaits {
 impl<'a> Varz<'a> {
     /// Combines the configuration, process statistics and shard reports.
     pub(super) fn new(
-        info: &'a ServerFacts,
+        info: &'a ServerDetails,
         process: ProcessStats,
         requests: &'a RequestCounts,
         (reports, remotes): (&[ShardReport], u64),
@@ -416,7 +416,7 @@ impl<'a> Varz<'a> {
 }
 
 impl<'a> Settings<'a> {
-    fn new(info: &'a ServerFacts, reports: &[ShardReport]) -> Self {
+    fn new(info: &'a ServerDetails, reports: &[ShardReport]) -> Self {
         Self {
             server_id: &info.server_id,
             server_name: &info.server_name,

@@ -8,7 +8,7 @@
 use ring::Segment;
 
 use crate::ids::AccountId;
-use crate::report::Sealing;
+use crate::report::TransportCost;
 
 use super::pool::Pool;
 use super::queue::Queue;
@@ -22,7 +22,7 @@ pub struct AccountQueues {
     /// Control traffic, sent ahead of all messages.
     pub control: Queue,
     /// The recent cost of compression and encryption.
-    pub sealing: Sealing,
+    pub sealing: TransportCost,
     accounts: Vec<AccountQueue>,
     /// The index of the next account to serve.
     cursor: usize,

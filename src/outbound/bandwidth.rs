@@ -21,12 +21,12 @@ const TUNE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The estimated rate of a low-bandwidth route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Narrow {
+pub struct LowBandwidth {
     /// Bytes per second.
     pub rate: u64,
 }
 
-impl Narrow {
+impl LowBandwidth {
     /// The batch size for this rate.
     #[must_use]
     pub fn batch_bytes(self) -> usize {
@@ -43,7 +43,7 @@ impl Narrow {
 
 /// Estimates a route's bandwidth from its send completions.
 #[derive(Debug, Default)]
-pub struct Outflow {
+pub struct BandwidthEstimator {
     since: Time,
     bytes: u64,
     was_blocked: bool,
@@ -56,7 +56,7 @@ pub struct Outflow {
     tuned_at: Time,
 }
 
-impl Outflow {
+impl BandwidthEstimator {
     /// Records a send of `bytes`. `complete` is false for a short write; `more` is whether a
     /// backlog remains.
     pub fn record(&mut self, now: Time, bytes: usize, complete: bool, more: bool) {
@@ -84,19 +84,19 @@ impl Outflow {
     }
 
     /// Records that the socket was polled for writability in `turn`.
-    pub const fn asks_for_room(&mut self, turn: u64) {
+    pub const fn record_poll(&mut self, turn: u64) {
         self.polled_in = turn;
     }
 
     /// Records that the socket became writable in `turn`. Any delay counts as blocking.
-    pub const fn has_room(&mut self, turn: u64) {
+    pub const fn record_writable(&mut self, turn: u64) {
         self.was_blocked |= turn > self.polled_in + 1;
     }
 
     /// The estimate, if it is below the low-bandwidth threshold.
     #[must_use]
-    pub fn narrow(&self) -> Option<Narrow> {
-        self.rate.filter(|rate| *rate < LOW_BANDWIDTH_THRESHOLD).map(|rate| Narrow { rate })
+    pub fn low_bandwidth(&self) -> Option<LowBandwidth> {
+        self.rate.filter(|rate| *rate < LOW_BANDWIDTH_THRESHOLD).map(|rate| LowBandwidth { rate })
     }
 
     /// Whether the send buffer limit is due for tuning. If so, restarts the interval.
@@ -119,7 +119,7 @@ mod tests {
 
     /// Sends `bytes` per millisecond, in four sends each.
     fn run(
-        estimator: &mut Outflow,
+        estimator: &mut BandwidthEstimator,
         from_ms: u64,
         to_ms: u64,
         bytes: usize,
@@ -133,83 +133,89 @@ mod tests {
 
     #[test]
     fn low_bandwidth_batches_take_under_a_millisecond() {
-        let mut estimator = Outflow::default();
-        assert_eq!(estimator.narrow(), None);
+        let mut estimator = BandwidthEstimator::default();
+        assert_eq!(estimator.low_bandwidth(), None);
         run(&mut estimator, 0, 50, 100_000, false, true);
-        let bandwidth = estimator.narrow().unwrap();
+        let bandwidth = estimator.low_bandwidth().unwrap();
         assert!((14_000..17_000).contains(&bandwidth.batch_bytes()), "{bandwidth:?}");
         assert!((1_900_000..2_200_000).contains(&bandwidth.bytes_in(20)), "{bandwidth:?}");
         run(&mut estimator, 50, 100, 1000, false, true);
-        let bandwidth = estimator.narrow().unwrap();
+        let bandwidth = estimator.low_bandwidth().unwrap();
         assert_eq!(bandwidth.batch_bytes(), 4 << 10);
     }
 
     #[test]
     fn high_bandwidth_is_not_limited() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 1_000_000, false, true);
-        assert_eq!(estimator.narrow(), None);
+        assert_eq!(estimator.low_bandwidth(), None);
     }
 
     #[test]
     fn unblocked_socket_is_never_low_bandwidth() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, true, true);
-        assert_eq!(estimator.narrow(), None);
+        assert_eq!(estimator.low_bandwidth(), None);
     }
 
     #[test]
     fn idle_time_is_not_sampled() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, false, true);
-        let before = estimator.narrow();
+        let before = estimator.low_bandwidth();
         estimator.record(at(50_000), 1000, true, false);
         for pause in 1..100 {
             // A short write, then the remainder.
             estimator.record(at(50_000 + pause * 1_000_000), 2, false, true);
             estimator.record(at(50_001 + pause * 1_000_000), 4, true, false);
         }
-        assert_eq!(estimator.narrow(), before);
+        assert_eq!(estimator.low_bandwidth(), before);
     }
 
     #[test]
     fn estimate_recovers_when_bandwidth_increases() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, false, true);
         run(&mut estimator, 50, 61, 25_000, true, true);
-        assert!(estimator.narrow().unwrap().rate < 60_000_000, "one moment tells little");
+        assert!(estimator.low_bandwidth().unwrap().rate < 60_000_000, "one moment tells little");
         run(&mut estimator, 61, 110, 25_000, true, true);
-        assert_eq!(estimator.narrow(), None);
+        assert_eq!(estimator.low_bandwidth(), None);
     }
 
     /// Like `run`, but polls before each send; the socket becomes writable `turns` later.
-    fn run_polling(estimator: &mut Outflow, from_ms: u64, to_ms: u64, bytes: usize, turns: u64) {
+    fn run_polling(
+        estimator: &mut BandwidthEstimator,
+        from_ms: u64,
+        to_ms: u64,
+        bytes: usize,
+        turns: u64,
+    ) {
         for quarter in from_ms * 4..to_ms * 4 {
-            estimator.asks_for_room(quarter * 100);
-            estimator.has_room(quarter * 100 + turns);
+            estimator.record_poll(quarter * 100);
+            estimator.record_writable(quarter * 100 + turns);
             estimator.record(at(quarter * 250), bytes / 4, true, true);
         }
     }
 
     #[test]
     fn immediately_writable_socket_is_not_the_bottleneck() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, false, true);
         run_polling(&mut estimator, 50, 100, 5_000, 2);
-        let bandwidth = estimator.narrow().unwrap();
+        let bandwidth = estimator.low_bandwidth().unwrap();
         assert!((4_800_000..5_200_000).contains(&bandwidth.rate), "{bandwidth:?}");
         run_polling(&mut estimator, 100, 150, 5_000, 1);
-        assert!(estimator.narrow().is_none_or(|bandwidth| bandwidth.rate > 50_000_000));
+        assert!(estimator.low_bandwidth().is_none_or(|bandwidth| bandwidth.rate > 50_000_000));
     }
 
     #[test]
     fn light_traffic_does_not_change_the_estimate() {
-        let mut estimator = Outflow::default();
+        let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, false, true);
-        let before = estimator.narrow();
+        let before = estimator.low_bandwidth();
         run(&mut estimator, 50, 1000, 100, false, false);
-        assert_eq!(estimator.narrow(), before);
+        assert_eq!(estimator.low_bandwidth(), before);
         run(&mut estimator, 1000, 1050, 50_000, false, true);
-        assert!(estimator.narrow().unwrap().rate > before.unwrap().rate);
+        assert!(estimator.low_bandwidth().unwrap().rate > before.unwrap().rate);
     }
 }

@@ -9,7 +9,9 @@
 
 use std::time::Duration;
 
-use ring::{BULK_PIECE_MAX, Batch, Op, OwnedSocket, PIECE_MAX, Segment, Socket, Time, Token};
+use ring::{
+    BULK_RECEIVE_BYTES_MAX, Batch, Op, OwnedSocket, RECEIVE_BYTES_MAX, Segment, Socket, Time, Token,
+};
 
 use crate::ids::{AccountId, ConnSlot};
 use crate::permissions::Guard;
@@ -17,7 +19,7 @@ use crate::subject::SharedName;
 use crate::transport::Transport;
 
 use super::account_queues::AccountQueues;
-use super::bandwidth::{Narrow, Outflow};
+use super::bandwidth::{BandwidthEstimator, LowBandwidth};
 use super::mqtt::MqttLink;
 use super::pool::Pool;
 use super::queue::Queue;
@@ -47,36 +49,38 @@ pub struct OutboundLimits {
 ///
 /// The engine's backpressure policy sets them. They are compared here, once per message.
 #[derive(Clone, Copy, Debug)]
-pub struct PendingMarks {
+pub struct PendingWatermarks {
     /// Above this, a recipient is slow if its socket is full.
     pub high_water: usize,
     /// Above this, it is slow regardless of its socket.
-    pub slow_anyway: usize,
+    pub hard_high_water: usize,
     /// Above this, messages are dropped unless a publisher is paused for the recipient.
     pub drop: usize,
     /// Above this, a client is disconnected; on a route, the heaviest publisher is paused.
     pub max: usize,
     /// On a low-bandwidth route, the high-water mark is this many milliseconds of traffic.
-    pub narrow_millis: u64,
+    pub low_bandwidth_millis: u64,
     /// The minimum high-water mark on a low-bandwidth route.
-    pub narrow_min: usize,
+    pub low_bandwidth_min: usize,
 }
 
-impl PendingMarks {
+impl PendingWatermarks {
     /// The high-water mark of a recipient.
     #[must_use]
     pub fn high_water_of(&self, link: &Link) -> usize {
-        let bandwidth = link.narrow().map(|bandwidth| self.low_bandwidth_high_water(bandwidth));
+        let bandwidth =
+            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth));
         bandwidth.map_or(self.high_water, |bandwidth| bandwidth.min(self.high_water))
     }
 
     fn hard_high_water_of(&self, link: &Link) -> usize {
-        let bandwidth = link.narrow().map(|bandwidth| self.low_bandwidth_high_water(bandwidth) * 3);
-        bandwidth.map_or(self.slow_anyway, |bandwidth| bandwidth.min(self.slow_anyway))
+        let bandwidth =
+            link.low_bandwidth().map(|bandwidth| self.low_bandwidth_high_water(bandwidth) * 3);
+        bandwidth.map_or(self.hard_high_water, |bandwidth| bandwidth.min(self.hard_high_water))
     }
 
-    fn low_bandwidth_high_water(&self, bandwidth: Narrow) -> usize {
-        bandwidth.bytes_in(self.narrow_millis).max(self.narrow_min)
+    fn low_bandwidth_high_water(&self, bandwidth: LowBandwidth) -> usize {
+        bandwidth.bytes_in(self.low_bandwidth_millis).max(self.low_bandwidth_min)
     }
 }
 
@@ -119,7 +123,7 @@ pub enum SendState {
     /// A send or a poll for writability is in flight.
     InFlight,
     /// Nothing is in flight, and the socket was reported writable.
-    HasRoom,
+    Writable,
 }
 
 /// How protocol bytes are encoded on the socket.
@@ -129,7 +133,7 @@ pub enum Wire {
     #[default]
     Plain,
     /// A transport handshake is expected or in progress, and consumes all input.
-    Agreeing,
+    Handshaking,
     /// Bytes pass through this transport.
     Sealed(Box<Transport>),
 }
@@ -140,7 +144,7 @@ impl Wire {
     pub fn transport(&self) -> Option<&Transport> {
         match self {
             Self::Sealed(transport) => Some(transport),
-            Self::Plain | Self::Agreeing => None,
+            Self::Plain | Self::Handshaking => None,
         }
     }
 
@@ -148,7 +152,7 @@ impl Wire {
     pub fn transport_mut(&mut self) -> Option<&mut Transport> {
         match self {
             Self::Sealed(transport) => Some(transport),
-            Self::Plain | Self::Agreeing => None,
+            Self::Plain | Self::Handshaking => None,
         }
     }
 
@@ -162,7 +166,7 @@ impl Wire {
 
 /// The receive strategy of a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Inflow {
+pub enum ReceiveMode {
     /// A multishot receive into small buffers.
     #[default]
     Light,
@@ -170,10 +174,10 @@ pub enum Inflow {
     Bulk(u32),
     /// Small one-shot receives, for a publisher throttled by a low-bandwidth route. Large reads
     /// would delay other publishers.
-    Narrow,
+    LowBandwidth,
 }
 
-impl Inflow {
+impl ReceiveMode {
     /// Small one-shot receives, which bound the memory of unauthenticated connections.
     pub const HANDSHAKE: Self = Self::Bulk(HANDSHAKE_RECEIVE_BYTES);
 
@@ -181,24 +185,26 @@ impl Inflow {
     #[must_use]
     pub fn after(self, len: usize) -> Self {
         match self {
-            Self::Light if len >= PIECE_MAX => Self::Bulk(BULK_INITIAL_BYTES),
+            Self::Light if len >= RECEIVE_BYTES_MAX => Self::Bulk(BULK_INITIAL_BYTES),
             Self::Bulk(_) if len < BULK_EXIT_BYTES => Self::Light,
             // A short read means that the socket is drained.
-            Self::Narrow if len < PIECE_MAX => Self::Light,
-            Self::Light | Self::Bulk(_) | Self::Narrow => self,
+            Self::LowBandwidth if len < RECEIVE_BYTES_MAX => Self::Light,
+            Self::Light | Self::Bulk(_) | Self::LowBandwidth => self,
         }
     }
 
     /// Adapts the bulk size after a receive of `len` bytes, of which `rest` exceeded the budget.
     #[must_use]
     pub fn adapted(self, len: usize, rest: usize) -> Self {
-        let Self::Bulk(most) = self else { return self };
+        let Self::Bulk(max) = self else { return self };
         let next = match len.saturating_sub(rest) {
             used if rest > 0 => used,
-            used if used >= most as usize => used * 2,
+            used if used >= max as usize => used * 2,
             _ => return self,
         };
-        Self::Bulk(u32::try_from(next.clamp(PIECE_MAX, BULK_PIECE_MAX)).unwrap_or(most))
+        Self::Bulk(
+            u32::try_from(next.clamp(RECEIVE_BYTES_MAX, BULK_RECEIVE_BYTES_MAX)).unwrap_or(max),
+        )
     }
 
     /// The next receive operation.
@@ -206,8 +212,8 @@ impl Inflow {
     pub const fn receive(self, socket: Socket) -> Op {
         match self {
             Self::Light => Op::Receive { socket },
-            Self::Bulk(most) => Op::ReceiveOnce { socket, most },
-            Self::Narrow => Op::ReceiveOnce { socket, most: BULK_INITIAL_BYTES },
+            Self::Bulk(max) => Op::ReceiveOnce { socket, max },
+            Self::LowBandwidth => Op::ReceiveOnce { socket, max: BULK_INITIAL_BYTES },
         }
     }
 }
@@ -245,7 +251,7 @@ pub struct Link {
     /// A route's pending output, by account.
     pub account_queues: Option<Box<AccountQueues>>,
     /// The bandwidth estimator of a route over a real network.
-    pub outflow: Option<Box<Outflow>>,
+    pub estimator: Option<Box<BandwidthEstimator>>,
     /// The transport layers.
     pub wire: Wire,
     /// The permissions of a client's user, if it has any.
@@ -259,9 +265,9 @@ pub struct Link {
     /// Whether protocol lines to the peer include the account name.
     pub names_accounts: bool,
     /// Whether the peer supports messages flagged for queue groups only.
-    pub takes_passed_on: bool,
+    pub supports_queues_only: bool,
     /// Whether the peer supports trace-only messages and does not deliver them.
-    pub takes_probes: bool,
+    pub supports_trace_only: bool,
     /// The pending bytes last reported to the server-wide total.
     pub counted_bytes: usize,
     /// When pending output last made progress.
@@ -269,7 +275,7 @@ pub struct Link {
     /// When the current batch was first submitted.
     pub batch_at: Time,
     /// The earliest time at which the data in flight may have been received.
-    pub came_at: Time,
+    pub arrived_at: Time,
     /// When a message was last sent.
     pub active_at: Time,
     /// Messages queued so far.
@@ -287,7 +293,7 @@ pub struct Link {
     /// The state of the receive operation.
     pub receive: ReceiveState,
     /// The receive strategy.
-    pub inflow: Inflow,
+    pub receive_mode: ReceiveMode,
     /// The state of the send operation.
     pub send: SendState,
     /// Whether the last send was short, or a low-bandwidth route still has a backlog.
@@ -318,19 +324,19 @@ impl Link {
             owned: Some(socket),
             queue: Queue::default(),
             account_queues: None,
-            outflow: None,
+            estimator: None,
             wire: Wire::Plain,
             guard: None,
             leaf: None,
             is_gateway: false,
             mqtt: None,
             names_accounts: false,
-            takes_passed_on: false,
-            takes_probes: false,
+            supports_queues_only: false,
+            supports_trace_only: false,
             counted_bytes: 0,
             progress_at: now,
             batch_at: now,
-            came_at: now,
+            arrived_at: now,
             active_at: Time::ZERO,
             out_msgs: 0,
             out_bytes: 0,
@@ -339,7 +345,7 @@ impl Link {
             has_messages: false,
             is_tearing_down: false,
             receive: ReceiveState::Idle,
-            inflow: Inflow::Light,
+            receive_mode: ReceiveMode::Light,
             send: SendState::Idle,
             refused: false,
             is_awaited: false,
@@ -381,7 +387,7 @@ impl Link {
 
     /// The queue for an account's messages.
     pub fn queue_of(&mut self, account: AccountId) -> &mut Queue {
-        let is_low_bandwidth = self.narrow().is_some();
+        let is_low_bandwidth = self.low_bandwidth().is_some();
         let Some(account_queues) = &mut self.account_queues else { return &mut self.queue };
         let queue = account_queues.queue(account);
         queue.is_low_bandwidth = is_low_bandwidth;
@@ -406,7 +412,7 @@ impl Link {
 
     /// Whether the recipient is falling behind on an account's messages.
     #[must_use]
-    pub fn is_slow(&self, account: AccountId, marks: &PendingMarks) -> bool {
+    pub fn is_slow(&self, account: AccountId, marks: &PendingWatermarks) -> bool {
         let pending = self.pending_of(account);
         pending > marks.high_water_of(self)
             && (self.refused || pending > marks.hard_high_water_of(self))
@@ -423,8 +429,8 @@ impl Link {
 
     /// The route's bandwidth, if it is low.
     #[must_use]
-    pub fn narrow(&self) -> Option<Narrow> {
-        self.outflow.as_ref().and_then(|outflow| outflow.narrow())
+    pub fn low_bandwidth(&self) -> Option<LowBandwidth> {
+        self.estimator.as_ref().and_then(|estimator| estimator.low_bandwidth())
     }
 
     /// Whether no other account has more pending bytes on this route.
@@ -436,9 +442,10 @@ impl Link {
     /// Whether to wait for writability before building the next batch. A batch takes long on a
     /// low-bandwidth route, so building it late lets newer messages get ahead of the backlog.
     #[must_use]
-    pub fn awaits_room(&self) -> bool {
-        let may_wait = self.refused && self.send != SendState::HasRoom && self.narrow().is_some();
-        may_wait && !self.queue.has_rest() && self.has_work()
+    pub fn awaits_writable(&self) -> bool {
+        let may_wait =
+            self.refused && self.send != SendState::Writable && self.low_bandwidth().is_some();
+        may_wait && !self.queue.has_partial_batch() && self.has_work()
     }
 
     /// Whether there is output to send.
@@ -450,18 +457,18 @@ impl Link {
 
     /// Records a send of `bytes`; `complete` is false for a short write. Returns whether the
     /// socket's send buffer limit is due for tuning.
-    pub fn note_outflow(&mut self, now: Time, bytes: usize, complete: bool) -> bool {
-        let Some(mut outflow) = self.outflow.take() else { return false };
-        outflow.record(now, bytes, complete, self.has_work());
-        let is_due = self.refused && outflow.is_tuning_due(now);
-        self.outflow = Some(outflow);
+    pub fn record_send(&mut self, now: Time, bytes: usize, complete: bool) -> bool {
+        let Some(mut estimator) = self.estimator.take() else { return false };
+        estimator.record(now, bytes, complete, self.has_work());
+        let is_due = self.refused && estimator.is_tuning_due(now);
+        self.estimator = Some(estimator);
         is_due
     }
 
     /// Prepares the next batch. For a route, moves a bounded amount from the account queues once
     /// `queue` is empty, so that control traffic keeps its priority. `clock` times the sealing.
     pub fn refill(&mut self, pool: &mut Pool, clock: &dyn Fn() -> Time) {
-        let bandwidth = self.narrow();
+        let bandwidth = self.low_bandwidth();
         let Some(account_queues) = &mut self.account_queues else {
             return self.seal_and_measure(pool, clock);
         };
@@ -471,8 +478,8 @@ impl Link {
         let mut segments = pool.list();
         let usual = if self.refused { ROUTE_BATCH_BYTES } else { ROUTE_BATCH_BYTES_UNBLOCKED };
         let ratio = self.wire.transport().map_or(1, |transport| transport.compression_ratio());
-        let most = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
-        account_queues.take(pool, most, &mut segments);
+        let max = bandwidth.map_or(usual, |bandwidth| usual.min(bandwidth.batch_bytes() * ratio));
+        account_queues.take(pool, max, &mut segments);
         if self.wire.transport().is_none_or(|transport| transport.is_plain()) {
             return self.append_sealed(pool, segments);
         }
@@ -505,7 +512,7 @@ impl Link {
     }
 
     /// Seals pending output with the current layers, before another layer is added.
-    pub fn seal_before_more(&mut self, pool: &mut Pool) {
+    pub fn seal_before_upgrade(&mut self, pool: &mut Pool) {
         self.wire.add_layers();
         self.seal_next(pool);
     }
@@ -513,7 +520,7 @@ impl Link {
     /// Seals a client's next batch. The rest of the queue stays in plaintext.
     fn seal_next(&mut self, pool: &mut Pool) {
         let Some(transport) = self.wire.transport_mut() else { return };
-        if self.queue.has_rest() {
+        if self.queue.has_partial_batch() {
             return;
         }
         let (mut sealed, mut plain, mut taken) = (pool.list(), pool.list(), 0);
@@ -534,7 +541,7 @@ impl Link {
             if is_last {
                 transport.close(&mut block);
             } else {
-                transport.take_wire(&mut block);
+                transport.take_output(&mut block);
             }
             sealed.push(Segment::Own(block));
         }
@@ -552,12 +559,12 @@ impl Link {
     }
 
     /// Queues the transport's own output, such as TLS handshake records.
-    pub fn answer_handshake(&mut self, pool: &mut Pool) {
+    pub fn queue_transport_output(&mut self, pool: &mut Pool) {
         if let Some(transport) = self.wire.transport_mut()
             && transport.wants_write()
         {
             let mut block = pool.block(0);
-            transport.take_wire(&mut block);
+            transport.take_output(&mut block);
             self.queue.append_block(pool, block);
         }
     }

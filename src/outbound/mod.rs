@@ -8,10 +8,10 @@ mod pool;
 mod queue;
 
 pub use account_queues::AccountQueues;
-pub use bandwidth::{Narrow, Outflow};
+pub use bandwidth::{BandwidthEstimator, LowBandwidth};
 pub use link::{
-    Closing, Inflow, LeafLink, Link, LinkTable, OutboundLimits, PendingMarks, ReceiveState,
-    SendState, Wire,
+    Closing, LeafLink, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
+    ReceiveState, SendState, Wire,
 };
 pub use mqtt::MqttLink;
 pub use pool::Pool;

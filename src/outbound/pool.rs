@@ -33,7 +33,7 @@ pub struct Pool {
     shared: Vec<Arc<Vec<u8>>>,
     lists: Vec<Vec<Segment>>,
     /// The total capacity of the shared blocks in use.
-    lent_bytes: usize,
+    shared_bytes_in_use: usize,
     /// Scratch buffers for compression and encryption.
     pub scratch: Scratch,
 }
@@ -66,24 +66,24 @@ impl Pool {
             // Round up, so that the block can be reused for similar sizes.
             None => Arc::new(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))),
         };
-        self.lent_bytes += block.capacity();
+        self.shared_bytes_in_use += block.capacity();
         block
     }
 
     /// Excludes a block from memory accounting until [`count`](Self::count) is called.
     pub fn set_aside(&mut self, block: &Arc<Vec<u8>>) {
-        self.lent_bytes = self.lent_bytes.saturating_sub(block.capacity());
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(block.capacity());
     }
 
     /// Reverses [`set_aside`](Self::set_aside).
     pub fn count(&mut self, block: &Arc<Vec<u8>>) {
-        self.lent_bytes += block.capacity();
+        self.shared_bytes_in_use += block.capacity();
     }
 
     /// Memory of the blocks that queues share, each counted once.
     #[must_use]
-    pub const fn lent_bytes(&self) -> usize {
-        self.lent_bytes
+    pub const fn shared_bytes_in_use(&self) -> usize {
+        self.shared_bytes_in_use
     }
 
     /// An empty segment vector.
@@ -129,7 +129,7 @@ impl Pool {
     /// Drops a reference to a shared block, and recycles the block if it was the last.
     pub fn recycle_shared(&mut self, mut block: Arc<Vec<u8>>) {
         let Some(bytes) = Arc::get_mut(&mut block) else { return };
-        self.lent_bytes = self.lent_bytes.saturating_sub(bytes.capacity());
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(bytes.capacity());
         if bytes.capacity() <= KEPT_BYTES_MAX {
             bytes.clear();
             if self.shared.len() == SHARED_FREE_MAX {

@@ -71,7 +71,7 @@ impl Queue {
 
     /// Whether the next batch is the remainder of a partial send.
     #[must_use]
-    pub const fn has_rest(&self) -> bool {
+    pub const fn has_partial_batch(&self) -> bool {
         self.rest.is_some()
     }
 

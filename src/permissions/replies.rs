@@ -27,7 +27,7 @@ struct Allowance {
     number: u64,
     /// Below zero: any number.
     left: i64,
-    came_at: Time,
+    arrived_at: Time,
 }
 
 impl Replies {
@@ -45,10 +45,10 @@ impl Replies {
         match self.by_subject.get_mut(reply) {
             Some(allowance) => {
                 allowance.left = if max < 0 { -1 } else { allowance.left.saturating_add(max) };
-                (allowance.number, allowance.came_at) = (number, now);
+                (allowance.number, allowance.arrived_at) = (number, now);
             }
             None => {
-                let allowance = Allowance { number, left: max, came_at: now };
+                let allowance = Allowance { number, left: max, arrived_at: now };
                 self.by_subject.insert(reply.into(), allowance);
             }
         }
@@ -60,7 +60,7 @@ impl Replies {
     pub(super) fn take(&mut self, reply: &[u8], now: Time) -> bool {
         let responses = self.responses;
         let Some(allowance) = self.by_subject.get_mut(reply) else { return false };
-        let is_late = is_over(responses, allowance.came_at, now);
+        let is_late = is_over(responses, allowance.arrived_at, now);
         if !is_late && allowance.left < 0 {
             return true;
         }
@@ -77,7 +77,7 @@ impl Replies {
             let waiting = self.by_subject.get(reply).filter(|own| own.number == *number);
             let is_full = self.by_subject.len() > WAITING_MAX;
             match waiting {
-                Some(own) if !is_full && !is_over(self.responses, own.came_at, now) => break,
+                Some(own) if !is_full && !is_over(self.responses, own.arrived_at, now) => break,
                 Some(_) => drop(self.by_subject.remove(&**reply)),
                 None => {}
             }
@@ -97,7 +97,7 @@ impl Replies {
     }
 }
 
-fn is_over(responses: Responses, came_at: Time, now: Time) -> bool {
+fn is_over(responses: Responses, arrived_at: Time, now: Time) -> bool {
     let expires = u64::try_from(responses.expires_nanos).ok();
-    expires.is_some_and(|nanos| now - came_at > std::time::Duration::from_nanos(nanos))
+    expires.is_some_and(|nanos| now - arrived_at > std::time::Duration::from_nanos(nanos))
 }

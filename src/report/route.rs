@@ -49,7 +49,7 @@ pub struct RouteReport {
     /// Byte counts before and after the transport layers.
     pub wire: WireCounts,
     /// The recent CPU cost of compression and encryption.
-    pub sealing: Sealing,
+    pub sealing: TransportCost,
 }
 
 /// Bytes before and after compression and encryption; all zero where there is neither.
@@ -67,7 +67,7 @@ pub struct WireCounts {
 
 /// The CPU cost of compression and encryption, as exponentially decaying sums.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sealing {
+pub struct TransportCost {
     /// Time spent.
     pub nanos: u64,
     /// Plaintext bytes processed.
@@ -76,7 +76,7 @@ pub struct Sealing {
     pub batches: u64,
 }
 
-impl Sealing {
+impl TransportCost {
     /// All sums are halved when this many batches have accumulated.
     const BATCHES: u64 = 256;
 
@@ -106,7 +106,7 @@ mod tests {
 
     #[test]
     fn recent_batches_outweigh_old_ones() {
-        let mut sealing = Sealing::default();
+        let mut sealing = TransportCost::default();
         assert_eq!(sealing.delay(), Duration::ZERO);
         for _ in 0..1000 {
             sealing.note(1000, Duration::from_micros(100));
@@ -117,6 +117,6 @@ mod tests {
             sealing.note(1000, Duration::from_micros(10));
         }
         assert!(sealing.delay() < Duration::from_micros(12), "{sealing:?}");
-        assert!(sealing.batches <= Sealing::BATCHES);
+        assert!(sealing.batches <= TransportCost::BATCHES);
     }
 }

@@ -6,7 +6,7 @@
 use crate::ids::{AccountId, SubscriptionId};
 use crate::slot_index::hash_of;
 use crate::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
-use crate::sublist::{Member, Owner, Seat, Subscription};
+use crate::sublist::{Member, Owner, QueueMembership, Subscription};
 
 use super::Router;
 
@@ -76,7 +76,7 @@ impl Subscription {
     }
 
     /// Its place in its queue group.
-    fn seat(&self) -> Option<Seat<'_>> {
+    fn seat(&self) -> Option<QueueMembership<'_>> {
         let client = match self.owner {
             Owner::Client(index) | Owner::Import(index) => Some(index),
             Owner::Internal(_)
@@ -89,7 +89,7 @@ impl Subscription {
             | Owner::ShardLeafs(_)
             | Owner::ShardGateways(_) => None,
         };
-        self.queue.as_deref().map(|group| Seat { group, client })
+        self.queue.as_deref().map(|group| QueueMembership { group, client })
     }
 }
 

@@ -31,7 +31,7 @@ use slab::Slab;
 
 use crate::account::Accounts;
 use crate::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
-use crate::outbound::{Link, PendingMarks};
+use crate::outbound::{Link, PendingWatermarks};
 use crate::permissions::{Permissions, Principal};
 use crate::slot_index::SlotIndex;
 use crate::subject::{self, Name, SharedName, Subject};
@@ -260,7 +260,7 @@ impl RecipientLoad {
         slot: ConnSlot,
         link: &Link,
         account: AccountId,
-        marks: &PendingMarks,
+        marks: &PendingWatermarks,
     ) {
         self.note(slot, link, link.is_slow(account, marks));
         let is_over = link.pending_bytes() > marks.max && link.is_heaviest(account);
@@ -392,9 +392,9 @@ pub struct Router {
     /// Subscriptions that stand for others of another account.
     shadows: shadows::Shadows,
     /// The marks for bytes that wait for a client.
-    pub marks: PendingMarks,
+    pub marks: PendingWatermarks,
     /// The marks for bytes that wait for a route.
-    pub route_marks: PendingMarks,
+    pub route_marks: PendingWatermarks,
     /// The recipients that the current publisher reached.
     pub load: RecipientLoad,
     /// The cost of deliveries since this was last taken, in the unit of [`work`](crate::work).
@@ -443,7 +443,7 @@ pub struct Router {
 impl Router {
     /// A router without subscriptions; `seed` decides which queue members it picks.
     #[must_use]
-    pub fn new(marks: PendingMarks, accounts: Arc<Accounts>, seed: u64) -> Self {
+    pub fn new(marks: PendingWatermarks, accounts: Arc<Accounts>, seed: u64) -> Self {
         let mut router = Self {
             sublists: Vec::new(),
             accounts: Arc::default(),

@@ -39,9 +39,9 @@ impl Router {
     }
 
     /// Notes which subscribers may get all messages on the subject of the one that was just delivered.
-    pub(super) fn keep_free(&mut self, links: &LinkTable, message: &Message<'_>) {
+    pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
         let Self { sublists, subscriptions, .. } = self;
-        sublists[message.account.index()].sort_out(|member, queue| {
+        sublists[message.account.index()].cache_permissions(|member, queue| {
             let owner = subscriptions.get(member.id.index()).map(|it| it.owner);
             let Some(Owner::Client(slot)) = owner else { return true };
             let guard = links.at(slot).and_then(|link| link.guard.as_ref());

@@ -3,13 +3,13 @@
 use crate::account::Accounts;
 use crate::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 use crate::outbound::{
-    Closing, LeafLink, Link, LinkTable, PendingMarks, Pool, Queue, SHARE_BYTES_MIN,
+    Closing, LeafLink, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN,
 };
 use crate::permissions::namespace::{self, Namespace};
 use crate::proto::encode::{CRLF, MsgHead};
 use crate::proto::route::RoutedHead;
 use crate::subject::{self, Name, SharedName, Subject};
-use crate::sublist::{Chosen, Member, Owner, Subscription, Takers};
+use crate::sublist::{Chosen, Eligible, Member, Owner, Subscription};
 use crate::work;
 
 use super::{
@@ -56,7 +56,7 @@ pub(super) struct FanOut<'a> {
     pub(super) subscriptions: &'a mut slab::Slab<Subscription>,
     pub(super) links: &'a mut LinkTable,
     pub(super) shadows: &'a Shadows,
-    pub(super) marks: &'a PendingMarks,
+    pub(super) marks: &'a PendingWatermarks,
     pub(super) load: &'a mut RecipientLoad,
     pub(super) overflowed: &'a mut Vec<ConnSlot>,
     exhausted: &'a mut Vec<SubscriptionId>,
@@ -154,7 +154,7 @@ impl Router {
         }
         let local_bytes = fan_out.bytes;
         if fan_out.is_checked && !is_renamed {
-            self.keep_free(links, message);
+            self.cache_permitted(links, message);
         }
         let routes = self.publish_to_routes(links, message);
         let size = message.body.len() as u64;
@@ -282,7 +282,7 @@ impl Router {
             Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => None,
         };
         let others = |member| target(member).is_some();
-        let takers = Takers { clients: false, except: None, others };
+        let takers = Eligible { clients: false, except: None, others };
         target(groups.choose(queue, &takers, self.random.u64(..))?.member)
     }
 
@@ -483,7 +483,7 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     slot: ConnSlot,
     message: &Message<'a>,
     names: &Names<'a, I>,
-    marks: &PendingMarks,
+    marks: &PendingWatermarks,
     load: &mut RecipientLoad,
 ) -> bool {
     let Some((link, pool)) = links.writer(slot) else { return false };
@@ -497,7 +497,7 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
         subject: message.subject,
         reply: message.reply,
         queues: names.groups.clone(),
-        queues_only: names.only && link.takes_passed_on,
+        queues_only: names.only && link.supports_queues_only,
         header_len: (header_len > 0).then_some(header_len),
         size,
     };
@@ -505,9 +505,9 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     loop {
         let queue = link.queue_of(message.account);
         write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
-        let may_repeat = link.takes_passed_on || !names.has_plain;
+        let may_repeat = link.supports_queues_only || !names.has_plain;
         let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
-        (head.queues, head.queues_only) = (queues, link.takes_passed_on);
+        (head.queues, head.queues_only) = (queues, link.supports_queues_only);
     }
 }
 
@@ -573,7 +573,7 @@ fn write_to_leaf<'a>(
     slot: ConnSlot,
     message: &Message<'a>,
     names: &Names<'a, impl Iterator<Item = &'a Name> + Clone>,
-    (marks, load, overflowed): (&PendingMarks, &mut RecipientLoad, &mut Vec<ConnSlot>),
+    (marks, load, overflowed): (&PendingWatermarks, &mut RecipientLoad, &mut Vec<ConnSlot>),
     now: ring::Time,
 ) -> bool {
     let Some((link, pool)) = links.writer(slot) else { return false };

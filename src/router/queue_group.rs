@@ -4,7 +4,7 @@
 //! would get that, too.
 
 use crate::ids::ConnSlot;
-use crate::sublist::{Chosen, Groups, Member, Owner, QueueMatch, Takers};
+use crate::sublist::{Chosen, Eligible, Groups, Member, Owner, QueueMatch};
 
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, is_named};
@@ -128,7 +128,7 @@ impl FanOut<'_> {
             let except = message.origin.left_out();
             let others = |member| self.may_take(member, allowed, queue, message);
             let clients = allowed.here && allowed.rank == Rank::Clients;
-            let takers = Takers { clients, except, others };
+            let takers = Eligible { clients, except, others };
             let Some(chosen) = groups.choose(queue, &takers, random) else { break };
             taken = self.offer(&chosen, queue.is_free(), message);
             if taken.is_some() {
@@ -136,14 +136,14 @@ impl FanOut<'_> {
             }
             // A client on its way out of the tables is met only once. Others count again afterwards.
             let Some(client) = chosen.client else { break };
-            groups.set_counted(&chosen, false);
+            groups.set_selectable(&chosen, false);
             if self.links.is_open(client) {
                 self.refused.push(chosen);
             }
             random = fastrand::Rng::with_seed(random).u64(..);
         }
         for chosen in self.refused.drain(..) {
-            groups.set_counted(&chosen, true);
+            groups.set_selectable(&chosen, true);
         }
         taken
     }

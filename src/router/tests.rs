@@ -6,19 +6,19 @@ use ring::{OwnedSocket, Time, Token};
 
 use super::{InterestKey, Message, Origin, RemoteTarget, Router};
 use crate::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
-use crate::outbound::{Closing, LeafLink, Link, LinkTable, PendingMarks};
+use crate::outbound::{Closing, LeafLink, Link, LinkTable, PendingWatermarks};
 use crate::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
 use crate::subject::valid;
 use crate::sublist::{Owner, Subscription};
 
 /// Marks that nothing reaches.
-pub(super) const UNLIMITED: PendingMarks = PendingMarks {
+pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
     high_water: usize::MAX,
-    slow_anyway: usize::MAX,
+    hard_high_water: usize::MAX,
     drop: usize::MAX,
     max: usize::MAX,
-    narrow_millis: u64::MAX,
-    narrow_min: usize::MAX,
+    low_bandwidth_millis: u64::MAX,
+    low_bandwidth_min: usize::MAX,
 };
 
 /// The slot of no client.
@@ -199,10 +199,10 @@ fn what_was_passed_on_for_a_group_comes_to_nobody_else() {
 
 /// Checks the line that a server whose last member has left writes to the one that has another.
 #[track_caller]
-fn check_redirected(takes_passed_on: bool, expected: &str) {
+fn check_redirected(supports_queues_only: bool, expected: &str) {
     let mut shard = Shard::new(7);
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
-    (link.names_accounts, link.takes_passed_on) = (true, takes_passed_on);
+    (link.names_accounts, link.supports_queues_only) = (true, supports_queues_only);
     let route = shard.links.insert(link);
     for queue in [None, Some(GROUP)] {
         let key = InterestKey {

@@ -12,7 +12,7 @@ use tokio::sync::{Semaphore, oneshot};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::auth::callout::{Admission, Callout, SUBJECT, ServerFacts};
+use crate::auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
 use crate::config::{GLOBAL_ACCOUNT, Options};
 use crate::engine::{
     CALLOUT_ANSWERS, CalloutOutcome, CalloutRequest, InternalCommand, Scope, ShardCommand,
@@ -133,8 +133,8 @@ impl Control {
     /// The service of an account.
     fn service(self: &Rc<Self>, account: AccountId) -> Option<Callout> {
         let (options, known) = (self.options(), self.known());
-        let facts = Source::facts(self);
-        let server = ServerFacts {
+        let facts = Source::details(self);
+        let server = ServerDetails {
             name: facts.server_name.clone(),
             host: facts.host.clone(),
             version: facts.version.clone(),

@@ -14,7 +14,7 @@ use ring::Time;
 use tokio::sync::mpsc;
 
 use crate::auth::HashJob;
-use crate::cluster::{self, Action, ClientUrls, Event, Mesh, MeshOptions, StreamsAt, Task};
+use crate::cluster::{self, Action, BootstrapServer, ClientUrls, Event, Mesh, MeshOptions, Task};
 use crate::config::{Advertise, ClusterOptions, Options};
 use crate::engine::ShardCommand;
 use crate::files;
@@ -49,7 +49,7 @@ pub(super) enum Outcome {
     /// A member has told where another cluster listens: its name, and the URLs for gateways.
     Gateway(String, Vec<String>),
     /// The streams of the cluster are there from now on.
-    Streams(StreamsAt),
+    Streams(BootstrapServer),
     /// See [`Action::OtherDomains`].
     OtherDomains(bool),
 }
@@ -129,7 +129,7 @@ impl Cluster {
 
     /// Something happened, or it is time.
     pub(super) fn handle(&self, now: Time, event: Option<Event>) -> Vec<Outcome> {
-        let actions = self.mesh.borrow_mut().ask(now, event);
+        let actions = self.mesh.borrow_mut().step(now, event);
         actions.into_iter().filter_map(|action| self.carry_out(action)).collect()
     }
 
@@ -143,7 +143,7 @@ impl Cluster {
 
     fn carry_out(&self, action: Action) -> Option<Outcome> {
         match action.task(self.shards, &self.thresholds.borrow())? {
-            Task::Order(shard, order) => Some(Outcome::Tell(shard, ShardCommand::Route(order))),
+            Task::Command(shard, order) => Some(Outcome::Tell(shard, ShardCommand::Route(order))),
             Task::Resolve { lookup, host, port } => {
                 self.resolve(lookup, host, port);
                 None

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::account::Accounts;
 use crate::auth::callout::ServerKeys;
 use crate::close::CloseReason;
-use crate::cluster::{Event, StreamsAt};
+use crate::cluster::{BootstrapServer, Event};
 use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
 use crate::engine::{ShardCommand, ShardEvent};
 use crate::events::{self, Answer, ClaimsRequest, ExchangeOptions};
@@ -23,7 +23,7 @@ use crate::jetstream::Part;
 use crate::logging::Logging;
 use crate::monitor::{MeshView, Monitor, Source};
 use crate::proto::info::ServerInfo;
-use crate::report::{ReportRequest, ServerFacts, ShardReport};
+use crate::report::{ReportRequest, ServerDetails, ShardReport};
 use crate::signals::Signal;
 use crate::transport::tls::TlsAcceptor;
 
@@ -54,7 +54,7 @@ pub(super) struct Control {
     monitor: OnceCell<Weak<Monitor<Rc<Self>>>>,
     shards: RefCell<Shards>,
     files: Files,
-    facts: Shared<ServerFacts>,
+    facts: Shared<ServerDetails>,
     lame_duck: Cell<bool>,
     random: RefCell<fastrand::Rng>,
 }
@@ -112,7 +112,7 @@ impl Control {
         files: Files,
     ) -> (Self, mpsc::UnboundedReceiver<Told>) {
         let now = wall_clock();
-        let facts = ServerFacts {
+        let facts = ServerDetails {
             start: now,
             config_load_time: now,
             ..facts::monitoring(&loaded, &identity, &known, shards.count())
@@ -201,7 +201,7 @@ impl Control {
     fn renew_facts(&self, config_load_time: Time) {
         let before = Arc::clone(&self.facts.borrow());
         let (loaded, known) = (self.loaded.borrow(), self.known.borrow());
-        let facts = ServerFacts {
+        let facts = ServerDetails {
             start: before.start,
             http_port: before.http_port,
             https_port: before.https_port,
@@ -293,7 +293,7 @@ impl Control {
 
     /// Passes on the facts that the server's messages name, as they may have changed.
     fn tell_facts(self: &Rc<Self>) {
-        let facts = presence::facts_of(&self.facts(), &self.known.borrow().cluster.name);
+        let facts = presence::facts_of(&self.details(), &self.known.borrow().cluster.name);
         self.ask_events(Some(events::Event::Facts(Box::new(facts))));
     }
 
@@ -334,11 +334,11 @@ impl Control {
     }
 
     /// Has a part in the streams of the cluster from now on, or leaves them to others.
-    fn move_streams(&self, place: &StreamsAt) {
+    fn move_streams(&self, place: &BootstrapServer) {
         let part = match place {
-            StreamsAt::Unknown | StreamsAt::Foreign(_) => Part::Nothing,
-            StreamsAt::Here => Part::Founder,
-            StreamsAt::Member(_) => Part::Copy,
+            BootstrapServer::Unknown | BootstrapServer::Foreign(_) => Part::Nothing,
+            BootstrapServer::Here => Part::Founder,
+            BootstrapServer::Member(_) => Part::Copy,
         };
         self.tell_first(ShardCommand::ServeStreams(part));
         if let Some(jetstream) = &self.loaded.borrow().options.jetstream {
@@ -561,11 +561,11 @@ impl Source for Rc<Control> {
         self.known.borrow().tls.monitor.as_ref().map(TlsAcceptor::config)
     }
 
-    fn facts(&self) -> Arc<ServerFacts> {
+    fn details(&self) -> Arc<ServerDetails> {
         Arc::clone(&self.facts.borrow())
     }
 
-    fn unready(&self) -> Option<String> {
+    fn readiness_error(&self) -> Option<String> {
         // The peer's words: it listens no more.
         let text = "failed to be ready for connections after 1ms: server";
         self.lame_duck.get().then(|| text.to_owned())

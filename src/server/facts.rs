@@ -20,7 +20,7 @@ use crate::outbound::OutboundLimits;
 use crate::proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
-use crate::report::{ClusterSettings, HubSettings, ServerFacts};
+use crate::report::{ClusterSettings, HubSettings, ServerDetails};
 use crate::session::SubjectRule;
 
 use super::cluster::{ClusterFacts, client_urls};
@@ -295,10 +295,10 @@ pub(super) fn monitoring(
     identity: &Identity,
     known: &DerivedOptions,
     shards: u16,
-) -> ServerFacts {
+) -> ServerDetails {
     let options = &loaded.options;
     let (host, port) = advertised(options.client_advertise.as_ref(), &options.host, options.port);
-    ServerFacts {
+    ServerDetails {
         server_id: identity.info.server_id.clone(),
         server_name: identity.info.server_name.clone(),
         version: COMPATIBLE_VERSION.to_owned(),
@@ -353,7 +353,7 @@ pub(super) fn monitoring(
             .filter(|(id, _)| *id != AccountId::SYSTEM || options.has_system_account())
             .map(|(_, account)| account.name.to_string())
             .collect(),
-        ..ServerFacts::default()
+        ..ServerDetails::default()
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
-use crate::cluster::{Event, OtherClusters};
+use crate::cluster::{Event, RemoteGateways};
 use crate::config::{GatewayOptions, Options, RouteUrl};
 use crate::engine::{
     GatewayEvent, GatewayRules, Heard, HubTls, OtherCluster, RouteCommand, ShardCommand,
@@ -88,7 +88,7 @@ impl Known {
 
 impl Gateways {
     /// Where others are told that the clusters listen.
-    fn places(&self) -> OtherClusters {
+    fn places(&self) -> RemoteGateways {
         let known = self.known.borrow();
         let urls = |known: &Known| known.urls().map(RouteUrl::address).collect();
         known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()

@@ -16,7 +16,7 @@ use crate::auth::UserKey;
 use crate::config::{HubKey, LeafRemote, Options, RouteUrl};
 use crate::engine::{Hub, HubEvent, HubTls, ShardCommand};
 use crate::proto::hub_handshake::HubConnect;
-use crate::transport::websocket::upgrade::Wishes;
+use crate::transport::websocket::upgrade::ClientHandshake;
 
 use super::control::Control;
 
@@ -126,7 +126,7 @@ impl Dialler {
         let tls = known.tls.hubs.get(self.place).ok_or("the remote is gone")?;
         let account = known.accounts.find(self.remote.account.as_bytes());
         let is_wanted = tls.is_wanted || matches!(url.scheme.as_str(), "tls" | "wss");
-        let websocket = url.is_websocket().then(|| Wishes {
+        let websocket = url.is_websocket().then(|| ClientHandshake {
             host: url.address(),
             path: url.path.clone(),
             compression: self.remote.ws_compression,

@@ -81,7 +81,7 @@ pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, Socke
     let Some(port) = cluster.port else { return Ok(None) };
     let (socket, bound) = bind_to(&cluster.host, port)
         .map_err(|error| format!("Error listening on router port: {port} - {error}"))?;
-    socket::keep_unsent_short(socket.id());
+    socket::set_notsent_lowat(socket.id());
     cluster.port = Some(bound.port());
     Ok(Some((socket, bound)))
 }

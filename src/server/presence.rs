@@ -22,7 +22,7 @@ use crate::events::{
 };
 use crate::monitor::{ProcessMeter, Source, cores, resident_bytes};
 use crate::report::{
-    AccountReport, GatewayReport, ReportRequest, RouteReport, ServerFacts, ShardReport,
+    AccountReport, GatewayReport, ReportRequest, RouteReport, ServerDetails, ShardReport,
 };
 
 use super::control::{Control, Next, wall_clock};
@@ -54,7 +54,7 @@ impl Presence {
     /// Of a server that has a system account, and where its tasks tell what they found.
     pub(super) fn new(
         options: &Options,
-        facts: &ServerFacts,
+        facts: &ServerDetails,
         cluster: &str,
         accounts: &Arc<Accounts>,
     ) -> (Option<Self>, mpsc::UnboundedReceiver<Told>) {
@@ -87,7 +87,7 @@ impl Presence {
 }
 
 /// Facts about the server that its messages name.
-pub(super) fn facts_of(facts: &ServerFacts, cluster: &str) -> Facts {
+pub(super) fn facts_of(facts: &ServerDetails, cluster: &str) -> Facts {
     Facts {
         id: facts.server_id.clone(),
         name: facts.server_name.clone(),
@@ -145,7 +145,7 @@ impl Control {
                     self.tell_first(ShardCommand::Internal(command));
                 }
                 Action::PeerLeaves { id } => {
-                    self.ask_mesh(Some(crate::cluster::Event::Leaving { id }));
+                    self.ask_mesh(Some(crate::cluster::Event::PeerShutdown { id }));
                 }
                 Action::Ask { question, what } => self.find_out(presence, question, what),
             }
@@ -217,7 +217,7 @@ impl Control {
     }
 
     fn statistics(self: &Rc<Self>, reports: &[ShardReport]) -> Statistics {
-        let facts = Source::facts(self);
+        let facts = Source::details(self);
         let (now, mut sums) = (wall_clock(), Statistics::default());
         for report in reports {
             sums.connections += report.connections_open;

@@ -10,7 +10,7 @@ use ring::file::{Disk, FileOp, FileOutcome, LocalDisk};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::cluster::StreamsAt;
+use crate::cluster::BootstrapServer;
 use crate::engine::EngineOptions;
 use crate::jetstream::{Home, JetStream};
 use crate::journal::JournalOptions;
@@ -113,12 +113,12 @@ pub(super) fn member_before(store_dir: &Path, domain: &str, own: &str) -> String
 }
 
 /// Notes which member began to store the streams of the cluster, and tells the operator if this server has no part in that.
-pub(super) fn note_member(store_dir: &Path, domain: &str, place: &StreamsAt, own: &str) {
+pub(super) fn note_member(store_dir: &Path, domain: &str, place: &BootstrapServer, own: &str) {
     let name = match place {
-        StreamsAt::Unknown => return,
-        StreamsAt::Here => own,
-        StreamsAt::Member(name) => name,
-        StreamsAt::Foreign(name) => {
+        BootstrapServer::Unknown => return,
+        BootstrapServer::Here => own,
+        BootstrapServer::Member(name) => name,
+        BootstrapServer::Foreign(name) => {
             tracing::warn!(
                 "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others here, give this server a \
                  different domain"
@@ -200,7 +200,7 @@ mod tests {
         let home = tempfile::tempdir().unwrap();
         let store_dir = home.path().join("new");
         assert_eq!(member_before(&store_dir, "", "A"), "");
-        note_member(&store_dir, "", &StreamsAt::Member("B".into()), "A");
+        note_member(&store_dir, "", &BootstrapServer::Member("B".into()), "A");
         assert_eq!(member_before(&store_dir, "", "A"), "B");
         std::fs::create_dir(store_dir.join(JOURNAL)).unwrap();
         std::fs::write(store_dir.join(MEMBER), "").unwrap();

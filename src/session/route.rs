@@ -45,7 +45,7 @@ pub enum RouteLane {
     /// One account, which no line names.
     Account(String),
     /// All accounts: the other server knows no pools.
-    Everything,
+    Unpooled,
 }
 
 /// Subjects that a rule lets through.
@@ -77,17 +77,17 @@ pub struct Registration {
     /// The purpose of the connection.
     pub lane: RouteLane,
     /// Accounts that do not go with the pool, having connections of their own.
-    pub apart: Vec<String>,
+    pub pinned_accounts: Vec<String>,
     /// The other server understands message headers.
     pub headers: bool,
     /// It is one of our kind.
     pub is_ringmesh: bool,
     /// It knows the mark of messages that only their queue groups get.
-    pub takes_passed_on: bool,
+    pub supports_queues_only: bool,
     /// It delivers no message that only shows its way.
-    pub takes_probes: bool,
+    pub supports_trace_only: bool,
     /// Both ends keep each other's interest for a while when the connection is lost.
-    pub keeps_interest: bool,
+    pub retains_interest: bool,
     /// This server dials the other, if need be.
     pub solicited: bool,
     /// The connection is one that the configuration asks for.
@@ -199,17 +199,17 @@ impl Route {
         self.carried = accounts
             .iter()
             .map(|(_, account)| match &registration.lane {
-                RouteLane::Everything => true,
+                RouteLane::Unpooled => true,
                 RouteLane::Account(name) => **name == *account.name,
                 RouteLane::Pool(index) => {
-                    !registration.apart.iter().any(|name| **name == *account.name)
+                    !registration.pinned_accounts.iter().any(|name| **name == *account.name)
                         && pool_index(account.name.as_bytes(), pool_size) == *index
                 }
             })
             .collect();
         self.account = match &registration.lane {
             RouteLane::Account(name) => accounts.find(name.as_bytes()),
-            RouteLane::Everything | RouteLane::Pool(_) => None,
+            RouteLane::Unpooled | RouteLane::Pool(_) => None,
         };
     }
 

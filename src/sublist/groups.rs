@@ -12,7 +12,7 @@ use crate::subject::{self, SharedName};
 
 use super::hashing::{self, Hashing, NIL, slot};
 use super::weighted::WeightedMembers;
-use super::{Matches, Member, QueueMatch, Seat};
+use super::{Matches, Member, QueueMatch, QueueMembership};
 
 /// All queue groups of a table.
 #[derive(Debug, Default)]
@@ -46,7 +46,7 @@ type Head<'a> = (u32, &'a mut u32);
 
 /// Restricts which queue group members may be selected.
 #[derive(Clone, Copy, Debug)]
-pub struct Takers<F> {
+pub struct Eligible<F> {
     /// Whether local clients are eligible.
     pub clients: bool,
     /// A client to exclude.
@@ -72,7 +72,7 @@ impl Groups {
         &mut self,
         hashing: &Hashing,
         (node, first): Head<'_>,
-        membership: Seat<'_>,
+        membership: QueueMembership<'_>,
         member: Member,
     ) -> bool {
         let name = self.name_or_add(hashing, membership.group);
@@ -88,7 +88,7 @@ impl Groups {
         &mut self,
         hashing: &Hashing,
         (node, first): Head<'_>,
-        membership: Seat<'_>,
+        membership: QueueMembership<'_>,
         id: SubscriptionId,
     ) -> bool {
         let Some(name) = self.name(hashing, membership.group) else { return false };
@@ -134,7 +134,7 @@ impl Groups {
     pub fn choose(
         &self,
         queue: &QueueMatch,
-        eligible: &Takers<impl Fn(Member) -> bool>,
+        eligible: &Eligible<impl Fn(Member) -> bool>,
         random: u64,
     ) -> Option<Chosen> {
         let client_weight = |group: &Group| match eligible.clients {
@@ -171,11 +171,11 @@ impl Groups {
     }
 
     /// Excludes the chosen member's client from selection in its group, or includes it again.
-    pub fn set_counted(&mut self, chosen: &Chosen, is_counted: bool) {
+    pub fn set_selectable(&mut self, chosen: &Chosen, is_counted: bool) {
         if let (Some(client), Some(group)) =
             (chosen.client, self.groups.get_mut(chosen.group as usize))
         {
-            group.members.set_counted(client, is_counted);
+            group.members.set_selectable(client, is_counted);
         }
     }
 

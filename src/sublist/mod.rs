@@ -18,7 +18,7 @@ mod trie;
 mod weighted;
 
 pub use cache::Publishers;
-pub use groups::{Chosen, Groups, Takers};
+pub use groups::{Chosen, Eligible, Groups};
 pub use subscription::{Owner, Subscription};
 
 use cache::{Cache, Probe};
@@ -40,7 +40,7 @@ pub struct Member {
 
 /// A subscription's queue group membership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Seat<'a> {
+pub struct QueueMembership<'a> {
     /// The group's name.
     pub group: &'a Name,
     /// The owning local client, if any. Client members have weight 1.
@@ -52,7 +52,7 @@ pub struct Seat<'a> {
 pub struct Matches {
     /// Subscriptions without a queue group. Each receives the message.
     pub plain: Vec<Member>,
-    /// How many leading entries of `plain` are [known](Sublist::sort_out) to be permitted.
+    /// How many leading entries of `plain` are [known](Sublist::cache_permissions) to be permitted.
     permitted: Option<u32>,
     /// Queue groups. One member of each receives the message.
     pub queues: Vec<QueueMatch>,
@@ -69,7 +69,7 @@ pub struct QueueMatch {
     pub name: SharedName,
     /// The per-filter groups; never empty.
     groups: Vec<u32>,
-    /// Whether all members are [known](Sublist::sort_out) to be permitted.
+    /// Whether all members are [known](Sublist::cache_permissions) to be permitted.
     is_permitted: bool,
 }
 
@@ -133,7 +133,7 @@ impl Sublist {
     }
 
     /// Adds a plain or queue subscription under `filter`, or updates the weight of an existing one.
-    pub fn insert(&mut self, filter: &Filter, queue: Option<Seat<'_>>, member: Member) {
+    pub fn insert(&mut self, filter: &Filter, queue: Option<QueueMembership<'_>>, member: Member) {
         let node = self.trie.find_or_add(&self.hashing, filter);
         let is_new = match queue {
             None => self.trie.node_mut(node).plain.insert(member),
@@ -148,7 +148,12 @@ impl Sublist {
     }
 
     /// Removes a subscription. Returns whether it was present.
-    pub fn remove(&mut self, filter: &[u8], queue: Option<Seat<'_>>, id: SubscriptionId) -> bool {
+    pub fn remove(
+        &mut self,
+        filter: &[u8],
+        queue: Option<QueueMembership<'_>>,
+        id: SubscriptionId,
+    ) -> bool {
         let Some(node) = self.trie.find(&self.hashing, filter) else { return false };
         let is_removed = match queue {
             None => self.trie.node_mut(node).plain.remove(id),
@@ -245,9 +250,9 @@ impl Sublist {
 
     /// Caches which members of the last search result may receive its subject, if that search was a
     /// cache hit. `is_permitted` gets each member and its queue name.
-    pub fn sort_out(&mut self, is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool) {
+    pub fn cache_permissions(&mut self, is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool) {
         if let Some(slot) = self.latest {
-            self.cache.matches_mut(slot).sort_out(&self.groups, is_permitted);
+            self.cache.matches_mut(slot).cache_permissions(&self.groups, is_permitted);
         }
     }
 
@@ -327,7 +332,7 @@ impl Matches {
 
     /// Moves the permitted plain members to the front, and marks fully permitted queue groups. Runs
     /// once per result.
-    fn sort_out(
+    fn cache_permissions(
         &mut self,
         groups: &Groups,
         mut is_permitted: impl FnMut(Member, Option<&[u8]>) -> bool,

@@ -85,8 +85,8 @@ fn client_of(id: SubscriptionId) -> Option<ConnSlot> {
     id.index().is_multiple_of(2).then(|| ConnSlot::at(id.index() / 4))
 }
 
-fn membership(queue: Option<&[u8]>, id: SubscriptionId) -> Option<Seat<'_>> {
-    queue.map(|group| Seat { group: valid::name(group), client: client_of(id) })
+fn membership(queue: Option<&[u8]>, id: SubscriptionId) -> Option<QueueMembership<'_>> {
+    queue.map(|group| QueueMembership { group: valid::name(group), client: client_of(id) })
 }
 
 /// Client members of a queue group have weight 1.

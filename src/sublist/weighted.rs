@@ -148,7 +148,7 @@ impl WeightedMembers {
     }
 
     /// Excludes a client from selection, or includes it again.
-    pub(super) fn set_counted(&mut self, client: ConnSlot, is_counted: bool) {
+    pub(super) fn set_selectable(&mut self, client: ConnSlot, is_counted: bool) {
         match self {
             Self::None => {}
             Self::One(one) if one.client == Some(client) => one.member.weight = is_counted.into(),

@@ -103,7 +103,7 @@ impl Transport {
     }
 
     /// Sets the size limit for compressed WebSocket messages.
-    pub fn size_messages(&mut self, limits: Limits) {
+    pub fn set_message_limits(&mut self, limits: Limits) {
         if let Some(websocket) = &mut self.websocket {
             websocket.set_limits(limits);
         }
@@ -116,21 +116,21 @@ impl Transport {
     }
 
     /// Sets the WebSocket Close frame, unless one is already set.
-    pub fn set_farewell(&mut self, status: u16, text: &str) {
+    pub fn set_close_frame(&mut self, status: u16, text: &str) {
         if let Some(websocket) = &mut self.websocket {
-            websocket.set_farewell(status, text);
+            websocket.set_close_frame(status, text);
         }
     }
 
     /// Whether a WebSocket Close frame has yet to be sent.
     #[must_use]
-    pub fn has_last_words(&self) -> bool {
-        self.websocket.as_ref().is_some_and(|websocket| websocket.has_last_words())
+    pub fn has_pending_close(&self) -> bool {
+        self.websocket.as_ref().is_some_and(|websocket| websocket.has_pending_close())
     }
 
     /// The TLS layer, if there is one.
     #[must_use]
-    pub fn under_tls(&self) -> Option<&Tls> {
+    pub fn tls_layer(&self) -> Option<&Tls> {
         self.tls.as_deref()
     }
 
@@ -158,7 +158,7 @@ impl Transport {
         self.tls.as_ref().is_some_and(|tls| tls.is_handshaking())
     }
 
-    /// Whether [`take_wire`](Self::take_wire) has output.
+    /// Whether [`take_output`](Self::take_output) has output.
     #[must_use]
     pub fn wants_write(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.wants_write())
@@ -167,11 +167,11 @@ impl Transport {
 
     /// Appends the layers' own output: handshake data, control frames and, after an error, the TLS
     /// alert.
-    pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
-        self.write_frames(wire, WebSocket::take_wire);
+    pub fn take_output(&mut self, wire: &mut Vec<u8>) {
+        self.write_frames(wire, WebSocket::take_output);
         if let Some(tls) = &mut self.tls {
             let before = wire.len();
-            tls.take_wire(wire);
+            tls.take_output(wire);
             self.counts.wire_out += (wire.len() - before) as u64;
         }
     }
@@ -259,9 +259,10 @@ impl Transport {
 
     /// The number of buffered input bytes.
     #[must_use]
-    pub fn kept_bytes(&self) -> usize {
-        let websocket_bytes = self.websocket.as_ref().map_or(0, |websocket| websocket.kept_bytes());
-        self.s2.as_ref().map_or(websocket_bytes, |s2| s2.decoder.kept_bytes())
+    pub fn buffered_bytes(&self) -> usize {
+        let websocket_bytes =
+            self.websocket.as_ref().map_or(0, |websocket| websocket.buffered_bytes());
+        self.s2.as_ref().map_or(websocket_bytes, |s2| s2.decoder.buffered_bytes())
     }
 
     /// Encodes `plain` and appends it to `wire`. Output must be sent in the order it was sealed.
@@ -480,10 +481,10 @@ mod tests {
             let mut route = Self { scratch: Scratch::default(), near, far };
             while route.near.wants_write() || route.far.wants_write() {
                 let (mut there, mut back, mut plain) = (Vec::new(), Vec::new(), Vec::new());
-                route.near.take_wire(&mut there);
+                route.near.take_output(&mut there);
                 let opened = route.far.open(&mut route.scratch, &there, &mut plain);
                 assert_eq!(opened, Ok(Progress::Done));
-                route.far.take_wire(&mut back);
+                route.far.take_output(&mut back);
                 let opened = route.near.open(&mut route.scratch, &back, &mut plain);
                 assert_eq!(opened, Ok(Progress::Done));
                 assert!(plain.is_empty());

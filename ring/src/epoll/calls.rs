@@ -99,11 +99,11 @@ fn forgive_interruption(result: io::Result<i32>) -> io::Result<i32> {
 }
 
 /// Receives into buffer `id`, which the caller has taken out of the memory.
-pub(super) fn receive(socket: Socket, memory: &Memory, id: u16, most: usize) -> Result<u32, Errno> {
-    let most = most.min(memory.buffer_bytes());
+pub(super) fn receive(socket: Socket, memory: &Memory, id: u16, max: usize) -> Result<u32, Errno> {
+    let max = max.min(memory.buffer_bytes());
     let to = memory.address(id).cast();
     // SAFETY: the buffer has this many bytes, and until it is leased only this call touches it.
-    let count = unsafe { libc::recv(socket.0, to, most, libc::MSG_DONTWAIT) };
+    let count = unsafe { libc::recv(socket.0, to, max, libc::MSG_DONTWAIT) };
     counted(count).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 

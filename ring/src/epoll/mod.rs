@@ -26,7 +26,7 @@ use crate::pace::Pace;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
-    OwnedSocket, PIECE_MAX, Ring, SendMode, Socket, Time, Token,
+    OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, Time, Token,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
 use sockets::{Reading, ReadingKind, Sockets, Writing};
@@ -145,7 +145,7 @@ impl Epoll {
                     Writing::Send { batch, copies: copied, .. } => {
                         Outcome::Sent { batch, bytes: 0, error: Some(error), copied, timely: true }
                     }
-                    Writing::Room { .. } => Outcome::HasRoom,
+                    Writing::Preallocation { .. } => Outcome::Writable,
                     Writing::Connect { dialled, .. } => {
                         close(dialled);
                         Outcome::ConnectFailed { error }
@@ -238,7 +238,7 @@ impl Epoll {
     fn write(&mut self, socket: Socket, done: &mut Vec<Completion>) {
         let Some(writing) = self.sockets.at(socket).writing.take() else { return };
         let (token, outcome) = match writing {
-            Writing::Room { token } => (token, Outcome::HasRoom),
+            Writing::Preallocation { token } => (token, Outcome::Writable),
             Writing::Connect { token, dialled } => (token, self.connected(dialled)),
             Writing::Send { token, batch, copies: copied } => {
                 let (bytes, error) = self.send(socket, &batch);
@@ -286,14 +286,14 @@ impl Epoll {
     /// Receives one buffer; returns how many bytes came.
     fn receive(&mut self, socket: Socket, reading: Reading, done: &mut Vec<Completion>) -> usize {
         let Reading { token, kind } = reading;
-        let (received, most) = match kind {
-            ReadingKind::ReceiveOnce(most) => {
+        let (received, max) = match kind {
+            ReadingKind::ReceiveOnce(max) => {
                 let memory = Rc::clone(&self.bulk_memory);
-                (self.receive_into(memory, socket, most as usize), most as usize)
+                (self.receive_into(memory, socket, max as usize), max as usize)
             }
             ReadingKind::Receive | ReadingKind::Accept => {
                 let memory = Rc::clone(&self.memory);
-                (self.receive_into(memory, socket, PIECE_MAX), PIECE_MAX)
+                (self.receive_into(memory, socket, RECEIVE_BYTES_MAX), RECEIVE_BYTES_MAX)
             }
         };
         let state = self.sockets.at(socket);
@@ -301,7 +301,7 @@ impl Epoll {
             Ok(bytes) if !bytes.is_empty() => {
                 let len = bytes.len();
                 // Less than asked for was all there was; the next byte is reported.
-                state.is_readable = len == most || state.is_ending;
+                state.is_readable = len == max || state.is_ending;
                 done.push(Completion { token, outcome: Outcome::Received { bytes } });
                 (len, matches!(kind, ReadingKind::ReceiveOnce(_)).then_some(EndReason::Rearm))
             }
@@ -324,11 +324,11 @@ impl Epoll {
         &mut self,
         memory: Rc<Memory>,
         socket: Socket,
-        most: usize,
+        max: usize,
     ) -> Result<Lease, EndReason> {
         let id = memory.take().ok_or(EndReason::NoBuffers)?;
         self.counters.enters += 1;
-        let received = calls::receive(socket, &memory, id, most);
+        let received = calls::receive(socket, &memory, id, max);
         // The buffer goes back with the lease, also when nothing is in it.
         let pool = memory as Rc<dyn LeasePool>;
         let bytes = Lease::pooled(pool, id, received.unwrap_or(0));
@@ -419,8 +419,8 @@ impl Ring for Epoll {
     fn push(&mut self, token: Token, op: Op) {
         match op {
             Op::Receive { socket } => self.push_reading(token, socket, ReadingKind::Receive),
-            Op::ReceiveOnce { socket, most } => {
-                self.push_reading(token, socket, ReadingKind::ReceiveOnce(most));
+            Op::ReceiveOnce { socket, max } => {
+                self.push_reading(token, socket, ReadingKind::ReceiveOnce(max));
             }
             Op::Accept { listener } => match calls::never_block(listener) {
                 Ok(()) => self.push_reading(token, listener, ReadingKind::Accept),
@@ -428,16 +428,16 @@ impl Ring for Epoll {
             },
             Op::CancelReceive { socket } => self.cancel_reading(token, socket),
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
-            Op::AwaitRoom { socket } if calls::has_room(socket) => {
-                self.finish(token, Outcome::HasRoom);
+            Op::AwaitWritable { socket } if calls::has_room(socket) => {
+                self.finish(token, Outcome::Writable);
             }
-            Op::AwaitRoom { socket } => {
-                self.push_writing(token, socket, Writing::Room { token });
+            Op::AwaitWritable { socket } => {
+                self.push_writing(token, socket, Writing::Preallocation { token });
             }
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::Fit { socket, rate } => self.holding.fit(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.holding.fit(socket.0, rate),
             Op::Close { socket } => {
                 self.holding.forget(socket.id().0);
                 self.sockets.forget(socket.id());
@@ -480,8 +480,8 @@ impl Ring for Epoll {
         Ok(())
     }
 
-    fn give_way(&mut self, is_needed: bool) {
-        self.pace.give_way(is_needed);
+    fn set_yield(&mut self, is_needed: bool) {
+        self.pace.set_yield(is_needed);
     }
 
     fn discount_arrival(&mut self) {

@@ -46,7 +46,7 @@ pub(super) enum ReadingKind {
 /// An operation that waits until the socket can be written to.
 pub(super) enum Writing {
     Send { token: Token, batch: Batch, copies: bool },
-    Room { token: Token },
+    Preallocation { token: Token },
     Connect { token: Token, dialled: OwnedSocket },
 }
 
@@ -104,7 +104,7 @@ impl Sockets {
     pub(super) fn drain_dialled(&mut self) -> impl Iterator<Item = OwnedSocket> {
         self.states.iter_mut().filter_map(|state| match state.writing.take() {
             Some(Writing::Connect { dialled, .. }) => Some(dialled),
-            Some(Writing::Send { .. } | Writing::Room { .. }) | None => None,
+            Some(Writing::Send { .. } | Writing::Preallocation { .. }) | None => None,
         })
     }
 }

@@ -7,7 +7,7 @@ use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Access, Disk, Durable, File, FileOp, FileOutcome, Pages, Room};
+use super::{Access, Disk, Durable, File, FileOp, FileOutcome, Pages, Preallocation};
 use crate::Errno;
 
 /// Zeros are written in pieces of this size.
@@ -28,7 +28,7 @@ impl Disk for LocalDisk {
                 let result = read(file, at, &mut bytes).map_err(errno);
                 FileOutcome::Read { bytes, result }
             }
-            FileOp::Make { path, size, room, access } => {
+            FileOp::Create { path, size, room, access } => {
                 FileOutcome::Opened { result: make(&path, size, room, access).map_err(errno) }
             }
             FileOp::Open { path, access } => {
@@ -102,13 +102,13 @@ fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
     Ok(())
 }
 
-fn make(path: &Path, size: u64, room: Room, access: Access) -> io::Result<(File, u64)> {
+fn make(path: &Path, size: u64, room: Preallocation, access: Access) -> io::Result<(File, u64)> {
     let directory = parent(path);
     fs::create_dir_all(directory)?;
     let file = options(access).create_new(true).open(path)?;
     let filled = match room {
-        Room::Written => fill(&file, size),
-        Room::Reserved => reserve(&file, size),
+        Preallocation::Written => fill(&file, size),
+        Preallocation::Reserved => reserve(&file, size),
     };
     let made = filled.and_then(|()| sync_directory(directory));
     if let Err(error) = made {

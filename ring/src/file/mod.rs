@@ -56,13 +56,13 @@ pub enum FileOp {
     },
     /// Makes a file of this size, all zeros. It is durable, its name included, when it is over; a file of that name must
     /// not exist. Ends with [`FileOutcome::Opened`].
-    Make {
+    Create {
         /// Its name; missing directories are made.
         path: PathBuf,
         /// Bytes of zeros.
         size: u64,
         /// How it gets them.
-        room: Room,
+        room: Preallocation,
         /// How it is read and written.
         access: Access,
     },
@@ -95,7 +95,7 @@ pub enum FileOp {
 
 /// How a new file gets its room on disk.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Room {
+pub enum Preallocation {
     /// Zeros are written: it takes long, and no later write changes metadata.
     #[default]
     Written,
@@ -191,7 +191,7 @@ impl FileOp {
         match self {
             Self::Write { bytes, .. } => FileOutcome::Written { bytes, result: Err(error) },
             Self::Read { bytes, .. } => FileOutcome::Read { bytes, result: Err(error) },
-            Self::Make { .. } | Self::Open { .. } => FileOutcome::Opened { result: Err(error) },
+            Self::Create { .. } | Self::Open { .. } => FileOutcome::Opened { result: Err(error) },
             Self::Flush { .. }
             | Self::Close { .. }
             | Self::Remove { .. }

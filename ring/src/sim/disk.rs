@@ -74,7 +74,7 @@ impl SimDisk {
     }
 
     /// Limits the bytes that new files, and files that grow, may still take; `None` for no limit.
-    pub fn set_room(&self, bytes: Option<u64>) {
+    pub fn set_free_space(&self, bytes: Option<u64>) {
         self.world.write().drive(self.ip).room = bytes;
     }
 
@@ -180,7 +180,7 @@ impl Drive {
                 }
                 FileOutcome::Done { result: Ok(()) }
             }
-            FileOp::Make { path, size, access, .. } => {
+            FileOp::Create { path, size, access, .. } => {
                 let made = self.make(path, size);
                 FileOutcome::Opened { result: made.map(|content| self.open(content, access)) }
             }
@@ -272,7 +272,7 @@ impl Drive {
                     }
                 }
             }
-            FileOp::Make { path, size, .. } => {
+            FileOp::Create { path, size, .. } => {
                 if luck.happens(5_000) {
                     let _ = self.make(path, luck.below_u64(size));
                 }
@@ -386,7 +386,7 @@ impl World {
         if matches!(op, FileOp::Close { .. }) {
             return None;
         }
-        if matches!(op, FileOp::Make { .. } | FileOp::Replace { .. })
+        if matches!(op, FileOp::Create { .. } | FileOp::Replace { .. })
             && self.disk_luck.happens(faults.no_space)
         {
             return Some(Errno::NO_SPACE);
@@ -419,7 +419,7 @@ const fn file_of(op: &FileOp) -> Option<File> {
         | FileOp::Read { file, .. }
         | FileOp::Flush { file }
         | FileOp::Close { file } => Some(*file),
-        FileOp::Make { .. }
+        FileOp::Create { .. }
         | FileOp::Open { .. }
         | FileOp::Remove { .. }
         | FileOp::Replace { .. } => None,

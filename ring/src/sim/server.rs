@@ -261,13 +261,13 @@ impl Server {
                 assert!(!stream.receiving, "two receives in flight on {socket:?}");
                 stream.receiving = true;
             }
-            Op::Send { socket, .. } | Op::AwaitRoom { socket } => {
+            Op::Send { socket, .. } | Op::AwaitWritable { socket } => {
                 let stream = self.open_stream(*socket, "a send");
                 assert!(!stream.sending, "two sends in flight on {socket:?}");
                 stream.sending = true;
             }
             Op::CancelReceive { socket } => self.assert_open(*socket),
-            Op::Fit { socket, .. } => self.assert_open(*socket),
+            Op::TuneSendBuffer { socket, .. } => self.assert_open(*socket),
             Op::Shutdown { socket, .. } => {
                 self.open_stream(*socket, "a shutdown");
             }

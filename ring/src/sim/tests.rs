@@ -78,7 +78,7 @@ impl Echo {
                 rest.append(&mut connection.pending);
                 connection.pending = rest;
             }
-            Outcome::HasRoom
+            Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {

@@ -39,7 +39,7 @@ impl Trace {
                 self.tagged(if *copied { 6 } else { 5 }, number(*error));
                 self.fold(*bytes as u64);
             }
-            Outcome::HasRoom => self.tagged(9, 0),
+            Outcome::Writable => self.tagged(9, 0),
             Outcome::File(outcome) => self.tagged(15, number(outcome.error())),
             Outcome::Connected { socket } => self.tagged(7, socket.id().0),
             Outcome::ConnectFailed { error } => self.tagged(8, error.0),

@@ -13,8 +13,8 @@ use super::network::{EndId, Packet};
 use super::server::{Accept, LeaseCount, Leaving, Notice, Receive, Sending, Stream, number};
 use super::world::{Dialer, Event, World};
 use crate::{
-    Batch, Completion, Direction, EndReason, Errno, Lease, Op, Outcome, OwnedSocket, PIECE_MAX,
-    SendMode, Time, Token,
+    Batch, Completion, Direction, EndReason, Errno, Lease, Op, Outcome, OwnedSocket,
+    RECEIVE_BYTES_MAX, SendMode, Time, Token,
 };
 
 /// Completions of a turn, by what must keep its order.
@@ -187,7 +187,7 @@ impl World {
             Outcome::Accepted { .. }
             | Outcome::AcceptEnded { .. }
             | Outcome::ReceiveEnded { .. }
-            | Outcome::HasRoom
+            | Outcome::Writable
             | Outcome::Connected { .. }
             | Outcome::ConnectFailed { .. }
             | Outcome::File(_) => {}
@@ -274,8 +274,8 @@ impl World {
                 self.touch_socket(server, number);
             }
             Op::Receive { socket } => self.start_receiving(ring, token, number(socket), None),
-            Op::ReceiveOnce { socket, most } => {
-                self.start_receiving(ring, token, number(socket), Some(most));
+            Op::ReceiveOnce { socket, max } => {
+                self.start_receiving(ring, token, number(socket), Some(max));
             }
             Op::CancelReceive { socket } => self.cancel(server, number(socket), token),
             Op::Send { socket, batch, mode } => {
@@ -285,7 +285,7 @@ impl World {
                     self.progress_send(ring, number(socket), harvest);
                 }
             }
-            Op::AwaitRoom { socket } => {
+            Op::AwaitWritable { socket } => {
                 self.start_sending(ring, token, number(socket), Leaving::Nothing);
             }
             Op::Connect { address } => {
@@ -301,7 +301,7 @@ impl World {
                 self.settle();
             }
             // Sockets here hold the same on every wire.
-            Op::Fit { .. } => {}
+            Op::TuneSendBuffer { .. } => {}
             Op::Close { socket } => self.close(server, number(socket.id())),
         }
     }
@@ -506,12 +506,12 @@ impl World {
             return Piece::End(EndReason::NoBuffers);
         }
         let buffer_bytes = self.options.buffer_bytes;
-        let most = waiting.min(match once {
-            None => buffer_bytes.min(PIECE_MAX),
-            Some(most) => (buffer_bytes * BULK_BUFFER).min(most as usize),
+        let max = waiting.min(match once {
+            None => buffer_bytes.min(RECEIVE_BYTES_MAX),
+            Some(max) => (buffer_bytes * BULK_BUFFER).min(max as usize),
         });
         let cut = self.network.happens(faults.cut);
-        let count = if cut { self.network.between(1, most) } else { most };
+        let count = if cut { self.network.between(1, max) } else { max };
         leases.take();
         let bytes = self.read(end, count);
         if self.network.happens(self.options.faults.reset) {
@@ -540,7 +540,7 @@ impl World {
                     Leaving::Batch(batch, _) => {
                         Outcome::Sent { batch, bytes, error, copied, timely: true }
                     }
-                    Leaving::Nothing => Outcome::HasRoom,
+                    Leaving::Nothing => Outcome::Writable,
                 };
                 harvest.of_socket(number, token, outcome);
             }
@@ -579,12 +579,12 @@ impl World {
 
     /// Moves what the socket takes of a batch, and returns how much that was.
     fn take_bytes(&mut self, end: EndId, batch: &Batch) -> usize {
-        let most = self.room(end).min(batch.remaining());
-        if most == 0 || self.network.happens(self.options.faults.refuse_send) {
+        let max = self.room(end).min(batch.remaining());
+        if max == 0 || self.network.happens(self.options.faults.refuse_send) {
             return 0;
         }
         let short = self.network.happens(self.options.faults.short_send);
-        let count = if short { self.network.between(1, most) } else { most };
+        let count = if short { self.network.between(1, max) } else { max };
         let mut bytes = Vec::with_capacity(count);
         for slice in batch.slices() {
             let part = slice.len().min(count - bytes.len());
@@ -625,7 +625,7 @@ const fn is_try(op: &Op) -> bool {
 
 /// Whether the kernel ring does it while it is pushed.
 const fn is_direct(op: &Op) -> bool {
-    matches!(op, Op::Shutdown { .. } | Op::Fit { .. })
+    matches!(op, Op::Shutdown { .. } | Op::TuneSendBuffer { .. })
 }
 
 /// Whether a completion follows.
@@ -635,13 +635,13 @@ const fn has_completion(op: &Op) -> bool {
         | Op::Receive { .. }
         | Op::ReceiveOnce { .. }
         | Op::Send { .. }
-        | Op::AwaitRoom { .. }
+        | Op::AwaitWritable { .. }
         | Op::Connect { .. }
         | Op::File(_) => true,
         Op::CancelReceive { .. }
         | Op::CancelConnect
         | Op::Shutdown { .. }
-        | Op::Fit { .. }
+        | Op::TuneSendBuffer { .. }
         | Op::Close { .. } => false,
     }
 }

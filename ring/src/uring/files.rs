@@ -91,7 +91,7 @@ impl Files {
                 let slot = self.keep(token, What::Flush);
                 [Some((flush(types::Fd(file.0)), slot, WHOLE)), None]
             }
-            slow @ (FileOp::Make { .. }
+            slow @ (FileOp::Create { .. }
             | FileOp::Open { .. }
             | FileOp::Close { .. }
             | FileOp::Remove { .. }

@@ -88,7 +88,7 @@ enum Kind {
     Send = 3,
     Connect = 4,
     Wake = 5,
-    Room = 6,
+    Preallocation = 6,
     File = 7,
     ReceiveOnce = 8,
 }
@@ -230,7 +230,9 @@ impl Uring {
             Some(Kind::Send) => self.sends.complete(index, result, flags, done),
             Some(Kind::Accept) => take_accepted(token, result, flags, done),
             Some(Kind::Connect) => self.take_connected(index, result, done),
-            Some(Kind::Room) => done.push(Completion { token, outcome: Outcome::HasRoom }),
+            Some(Kind::Preallocation) => {
+                done.push(Completion { token, outcome: Outcome::Writable })
+            }
             Some(Kind::File) => self.files.complete(index, generation, result, done),
             Some(Kind::Wake) => self.wake_armed = false,
             Some(Kind::Ignored) | None => {}
@@ -367,18 +369,22 @@ impl Ring for Uring {
                     opcode::RecvMulti::new(types::Fd(socket.0), buffers::SMALL.number).build();
                 self.push_entry(&entry.user_data(user_data(Kind::Receive, index, generation)));
             }
-            Op::ReceiveOnce { socket, most } => {
-                let entry = opcode::Recv::new(types::Fd(socket.0), std::ptr::null_mut(), most)
+            Op::ReceiveOnce { socket, max } => {
+                let entry = opcode::Recv::new(types::Fd(socket.0), std::ptr::null_mut(), max)
                     .buf_group(buffers::LARGE.number)
                     .build()
                     .flags(squeue::Flags::BUFFER_SELECT);
                 self.push_entry(&entry.user_data(user_data(Kind::ReceiveOnce, index, generation)));
             }
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
-            Op::AwaitRoom { socket } => {
+            Op::AwaitWritable { socket } => {
                 let events = libc::POLLOUT.cast_unsigned().into();
                 let entry = opcode::PollAdd::new(types::Fd(socket.0), events).build();
-                self.push_entry(&entry.user_data(user_data(Kind::Room, index, generation)));
+                self.push_entry(&entry.user_data(user_data(
+                    Kind::Preallocation,
+                    index,
+                    generation,
+                )));
             }
             Op::Accept { listener } => {
                 let entry =
@@ -395,7 +401,7 @@ impl Ring for Uring {
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::Fit { socket, rate } => self.holding.fit(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.holding.fit(socket.0, rate),
             Op::Close { socket } => {
                 let Socket(fd) = socket.id();
                 self.holding.forget(fd);
@@ -432,8 +438,8 @@ impl Ring for Uring {
         Ok(())
     }
 
-    fn give_way(&mut self, is_needed: bool) {
-        self.pace.give_way(is_needed);
+    fn set_yield(&mut self, is_needed: bool) {
+        self.pace.set_yield(is_needed);
     }
 
     fn discount_arrival(&mut self) {
@@ -554,7 +560,7 @@ const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
         3 => Some(Kind::Send),
         4 => Some(Kind::Connect),
         5 => Some(Kind::Wake),
-        6 => Some(Kind::Room),
+        6 => Some(Kind::Preallocation),
         7 => Some(Kind::File),
         8 => Some(Kind::ReceiveOnce),
         _ => None,
@@ -625,7 +631,7 @@ mod tests {
         };
         // The first bytes make a round trip, so that there is one to go by.
         for number in 0.. {
-            if asks && !ends(Op::AwaitRoom { socket }) {
+            if asks && !ends(Op::AwaitWritable { socket }) {
                 break;
             }
             let batch = Batch::new(vec![Segment::Own(vec![1; PIECE])]);
@@ -634,7 +640,7 @@ mod tests {
                 break;
             }
             if number == 0 {
-                ends(Op::Fit { socket, rate: Some(80_000_000) });
+                ends(Op::TuneSendBuffer { socket, rate: Some(80_000_000) });
             }
         }
         socket::held_bytes(socket.0)

@@ -68,7 +68,7 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                 Outcome::ReceiveEnded { .. }
                 | Outcome::AcceptEnded { .. }
                 | Outcome::Sent { .. }
-                | Outcome::HasRoom
+                | Outcome::Writable
                 | Outcome::File(_) => {}
             }
         }

@@ -18,7 +18,7 @@ pub(crate) enum Seen {
     Bytes(Vec<u8>),
     Ended(EndReason),
     Sent { batch: Batch, bytes: usize, error: Option<Errno>, copied: bool },
-    HasRoom,
+    Writable,
     Connected(Socket),
     ConnectFailed(Errno),
     File(FileOutcome),
@@ -85,7 +85,7 @@ impl<W: World> Bench<W> {
             Outcome::Sent { batch, bytes, error, copied, .. } => {
                 Seen::Sent { batch, bytes, error, copied }
             }
-            Outcome::HasRoom => Seen::HasRoom,
+            Outcome::Writable => Seen::Writable,
             Outcome::Connected { socket } => Seen::Connected(self.own(socket)),
             Outcome::ConnectFailed { error } => Seen::ConnectFailed(error),
             Outcome::File(outcome) => Seen::File(outcome),
@@ -186,7 +186,7 @@ impl<W: World> Bench<W> {
 
     /// Whether the socket has said that it has room.
     pub(crate) fn take_room(&mut self, token: Token) -> Option<()> {
-        self.take(token, |seen| matches!(seen, Seen::HasRoom).then_some(()))
+        self.take(token, |seen| matches!(seen, Seen::Writable).then_some(()))
     }
 
     /// Sends all of a batch, in the given mode at first and then waiting, while the peer reads.

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use ring::file::{Access, Disk, Durable, PAGE, Pages, Room};
+use ring::file::{Access, Disk, Durable, PAGE, Pages, Preallocation};
 use ring::{Errno, File, FileOp, FileOutcome, Op, Token};
 
 use super::World;
@@ -46,7 +46,8 @@ impl<W: World> Bench<W> {
     #[track_caller]
     fn make(&mut self, name: &str, access: Access) -> File {
         let path = self.world.directory().join(name);
-        self.open(FileOp::Make { path, size: SIZE as u64, room: Room::Written, access }).0
+        self.open(FileOp::Create { path, size: SIZE as u64, room: Preallocation::Written, access })
+            .0
     }
 
     #[track_caller]
@@ -74,10 +75,10 @@ impl<W: World> Bench<W> {
 }
 
 pub(crate) fn a_made_file_holds_zeros<W: World>(mut bench: Bench<W>) {
-    for room in [Room::Written, Room::Reserved] {
+    for room in [Preallocation::Written, Preallocation::Reserved] {
         let path = bench.world.directory().join("below").join(format!("{room:?}"));
         let (size, access) = (SIZE as u64, Access::Cached);
-        let (file, made) = bench.open(FileOp::Make { path: path.clone(), size, room, access });
+        let (file, made) = bench.open(FileOp::Create { path: path.clone(), size, room, access });
         assert_eq!(made, size);
         assert_eq!(bench.read(file, 0, SIZE + 1), vec![0; SIZE], "reading ends at the file's end");
         assert_eq!(bench.read(file, SIZE + 1, 10), b"");
@@ -103,8 +104,12 @@ pub(crate) fn bytes_that_were_written_are_read<W: World>(mut bench: Bench<W>) {
 
 pub(crate) fn whole_pages_go_past_the_cache<W: World>(mut bench: Bench<W>) {
     let path = bench.world.directory().join("direct");
-    let make =
-        FileOp::Make { path, size: SIZE as u64, room: Room::Written, access: Access::Direct };
+    let make = FileOp::Create {
+        path,
+        size: SIZE as u64,
+        room: Preallocation::Written,
+        access: Access::Direct,
+    };
     let file = match bench.run_file_op(make) {
         FileOutcome::Opened { result: Ok((file, _)) } => file,
         // Not every file system can, and it says so at once.
@@ -142,8 +147,12 @@ pub(crate) fn names_are_made_replaced_and_removed<W: World>(mut bench: Bench<W>)
     let open = |path: &PathBuf| FileOp::Open { path: path.clone(), access: Access::Cached };
     assert_eq!(bench.refusal(open(&path)), Errno::NO_FILE);
     let file = bench.make("named", Access::Cached);
-    let again =
-        FileOp::Make { path: path.clone(), size: 1, room: Room::Reserved, access: Access::Cached };
+    let again = FileOp::Create {
+        path: path.clone(),
+        size: 1,
+        room: Preallocation::Reserved,
+        access: Access::Cached,
+    };
     assert_eq!(bench.refusal(again), Errno::FILE_EXISTS);
     for text in ["first", "second and longer", "third"] {
         let replace = FileOp::Replace { path: path.clone(), bytes: text.into() };

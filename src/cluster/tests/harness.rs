@@ -122,7 +122,7 @@ pub(super) fn summary(action: &Action) -> String {
             None => format!("close {reason}"),
         },
         Action::DropAccountInterest { account, .. } => format!("forget {account}"),
-        Action::SetApart { accounts, .. } => format!("apart {}", accounts.join(" ")),
+        Action::SetPinnedAccounts { accounts, .. } => format!("apart {}", accounts.join(" ")),
         Action::SetSolicited { configured, .. } => format!("solicited, configured: {configured}"),
         Action::PeerPermissions { .. } => "rules".to_owned(),
         Action::ClientUrls(urls) => {

@@ -8,7 +8,7 @@ use ring::Token;
 
 use crate::close::CloseReason as R;
 use crate::cluster::{
-    Action, ClientUrls, Event, Lane, MeshOptions, OtherClusters, RouteAuth, RouteUrl,
+    Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateways, RouteAuth, RouteUrl,
 };
 use crate::engine::RouteEvent;
 use crate::ids::{ConnId, ShardId};
@@ -485,7 +485,7 @@ fn shut_down_peer_is_redialled_but_not_reported_missing() {
             harness.info(conn, &RouteInfo { route_pool_idx: index, ..info("NX") });
             conn
         });
-        let leaving = || Event::Leaving { id: "NX".to_owned() };
+        let leaving = || Event::PeerShutdown { id: "NX".to_owned() };
         if says_so_in_time {
             harness.handle(leaving());
         }
@@ -508,7 +508,7 @@ fn shut_down_peer_is_redialled_but_not_reported_missing() {
 fn stale_shutdown_event_is_ignored() {
     let mut harness = Harness::new(MeshOptions { pool_size: None, ..options() });
     let conn = harness.joined(1, &info("NX"));
-    let out = harness.handle(Event::Leaving { id: "NX".to_owned() });
+    let out = harness.handle(Event::PeerShutdown { id: "NX".to_owned() });
     assert!(out.is_empty() && !harness.mesh.links()[0].lame_duck, "{out:?}");
     harness.wait(Duration::from_secs(11));
     harness.handle(RouteEvent::Closed { conn, reason: R::ClientClosed });
@@ -695,7 +695,7 @@ fn gateways_are_gossiped() {
     let (gateway, gateway_urls) = ("B".to_owned(), urls.clone());
     let announced = RouteInfo { gateway, gateway_urls, gateway_cmd: 1, ..info("GWNX") };
     assert_eq!(summaries(&harness.info(conn, &announced)), ["gateway B at [\"10.0.0.9:7222\"]"]);
-    let known: OtherClusters = [("B".to_owned(), urls)].into();
+    let known: RemoteGateways = [("B".to_owned(), urls)].into();
     assert_eq!(summaries(&harness.handle(Event::Gateways(known.clone()))).len(), 1);
     assert!(harness.handle(Event::Gateways(known)).is_empty(), "it is no news");
     let (conn, _) = harness.accept(2);

@@ -142,7 +142,7 @@ impl World {
         let id = self.nodes[node].options.server_id.clone();
         for other in (0..self.nodes.len()).filter(|other| *other != node) {
             if self.nodes[other].mesh.is_some() && self.rng.bool() {
-                self.handle(other, Event::Leaving { id: id.clone() });
+                self.handle(other, Event::PeerShutdown { id: id.clone() });
             }
         }
     }
@@ -246,7 +246,7 @@ impl World {
                 let accounts = accounts.map(|account| Lane::Account(account.clone()));
                 (0..a.max(b)).map(Lane::Pool).chain(accounts).collect()
             }
-            _ => vec![Lane::Everything],
+            _ => vec![Lane::Unpooled],
         }
     }
 
@@ -451,7 +451,7 @@ impl World {
                 | Action::RemoteJoined { .. }
                 | Action::RemoteLeft { .. }
                 | Action::DropAccountInterest { .. }
-                | Action::SetApart { .. }
+                | Action::SetPinnedAccounts { .. }
                 | Action::SetSolicited { .. }
                 | Action::PeerPermissions { .. } => {}
                 Action::Send { conn, bytes } => self.send_lines(End { node, epoch, conn }, &bytes),

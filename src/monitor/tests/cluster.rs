@@ -10,8 +10,8 @@ use crate::ids::AccountId;
 use crate::monitor::{Member, MeshView, RouteRules};
 use crate::proto::route_info::SubjectRules;
 use crate::report::{
-    AccountReport, ClusterSettings, RouteReport, Sealing, ShardReport, SublistStats,
-    SubscriptionReport, WireCounts,
+    AccountReport, ClusterSettings, RouteReport, ShardReport, SublistStats, SubscriptionReport,
+    TransportCost, WireCounts,
 };
 
 /// The keys of nats-server's responses in a two-server cluster, in order.
@@ -105,7 +105,7 @@ fn route(rid: u64, remote: &str, pool_index: Option<u16>, account: Option<&str>)
         pool_index,
         compression: "off",
         wire: WireCounts::default(),
-        sealing: Sealing::default(),
+        sealing: TransportCost::default(),
     }
 }
 
@@ -123,7 +123,7 @@ fn clustered() -> FakeServer {
     let mut compressed = route(8, "b", Some(0), None);
     compressed.compression = "s2_fast";
     compressed.wire = WireCounts { plain_out: 3000, wire_out: 900, ..WireCounts::default() };
-    compressed.sealing = Sealing { nanos: 6000, bytes: 3000, batches: 4 };
+    compressed.sealing = TransportCost { nanos: 6000, bytes: 3000, batches: 4 };
     let mut server = server(vec![
         ShardReport {
             routes_open: 2,

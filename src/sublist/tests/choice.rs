@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use crate::ids::{ConnSlot, SubscriptionId};
 use crate::subject::valid;
-use crate::sublist::{Member, Seat, Sublist, Takers};
+use crate::sublist::{Eligible, Member, QueueMembership, Sublist};
 
 /// A member with its filter and client.
 type Entry = (&'static [u8], Option<ConnSlot>, Member);
@@ -12,7 +12,7 @@ type Entry = (&'static [u8], Option<ConnSlot>, Member);
 /// A queue group with mixed filters and owners, after random insertions and removals.
 fn group(rng: &mut fastrand::Rng, members: u32) -> (Sublist, Vec<Entry>) {
     let (mut list, mut entries) = (Sublist::new(rng.u64(..)), Vec::new());
-    let membership = |client| Some(Seat { group: valid::name(b"q"), client });
+    let membership = |client| Some(QueueMembership { group: valid::name(b"q"), client });
     for number in 0..members as usize * 2 {
         let id = SubscriptionId::at(number);
         let filter = *rng.choice([&b"a.b"[..], b"a.*", b">"].iter()).unwrap();
@@ -34,7 +34,7 @@ fn selection_is_proportional_to_weight() {
         let mut rng = fastrand::Rng::with_seed(seed);
         let members = rng.u32(1..40);
         let (mut list, entries) = group(&mut rng, members);
-        let eligible = Takers {
+        let eligible = Eligible {
             clients: rng.u8(..4) > 0,
             except: rng.bool().then(|| ConnSlot::at(rng.usize(..members as usize))),
             others: |member: Member| !member.id.index().is_multiple_of(3),
@@ -65,10 +65,10 @@ fn excluded_client_is_not_selected_until_included_again() {
         let (mut list, entries) = group(&mut fastrand::Rng::with_seed(7), members);
         let (matches, groups) = list.search(b"a.b");
         let queue = &matches.queues[0];
-        let eligible = Takers { clients: true, except: None, others: |_: Member| false };
+        let eligible = Eligible { clients: true, except: None, others: |_: Member| false };
         let mut out = Vec::new();
         while let Some(chosen) = groups.choose(queue, &eligible, 7 + out.len() as u64) {
-            groups.set_counted(&chosen, false);
+            groups.set_selectable(&chosen, false);
             out.push(chosen);
         }
         let mut seats: Vec<_> = entries.iter().filter_map(|it| Some((it.0, it.1?))).collect();
@@ -76,9 +76,9 @@ fn excluded_client_is_not_selected_until_included_again() {
         seats.dedup();
         assert_eq!(out.len(), seats.len(), "each client is met once in each filter");
         for chosen in &out {
-            groups.set_counted(chosen, true);
+            groups.set_selectable(chosen, true);
             assert_eq!(groups.choose(queue, &eligible, 0).map(|it| it.client), Some(chosen.client));
-            groups.set_counted(chosen, false);
+            groups.set_selectable(chosen, false);
         }
     }
 }

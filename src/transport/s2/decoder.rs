@@ -69,7 +69,7 @@ impl Decoder {
 
     /// The number of buffered input bytes.
     #[must_use]
-    pub const fn kept_bytes(&self) -> usize {
+    pub const fn buffered_bytes(&self) -> usize {
         self.buffer.len()
     }
 

@@ -1,6 +1,6 @@
 //! Sans-I/O TLS on rustls's unbuffered API.
 //!
-//! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_wire`] yields
+//! [`Tls::open`] decrypts input, [`Tls::seal`] encrypts output, and [`Tls::take_output`] yields
 //! handshake records and alerts. Invariant: a connection buffers at most one record or handshake
 //! message, plus 64 KiB of output during the handshake. Between records it holds no buffer.
 
@@ -70,7 +70,7 @@ enum End {
     Client(Box<UnbufferedClientConnection>),
 }
 
-/// A fatal TLS error. [`Tls::take_wire`] then yields the alert for the peer.
+/// A fatal TLS error. [`Tls::take_output`] then yields the alert for the peer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TlsError {
     /// An invalid server name.
@@ -191,7 +191,7 @@ impl Tls {
     }
 
     /// Appends pending output to `wire`.
-    pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
+    pub fn take_output(&mut self, wire: &mut Vec<u8>) {
         wire.extend_from_slice(&self.outgoing);
         self.outgoing = Vec::new();
     }
@@ -289,7 +289,7 @@ impl Tls {
     /// If too much is buffered during the handshake, or the keys are exhausted.
     pub fn seal(&mut self, plain: &[u8], wire: &mut Vec<u8>) -> Result<(), TlsError> {
         if self.is_broken {
-            self.take_wire(wire);
+            self.take_output(wire);
             return Ok(());
         }
         if self.is_handshaking() {
@@ -297,7 +297,7 @@ impl Tls {
                 return Err(TlsError::HandshakeBufferFull);
             }
             self.early.extend_from_slice(plain);
-            self.take_wire(wire);
+            self.take_output(wire);
             return Ok(());
         }
         self.write(wire, &Content::Plain(plain))
@@ -310,12 +310,12 @@ impl Tls {
             // With exhausted keys, the connection closes without `close_notify`.
             let _ = self.write(wire, &Content::CloseNotify);
         }
-        self.take_wire(wire);
+        self.take_output(wire);
     }
 
     /// Appends pending output, then the encrypted `content`.
     fn write(&mut self, wire: &mut Vec<u8>, content: &Content<'_>) -> Result<(), TlsError> {
-        self.take_wire(wire);
+        self.take_output(wire);
         let mut capacity = content.capacity();
         loop {
             let incoming = &mut self.incoming;

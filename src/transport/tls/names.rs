@@ -6,7 +6,7 @@ use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 
 /// Whether a named algorithm is supported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Named {
+pub enum AlgorithmSupport {
     /// Supported.
     Known,
     /// Supported by nats-server, but not by Ringmesh.
@@ -57,22 +57,22 @@ const MISSING_CURVES: &[&str] =
 
 /// Classifies an entry of `cipher_suites`.
 #[must_use]
-pub fn suite(name: &str) -> Named {
+pub fn suite(name: &str) -> AlgorithmSupport {
     match name {
-        _ if SUITES.contains(&name) => Named::Known,
-        _ if MISSING_SUITES.contains(&name) => Named::Missing,
-        _ if INSECURE_SUITES.contains(&name) => Named::Insecure,
-        _ => Named::Unknown,
+        _ if SUITES.contains(&name) => AlgorithmSupport::Known,
+        _ if MISSING_SUITES.contains(&name) => AlgorithmSupport::Missing,
+        _ if INSECURE_SUITES.contains(&name) => AlgorithmSupport::Insecure,
+        _ => AlgorithmSupport::Unknown,
     }
 }
 
 /// Classifies an entry of `curve_preferences`.
 #[must_use]
-pub fn curve(name: &str) -> Named {
+pub fn curve(name: &str) -> AlgorithmSupport {
     match name {
-        _ if group(name).is_some() => Named::Known,
-        _ if MISSING_CURVES.contains(&name) => Named::Missing,
-        _ => Named::Unknown,
+        _ if group(name).is_some() => AlgorithmSupport::Known,
+        _ if MISSING_CURVES.contains(&name) => AlgorithmSupport::Missing,
+        _ => AlgorithmSupport::Unknown,
     }
 }
 

@@ -77,7 +77,7 @@ impl Pair {
         let mut failed = None;
         for _ in 0..10 {
             let mut wire = Vec::new();
-            self.connector.take_wire(&mut wire);
+            self.connector.take_output(&mut wire);
             for bytes in wire.chunks(fragment) {
                 if let Err(error) = self.acceptor.open(&mut Vec::new(), bytes, &mut accepted) {
                     failed.get_or_insert(error);
@@ -85,7 +85,7 @@ impl Pair {
                 }
             }
             wire.clear();
-            self.acceptor.take_wire(&mut wire);
+            self.acceptor.take_output(&mut wire);
             for bytes in wire.chunks(fragment) {
                 if let Err(error) = self.connector.open(&mut Vec::new(), bytes, &mut connected) {
                     failed.get_or_insert(error);
@@ -214,7 +214,7 @@ fn plaintext_input_is_rejected() {
     let (mut plain, mut wire) = (Vec::new(), Vec::new());
     let connect = b"CONNECT {\"echo\":true,\"verbose\":false}\r\nPING\r\n";
     assert_eq!(acceptor.open(&mut Vec::new(), connect, &mut plain), Err(TlsError::NotTls));
-    acceptor.take_wire(&mut wire);
+    acceptor.take_output(&mut wire);
     assert!(plain.is_empty());
     assert!(wire.len() < 16, "an alert and nothing else: {wire:?}");
 }
@@ -304,7 +304,7 @@ fn corrupt_handshakes_fail_cleanly() {
     let acceptor = TlsAcceptor::for_clients(&options, false).unwrap();
     let connector = TlsConnector::new(&options).unwrap();
     let mut hello = Vec::new();
-    Tls::connect(&connector, "a.test").unwrap().take_wire(&mut hello);
+    Tls::connect(&connector, "a.test").unwrap().take_output(&mut hello);
     let message = &hello[5..];
     let mut random = fastrand::Rng::with_seed(1);
     let mut refused = 0;

@@ -156,7 +156,7 @@ impl WebSocket {
 
     /// Whether a Close frame has yet to be sent.
     #[must_use]
-    pub const fn has_last_words(&self) -> bool {
+    pub const fn has_pending_close(&self) -> bool {
         matches!(self.close_frame, CloseFrame::Pending(_))
     }
 
@@ -166,7 +166,7 @@ impl WebSocket {
         self.peer_has_closed
     }
 
-    /// Whether [`take_wire`](Self::take_wire) has output.
+    /// Whether [`take_output`](Self::take_output) has output.
     #[must_use]
     pub const fn wants_write(&self) -> bool {
         !self.outgoing.is_empty()
@@ -205,7 +205,7 @@ impl WebSocket {
 
     /// The number of buffered input bytes.
     #[must_use]
-    pub const fn kept_bytes(&self) -> usize {
+    pub const fn buffered_bytes(&self) -> usize {
         self.buffered.len()
     }
 
@@ -377,7 +377,7 @@ impl WebSocket {
         plain: impl IntoIterator<Item = &'a [u8]>,
         wire: &mut Vec<u8>,
     ) {
-        self.take_wire(wire);
+        self.take_output(wire);
         let buffer = &mut deflate.plain;
         buffer.clear();
         plain.into_iter().for_each(|slice| buffer.extend_from_slice(slice));
@@ -398,13 +398,13 @@ impl WebSocket {
     }
 
     /// Appends the pending handshake response and Pong frames.
-    pub fn take_wire(&mut self, wire: &mut Vec<u8>) {
+    pub fn take_output(&mut self, wire: &mut Vec<u8>) {
         wire.extend_from_slice(&self.outgoing);
         self.outgoing = Vec::new();
     }
 
     /// Sets the Close frame, unless one is already set.
-    pub fn set_farewell(&mut self, code: u16, text: &str) {
+    pub fn set_close_frame(&mut self, code: u16, text: &str) {
         if self.close_frame == CloseFrame::None {
             self.close_frame = CloseFrame::Pending(status(code, text));
         }
@@ -412,7 +412,7 @@ impl WebSocket {
 
     /// Appends the Close frame. Nothing may be sealed afterwards.
     pub fn close(&mut self, wire: &mut Vec<u8>) {
-        self.take_wire(wire);
+        self.take_output(wire);
         if let CloseFrame::Pending(payload) =
             std::mem::replace(&mut self.close_frame, CloseFrame::Sent)
         {

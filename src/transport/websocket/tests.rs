@@ -1,6 +1,6 @@
 //! Framing and handshake tests, based on the RFCs and on recorded sessions.
 
-use super::upgrade::{Negotiated, Origin, Outcome, Rules, Wishes, answer};
+use super::upgrade::{ClientHandshake, Negotiated, Origin, Outcome, Rules, respond};
 use super::{Deflate, FrameError, Limits, Progress, WebSocket};
 
 const LIMITS: Limits = Limits { message_max: 1 << 20 };
@@ -73,7 +73,7 @@ fn ping_and_close_are_echoed() {
     let wire = [frame(0x89, b"abc"), frame(0x88, &[3, 232, b'x'])].concat();
     let _ = end.open(&mut Deflate::default(), &wire, &mut plain).unwrap();
     assert!(end.peer_has_closed() && plain.is_empty());
-    end.set_farewell(1008, "no");
+    end.set_close_frame(1008, "no");
     end.close(&mut output);
     assert_eq!(output, [0x8a, 3, b'a', b'b', b'c', 0x88, 3, 3, 232, b'x']);
     end.close(&mut output);
@@ -128,7 +128,7 @@ fn highly_compressed_input_is_decoded_incrementally() {
     let (mut other, mut plain) = (WebSocket::new(negotiated, Vec::new(), LIMITS), Vec::new());
     let mut progress = other.open(&mut deflate, &wire[..20_000], &mut plain).unwrap();
     let mut all = plain.len();
-    assert!(other.kept_bytes() > 0);
+    assert!(other.buffered_bytes() > 0);
     // New input is queued behind the buffered input.
     let mut rest = &wire[20_000..];
     while progress == Progress::Paused || !rest.is_empty() {
@@ -137,7 +137,7 @@ fn highly_compressed_input_is_decoded_incrementally() {
         all += plain.len();
         assert!(plain.len() < 500_000 && plain.iter().all(|byte| *byte == 7), "{}", plain.len());
     }
-    assert_eq!((all, other.kept_bytes()), (10_000_000, 0));
+    assert_eq!((all, other.buffered_bytes()), (10_000_000, 0));
 }
 
 #[test]
@@ -155,24 +155,24 @@ const REQUEST: &str = "GET / HTTP/1.1\r\nHost: a.test:80\r\nUpgrade: websocket\r
 
 #[test]
 fn upgrade_response_has_the_accept_key() {
-    let Outcome::Upgraded(negotiated, text) = answer(REQUEST.as_bytes(), &Rules::default()) else {
+    let Outcome::Upgraded(negotiated, text) = respond(REQUEST.as_bytes(), &Rules::default()) else {
         panic!("refused");
     };
     assert_eq!(*negotiated, Negotiated { is_masked: true, ..Negotiated::default() });
     let text = String::from_utf8(text).unwrap();
     assert!(text.contains("Sec-WebSocket-Accept: s3pPLMBiTxaQ9kYGzzhZRbK+xOo=\r\n"), "{text}");
     for end in 0..REQUEST.len() {
-        assert_eq!(answer(&REQUEST.as_bytes()[..end], &Rules::default()), Outcome::Incomplete);
+        assert_eq!(respond(&REQUEST.as_bytes()[..end], &Rules::default()), Outcome::Incomplete);
     }
     let request = REQUEST.replacen("GET /", "GET /mqtt?x=y", 1);
     let rules = Rules { mqtt: true, ..Rules::default() };
-    let Outcome::Upgraded(negotiated, text) = answer(request.as_bytes(), &rules) else {
+    let Outcome::Upgraded(negotiated, text) = respond(request.as_bytes(), &rules) else {
         panic!("refused");
     };
     let text = String::from_utf8(text).unwrap();
     assert!(negotiated.is_mqtt && text.contains("Sec-WebSocket-Protocol: mqtt\r\n"), "{text}");
     let more = format!("{REQUEST}x");
-    assert!(matches!(answer(more.as_bytes(), &Rules::default()), Outcome::Broken(_)));
+    assert!(matches!(respond(more.as_bytes(), &Rules::default()), Outcome::Broken(_)));
 }
 
 #[test]
@@ -208,7 +208,7 @@ fn invalid_upgrade_requests_are_rejected_with_a_reason() {
         ),
     ] {
         let request = REQUEST.replacen(from, to, 1);
-        let Outcome::Refused(text, reason) = answer(request.as_bytes(), rules) else {
+        let Outcome::Refused(text, reason) = respond(request.as_bytes(), rules) else {
             panic!("accepted: {request}");
         };
         assert_eq!(reason, why);
@@ -216,7 +216,7 @@ fn invalid_upgrade_requests_are_rejected_with_a_reason() {
     }
     for origin in ["http://A.test", "http://a.test:80"] {
         let request = REQUEST.replacen("Host", &format!("Origin: {origin}\r\nHost"), 1);
-        assert!(matches!(answer(request.as_bytes(), &origins), Outcome::Upgraded(..)), "{origin}");
+        assert!(matches!(respond(request.as_bytes(), &origins), Outcome::Upgraded(..)), "{origin}");
     }
 }
 
@@ -225,7 +225,7 @@ fn cookies_hold_credentials() {
     let mut rules = Rules::default();
     (rules.cookies.user, rules.cookies.pass) = ("u".to_owned(), "p".to_owned());
     let request = REQUEST.replacen("Host", "Cookie: a=1; u=ann; p=\"x=y\"\r\nHost", 1);
-    let Outcome::Upgraded(negotiated, _) = answer(request.as_bytes(), &rules) else {
+    let Outcome::Upgraded(negotiated, _) = respond(request.as_bytes(), &rules) else {
         panic!("refused")
     };
     let cookies = &negotiated.cookies;
@@ -240,10 +240,10 @@ fn leaf_node_client_interoperates_with_the_server() {
     let (key, text) = ([7; 16], b"LS+ a\r\n".repeat(100));
     for (compression, no_masking) in [(false, false), (false, true), (true, false), (true, true)] {
         let (host, path) = ("hub:80".to_owned(), "/at/".to_owned());
-        let options = Wishes { host, path, compression, no_masking };
+        let options = ClientHandshake { host, path, compression, no_masking };
         let request = options.request(&key);
         assert!(request.starts_with(b"GET /at/leafnode HTTP/1.1\r\nHost: hub:80\r\n"));
-        let Outcome::Upgraded(negotiated, mut output) = answer(&request, &rules) else { panic!() };
+        let Outcome::Upgraded(negotiated, mut output) = respond(&request, &rules) else { panic!() };
         assert!(negotiated.is_leaf && negotiated.compresses == compression);
         let mut hub = WebSocket::new(*negotiated, Vec::new(), LIMITS);
         let mut deflate = Deflate::default();

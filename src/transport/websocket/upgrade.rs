@@ -110,7 +110,7 @@ const GUID: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 /// Parses and validates a possibly incomplete upgrade request.
 #[must_use]
-pub fn answer(bytes: &[u8], rules: &Rules) -> Outcome {
+pub fn respond(bytes: &[u8], rules: &Rules) -> Outcome {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut request = Request::new(&mut headers);
     match request.parse(bytes) {
@@ -320,7 +320,7 @@ fn has_token(headers: &[Header<'_>], name: &str, token: &str) -> bool {
 
 /// Client-side handshake options, for a leaf node connection to a hub.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Wishes {
+pub struct ClientHandshake {
     /// The `Host` header, including the port.
     pub host: String,
     /// The path prefix before `/leafnode`.
@@ -337,7 +337,7 @@ pub type Key = [u8; KEY_LEN];
 const COMPRESSION: &str =
     "permessage-deflate; server_no_context_takeover; client_no_context_takeover";
 
-impl Wishes {
+impl ClientHandshake {
     /// Builds the upgrade request.
     #[must_use]
     pub fn request(&self, key: &Key) -> Vec<u8> {

@@ -101,9 +101,9 @@ impl ControlLoop {
             return;
         }
         let shards = u16::try_from(self.handles.0.len()).unwrap();
-        for action in self.mesh.ask(self.ring.now(), event) {
+        for action in self.mesh.step(self.ring.now(), event) {
             match action.task(shards, &THRESHOLDS) {
-                Some(Task::Order(shard, order)) => {
+                Some(Task::Command(shard, order)) => {
                     self.dials += u64::from(matches!(order, RouteCommand::Dial { .. }));
                     self.lines += u64::from(matches!(order, RouteCommand::Send { .. }));
                     self.handles.tell(shard, ShardCommand::Route(order));

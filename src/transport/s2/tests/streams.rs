@@ -216,7 +216,7 @@ fn highly_compressed_input_is_decoded_incrementally() {
     loop {
         let progress = decoder.open(rest, &mut plain).unwrap();
         rest = &[];
-        assert!(plain.len() <= (1 << 20) + BLOCK_MAX && decoder.kept_bytes() <= wire.len());
+        assert!(plain.len() <= (1 << 20) + BLOCK_MAX && decoder.buffered_bytes() <= wire.len());
         total += plain.len();
         steps += 1;
         plain.clear();
@@ -245,7 +245,7 @@ fn corrupt_streams_stay_within_the_budget() {
         let mut plain = Vec::new();
         for piece in wire.chunks(random.usize(1..=400)) {
             let result = decoder.open(piece, &mut plain);
-            assert!(plain.len() <= BUDGET && decoder.kept_bytes() <= wire.len());
+            assert!(plain.len() <= BUDGET && decoder.buffered_bytes() <= wire.len());
             if result.is_err() {
                 refused += 1;
                 break;
