@@ -1,54 +1,28 @@
 //! Ringmesh: a message broker on io_uring that speaks the NATS protocols.
 //!
-//! The modules stand in reading order, from the vocabulary up; a module imports its own layer or a
-//! lower one (`tests/tidy` holds it). See ARCHITECTURE.md for the picture.
+//! Modules are listed from the lowest layer to the highest, and import only downwards
+//! (`tests/tidy` enforces this). ARCHITECTURE.md gives the overview.
 
 #![forbid(unsafe_code)]
 
-pub mod api;
-pub mod close;
-pub mod fields;
-pub mod hist;
-pub mod ids;
-pub mod limits;
-pub mod report;
-pub mod stats;
-pub mod subject;
-pub mod work;
+pub mod base;
 
 pub mod proto;
 pub mod transport;
 
-pub mod journal;
-pub mod jwt;
-pub mod outbound;
-pub mod permissions;
-pub mod replica;
-pub mod slot_index;
-pub mod sublist;
-pub mod timer;
-
-pub mod account;
 pub mod auth;
 
-pub mod session;
+pub mod routing;
 
-pub mod router;
+pub mod raft;
+pub mod storage;
 
 pub mod jetstream;
 
-pub mod engine;
-pub mod mailbox;
+pub mod conn;
 
 pub mod shard;
 
-pub mod cluster;
 pub mod config;
-pub mod doctor;
-pub mod events;
-pub mod files;
-pub mod logging;
-pub mod monitor;
-pub mod signals;
 
 pub mod server;

@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use ringmesh::config::{self, Invocation};
-use ringmesh::{doctor, server, signals};
+use ringmesh::server::{self, doctor, signals};
 
 /// Chosen by measurement: see docs/decisions.md.
 #[global_allocator]

@@ -17,11 +17,11 @@ use std::time::Duration;
 use ring::Ring;
 use ring::uring::{Uring, UringOptions};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
-use ringmesh::engine::{ClientLimits, Engine, EngineOptions, Shared};
-use ringmesh::mailbox;
-use ringmesh::outbound::OutboundLimits;
 use ringmesh::proto::info::{InfoTemplate, ServerInfo};
-use ringmesh::shard::Shard;
+use ringmesh::routing::mailbox;
+use ringmesh::routing::outbound::OutboundLimits;
+use ringmesh::shard::event_loop::Shard;
+use ringmesh::shard::{ClientLimits, Engine, EngineOptions, Shared};
 
 /// Counts what the threads that say so allocate.
 struct Counting;
@@ -159,7 +159,7 @@ fn options() -> EngineOptions {
         server_id: "NSIM".into(),
         cluster_name: "".into(),
         accounts: Arc::default(),
-        routes: ringmesh::engine::RouteOptions::default(),
+        routes: ringmesh::shard::RouteOptions::default(),
         trace: None,
     }
 }

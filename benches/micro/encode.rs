@@ -3,9 +3,9 @@
 use std::hint::black_box;
 
 use criterion::{BenchmarkGroup, Criterion, measurement::WallTime};
+use ringmesh::base::subject::{Name, Subject};
 use ringmesh::proto::encode::MsgHead;
 use ringmesh::proto::route::RoutedHead;
-use ringmesh::subject::{Name, Subject};
 
 use crate::throughput;
 

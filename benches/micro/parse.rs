@@ -3,11 +3,11 @@
 use std::hint::black_box;
 
 use criterion::Criterion;
-use ringmesh::ids::AccountId;
-use ringmesh::limits::MAX_CONTROL_LINE_DEFAULT;
+use ringmesh::base::ids::AccountId;
+use ringmesh::base::limits::MAX_CONTROL_LINE_DEFAULT;
+use ringmesh::conn::CachedPublish;
 use ringmesh::proto::client::{self, ClientOp};
 use ringmesh::proto::route::{self, RouteOp};
-use ringmesh::session::CachedPublish;
 
 use crate::throughput;
 

@@ -4,9 +4,9 @@
 //! that large tables miss the CPU caches.
 
 use criterion::{BenchmarkId, Criterion, Throughput};
-use ringmesh::ids::{ConnSlot, SubscriptionId};
-use ringmesh::subject::{Filter, Name};
-use ringmesh::sublist::{Eligible, Member, QueueMembership, Sublist};
+use ringmesh::base::ids::{ConnSlot, SubscriptionId};
+use ringmesh::base::subject::{Filter, Name};
+use ringmesh::routing::sublist::{Eligible, Member, QueueMembership, Sublist};
 
 /// Builds a filter that matches `orders.<number>.new`.
 type MakeFilter = fn(u32) -> String;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput};
 use ring::Time;
-use ringmesh::timer::{TICK, Wheel};
+use ringmesh::base::timer::{TICK, Wheel};
 
 /// Two minutes, as between two pings.
 const TICKS_AHEAD_MAX: u32 = 30_000;

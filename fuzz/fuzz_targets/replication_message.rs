@@ -7,7 +7,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::fields::Fields;
+use ringmesh::base::fields::{Fields};
 use ringmesh_fuzz::replica::{Store, frames};
 
 /// The member id of the server name `n1`.

@@ -8,7 +8,7 @@ use ringmesh::proto::route::{
     Interest, RouteError, RouteOp, Routed, RoutedHead, Step, encode_interest, interest_len_max,
     next, payload_end,
 };
-use ringmesh::subject::{Filter, Name};
+use ringmesh::base::subject::{Filter, Name};
 use ringmesh_fuzz::{Next, check_cuts, message};
 
 fuzz_target!(|stream: &[u8]| {

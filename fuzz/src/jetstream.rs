@@ -6,16 +6,16 @@ use std::time::Duration;
 
 use ring::sim::{SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring};
-use ringmesh::account::Accounts;
-use ringmesh::ids::{AccountId, SubscriptionId};
+use ringmesh::auth::account::Accounts;
+use ringmesh::auth::permissions::Principal;
+use ringmesh::base::ids::{AccountId, SubscriptionId};
+use ringmesh::base::report::Step;
+use ringmesh::base::subject;
 use ringmesh::jetstream::{
     ConsumerLimits, InboxLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent,
 };
-use ringmesh::journal::{JournalOptions, recover};
-use ringmesh::permissions::Principal;
-use ringmesh::report::Step;
-use ringmesh::router::{Delivered, InterestKey, Message};
-use ringmesh::subject;
+use ringmesh::routing::router::{Delivered, InterestKey, Message};
+use ringmesh::storage::{JournalOptions, recover};
 
 /// Turns after each input. Streams that feed each other may never become idle.
 const TURNS_MAX: usize = 32;

@@ -8,13 +8,13 @@ use std::time::Duration;
 use ring::file::Disk;
 use ring::sim::{Faults, SimOptions, SimRing, SimWorld};
 use ring::{Op, Ring, Time};
-use ringmesh::account::{Accounts, GLOBAL};
-use ringmesh::fields::Reader;
-use ringmesh::ids::{AccountId, SubscriptionId};
+use ringmesh::auth::account::{Accounts, GLOBAL};
+use ringmesh::base::fields::Reader;
+use ringmesh::base::ids::{AccountId, SubscriptionId};
+use ringmesh::base::report::Step;
 use ringmesh::jetstream::{ConsumerLimits, Home, JetStream, JetStreamOptions, Outside, Part, Sent};
-use ringmesh::journal::{self, JournalOptions, Lost, Place, RecordKind, Visit};
-use ringmesh::report::Step;
-use ringmesh::router::{Delivered, InterestKey, Message};
+use ringmesh::routing::router::{Delivered, InterestKey, Message};
+use ringmesh::storage::{self, JournalOptions, Lost, Place, RecordKind, Visit};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -49,7 +49,7 @@ impl Store {
         let world = SimWorld::with(SimOptions { faults: Faults::NONE, ..SimOptions::default() });
         let ring = world.ring_at([10, 0, 0, 1].into());
         let (mut journal, _) =
-            journal::recover(&ring.disk(), &journal_options(), &mut Empty).expect("a new journal");
+            storage::recover(&ring.disk(), &journal_options(), &mut Empty).expect("a new journal");
         for block in records.collect::<Vec<_>>().chunks(2) {
             for (kind, body) in block {
                 journal.append(RecordKind(*kind), |out| out.extend_from_slice(body));
@@ -147,7 +147,8 @@ impl Replica {
 
     fn deliver(&mut self, account: AccountId, subject: &str, payload: &[u8]) {
         let matches = |it: &&Subscription| {
-            it.account == account && ringmesh::subject::matches(&it.filter, subject.as_bytes())
+            it.account == account
+                && ringmesh::base::subject::matches(&it.filter, subject.as_bytes())
         };
         let Some(found) = self.bus.0.iter().flatten().find(matches) else { return };
         let message = Delivered {
@@ -158,7 +159,7 @@ impl Replica {
             header_len: 0,
             body: [payload, b"\r\n"].concat().into(),
             requester: None,
-            principal: ringmesh::permissions::Principal::User,
+            principal: ringmesh::auth::permissions::Principal::User,
             traced: None,
         };
         self.jetstream.handle(message, &mut self.bus);

@@ -22,11 +22,11 @@ use ring::Time;
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
 
-use super::jwt::{compile, connection_types, contains, seconds};
+use super::operator::{compile, connection_types, contains, seconds};
 use super::{ConnectionTypes, Expiry, Login, SessionLimits};
-use crate::ids::AccountId;
-use crate::jwt::{self, AuthorizationResponse, Jwt, JwtError, User};
-use crate::permissions::{Permissions, Rules};
+use crate::auth::jwt::{self, AuthorizationResponse, Jwt, JwtError, User};
+use crate::auth::permissions::{Permissions, Rules};
+use crate::base::ids::AccountId;
 use crate::proto::quote::Quoted;
 use crate::proto::redact;
 

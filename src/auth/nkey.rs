@@ -6,7 +6,7 @@ use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use sha2::{Digest, Sha256};
 
-use crate::jwt::is_public_key;
+use crate::auth::jwt::is_public_key;
 
 /// The cause why a client's signature does not count, as the log has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

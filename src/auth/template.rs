@@ -1,8 +1,8 @@
 //! Templates in the permissions of scoped signing keys: `{{name()}}` stands for the user's name.
 
-use super::jwt::is_subscription;
-use crate::jwt::{Account, Jwt, Lists, User};
-use crate::subject::has_wildcard;
+use super::operator::is_subscription;
+use crate::auth::jwt::{Account, Jwt, Lists, User};
+use crate::base::subject::has_wildcard;
 
 /// The most subjects that one list may come to: several tags of one name multiply.
 const SUBJECTS_MAX: usize = 4096;
@@ -120,7 +120,7 @@ mod tests {
             audience: Box::default(),
             name: name.into(),
             issued_at: 0,
-            validity: crate::jwt::Validity::default(),
+            validity: crate::auth::jwt::Validity::default(),
             signature: Box::default(),
             claims,
         }

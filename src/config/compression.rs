@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use crate::transport::{Compression, Mode};
 
-use super::duration::{self, quote};
 use super::keys::decode;
-use super::tree::{ConfigError, Node, Value};
+use super::syntax::duration::{self, quote};
+use super::syntax::tree::{ConfigError, Node, Value};
 
 /// Levels that a threshold can stand for.
 const RTT_THRESHOLDS_MAX: usize = 4;

@@ -7,13 +7,13 @@
 
 use clap::{Arg, ArgMatches, Command};
 
-use super::cluster_settings::ClusterSettings;
-use super::duration::quote;
+use super::cluster::route_url::{RouteUrl, Url};
+use super::cluster::settings::ClusterSettings;
 use super::io::Io;
 use super::options::{BusyPoll, Shards};
-use super::route_url::{RouteUrl, Url};
 use super::settings::Settings;
 use super::signal::SignalRequest;
+use super::syntax::duration::quote;
 use super::tls::FromFlags;
 
 /// The settings that the flags gave. Applied over the file at start and again at each reload.

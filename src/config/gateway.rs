@@ -4,14 +4,14 @@ use std::fmt;
 use std::time::Duration;
 
 use super::authorization::{Of, check_password};
-use super::duration::quote;
+use super::cluster::route_url::{RouteUrl, RouteUrlError};
 use super::keys::{Reading, decode};
-use super::not_yet;
+use super::listen_address::OwnAddress;
 use super::options::{Advertise, Options};
-use super::own_address::OwnAddress;
-use super::route_url::{RouteUrl, RouteUrlError};
+use super::syntax::duration::quote;
+use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
-use super::tree::{Node, Position, Value};
+use super::unsupported;
 
 /// The port of a gateway unless its URL names one.
 const GATEWAY_PORT_DEFAULT: u16 = 7222;
@@ -121,7 +121,7 @@ impl Reading {
                 settings.rejects_unknown = self.take(decode(node)).unwrap_or_default();
             }
             "gateways" => settings.remotes = self.gateway_remotes(node),
-            name => self.unknown(key, name, node, not_yet::GATEWAY),
+            name => self.unknown(key, name, node, unsupported::GATEWAY),
         }
     }
 
@@ -181,7 +181,7 @@ impl Reading {
             match key.to_lowercase().as_str() {
                 "name" => remote.name = self.gateway_name(value),
                 "url" | "urls" => remote.urls.extend(self.gateway_urls(value)),
-                name => self.unknown(key, name, value, not_yet::GATEWAY_REMOTES),
+                name => self.unknown(key, name, value, unsupported::GATEWAY_REMOTES),
             }
         }
         if self.errors.len() > errors_before {

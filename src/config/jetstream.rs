@@ -1,11 +1,11 @@
 //! `jetstream`: whether messages are stored, where, and how much of them.
 
-use super::duration::quote;
 use super::keys::{Reading, decode};
-use super::not_yet;
-use super::tree::{ConfigError, Node, Value};
+use super::syntax::duration::quote;
+use super::syntax::tree::{ConfigError, Node, Value};
+use super::unsupported;
 use crate::jetstream::InboxLimits;
-use crate::journal::{Algorithm, Encryption};
+use crate::storage::{Algorithm, Encryption};
 
 /// The settings as they were given, unchecked.
 #[derive(Clone, Debug, Default)]
@@ -149,7 +149,7 @@ impl Reading {
                 }
             }
             "strict" if matches!(node.value, Value::Bool(true)) => {}
-            name => self.unknown(key, name, node, not_yet::JETSTREAM),
+            name => self.unknown(key, name, node, unsupported::JETSTREAM),
         }
     }
 
@@ -158,7 +158,7 @@ impl Reading {
         match key.to_lowercase().as_str() {
             "max_ack_pending" => self.set(node, |s| &mut s.jetstream.max_ack_pending),
             "max_request_batch" => self.set(node, |s| &mut s.jetstream.max_request_batch),
-            name => self.unknown(key, name, node, not_yet::JETSTREAM_LIMITS),
+            name => self.unknown(key, name, node, unsupported::JETSTREAM_LIMITS),
         }
     }
 }

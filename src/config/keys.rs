@@ -9,14 +9,14 @@ use serde::Deserialize;
 use serde::de::{self, Deserializer, Visitor};
 
 use super::accounts::GLOBAL_ACCOUNT;
-use super::duration::{self, quote};
 use super::io::Io;
-use super::not_yet::{self, Answer, NotYet};
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
+use super::syntax::duration::{self, quote};
+use super::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
 use super::tls;
-use super::tree::{ConfigError, Map, Node, Value, in_file_order};
+use super::unsupported::{self, Answer, NotYet};
 
 /// The settings of a file, and what is wrong with it.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Reading {
             || self.storage(&name, node)
             || self.own(&name, node);
         if !known {
-            self.unknown(key, &name, node, not_yet::TOP_LEVEL);
+            self.unknown(key, &name, node, unsupported::TOP_LEVEL);
         }
     }
 
@@ -251,7 +251,7 @@ impl Reading {
 
     /// A key that is not for us: refused by name if the peer has it, unknown otherwise.
     pub(super) fn unknown(&mut self, key: &str, name: &str, node: &Node, list: &[NotYet]) {
-        match not_yet::refusal(list, key, name, node) {
+        match unsupported::refusal(list, key, name, node) {
             Answer::Fine => {}
             Answer::Refused(error) => self.errors.push(error),
             Answer::Unknown if node.used => {}

@@ -8,76 +8,59 @@
 //!
 //! Invariant: defaults < configuration file < command line, at start and at every reload.
 
-mod account_jetstream;
 mod accounts;
 mod authorization;
-mod callout;
 mod cluster;
-mod cluster_keys;
-mod cluster_settings;
 mod compression;
-mod duration;
 mod flags;
 mod gateway;
 mod io;
 mod jetstream;
 mod keys;
-mod leaf_remotes;
 mod leafnodes;
-mod lexer;
-mod mappings;
+mod listen_address;
 mod memory;
 mod mqtt;
-mod msg_trace;
-mod not_yet;
 mod operator;
 mod options;
-mod own_address;
-mod own_log_in;
-mod parser;
-mod permissions;
 mod reload;
-mod reload_cluster;
-mod route_url;
 mod settings;
-mod sharing;
-mod sharing_keys;
 mod signal;
+mod syntax;
 #[cfg(test)]
 mod tests;
 mod tls;
-mod tree;
-mod user_permissions;
+mod unsupported;
 mod websocket;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 pub use accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
-pub use callout::CalloutOptions;
+pub use authorization::callout::CalloutOptions;
+pub use authorization::listener::{OwnCredentials, OwnLogIn};
+pub use cluster::permissions::{RoutePermissions, SubjectRules};
+pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
 pub use flags::Flags;
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
-pub use leaf_remotes::{HubKey, LeafRemote};
+pub use leafnodes::remotes::{HubKey, LeafRemote};
 pub use leafnodes::{LeafWrites, LeafnodeOptions, LeafnodeUser};
 pub use mqtt::MqttOptions;
 pub use operator::{AccountDeletion, AccountDirectory, OperatorOptions, ResolvedAccounts};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
 };
-pub use own_log_in::{OwnCredentials, OwnLogIn};
-pub use permissions::{RoutePermissions, SubjectRules};
 pub use reload::{Change, ChangedOption, Reloaded, reload};
-pub use route_url::RouteUrl;
 pub use signal::{ServerSignal, SignalRequest, SignalTarget};
 pub use tls::{CertificateFiles, HandshakeFirst, TlsOptions, TlsVersion};
 pub use websocket::WebSocketOptions;
 
 use flags::CommandLine;
-use parser::World;
 use settings::{Environment, Settings};
+use syntax::parser::World;
 
 /// The action that the command line asks of the program.
 #[derive(Clone, Debug)]
@@ -255,16 +238,17 @@ struct File {
 }
 
 fn read_file(path: &str, before: Settings) -> Result<File, String> {
-    let world = World { read_file: &parser::read_file, variable: &|name| std::env::var(name).ok() };
+    let world =
+        World { read_file: &syntax::parser::read_file, variable: &|name| std::env::var(name).ok() };
     read(path, &world, before)
 }
 
 fn read(path: &str, world: &World<'_>, before: Settings) -> Result<File, String> {
-    let tree = parser::parse_file(path, world)?;
+    let tree = syntax::parser::parse_file(path, world)?;
     let empty = tree.is_empty().then(|| format!("{path}: config has no values or is empty"));
     let mut reading = keys::read(&tree, before);
     reading.trust(world);
-    Ok(File { reading, digest: tree::digest(&tree), empty })
+    Ok(File { reading, digest: syntax::tree::digest(&tree), empty })
 }
 
 impl File {

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use super::authorization::listener::{OwnLogIn, OwnLogInSettings};
 use super::keys::{Reading, decode, misused};
-use super::not_yet;
+use super::listen_address::OwnAddress;
 use super::options::Options;
-use super::own_address::OwnAddress;
-use super::own_log_in::{OwnLogIn, OwnLogInSettings};
+use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
-use super::tree::{Node, Position, Value};
+use super::unsupported;
 
 /// How clients connect that speak MQTT.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +122,7 @@ impl Reading {
             "downgrade_qos2_subscribe" => {
                 settings.downgrades_qos2 = self.take(decode(node)).unwrap_or_default();
             }
-            name => self.unknown(key, name, node, not_yet::MQTT),
+            name => self.unknown(key, name, node, unsupported::MQTT),
         }
     }
 }

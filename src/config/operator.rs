@@ -9,18 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::accounts::AccountOptions;
-use super::duration::quote;
+use super::accounts::imports::{Export, Import, Kind, link};
 use super::keys::{Reading, decode};
 use super::options::Options;
-use super::parser::World;
-use super::sharing::{Export, Import, Kind, link};
-use super::tree::{ConfigError, Node, Value};
-use crate::account::imports::Answers;
-use crate::account::mapping::{MappedTo, Mapping};
-use crate::account::{MsgTrace, StorageLimits};
+use super::syntax::duration::quote;
+use super::syntax::parser::World;
+use super::syntax::tree::{ConfigError, Node, Value};
 use crate::auth::JwtAccount;
-use crate::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
-use crate::subject;
+use crate::auth::account::imports::Answers;
+use crate::auth::account::mapping::{MappedTo, Mapping};
+use crate::auth::account::{MsgTrace, StorageLimits};
+use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
+use crate::base::subject;
 
 /// The keys as the file has them.
 #[derive(Debug, Default)]

@@ -11,21 +11,21 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::account::mapping::Mapping;
+use crate::auth::account::mapping::Mapping;
+use crate::auth::permissions::Permissions;
 use crate::auth::{ConnectionTypes, is_bcrypt};
-use crate::permissions::Permissions;
 
 use super::accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
-use super::callout::CalloutOptions;
+use super::authorization::callout::CalloutOptions;
 use super::cluster::ClusterOptions;
-use super::duration;
 use super::gateway::GatewayOptions;
 use super::io::Io;
 use super::jetstream::JetStreamConfig;
-use super::leaf_remotes::LeafRemote;
+use super::leafnodes::remotes::LeafRemote;
 use super::leafnodes::{LeafWrites, LeafnodeOptions};
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
+use super::syntax::duration;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
 

@@ -7,9 +7,9 @@
 use std::fmt;
 
 use super::accounts::SYSTEM_ACCOUNT_DEFAULT;
-use super::duration::show;
 use super::options::{Authorization, Options};
 use super::settings::Settings;
+use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
 use super::{AccountDirectory, Loaded, finish_file, read_file};
 

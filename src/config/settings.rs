@@ -9,9 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::accounts::AccountOptions;
-use super::callout::{self, CalloutOptions};
-use super::cluster_settings::{Around, ClusterSettings};
-use super::duration;
+use super::authorization::callout::{self, CalloutOptions};
+use super::cluster::settings::{Around, ClusterSettings};
 use super::gateway::GatewaySettings;
 use super::io::Io;
 use super::jetstream::JetStreamSettings;
@@ -22,11 +21,12 @@ use super::options::{
     Advertise, BusyPoll, DEFAULT_PORT, MEMORY_BYTES_ASSUMED, Options, PENDING_SHARE, Shards,
     SubBarrier, User, WriteTimeout,
 };
-use super::parser::clean;
+use super::syntax::duration;
+use super::syntax::parser::clean;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketSettings;
-use crate::account::mapping::Mapping;
-use crate::permissions::Permissions;
+use crate::auth::account::mapping::Mapping;
+use crate::auth::permissions::Permissions;
 
 /// The settings as they were given, unchecked; numbers as Go's, where 0 mostly means the default.
 #[derive(Clone, Debug, Default)]

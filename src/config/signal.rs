@@ -2,7 +2,7 @@
 //!
 //! This module only reads the request; finding processes and sending is done elsewhere.
 
-use super::duration::quote;
+use super::syntax::duration::quote;
 
 /// A signal to a running server, by the word `--signal` has for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -10,10 +10,10 @@ pub use crate::transport::tls::HandshakeFirst;
 use crate::transport::tls::names::{self, AlgorithmSupport};
 
 use super::authorization::timeout_seconds;
-use super::duration::{self, quote};
-use super::not_yet;
-use super::parser::read_file;
-use super::tree::{ConfigError, Node, Value};
+use super::syntax::duration::{self, quote};
+use super::syntax::parser::read_file;
+use super::syntax::tree::{ConfigError, Node, Value};
+use super::unsupported;
 
 /// How to speak TLS.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -324,11 +324,11 @@ impl FromFlags<'_> {
 
 /// A key that is not read here: refused by name if the peer has it.
 fn other(key: &str, name: &str, node: &Node) -> Result<(), ConfigError> {
-    match not_yet::refusal(not_yet::TLS, key, name, node) {
-        not_yet::Answer::Fine => Ok(()),
-        not_yet::Answer::Refused(error) => Err(error),
-        not_yet::Answer::Unknown if node.used => Ok(()),
-        not_yet::Answer::Unknown => {
+    match unsupported::refusal(unsupported::TLS, key, name, node) {
+        unsupported::Answer::Fine => Ok(()),
+        unsupported::Answer::Refused(error) => Err(error),
+        unsupported::Answer::Unknown if node.used => Ok(()),
+        unsupported::Answer::Unknown => {
             Err(node.error(format!("error parsing tls config, unknown field {}", quote(key))))
         }
     }

@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use crate::transport::websocket::upgrade::{CookieNames, Origin};
 
-use super::duration::{self, quote};
+use super::authorization::listener::{OwnLogIn, OwnLogInSettings};
 use super::keys::{Reading, decode};
+use super::listen_address::OwnAddress;
 use super::options::{Advertise, Options};
-use super::own_address::OwnAddress;
-use super::own_log_in::{OwnLogIn, OwnLogInSettings};
+use super::syntax::duration::{self, quote};
+use super::syntax::tree::{ConfigError, Node, Position, Value};
 use super::tls::{Side, TlsOptions};
-use super::tree::{ConfigError, Node, Position, Value};
 
 /// How clients connect by WebSocket.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -8,29 +8,29 @@ use std::sync::Arc;
 use ring::Time;
 use slab::Slab;
 
-use super::bodies::Readers;
-use super::group::View;
+use super::cluster::View;
 use super::jobs::Job;
 use super::json::{self, Stamp};
 use super::limits::Shares;
-use super::messages::Messages;
 use super::options::JetStreamOptions;
 use super::overload::Unsynced;
 use super::quotas::{Permit, Quotas, Resource};
-use super::records::Kind;
-use crate::account::Accounts;
-use crate::fields::Fields;
-use crate::ids::{AccountId, SubscriptionId};
-use crate::journal::{Journal, Position, RecordKind};
-use crate::permissions::Principal;
+use super::store::records::Kind;
+use super::stream::bodies::Readers;
+use super::stream::index::Messages;
+use crate::auth::account::Accounts;
+use crate::auth::permissions::Principal;
+use crate::base::fields::Fields;
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::report::Step;
+use crate::base::subject::{Name, Subject};
+use crate::base::timer::Wheel;
 use crate::proto::encode::single_line;
-use crate::report::Step;
-use crate::router::{InterestKey, Message, Origin};
-use crate::subject::{Name, Subject};
-use crate::timer::Wheel;
+use crate::routing::router::{InterestKey, Message, Origin};
+use crate::storage::{Journal, Position, RecordKind};
 
 /// A second in nanoseconds, the unit of all times here.
-pub(super) const SECOND: u64 = 1_000_000_000;
+pub(crate) const SECOND: u64 = 1_000_000_000;
 
 /// The fate of a message that was sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub trait Outside {
     fn generation(&self, account: AccountId) -> u64;
     /// The server's `max_payload`, in bytes.
     fn max_payload(&self) -> u32 {
-        crate::limits::MAX_PAYLOAD_DEFAULT
+        crate::base::limits::MAX_PAYLOAD_DEFAULT
     }
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> Sent;
@@ -68,7 +68,7 @@ pub trait Outside {
 
 /// The owner of a timer. A life tells those apart that have the same place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Due {
+pub(crate) enum Due {
     Stream {
         stream: u32,
         life: u32,
@@ -87,56 +87,56 @@ pub(super) enum Due {
 }
 
 /// See the module's documentation.
-pub(super) struct Core {
-    pub(super) options: Arc<JetStreamOptions>,
+pub(crate) struct Core {
+    pub(crate) options: Arc<JetStreamOptions>,
     /// The wall clock, in nanoseconds.
-    pub(super) now: u64,
-    pub(super) random: fastrand::Rng,
-    pub(super) timers: Wheel<Due>,
+    pub(crate) now: u64,
+    pub(crate) random: fastrand::Rng,
+    pub(crate) timers: Wheel<Due>,
     /// Expired timers that did not fit into their turn.
-    pub(super) expired: VecDeque<Due>,
+    pub(crate) expired: VecDeque<Due>,
     /// Consumers that may have something to deliver, each once.
-    pub(super) ready: Vec<(u32, u32)>,
+    pub(crate) ready: Vec<(u32, u32)>,
     /// Push consumers without a recipient.
-    pub(super) asleep: Vec<(u32, u32)>,
+    pub(crate) asleep: Vec<(u32, u32)>,
     /// All accounts, and what they use of each other.
-    pub(super) accounts: Arc<Accounts>,
+    pub(crate) accounts: Arc<Accounts>,
     /// The servers that have copies.
-    pub(super) view: View,
+    pub(crate) view: View,
     /// Bytes that are stored, and that accounts may store.
-    pub(super) shares: Shares,
-    pub(super) quotas: Quotas,
-    pub(super) unsynced: Unsynced,
+    pub(crate) shares: Shares,
+    pub(crate) quotas: Quotas,
+    pub(crate) unsynced: Unsynced,
     /// Streams that copy from others, by the numbers of their links.
-    pub(super) numbers: Slab<u32>,
+    pub(crate) numbers: Slab<u32>,
     /// For texts on their way out, and for bodies that were read.
-    pub(super) scratch: Vec<u8>,
-    pub(super) body: Vec<u8>,
+    pub(crate) scratch: Vec<u8>,
+    pub(crate) body: Vec<u8>,
     /// Where streams in files are written down; none while they are read, and where there are none.
-    pub(super) journal: Option<Journal>,
+    pub(crate) journal: Option<Journal>,
     /// The end of the records that were written before the message that is handled.
-    pub(super) mark: Position,
+    pub(crate) mark: Position,
     /// Answers to what may still come to nothing, in its order.
     held: VecDeque<Held>,
     /// Readers that wait for the disk.
-    pub(super) readers: Readers,
+    pub(crate) readers: Readers,
     /// Messages that have gone all at once. The rest of the work on them is for later turns.
-    pub(super) leaving: Vec<Messages>,
+    pub(crate) leaving: Vec<Messages>,
     /// Streams whose first message is another one since that was written down.
-    pub(super) shorter: Vec<u32>,
+    pub(crate) shorter: Vec<u32>,
     /// Subjects that were looked at for filters, since they were counted last.
-    pub(super) visited: Rc<Cell<u64>>,
+    pub(crate) visited: Rc<Cell<u64>>,
     /// The outcome of the message at hand, if its way is told.
-    pub(super) way: Option<Step>,
+    pub(crate) way: Option<Step>,
     lives: u32,
 }
 
 /// Subjects that are looked at for consumers in a turn.
 const VISITS_A_TURN: u64 = 20_000;
 /// Subject visits after which a request that searches once per message starts no further search.
-pub(super) const VISITS_A_REQUEST: u64 = 1_000_000;
+pub(crate) const VISITS_A_REQUEST: u64 = 1_000_000;
 /// The cost of sending or removing a message, in subject visits.
-pub(super) const MESSAGE_VISITS: usize = 4;
+pub(crate) const MESSAGE_VISITS: usize = 4;
 
 /// An answer that waits for the disk.
 struct Held {
@@ -150,21 +150,21 @@ struct Held {
 }
 
 /// Digits and letters, in the order in which nats-server names servers by them.
-pub(super) const CHARACTERS: &[u8; 62] =
+pub(crate) const CHARACTERS: &[u8; 62] =
     b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 impl Core {
     /// Whether consumers have had their share of the turn.
-    pub(super) fn is_turn_over(&self) -> bool {
+    pub(crate) fn is_turn_over(&self) -> bool {
         self.visited.get() > VISITS_A_TURN
     }
 
-    /// Charges work to the current turn. The unit is one subject visit, [`crate::work::SUBJECT`].
-    pub(super) fn charge(&self, visits: usize) {
+    /// Charges work to the current turn. The unit is one subject visit, [`crate::base::work::SUBJECT`].
+    pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    pub(super) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
+    pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
         let shares = Shares::new(options.consumer_limits);
         Self {
             options,
@@ -195,7 +195,7 @@ impl Core {
     }
 
     /// Takes over the journal and the numbers of the state before.
-    pub(super) fn go_on_after(&mut self, before: Self) {
+    pub(crate) fn go_on_after(&mut self, before: Self) {
         let Self { accounts, journal, leaving, lives, now, view, .. } = before;
         self.shares.set_limits(&accounts);
         (self.accounts, self.journal, self.leaving) = (accounts, journal, leaving);
@@ -203,18 +203,18 @@ impl Core {
     }
 
     /// A number that no other stream or consumer had.
-    pub(super) fn next_life(&mut self) -> u32 {
+    pub(crate) fn next_life(&mut self) -> u32 {
         self.lives = self.lives.wrapping_add(1);
         self.lives
     }
 
     /// A number that a stream or consumer has had before a restart.
-    pub(super) fn note_life(&mut self, life: u32) {
+    pub(crate) fn note_life(&mut self, life: u32) {
         self.lives = self.lives.max(life);
     }
 
     /// Writes down something of a stream in files. Returns where; 0 for nowhere.
-    pub(super) fn log(
+    pub(crate) fn log(
         &mut self,
         kind: Kind,
         stream: u32,
@@ -235,7 +235,7 @@ impl Core {
     }
 
     /// Writes down that something ends whose oldest record is at `since`.
-    pub(super) fn log_end_of(
+    pub(crate) fn log_end_of(
         &mut self,
         kind: Kind,
         stream: u32,
@@ -253,14 +253,14 @@ impl Core {
     }
 
     /// Notes that the record at a position is of no use any more.
-    pub(super) fn forget(&mut self, at: Position) {
+    pub(crate) fn forget(&mut self, at: Position) {
         if let Some(journal) = self.journal.as_mut().filter(|_| at > Position(0)) {
             journal.forget(at);
         }
     }
 
     /// Forgets some of the messages that have gone.
-    pub(super) fn forget_leaving(&mut self) {
+    pub(crate) fn forget_leaving(&mut self) {
         let Self { leaving, journal, .. } = self;
         let Some(messages) = leaving.last_mut() else { return };
         let are_left = messages.dismantle(|at| {
@@ -274,12 +274,12 @@ impl Core {
     }
 
     /// Begins to handle a message: answers to it wait for what it leads to.
-    pub(super) fn begin_message(&mut self) {
+    pub(crate) fn begin_message(&mut self) {
         self.mark = self.journal.as_ref().map_or(Position(0), Journal::appended);
     }
 
     /// Answers the message that is handled, as soon as what it led to is on disk.
-    pub(super) fn reply(
+    pub(crate) fn reply(
         &mut self,
         out: &mut dyn Outside,
         account: AccountId,
@@ -290,7 +290,7 @@ impl Core {
     }
 
     /// The same for an answer that begins with headers.
-    pub(super) fn reply_with_headers(
+    pub(crate) fn reply_with_headers(
         &mut self,
         out: &mut dyn Outside,
         (account, subject): (AccountId, &[u8]),
@@ -301,7 +301,7 @@ impl Core {
     }
 
     /// Sends a message once the effects of the current one are durable.
-    pub(super) fn send_when_durable(
+    pub(crate) fn send_when_durable(
         &mut self,
         out: &mut dyn Outside,
         to: Destination<'_>,
@@ -331,7 +331,7 @@ impl Core {
     }
 
     /// Sends the answers that waited for the disk and need not any more.
-    pub(super) fn release_replies(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn release_replies(&mut self, out: &mut dyn Outside) {
         let Some(safe) = self.journal.as_ref().map(Journal::safe) else { return };
         while self.held.front().is_some_and(|held| held.until <= safe)
             && let Some(held) = self.held.pop_front()
@@ -342,13 +342,13 @@ impl Core {
     }
 
     /// Characters that tell things apart.
-    pub(super) fn random_name(&mut self, len: usize) -> String {
+    pub(crate) fn random_name(&mut self, len: usize) -> String {
         let random = &mut self.random;
         (0..len).map(|_| char::from(CHARACTERS[random.usize(..CHARACTERS.len())])).collect()
     }
 
     /// Has `due` looked at, unless it will be before: `armed` is when.
-    pub(super) fn arm(&mut self, armed: &mut u64, at: u64, due: Due) {
+    pub(crate) fn arm(&mut self, armed: &mut u64, at: u64, due: Due) {
         if at != u64::MAX && (*armed == 0 || at < *armed) {
             *armed = at.max(1);
             self.timers.schedule(Time::from_nanos(at), due);
@@ -356,7 +356,7 @@ impl Core {
     }
 
     /// Sends a message without headers; the body ends with a line end.
-    pub(super) fn send(
+    pub(crate) fn send(
         &self,
         out: &mut dyn Outside,
         account: AccountId,
@@ -367,13 +367,13 @@ impl Core {
     }
 
     /// Sends a replication message to other servers.
-    pub(super) fn replicate(&self, out: &mut dyn Outside, subject: &[u8], body: &[u8]) {
+    pub(crate) fn replicate(&self, out: &mut dyn Outside, subject: &[u8], body: &[u8]) {
         let to = Destination::new(Principal::Server, AccountId::SYSTEM, subject);
         publish(out, to, None, 0, body);
     }
 
     /// Sends a status: a first line without `NATS/1.0 `, and further headers.
-    pub(super) fn send_status(
+    pub(crate) fn send_status(
         &mut self,
         out: &mut dyn Outside,
         (account, subject): (AccountId, &[u8]),
@@ -383,7 +383,7 @@ impl Core {
         self.send_status_with_reply(out, (account, subject, None), status, headers)
     }
 
-    pub(super) fn send_status_with_reply(
+    pub(crate) fn send_status_with_reply(
         &mut self,
         out: &mut dyn Outside,
         (account, subject, reply): (AccountId, &[u8], Option<&[u8]>),
@@ -403,7 +403,7 @@ impl Core {
     }
 
     /// Tells who listens that something has happened; `kind` is the type behind `advisory.v1.`.
-    pub(super) fn advise(
+    pub(crate) fn advise(
         &mut self,
         out: &mut dyn Outside,
         account: AccountId,
@@ -443,7 +443,7 @@ struct Advisory<'a, T> {
 
 /// Subscribes to a filter that JetStream composed. Requests are validated, so only a record that an
 /// earlier version stored can make it invalid; that is logged and yields `None`.
-pub(super) fn subscribe(
+pub(crate) fn subscribe(
     out: &mut dyn Outside,
     account: AccountId,
     filter: &str,
@@ -458,25 +458,25 @@ pub(super) fn subscribe(
 
 /// Where JetStream publishes a message, and on whose authority.
 #[derive(Clone, Copy)]
-pub(super) struct Destination<'a> {
+pub(crate) struct Destination<'a> {
     principal: Principal,
     account: AccountId,
     subject: &'a [u8],
 }
 
 impl<'a> Destination<'a> {
-    pub(super) const fn new(principal: Principal, account: AccountId, subject: &'a [u8]) -> Self {
+    pub(crate) const fn new(principal: Principal, account: AccountId, subject: &'a [u8]) -> Self {
         Self { principal, account, subject }
     }
 
     /// The reply subject of a request.
-    pub(super) const fn response(account: AccountId, subject: &'a [u8]) -> Self {
+    pub(crate) const fn response(account: AccountId, subject: &'a [u8]) -> Self {
         Self::new(Principal::Response, account, subject)
     }
 }
 
 /// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
-pub(super) fn publish(
+pub(crate) fn publish(
     out: &mut dyn Outside,
     to: Destination<'_>,
     reply: Option<&[u8]>,

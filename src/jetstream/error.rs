@@ -7,40 +7,40 @@ use serde::{Deserialize, Serialize};
 /// Why a request or a message is refused. Clients decide by `err_code`; `code` is of HTTP's kind.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct ApiError {
-    pub(super) code: u16,
-    pub(super) err_code: u16,
-    pub(super) description: Cow<'static, str>,
+pub(crate) struct ApiError {
+    pub(crate) code: u16,
+    pub(crate) err_code: u16,
+    pub(crate) description: Cow<'static, str>,
 }
 
 impl ApiError {
     /// An error with a text that holds something of the request.
-    pub(super) fn new(code: u16, err_code: u16, text: impl Into<String>) -> Self {
+    pub(crate) fn new(code: u16, err_code: u16, text: impl Into<String>) -> Self {
         Self { code, err_code, description: Cow::Owned(text.into()) }
     }
 
     /// The configuration of a stream is not valid.
-    pub(super) fn config(text: impl Into<String>) -> Self {
+    pub(crate) fn config(text: impl Into<String>) -> Self {
         Self::new(500, 10052, text)
     }
 
     /// A consumer cannot be made or changed like this.
-    pub(super) fn consumer(text: impl Into<String>) -> Self {
+    pub(crate) fn consumer(text: impl Into<String>) -> Self {
         Self::new(500, 10012, text)
     }
 
     /// A consumer's place to begin does not fit its policy.
-    pub(super) fn policy(text: impl Into<String>) -> Self {
+    pub(crate) fn policy(text: impl Into<String>) -> Self {
         Self::new(400, 10094, text)
     }
 
     /// A body cannot be read.
-    pub(super) fn json(text: &str) -> Self {
+    pub(crate) fn json(text: &str) -> Self {
         Self::new(400, 10025, format!("invalid JSON: {text}"))
     }
 
     /// The storage refuses a message.
-    pub(super) fn store(text: &'static str) -> Self {
+    pub(crate) fn store(text: &'static str) -> Self {
         fixed(503, 10077, text)
     }
 }
@@ -51,7 +51,7 @@ const fn fixed(code: u16, err_code: u16, text: &'static str) -> ApiError {
 
 macro_rules! errors {
     ($($name:ident = $code:literal, $err_code:literal, $text:literal;)+) => {
-        $(pub(super) const $name: ApiError = fixed($code, $err_code, $text);)+
+        $(pub(crate) const $name: ApiError = fixed($code, $err_code, $text);)+
     };
 }
 

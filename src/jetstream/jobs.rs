@@ -6,19 +6,19 @@ use std::collections::{BTreeMap, VecDeque};
 
 use slab::Slab;
 
+use super::backup::restore::Restore;
+use super::backup::snapshot::Snapshot;
 use super::core::{Due, Outside};
 use super::quotas::{Permit, Quotas, Resource};
-use super::restore::Restore;
-use super::snapshot::Snapshot;
 use super::{JetStream, RESTORES, SNAPSHOTS};
-use crate::ids::AccountId;
-use crate::router::Delivered;
+use crate::base::ids::AccountId;
+use crate::routing::router::Delivered;
 
 /// See the module's documentation.
 #[derive(Default)]
-pub(super) struct Jobs {
-    pub(super) snapshots: Slab<Snapshot>,
-    pub(super) restores: Slab<Restore>,
+pub(crate) struct Jobs {
+    pub(crate) snapshots: Slab<Snapshot>,
+    pub(crate) restores: Slab<Restore>,
     /// Jobs that can go on, each once, the longest wait first.
     ready: VecDeque<Job>,
     /// Requests for lists of a stream's subjects, of which there may be very many.
@@ -29,14 +29,14 @@ pub(super) struct Jobs {
 
 /// A job, by its place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Job {
+pub(crate) enum Job {
     Snapshot(u32),
     Restore(u32),
 }
 
 /// The result of a piece of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Step {
+pub(crate) enum Step {
     /// There is more to do at once.
     More,
     /// Something must come first, or a time.
@@ -48,20 +48,20 @@ pub(super) enum Step {
 /// which slows their account down.
 const LISTING_BYTES_MIN: usize = 1024;
 /// The work of one piece, in bytes of messages.
-pub(super) const PIECE: usize = 256 << 10;
+pub(crate) const PIECE: usize = 256 << 10;
 /// The work for a message beside its bytes.
-pub(super) const MESSAGE: usize = 256;
+pub(crate) const MESSAGE: usize = 256;
 
 impl Jobs {
     /// Lets a job go on.
-    pub(super) fn wake(&mut self, job: Job) {
+    pub(crate) fn wake(&mut self, job: Job) {
         if !self.ready.contains(&job) {
             self.ready.push_back(job);
         }
     }
 
     /// Sets a request aside if it is for a list of subjects; gives back all others.
-    pub(super) fn set_aside(
+    pub(crate) fn set_aside(
         &mut self,
         quotas: &mut Quotas,
         request: Delivered,
@@ -104,7 +104,7 @@ impl Jobs {
     }
 
     /// The time has come for which a job has waited.
-    pub(super) fn on_due(&mut self, job: Job) {
+    pub(crate) fn on_due(&mut self, job: Job) {
         if let Some(armed) = self.armed(job) {
             *armed = 0;
             self.wake(job);
@@ -112,20 +112,20 @@ impl Jobs {
     }
 
     /// Ends all of them: their clients begin anew, at another server.
-    pub(super) fn abandon(self, out: &mut dyn Outside) {
+    pub(crate) fn abandon(self, out: &mut dyn Outside) {
         let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
         let restores = self.restores.iter().map(|(_, job)| job.subscription);
         snapshots.chain(restores).flatten().for_each(|id| out.unsubscribe(id));
     }
 
-    pub(super) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_at_rest(&self) -> bool {
         self.ready.is_empty() && self.listings.is_empty()
     }
 }
 
 impl JetStream {
     /// Makes the list and does a piece of the job that have waited longest.
-    pub(super) fn work_on_jobs(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn work_on_jobs(&mut self, out: &mut dyn Outside) {
         // Each has its own budget, so that neither starves the other or the deliveries.
         let visited = self.core.visited.take();
         if let Some(request) = self.jobs.next_listing() {
@@ -155,7 +155,7 @@ impl JetStream {
     }
 
     /// Takes a message for a job: that a piece of a backup has arrived, or a piece itself.
-    pub(super) fn on_job_message(&mut self, message: Delivered, out: &mut dyn Outside) {
+    pub(crate) fn on_job_message(&mut self, message: Delivered, out: &mut dyn Outside) {
         if message.subscription >= RESTORES {
             self.on_piece(message.subscription - RESTORES, message, out);
         } else {

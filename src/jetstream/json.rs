@@ -13,12 +13,12 @@ use super::error::{ApiError, BAD_REQUEST};
 /// Bytes of a request body, whatever `max_payload` allows.
 const BODY_MAX: usize = 1 << 20;
 /// Entries of any list or map in a request.
-pub(super) const LIST_MAX: usize = 4096;
+pub(crate) const LIST_MAX: usize = 4096;
 /// Bytes of any string in a request, except metadata, which is bounded as a whole.
 const STRING_MAX: usize = 16 << 10;
 
 /// Reads a body that must be there.
-pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if body.trim_ascii().is_empty() {
         return Err(BAD_REQUEST);
     }
@@ -26,12 +26,12 @@ pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 }
 
 /// Reads a body that may be left out: what does not begin like JSON is none.
-pub(super) fn read_if_any<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn read_if_any<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
     if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) { read(body) } else { Ok(T::default()) }
 }
 
 /// Parses and normalizes a body. Every request passes here, so the bounds also cover new fields.
-pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
+pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
     check_len("request body", body.len(), BODY_MAX)?;
     let mut value: Value = serde_json::from_slice(body).map_err(|error| {
         if error.is_eof() {
@@ -50,7 +50,7 @@ pub(super) fn parse(body: &[u8]) -> Result<Value, ApiError> {
 }
 
 /// Rejects a list, map or string that is longer than `max`.
-pub(super) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiError> {
+pub(crate) fn check_len(field: &str, len: usize, max: usize) -> Result<(), ApiError> {
     if len <= max {
         return Ok(());
     }
@@ -78,17 +78,17 @@ fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
 }
 
 /// Reads what was parsed.
-pub(super) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
+pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
     serde_json::from_value(value).map_err(|error| ApiError::json(&in_words_of_peer(&error)))
 }
 
 /// Whether a body that must be empty is: an empty object counts as one.
-pub(super) fn is_empty(body: &[u8]) -> bool {
+pub(crate) fn is_empty(body: &[u8]) -> bool {
     matches!(body.trim_ascii(), b"" | b"{}" | b"[]" | b"null")
 }
 
 /// Appends a value as JSON; three characters are escaped as always in answers of the peer.
-pub(super) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
+pub(crate) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
     let from = out.len();
     if serde_json::to_writer(&mut *out, value).is_err() {
         out.truncate(from);
@@ -108,14 +108,14 @@ pub(super) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
 }
 
 /// The length of a value as JSON.
-pub(super) fn encoded_len(value: &impl Serialize) -> usize {
+pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
     let mut out = Vec::new();
     write(&mut out, value);
     out.len()
 }
 
 /// Whether a field says nothing, and is left out.
-pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
@@ -152,7 +152,7 @@ fn in_words_of_peer(error: &serde_json::Error) -> String {
 
 /// A time of the wall clock in nanoseconds; 0 is no time, which is written as the year 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Stamp(pub(super) u64);
+pub(crate) struct Stamp(pub(super) u64);
 
 const NO_TIME: &str = "0001-01-01T00:00:00Z";
 

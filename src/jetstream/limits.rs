@@ -4,8 +4,7 @@
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
 use super::JetStream;
-use super::config::{Storage, StreamConfig};
-use super::consumer_config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
+use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::core::Core;
 use super::error::{
     ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, MAX_BYTES_MISSING, MEMORY_MAX, NO_TIER,
@@ -14,13 +13,14 @@ use super::error::{
 use super::options::ConsumerLimits;
 use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
-use crate::account::{Accounts, StorageLimits, Tiers};
-use crate::ids::AccountId;
-use crate::permissions::Principal;
+use super::stream::config::{Storage, StreamConfig};
+use crate::auth::account::{Accounts, StorageLimits, Tiers};
+use crate::auth::permissions::Principal;
+use crate::base::ids::AccountId;
 
 /// The bytes that are stored, by memory and by files, and how they are shared.
 #[derive(Debug, Default)]
-pub(super) struct Shares {
+pub(crate) struct Shares {
     used: [u64; 2],
     /// By the accounts' numbers.
     accounts: Vec<Share>,
@@ -53,12 +53,12 @@ impl Share {
 }
 
 impl Shares {
-    pub(super) fn new(consumers: ConsumerLimits) -> Self {
+    pub(crate) fn new(consumers: ConsumerLimits) -> Self {
         Self { consumers, ..Self::default() }
     }
 
     /// Learns what accounts may have.
-    pub(super) fn set_limits(&mut self, accounts: &Accounts) {
+    pub(crate) fn set_limits(&mut self, accounts: &Accounts) {
         for (id, account) in accounts.iter() {
             let share = self.of(id);
             (share.limits, share.tiers) = (account.storage, account.tiers.clone());
@@ -66,7 +66,7 @@ impl Shares {
         }
     }
 
-    pub(super) fn is_disabled(&self, account: AccountId) -> bool {
+    pub(crate) fn is_disabled(&self, account: AccountId) -> bool {
         self.accounts.get(account.index()).is_some_and(|share| share.is_disabled)
     }
 
@@ -79,17 +79,17 @@ impl Shares {
     }
 
     /// The limits for all streams together.
-    pub(super) fn limits(&self, account: AccountId) -> StorageLimits {
+    pub(crate) fn limits(&self, account: AccountId) -> StorageLimits {
         self.accounts.get(account.index()).map_or(StorageLimits::NONE, |share| share.limits)
     }
 
     /// The limits by the number of copies, if the account has such.
-    pub(super) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
+    pub(crate) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
         self.accounts.get(account.index()).map(|share| &share.tiers).filter(|it| !it.is_empty())
     }
 
     /// The limits for streams like this one.
-    pub(super) fn limits_of(
+    pub(crate) fn limits_of(
         &self,
         account: AccountId,
         stream: &StreamConfig,
@@ -101,28 +101,28 @@ impl Shares {
     }
 
     /// Bytes that all accounts have.
-    pub(super) const fn used(&self, storage: Storage) -> u64 {
+    pub(crate) const fn used(&self, storage: Storage) -> u64 {
         self.used[storage as usize]
     }
 
     /// Bytes that an account has.
-    pub(super) fn used_by(&self, account: AccountId, storage: Storage) -> u64 {
+    pub(crate) fn used_by(&self, account: AccountId, storage: Storage) -> u64 {
         self.accounts.get(account.index()).map_or(0, |share| share.used(storage))
     }
 
-    pub(super) fn add(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+    pub(crate) fn add(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.used[stream.storage as usize] += bytes;
         self.of(account).used[copies(stream)][stream.storage as usize] += bytes;
     }
 
-    pub(super) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
+    pub(crate) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.used[stream.storage as usize] -= bytes;
         self.of(account).used[copies(stream)][stream.storage as usize] -= bytes;
     }
 
     /// Has a consumer that does not say how many acknowledgements it waits for, or how many messages a request may
     /// ask for, keep to the limits of its account and of the server, and refuses one that wants more.
-    pub(super) fn limit_consumer(
+    pub(crate) fn limit_consumer(
         &self,
         account: AccountId,
         stream: &StreamConfig,
@@ -193,22 +193,22 @@ const SOURCING_ALLOWANCE: usize = 64;
 
 /// What one or more messages would add to a stream.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Demand {
-    /// The sum of their [`message_size`](super::messages::message_size).
-    pub(super) bytes: u64,
+pub(crate) struct Demand {
+    /// The sum of their [`message_size`](super::stream::index::message_size).
+    pub(crate) bytes: u64,
     /// How many of them have a message id.
-    pub(super) ids: usize,
+    pub(crate) ids: usize,
 }
 
 /// Proof that a [`Demand`] fits the limits. It reserves nothing, and must be used at once.
 #[derive(Debug)]
-pub(super) struct Admission {
+pub(crate) struct Admission {
     bytes: u64,
 }
 
 impl Admission {
     /// Enters a stored message in the ledger.
-    pub(super) fn spend(&mut self, core: &mut Core, stream: &Stream, bytes: u64) {
+    pub(crate) fn spend(&mut self, core: &mut Core, stream: &Stream, bytes: u64) {
         debug_assert!(bytes <= self.bytes, "stored more than was admitted");
         self.bytes = self.bytes.saturating_sub(bytes);
         core.shares.add(stream.account, &stream.config, bytes);
@@ -217,7 +217,7 @@ impl Admission {
 
 impl Stream {
     /// Checks a demand against the limits of the server and of the account.
-    pub(super) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
+    pub(crate) fn admit(&self, core: &Core, demand: Demand) -> Result<Admission, ApiError> {
         let Demand { bytes, ids } = demand;
         let capacity = match self.config.storage {
             Storage::Memory => core.options.max_memory,
@@ -235,7 +235,7 @@ impl Stream {
     }
 
     /// Checks one more consumer against the limits of the stream and of the account.
-    pub(super) fn admit_consumer(
+    pub(crate) fn admit_consumer(
         &self,
         core: &Core,
         config: &ConsumerConfig,
@@ -264,7 +264,7 @@ impl Stream {
     }
 
     /// Charges a stream that was rebuilt from records to its account, regardless of limits.
-    pub(super) fn charge_account(&mut self, core: &mut Core) {
+    pub(crate) fn charge_account(&mut self, core: &mut Core) {
         core.shares.add(self.account, &self.config, self.messages.bytes);
         let consumers = self.consumers.iter_mut().map(|(_, consumer)| &mut consumer.permit);
         for permit in consumers.chain([&mut self.permit, &mut self.ids.permit]) {
@@ -275,7 +275,7 @@ impl Stream {
 
 impl JetStream {
     /// Refuses a stream that is new, or changes, beyond its account's share.
-    pub(super) fn check_share(
+    pub(crate) fn check_share(
         &self,
         account: AccountId,
         config: &StreamConfig,

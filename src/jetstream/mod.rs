@@ -11,60 +11,22 @@
 //! Bounds: an account's streams and consumers, requests that wait at a consumer, the bytes of all
 //! messages, and how much a turn delivers.
 
-mod acks;
 mod api;
-mod api_consumers;
-mod api_streams;
-mod archive;
-mod batches;
-mod bodies;
-mod chunks;
-mod config;
+mod backup;
+mod cluster;
 mod consumer;
-mod consumer_config;
 mod core;
-mod counters;
-#[cfg(test)]
-mod crashes;
-mod cron;
-mod deliver;
 mod error;
-mod fast_batches;
-mod features;
-mod feeding;
-mod filters;
-mod following;
-mod group;
-mod headers;
-mod ids;
 mod jobs;
 mod json;
 mod limits;
-mod losses;
-mod matching;
-mod messages;
-mod moving;
-mod old_archive;
+mod mirror;
 mod options;
 mod overload;
-mod pace;
-mod publish;
-mod pull;
-mod push;
 mod quotas;
-mod reads;
-mod records;
 mod report;
-mod requests;
-mod restore;
-mod schedules;
-mod sequences;
-mod snapshot;
-mod sources;
+mod store;
 mod stream;
-mod traced;
-mod unpack;
-mod upstream;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,23 +35,23 @@ use ring::{FileOutcome, Op, Time, Token};
 use slab::Slab;
 
 pub use self::core::{Outside, Sent};
-pub use group::{Home, Part};
+pub use cluster::{Home, Part};
 pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
-pub use records::Recovery;
+pub use store::records::Recovery;
 
 use self::core::{Core, Due, MESSAGE_VISITS};
-use acks::AckSubject;
-use group::Group;
+use cluster::Group;
+use consumer::acks::AckSubject;
 use jobs::Jobs;
-use moving::Moving;
-use records::Replay;
+use store::compaction::Moving;
+use store::records::Replay;
 use stream::{STREAMS, Stream};
 
-use crate::account::Accounts;
-use crate::account::imports::ServiceImport;
-use crate::ids::{AccountId, SubscriptionId};
-use crate::router::{Delivered, WITH_LINE_END};
-use crate::work;
+use crate::auth::account::Accounts;
+use crate::auth::account::imports::ServiceImport;
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::work;
+use crate::routing::router::{Delivered, WITH_LINE_END};
 
 /// The numbers of JetStream's subscriptions begin here.
 pub const FIRST_ID: u32 = WITH_LINE_END;
@@ -116,7 +78,7 @@ const RESTORES: u32 = FIRST_ID + 0x1800_0000;
 /// Messages of other streams for those that copy them; the number of the link is added.
 const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
 
-/// Each account's interest under `$JS.API.`. It is coarser than [`crate::api::ENDPOINTS`], which
+/// Each account's interest under `$JS.API.`. It is coarser than [`crate::base::api::ENDPOINTS`], which
 /// decides what is served, to keep the number of subscriptions per account low.
 const REQUESTS: &[&str] = &[
     "*",
@@ -360,7 +322,7 @@ impl JetStream {
         let moves = self.is_compaction_ready();
         // Records that are on no disk any more are known at once, and no operation ends for them.
         let has_loaded =
-            self.core.journal.as_ref().is_some_and(crate::journal::Journal::has_loaded);
+            self.core.journal.as_ref().is_some_and(crate::storage::Journal::has_loaded);
         self.core.ready.is_empty()
             && (self.core.expired.is_empty() || !self.is_serving)
             && !has_loaded
@@ -416,7 +378,7 @@ impl JetStream {
                 }
             }
         }
-        self.close_entry(group::ENTRY_BYTES, out);
+        self.close_entry(cluster::ENTRY_BYTES, out);
     }
 
     /// Does what is due, and delivers what this turn has brought.
@@ -586,7 +548,7 @@ impl JetStream {
         }
         stream.release_all(core);
         let name = &stream.config.name;
-        let news = api_consumers::ConsumerNews {
+        let news = api::consumers::ConsumerNews {
             stream: name,
             consumer: &consumer.name,
             action: "delete",

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::journal::Encryption;
+use crate::storage::Encryption;
 
 /// The most that any consumer may ask for; 0 for no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -11,16 +11,16 @@ use super::{
     API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, GROUP_ID, JetStream, READERS, RESTORES, SNAPSHOTS,
     UPSTREAMS, json,
 };
-use crate::ids::AccountId;
-use crate::journal::{Position, Refusal};
-use crate::router::Delivered;
+use crate::base::ids::AccountId;
+use crate::routing::router::Delivered;
+use crate::storage::{Position, Refusal};
 
 /// Consecutive appends of one account are tracked together up to this many bytes.
 const RUN_BYTES_MAX: usize = 256 << 10;
 
 /// Each account's part of the journal's write buffer, so that one account cannot fill it.
 #[derive(Default)]
-pub(super) struct Unsynced {
+pub(crate) struct Unsynced {
     runs: VecDeque<Run>,
 }
 
@@ -32,7 +32,7 @@ struct Run {
 
 impl Unsynced {
     /// Charges a record of `bytes` that was appended at `end`.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         quotas: &mut Quotas,
         account: AccountId,
@@ -53,7 +53,7 @@ impl Unsynced {
     }
 
     /// Releases the records up to `durable`.
-    pub(super) fn release(&mut self, durable: Position) {
+    pub(crate) fn release(&mut self, durable: Position) {
         while self.runs.front().is_some_and(|run| run.end <= durable) {
             self.runs.pop_front();
         }
@@ -62,7 +62,7 @@ impl Unsynced {
 
 impl Core {
     /// See [`JetStream::is_blocked`].
-    pub(super) fn is_blocked(&self, account: AccountId) -> bool {
+    pub(crate) fn is_blocked(&self, account: AccountId) -> bool {
         let Some(journal) = &self.journal else { return false };
         let is_exhausted = |resource| !self.quotas.allows(account, resource, 1);
         // A full or failed disk may never sync: clients need the error, and may delete streams.

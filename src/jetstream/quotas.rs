@@ -7,11 +7,11 @@
 use std::cell::Cell;
 use std::rc::Rc;
 
-use crate::ids::AccountId;
+use crate::base::ids::AccountId;
 
 /// Something of which each account may hold a bounded amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Resource {
+pub(crate) enum Resource {
     /// Restores in progress.
     Restores,
     /// Snapshots in progress.
@@ -46,7 +46,7 @@ impl Resource {
     const COUNT: usize = Self::HeldReplyBytes as usize + 1;
 
     /// The limit for each account, as documented in docs/jetstream.md.
-    pub(super) const fn limit(self) -> usize {
+    pub(crate) const fn limit(self) -> usize {
         match self {
             Self::Restores => 8,
             Self::Snapshots => 16,
@@ -66,19 +66,19 @@ type Usage = [Cell<usize>; Resource::COUNT];
 
 /// Usage of every [`Resource`], indexed by account.
 #[derive(Debug, Default)]
-pub(super) struct Quotas {
+pub(crate) struct Quotas {
     accounts: Vec<Rc<Usage>>,
 }
 
 impl Quotas {
     /// Whether `amount` more would stay within the account's limit.
-    pub(super) fn allows(&self, account: AccountId, resource: Resource, amount: usize) -> bool {
+    pub(crate) fn allows(&self, account: AccountId, resource: Resource, amount: usize) -> bool {
         let used = self.accounts.get(account.index()).map_or(0, |it| it[resource as usize].get());
         amount <= resource.limit().saturating_sub(used)
     }
 
     /// Takes `amount` of a resource, or returns `None` if that would exceed the limit.
-    pub(super) fn acquire(
+    pub(crate) fn acquire(
         &mut self,
         account: AccountId,
         resource: Resource,
@@ -89,7 +89,7 @@ impl Quotas {
 
     /// Accounts for an allocation that cannot be refused, because it was already admitted or was
     /// recovered from the journal.
-    pub(super) fn charge(
+    pub(crate) fn charge(
         &mut self,
         account: AccountId,
         resource: Resource,
@@ -105,7 +105,7 @@ impl Quotas {
     }
 
     /// Charges an existing permit to `account` instead of its previous owner.
-    pub(super) fn transfer(&mut self, permit: &mut Permit, account: AccountId) {
+    pub(crate) fn transfer(&mut self, permit: &mut Permit, account: AccountId) {
         *permit = self.charge(account, permit.resource, permit.amount);
     }
 }
@@ -113,19 +113,19 @@ impl Quotas {
 /// An amount of one account's [`Resource`], released on drop.
 #[derive(Debug)]
 #[must_use]
-pub(super) struct Permit {
+pub(crate) struct Permit {
     usage: Rc<Usage>,
     resource: Resource,
     amount: usize,
 }
 
 impl Permit {
-    pub(super) const fn amount(&self) -> usize {
+    pub(crate) const fn amount(&self) -> usize {
         self.amount
     }
 
     /// Changes the amount regardless of the limit; see [`Quotas::charge`].
-    pub(super) fn resize(&mut self, amount: usize) {
+    pub(crate) fn resize(&mut self, amount: usize) {
         let used = &self.usage[self.resource as usize];
         used.set(used.get() - self.amount + amount);
         self.amount = amount;
@@ -133,7 +133,7 @@ impl Permit {
 
     /// Changes the amount unless growing would exceed the limit. Returns whether it did.
     #[must_use]
-    pub(super) fn try_resize(&mut self, amount: usize) -> bool {
+    pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         let free = self.resource.limit().saturating_sub(self.usage[self.resource as usize].get());
         let fits = amount <= self.amount + free;
         if fits {
@@ -150,7 +150,7 @@ impl Drop for Permit {
 }
 
 /// Estimates the memory of an empty stream or consumer with this configuration, in bytes.
-pub(super) fn metadata_size(config: &impl serde::Serialize) -> usize {
+pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
     const FIXED: usize = 512;
     // Each string is an allocation and a slot in a list or map, however short it is.
     const PER_QUOTE: usize = 16;

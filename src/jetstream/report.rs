@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::config::{LEVEL, Storage};
 use super::json::Stamp;
 use super::stream::Stream;
+use super::stream::config::{LEVEL, Storage};
 use super::{Account, JetStream};
-use crate::ids::AccountId;
-use crate::report::{JetStreamReport, JetStreamRequest};
+use crate::base::ids::AccountId;
+use crate::base::report::{JetStreamReport, JetStreamRequest};
 
 impl JetStream {
     /// Adds the streams up, and tells as much of them as is asked for.

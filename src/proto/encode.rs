@@ -5,8 +5,8 @@
 //! that nothing allocates.
 
 use super::quote::quoted;
-use crate::close::ErrorText;
-use crate::subject::Subject;
+use crate::base::close::ErrorText;
+use crate::base::subject::Subject;
 
 /// The server asks whether the client is alive.
 pub const PING: &[u8] = b"PING\r\n";
@@ -183,7 +183,7 @@ pub fn decimal(out: &mut Vec<u8>, value: u64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::subject::valid;
+    use crate::base::subject::valid;
 
     #[track_caller]
     fn check(encode: impl FnOnce(&mut Vec<u8>), expected: &str) {

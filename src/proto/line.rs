@@ -8,7 +8,7 @@
 
 use memchr::memchr;
 
-use crate::limits::SIZE_DIGITS_MAX;
+use crate::base::limits::SIZE_DIGITS_MAX;
 
 /// A verb: its name, what it stands for, and whether white space must follow it.
 ///

@@ -12,10 +12,10 @@ use std::time::Duration;
 use ring::file::{Disk as _, FileOp, FileOutcome, LocalDisk};
 use sha2::{Digest as _, Sha256};
 
+use crate::auth::jwt::{self, Jwt};
+use crate::base::files;
 use crate::config::{AccountDeletion, AccountDirectory, OperatorOptions, Options};
-use crate::events::{ClaimsAnswer, ClaimsRequest, ExchangeOptions};
-use crate::files;
-use crate::jwt::{self, Jwt};
+use crate::server::events::{ClaimsAnswer, ClaimsRequest, ExchangeOptions};
 
 use super::control::wall_clock;
 
@@ -354,7 +354,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::jwt::tests::{header, sign};
+    use crate::auth::jwt::tests::{header, sign};
 
     fn key(kind: KeyPairType, number: u8) -> KeyPair {
         KeyPair::new_from_raw(kind, [number; 32]).unwrap()

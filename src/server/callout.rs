@@ -13,14 +13,14 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::auth::callout::{Admission, Callout, SUBJECT, ServerDetails};
+use crate::auth::permissions::Principal;
+use crate::base::ids::AccountId;
 use crate::config::{GLOBAL_ACCOUNT, Options};
-use crate::engine::{
+use crate::routing::router::Delivered;
+use crate::server::monitor::Source;
+use crate::shard::{
     CALLOUT_ANSWERS, CalloutOutcome, CalloutRequest, InternalCommand, Scope, ShardCommand,
 };
-use crate::ids::AccountId;
-use crate::monitor::Source;
-use crate::permissions::Principal;
-use crate::router::Delivered;
 
 use super::control::{Control, wall_clock};
 

@@ -14,14 +14,16 @@ use ring::Time;
 use tokio::sync::mpsc;
 
 use crate::auth::HashJob;
-use crate::cluster::{self, Action, BootstrapServer, ClientUrls, Event, Mesh, MeshOptions, Task};
+use crate::base::files;
+use crate::base::ids::{ConnId, ShardId};
 use crate::config::{Advertise, ClusterOptions, Options};
-use crate::engine::ShardCommand;
-use crate::files;
-use crate::ids::{ConnId, ShardId};
-use crate::monitor::{Member, MeshView, RouteRules};
 use crate::proto::info::COMPATIBLE_VERSION;
 use crate::proto::route_info;
+use crate::server::mesh::{
+    self, Action, BootstrapServer, ClientUrls, Event, Mesh, MeshOptions, Task,
+};
+use crate::server::monitor::{Member, MeshView, RouteRules};
+use crate::shard::ShardCommand;
 
 use super::facts::Identity;
 use super::listener::address;
@@ -99,7 +101,7 @@ impl Cluster {
     pub(super) fn view(&self, options: &Options) -> MeshView {
         let links = self.mesh.borrow().links();
         let conns = links.iter().flat_map(|link| &link.conns);
-        let rules = |conn: &cluster::LinkConn| RouteRules {
+        let rules = |conn: &mesh::LinkConn| RouteRules {
             import: conn.import.clone(),
             export: conn.export.clone(),
         };
@@ -202,13 +204,13 @@ impl Cluster {
 
 /// The mesh's share of the options.
 fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity) -> MeshOptions {
-    let auth = |user: &str, password: &str| cluster::RouteAuth {
+    let auth = |user: &str, password: &str| mesh::RouteAuth {
         user: user.to_owned(),
         password: password.to_owned(),
     };
     let RouteRules { import, export } = own_rules(cluster);
     let port = cluster.port.unwrap_or(0);
-    let known = [crate::account::GLOBAL.to_owned(), options.system_account.clone()];
+    let known = [crate::auth::account::GLOBAL.to_owned(), options.system_account.clone()];
     MeshOptions {
         server_id: identity.info.server_id.clone(),
         server_name: identity.info.server_name.clone(),
@@ -225,7 +227,7 @@ fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity
         routes: cluster
             .routes
             .iter()
-            .map(|url| cluster::RouteUrl {
+            .map(|url| mesh::RouteUrl {
                 host: url.host.clone(),
                 port: url.port,
                 auth: url
@@ -328,10 +330,10 @@ fn is_reachable(ip: IpAddr) -> bool {
 }
 
 /// How the shards tell the control loop what happens.
-pub(super) type Notices = mpsc::UnboundedReceiver<crate::engine::ShardEvent>;
+pub(super) type Notices = mpsc::UnboundedReceiver<crate::shard::ShardEvent>;
 
 /// One end for each shard, and the one that the control loop reads.
-pub(super) fn notices() -> (mpsc::UnboundedSender<crate::engine::ShardEvent>, Notices) {
+pub(super) fn notices() -> (mpsc::UnboundedSender<crate::shard::ShardEvent>, Notices) {
     mpsc::unbounded_channel()
 }
 

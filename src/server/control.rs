@@ -1,6 +1,6 @@
 //! The control loop: signals, reloads, the lame duck's clock, and what the monitor asks.
 
-use crate::ids::ShardId;
+use crate::base::ids::ShardId;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
 use std::path::Path;
 use std::rc::{Rc, Weak};
@@ -11,20 +11,20 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use ring::Time;
 use tokio::sync::{mpsc, oneshot};
 
-use crate::account::Accounts;
+use crate::auth::account::Accounts;
 use crate::auth::callout::ServerKeys;
-use crate::close::CloseReason;
-use crate::cluster::{BootstrapServer, Event};
+use crate::base::close::CloseReason;
+use crate::base::files::{self, Ports, PortsFile};
+use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
 use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
-use crate::engine::{ShardCommand, ShardEvent};
-use crate::events::{self, Answer, ClaimsRequest, ExchangeOptions};
-use crate::files::{self, Ports, PortsFile};
 use crate::jetstream::Part;
-use crate::logging::Logging;
-use crate::monitor::{MeshView, Monitor, Source};
 use crate::proto::info::ServerInfo;
-use crate::report::{ReportRequest, ServerDetails, ShardReport};
-use crate::signals::Signal;
+use crate::server::events::{self, Answer, ClaimsRequest, ExchangeOptions};
+use crate::server::logging::Logging;
+use crate::server::mesh::{BootstrapServer, Event};
+use crate::server::monitor::{MeshView, Monitor, Source};
+use crate::server::signals::Signal;
+use crate::shard::{ShardCommand, ShardEvent};
 use crate::transport::tls::TlsAcceptor;
 
 use super::Shared;

@@ -5,23 +5,23 @@ use std::sync::Arc;
 
 use rustix::fs::statvfs;
 
-use crate::account::{self, Accounts};
 use crate::auth::ConnectionTypes;
+use crate::auth::account::{self, Accounts};
 use crate::auth::callout::ServerKeys;
-use crate::cluster::ClientUrls;
+use crate::base::ids::AccountId;
+use crate::base::report::{ClusterSettings, HubSettings, ServerDetails};
 use crate::config::{
     Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options, RoutePermissions,
     RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
 };
-use crate::engine::{ClientLimits, EngineOptions, RouteOptions, RouteTls, TraceOptions};
-use crate::ids::AccountId;
+use crate::conn::SubjectRule;
 use crate::jetstream::{ConsumerLimits, JetStreamOptions};
-use crate::outbound::OutboundLimits;
 use crate::proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
-use crate::report::{ClusterSettings, HubSettings, ServerDetails};
-use crate::session::SubjectRule;
+use crate::routing::outbound::OutboundLimits;
+use crate::server::mesh::ClientUrls;
+use crate::shard::{ClientLimits, EngineOptions, RouteOptions, RouteTls, TraceOptions};
 
 use super::cluster::{ClusterFacts, client_urls};
 use super::gateways;

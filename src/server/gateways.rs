@@ -13,15 +13,15 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
-use crate::cluster::{Event, RemoteGateways};
+use crate::base::report::GatewaySettings;
 use crate::config::{GatewayOptions, Options, RouteUrl};
-use crate::engine::{
-    GatewayEvent, GatewayRules, Heard, HubTls, OtherCluster, RouteCommand, ShardCommand,
-};
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::info::ServerInfo;
 use crate::proto::route_info::RouteConnect;
-use crate::report::GatewaySettings;
+use crate::server::mesh::{Event, RemoteGateways};
+use crate::shard::{
+    GatewayEvent, GatewayRules, Heard, HubTls, OtherCluster, RouteCommand, ShardCommand,
+};
 
 use super::cluster::client_urls;
 use super::control::Control;

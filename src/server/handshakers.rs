@@ -3,13 +3,13 @@
 //! They stand back for the shards, so a storm of connections takes what messages leave over. Where messages
 //! leave nothing over, the steps that wait go to one more thread, which insists on a share.
 
-use crate::ids::ShardId;
+use crate::base::ids::ShardId;
 use std::sync::mpsc::{self, Receiver, Sender};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use crate::engine::{HandshakeStep, HandshakeStepDone};
+use crate::shard::{HandshakeStep, HandshakeStepDone};
 
 use super::shards::lock;
 

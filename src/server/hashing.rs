@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread;
 
-use crate::engine::HashRequest;
+use crate::shard::HashRequest;
 
 /// Threads that hash.
 const HASHERS: usize = 2;
@@ -109,8 +109,8 @@ impl Queue {
 mod tests {
     use super::*;
     use crate::auth::{AuthConfig, AuthMethod, Authenticator, Credentials, User, Verdict};
-    use crate::engine::HashWaiter;
-    use crate::ids::ShardId;
+    use crate::base::ids::ShardId;
+    use crate::shard::HashWaiter;
 
     /// Hashes to compute for clients, by the last byte of their address and their user.
     fn asked(clients: &[(u8, &str)]) -> (Queue, Vec<Arc<HashWaiter>>) {

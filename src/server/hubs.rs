@@ -14,8 +14,8 @@ use tokio::sync::mpsc;
 
 use crate::auth::UserKey;
 use crate::config::{HubKey, LeafRemote, Options, RouteUrl};
-use crate::engine::{Hub, HubEvent, HubTls, ShardCommand};
 use crate::proto::hub_handshake::HubConnect;
+use crate::shard::{Hub, HubEvent, HubTls, ShardCommand};
 use crate::transport::websocket::upgrade::ClientHandshake;
 
 use super::control::Control;

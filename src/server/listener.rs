@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use ring::{OwnedSocket, socket};
 
+use crate::base::files::os_error;
 use crate::config::{GatewayOptions, HandshakeFirst, Options};
-use crate::files::os_error;
 
 use super::cluster::reached_at;
 

@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
-use crate::account::Accounts;
+use crate::auth::account::Accounts;
 use crate::auth::callout::Delegation;
 use crate::auth::{
     AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
 };
+use crate::base::ids::AccountId;
 use crate::config::{self, GLOBAL_ACCOUNT, LeafnodeOptions, Options, OwnCredentials, OwnLogIn};
-use crate::ids::AccountId;
 
 /// The authenticator for one connection type.
 pub(super) fn authenticator(

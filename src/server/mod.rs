@@ -8,6 +8,8 @@ mod account_store;
 mod callout;
 mod cluster;
 mod control;
+pub mod doctor;
+pub mod events;
 mod facts;
 mod gateways;
 mod handshakers;
@@ -17,9 +19,13 @@ mod io;
 mod leafnodes;
 mod listener;
 mod log_ins;
+pub mod logging;
+pub mod mesh;
+pub mod monitor;
 mod mqtt;
 mod presence;
 mod shards;
+pub mod signals;
 mod streams;
 mod tls;
 mod websocket;
@@ -32,11 +38,11 @@ use ring::socket;
 use tokio::sync::mpsc;
 use tokio::task::LocalSet;
 
+use crate::base::files;
 use crate::config::{Loaded, Options};
-use crate::files;
-use crate::logging::{FATAL, LogOptions, Logging};
-use crate::monitor::{Monitor, MonitorLimits};
-use crate::signals::{Signal, SignalListener};
+use crate::server::logging::{FATAL, LogOptions, Logging};
+use crate::server::monitor::{Monitor, MonitorLimits};
+use crate::server::signals::{Signal, SignalListener};
 use account_store::AccountStore;
 use cluster::Cluster;
 use control::{Channels, Control};
@@ -131,7 +137,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
 fn start_mesh(
     options: &Options,
     identity: &Identity,
-) -> (cluster::Handle, mpsc::UnboundedReceiver<crate::cluster::Event>) {
+) -> (cluster::Handle, mpsc::UnboundedReceiver<mesh::Event>) {
     let cluster = options.cluster.as_ref().filter(|cluster| cluster.port.is_some());
     match cluster {
         Some(cluster) => {
@@ -190,10 +196,10 @@ fn announce(loaded: &Loaded, identity: &Identity) {
     if loaded.options.has_plaintext_password() {
         tracing::warn!("Plaintext passwords detected, use nkeys or bcrypt");
     }
-    if loaded.options.max_payload > crate::limits::MAX_PAYLOAD_WARN {
+    if loaded.options.max_payload > crate::base::limits::MAX_PAYLOAD_WARN {
         tracing::warn!(
             "Maximum payloads over {}.00 MB are generally discouraged and could lead to poor performance",
-            crate::limits::MAX_PAYLOAD_WARN >> 20
+            crate::base::limits::MAX_PAYLOAD_WARN >> 20
         );
     }
     let system = &loaded.options.system_account;

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use crate::auth::ConnectionTypes;
+use crate::base::report::MqttSettings;
 use crate::config::{MqttOptions, Options};
-use crate::engine::MqttRules;
-use crate::report::MqttSettings;
+use crate::shard::MqttRules;
 
 use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT};
 use super::log_ins::authenticator;

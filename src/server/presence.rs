@@ -13,17 +13,17 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 
-use crate::account::Accounts;
+use crate::auth::account::Accounts;
+use crate::base::report::{
+    AccountReport, GatewayReport, ReportRequest, RouteReport, ServerDetails, ShardReport,
+};
 use crate::config::Options;
-use crate::engine::{ClientCommand, InternalCommand, Scope, ShardCommand};
-use crate::events::{
+use crate::server::events::{
     Action, Answer, ClaimsRequest, Event, Events, Facts, Question, Statistics, TrafficOfGateway,
     TrafficOfRoute,
 };
-use crate::monitor::{ProcessMeter, Source, cores, resident_bytes};
-use crate::report::{
-    AccountReport, GatewayReport, ReportRequest, RouteReport, ServerDetails, ShardReport,
-};
+use crate::server::monitor::{ProcessMeter, Source, cores, resident_bytes};
+use crate::shard::{ClientCommand, InternalCommand, Scope, ShardCommand};
 
 use super::control::{Control, Next, wall_clock};
 
@@ -145,7 +145,7 @@ impl Control {
                     self.tell_first(ShardCommand::Internal(command));
                 }
                 Action::PeerLeaves { id } => {
-                    self.ask_mesh(Some(crate::cluster::Event::PeerShutdown { id }));
+                    self.ask_mesh(Some(crate::server::mesh::Event::PeerShutdown { id }));
                 }
                 Action::Ask { question, what } => self.find_out(presence, question, what),
             }

@@ -1,6 +1,6 @@
 //! The shards' threads, and what the control plane says to them.
 
-use crate::ids::ShardId;
+use crate::base::ids::ShardId;
 use std::sync::mpsc;
 use std::sync::{Arc, Barrier, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
@@ -11,9 +11,9 @@ use ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::config::{self, Options};
-use crate::engine::{Engine, EngineOptions, HashRequest, ShardCommand, ShardEvent, Shared};
-use crate::mailbox::{self, ListenerKind, Mailboxes};
-use crate::shard::Shard;
+use crate::routing::mailbox::{self, ListenerKind, Mailboxes};
+use crate::shard::event_loop::Shard;
+use crate::shard::{Engine, EngineOptions, HashRequest, ShardCommand, ShardEvent, Shared};
 
 use super::facts::{self, DerivedOptions, Identity};
 use super::handshakers::{self, Handshakers};
@@ -271,7 +271,7 @@ fn run_shard<R: Ring>(
     }
     if let Err(error) = loop_.run() {
         // Its clients are lost; better that all of them notice and go elsewhere.
-        tracing::error!(target: crate::logging::FATAL, "The ring of shard {shard} is broken: {error}");
+        tracing::error!(target: crate::server::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();
     }
 }

@@ -10,10 +10,10 @@ use ring::file::{Disk, FileOp, FileOutcome, LocalDisk};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
-use crate::cluster::BootstrapServer;
-use crate::engine::EngineOptions;
 use crate::jetstream::{Home, JetStream};
-use crate::journal::JournalOptions;
+use crate::server::mesh::BootstrapServer;
+use crate::shard::EngineOptions;
+use crate::storage::JournalOptions;
 
 /// The directory of the journal.
 pub(super) const JOURNAL: &str = "journal";

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
-use crate::engine::{ClientTls, HubTls, RouteTls};
+use crate::shard::{ClientTls, HubTls, RouteTls};
 use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 
 /// Certificates, by kind of connection.

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::auth::ConnectionTypes;
+use crate::base::report::WebSocketSettings;
 use crate::config::{Options, WebSocketOptions};
-use crate::engine::WebSocketRules;
 use crate::proto::info::{InfoTemplate, ServerInfo};
-use crate::report::WebSocketSettings;
+use crate::shard::WebSocketRules;
 use crate::transport::websocket::upgrade::Rules;
 
 use super::cluster::client_urls;

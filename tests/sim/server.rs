@@ -10,16 +10,16 @@ use std::time::Duration;
 use ring::sim::{Node, RingId, SimOptions, SimRing, SimWorld, Simulation};
 use ring::{Doorbell, Ring};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
-use ringmesh::engine::{
+use ringmesh::base::ids::ShardId;
+use ringmesh::base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
+use ringmesh::base::stats::Counters;
+use ringmesh::proto::info::{InfoTemplate, ServerInfo};
+use ringmesh::routing::mailbox::{self, ListenerKind};
+use ringmesh::routing::outbound::OutboundLimits;
+use ringmesh::shard::event_loop::Shard;
+use ringmesh::shard::{
     ClientLimits, Engine, EngineOptions, HashRequest, RouteOptions, ShardCommand, Shared,
 };
-use ringmesh::ids::ShardId;
-use ringmesh::mailbox::{self, ListenerKind};
-use ringmesh::outbound::OutboundLimits;
-use ringmesh::proto::info::{InfoTemplate, ServerInfo};
-use ringmesh::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
-use ringmesh::shard::Shard;
-use ringmesh::stats::Counters;
 
 /// Steps after which a run has no end.
 pub const STEPS_MAX: usize = 2_000_000;

@@ -1,7 +1,7 @@
 //! Accounts and their users. The table's texts come from nats-server 2.15.1.
 
 use super::*;
-use crate::account::StorageLimits;
+use crate::auth::account::StorageLimits;
 
 #[test]
 fn a_wrong_account_is_told_in_the_peer_s_words_with_its_place() {

@@ -1,7 +1,7 @@
 //! The cluster's block and its flags. The tables' texts come from nats-server 2.15.1.
 
 use super::*;
-use crate::config::cluster_settings::ClusterSettings;
+use crate::config::cluster::settings::ClusterSettings;
 
 #[test]
 fn a_wrong_cluster_is_told_in_the_peer_s_words_with_its_place() {

@@ -4,7 +4,7 @@ use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
 
 use super::*;
-use crate::jwt::tests::{header, sign};
+use crate::auth::jwt::tests::{header, sign};
 
 fn key(kind: KeyPairType) -> KeyPair {
     KeyPair::new_from_raw(kind, [1; 32]).unwrap()

@@ -2,7 +2,7 @@
 //! mistake is.
 
 use super::*;
-use crate::permissions::{Lists, Responses, Rules};
+use crate::auth::permissions::{Lists, Responses, Rules};
 
 fn lists(allow: &[&str], deny: &[&str]) -> Lists {
     let texts = |list: &[&str]| list.iter().map(|text| (*text).to_owned()).collect();

@@ -3,8 +3,8 @@
 use proptest::prelude::*;
 
 use super::*;
-use crate::limits::{MAX_CONTROL_LINE_DEFAULT, control_line_bytes_max};
-use crate::subject::valid;
+use crate::base::limits::{MAX_CONTROL_LINE_DEFAULT, control_line_bytes_max};
+use crate::base::subject::valid;
 
 const MAX: usize = MAX_CONTROL_LINE_DEFAULT;
 

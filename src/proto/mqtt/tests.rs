@@ -111,7 +111,7 @@ proptest! {
     #[test]
     fn a_topic_comes_back_as_it_was(topic in "[a-c/.$ä]{1,12}") {
         let subject = topic::subject(&topic).unwrap();
-        prop_assert!(crate::subject::is_valid_literal(subject.as_bytes()), "{}", subject);
+        prop_assert!(crate::base::subject::is_valid_literal(subject.as_bytes()), "{}", subject);
         let mut out = Vec::new();
         prop_assert!(topic::write(subject.as_bytes(), &mut out));
         prop_assert_eq!(String::from_utf8(out).unwrap(), topic);

@@ -5,7 +5,7 @@
 
 use std::fmt;
 
-use crate::subject::Bounds;
+use crate::base::subject::Bounds;
 
 /// Less than a subject may have, which leaves room for the prefixes of the MQTT streams.
 pub const BOUNDS: Bounds =

@@ -16,9 +16,9 @@ use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::RouteError;
 use super::encode::{name_len, word};
+use crate::base::subject::Name;
 use crate::proto::encode::{CRLF, U32_DIGITS_MAX, decimal};
 use crate::proto::line::{Words, is_blank_or_cr, parse_size};
-use crate::subject::Name;
 
 /// A digest of some interest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -142,7 +142,7 @@ const HEX_DIGITS: usize = 32;
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::subject::valid;
+    use crate::base::subject::valid;
 
     type Entry = (&'static [u8], Option<&'static [u8]>, u32);
 

@@ -3,9 +3,9 @@
 //! As for clients, everything is appended to a buffer of the caller, which has its capacity already
 //! on the data plane.
 
-use crate::limits::ROUTE_CONTROL_LINE_MAX;
+use crate::base::limits::ROUTE_CONTROL_LINE_MAX;
+use crate::base::subject::{Bounds, Filter, Name, Subject};
 use crate::proto::encode::{CRLF, U32_DIGITS_MAX, decimal};
-use crate::subject::{Bounds, Filter, Name, Subject};
 
 /// Bytes of a message line beside its subjects and names: verb, indicator, sizes and line end.
 const HEAD_FIXED: usize = "HMSG".len() + " ++".len() + 2 * (1 + U32_DIGITS_MAX) + CRLF.len();

@@ -19,7 +19,7 @@ use rustls::unbuffered::{ConnectionState, EncodeError, EncryptError, UnbufferedS
 use rustls::{AlertDescription, CertificateError, CommonState, InvalidMessage};
 use rustls_pki_types::ServerName;
 
-use crate::report::TlsReport;
+use crate::base::report::TlsReport;
 
 pub use verify::is_pinned;
 

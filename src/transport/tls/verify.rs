@@ -20,7 +20,7 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use sha2::{Digest as _, Sha256};
 use x509_parser::prelude::{ASN1Time, FromDer as _, X509Certificate};
 
-use crate::report::CertificateReport;
+use crate::base::report::CertificateReport;
 
 use super::{TlsFileError, user};
 

@@ -310,7 +310,7 @@ fn same(subjects: &[&str]) -> Vec<u8> {
     let mut digest = Digest::new(42);
     subjects.iter().for_each(|subject| digest.add(subject.as_bytes(), None, 1));
     let mut line = Vec::new();
-    encode_digest(&mut line, Some(ringmesh::subject::Name::from_static("$G")), &digest);
+    encode_digest(&mut line, Some(ringmesh::base::subject::Name::from_static("$G")), &digest);
     line
 }
 

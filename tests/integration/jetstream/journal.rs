@@ -8,7 +8,7 @@ use std::time::Duration;
 use ring::file::LocalDisk;
 use ring::uring::{Uring, UringOptions};
 use ring::{Outcome, Ring};
-use ringmesh::journal::{
+use ringmesh::storage::{
     Journal, JournalOptions, Lost, Place, Position, RecordKind, Visit, recover,
 };
 

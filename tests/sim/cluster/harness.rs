@@ -8,16 +8,16 @@ use std::time::Duration;
 use ring::sim::{RingId, Rng, SimOptions, SimRing, SimWorld, Simulation};
 use ring::{Ring, Time};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
-use ringmesh::cluster::{ClientUrls, Mesh, MeshOptions, RouteUrl};
-use ringmesh::engine::{
+use ringmesh::base::ids::ShardId;
+use ringmesh::base::report::{ReportRequest, ShardReport};
+use ringmesh::proto::info::{InfoTemplate, ServerInfo};
+use ringmesh::routing::mailbox::{self, ListenerKind, Mailboxes};
+use ringmesh::routing::outbound::OutboundLimits;
+use ringmesh::server::mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
+use ringmesh::shard::event_loop::Shard;
+use ringmesh::shard::{
     ClientLimits, Engine, EngineOptions, HashRequest, RouteOptions, ShardCommand, Shared,
 };
-use ringmesh::ids::ShardId;
-use ringmesh::mailbox::{self, ListenerKind, Mailboxes};
-use ringmesh::outbound::OutboundLimits;
-use ringmesh::proto::info::{InfoTemplate, ServerInfo};
-use ringmesh::report::{ReportRequest, ShardReport};
-use ringmesh::shard::Shard;
 
 use super::node::{ControlLoop, ShardHandles, Turning};
 use super::plan::Shape;

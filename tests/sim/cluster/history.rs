@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh::subject;
+use ringmesh::base::subject;
 
 /// Counts what happens.
 pub type Moment = u64;

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use ring::sim::{Node, SimRing};
 use ring::{Doorbell, Ring};
-use ringmesh::close::CloseReason;
-use ringmesh::cluster::{Event, Mesh, Task};
-use ringmesh::engine::{RouteCommand, RouteEvent, ShardCommand, ShardEvent};
-use ringmesh::ids::ShardId;
-use ringmesh::shard::Shard;
+use ringmesh::base::close::CloseReason;
+use ringmesh::base::ids::ShardId;
+use ringmesh::server::mesh::{Event, Mesh, Task};
+use ringmesh::shard::event_loop::Shard;
+use ringmesh::shard::{RouteCommand, RouteEvent, ShardCommand, ShardEvent};
 
 /// Round trips for `s2_auto`: those of nats-server.
 const THRESHOLDS: [Duration; 4] = [

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use ring::sim::{Faults, SimOptions};
-use ringmesh::close::CloseReason;
+use ringmesh::base::close::CloseReason;
 use ringmesh::transport::Mode;
 
 use super::client::Client;

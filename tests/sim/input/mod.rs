@@ -14,8 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use ring::sim::{Faults, SimOptions};
-use ringmesh::engine::ShardCommand;
-use ringmesh::report::ReportRequest;
+use ringmesh::base::report::ReportRequest;
+use ringmesh::shard::ShardCommand;
 
 use crate::server::{Config, Server};
 use model::{Foresight, foresee};
@@ -119,7 +119,7 @@ fn check(heard: &Heard, foreseen: &Foresight, stream: &str) {
 #[track_caller]
 fn check_nothing_kept(server: &mut Server) {
     let reports = Arc::new(Mutex::new(Vec::new()));
-    for shard in ringmesh::ids::ShardId::first(server.shards) {
+    for shard in ringmesh::base::ids::ShardId::first(server.shards) {
         let reports = Arc::clone(&reports);
         let answer = Box::new(move |report| reports.lock().unwrap().push(report));
         server.tell(shard, ShardCommand::Report { request: ReportRequest::default(), answer });

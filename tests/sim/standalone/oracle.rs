@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use ringmesh::subject;
+use ringmesh::base::subject;
 
 use crate::wire::Delivered;
 

@@ -5,8 +5,8 @@ use std::time::Duration;
 use ring::Ring;
 use ring::sim::{Faults, SimOptions};
 
-use ringmesh::ids::ShardId;
-use ringmesh::report::Stage;
+use ringmesh::base::ids::ShardId;
+use ringmesh::base::report::Stage;
 
 use super::client::{Client, Fate, Manners};
 use super::oracle::History;

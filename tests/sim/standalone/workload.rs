@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use ring::sim::{Faults, Rng, SimOptions};
 use ringmesh::auth::{AuthMethod, User};
-use ringmesh::close::CloseReason;
-use ringmesh::engine::ShardCommand;
-use ringmesh::ids::ShardId;
-use ringmesh::stats::Counters;
+use ringmesh::base::close::CloseReason;
+use ringmesh::base::ids::ShardId;
+use ringmesh::base::stats::Counters;
+use ringmesh::shard::ShardCommand;
 
 use super::client::{Client, Fate, Manners};
 use super::oracle::{History, mix};

@@ -3,7 +3,7 @@
 use std::iter;
 
 use super::*;
-use crate::subject::valid;
+use crate::base::subject::valid;
 
 /// Takes a stream that arrives in pieces as a caller does: returns the operations, and how it ends.
 fn run(pieces: &[&[u8]], accounts: bool) -> (Vec<String>, Option<RouteError>) {
@@ -197,7 +197,7 @@ proptest! {
     fn interest_that_was_written_is_read_again(
         add: bool,
         account in prop::option::of(name()),
-        subject in name().prop_filter("a filter", |it| crate::subject::is_valid_filter(it)),
+        subject in name().prop_filter("a filter", |it| crate::base::subject::is_valid_filter(it)),
         queue in prop::option::of(name()),
         weight in 1_u32..1_000_000_000,
     ) {
@@ -313,7 +313,7 @@ fn a_hundred_thousand_broken_streams_end_alike_however_they_are_cut() {
 
 #[test]
 fn the_longest_values_fit_a_line_and_further_queue_groups_overflow() {
-    use crate::subject::Bounds;
+    use crate::base::subject::Bounds;
     let (subject, name) = (vec![b's'; Bounds::WIRE.bytes], vec![b'n'; Bounds::NAME.bytes]);
     let (subject, name) = (valid::subject(&subject), valid::name(&name));
     let (mut rest, mut groups) = (Some(iter::repeat_n(name, 40)), 0);

@@ -1,0 +1,168 @@
+//! Subjects under which an account publishes the messages of its clients.
+//!
+//! The first mapping counts whose source covers a subject, and it counts once: the result is not mapped again.
+
+use std::collections::BTreeMap;
+
+use crate::base::subject::transform::Transform;
+use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
+
+/// A mapping of one source, to one or several destinations by weight.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Mapping {
+    /// The subjects that it is for.
+    source: Box<str>,
+    /// The destinations in clusters without a list of their own.
+    destinations: Vec<Destination>,
+    /// The destinations in one cluster, by its name.
+    by_cluster: BTreeMap<String, Vec<Destination>>,
+}
+
+/// The subject that a share of the messages gets.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Destination {
+    /// Its share, in percent.
+    weight: u8,
+    /// `None` for messages that keep their subject.
+    rule: Option<Transform>,
+}
+
+/// A destination as the configuration names it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MappedTo {
+    /// The subject, with functions.
+    pub subject: String,
+    /// Its share, in percent.
+    pub weight: u8,
+    /// The cluster that it holds in; empty for all that have no list of their own.
+    pub cluster: String,
+}
+
+impl Mapping {
+    /// A mapping of a source to all of these.
+    ///
+    /// # Errors
+    /// The reason why they do not fit, in nats-server's words.
+    pub fn new(source: &str, all: &[MappedTo]) -> Result<Self, String> {
+        let mut lists: BTreeMap<&str, Vec<Destination>> = BTreeMap::new();
+        for (place, one) in all.iter().enumerate() {
+            if all[..place].iter().any(|other| other.subject == one.subject) {
+                return Err(format!("duplicate entry for \"{}\"", one.subject));
+            }
+            let rule = (one.subject != source).then(|| Transform::new(source, &one.subject));
+            let destination = Destination { weight: one.weight, rule: rule.transpose()? };
+            let list = lists.entry(&one.cluster).or_default();
+            list.push(destination);
+            if sum(list) > 100 {
+                return Err("total weight needs to be <= 100".into());
+            }
+        }
+        // Messages that no destination wants stay as they are, unless the source is one of them: then its
+        // weight was chosen, and the others are meant to be lost.
+        let has_source = all.iter().any(|one| one.subject == source);
+        for list in lists.values_mut().filter(|_| !has_source) {
+            let weight = 100 - u8::try_from(sum(list)).unwrap_or(100);
+            list.push(Destination { weight, rule: None });
+        }
+        let destinations = lists.remove("");
+        let unchanged = || vec![Destination { weight: 100, rule: None }];
+        Ok(Self {
+            source: source.into(),
+            destinations: destinations.unwrap_or_else(unchanged),
+            by_cluster: lists.into_iter().map(|(name, list)| (name.into(), list)).collect(),
+        })
+    }
+
+    /// The subjects that it is for.
+    #[must_use]
+    pub fn source(&self) -> &str {
+        &self.source
+    }
+
+    /// Returns the subject that a message is published under instead of its own, which the source covers;
+    /// [`Subject::UNROUTABLE`] for one that is to be lost. `None`: it keeps its own.
+    ///
+    /// # Errors
+    /// If the result is not a valid subject.
+    pub fn apply(
+        &self,
+        subject: &[u8],
+        cluster: &str,
+        random: &mut fastrand::Rng,
+    ) -> Result<Option<SubjectBuf>, SubjectError> {
+        let destinations = self.by_cluster.get(cluster).unwrap_or(&self.destinations);
+        let mut drawn = match &destinations[..] {
+            [Destination { weight: 100, .. }, ..] => 0,
+            [..] => random.u8(..100),
+        };
+        for Destination { weight, rule } in destinations {
+            if drawn < *weight {
+                return rule.as_ref().map(|rule| rule.write(subject, random)).transpose();
+            }
+            drawn -= weight;
+        }
+        Ok(Some(Subject::UNROUTABLE.into()))
+    }
+}
+
+/// The mapping that is for a subject.
+#[must_use]
+pub fn find<'a>(mappings: &'a [Mapping], subject: &[u8]) -> Option<&'a Mapping> {
+    mappings.iter().find(|mapping| subject::matches(mapping.source.as_bytes(), subject))
+}
+
+fn sum(list: &[Destination]) -> u32 {
+    list.iter().map(|destination| u32::from(destination.weight)).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn to(subject: &str, weight: u8, cluster: &str) -> MappedTo {
+        MappedTo { subject: subject.into(), weight, cluster: cluster.into() }
+    }
+
+    /// How many of 10,000 messages get each subject.
+    fn shares(source: &str, all: &[MappedTo], cluster: &str) -> BTreeMap<String, u32> {
+        let mapping = [Mapping::new(source, all).expect("a valid mapping")];
+        let mut random = fastrand::Rng::with_seed(7);
+        let mut found = BTreeMap::new();
+        for _ in 0..10_000 {
+            let subject = find(&mapping, b"a").unwrap().apply(b"a", cluster, &mut random);
+            let subject = subject
+                .unwrap()
+                .map_or_else(|| "a".into(), |it| String::from_utf8(it.to_vec()).unwrap());
+            *found.entry(subject).or_default() += 1;
+        }
+        found
+    }
+
+    #[track_caller]
+    fn check(found: &BTreeMap<String, u32>, expected: &[(&str, u32)]) {
+        assert_eq!(found.len(), expected.len(), "{found:?}");
+        for (subject, percent) in expected {
+            let share = found.get(*subject).copied().unwrap_or(0) / 100;
+            assert!(share.abs_diff(*percent) <= 2, "{subject}: {found:?}");
+        }
+    }
+
+    #[test]
+    fn messages_are_shared_out_by_weight() {
+        check(&shares("a", &[to("b", 100, "")], ""), &[("b", 100)]);
+        check(&shares("a", &[to("b", 30, ""), to("c", 70, "")], ""), &[("b", 30), ("c", 70)]);
+        check(&shares("a", &[to("b", 20, "")], ""), &[("a", 80), ("b", 20)]);
+        check(
+            &shares("a", &[to("b", 20, ""), to("a", 50, "")], ""),
+            &[(".dropped.", 30), ("a", 50), ("b", 20)],
+        );
+        check(&shares("a", &[], ""), &[("a", 100)]);
+    }
+
+    #[test]
+    fn a_cluster_may_have_destinations_of_its_own() {
+        let all = [to("b", 100, ""), to("x", 100, "east")];
+        check(&shares("a", &all, "east"), &[("x", 100)]);
+        check(&shares("a", &all, "west"), &[("b", 100)]);
+    }
+}

@@ -1,0 +1,831 @@
+//! Authentication: [`Authenticator::check`] turns [`Credentials`] into an [`Identity`], for every
+//! listener.
+//!
+//! An [`Authenticator`] compares plain secrets on the spot. A bcrypt secret takes a tenth of a
+//! second, which would stall a shard: for those it hands out a [`HashJob`], to be run on another
+//! thread. A reload checks clients [again](Authenticator::recheck). It knows neither connections nor
+//! timers; when a client must show its credentials is the session's business.
+//!
+//! Invariant: a secret is compared in a time that says nothing of what it is, and printed nowhere.
+
+pub mod account;
+pub mod callout;
+mod certificate;
+mod connection_types;
+pub mod jwt;
+mod nkey;
+mod operator;
+pub mod permissions;
+mod template;
+mod user_file;
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use nkeys::KeyPair;
+use ring::Time;
+use subtle::ConstantTimeEq;
+
+use crate::auth::permissions::Permissions;
+use crate::base::ids::AccountId;
+use crate::transport::tls::VerifiedCertificate;
+
+use callout::Delegation;
+pub use certificate::{CertificateError, CertificatePolicy};
+pub use connection_types::ConnectionTypes;
+pub use nkey::{SignatureError, is_public_user_key, nonce};
+pub use operator::{JwtAccount, Refusal, Trust};
+pub use user_file::{NoUserKey, UserKey};
+
+/// How clients authenticate.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AuthConfig {
+    /// The credentials that they must show.
+    pub method: AuthMethod,
+    /// The user that a client without any credentials becomes: one of [`AuthMethod::Users`], with
+    /// a plain password. It has no effect with the other methods.
+    pub no_auth_user: Option<String>,
+    /// Clients that send CONNECT without any credentials are let in, as no user, into the global account: all
+    /// users of the configuration are the system account's.
+    pub lets_anonymous_in: bool,
+    /// Permissions of clients that are none of [`AuthMethod::Users`].
+    pub permissions: Option<Arc<Permissions>>,
+    /// How long a client may take to show its credentials.
+    pub timeout: Duration,
+}
+
+/// Credentials that clients must show.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub enum AuthMethod {
+    /// Nothing.
+    #[default]
+    None,
+    /// The name and password of the only user. With an empty name: nothing.
+    User(User),
+    /// A token, plain or as a bcrypt hash. When that is empty: nothing.
+    Token(String),
+    /// The name and password of one of several users. When there are none: nothing.
+    Users(Vec<User>),
+    /// A JWT that one of these accounts has signed.
+    Jwts(Trust),
+}
+
+/// A user of the configuration.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct User {
+    /// Compared letter by letter. Of a user with a key, the public key.
+    pub name: String,
+    /// The user signs the nonce, and has no password.
+    pub has_nkey: bool,
+    /// Plain, or a bcrypt hash. When empty, the client must not send another one.
+    pub password: String,
+    /// The account that it belongs to.
+    pub account: AccountId,
+    /// Its permissions; without, everything is allowed.
+    pub permissions: Option<Arc<Permissions>>,
+    /// Kinds of connections by which it may log in.
+    pub connection_types: ConnectionTypes,
+    /// A certificate is its only credential, so its name alone never logs it in.
+    pub needs_certificate: bool,
+}
+
+/// The credentials of a connection, from CONNECT and from TLS. An empty string counts as absent.
+#[derive(Clone, Copy)]
+pub struct Credentials<'a> {
+    /// `user`
+    pub user: Option<&'a str>,
+    /// `pass`
+    pub pass: Option<&'a str>,
+    /// `auth_token`
+    pub token: Option<&'a str>,
+    /// `nkey`
+    pub nkey: Option<&'a str>,
+    /// `sig`
+    pub signature: Option<&'a str>,
+    /// `jwt`
+    pub jwt: Option<&'a str>,
+    /// The client certificate, if the listener trusts it.
+    pub certificate: Option<VerifiedCertificate<'a>>,
+    /// The nonce that its INFO had.
+    pub nonce: Option<&'a str>,
+    /// The kind of its connection.
+    pub connection: ConnectionTypes,
+    /// Its address.
+    pub address: IpAddr,
+    /// The time at which it shows them.
+    pub now: Time,
+}
+
+impl Default for Credentials<'_> {
+    /// Those of a client by TCP that sends none.
+    fn default() -> Self {
+        Self {
+            user: None,
+            pass: None,
+            token: None,
+            nkey: None,
+            signature: None,
+            jwt: None,
+            certificate: None,
+            nonce: None,
+            connection: ConnectionTypes::STANDARD,
+            address: IpAddr::V4(Ipv4Addr::UNSPECIFIED),
+            now: Time::ZERO,
+        }
+    }
+}
+
+/// The identity that a client turned out to have.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// The user of the configuration; none where it has none, or only a token.
+    pub user: Option<Box<str>>,
+    /// The account that it belongs to.
+    pub account: AccountId,
+    /// The key that has signed its JWT, if it has one.
+    pub issuer: Option<Box<str>>,
+    /// Its permissions; without, everything is allowed.
+    pub permissions: Option<Arc<Permissions>>,
+    /// Limits of its own, beside those of the server.
+    pub limits: SessionLimits,
+    /// When it has to go.
+    pub expiry: Option<Expiry>,
+}
+
+/// Limits that hold for a connection because of its user or account.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SessionLimits {
+    /// The largest message.
+    pub payload: Option<u32>,
+    /// Subscriptions at once.
+    pub subscriptions: Option<u32>,
+}
+
+/// The end of a client's rights.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Expiry {
+    /// The time from which on they are gone.
+    pub at: Time,
+    /// The whole account ends then, not just the user.
+    pub is_account: bool,
+}
+
+/// Credentials that are kept, so that they can be checked again.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Login {
+    /// `user`
+    pub user: Option<Box<str>>,
+    /// `pass`
+    pub pass: Option<Box<str>>,
+    /// `auth_token`
+    pub token: Option<Box<str>>,
+    /// `nkey`
+    pub nkey: Option<Box<str>>,
+    /// `sig`
+    pub signature: Option<Box<str>>,
+    /// `jwt`, where log-ins are by JWT
+    pub jwt: Option<Box<str>>,
+}
+
+/// The outcome of a check of a client's credentials.
+#[derive(Debug)]
+pub enum Verdict {
+    /// The client may go on.
+    Accepted(Identity),
+    /// It may not.
+    Rejected,
+    /// It may not, because of its signature.
+    Unsigned(SignatureError),
+    /// It may not, because of its JWT.
+    Untrusted(Refusal),
+    /// It may not, because of its certificate.
+    Uncertified(CertificateError),
+    /// That remains to be computed, which takes about 100 ms: not on a shard.
+    Hash(HashJob),
+}
+
+/// The standing of a client that an earlier configuration admitted.
+#[derive(Debug)]
+pub enum Standing {
+    /// What was asked of it is asked of it still.
+    Unchanged,
+    /// Its credentials are right; what it may do may have changed.
+    Stays(Identity),
+    /// There is no such user any more in its account; it may find another place.
+    Moved,
+    /// Its credentials are wrong.
+    Wrong,
+    /// Its account has taken its JWT back.
+    Revoked,
+    /// Its JWT is over, or that of its account.
+    Expired {
+        /// It is the account's.
+        is_account: bool,
+    },
+    /// That remains to be computed, as for a [`Verdict`].
+    Hash(HashJob),
+}
+
+/// A bcrypt secret to compare.
+#[derive(Clone)]
+pub struct HashJob {
+    hash: Arc<str>,
+    secret: Box<str>,
+    identity: Identity,
+}
+
+/// Checks credentials.
+pub struct Authenticator {
+    rule: Rule,
+    certificates: CertificatePolicy,
+    /// Some user logs in with a key.
+    has_nkeys: bool,
+    /// The identity of a client without credentials.
+    anonymous: Option<Anonymous>,
+    /// Permissions of clients that are no user of a list.
+    permissions: Option<Arc<Permissions>>,
+    timeout: Duration,
+    /// A service decides about some clients.
+    delegation: Option<Delegation>,
+}
+
+impl Authenticator {
+    /// Takes the configuration as it is: that names are unique and `no_auth_user` exists was
+    /// checked when it was read.
+    #[must_use]
+    pub fn new(config: AuthConfig) -> Self {
+        let rule = Rule::new(config.method);
+        let anonymous = match (&rule, config.no_auth_user) {
+            (Rule::Users(_), Some(name)) => Some(Anonymous::User(name.into())),
+            (Rule::Users(_), None) if config.lets_anonymous_in => Some(Anonymous::Global),
+            (Rule::None | Rule::User(..) | Rule::Token(_) | Rule::Jwts(_), _) | (_, None) => None,
+        };
+        let has_nkeys = matches!(&rule, Rule::Users(users) if users.values().any(Entry::has_nkey));
+        let AuthConfig { permissions, timeout, .. } = config;
+        let certificates = CertificatePolicy::default();
+        Self { rule, certificates, has_nkeys, anonymous, permissions, timeout, delegation: None }
+    }
+
+    /// Leaves the decision about some clients to a service.
+    #[must_use]
+    pub fn delegating(self, delegation: Option<Delegation>) -> Self {
+        Self { delegation, ..self }
+    }
+
+    /// The clients about whom a service decides.
+    #[must_use]
+    pub const fn delegation(&self) -> Option<&Delegation> {
+        self.delegation.as_ref()
+    }
+
+    /// The account whose service has the last word about a client on which this is the verdict. As with
+    /// nats-server, it has it about all that the configuration does not know, and about those that it refuses. Where
+    /// users have JWTs, the service of their account decides, and only about those whose JWT is right.
+    #[must_use]
+    pub fn judge_of(&self, shown: &Credentials<'_>, verdict: &Verdict) -> Option<AccountId> {
+        if let (Rule::Jwts(trust), Verdict::Accepted(identity)) = (&self.rule, verdict) {
+            return trust.delegates(identity).then_some(identity.account);
+        }
+        let delegation = self.delegation.as_ref()?;
+        self.is_delegated(delegation, shown, verdict).then_some(delegation.account)
+    }
+
+    /// Returns the identity of a client for which a service has got this JWT, whose signature is right.
+    #[must_use]
+    pub fn check_signed(&self, shown: &Credentials<'_>) -> Verdict {
+        match &self.rule {
+            Rule::Jwts(trust) => {
+                trust.admit(shown).map_or_else(Verdict::Untrusted, Verdict::Accepted)
+            }
+            Rule::None | Rule::User(..) | Rule::Token(_) | Rule::Users(_) => Verdict::Rejected,
+        }
+    }
+
+    fn is_delegated(
+        &self,
+        delegation: &Delegation,
+        shown: &Credentials<'_>,
+        verdict: &Verdict,
+    ) -> bool {
+        let is_exempt = |name: &str| delegation.exempt.iter().any(|exempt| **exempt == *name);
+        if self.known_user(shown).is_some_and(is_exempt) {
+            return false;
+        }
+        match verdict {
+            Verdict::Accepted(identity) => {
+                [ConnectionTypes::LEAFNODE, ConnectionTypes::LEAFNODE_WS]
+                    .contains(&shown.connection)
+                    || delegation.covers(identity.account)
+            }
+            // Whether the password is right matters only for accounts that the service knows nothing of.
+            Verdict::Hash(job) => delegation.covers(job.identity.account),
+            Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
+            Verdict::Uncertified(_) => false,
+        }
+    }
+
+    /// The user of the configuration that a client is, or says that it is.
+    fn known_user<'a>(&'a self, shown: &Credentials<'a>) -> Option<&'a str> {
+        if let Some(user) = self.certificate_user(shown).ok()? {
+            return Some(user);
+        }
+        let name = match (self.key_of(shown), &self.anonymous) {
+            (Some(key), _) => key,
+            (None, Some(Anonymous::User(name))) if shown.is_empty() => name,
+            (None, _) => shown.user?,
+        };
+        let is_only = matches!(&self.rule, Rule::User(only, _) if **only == *name);
+        (is_only || self.rule.user(name).is_some()).then_some(name)
+    }
+
+    /// Whether clients are checked at all. If so, one that says nothing for
+    /// [`timeout`](Self::timeout) is refused.
+    #[must_use]
+    pub fn required(&self) -> bool {
+        !matches!(self.rule, Rule::None) || self.delegation.is_some()
+    }
+
+    /// Whether a client must begin with a CONNECT, and is told so (`auth_required` of INFO). If
+    /// not, one that begins otherwise must be checked with no credentials.
+    #[must_use]
+    pub fn connect_required(&self) -> bool {
+        self.required() && matches!(self.anonymous, None | Some(Anonymous::Global))
+    }
+
+    /// Whether INFO has a nonce for clients to sign.
+    #[must_use]
+    pub fn wants_nonce(&self) -> bool {
+        self.has_nkeys || self.wants_jwt()
+    }
+
+    /// Whether clients log in by JWT; where they do not, theirs is not looked at.
+    #[must_use]
+    pub const fn wants_jwt(&self) -> bool {
+        matches!(self.rule, Rule::Jwts(_))
+    }
+
+    /// How long a client may take to show its credentials.
+    #[must_use]
+    pub fn timeout(&self) -> Duration {
+        self.timeout
+    }
+
+    /// Whether a configured user may publish to a subject in an account. `None` if the
+    /// configuration lists no user of that name.
+    #[must_use]
+    pub fn user_may_publish(&self, user: &str, account: AccountId, subject: &[u8]) -> Option<bool> {
+        let Rule::Users(users) = &self.rule else { return None };
+        let entry = users.get(user)?;
+        let is_permitted = entry.permissions.as_ref().is_none_or(|it| it.may_publish(subject));
+        Some(entry.account == account && is_permitted)
+    }
+
+    /// Returns the standing of a client that `earlier` admitted into `account` with these credentials.
+    ///
+    /// As with nats-server, a client that has named a user stays only as one of [`AuthMethod::Users`], or as
+    /// the one that is left of them; but no client has to go because of a reload that changed nothing about
+    /// log-ins. For a client that was mapped from its certificate, `credentials.user` is the user that
+    /// it was mapped to.
+    #[must_use]
+    pub fn recheck(
+        &self,
+        earlier: &Self,
+        credentials: &Credentials<'_>,
+        account: AccountId,
+    ) -> Standing {
+        if (self.certificates.is_required && !earlier.certificates.is_required)
+            || self.maps_certificate(credentials) != earlier.maps_certificate(credentials)
+        {
+            return Standing::Moved;
+        }
+        if let (Rule::Jwts(now), Rule::Jwts(before)) = (&self.rule, &earlier.rule) {
+            return now.recheck(before, credentials, account);
+        }
+        let credentials = match &earlier.anonymous {
+            Some(Anonymous::User(name)) if credentials.is_empty() => {
+                let Credentials { connection, certificate, .. } = *credentials;
+                Credentials { connection, certificate, ..earlier.credentials_of(name) }
+            }
+            Some(Anonymous::Global) if credentials.is_empty() => {
+                let same = matches!(self.anonymous, Some(Anonymous::Global));
+                return if same { self.keep(earlier, "") } else { Standing::Moved };
+            }
+            Some(Anonymous::User(_) | Anonymous::Global) | None => *credentials,
+        };
+        let name = earlier.key_of(&credentials).or(credentials.user).unwrap_or_default();
+        let kind = credentials.connection;
+        let is_allowed = self.rule.user(name).is_none_or(|entry| entry.connections.allow(kind));
+        if is_allowed && self.rule.asks_the_same(&earlier.rule, name) {
+            return self.keep(earlier, name);
+        }
+        let is_only_user = matches!((&self.rule, &earlier.rule), (Rule::User(..), Rule::Users(_)));
+        if !name.is_empty() && !is_only_user && !self.rule.has_user(name, account) {
+            return Standing::Moved;
+        }
+        match self.check(&credentials) {
+            Verdict::Accepted(identity) if identity.account == account => Standing::Stays(identity),
+            Verdict::Accepted(_) => Standing::Moved,
+            Verdict::Rejected
+            | Verdict::Unsigned(_)
+            | Verdict::Untrusted(_)
+            | Verdict::Uncertified(_) => Standing::Wrong,
+            Verdict::Hash(job) => Standing::Hash(job),
+        }
+    }
+
+    /// The standing of a client that has to show nothing new. Its permissions may have changed.
+    fn keep(&self, earlier: &Self, name: &str) -> Standing {
+        let now = self.identity(name);
+        if now.permissions == earlier.identity(name).permissions {
+            return Standing::Unchanged;
+        }
+        Standing::Stays(now)
+    }
+
+    /// The identity of a client that has logged in as this user.
+    fn identity(&self, name: &str) -> Identity {
+        match &self.rule {
+            Rule::Users(users) => match users.get_key_value(name) {
+                Some((name, entry)) => entry.identity(name),
+                None => self.nobody(),
+            },
+            Rule::User(name, _) => Identity { user: Some(name.clone()), ..self.nobody() },
+            Rule::None | Rule::Token(_) | Rule::Jwts(_) => self.nobody(),
+        }
+    }
+
+    /// A client that is no user of a list.
+    fn nobody(&self) -> Identity {
+        Identity { permissions: self.permissions.clone(), ..Identity::default() }
+    }
+
+    /// The credentials of a client that is a user without having said so: the password as it stands
+    /// in the configuration.
+    fn credentials_of<'a>(&'a self, name: &'a str) -> Credentials<'a> {
+        let named = Credentials { user: Some(name), ..Credentials::default() };
+        match self.rule.user(name).map(|entry| &entry.secret) {
+            Some(Secret::Plain(password)) => Credentials { pass: Some(password), ..named },
+            Some(Secret::Nkey(_)) => Credentials { nkey: Some(name), ..Credentials::default() },
+            Some(Secret::Bcrypt(_)) | None => named,
+        }
+    }
+
+    /// The key that a client wants to log in with. Where no user has one, keys are not looked at.
+    fn key_of<'a>(&self, credentials: &Credentials<'a>) -> Option<&'a str> {
+        credentials.nkey.filter(|key| !key.is_empty() && self.has_nkeys)
+    }
+
+    /// Whether a client may omit CONNECT. As in nats-server, that takes a `no_auth_user` that is
+    /// not an nkey. The client is still subject to [`check`](Self::check).
+    #[must_use]
+    pub fn allows_implicit_login(&self, connection: ConnectionTypes) -> bool {
+        match &self.anonymous {
+            Some(Anonymous::User(name)) if self.rule.user(name).is_some_and(Entry::has_nkey) => {
+                false
+            }
+            Some(anonymous) => matches!(self.admit(anonymous, connection), Verdict::Accepted(_)),
+            None => matches!(self.rule, Rule::None),
+        }
+    }
+
+    /// Returns the verdict on a client with these credentials.
+    #[must_use]
+    pub fn check(&self, credentials: &Credentials<'_>) -> Verdict {
+        let password = credentials.pass.unwrap_or_default();
+        match self.certificate_user(credentials) {
+            Err(error) => return Verdict::Uncertified(error),
+            // A mapped user that has a password needs both credentials.
+            Ok(Some(name)) => {
+                let check = |entry: &Entry| entry.secret.check(password, entry.identity(name));
+                return self.rule.user(name).map_or(Verdict::Rejected, check);
+            }
+            Ok(None) => {}
+        }
+        if let Some(key) = self.key_of(credentials) {
+            return self.check_signature(key, credentials);
+        }
+        let name = credentials.user.unwrap_or_default();
+        if let Some(anonymous) = &self.anonymous
+            && credentials.is_empty()
+        {
+            return self.admit(anonymous, credentials.connection);
+        }
+        match &self.rule {
+            Rule::None => Verdict::Accepted(self.nobody()),
+            Rule::User(only, secret) if **only == *name => {
+                secret.check(password, self.identity(name))
+            }
+            Rule::User(..) => Verdict::Rejected,
+            Rule::Token(secret) => {
+                secret.check(credentials.token.unwrap_or_default(), self.nobody())
+            }
+            Rule::Jwts(trust) => {
+                trust.check(credentials).map_or_else(Verdict::Untrusted, Verdict::Accepted)
+            }
+            Rule::Users(users) => match users.get(name) {
+                Some(entry) if !entry.connections.allow(credentials.connection) => {
+                    Verdict::Rejected
+                }
+                Some(entry) if entry.needs_certificate => {
+                    Verdict::Unsigned(SignatureError::NoCertificate)
+                }
+                Some(entry) => entry.secret.check(password, entry.identity(name)),
+                None => Verdict::Rejected,
+            },
+        }
+    }
+
+    /// Checks a client that names a key. The user that it may name beside does not count.
+    fn check_signature(&self, name: &str, credentials: &Credentials<'_>) -> Verdict {
+        let entry = self.rule.user(name);
+        let entry = entry.filter(|entry| entry.connections.allow(credentials.connection));
+        let Some((entry, Secret::Nkey(key))) = entry.map(|entry| (entry, &entry.secret)) else {
+            return Verdict::Rejected;
+        };
+        // As with nats-server, the user of clients without credentials needs no signature.
+        if matches!(&self.anonymous, Some(Anonymous::User(open)) if **open == *name) {
+            return Verdict::Accepted(entry.identity(name));
+        }
+        match nkey::verify(key, credentials.nonce, credentials.signature) {
+            Ok(()) => Verdict::Accepted(entry.identity(name)),
+            Err(error) => Verdict::Unsigned(error),
+        }
+    }
+
+    /// nats-server gives a client without credentials the password as it stands in the
+    /// configuration, so that a hash never fits. Letting strangers in where it does not would be a
+    /// surprise.
+    fn admit(&self, anonymous: &Anonymous, connection: ConnectionTypes) -> Verdict {
+        match anonymous {
+            Anonymous::Global => Verdict::Accepted(self.nobody()),
+            Anonymous::User(name) => match self.rule.user(name) {
+                Some(entry)
+                    if entry.connections.allow(connection)
+                        && !matches!(entry.secret, Secret::Bcrypt(_)) =>
+                {
+                    Verdict::Accepted(entry.identity(name))
+                }
+                Some(_) | None => Verdict::Rejected,
+            },
+        }
+    }
+}
+
+impl Login {
+    /// These credentials, if there are any.
+    #[must_use]
+    pub fn kept(self) -> Option<Box<Self>> {
+        (self.nkey.is_some() || self.jwt.is_some() || !self.credentials().is_empty())
+            .then(|| Box::new(self))
+    }
+
+    /// Returns them in the form in which they are checked.
+    #[must_use]
+    pub fn credentials(&self) -> Credentials<'_> {
+        Credentials {
+            user: self.user.as_deref(),
+            pass: self.pass.as_deref(),
+            token: self.token.as_deref(),
+            nkey: self.nkey.as_deref(),
+            signature: self.signature.as_deref(),
+            jwt: self.jwt.as_deref(),
+            ..Credentials::default()
+        }
+    }
+}
+
+impl Credentials<'_> {
+    /// The name to show for a client that is no user of the configuration.
+    #[must_use]
+    pub fn display_name(&self) -> Option<&str> {
+        let user = self.user.filter(|user| !user.is_empty());
+        user.or_else(|| self.token.filter(|token| !token.is_empty()).map(|_| "[REDACTED]"))
+    }
+
+    fn is_empty(&self) -> bool {
+        [self.user, self.pass, self.token].iter().flatten().all(|text| text.is_empty())
+    }
+}
+
+impl HashJob {
+    /// Whether another job has the same hash and the same secret, and so the same outcome.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        let (own, theirs) = (self.secret.as_bytes(), other.secret.as_bytes());
+        self.hash == other.hash && own.ct_eq(theirs).into()
+    }
+
+    /// Computes the hash, for about 100 ms, and says whether the secret is right; never, when the
+    /// configured hash is none.
+    #[must_use]
+    pub fn is_right(&self) -> bool {
+        bcrypt::verify(self.secret.as_bytes(), &self.hash).unwrap_or(false)
+    }
+
+    /// The user of the configuration whose secret it is; none for a token.
+    #[must_use]
+    pub fn user(&self) -> Option<&str> {
+        self.identity.user.as_deref()
+    }
+
+    /// Returns the identity of the client, whose secret was right.
+    #[must_use]
+    pub fn into_identity(self) -> Identity {
+        self.identity
+    }
+}
+
+impl fmt::Debug for AuthMethod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::None => f.write_str("None"),
+            Self::User(user) => f.debug_tuple("User").field(user).finish(),
+            Self::Token(_) => f.write_str("Token"),
+            Self::Users(users) => f.debug_tuple("Users").field(users).finish(),
+            Self::Jwts(_) => f.write_str("Jwts"),
+        }
+    }
+}
+
+impl fmt::Debug for User {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("User").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Credentials<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Credentials").field("user", &self.user).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Login {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.credentials().fmt(f)
+    }
+}
+
+impl fmt::Debug for HashJob {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("HashJob").field("identity", &self.identity).finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Authenticator {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Authenticator").field("required", &self.required()).finish_non_exhaustive()
+    }
+}
+
+/// The method, with what asks for nothing taken as [`AuthMethod::None`].
+enum Rule {
+    None,
+    User(Box<str>, Secret),
+    Token(Secret),
+    Users(BTreeMap<Box<str>, Entry>),
+    Jwts(Trust),
+}
+
+/// A user of a list.
+struct Entry {
+    secret: Secret,
+    account: AccountId,
+    permissions: Option<Arc<Permissions>>,
+    connections: ConnectionTypes,
+    needs_certificate: bool,
+}
+
+impl Entry {
+    /// `None` for a key that cannot be read: no client can log in with it.
+    fn new(user: User) -> Option<(Box<str>, Self)> {
+        let secret = if user.has_nkey {
+            Secret::Nkey(Box::new(KeyPair::from_public_key(&user.name).ok()?))
+        } else {
+            Secret::new(&user.password)
+        };
+        let User { name, account, permissions, needs_certificate, .. } = user;
+        let connections = user.connection_types;
+        Some((name.into(), Self { secret, account, permissions, connections, needs_certificate }))
+    }
+
+    const fn has_nkey(&self) -> bool {
+        matches!(self.secret, Secret::Nkey(_))
+    }
+
+    fn identity(&self, name: &str) -> Identity {
+        let permissions = self.permissions.clone();
+        let user = Some(name.into());
+        Identity { user, account: self.account, permissions, ..Identity::default() }
+    }
+}
+
+impl Rule {
+    fn new(method: AuthMethod) -> Self {
+        match method {
+            AuthMethod::User(user) if !user.name.is_empty() => {
+                Self::User(user.name.into(), Secret::new(&user.password))
+            }
+            AuthMethod::Token(token) if !token.is_empty() => Self::Token(Secret::new(&token)),
+            AuthMethod::Users(users) if !users.is_empty() => {
+                Self::Users(users.into_iter().filter_map(Entry::new).collect())
+            }
+            AuthMethod::Jwts(trust) => Self::Jwts(trust),
+            AuthMethod::None
+            | AuthMethod::User(_)
+            | AuthMethod::Token(_)
+            | AuthMethod::Users(_) => Self::None,
+        }
+    }
+
+    /// One of several users.
+    fn user(&self, name: &str) -> Option<&Entry> {
+        match self {
+            Self::Users(users) => users.get(name),
+            Self::None | Self::User(..) | Self::Token(_) | Self::Jwts(_) => None,
+        }
+    }
+
+    fn has_user(&self, name: &str, account: AccountId) -> bool {
+        self.user(name).is_some_and(|entry| entry.account == account)
+    }
+
+    /// Whether a client that names this user has to show what it had to show before.
+    fn asks_the_same(&self, earlier: &Self, name: &str) -> bool {
+        match (self, earlier) {
+            (Self::None, Self::None) => true,
+            (Self::User(only, secret), Self::User(before, earlier)) => {
+                only == before && secret.is_same(earlier)
+            }
+            (Self::Token(secret), Self::Token(earlier)) => secret.is_same(earlier),
+            (Self::Users(_), Self::Users(_)) => match (self.user(name), earlier.user(name)) {
+                (Some(now), Some(before)) => {
+                    now.secret.is_same(&before.secret)
+                        && now.account == before.account
+                        && now.needs_certificate == before.needs_certificate
+                }
+                (Some(_) | None, _) => false,
+            },
+            (Self::None | Self::User(..) | Self::Token(_) | Self::Users(_) | Self::Jwts(_), _) => {
+                false
+            }
+        }
+    }
+}
+
+/// The identity of a client without credentials.
+enum Anonymous {
+    User(Box<str>),
+    Global,
+}
+
+/// A secret that a client must know.
+enum Secret {
+    Plain(Box<str>),
+    Bcrypt(Arc<str>),
+    /// The nonce, signed with the other half of this key.
+    Nkey(Box<KeyPair>),
+}
+
+impl Secret {
+    /// Whether both are written alike in the configuration.
+    fn is_same(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::Plain(one), Self::Plain(other)) => one == other,
+            (Self::Bcrypt(one), Self::Bcrypt(other)) => one == other,
+            // Both are the user's name.
+            (Self::Nkey(_), Self::Nkey(_)) => true,
+            (Self::Plain(_) | Self::Bcrypt(_) | Self::Nkey(_), _) => false,
+        }
+    }
+
+    fn new(text: &str) -> Self {
+        if is_bcrypt(text) { Self::Bcrypt(text.into()) } else { Self::Plain(text.into()) }
+    }
+
+    fn check(&self, secret: &str, identity: Identity) -> Verdict {
+        match self {
+            Self::Plain(expected) if expected.as_bytes().ct_eq(secret.as_bytes()).into() => {
+                Verdict::Accepted(identity)
+            }
+            Self::Plain(_) | Self::Nkey(_) => Verdict::Rejected,
+            Self::Bcrypt(hash) => {
+                Verdict::Hash(HashJob { hash: Arc::clone(hash), secret: secret.into(), identity })
+            }
+        }
+    }
+}
+
+/// Whether a secret is given as a hash: `^\$2[abxy]\$\d{2}\$`.
+#[must_use]
+pub fn is_bcrypt(text: &str) -> bool {
+    matches!(
+        text.as_bytes(),
+        [b'$', b'2', b'a' | b'b' | b'x' | b'y', b'$', b'0'..=b'9', b'0'..=b'9', b'$', ..]
+    )
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,379 @@
+//! Log-ins by JWT, as operators have them: the account has signed what the user may do, and the user signs the
+//! nonce.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use ipnet::IpNet;
+use nkeys::KeyPair;
+use ring::Time;
+
+use super::callout;
+use super::nkey::{self, SignatureError};
+use super::template::Words;
+use super::{ConnectionTypes, Credentials, Expiry, Identity, SessionLimits, Standing};
+use crate::auth::jwt::{Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, User, Validity};
+use crate::auth::permissions::{self, Permissions, Responses, Rules};
+use crate::base::ids::AccountId;
+use crate::base::subject::is_valid_filter;
+
+/// Accounts whose users log in by JWT.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct Trust {
+    /// By their keys.
+    accounts: BTreeMap<Box<str>, (AccountId, Arc<JwtAccount>)>,
+    by_number: BTreeMap<AccountId, Arc<JwtAccount>>,
+    /// Users must be signed with signing keys, not with their accounts' own.
+    is_strict: bool,
+}
+
+/// An account that an operator has signed.
+#[derive(Debug)]
+pub struct JwtAccount {
+    /// Its JWT.
+    pub jwt: Jwt<Account>,
+    /// The period in which both this JWT and its operator's are valid.
+    validity: Validity,
+    /// Permissions of users that have none.
+    permissions: Option<Arc<Permissions>>,
+}
+
+/// The reason why a user's JWT does not let it in, as the log has it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Refusal {
+    /// There is no JWT.
+    Missing,
+    /// It is none, or not a user's.
+    Invalid(JwtError),
+    /// It fails validation.
+    User(Invalid),
+    /// No such account is known.
+    UnknownAccount,
+    /// The account did not sign it.
+    UnknownIssuer,
+    /// Its signing key says what users may do, and so does the JWT.
+    HasOwnRights,
+    /// The JWT of its account or operator is outside its validity period.
+    Account(Invalid),
+    /// The account wants signatures of all its users.
+    IsBearer,
+    /// The user may not come by this kind of connection.
+    ConnectionType,
+    /// The nonce is not signed with the user's key.
+    Signature(SignatureError),
+    /// The account has taken it back.
+    Revoked,
+    /// The client dials from elsewhere.
+    Address,
+    /// A subject in it is none.
+    Permissions,
+}
+
+impl fmt::Display for Refusal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Invalid(error) => return write!(f, "User JWT not valid: {error}"),
+            Self::Signature(error) => return error.fmt(f),
+            Self::User(error) => return write!(f, "User JWT no longer valid: {error}"),
+            Self::Missing => "Authentication requires a user JWT",
+            Self::UnknownAccount => "Account JWT lookup error: account missing",
+            Self::UnknownIssuer => "User JWT issuer is not known",
+            Self::HasOwnRights => {
+                "User JWT is not valid: scoped users require no permissions or limits set"
+            }
+            Self::Account(Invalid::Expired) => "Account JWT has expired",
+            Self::Account(error) => return write!(f, "Account JWT not valid: {error}"),
+            Self::IsBearer => "Account does not allow bearer tokens",
+            Self::ConnectionType => "Connection type not allowed",
+            Self::Revoked => "User authentication revoked",
+            Self::Address => "User JWT does not allow this address",
+            Self::Permissions => "User JWT generated invalid permissions",
+        })
+    }
+}
+
+/// How much of a log-in remains to be checked.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Signatures {
+    Checked,
+    Unchecked,
+}
+
+impl PartialEq for JwtAccount {
+    /// Compared for each client at a reload.
+    fn eq(&self, other: &Self) -> bool {
+        self.jwt.signature == other.jwt.signature && self.validity == other.validity
+    }
+}
+
+impl Eq for JwtAccount {}
+
+impl Trust {
+    /// Trusts these accounts, which have numbers here. Where `is_strict`, their own keys may not sign users.
+    pub fn new(
+        accounts: impl Iterator<Item = (AccountId, Arc<JwtAccount>)>,
+        is_strict: bool,
+    ) -> Self {
+        let by_number: BTreeMap<_, _> = accounts.collect();
+        let named = by_number
+            .iter()
+            .map(|(number, account)| (account.jwt.subject.clone(), (*number, Arc::clone(account))));
+        Self { accounts: named.collect(), by_number, is_strict }
+    }
+
+    /// Returns the identity of a client that logs in. The two signatures take about 100 µs.
+    pub(super) fn check(&self, credentials: &Credentials<'_>) -> Result<Identity, Refusal> {
+        self.identity(credentials, Signatures::Unchecked)
+    }
+
+    /// Whether a service of the account has the last word about one of its users.
+    pub(super) fn delegates(&self, identity: &Identity) -> bool {
+        let Some(account) = self.by_number.get(&identity.account) else { return false };
+        let exempt = &account.jwt.claims.authorization.auth_users;
+        !exempt.is_empty() && !identity.user.as_ref().is_some_and(|user| exempt.contains(user))
+    }
+
+    /// Returns the identity of a client for which such a service has got this JWT. The service has checked the
+    /// client, and the JWT's signature was found to be right.
+    pub(super) fn admit(&self, credentials: &Credentials<'_>) -> Result<Identity, Refusal> {
+        self.identity(credentials, Signatures::Checked)
+    }
+
+    /// Returns the standing of a client that `earlier` has admitted. Its signatures were right then.
+    pub(super) fn recheck(
+        &self,
+        earlier: &Self,
+        credentials: &Credentials<'_>,
+        id: AccountId,
+    ) -> Standing {
+        let now = self.by_number.get(&id);
+        let is_same = now.is_some() && now == earlier.by_number.get(&id);
+        if is_same && self.is_strict == earlier.is_strict {
+            return Standing::Unchanged;
+        }
+        match self.identity(credentials, Signatures::Checked) {
+            Ok(identity) if identity.account == id => Standing::Stays(identity),
+            Ok(_) | Err(Refusal::UnknownIssuer) => Standing::Moved,
+            Err(Refusal::Revoked) => Standing::Revoked,
+            Err(Refusal::User(Invalid::Expired)) => Standing::Expired { is_account: false },
+            Err(Refusal::Account(Invalid::Expired)) => Standing::Expired { is_account: true },
+            Err(_) => Standing::Wrong,
+        }
+    }
+
+    /// The checks, in nats-server's order.
+    fn identity(
+        &self,
+        shown: &Credentials<'_>,
+        signatures: Signatures,
+    ) -> Result<Identity, Refusal> {
+        let text = shown.jwt.filter(|text| !text.is_empty()).ok_or(Refusal::Missing)?;
+        let user = match signatures {
+            Signatures::Unchecked => Jwt::<User>::decode(text),
+            Signatures::Checked => Jwt::decode_again(text),
+        }
+        .map_err(Refusal::Invalid)?;
+        let now = seconds(shown.now);
+        user.validate(now).map_err(Refusal::User)?;
+        let (id, account) =
+            self.accounts.get(user.issuer_account()).ok_or(Refusal::UnknownAccount)?;
+        let rights = account.rights_of(&user, self.is_strict)?;
+        let limits = &account.jwt.claims.limits;
+        account.validity.check(now).map_err(Refusal::Account)?;
+        if rights.bearer_token && limits.disallow_bearer {
+            return Err(Refusal::IsBearer);
+        }
+        if !connection_types(&rights.allowed_connection_types).allow(shown.connection) {
+            return Err(Refusal::ConnectionType);
+        }
+        if !rights.bearer_token && signatures == Signatures::Unchecked {
+            let key = KeyPair::from_public_key(&user.subject);
+            let key = key.map_err(|_| Refusal::Invalid(JwtError::Key))?;
+            nkey::verify(&key, shown.nonce, shown.signature).map_err(Refusal::Signature)?;
+        }
+        account.admit(&user, rights, shown.address)?;
+        let permissions = account.permissions_of(&user, rights)?;
+        let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
+        Ok(Identity {
+            permissions: if has_service { callout::limited(permissions) } else { permissions },
+            limits: SessionLimits {
+                payload: least(rights.payload, limits.payload),
+                subscriptions: least(rights.subs, limits.subs),
+            },
+            expiry: Expiry::first(user.validity.expires_at, account.validity.expires_at),
+            account: *id,
+            user: Some(user.subject),
+            issuer: Some(user.issuer),
+        })
+    }
+}
+
+impl JwtAccount {
+    /// An account of a validated JWT, whose users may log in during `validity`.
+    ///
+    /// # Errors
+    /// Its default permissions name a subject that is none.
+    pub fn new(jwt: Jwt<Account>, validity: Validity) -> Result<Self, &'static str> {
+        let default = &jwt.claims.default_permissions;
+        let wrong = "default permissions with an invalid subject";
+        let permissions = compile(default, default.r#pub.clone(), default.sub.clone()).ok_or(wrong);
+        Ok(Self { permissions: permissions?, jwt, validity })
+    }
+
+    /// The rights of a user: its own, or those of the key that has signed it.
+    fn rights_of<'a>(
+        &'a self,
+        user: &'a Jwt<User>,
+        is_strict: bool,
+    ) -> Result<&'a Rights, Refusal> {
+        match self.jwt.signer_of(user, is_strict).ok_or(Refusal::UnknownIssuer)? {
+            Signer::Unscoped => Ok(&user.claims.rights),
+            Signer::Scoped(_) if user.claims.rights != Rights::default() => {
+                Err(Refusal::HasOwnRights)
+            }
+            Signer::Scoped(template) => {
+                template.validate().map(|()| template).map_err(Refusal::User)
+            }
+        }
+    }
+
+    /// Refuses users that were taken back, or may not come like this.
+    fn admit(&self, user: &Jwt<User>, rights: &Rights, address: IpAddr) -> Result<(), Refusal> {
+        if self.jwt.claims.revocations.contains(user) {
+            return Err(Refusal::Revoked);
+        }
+        if !rights.src.is_empty() && !rights.src.iter().any(|network| contains(network, address)) {
+            return Err(Refusal::Address);
+        }
+        Ok(())
+    }
+
+    fn permissions_of(
+        &self,
+        user: &Jwt<User>,
+        rights: &Rights,
+    ) -> Result<Option<Arc<Permissions>>, Refusal> {
+        let is_scoped = !std::ptr::eq(rights, &raw const user.claims.rights);
+        let [mut publish, mut subscribe] = [&rights.r#pub, &rights.sub].map(Clone::clone);
+        if is_scoped {
+            let words = Words { user, account: &self.jwt };
+            for lists in [&mut publish, &mut subscribe] {
+                *lists = words.fill_in(lists).ok_or(Refusal::Permissions)?;
+            }
+        }
+        match compile(rights, publish, subscribe) {
+            Some(None) => Ok(self.permissions.clone()),
+            Some(own) => Ok(own),
+            None => Err(Refusal::Permissions),
+        }
+    }
+}
+
+impl Expiry {
+    /// The earlier of two expiry times in Unix seconds.
+    pub(super) fn first(user: Option<i64>, account: Option<i64>) -> Option<Self> {
+        let of = |seconds: Option<i64>, is_account| {
+            let seconds = u64::try_from(seconds?).unwrap_or(0);
+            Some(Self { at: Time::from_nanos(seconds.saturating_mul(NANOS)), is_account })
+        };
+        let both = [of(user, false), of(account, true)];
+        both.into_iter().flatten().min_by_key(|expiry| expiry.at)
+    }
+}
+
+const NANOS: u64 = 1_000_000_000;
+
+pub(super) fn seconds(now: Time) -> i64 {
+    i64::try_from(now.nanos() / NANOS).unwrap_or(i64::MAX)
+}
+
+/// Permissions with these subjects. The outer `None`: a subject is none; the inner one: there are no permissions.
+#[expect(clippy::option_option, reason = "both are plain answers, and no caller mixes them up")]
+pub(super) fn compile(
+    rights: &Rights,
+    publish: Lists,
+    subscribe: Lists,
+) -> Option<Option<Arc<Permissions>>> {
+    let subjects = publish.allow.iter().chain(&publish.deny);
+    let are_valid = subjects.into_iter().all(|it| is_valid_filter(it.as_bytes()))
+        && subscribe.allow.iter().chain(&subscribe.deny).all(|it| is_subscription(it));
+    if !are_valid {
+        return None;
+    }
+    let lists = |Lists { allow, deny }| permissions::Lists { allow, deny };
+    let responses = rights.resp.as_ref().map(|answers| Responses {
+        max: if answers.max == 0 { Responses::DEFAULT.max } else { answers.max },
+        expires_nanos: match answers.ttl {
+            0 => Responses::DEFAULT.expires_nanos,
+            nanos => nanos,
+        },
+    });
+    let rules = Rules { publish: lists(publish), subscribe: lists(subscribe), responses };
+    Some((rules != Rules::default()).then(|| Arc::new(Permissions::new(rules))))
+}
+
+/// Whether a text is a subject, with a queue group behind it or without.
+pub(super) fn is_subscription(text: &str) -> bool {
+    let mut words = text.split(' ');
+    let [subject, queue] = [words.next(), words.next()];
+    let is_valid = |word: Option<&str>| word.is_none_or(|word| is_valid_filter(word.as_bytes()));
+    is_valid(subject) && is_valid(queue) && words.next().is_none()
+}
+
+/// The lower of two limits, of which those below zero are none.
+fn least(one: i64, other: i64) -> Option<u32> {
+    let limits = [one, other].into_iter().filter(|limit| *limit >= 0);
+    limits.min().map(|limit| u32::try_from(limit).unwrap_or(u32::MAX))
+}
+
+/// Kinds of connections, in any case. Unknown ones are skipped, as long as one is known.
+pub(super) fn connection_types(names: &[String]) -> ConnectionTypes {
+    if names.is_empty() {
+        return ConnectionTypes::ALL;
+    }
+    let known = names.iter().filter_map(|name| ConnectionTypes::named(&name.to_uppercase()));
+    known.fold(ConnectionTypes::NONE, ConnectionTypes::with)
+}
+
+/// Whether an address lies in a network such as `10.0.0.0/8`.
+pub(super) fn contains(network: &str, address: IpAddr) -> bool {
+    network.parse::<IpNet>().is_ok_and(|network| network.contains(&address.to_canonical()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_network_holds_its_addresses() {
+        for (network, address, expected) in [
+            ("10.0.0.0/8", "10.1.2.3", true),
+            ("10.0.0.0/8", "11.1.2.3", false),
+            ("10.0.0.0/8", "::ffff:10.1.2.3", true),
+            ("0.0.0.0/0", "1.2.3.4", true),
+            ("::/0", "::1", true),
+            ("::1/128", "::1", true),
+            ("::1/128", "::2", false),
+            ("10.1.2.3/32", "10.1.2.3", true),
+            ("10.1.2.3/33", "10.1.2.3", false),
+            ("10.1.2.3", "10.1.2.3", false),
+            ("x/8", "10.1.2.3", false),
+            ("10.0.0.0/8", "::1", false),
+        ] {
+            assert_eq!(contains(network, address.parse().unwrap()), expected, "{network}");
+        }
+    }
+
+    #[test]
+    fn the_first_end_counts_and_says_whose_it_is() {
+        let first = |user, account| {
+            Expiry::first(user, account).map(|it| (it.at.nanos() / NANOS, it.is_account))
+        };
+        assert_eq!(first(None, None), None);
+        assert_eq!(first(Some(5), None), Some((5, false)));
+        assert_eq!(first(Some(5), Some(3)), Some((3, true)));
+        assert_eq!(first(Some(i64::MAX), None).map(|it| it.1), Some(false));
+    }
+}

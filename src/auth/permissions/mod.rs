@@ -1,0 +1,190 @@
+//! Permissions of users: subjects to publish to, and subjects to subscribe to.
+//!
+//! [`Permissions`] are compiled once from the [`Rules`] of the configuration and shared by all
+//! connections of the user. A [`Guard`] holds what one connection adds to them: whether messages must be
+//! checked before they are delivered, and the answers that it may give. A user without permissions in the
+//! configuration has no guard, and costs nothing.
+//!
+//! Invariant: a message that a rule forbids never reaches the user, whatever wildcard or queue group it
+//! has subscribed with.
+
+mod filters;
+mod guard;
+pub mod namespace;
+mod principal;
+mod replies;
+#[cfg(test)]
+mod tests;
+
+use crate::base::ids::PermissionsId;
+use crate::base::subject;
+use filters::Filters;
+
+pub use guard::{Guard, Publishing};
+pub use principal::Principal;
+
+/// Permissions as the configuration has them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Rules {
+    /// Subjects to publish to.
+    pub publish: Lists,
+    /// Subjects to subscribe to; a queue group may stand behind each, after a blank.
+    pub subscribe: Lists,
+    /// Answers that are allowed beyond `publish`. Without a list of what is allowed, nothing else is.
+    pub responses: Option<Responses>,
+}
+
+/// Subjects, or wildcards for them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Lists {
+    /// One of these has to match; an empty list allows everything.
+    pub allow: Vec<String>,
+    /// None of these may match.
+    pub deny: Vec<String>,
+}
+
+/// How a user may answer the requests that it gets.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Responses {
+    /// Answers to each request; below zero any number.
+    pub max: i64,
+    /// Time for the answers, in nanoseconds; below zero without an end.
+    pub expires_nanos: i64,
+}
+
+impl Responses {
+    /// One answer to each request, for two minutes.
+    pub const DEFAULT: Self = Self { max: 1, expires_nanos: 120_000_000_000 };
+}
+
+/// Rules that can be asked quickly.
+#[derive(Debug)]
+pub struct Permissions {
+    id: PermissionsId,
+    rules: Rules,
+    publish: Side,
+    subscribe: Side,
+}
+
+#[derive(Clone, Debug)]
+struct Side {
+    /// `None` allows everything.
+    allow: Option<Filters>,
+    deny: Filters,
+}
+
+impl Permissions {
+    /// Compiles rules whose subjects and queue groups are valid.
+    #[must_use]
+    pub fn new(rules: Rules) -> Self {
+        let mut publish = Side::new(&rules.publish);
+        if rules.responses.is_some() {
+            publish.allow.get_or_insert_default();
+        }
+        let subscribe = Side::new(&rules.subscribe);
+        Self { id: PermissionsId::next(), publish, subscribe, rules }
+    }
+
+    /// Stands for these rules wherever their answers are kept.
+    #[must_use]
+    pub const fn id(&self) -> PermissionsId {
+        self.id
+    }
+
+    /// As the configuration says it.
+    #[must_use]
+    pub const fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Whether the user may publish to a subject, which is taken literally.
+    #[must_use]
+    pub fn may_publish(&self, subject: &[u8]) -> bool {
+        let allowed = |allow: &Filters| allow.find(subject, None).plain;
+        self.publish.allow.as_ref().is_none_or(allowed)
+            && !self.publish.deny.find(subject, None).plain
+    }
+
+    /// Whether the publish deny list matches a subject.
+    #[must_use]
+    pub fn denies_publish(&self, subject: &[u8]) -> bool {
+        self.publish.deny.find(subject, None).plain
+    }
+
+    /// Whether the user may publish to every subject that a filter matches.
+    #[must_use]
+    pub fn may_publish_to_all(&self, filter: &[u8]) -> bool {
+        let overlaps = |entry: &String| subject::overlap(entry.as_bytes(), filter);
+        self.publish.allow.as_ref().is_none_or(|allow| allow.find_covering(filter, None).plain)
+            && !self.rules.publish.deny.iter().any(overlaps)
+    }
+
+    /// Whether the user may publish to a subject at least that a filter matches.
+    #[must_use]
+    pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
+        let Lists { allow, deny } = &self.rules.publish;
+        // Answers may have any subject.
+        let is_allowed = allow.is_empty()
+            || self.rules.responses.is_some()
+            || allow.iter().any(|entry| subject::overlap(entry.as_bytes(), filter));
+        is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
+    }
+
+    /// Whether the user may subscribe. What is allowed has to cover the whole filter; what is denied may
+    /// be a part of it, and is [withheld](Self::withholds) then.
+    #[must_use]
+    pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        let allowed = |allow: &Filters| {
+            let found = allow.find_covering(filter, queue);
+            // Whoever names queue groups for a subject allows no others there.
+            if found.has_queues { found.names_queue } else { found.plain }
+        };
+        self.subscribe.allow.as_ref().is_none_or(allowed) && !self.withholds(filter, queue)
+    }
+
+    /// Whether a message is not for a subscription of this user, which stands in that queue group.
+    #[must_use]
+    pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        let found = self.subscribe.deny.find(subject, queue);
+        found.plain || found.names_queue
+    }
+
+    /// Whether a gateway or MQTT prefix hides a subject that the user may not receive.
+    #[must_use]
+    pub fn withholds_alias(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        if !namespace::may_have_prefix(subject) {
+            return false;
+        }
+        let subject = namespace::strip_gateway_prefix(subject);
+        match namespace::mqtt_topic(subject) {
+            Some(topic) => !self.may_subscribe(topic, queue),
+            None => self.withholds(subject, queue),
+        }
+    }
+
+    /// Whether a subscription can bring messages that have to be withheld.
+    fn overlaps_denied(&self, filter: &[u8]) -> bool {
+        let subject =
+            |entry: &str| entry.split_ascii_whitespace().next().unwrap_or_default().to_owned();
+        self.rules
+            .subscribe
+            .deny
+            .iter()
+            .any(|entry| subject::overlap(subject(entry).as_bytes(), filter))
+    }
+}
+
+impl PartialEq for Permissions {
+    fn eq(&self, other: &Self) -> bool {
+        self.rules == other.rules
+    }
+}
+
+impl Eq for Permissions {}
+
+impl Side {
+    fn new(lists: &Lists) -> Self {
+        let allow = (!lists.allow.is_empty()).then(|| Filters::new(&lists.allow));
+        Self { allow, deny: Filters::new(&lists.deny) }
+    }
+}

@@ -1,0 +1,15 @@
+//! Types and utilities that every layer shares: ids, subjects, limits, timers and statistics.
+
+pub mod api;
+pub mod close;
+pub mod fields;
+pub mod files;
+pub mod hist;
+pub mod ids;
+pub mod limits;
+pub mod report;
+pub mod slot_index;
+pub mod stats;
+pub mod subject;
+pub mod timer;
+pub mod work;

@@ -1,0 +1,215 @@
+//! The keys of `exports` and `imports` in an account.
+
+use std::time::Duration;
+
+use super::imports::{Export, Import, Kind};
+use crate::auth::account::imports::Answers;
+use crate::base::subject;
+use crate::config::keys::{Reading, decode};
+use crate::config::syntax::duration::{self, quote};
+use crate::config::syntax::tree::{ConfigError, Node, Value};
+
+impl Reading {
+    pub(crate) fn exports(&mut self, node: &Node) -> Vec<Export> {
+        let exports = self.shared_items(node, "Export", export);
+        exports.into_iter().map(|(_, export)| export).collect()
+    }
+
+    pub(crate) fn imports(&mut self, node: &Node) -> Vec<Import> {
+        let mut imports: Vec<Import> = Vec::new();
+        for (item, import) in self.shared_items(node, "Import", import) {
+            match imports.iter().find(|other| import.is_ambiguous_beside(other)) {
+                None => imports.push(import),
+                Some(Import { account, subject, .. }) => {
+                    let (local, account, subject) =
+                        (quote(&import.local), quote(account), quote(subject));
+                    self.errors.push(item.error(format!(
+                        "Duplicate service import subject {local}, previously used in import for \
+                         account {account}, subject {subject}"
+                    )));
+                }
+            }
+        }
+        imports
+    }
+
+    /// Reads a list. Items that name no subject are left out.
+    fn shared_items<'a, T>(
+        &mut self,
+        node: &'a Node,
+        what: &str,
+        read: fn(&Node) -> Result<Option<T>, ConfigError>,
+    ) -> Vec<(&'a Node, T)> {
+        let Value::Array(items) = &node.value else {
+            let text = format!("{what}s should be an array, got {}", node.value.go_type());
+            self.errors.push(node.error(text));
+            return Vec::new();
+        };
+        let mut found = Vec::new();
+        for item in items {
+            if matches!(item.value, Value::Map(_)) {
+                found.extend(self.take(read(item)).flatten().map(|shared| (item, shared)));
+            } else {
+                let wrong = item.value.go_type();
+                let text = format!("{what} Items should be a map with type entry, got {wrong}");
+                self.errors.push(item.error(text));
+            }
+        }
+        found
+    }
+}
+
+fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
+    let mut shared: Option<(Kind, String)> = None;
+    let (mut accounts, mut token_position, mut answers) = (Vec::new(), None, Answers::default());
+    let mut allow_trace = false;
+    for (key, value) in node.entries() {
+        let name = key.to_lowercase();
+        if let Some(directive) = directive_of_services(&name)
+            && matches!(shared, Some((Kind::Stream, _)))
+        {
+            return Err(value.error(format!("Detected {directive} directive on non-service")));
+        }
+        match name.as_str() {
+            "stream" | "service" => {
+                let Value::Text(subject) = &value.value else {
+                    let found = value.value.go_type();
+                    let text = format!("Expected {name} name to be string, got {found}");
+                    return Err(value.error(text));
+                };
+                if let Some((before, _)) = shared {
+                    let (before, subject) = (before.name(), quote(subject));
+                    let text = format!("Detected {name} {subject} but already saw a {before}");
+                    return Err(value.error(text));
+                }
+                shared = Some((Kind::of(&name), subject.clone()));
+            }
+            "accounts" => accounts = decode(value)?,
+            "account_token_position" => {
+                token_position = usize::try_from(decode::<i64>(value)?).ok().filter(|it| *it > 0);
+            }
+            "response" | "response_type" => answers.are_many = response(value)?,
+            "threshold" | "response_threshold" | "response_max_time" | "response_time" => {
+                answers.threshold = threshold(value)?;
+            }
+            "latency" => {
+                let text = "is not supported yet: remove it, and measure it in clients";
+                return Err(value.error(format!("{} {text}", quote(key))));
+            }
+            "allow_trace" => allow_trace = decode(value)?,
+            _ if value.used => {}
+            _ => return Err(value.error(format!("unknown field {}", quote(key)))),
+        }
+    }
+    let export = |(kind, subject)| Export {
+        kind,
+        subject,
+        accounts,
+        needs_token: false,
+        token_position,
+        answers,
+        allow_trace,
+    };
+    Ok(shared.map(export))
+}
+
+/// The name under which errors speak of a key that only services have.
+fn directive_of_services(key: &str) -> Option<&'static str> {
+    match key {
+        "latency" => Some("latency"),
+        "allow_trace" => Some("allow_trace"),
+        "response" | "response_type" | "threshold" | "response_threshold" | "response_max_time"
+        | "response_time" => Some("response"),
+        _ => None,
+    }
+}
+
+/// Whether a request has several answers.
+fn response(node: &Node) -> Result<bool, ConfigError> {
+    let kind: String = decode(node)?;
+    match kind.to_lowercase().as_str() {
+        "single" | "singleton" => Ok(false),
+        "stream" | "chunk" | "chunked" => Ok(true),
+        _ => Err(node.error(format!("Unknown response type: {}", quote(&kind)))),
+    }
+}
+
+fn threshold(node: &Node) -> Result<Duration, ConfigError> {
+    let wrong = |found: &str| {
+        let expected = "Expected response threshold to be a parseable time duration, got";
+        node.error(format!("{expected} {found}"))
+    };
+    let Value::Text(text) = &node.value else { return Err(wrong(node.value.go_type())) };
+    let nanos = duration::parse(text).ok().and_then(|nanos| u64::try_from(nanos).ok());
+    nanos.map(Duration::from_nanos).ok_or_else(|| wrong(&quote(text)))
+}
+
+fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
+    let mut shared: Option<(Kind, String, String)> = None;
+    let (mut to, mut prefix, mut is_informed) = (None::<String>, None::<String>, false);
+    let mut allow_trace = false;
+    for (key, value) in node.entries() {
+        match key.to_lowercase().as_str() {
+            name @ ("stream" | "service") => {
+                if let Some((before, ..)) = shared {
+                    let before = before.name();
+                    return Err(value.error(format!("Detected {name} but already saw a {before}")));
+                }
+                let (account, subject) = origin(name, value)?;
+                shared = Some((Kind::of(name), account, subject));
+            }
+            "to" => to = Some(decode(value)?),
+            "prefix" => prefix = Some(decode(value)?),
+            "share" => is_informed = decode(value)?,
+            "allow_trace" if matches!(shared, Some((Kind::Service, ..))) => {
+                return Err(value.error("Detected allow_trace directive on a non-stream"));
+            }
+            "allow_trace" => allow_trace = decode(value)?,
+            _ if value.used => {}
+            _ => return Err(value.error(format!("unknown field {}", quote(key)))),
+        }
+    }
+    let Some((kind, account, subject)) = shared else { return Ok(None) };
+    let prefix = prefix.filter(|_| kind == Kind::Stream);
+    let has_wildcard_prefix =
+        prefix.as_ref().is_some_and(|prefix| subject::has_wildcard(prefix.as_bytes()));
+    let local = match (to, prefix) {
+        (Some(_), Some(_)) => {
+            return Err(node.error("Stream import can not have a 'prefix' and a 'to' property"));
+        }
+        (Some(to), None) => to,
+        (None, Some(prefix)) => format!("{}.{subject}", prefix.trim_end_matches('.')),
+        (None, None) => subject.clone(),
+    };
+    Ok(Some(Import {
+        kind,
+        account,
+        subject,
+        local,
+        has_wildcard_prefix,
+        is_informed,
+        allow_trace,
+        is_activated: false,
+    }))
+}
+
+/// The account and the subject that an import names.
+fn origin(name: &str, node: &Node) -> Result<(String, String), ConfigError> {
+    if !matches!(node.value, Value::Map(_)) {
+        let kind = if name == "stream" { "Stream" } else { "Service" };
+        let found = node.value.go_type();
+        return Err(node.error(format!("{kind} entry should be an account map, got {found}")));
+    }
+    let (mut account, mut subject) = (String::new(), String::new());
+    for (key, value) in node.entries() {
+        match key.to_lowercase().as_str() {
+            "account" => account = decode(value)?,
+            "subject" => subject = decode(value)?,
+            _ => {}
+        }
+    }
+    if account.is_empty() || subject.is_empty() {
+        return Err(node.error("Expect an account name and a subject"));
+    }
+    Ok((account, subject))
+}

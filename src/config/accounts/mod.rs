@@ -1,0 +1,208 @@
+//! The accounts: who shares subjects with whom.
+//!
+//! Users of the `authorization` block belong to the global account, those of `accounts` to theirs;
+//! a name stands only once in all of them.
+
+pub(super) mod import_keys;
+pub(super) mod imports;
+pub(super) mod jetstream;
+pub(super) mod mappings;
+pub(super) mod msg_trace;
+
+use std::sync::Arc;
+
+use super::authorization::Block;
+use super::authorization::permissions::fill_in;
+use super::keys::{Reading, decode};
+use super::options::User;
+use super::settings::Settings;
+use super::syntax::duration::quote;
+use super::syntax::tree::{ConfigError, Node, Value};
+use super::unsupported;
+use crate::auth::JwtAccount;
+use crate::auth::account::imports::{ServiceImport, StreamImport};
+use crate::auth::account::mapping::Mapping;
+use crate::auth::account::{MsgTrace, StorageLimits, Tiers};
+use crate::base::subject::Name;
+use imports::{Export, Import};
+
+/// An account of the file. The global account and the system account are there without one.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct AccountOptions {
+    /// The name; never that of the global account.
+    pub name: String,
+    /// `users`, each name once over all accounts.
+    pub users: Vec<User>,
+    /// `jetstream`: its clients may use the JetStream of this server and of others in the cluster.
+    pub jetstream: bool,
+    /// Its share of this server's JetStream.
+    pub storage: StorageLimits,
+    /// The same by the number of copies of a stream; where there are some, they hold instead.
+    pub tiers: Tiers,
+    /// `mappings`, in the order of the file.
+    pub mappings: Vec<Mapping>,
+    /// `imports` of streams.
+    pub streams: Vec<Arc<StreamImport>>,
+    /// `imports` of services.
+    pub services: Vec<Arc<ServiceImport>>,
+    /// `msg_trace`: the subscriber for messages that their senders have chosen to be traced.
+    pub msg_trace: Option<MsgTrace>,
+    /// The JWT that says who its users are, in operator mode.
+    pub jwt: Option<Arc<JwtAccount>>,
+    pub(super) exports: Vec<Export>,
+    /// Imports that have not been judged yet.
+    pub(super) imports: Vec<Import>,
+}
+
+/// The account of clients that belong to no other one.
+pub const GLOBAL_ACCOUNT: &str = "$G";
+
+/// The system account unless `system_account` names another one.
+pub const SYSTEM_ACCOUNT_DEFAULT: &str = "$SYS";
+
+impl Reading {
+    pub(super) fn accounts(&mut self, node: &Node) {
+        self.settings.accounts.clear();
+        match &node.value {
+            Value::Array(names) => {
+                for name in names {
+                    self.account_name(name);
+                }
+            }
+            Value::Map(_) => {
+                for (name, entry) in node.entries() {
+                    // A key that only a variable is for is no account.
+                    if !entry.used {
+                        self.account(name, entry);
+                    }
+                }
+            }
+            Value::Text(_)
+            | Value::Integer(_)
+            | Value::Float(_)
+            | Value::Bool(_)
+            | Value::Date(_) => self.errors.push(node.not_a("map[string]interface {}")),
+        }
+        if self.errors.is_empty() {
+            self.share(node);
+        }
+    }
+
+    /// An account that has a name and nothing else.
+    fn account_name(&mut self, node: &Node) {
+        let Some(name) = self.take(decode::<String>(node)) else { return };
+        let accounts = &mut self.settings.accounts;
+        if let Err(error) = check_name(&name, node) {
+            self.errors.push(error);
+        } else if accounts.iter().any(|account| account.name == name) {
+            self.errors.push(node.error(format!("Duplicate Account Entry: {name}")));
+        } else {
+            accounts.push(AccountOptions { name, ..AccountOptions::default() });
+        }
+    }
+
+    fn account(&mut self, name: &str, node: &Node) {
+        if !matches!(node.value, Value::Map(_)) {
+            self.errors.push(node.error("Expected map entries for accounts"));
+            return;
+        }
+        if let Err(error) = check_name(name, node) {
+            self.errors.push(error);
+            return;
+        }
+        let mut account = AccountOptions { name: name.to_owned(), ..AccountOptions::default() };
+        let mut users_at = node;
+        let mut default = None;
+        for (key, value) in node.entries() {
+            match key.to_lowercase().as_str() {
+                "users" => {
+                    users_at = value;
+                    account.users = self.users(value, ConfigError::without_place);
+                }
+                "mappings" | "maps" => account.mappings = self.mappings(value),
+                "exports" => account.exports = self.exports(value),
+                "imports" => account.imports = self.imports(value),
+                "jetstream" => self.account_jetstream(&mut account, value),
+                "msg_trace" | "trace_dest" => self.account_msg_trace(&mut account, key, value),
+                "default_permissions" => default = self.user_permissions(value),
+                name => self.unknown(key, name, value, unsupported::ACCOUNT),
+            }
+        }
+        fill_in(&mut account.users, default.as_ref());
+        if let Err(error) = self.check_account(&account, users_at) {
+            self.errors.push(error);
+        }
+        self.settings.accounts.push(account);
+    }
+
+    fn check_account(&self, account: &AccountOptions, users_at: &Node) -> Result<(), ConfigError> {
+        if account.users.is_empty() {
+            return Ok(());
+        }
+        let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+        if given(&self.settings.user) {
+            return Err(users_at.error("Can not have a single user/pass and accounts"));
+        }
+        if given(&self.settings.token) {
+            return Err(users_at.error("Can not have a token and accounts"));
+        }
+        let before = self.settings.users.iter().flatten().chain(self.settings.account_users());
+        match repeated(before.chain(&account.users)) {
+            Some(user) => Err(users_at.error(duplicate(user))),
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses an authorization block that says what it may not say beside the accounts' users.
+    pub(super) fn check_beside_accounts(
+        &self,
+        block: &Block,
+        node: &Node,
+    ) -> Result<(), ConfigError> {
+        let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
+        if (given(&block.user) || given(&block.password)) && given(&block.token) {
+            return Err(node.error("Cannot have a user/pass and token"));
+        }
+        if block.users.is_none() && self.settings.account_users().next().is_none() {
+            return Ok(());
+        }
+        if given(&block.user) {
+            return Err(node.error("Can not have a single user/pass and a users array"));
+        }
+        if given(&block.token) {
+            return Err(node.error("Can not have a token and a users array"));
+        }
+        let users = self.settings.account_users().chain(block.users.iter().flatten());
+        match repeated(users) {
+            Some(user) => Err(node.error(duplicate(user))),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Settings {
+    /// The users of all accounts but the global one.
+    pub(super) fn account_users(&self) -> impl Iterator<Item = &User> {
+        self.accounts.iter().flat_map(|account| &account.users)
+    }
+}
+
+fn check_name(name: &str, node: &Node) -> Result<(), ConfigError> {
+    if name == GLOBAL_ACCOUNT {
+        return Err(node.error(format!("{} is a Reserved Account", quote(name))));
+    }
+    let invalid = |error| node.error(format!("account name {} {error}: rename it", quote(name)));
+    Name::parse(name.as_bytes()).map(drop).map_err(invalid)
+}
+
+/// A user whose name or key stands more than once.
+fn repeated<'a>(users: impl Iterator<Item = &'a User>) -> Option<&'a User> {
+    let mut users: Vec<&User> = users.collect();
+    users.sort_unstable_by_key(|user| &user.user);
+    users.windows(2).find(|pair| pair[0].user == pair[1].user).map(|pair| pair[0])
+}
+
+fn duplicate(user: &User) -> String {
+    let what = if user.has_nkey { "nkey" } else { "user" };
+    format!("Duplicate {what} {} detected", quote(&user.user))
+}

@@ -1,0 +1,121 @@
+//! `auth_callout`: a service of the operator's own decides who may log in.
+
+use std::fmt;
+
+use nkeys::XKey;
+
+use crate::auth::jwt::is_public_key;
+use crate::config::accounts::GLOBAL_ACCOUNT;
+use crate::config::keys::{Reading, decode};
+use crate::config::options::Options;
+use crate::config::syntax::duration::quote;
+use crate::config::syntax::tree::{ConfigError, Node, Value};
+
+/// The service, and the clients about whom it decides.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CalloutOptions {
+    /// `issuer`: the public key with which the service signs.
+    pub issuer: String,
+    /// `account`: where the service runs.
+    pub account: String,
+    /// `auth_users`: users that log in without it.
+    pub users: Vec<String>,
+    /// `xkey`: its public key for sealed requests.
+    pub xkey: Option<String>,
+    /// `allowed_accounts`: accounts whose users it decides about; empty for all.
+    pub accounts: Vec<String>,
+}
+
+impl Reading {
+    pub(crate) fn callout(&mut self, node: &Node) -> Option<CalloutOptions> {
+        if !matches!(node.value, Value::Map(_)) {
+            let text =
+                format!("Expected authorization callout to be a map/struct, got {}", node.value);
+            self.errors.push(node.error(text));
+            return None;
+        }
+        let mut callout =
+            CalloutOptions { account: GLOBAL_ACCOUNT.to_owned(), ..CalloutOptions::default() };
+        let errors_before = self.errors.len();
+        let mut last = node;
+        for (key, value) in node.entries() {
+            last = value;
+            match key.to_lowercase().as_str() {
+                "issuer" => {
+                    callout.issuer = self.take(public_key(value, "account")).unwrap_or_default();
+                }
+                "account" | "acc" => {
+                    callout.account = self.take(decode(value)).unwrap_or_default();
+                }
+                "auth_users" | "users" => {
+                    callout.users = self.take(names(value, "auth_users")).unwrap_or_default();
+                }
+                "xkey" | "key" => callout.xkey = self.take(public_key(value, "xkey")),
+                "allowed_accounts" => {
+                    callout.accounts =
+                        self.take(names(value, "allowed accounts")).unwrap_or_default();
+                }
+                _ if value.used => {}
+                _ => {
+                    let text =
+                        format!("Unknown field {} parsing authorization callout", quote(key));
+                    self.errors.push(value.error(text));
+                }
+            }
+        }
+        let missing = match (callout.issuer.is_empty(), callout.users.is_empty()) {
+            (true, _) => "an issuer to be specified",
+            (false, true) => "authorized users to be specified",
+            (false, false) => return Some(callout),
+        };
+        if self.errors.len() == errors_before {
+            self.errors.push(last.error(format!("Authorization callouts require {missing}")));
+        }
+        None
+    }
+}
+
+/// The public key of an account, or one for seals.
+fn public_key(node: &Node, kind: &str) -> Result<String, ConfigError> {
+    let key: String = decode(node)?;
+    let (who, what, is_right) = if kind == "xkey" {
+        ("xkey", "xkey", XKey::from_public_key(&key).is_ok())
+    } else {
+        ("user", "account nkey", is_public_key(&key, &['A']))
+    };
+    if is_right {
+        return Ok(key);
+    }
+    let key = quote(&key);
+    Err(node.error(format!("Expected callout {who} to be a valid public {what}, got {key}")))
+}
+
+fn names(node: &Node, field: &str) -> Result<Vec<String>, ConfigError> {
+    match &node.value {
+        Value::Array(items) => items.iter().map(decode).collect(),
+        other => Err(node.error(format!("Expected {field} field to be an array, got {other}"))),
+    }
+}
+
+/// The accounts that the service decides about have to be there.
+pub(crate) fn validate(options: &Options) -> Result<(), String> {
+    let Some(callout) = &options.authorization.callout else { return Ok(()) };
+    let is_missing = |name: &&String| {
+        **name != GLOBAL_ACCOUNT && !options.accounts.iter().any(|account| account.name == **name)
+    };
+    let missing = callout.accounts.iter().filter(is_missing).map(|name| {
+        format!("auth_callout allowed account {} not found in configured accounts", quote(name))
+    });
+    let missing: Vec<_> = missing.collect();
+    if missing.is_empty() { Ok(()) } else { Err(missing.join("\n")) }
+}
+
+impl fmt::Display for CalloutOptions {
+    /// As nats-server names it when a reload would change it.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { issuer, account, users, xkey, accounts } = self;
+        let (users, accounts) = (users.join(" "), accounts.join(" "));
+        let xkey = xkey.as_deref().unwrap_or_default();
+        write!(f, "&{{{issuer} {account} [{users}] {xkey} [{accounts}]}}")
+    }
+}

@@ -1,0 +1,374 @@
+//! The `leafnodes {}` block.
+
+pub(super) mod remotes;
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::proto::leaf_handshake::Version;
+use crate::transport::{Compression, Mode};
+
+use super::accounts::GLOBAL_ACCOUNT;
+use super::authorization::{check_nkey, check_password, timeout_seconds};
+use super::compression::CompressionSettings;
+use super::keys::{Reading, decode};
+use super::listen_address::OwnAddress;
+use super::options::{Advertise, Options, WriteTimeout};
+use super::syntax::duration::quote;
+use super::syntax::tree::{Node, Position, Value};
+use super::tls::{Side, TlsOptions};
+use super::unsupported;
+use remotes::{Around, LeafRemote, RemoteSettings, into_remotes, positive};
+
+/// Leaf nodes before this version cannot be told why they are refused.
+const LEAST_VERSION: Version = Version([2, 8, 0]);
+
+/// How leaf nodes connect.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafnodeOptions {
+    /// `host`, or the host of `listen`.
+    pub host: String,
+    /// `port`, or the port of `listen`; 0 lets the system choose.
+    pub port: u16,
+    /// `advertise`: the address told to leaf nodes instead.
+    pub advertise: Option<Advertise>,
+    /// `no_advertise`: they are told no address.
+    pub no_advertise: bool,
+    /// `tls`
+    pub tls: Option<TlsOptions>,
+    /// `authorization`: the users that leaf nodes log in as. Where there are none, the server's are.
+    pub users: Vec<LeafnodeUser>,
+    /// `authorization.account`: the account of leaf nodes where neither they nor clients need to log in.
+    pub account: Option<String>,
+    /// `isolate_leafnode_interest`: none of them hears of the others' interest.
+    pub are_isolated: bool,
+    /// `authorization.timeout`: how long they may take to log in.
+    pub auth_timeout: Option<Duration>,
+    /// `compression`.
+    pub compression: Compression,
+    /// `min_version`: older servers are refused.
+    pub min_version: Option<Version>,
+}
+
+/// How long bytes may wait for leaf nodes and hubs, where that is not as for clients.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeafWrites {
+    /// `write_deadline`
+    pub deadline: Option<Duration>,
+    /// `write_timeout`
+    pub timeout: Option<WriteTimeout>,
+}
+
+/// A user that leaf nodes log in as.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub struct LeafnodeUser {
+    /// The name, or the public key.
+    pub name: String,
+    /// The password, plain or bcrypt.
+    pub password: String,
+    /// The name is a key, and there is no password.
+    pub has_nkey: bool,
+    /// The account that they join.
+    pub account: String,
+}
+
+/// Without the password.
+impl fmt::Debug for LeafnodeUser {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LeafnodeUser").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+/// The block as it stands in the file.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct LeafnodeSettings {
+    address: OwnAddress,
+    advertise: Option<String>,
+    no_advertise: bool,
+    tls: Option<TlsOptions>,
+    user: LeafnodeUser,
+    users: Vec<LeafnodeUser>,
+    auth_timeout_seconds: f64,
+    compression: CompressionSettings,
+    are_isolated: bool,
+    remotes: Vec<RemoteSettings>,
+    /// In nanoseconds.
+    reconnect: Option<i64>,
+    dial_timeout: Option<i64>,
+    write_deadline: Option<i64>,
+    write_timeout: Option<WriteTimeout>,
+    min_version: Option<Version>,
+    /// Where the block begins.
+    position: Option<Position>,
+}
+
+impl Reading {
+    /// Reads the block into the settings; a later block replaces an earlier one.
+    pub(super) fn leafnodes(&mut self, node: &Node) {
+        if !matches!(node.value, Value::Map(_)) {
+            let found = node.value.go_type();
+            let text = format!("Expected map to define a leafnode, got {found}");
+            return self.errors.push(node.error(text));
+        }
+        let position = Some(node.position.clone());
+        let mut settings = LeafnodeSettings { position, ..LeafnodeSettings::default() };
+        for (key, value) in node.entries() {
+            self.leafnode_key(&mut settings, key, value);
+        }
+        self.settings.leafnodes = Some(settings);
+    }
+
+    fn leafnode_key(&mut self, settings: &mut LeafnodeSettings, key: &str, node: &Node) {
+        let name = key.to_lowercase();
+        match name.as_str() {
+            "listen" | "host" | "net" | "port" => {
+                self.own_address(&mut settings.address, &name, node);
+            }
+            "advertise" | "leafnode_advertise" => settings.advertise = self.take(decode(node)),
+            "no_advertise" => settings.no_advertise = self.take(decode(node)).unwrap_or_default(),
+            "isolate_leafnode_interest" | "isolate" => {
+                settings.are_isolated = self.take(decode(node)).unwrap_or_default();
+            }
+            "tls" => settings.tls = self.tls(node, Side::Clients),
+            "authorization" | "authentication" => self.leafnode_login(settings, node),
+            "remotes" => settings.remotes = self.leaf_remotes(node),
+            "reconnect" | "reconnect_delay" | "reconnect_interval" => {
+                settings.reconnect = self.duration(key, node);
+            }
+            "dial_timeout" => settings.dial_timeout = self.duration(key, node),
+            "write_deadline" => settings.write_deadline = self.duration(key, node),
+            "write_timeout" => settings.write_timeout = self.take(decode(node)),
+            "min_version" | "minimum_version" => settings.min_version = self.min_version(node),
+            "compression" => {
+                let read = settings.compression.read(node);
+                self.take(read);
+            }
+            name => self.unknown(key, name, node, &[]),
+        }
+    }
+
+    fn min_version(&mut self, node: &Node) -> Option<Version> {
+        let text: String = self.take(decode(node))?;
+        let fault = match Version::parse(&text) {
+            None => "invalid leafnode's minimum version: invalid semver".to_owned(),
+            Some(version) if version < LEAST_VERSION => {
+                format!("the minimum version should be at least {LEAST_VERSION}")
+            }
+            version => return version,
+        };
+        self.errors.push(node.error(fault));
+        None
+    }
+
+    fn leafnode_login(&mut self, settings: &mut LeafnodeSettings, node: &Node) {
+        if !matches!(node.value, Value::Map(_)) {
+            return self.errors.push(node.not_a("map[string]interface {}"));
+        }
+        // The block may stand there under both of its names.
+        (settings.user, settings.users) = (LeafnodeUser::default(), Vec::new());
+        let mut nkey = None;
+        for (key, value) in node.entries() {
+            match key.to_lowercase().as_str() {
+                "timeout" => {
+                    let context = "error parsing authorization config, 'timeout'";
+                    let seconds = self.take(timeout_seconds(value, context));
+                    settings.auth_timeout_seconds = seconds.unwrap_or_default();
+                }
+                "users" => match &value.value {
+                    Value::Array(entries) => {
+                        for entry in entries {
+                            let user = self.leafnode_user(entry);
+                            settings.users.extend(user);
+                        }
+                    }
+                    other => {
+                        let text = format!("Expected users field to be an array, got {other}");
+                        self.errors.push(value.error(text));
+                    }
+                },
+                "nkey" => nkey = Some(value),
+                _ => self.leafnode_user_key(&mut settings.user, key, value),
+            }
+        }
+        self.leafnode_nkey(&mut settings.user, nkey);
+        let alone = &settings.user;
+        if !alone.name.is_empty() && !settings.users.is_empty() {
+            let text = "can not have a single user/pass and a users array";
+            self.errors.push(node.error(text));
+        }
+    }
+
+    fn leafnode_user(&mut self, node: &Node) -> Option<LeafnodeUser> {
+        if !matches!(node.value, Value::Map(_)) {
+            let text = format!("Expected user entry to be a map/struct, got {}", node.value);
+            self.errors.push(node.error(text));
+            return None;
+        }
+        let errors_before = self.errors.len();
+        let (mut user, mut nkey) = (LeafnodeUser::default(), None);
+        for (key, value) in node.entries() {
+            match key.to_lowercase().as_str() {
+                "nkey" => nkey = Some(value),
+                _ => self.leafnode_user_key(&mut user, key, value),
+            }
+        }
+        self.leafnode_nkey(&mut user, nkey);
+        if user.name.is_empty() {
+            if self.errors.len() == errors_before {
+                self.errors.push(node.error("User entry requires a user"));
+            }
+            return None;
+        }
+        Some(user)
+    }
+
+    fn leafnode_user_key(&mut self, user: &mut LeafnodeUser, key: &str, node: &Node) {
+        match key.to_lowercase().as_str() {
+            "user" | "username" => user.name = self.take(decode(node)).unwrap_or_default(),
+            "pass" | "password" => user.password = self.take(decode(node)).unwrap_or_default(),
+            "account" => user.account = self.take(decode(node)).unwrap_or_default(),
+            name => self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION),
+        }
+    }
+
+    /// Gives a user its key, now that all else is known of it.
+    fn leafnode_nkey(&mut self, user: &mut LeafnodeUser, node: Option<&Node>) {
+        let Some(node) = node else { return };
+        let nkey: String = self.take(decode(node)).unwrap_or_default();
+        match check_nkey(&nkey, &user.name, &user.password) {
+            Ok(()) => (user.name, user.has_nkey) = (nkey, true),
+            Err(text) => self.errors.push(node.error(text)),
+        }
+    }
+}
+
+impl LeafnodeSettings {
+    /// The hubs that this server connects to.
+    pub(super) fn take_remotes(&mut self, options: &Options) -> Result<Vec<LeafRemote>, String> {
+        let remotes = std::mem::take(&mut self.remotes);
+        let around = Around {
+            reconnect: self.reconnect,
+            dial_timeout: self.dial_timeout,
+            are_isolated: self.are_isolated,
+        };
+        into_remotes(remotes, &around, options)
+    }
+
+    /// How long bytes may wait for leaf nodes and hubs.
+    pub(super) fn writes(&self) -> LeafWrites {
+        LeafWrites { deadline: positive(self.write_deadline), timeout: self.write_timeout }
+    }
+
+    /// Fills in the defaults and checks everything; without a port there is no such listener. Errors begin
+    /// with the place of the block.
+    pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
+        let at = self.position.clone();
+        self.checked(options).map_err(|error| match at {
+            Some(at) => format!("{at}: {error}"),
+            None => error,
+        })
+    }
+
+    fn checked(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
+        let Some((host, port)) = self.address.checked(options)? else { return Ok(None) };
+        let advertise = |text: String| {
+            Advertise::parse(&text).map_err(|error| format!("Unable to get leafnode URLs: {error}"))
+        };
+        let account = Some(self.user.account.clone()).filter(|account| !account.is_empty());
+        check_password("leafnode", &self.user.name, &self.user.password)?;
+        let mut users = self.users;
+        users.extend(Some(self.user).filter(|user| !user.name.is_empty()));
+        if options.operator.is_some() {
+            // Leaf nodes log in by JWT, too, and the accounts may change.
+            check_nobody_named(&users, account.as_deref())?;
+        } else {
+            check_users(&mut users, options)?;
+            check_account(account.as_deref(), options)?;
+            check_streams(&users, account.as_deref(), options)?;
+        }
+        Ok(Some(LeafnodeOptions {
+            host,
+            port,
+            advertise: self.advertise.filter(|it| !it.is_empty()).map(advertise).transpose()?,
+            no_advertise: self.no_advertise,
+            tls: self.tls,
+            users,
+            account,
+            are_isolated: self.are_isolated,
+            auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
+                .ok()
+                .filter(|timeout| !timeout.is_zero()),
+            compression: self.compression.checked(Compression::of(Mode::Auto))?,
+            min_version: self.min_version,
+        }))
+    }
+}
+
+/// Beside an operator, only JWTs say who may log in, and where.
+fn check_nobody_named(users: &[LeafnodeUser], account: Option<&str>) -> Result<(), String> {
+    if !users.is_empty() {
+        return Err("operator mode does not allow specifying users in leafnode config".into());
+    }
+    match account {
+        Some(_) => Err(
+            "operator mode does not allow specifying an account in leafnode config: leave it out"
+                .into(),
+        ),
+        None => Ok(()),
+    }
+}
+
+/// Each user is there once, in an account that there is.
+fn check_users(users: &mut [LeafnodeUser], options: &Options) -> Result<(), String> {
+    for at in 0..users.len() {
+        let name = users[at].name.clone();
+        if users[..at].iter().any(|user| user.name == name) {
+            let name = quote(&name);
+            return Err(format!("duplicate user {name} detected in leafnode authorization"));
+        }
+        if users[at].account.is_empty() {
+            users[at].account = GLOBAL_ACCOUNT.into();
+        }
+        check_account(Some(&users[at].account), options)?;
+    }
+    Ok(())
+}
+
+/// Leaf nodes do not get the streams that their account imports, so they may not be in such an account.
+fn check_streams(
+    users: &[LeafnodeUser],
+    account: Option<&str>,
+    options: &Options,
+) -> Result<(), String> {
+    let may_join = |name: &str| match account {
+        _ if !users.is_empty() => users.iter().any(|user| user.account == name),
+        Some(account) if !options.auth_required() => account == name,
+        Some(_) | None => true,
+    };
+    let found = options.accounts.iter().find(|it| !it.streams.is_empty() && may_join(&it.name));
+    match found {
+        Some(found) => Err(format!(
+            "leafnodes in account {}, which imports streams, are not supported yet: list users of other \
+             accounts in the authorization of leafnodes",
+            quote(&found.name)
+        )),
+        None => Ok(()),
+    }
+}
+
+fn check_account(account: Option<&str>, options: &Options) -> Result<(), String> {
+    match account.filter(|name| !is_account(name, options)) {
+        Some(name) => {
+            let name = quote(name);
+            Err(format!("cannot find local account {name} specified in leafnode authorization"))
+        }
+        None => Ok(()),
+    }
+}
+
+/// Whether there is such an account.
+pub(super) fn is_account(name: &str, options: &Options) -> bool {
+    name == GLOBAL_ACCOUNT
+        || name == options.system_account
+        || options.accounts.iter().any(|account| account.name == name)
+}

@@ -1,0 +1,354 @@
+//! `remotes` in the `leafnodes {}` block: the hubs that this server connects to as a leaf node.
+
+use std::fmt;
+use std::time::Duration;
+
+use crate::auth::UserKey;
+use crate::auth::jwt::is_public_key;
+use crate::base::subject;
+use crate::transport::{Compression, Mode};
+
+use crate::config::accounts::GLOBAL_ACCOUNT;
+use crate::config::cluster::permissions::plain_subjects;
+use crate::config::cluster::route_url::{RouteUrl, RouteUrlError};
+use crate::config::compression::CompressionSettings;
+use crate::config::keys::{Reading, decode};
+use crate::config::options::Options;
+use crate::config::syntax::duration::quote;
+use crate::config::syntax::tree::{Node, Position, Value};
+use crate::config::tls::{Side, TlsOptions};
+use crate::config::unsupported;
+
+/// The port of a hub unless its URL names one.
+const HUB_PORT_DEFAULT: u16 = 7422;
+/// Answers to services of other accounts have such subjects. They always cross.
+const ANSWERS: &[u8] = b"_R_.x.y";
+/// A hub must speak within this time.
+const FIRST_INFO_DEFAULT: Duration = Duration::from_secs(1);
+/// A dial to it may take this long.
+const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
+/// The time before a hub is dialled again.
+const RECONNECT_DEFAULT: Duration = Duration::from_secs(1);
+
+/// A hub, and how this server connects to it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeafRemote {
+    /// `urls`, or `url`: where the hub listens, with the user to log in as.
+    pub urls: Vec<RouteUrl>,
+    /// `account`: the local account that is joined to that of the user.
+    pub account: String,
+    /// `no_randomize`: the URLs are tried in their order.
+    pub no_randomize: bool,
+    /// `credentials`, or `nkey`: the key to log in with, beside the user of the URL.
+    pub key: Option<HubKey>,
+    /// `deny_imports`: subjects of which nothing comes from the hub, nor goes there.
+    pub deny_imports: Vec<String>,
+    /// `deny_exports`: subjects of which nothing goes there.
+    pub deny_exports: Vec<String>,
+    /// `tls`: the certificates; without, TLS is spoken where the hub or the URL asks for it.
+    pub tls: Option<TlsOptions>,
+    /// `request_isolation`: the hub is not to tell of other leaf nodes' interest.
+    pub requests_isolation: bool,
+    /// `isolate_leafnode_interest`, also that of the block around it: the hub hears of none of other leaf nodes.
+    pub is_isolated: bool,
+    /// `ignore_discovered_servers`: only these URLs are dialled, not those that the hub tells.
+    pub ignores_discovered: bool,
+    /// `first_info_timeout`: the time within which the hub must speak.
+    pub first_info_within: Duration,
+    /// `compression`.
+    pub compression: Compression,
+    /// `hub`: the other server is a leaf node of this one, although this one dials.
+    pub is_below: bool,
+    /// `ws_compression`: messages by WebSocket may be compressed.
+    pub ws_compression: bool,
+    /// `ws_no_masking`: frames need no mask, if the hub agrees.
+    pub ws_no_masking: bool,
+    /// `dial_timeout`, also that of the block around it.
+    pub dial_within: Duration,
+    /// `reconnect` of the block around it.
+    pub reconnect: Duration,
+}
+
+/// The key to log in with at a hub.
+#[derive(Clone, PartialEq, Eq)]
+pub enum HubKey {
+    /// `credentials`: the path of a file with a JWT and a seed, which is read for each connection.
+    File(String),
+    /// `nkey`: the seed itself.
+    Seed(String),
+}
+
+/// Without the seed.
+impl fmt::Debug for HubKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::File(path) => f.debug_tuple("File").field(path).finish(),
+            Self::Seed(_) => f.write_str("Seed"),
+        }
+    }
+}
+
+/// Options of the block around the remotes that hold for them, too. Times are in nanoseconds.
+pub(crate) struct Around {
+    pub(crate) reconnect: Option<i64>,
+    pub(crate) dial_timeout: Option<i64>,
+    pub(crate) are_isolated: bool,
+}
+
+/// A hub as it stands in the file.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct RemoteSettings {
+    urls: Vec<RouteUrl>,
+    account: Option<String>,
+    no_randomize: bool,
+    key: Option<HubKey>,
+    deny_imports: Vec<String>,
+    deny_exports: Vec<String>,
+    tls: Option<TlsOptions>,
+    requests_isolation: bool,
+    is_isolated: bool,
+    ignores_discovered: bool,
+    /// In nanoseconds.
+    first_info_within: Option<i64>,
+    /// In nanoseconds.
+    dial_timeout: Option<i64>,
+    compression: CompressionSettings,
+    is_below: bool,
+    ws_compression: bool,
+    ws_no_masking: bool,
+    /// Where its block begins.
+    position: Position,
+}
+
+impl Reading {
+    /// Reads `remotes`.
+    pub(crate) fn leaf_remotes(&mut self, node: &Node) -> Vec<RemoteSettings> {
+        let Value::Array(entries) = &node.value else {
+            let found = node.value.go_type();
+            let text = format!("Expected remotes field to be an array, got {found}");
+            self.errors.push(node.error(text));
+            return Vec::new();
+        };
+        entries.iter().filter_map(|entry| self.leaf_remote(entry)).collect()
+    }
+
+    fn leaf_remote(&mut self, node: &Node) -> Option<RemoteSettings> {
+        if !matches!(node.value, Value::Map(_)) {
+            let found = &node.value;
+            let text = format!("Expected remote leafnode entry to be a map/struct, got {found}");
+            self.errors.push(node.error(text));
+            return None;
+        }
+        let mut remote = RemoteSettings {
+            urls: Vec::new(),
+            account: None,
+            no_randomize: false,
+            key: None,
+            deny_imports: Vec::new(),
+            deny_exports: Vec::new(),
+            tls: None,
+            requests_isolation: false,
+            is_isolated: false,
+            ignores_discovered: false,
+            first_info_within: None,
+            dial_timeout: None,
+            compression: CompressionSettings::default(),
+            is_below: false,
+            ws_compression: false,
+            ws_no_masking: false,
+            position: node.position.clone(),
+        };
+        let mut is_disabled = false;
+        for (key, value) in node.entries() {
+            let name = key.to_lowercase();
+            if let Some(flag) = remote.flag(&name) {
+                *flag = self.take(decode(value)).unwrap_or_default();
+                continue;
+            }
+            match name.as_str() {
+                "disabled" => is_disabled = self.take(decode(value)).unwrap_or_default(),
+                "dial_timeout" => remote.dial_timeout = self.duration(key, value),
+                "first_info_timeout" => remote.first_info_within = self.duration(key, value),
+                "url" | "urls" => remote.urls = self.hub_urls(value),
+                "account" | "local" => remote.account = self.take(decode(value)),
+                "credentials" | "creds" => {
+                    remote.key = self.take(decode(value)).map(HubKey::File);
+                }
+                "nkey" | "seed" => remote.key = self.hub_seed(value),
+                "deny_imports" | "deny_import" => remote.deny_imports = self.hub_denials(value),
+                "deny_exports" | "deny_export" => remote.deny_exports = self.hub_denials(value),
+                "tls" => remote.tls = self.tls(value, Side::Hubs),
+                "compression" => {
+                    let read = remote.compression.read(value);
+                    self.take(read);
+                }
+                name => self.unknown(key, name, value, unsupported::LEAF_REMOTES),
+            }
+        }
+        (!is_disabled).then_some(remote)
+    }
+
+    fn hub_seed(&mut self, node: &Node) -> Option<HubKey> {
+        let seed: String = self.take(decode(node))?;
+        if UserKey::from_seed(&seed).is_err() {
+            // The peer shows it, and a typing error leaves most of a secret.
+            self.errors.push(node.error("Remote leafnode nkey is not a valid seed"));
+            return None;
+        }
+        Some(HubKey::Seed(seed))
+    }
+
+    fn hub_denials(&mut self, node: &Node) -> Vec<String> {
+        let subjects = plain_subjects(node).and_then(|subjects| {
+            let covers = |filter: &&String| subject::covers(filter.as_bytes(), ANSWERS);
+            match subjects.iter().find(covers) {
+                Some(all) => Err(node.error(format!(
+                    "to deny {} is not supported yet, because it covers answers to services: name the subjects",
+                    quote(all)
+                ))),
+                None => Ok(subjects),
+            }
+        });
+        self.take(subjects).unwrap_or_default()
+    }
+
+    fn hub_urls(&mut self, node: &Node) -> Vec<RouteUrl> {
+        let entries = match &node.value {
+            Value::Array(entries) => &entries[..],
+            Value::Text(_) => std::slice::from_ref(node),
+            other => {
+                let text =
+                    format!("Expected remote leafnode url to be an array or string, got {other}");
+                self.errors.push(node.error(text));
+                return Vec::new();
+            }
+        };
+        entries.iter().filter_map(|entry| self.hub_url(entry)).collect()
+    }
+
+    fn hub_url(&mut self, node: &Node) -> Option<RouteUrl> {
+        let Value::Text(text) = &node.value else {
+            self.errors.push(node.not_a("string"));
+            return None;
+        };
+        let read = RouteUrl::parse_with_port(text, HUB_PORT_DEFAULT).map_err(|error| {
+            let base = format!("error parsing leafnode url [{}]", quote(text.trim()));
+            match error {
+                RouteUrlError::Malformed(_) => base,
+                RouteUrlError::NoHost => {
+                    format!("{base}: no host, write it as nats-leaf://host:7422")
+                }
+                RouteUrlError::Port => format!("{base}: the port must be 1 to 65535"),
+            }
+        });
+        self.take(read.map_err(|text| node.error(text)))
+    }
+}
+
+/// The peer's words.
+const ACCOUNT_KEY_NEEDED: &str = "operator mode requires account nkeys in remotes. Please add an `account` key to each \
+                                  remote in your `leafnodes` section, to assign it to an account. Each account value \
+                                  should be a 56 character public key, starting with the letter 'A'";
+
+impl RemoteSettings {
+    /// The option of a key that says yes or no.
+    fn flag(&mut self, name: &str) -> Option<&mut bool> {
+        Some(match name {
+            "no_randomize" | "dont_randomize" => &mut self.no_randomize,
+            "request_isolation" => &mut self.requests_isolation,
+            "isolate_leafnode_interest" | "isolate" => &mut self.is_isolated,
+            "hub" => &mut self.is_below,
+            "ws_compression" | "ws_compress" | "websocket_compression" | "websocket_compress" => {
+                &mut self.ws_compression
+            }
+            "ws_no_masking" | "websocket_no_masking" => &mut self.ws_no_masking,
+            "ignore_discovered_servers" => &mut self.ignores_discovered,
+            _ => return None,
+        })
+    }
+
+    /// Checks everything beside the other options. The error begins with the place of the block.
+    fn checked(self, around: &Around, options: &Options) -> Result<LeafRemote, String> {
+        let at = self.position.clone();
+        let account = self.account.filter(|it| !it.is_empty());
+        let account = account.unwrap_or_else(|| GLOBAL_ACCOUNT.into());
+        let fault = if self.urls.is_empty() {
+            Some("a remote needs a url".to_owned())
+        } else if self.urls.iter().any(|url| url.is_websocket() != self.urls[0].is_websocket()) {
+            let urls: Vec<_> = self.urls.iter().map(|url| quote(&url.to_string())).collect();
+            Some(format!(
+                "remote leaf node configuration cannot have a mix of websocket and non-websocket urls: [{}]",
+                urls.join(" ")
+            ))
+        } else if options.operator.is_some() {
+            // A resolver may bring the account later.
+            (!is_public_key(&account, &['A'])).then(|| ACCOUNT_KEY_NEEDED.to_owned())
+        } else if !super::is_account(&account, options) {
+            let name = quote(&account);
+            Some(format!("cannot find local account {name} specified in leafnode remote"))
+        } else if options.accounts.iter().any(|it| it.name == account && !it.streams.is_empty()) {
+            let name = quote(&account);
+            Some(format!(
+                "a remote of account {name}, which imports streams, is not supported yet: join another account"
+            ))
+        } else {
+            None
+        };
+        let compression = self.compression.checked(Compression::of(Mode::Auto));
+        let compression = compression.map_err(|text| format!("{at}: {text}"))?;
+        match fault {
+            Some(text) => Err(format!("{at}: {text}")),
+            None => Ok(LeafRemote {
+                compression,
+                is_below: self.is_below,
+                ws_compression: self.ws_compression,
+                ws_no_masking: self.ws_no_masking,
+                urls: self.urls,
+                account,
+                no_randomize: self.no_randomize,
+                key: self.key,
+                deny_imports: self.deny_imports,
+                deny_exports: self.deny_exports,
+                tls: self.tls,
+                requests_isolation: self.requests_isolation,
+                is_isolated: self.is_isolated || around.are_isolated,
+                ignores_discovered: self.ignores_discovered,
+                first_info_within: positive(self.first_info_within).unwrap_or(FIRST_INFO_DEFAULT),
+                dial_within: positive(self.dial_timeout)
+                    .or_else(|| positive(around.dial_timeout))
+                    .unwrap_or(DIAL_TIMEOUT_DEFAULT),
+                reconnect: positive(around.reconnect).unwrap_or(RECONNECT_DEFAULT),
+            }),
+        }
+    }
+}
+
+/// Fills in the defaults and checks everything.
+pub(crate) fn into_remotes(
+    remotes: Vec<RemoteSettings>,
+    around: &Around,
+    options: &Options,
+) -> Result<Vec<LeafRemote>, String> {
+    let mut checked: Vec<LeafRemote> = Vec::with_capacity(remotes.len());
+    for remote in remotes {
+        let at = remote.position.clone();
+        let remote = remote.checked(around, options)?;
+        let is_same = |other: &LeafRemote| {
+            (&other.account, &other.urls, &other.key)
+                == (&remote.account, &remote.urls, &remote.key)
+        };
+        if checked.iter().any(is_same) {
+            let urls: Vec<_> = remote.urls.iter().map(|url| quote(&url.to_string())).collect();
+            let (urls, name) = (urls.join(" "), quote(&remote.account));
+            return Err(format!("{at}: duplicate remote urls=[{urls}], account={name}"));
+        }
+        checked.push(remote);
+    }
+    Ok(checked)
+}
+
+/// A time above zero.
+pub(crate) fn positive(nanos: Option<i64>) -> Option<Duration> {
+    let nanos = u64::try_from(nanos?).ok().filter(|nanos| *nanos > 0)?;
+    Some(Duration::from_nanos(nanos))
+}

@@ -1,0 +1,55 @@
+//! One peer's state.
+//!
+//! A session knows what its peer said and may do; it knows no other peer, no queue and no ring. The sessions
+//! of a shard stand in a [`SessionTable`].
+
+mod client;
+mod input;
+mod mqtt;
+mod publisher;
+mod route;
+mod sids;
+mod table;
+
+use std::time::Duration;
+
+pub use crate::routing::router::cached_publish::CachedPublish;
+pub(crate) use crate::routing::router::cached_publish::{Recipient, RecipientGroup};
+pub use client::{
+    About, Authenticated, Claim, Client, ClientOptions, Door, Gateway, HeaderSupport, Introduction,
+    Leaf, Phase, Pings,
+};
+pub use input::{CARRIED_MAX, Input, PartialPayload, Waiting};
+pub use mqtt::{Arrival, Awaited, Mqtt, Retained, Then, Will};
+pub use publisher::{PauseReason, Publisher, ReadState};
+pub use route::{PingSent, Registration, Route, RouteLane, RoutePhase, SubjectRule};
+pub use sids::{SidIndex, Sids};
+pub use table::SessionTable;
+
+/// A round trip as nats-server tells it: below a millisecond it counts whole microseconds.
+#[must_use]
+pub fn round_trip(span: Duration) -> Duration {
+    let nanos = span.subsec_nanos() % 1_000;
+    if span < Duration::from_millis(1) { span - Duration::from_nanos(nanos.into()) } else { span }
+}
+
+/// Counts one subject more, or less, in what another server wants, from the subscribers behind it before and now.
+pub const fn note_interest(count: &mut u32, before: u32, now: u32) {
+    match (before > 0, now > 0) {
+        (false, true) => *count += 1,
+        (true, false) => *count = count.saturating_sub(1),
+        (true, true) | (false, false) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_round_trip_below_a_millisecond_is_told_in_whole_microseconds() {
+        for (nanos, told) in [(0, 0), (999, 0), (287_912, 287_000), (1_000_001, 1_000_001)] {
+            assert_eq!(round_trip(Duration::from_nanos(nanos)), Duration::from_nanos(told));
+        }
+    }
+}

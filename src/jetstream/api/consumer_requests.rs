@@ -1,0 +1,266 @@
+//! Requests to one consumer: for messages, and to begin again.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Request, has_level, identity_block};
+use crate::base::api::JsOp;
+use crate::jetstream::consumer::Consumer;
+use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
+use crate::jetstream::consumer::pull::{Pull, PullRequest};
+use crate::jetstream::core::{Core, Destination, Outside};
+use crate::jetstream::error::{API_LEVEL, ApiError};
+use crate::jetstream::json;
+use crate::jetstream::quotas::Resource;
+use crate::jetstream::stream::Stream;
+use crate::jetstream::stream::config;
+use crate::jetstream::{API_ID, JetStream};
+use crate::proto::headers;
+use crate::routing::router::Delivered;
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ResetRequest {
+    seq: u64,
+}
+
+impl JetStream {
+    /// A request to `$JS.API.CONSUMER.MSG.NEXT.` or `$JS.API.CONSUMER.RESET.`, with both names behind it.
+    pub(crate) fn on_consumer_request(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) {
+        let Ok((place, slot)) = self.consumer_of(request) else { return };
+        let stream = &mut self.streams[place as usize];
+        let request = request.message;
+        let Some(reply) = &request.reply else { return };
+        if op == JsOp::ConsumerReset {
+            stream.reset_consumer(&mut self.core, out, slot, request, reply);
+            return;
+        }
+        let (block, body) = request.body.split_at(request.header_len as usize);
+        let is_push = stream.consumers[slot as usize].config.is_push();
+        let refused = match (is_push, has_level(block, config::LEVEL)) {
+            (true, _) => "409 Consumer is push based",
+            (false, false) => "412 Required Api Level",
+            (false, true) => {
+                return stream.pull(&mut self.core, out, slot, &body[..body.len() - 2], reply);
+            }
+        };
+        self.core.send_status(out, (request.account, reply), refused, "");
+    }
+
+    /// A request that names the domain is one without.
+    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, out: &mut dyn Outside) {
+        let prefix = format!("$JS.{}.API.", self.core.options.domain);
+        let Some(rest) = request.subject.strip_prefix(prefix.as_bytes()) else { return };
+        if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
+            request.subject = rest.into();
+            return self.republish(&request, out);
+        }
+        request.subscription = API_ID;
+        request.subject = [b"$JS.API.", rest].concat().into();
+        self.handle(request, out);
+    }
+
+    fn republish(&self, request: &Delivered, out: &mut dyn Outside) {
+        let (subject, reply) = (&request.subject, request.reply.as_deref());
+        let len = request.header_len;
+        let dest = Destination::new(request.principal, request.account, subject);
+        crate::jetstream::core::publish(out, dest, reply, len, &request.body);
+    }
+}
+
+impl Stream {
+    /// Takes a request for messages.
+    pub(crate) fn pull(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        slot: u32,
+        body: &[u8],
+        reply: &[u8],
+    ) {
+        let account = self.account;
+        let consumer = &mut self.consumers[slot as usize];
+        consumer.active_at = core.now;
+        core.charge(body.len() / 16);
+        let refused = match PullRequest::parse(body) {
+            Err(text) => Err(format!("400 Bad Request - {text}")),
+            Ok(request) => {
+                let has_heartbeat = request.idle_heartbeat > 0;
+                match consumer.check_pull(core, &request) {
+                    // The client would take it for a sign of life.
+                    Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return,
+                    checked => checked.map(|()| request),
+                }
+            }
+        };
+        match refused {
+            Err(status) => {
+                core.send_status(out, (account, reply), &status, "");
+            }
+            Ok(request) => {
+                let is_over = request.expires < 0;
+                let mut pull = Pull::new(request, reply, core.now);
+                if is_over {
+                    let to = (account, reply);
+                    core.send_status(out, to, "408 Request Timeout", &pull.rest());
+                    return;
+                }
+                pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
+                if pull.permit.is_none() {
+                    core.send_status(out, (account, reply), EXCEEDED_WAITING, "");
+                    return;
+                }
+                consumer.waiting.push_back(pull);
+                if consumer.config.priority_policy == PriorityPolicy::Prioritized {
+                    // A request that goes first may come in the same turn.
+                    consumer.wake(core, self.place, slot as usize);
+                } else {
+                    self.serve(slot, core, out);
+                }
+            }
+        }
+    }
+
+    fn reset_consumer(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        slot: u32,
+        request: &Delivered,
+        reply: &[u8],
+    ) {
+        #[derive(Serialize)]
+        struct Reset<'a> {
+            r#type: &'a str,
+            #[serde(flatten)]
+            info: super::consumers::ConsumerInfo<'a>,
+            reset_seq: u64,
+        }
+        #[derive(Serialize)]
+        struct Refused<'a> {
+            r#type: &'a str,
+            error: ApiError,
+            reset_seq: u64,
+        }
+        const KIND: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
+        let block = &request.body[..request.header_len as usize];
+        let (mut text, mut header_len) = (Vec::new(), 0);
+        let wish = self.consumers[slot as usize].check_reset(request);
+        match wish {
+            Ok(seq) => {
+                if headers::value(block, b"Nats-Stream-Identity").is_some() {
+                    text = identity_block(&self.identity());
+                    header_len = u32::try_from(text.len()).unwrap_or(0);
+                }
+                let consumer = &mut self.consumers[slot as usize];
+                let reset_seq = consumer.reset(seq, &self.messages);
+                consumer.log_state(core);
+                consumer.wake(core, self.place, slot as usize);
+                let info = self.consumer_info(core, out, slot);
+                json::write(&mut text, &Reset { r#type: KIND, info, reset_seq });
+            }
+            Err(error) => json::write(&mut text, &Refused { r#type: KIND, error, reset_seq: 0 }),
+        }
+        text.extend_from_slice(b"\r\n");
+        core.reply_with_headers(out, (self.account, reply), header_len, &text);
+    }
+}
+
+/// Pull requests that may wait at a consumer, whatever its `max_waiting`.
+const WAITING_MAX: usize = 65_536;
+const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
+
+impl Consumer {
+    /// Why a request is refused, if it is: the first line of the answer.
+    fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+        let config = &self.config;
+        if config.max_batch > 0 && request.batch > config.max_batch {
+            return Err(format!("409 Exceeded MaxRequestBatch of {}", config.max_batch));
+        }
+        if config.max_expires > 0 && request.expires > config.max_expires {
+            let longest = std::time::Duration::from_nanos(config.max_expires.unsigned_abs());
+            return Err(format!("409 Exceeded MaxRequestExpires of {longest:?}"));
+        }
+        if config.max_bytes > 0 && request.max_bytes > config.max_bytes {
+            return Err(format!("409 Exceeded MaxRequestMaxBytes of {}", config.max_bytes));
+        }
+        if request.idle_heartbeat > 0 && request.idle_heartbeat > request.expires / 2 {
+            return Err("400 Bad Request - heartbeat value too large".into());
+        }
+        self.check_group(core, request)?;
+        if request.no_wait {
+            core.charge(self.waiting.len() / 8);
+            let asked = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
+            let available = self.available();
+            if available == 0 && request.expires == 0 {
+                return Err("404 No Messages".into());
+            }
+            if available > 0 && available < asked {
+                return Err("408 Requests Pending".into());
+            }
+        }
+        let most = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
+        if self.waiting.len() >= most { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
+    }
+
+    fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
+        let config = &self.config;
+        let bad = |reason: &str| Err(format!("400 Bad Request - {reason}"));
+        let policy = config.priority_policy;
+        let overflows = request.min_pending > 0 || request.min_ack_pending > 0;
+        if overflows && policy != PriorityPolicy::Overflow {
+            return bad("Not a Overflow Priority consumer");
+        }
+        if !request.id.is_empty() && policy != PriorityPolicy::PinnedClient {
+            return bad("Not a Pinned Client Priority consumer");
+        }
+        if !(0..=9).contains(&request.priority) {
+            return bad("Priority must be between 0 and 9");
+        }
+        if policy == PriorityPolicy::None {
+            return Ok(());
+        }
+        if request.group.is_empty() {
+            return bad("Priority Group missing");
+        }
+        if !config.priority_groups.contains(&request.group) {
+            return bad("Invalid Priority Group");
+        }
+        if request.id.is_empty() {
+            return Ok(());
+        }
+        let until = core.now + config.priority_timeout.unsigned_abs();
+        let pin = self.pins.iter_mut().find(|pin| *pin.group == *request.group);
+        match pin {
+            Some(pin) if *pin.id == *request.id => {
+                pin.until = until;
+                Ok(())
+            }
+            Some(_) => Err("423 Nats-Pin-Id mismatch".into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads a request to begin again: the sequence, or 0 for its floor.
+    fn check_reset(&self, request: &Delivered) -> Result<u64, ApiError> {
+        let refused = |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
+        let (block, body) = request.body.split_at(request.header_len as usize);
+        if !has_level(block, config::LEVEL) {
+            return Err(API_LEVEL);
+        }
+        let ResetRequest { seq } = json::read_if_any(&body[..body.len() - 2])?;
+        match self.config.deliver_policy {
+            _ if seq == 0 => Ok(seq),
+            DeliverPolicy::All | DeliverPolicy::ByStartTime => Ok(seq),
+            DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),
+            DeliverPolicy::ByStartSequence => refused("below start seq"),
+            DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
+                refused("not allowed")
+            }
+        }
+    }
+}

@@ -1,0 +1,535 @@
+//! Making, changing, showing and removing consumers.
+
+use serde::{Deserialize, Serialize};
+
+use super::streams::{INFOS_A_PAGE, NAMES_A_PAGE};
+use super::{Answer, Page, PageRequest, Request, answer, success};
+use crate::auth::permissions::Principal;
+use crate::jetstream::cluster::ClusterInfo;
+use crate::jetstream::consumer::config::{
+    AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy,
+};
+use crate::jetstream::consumer::{Consumer, Place};
+use crate::jetstream::core::{Core, Outside, subscribe};
+use crate::jetstream::error::{
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
+    CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
+    FILTER_IS_NOT_SUBJECTS, FILTERS_WITH_SUBJECT, GROUP_UNKNOWN, NAME_IS_NOT_SUBJECTS, NOT_EMPTY,
+    STREAM_NAME_MISMATCH, WORKQUEUE_ACK, WORKQUEUE_DELIVER_ALL, WORKQUEUE_FILTERS,
+    WORKQUEUE_UNFILTERED,
+};
+use crate::jetstream::json::{self, Stamp, is_default};
+use crate::jetstream::quotas::{Resource, metadata_size};
+use crate::jetstream::stream::Stream;
+use crate::jetstream::stream::config::{Retention, require_level};
+use crate::jetstream::stream::filters::OverlapIndex;
+use crate::jetstream::{CONSUMER_ID, JetStream};
+
+#[derive(Serialize)]
+pub(crate) struct ConsumerInfo<'a> {
+    stream_name: &'a str,
+    name: &'a str,
+    created: Stamp,
+    config: ConsumerConfig,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<ClusterInfo<'a>>,
+    delivered: Place,
+    ack_floor: Place,
+    num_ack_pending: usize,
+    num_redelivered: usize,
+    num_waiting: usize,
+    num_pending: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    push_bound: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    paused: bool,
+    #[serde(skip_serializing_if = "is_default")]
+    pause_remaining: u64,
+    ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    priority_groups: Vec<GroupInfo<'a>>,
+}
+
+#[derive(PartialEq, Eq, Serialize)]
+struct GroupInfo<'a> {
+    group: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pinned_client_id: &'a str,
+    pinned_ts: Stamp,
+}
+
+/// A consumer was made or removed.
+#[derive(Serialize)]
+pub(crate) struct ConsumerNews<'a> {
+    pub(crate) stream: &'a str,
+    pub(crate) consumer: &'a str,
+    pub(crate) action: &'a str,
+}
+
+#[derive(Serialize)]
+struct PauseNews<'a> {
+    #[serde(skip_serializing_if = "str::is_empty")]
+    stream: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    consumer: &'a str,
+    paused: bool,
+    pause_until: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    pause_remaining: u64,
+}
+
+/// The action that a request allows where a consumer is, or is not, already there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum Action {
+    #[default]
+    #[serde(alias = "")]
+    Any,
+    Create,
+    Update,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct CreateRequest {
+    stream_name: String,
+    config: Option<ConsumerConfig>,
+    action: Action,
+    pedantic: bool,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PauseRequest {
+    pause_until: Stamp,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct UnpinRequest {
+    group: String,
+}
+
+impl Consumer {
+    pub(crate) fn info<'a>(
+        &'a self,
+        core: &Core,
+        stream: &'a str,
+        push_bound: bool,
+    ) -> ConsumerInfo<'a> {
+        let paused = self.is_paused(core.now);
+        let group = |name: &'a String| {
+            let pin = self.pin_of(name);
+            GroupInfo {
+                group: name,
+                pinned_client_id: pin.map_or("", |pin| &pin.id),
+                pinned_ts: Stamp(pin.map_or(0, |pin| pin.since)),
+            }
+        };
+        ConsumerInfo {
+            stream_name: stream,
+            name: &self.name,
+            created: Stamp(self.created),
+            config: self.config.shown(),
+            cluster: None,
+            delivered: self.delivered,
+            ack_floor: self.ack_floor,
+            num_ack_pending: self.pending.len(),
+            num_redelivered: self.deliveries.len(),
+            num_waiting: self.waiting.len(),
+            num_pending: self.num_pending,
+            push_bound,
+            paused,
+            pause_remaining: if paused { self.config.pause_until.0 - core.now } else { 0 },
+            ts: Stamp(core.now),
+            priority_groups: self.config.priority_groups.iter().map(group).collect(),
+        }
+    }
+
+    /// Lets the consumer deliver, since a subscriber listens.
+    pub(crate) fn wake_up(&mut self, core: &mut Core, stream: u32) {
+        if let Some(push) = &mut self.push {
+            push.is_awake = true;
+            push.heard = core.now;
+        }
+        self.wake(core, stream, self.slot as usize);
+    }
+}
+
+/// Brings the names of a request's subject and of its body together.
+fn name_consumer(
+    request: &Request<'_>,
+    body: CreateRequest,
+    is_durable_form: bool,
+) -> Result<ConsumerConfig, ApiError> {
+    if body.stream_name != request.stream() {
+        return Err(STREAM_NAME_MISMATCH);
+    }
+    let mut config = body.config.unwrap_or_default();
+    let name = request.consumer();
+    if name.is_empty() {
+        if is_durable_form {
+            return Err(DURABLE_NOT_IN_SUBJECT);
+        }
+        return if config.durable_name.is_empty() {
+            Ok(config)
+        } else {
+            Err(EPHEMERAL_WITH_DURABLE)
+        };
+    }
+    if is_durable_form {
+        if config.durable_name.is_empty() {
+            return Err(DURABLE_NOT_SET);
+        }
+        return if config.durable_name == name { Ok(config) } else { Err(NAME_IS_NOT_SUBJECTS) };
+    }
+    if !config.durable_name.is_empty() && config.durable_name != name {
+        return Err(NAME_IS_NOT_SUBJECTS);
+    }
+    name.clone_into(&mut config.name);
+    if let Some(filter) = request.call.tail {
+        if !config.filter_subjects.is_empty() {
+            return Err(FILTERS_WITH_SUBJECT);
+        }
+        if config.filter_subject != filter {
+            return Err(FILTER_IS_NOT_SUBJECTS);
+        }
+    }
+    Ok(config)
+}
+
+impl Stream {
+    /// The description of a consumer for clients.
+    pub(crate) fn consumer_info<'a>(
+        &'a self,
+        core: &'a Core,
+        out: &mut dyn Outside,
+        slot: u32,
+    ) -> ConsumerInfo<'a> {
+        let consumer = &self.consumers[slot as usize];
+        let is_bound = consumer.has_recipient(out, self.account);
+        let mut info = consumer.info(core, &self.config.name, is_bound);
+        // Clients wait for their own requests to go from this number after they have left.
+        core.charge(consumer.waiting.len());
+        let waiting = consumer.waiting.iter();
+        info.num_waiting = waiting.filter(|pull| pull.is_wanted(out, self.account)).count();
+        info.cluster = core.options.is_grouped.then(|| core.cluster_info('C', &self.config));
+        info
+    }
+
+    /// Refuses a consumer that would share a queue's messages with another one.
+    fn check_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
+        if self.config.retention != Retention::WorkQueue || config.direct || config.feeds_stream() {
+            return Ok(());
+        }
+        if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
+            return Err(WORKQUEUE_ACK);
+        }
+        if config.deliver_policy != DeliverPolicy::All {
+            return Err(WORKQUEUE_DELIVER_ALL);
+        }
+        let filters = config.filters();
+        let index = OverlapIndex::new(&filters);
+        let others = self.consumers.iter().map(|(_, it)| it);
+        let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
+        for other in others {
+            if filters.is_empty() {
+                return Err(WORKQUEUE_UNFILTERED);
+            }
+            if other.filters.is_empty() {
+                return Err(WORKQUEUE_FILTERS);
+            }
+            self.messages.charge(other.filters.len());
+            if index.overlaps(&other.filters)? {
+                return Err(WORKQUEUE_FILTERS);
+            }
+        }
+        Ok(())
+    }
+
+    /// The names and places of the consumers that clients may know.
+    fn shown_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
+        self.messages.charge(self.names.len());
+        let names = self.names.iter().map(|(name, slot)| (&**name, *slot));
+        names.filter(|(_, slot)| !self.consumers[*slot as usize].config.direct)
+    }
+
+    pub(crate) fn consumer_count(&self) -> usize {
+        self.consumers.len() - self.feeds
+    }
+
+    /// Adds a new consumer if the limits allow it. It is not subscribed to requests yet.
+    pub(crate) fn add_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        config: ConsumerConfig,
+        creator: Principal,
+    ) -> Result<u32, ApiError> {
+        self.admit_consumer(core, &config, creator)?;
+        self.check_queue(&config, None)?;
+        Ok(self.insert_consumer(core, name, config))
+    }
+
+    /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
+    /// restart or on another server.
+    pub(crate) fn insert_consumer(
+        &mut self,
+        core: &mut Core,
+        name: &str,
+        config: ConsumerConfig,
+    ) -> u32 {
+        let entry = self.consumers.vacant_entry();
+        let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
+        let stream = &*self.config.name;
+        let permit =
+            core.quotas.charge(self.account, Resource::MetadataBytes, metadata_size(&config));
+        let mut consumer =
+            Consumer::new(core, (stream, slot), name, config, &self.messages, permit);
+        let is_kept = self.is_kept && !consumer.config.mem_storage && !consumer.config.direct;
+        consumer.kept_in = is_kept.then_some(self.life);
+        self.feeds += usize::from(consumer.config.direct);
+        self.names.insert(std::rc::Rc::clone(&consumer.name), slot);
+        entry.insert(consumer);
+        slot
+    }
+
+    /// Listens to requests for a consumer, or looks for its recipient.
+    pub(crate) fn open_consumer(&mut self, core: &mut Core, out: &mut dyn Outside, slot: u32) {
+        let consumer = &mut self.consumers[slot as usize];
+        let is_asked = !core.options.is_clustered && !consumer.config.direct;
+        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| is_asked) {
+            let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
+            consumer.subscriptions.extend(subscribe(
+                out,
+                self.account,
+                &subject,
+                None,
+                CONSUMER_ID,
+            ));
+        }
+        if consumer.has_recipient(out, self.account) {
+            consumer.wake_up(core, self.place);
+        } else if consumer.config.is_push() {
+            core.asleep.push((self.place, slot));
+        }
+        consumer.arm(core, self.place);
+    }
+}
+
+impl JetStream {
+    pub(crate) fn create_consumer(
+        &mut self,
+        request: &Request<'_>,
+        is_durable_form: bool,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        let body: CreateRequest = json::read_if_any(request.body)?;
+        let (action, pedantic) = (body.action, body.pedantic);
+        let mut config = name_consumer(request, body, is_durable_form)?;
+        let place = self.stream_of(request)?;
+        self.prepare_feed(request, place, &mut config)?;
+        let stream = &self.streams[place as usize];
+        self.core.shares.limit_consumer(stream.account, &stream.config, &mut config)?;
+        let asked = config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
+        let mut config = config.check(&stream.config, pedantic)?;
+        let known = stream.names.get(&*config.name).copied();
+        if let Some(slot) = known
+            && config.inactive_threshold == 0
+        {
+            // An ephemeral consumer that becomes a durable one goes on to end when no client uses it.
+            config.inactive_threshold = stream.consumers[slot as usize].config.inactive_threshold;
+        }
+        let slot = match known {
+            Some(slot) => {
+                let consumer = &stream.consumers[slot as usize];
+                // A default that was filled in counts as a difference where a new consumer is wanted.
+                let is_new = action == Action::Create
+                    && asked == 0
+                    && consumer.config.inactive_threshold > 0;
+                if *consumer.config == config && !is_new {
+                    return answer(&stream.consumer_info(&self.core, out, slot));
+                }
+                if action == Action::Create {
+                    return Err(CONSUMER_EXISTS);
+                }
+                // Permissions protect a durable consumer by its name in the subject. Only mirrors
+                // and sources resume theirs without it.
+                let is_durable = !consumer.config.durable_name.is_empty();
+                if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
+                    return Err(CONSUMER_NAME_IN_USE);
+                }
+                self.update_consumer(place, slot, config, out)?;
+                slot
+            }
+            None if action == Action::Update => return Err(CONSUMER_MISSING),
+            None => self.new_consumer(place, config, request.message.principal, out)?,
+        };
+        let stream = &self.streams[place as usize];
+        answer(&stream.consumer_info(&self.core, out, slot))
+    }
+
+    fn new_consumer(
+        &mut self,
+        place: u32,
+        config: ConsumerConfig,
+        creator: Principal,
+        out: &mut dyn Outside,
+    ) -> Result<u32, ApiError> {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[place as usize];
+        let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
+        let slot = stream.add_consumer(core, &name, config, creator)?;
+        stream.open_consumer(core, out, slot);
+        stream.consumers[slot as usize].log_state(core);
+        let news = ConsumerNews { stream: &stream.config.name, consumer: &name, action: "create" };
+        let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
+        core.advise(out, stream.account, (&subject, "advisory.v1.consumer_action"), &news);
+        Ok(slot)
+    }
+
+    fn update_consumer(
+        &mut self,
+        place: u32,
+        slot: u32,
+        config: ConsumerConfig,
+        out: &mut dyn Outside,
+    ) -> Result<(), ApiError> {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[place as usize];
+        let before = &stream.consumers[slot as usize];
+        config.check_update(&before.config)?;
+        stream.check_queue(&config, Some(slot))?;
+        let moves = config.deliver_subject != before.config.deliver_subject;
+        if moves && before.has_recipient(out, stream.account) {
+            return Err(CONSUMER_NAME_IN_USE);
+        }
+        let account = stream.account;
+        let consumer = &mut stream.consumers[slot as usize];
+        if !consumer.permit.try_resize(metadata_size(&config)) {
+            return Err(ACCOUNT_MAX);
+        }
+        consumer.configure(config, &stream.messages);
+        if consumer.config.sourcing {
+            // Messages that the other stream has not confirmed come again.
+            consumer.reset(0, &stream.messages);
+        }
+        if moves && consumer.has_recipient(out, account) {
+            consumer.wake_up(core, place);
+        }
+        consumer.wake(core, place, slot as usize);
+        stream.consumers[slot as usize].log_state(core);
+        Ok(())
+    }
+
+    /// The places of the stream and the consumer that a request names.
+    pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
+        let place = self.stream_of(request)?;
+        let names = &self.streams[place as usize].names;
+        Ok((place, names.get(request.consumer()).copied().ok_or(CONSUMER_NOT_FOUND)?))
+    }
+
+    pub(crate) fn consumer_names(&self, request: &Request<'_>) -> Answer {
+        #[derive(Serialize)]
+        struct Names<'a> {
+            #[serde(flatten)]
+            page: Page,
+            consumers: Vec<&'a str>,
+        }
+        let wish: PageRequest = json::read_if_any(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        let names: Vec<_> = stream.shown_consumers().map(|(name, _)| name).collect();
+        let page = Page::new(names.len(), wish.offset, NAMES_A_PAGE);
+        let consumers = page.of(names);
+        answer(&Names { page, consumers })
+    }
+
+    pub(crate) fn consumer_list(&self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        #[derive(Serialize)]
+        struct List<'a> {
+            #[serde(flatten)]
+            page: Page,
+            consumers: Vec<ConsumerInfo<'a>>,
+        }
+        let wish: PageRequest = json::read_if_any(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        let slots: Vec<_> = stream.shown_consumers().map(|(_, slot)| slot).collect();
+        let mut page = Page::new(slots.len(), wish.offset, INFOS_A_PAGE);
+        let slots = page.of(slots).into_iter();
+        let consumers = slots.map(|slot| ConsumerInfo {
+            config: (*stream.consumers[slot as usize].config).clone(),
+            ..stream.consumer_info(&self.core, out, slot)
+        });
+        let consumers = page.fill(consumers, json::encoded_len);
+        answer(&List { page, consumers })
+    }
+
+    pub(crate) fn consumer_info(&self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        if !json::is_empty(request.body) {
+            return Err(NOT_EMPTY);
+        }
+        let (place, slot) = self.consumer_of(request)?;
+        let stream = &self.streams[place as usize];
+        answer(&stream.consumer_info(&self.core, out, slot))
+    }
+
+    pub(crate) fn delete_consumer(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        if !json::is_empty(request.body) {
+            return Err(NOT_EMPTY);
+        }
+        let (place, slot) = self.consumer_of(request)?;
+        self.remove_consumer(place, slot, out);
+        success()
+    }
+
+    pub(crate) fn pause_consumer(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        let wish: PauseRequest = json::read_if_any(request.body)?;
+        let (place, slot) = self.consumer_of(request)?;
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[place as usize];
+        let consumer = &mut stream.consumers[slot as usize];
+        let paused = wish.pause_until.0 > core.now;
+        consumer.config.pause_until = if paused { wish.pause_until } else { Stamp::default() };
+        let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
+        require_level(&mut consumer.config.metadata, u64::from(is_level_1));
+        consumer.wake(core, place, slot as usize);
+        stream.consumers[slot as usize].log_state(core);
+        let consumer = &stream.consumers[slot as usize];
+        let (name, consumer) = (&*stream.config.name, &*consumer.name);
+        let pause_until = wish.pause_until;
+        let news = PauseNews { stream: name, consumer, paused, pause_until, pause_remaining: 0 };
+        let subject = format!("ADVISORY.CONSUMER.PAUSE.{name}.{consumer}");
+        core.advise(out, stream.account, (&subject, "advisory.v1.consumer_pause"), &news);
+        let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
+        answer(&PauseNews { stream: "", consumer: "", pause_remaining, ..news })
+    }
+
+    pub(crate) fn unpin_consumer(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        let wish: UnpinRequest = json::read(request.body)?;
+        let (place, slot) = self.consumer_of(request)?;
+        let stream = &mut self.streams[place as usize];
+        let names = (stream.account, &*stream.config.name);
+        let consumer = &mut stream.consumers[slot as usize];
+        if !consumer.config.priority_groups.contains(&wish.group) {
+            return Err(GROUP_UNKNOWN);
+        }
+        if consumer.config.priority_policy != PriorityPolicy::PinnedClient {
+            return Err(BAD_REQUEST);
+        }
+        consumer.unpin(&mut self.core, out, names, &wish.group, "admin");
+        consumer.wake(&mut self.core, place, slot as usize);
+        Ok(b"{}".to_vec())
+    }
+}

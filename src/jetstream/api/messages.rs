@@ -1,0 +1,423 @@
+//! Reading and deleting single messages: by requests, and directly.
+
+use std::collections::{BTreeSet, VecDeque};
+
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+
+use super::{Answer, Request, answer, success};
+use crate::base::ids::AccountId;
+use crate::base::subject;
+use crate::jetstream::core::{
+    Core, Destination, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, publish,
+};
+use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
+use crate::jetstream::json::{self, Stamp};
+use crate::jetstream::stream::Stream;
+use crate::jetstream::stream::bodies::{Found, Read, Reader};
+use crate::jetstream::stream::filters::check_scans;
+use crate::jetstream::stream::index::Stored;
+use crate::jetstream::stream::publish::{extend_headers, line, origin_lines};
+use crate::jetstream::{JetStream, READERS};
+
+/// Which messages are wanted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default)]
+struct GetRequest {
+    seq: u64,
+    last_by_subj: String,
+    next_by_subj: String,
+    start_time: Stamp,
+    no_hdr: bool,
+    batch: i64,
+    max_bytes: i64,
+    multi_last: Vec<String>,
+    up_to_seq: u64,
+    up_to_time: Stamp,
+}
+
+impl GetRequest {
+    fn is_single(&self) -> bool {
+        self.batch == 0
+            && self.max_bytes == 0
+            && self.multi_last.is_empty()
+            && self.up_to_seq == 0
+            && self.up_to_time == Stamp::default()
+    }
+
+    /// Whether it names a message to begin with.
+    fn has_begin(&self) -> bool {
+        let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
+        self.seq > 0 || by_subject || self.start_time != Stamp::default()
+    }
+
+    /// Whether what is asked for goes together.
+    fn is_possible(&self) -> bool {
+        let by_last = !self.last_by_subj.is_empty();
+        let by_time = self.start_time != Stamp::default();
+        let by_next = !self.next_by_subj.is_empty();
+        self.has_begin()
+            && !(by_last && (self.seq > 0 || by_next || by_time))
+            && !(by_time && self.seq > 0)
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct DeleteRequest {
+    seq: u64,
+    no_erase: Option<bool>,
+}
+
+#[derive(Serialize)]
+struct FoundAnswer<'a> {
+    message: FoundMessage<'a>,
+}
+
+#[derive(Serialize)]
+struct FoundMessage<'a> {
+    subject: &'a str,
+    seq: u64,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    hdrs: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    data: String,
+    time: Stamp,
+}
+
+/// The messages that are left of a direct read.
+pub(crate) struct Reading {
+    to: (AccountId, Box<[u8]>),
+    /// The place and the number of the stream.
+    stream: (u32, u32),
+    seqs: VecDeque<u64>,
+    no_headers: bool,
+    /// Numbers that a read of several messages tells.
+    batch: Option<Batch>,
+}
+
+#[derive(Clone, Copy)]
+struct Batch {
+    /// Messages beyond this read.
+    left: u64,
+    /// The last message that was sent.
+    before: u64,
+    /// Messages behind this one were not looked at.
+    up_to: Option<u64>,
+}
+
+/// Messages of one direct read, and subjects of one that asks for the last of each.
+const RESULTS_MAX: usize = 1024;
+/// Messages of one direct read, whatever its `batch`.
+const BATCH_MAX: usize = 32_768;
+/// Bytes of one direct read, unless it says otherwise.
+const BYTES_MAX: usize = 16 << 20;
+
+impl Stream {
+    fn find(&self, wish: &GetRequest) -> Option<(u64, Stored)> {
+        let messages = &self.messages;
+        if !wish.last_by_subj.is_empty() {
+            let seq = messages.last_matching(wish.last_by_subj.as_bytes())?;
+            return Some((seq, messages.get(seq)?));
+        }
+        let from =
+            if wish.start_time.0 > 0 { messages.first_at(wish.start_time.0) } else { wish.seq };
+        if !wish.next_by_subj.is_empty() {
+            return messages.next_matching(from, &[wish.next_by_subj.as_bytes().into()]);
+        }
+        if wish.start_time.0 > 0 {
+            return messages.from(from).next();
+        }
+        Some((from, messages.get(from)?))
+    }
+
+    /// Finds the messages of a direct read, or says why there are none.
+    fn find_all(&self, to: (AccountId, &[u8]), wish: &GetRequest) -> Result<Reading, &'static str> {
+        let (seqs, batch) = if !wish.multi_last.is_empty() {
+            self.find_last(wish)?
+        } else if !wish.has_begin() {
+            return Err("408 Empty Request");
+        } else if !wish.is_possible() {
+            return Err("408 Bad Request");
+        } else if wish.batch > 0 {
+            self.find_batch(wish)?
+        } else {
+            let (seq, _) = self.find(wish).ok_or("404 Message Not Found")?;
+            (VecDeque::from([seq]), None)
+        };
+        let (to, stream) = ((to.0, to.1.into()), (self.place, self.life));
+        Ok(Reading { to, stream, seqs, no_headers: wish.no_hdr, batch })
+    }
+
+    fn find_batch(
+        &self,
+        wish: &GetRequest,
+    ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
+        let filter = wish.next_by_subj.as_bytes();
+        let filters: Vec<Box<[u8]>> =
+            if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
+        let time = wish.start_time.0;
+        let mut next = if time > 0 { self.messages.first_at(time) } else { wish.seq };
+        let mut found = VecDeque::new();
+        let (most, mut room) = limits(wish);
+        // A short batch is valid: the client continues while `Nats-Num-Pending` is not 0.
+        let visits_max = self.messages.visited.get() + VISITS_A_REQUEST;
+        while found.len() < most
+            && self.messages.visited.get() < visits_max
+            && room > 0
+            && let Some((seq, stored)) = self.messages.next_matching(next, &filters)
+        {
+            room = room.saturating_sub(counted(&stored));
+            found.push_back(seq);
+            next = seq + 1;
+        }
+        if found.is_empty() {
+            return Err("404 Message Not Found");
+        }
+        let left = self.messages.count_from(next, &filters);
+        Ok((found, Some(Batch { left, before: 0, up_to: None })))
+    }
+
+    fn find_last(&self, wish: &GetRequest) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
+        let time = wish.up_to_time.0;
+        let up_to = if time > 0 {
+            self.messages.first_at(time).saturating_sub(1)
+        } else if wish.up_to_seq > 0 {
+            wish.up_to_seq
+        } else {
+            self.messages.last_seq
+        };
+        let mut filters: Vec<&String> = wish.multi_last.iter().collect();
+        filters.sort_unstable();
+        filters.dedup();
+        check_scans(&filters).map_err(|_| "408 Too Many Wildcards")?;
+        let mut all = BTreeSet::new();
+        for (_, seqs) in filters.iter().flat_map(|it| self.messages.matching(it.as_bytes())) {
+            all.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= wish.seq));
+            if all.len() > RESULTS_MAX {
+                return Err("413 Too Many Results");
+            }
+        }
+        if all.is_empty() {
+            return Err("404 No Results");
+        }
+        let (most, mut room) = limits(wish);
+        let mut found = VecDeque::new();
+        for seq in &all {
+            let Some(stored) = self.messages.get(*seq) else { continue };
+            if found.len() == most || room == 0 {
+                break;
+            }
+            room = room.saturating_sub(counted(&stored));
+            found.push_back(*seq);
+        }
+        let left = (all.len() - found.len()) as u64;
+        Ok((found, Some(Batch { left, before: 0, up_to: Some(up_to) })))
+    }
+
+    /// Sends a message with where it lies.
+    fn send_found(&self, out: &mut dyn Outside, seq: u64, found: Found<'_>, reading: &Reading) {
+        let (stored, (account, reply)) = (found.stored, &reading.to);
+        let mut body = Vec::with_capacity(found.body.len() + 256);
+        let mut header_len = 0;
+        if !reading.no_headers {
+            header_len = extend_headers(&mut body, found.headers(), |lines| {
+                origin_lines(lines, &self.config.name, (&stored.subject, seq, stored.time));
+                if let Some(Batch { left, before, .. }) = reading.batch {
+                    let follow = left + reading.seqs.len() as u64 - 1;
+                    line(lines, "Nats-Num-Pending", &follow.to_string());
+                    line(lines, "Nats-Last-Sequence", &before.to_string());
+                }
+            });
+        }
+        body.extend_from_slice(found.payload());
+        body.extend_from_slice(b"\r\n");
+        let dest = Destination::response(*account, reply);
+        publish(out, dest, None, header_len, &body);
+    }
+}
+
+impl Reading {
+    pub(crate) const fn account(&self) -> AccountId {
+        self.to.0
+    }
+
+    /// The bytes that it occupies while it waits for the disk.
+    pub(crate) fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.to.1.len() + self.seqs.capacity() * size_of::<u64>()
+    }
+
+    /// Says that these were all messages of several.
+    fn end(&self, core: &mut Core, out: &mut dyn Outside) {
+        let Some(Batch { left, before, up_to }) = self.batch else { return };
+        let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {before}\r\n");
+        if let Some(up_to) = up_to {
+            lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
+        }
+        core.send_status(out, (self.to.0, &self.to.1), "204 EOB", &lines);
+    }
+}
+
+/// The bytes of a message that count towards those of a read.
+fn counted(stored: &Stored) -> usize {
+    stored.subject.len() + stored.body_len as usize - 2
+}
+
+fn limits(wish: &GetRequest) -> (usize, usize) {
+    let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
+    let most = positive(wish.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
+    (most, positive(wish.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
+}
+
+impl JetStream {
+    /// Sends messages of a direct read until one is missing in memory.
+    pub(crate) fn go_on_reading(&mut self, mut reading: Box<Reading>, out: &mut dyn Outside) {
+        let Self { core, streams, .. } = self;
+        let (place, life) = reading.stream;
+        let stream = streams.get(place as usize).filter(|stream| stream.life == life);
+        let Some(stream) = stream else { return };
+        while let Some(seq) = reading.seqs.front().copied() {
+            if let Some(stored) = stream.messages.get(seq) {
+                match core.read_body(&stream.messages, (seq, &stored)) {
+                    Read::Here => {
+                        let found = Found { stored: &stored, body: &core.body };
+                        stream.send_found(out, seq, found, &reading);
+                    }
+                    Read::Later if core.may_wait(stream.account) => {
+                        return core.wait_for(&stored, Reader::Direct(reading));
+                    }
+                    Read::Later => {
+                        let to = (reading.to.0, &*reading.to.1);
+                        core.send_status(out, to, "429 Too Many Requests", "");
+                        return;
+                    }
+                    Read::Damaged if reading.batch.is_none() => {
+                        let to = (reading.to.0, &*reading.to.1);
+                        core.send_status(out, to, "500 Message Damaged", "");
+                        return;
+                    }
+                    Read::Damaged => {}
+                }
+            }
+            core.charge(MESSAGE_VISITS);
+            reading.seqs.pop_front();
+            if let Some(batch) = &mut reading.batch {
+                batch.before = seq;
+            }
+        }
+        reading.end(core, out);
+    }
+
+    /// The message that a request asks for, if the disk has to bring it first.
+    pub(crate) fn missing_message(&mut self, request: &Request<'_>) -> Option<Stored> {
+        let wish: GetRequest = json::read(request.body).ok()?;
+        let stream = &self.streams[self.stream_of(request).ok()? as usize];
+        let (seq, stored) =
+            stream.find(&wish).filter(|_| wish.is_possible() && wish.is_single())?;
+        let read = self.core.read_body(&stream.messages, (seq, &stored));
+        (read == Read::Later && self.core.may_wait(stream.account)).then_some(stored)
+    }
+
+    pub(crate) fn get_message(&mut self, request: &Request<'_>) -> Answer {
+        let wish: GetRequest = json::read(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        if !wish.is_possible() || !wish.is_single() {
+            return Err(BAD_REQUEST);
+        }
+        let (seq, stored) = stream.find(&wish).ok_or(NO_MESSAGE)?;
+        match self.core.read_body(&stream.messages, (seq, &stored)) {
+            Read::Here => {}
+            Read::Later => return Err(TOO_MANY_REQUESTS),
+            Read::Damaged => return Err(ApiError::store("the message is damaged on disk")),
+        }
+        let found = Found { stored: &stored, body: &self.core.body };
+        let headers = if wish.no_hdr { &[][..] } else { found.headers() };
+        answer(&FoundAnswer {
+            message: FoundMessage {
+                subject: &String::from_utf8_lossy(&stored.subject),
+                seq,
+                hdrs: BASE64.encode(headers),
+                data: BASE64.encode(found.payload()),
+                time: Stamp(stored.time),
+            },
+        })
+    }
+
+    pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> Answer {
+        if json::is_empty(request.body) {
+            return Err(BAD_REQUEST);
+        }
+        let wish: DeleteRequest = json::read(request.body)?;
+        let place = self.stream_of(request)?;
+        let stream = &mut self.streams[place as usize];
+        if stream.config.sealed {
+            return Err(SEALED);
+        }
+        if stream.config.deny_delete {
+            return Err(ApiError::new(500, 10057, "message delete not permitted"));
+        }
+        if wish.seq > stream.messages.last_seq && stream.is_kept {
+            return Err(ApiError::new(500, 10057, "stream store EOF"));
+        }
+        // The payload stays in the journal until compaction. Most clients omit `no_erase` from an
+        // ordinary delete, so only an explicit request to erase can be rejected.
+        if wish.no_erase == Some(false) && stream.is_kept {
+            return Err(ApiError::new(500, 10057, "secure erase is not supported, set no_erase"));
+        }
+        let taken = stream.take(&mut self.core, wish.seq);
+        stream.log_new_first(&mut self.core);
+        match taken {
+            Some(_) => success(),
+            None => Err(ApiError::new(400, 10043, format!("sequence {} not found", wish.seq))),
+        }
+    }
+
+    fn direct_get_target(&self, request: &Request<'_>) -> Option<&Stream> {
+        let named = self.stream_of(request).ok().map(|index| &self.streams[index as usize]);
+        named.filter(|stream| stream.config.allow_direct).or_else(|| {
+            // The slot may have been reused, even by another account, since the request was queued.
+            let index = request.message.subscription.checked_sub(READERS)?;
+            self.streams.get(index as usize).filter(|stream| {
+                stream.account == request.message.account
+                    && stream.config.mirror_direct
+                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == request.stream())
+            })
+        })
+    }
+
+    /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's reads.
+    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn Outside) {
+        let Some(reply) = &request.message.reply else { return };
+        let Some(stream) = self.direct_get_target(request) else { return };
+        let key = request.call.tail.map(str::as_bytes);
+        let body = request.body.trim_ascii();
+        let wish = json::read::<GetRequest>(body).ok();
+        let to = (request.message.account, &**reply);
+        let wish = match (key, wish) {
+            (_, None) if !body.is_empty() => {
+                self.core.send_status(out, to, "408 Malformed Request", "");
+                return;
+            }
+            (None, wish) if wish.as_ref().is_none_or(|wish| *wish == GetRequest::default()) => {
+                self.core.send_status(out, to, "408 Empty Request", "");
+                return;
+            }
+            (None, wish) => wish.unwrap_or_default(),
+            (Some(key), wish) => {
+                let wish = wish.unwrap_or_default();
+                let plain = GetRequest { no_hdr: wish.no_hdr, ..GetRequest::default() };
+                if wish != plain || !subject::is_valid_filter(key) {
+                    self.core.send_status(out, to, "408 Bad Request", "");
+                    return;
+                }
+                GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
+            }
+        };
+        match stream.find_all(to, &wish) {
+            Ok(reading) => self.go_on_reading(Box::new(reading), out),
+            Err(status) => {
+                self.core.send_status(out, to, status, "");
+            }
+        }
+    }
+}

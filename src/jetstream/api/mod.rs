@@ -1,0 +1,482 @@
+//! Requests below `$JS.API.`: who is asked, and the form of answers.
+
+pub(super) mod consumer_requests;
+pub(super) mod consumers;
+pub(super) mod messages;
+pub(super) mod streams;
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::error::{API_LEVEL, ApiError, NOT_CLUSTERED, NOT_ENABLED};
+use super::json::{self, is_default};
+use super::stream::bodies::Reader;
+use super::stream::config::{self, Storage};
+use super::stream::headers::number;
+use super::{Account, JetStream, Outside, Stream};
+use crate::auth::account::StorageLimits;
+use crate::base::api::{self, Call, JsOp, Scope};
+use crate::base::ids::AccountId;
+use crate::proto::headers;
+use crate::routing::router::Delivered;
+
+/// JSON that costs as much to parse and validate, or to build, as one subject visit.
+const JSON_BYTES_A_VISIT: usize = 2;
+/// A page ends with the entry that reaches this size.
+const PAGE_BYTES: usize = 4 << 20;
+
+/// A request that was taken apart.
+pub(crate) struct Request<'a> {
+    pub(crate) message: &'a Delivered,
+    pub(crate) call: Call<'a>,
+    pub(crate) body: &'a [u8],
+    /// Tells the stream from others of its name, where the answer must say so.
+    pub(crate) identity: RefCell<String>,
+}
+
+impl Request<'_> {
+    /// The stream named in the subject.
+    pub(crate) fn stream(&self) -> &str {
+        self.call.names[0].unwrap_or_default()
+    }
+
+    /// The client that asks, as far as it is known.
+    pub(crate) fn client(&self) -> Client {
+        let asker = self.message.requester.clone().unwrap_or_default();
+        Client { id: asker.cid, user: asker.user, kind: "Client" }
+    }
+
+    /// The consumer named in the subject; empty if there is none.
+    pub(crate) fn consumer(&self) -> &str {
+        self.call.names[1].unwrap_or_default()
+    }
+}
+
+/// An answer to a request, but for its type.
+pub(crate) type Answer = Result<Vec<u8>, ApiError>;
+
+/// Writes what an answer says.
+pub(crate) fn answer(value: &impl Serialize) -> Answer {
+    let mut out = Vec::new();
+    json::write(&mut out, value);
+    Ok(out)
+}
+
+#[derive(Serialize)]
+struct Success {
+    success: bool,
+}
+
+pub(crate) fn success() -> Answer {
+    answer(&Success { success: true })
+}
+
+/// Where a page of a list begins, and of which subject its members are.
+#[derive(Debug, Default, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct PageRequest {
+    pub(crate) offset: i64,
+    pub(crate) subject: String,
+}
+
+/// Part of a list.
+#[derive(Serialize)]
+pub(crate) struct Page {
+    pub(crate) total: usize,
+    pub(crate) offset: usize,
+    pub(crate) limit: usize,
+}
+
+impl Page {
+    pub(crate) fn new(total: usize, offset: i64, limit: usize) -> Self {
+        Self { total, offset: usize::try_from(offset).unwrap_or(0).min(total), limit }
+    }
+
+    /// Returns the part of a list that is on the page.
+    pub(crate) fn of<T>(&self, mut list: Vec<T>) -> Vec<T> {
+        list.drain(..self.offset.min(list.len()));
+        list.truncate(self.limit);
+        list
+    }
+
+    /// Collects the page's entries up to [`PAGE_BYTES`]. A page that ends early reports its length
+    /// as `limit`, because some clients advance by that.
+    pub(crate) fn fill<T>(
+        &mut self,
+        entries: impl Iterator<Item = T>,
+        size: impl Fn(&T) -> usize,
+    ) -> Vec<T> {
+        let (mut page, mut bytes) = (Vec::new(), 0);
+        for entry in entries {
+            bytes += size(&entry);
+            page.push(entry);
+            if bytes >= PAGE_BYTES {
+                self.limit = page.len();
+                break;
+            }
+        }
+        page
+    }
+}
+
+/// The headers of an answer that tell which stream it is about.
+pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
+    format!("NATS/1.0\r\nNats-Stream-Identity: {identity}\r\n\r\n").into_bytes()
+}
+
+impl JetStream {
+    /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
+    pub(crate) fn on_request(&mut self, message: &Delivered, out: &mut dyn Outside) {
+        let Some(call) = api::resolve(message.account, &message.subject) else { return };
+        let Some(op) = call.jetstream() else { return };
+        let body = &message.body[message.header_len as usize..message.body.len() - 2];
+        let request = Request { message, call, body, identity: RefCell::default() };
+        self.core.charge(body.len() / JSON_BYTES_A_VISIT);
+        match op {
+            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, out),
+            JsOp::DirectGet => self.on_direct_get(&request, out),
+            _ if call.endpoint.scope == Scope::System => self.on_admin_request(op, &request, out),
+            _ => self.on_tenant_request(op, &request, out),
+        }
+    }
+
+    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+        let message = request.message;
+        let block = &message.body[..message.header_len as usize];
+        if !originates_in(block, self.core.accounts.name(AccountId::SYSTEM)) {
+            return;
+        }
+        let answer = self.call(op, request, out);
+        if let Some(reply) = &message.reply {
+            self.core.reply(out, message.account, reply, &write_answer(response_type(op), &answer));
+        }
+    }
+
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+        let message = request.message;
+        if op == JsOp::MessageGet
+            && let Some(stored) = self.missing_message(request)
+        {
+            return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
+        }
+        let answer = self.admit(request).and_then(|()| self.call(op, request, out));
+        let response = write_answer(response_type(op), &answer);
+        self.core.charge(response.len() / JSON_BYTES_A_VISIT);
+        self.respond(request, answer.is_ok(), &response, out);
+        // An audit advisory would disclose the message to subscribers that may not read the stream.
+        if op == JsOp::MessageGet && answer.is_ok() {
+            return;
+        }
+        if let Some(account) = self.accounts.get_mut(message.account.index()) {
+            account.requests += 1;
+            account.refusals += u64::from(answer.is_err());
+        }
+        self.audit(request, &response[..response.len() - 2], out);
+    }
+
+    /// Refuses who may not ask, or asks for more than there is.
+    fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
+        let account = self.accounts.get(request.message.account.index());
+        if !account.is_some_and(|account| account.is_enabled) {
+            return Err(NOT_ENABLED);
+        }
+        let block = &request.message.body[..request.message.header_len as usize];
+        if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
+    }
+
+    fn call(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        match op {
+            JsOp::AccountInfo => self.account_info(request),
+            JsOp::StreamCreate => self.create_stream(request, out),
+            JsOp::StreamUpdate => self.update_stream(request, out),
+            JsOp::StreamNames => self.stream_names(request),
+            JsOp::StreamList => self.stream_list(request),
+            JsOp::StreamInfo => self.stream_info(request),
+            JsOp::StreamDelete => self.delete_stream(request, out),
+            JsOp::StreamPurge => self.purge_stream(request),
+            JsOp::MessageGet => self.get_message(request),
+            JsOp::MessageDelete => self.delete_message(request),
+            JsOp::ConsumerCreate => self.create_consumer(request, false, out),
+            JsOp::DurableCreate => self.create_consumer(request, true, out),
+            JsOp::ConsumerNames => self.consumer_names(request),
+            JsOp::ConsumerList => self.consumer_list(request, out),
+            JsOp::ConsumerInfo => self.consumer_info(request, out),
+            JsOp::ConsumerDelete => self.delete_consumer(request, out),
+            JsOp::ConsumerPause => self.pause_consumer(request, out),
+            JsOp::ConsumerUnpin => self.unpin_consumer(request, out),
+            JsOp::StreamSnapshot => self.snapshot_stream(request, out),
+            JsOp::StreamRestore => self.restore_stream(request, out),
+            JsOp::StreamStepDown | JsOp::ConsumerStepDown => self.step_down(request),
+            JsOp::MetaStepDown => self.meta_step_down(request),
+            JsOp::ServerRemove => self.remove_server(request),
+            _ => Err(NOT_CLUSTERED),
+        }
+    }
+
+    fn respond(
+        &mut self,
+        request: &Request<'_>,
+        is_ok: bool,
+        response: &[u8],
+        out: &mut dyn Outside,
+    ) {
+        let message = request.message;
+        let Some(reply) = &message.reply else { return };
+        let identity = request.identity.borrow();
+        let mut text =
+            if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
+        let header_len = u32::try_from(text.len()).unwrap_or(0);
+        text.extend_from_slice(response);
+        self.core.reply_with_headers(out, (message.account, reply), header_len, &text);
+    }
+
+    /// Tells who listens what was asked and answered.
+    fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn Outside) {
+        let message = request.message;
+        if !out.is_wanted(message.account, b"$JS.EVENT.ADVISORY.API", None) {
+            return;
+        }
+        let audit = Audit {
+            server: &self.core.options.server_name.clone(),
+            client: request.client(),
+            subject: &String::from_utf8_lossy(&message.subject),
+            request: &String::from_utf8_lossy(request.body),
+            response: &String::from_utf8_lossy(response),
+        };
+        let what = ("ADVISORY.API", "advisory.v1.api_audit");
+        self.core.advise(out, message.account, what, &audit);
+    }
+
+    fn account_info(&self, request: &Request<'_>) -> Answer {
+        let id = request.message.account;
+        let account = &self.accounts[id.index()];
+        self.core.charge(self.streams.len());
+        let shares = &self.core.shares;
+        let tiers = shares.tiers(id).into_iter().flatten().map(|(copies, limits)| {
+            let has = |stream: &Stream| stream.config.num_replicas == *copies;
+            (format!("R{copies}"), self.usage(id, *limits, has))
+        });
+        let tiers: BTreeMap<_, _> = tiers.collect();
+        let limits = if tiers.is_empty() { shares.limits(id) } else { StorageLimits::UNTOLD };
+        answer(&AccountInfo {
+            all: self.usage(id, limits, |_| true),
+            tiers,
+            domain: &self.core.options.domain,
+            api: ApiStats::of(account),
+        })
+    }
+
+    /// Bytes and consumers of some streams of an account.
+    fn usage(
+        &self,
+        account: AccountId,
+        limits: StorageLimits,
+        is_one: impl Fn(&Stream) -> bool,
+    ) -> Usage {
+        let mut usage = Usage::none(limits);
+        let streams = self.streams.iter().map(|(_, stream)| stream);
+        for stream in streams.filter(|it| it.account == account && is_one(it)) {
+            let (used, reserved) = match stream.config.storage {
+                Storage::Memory => (&mut usage.memory, &mut usage.reserved_memory),
+                Storage::File => (&mut usage.storage, &mut usage.reserved_storage),
+            };
+            *used += stream.messages.bytes;
+            *reserved += stream.config.reserved();
+            usage.streams += 1;
+            usage.consumers += stream.consumer_count();
+        }
+        usage
+    }
+}
+
+/// Whether headers ask for no higher level of the interface than this one.
+pub(crate) fn has_level(block: &[u8], ours: u64) -> bool {
+    let level = headers::value(block, b"Nats-Required-Api-Level");
+    level.is_none_or(|text| number(text).is_some_and(|level| level <= ours))
+}
+
+/// Writes an answer with its type in front, and a line end.
+pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
+    let mut text = Vec::with_capacity(512);
+    text.extend_from_slice(b"{\"type\":\"io.nats.jetstream.api.v1.");
+    text.extend_from_slice(kind.as_bytes());
+    text.extend_from_slice(b"_response\"");
+    match answer {
+        Ok(fields) => {
+            if fields.len() > 2 {
+                text.push(b',');
+                text.extend_from_slice(&fields[1..fields.len() - 1]);
+            }
+        }
+        Err(error) => {
+            text.extend_from_slice(b",\"error\":");
+            json::write(&mut text, error);
+            text.extend_from_slice(fields_of_refusal(kind).as_bytes());
+        }
+    }
+    text.extend_from_slice(b"}\r\n");
+    text
+}
+
+/// Returns the fields that stand behind a refusal, since they are never left out.
+fn fields_of_refusal(kind: &str) -> &'static str {
+    match kind {
+        "stream_purge" => r#","purged":0"#,
+        "consumer_pause" => r#","paused":false,"pause_until":"0001-01-01T00:00:00Z""#,
+        "stream_info" => r#","total":0,"offset":0,"limit":0"#,
+        "stream_names" => r#","total":0,"offset":0,"limit":0,"streams":null"#,
+        "stream_list" => r#","total":0,"offset":0,"limit":0,"streams":[]"#,
+        "consumer_names" | "consumer_list" => r#","total":0,"offset":0,"limit":0,"consumers":[]"#,
+        _ => "",
+    }
+}
+
+/// Whether a request was published in `account` rather than imported into it.
+///
+/// Every server adds `Nats-Request-Info` when a request crosses a service import. The whole block
+/// is searched and every occurrence must agree, so neither a duplicate nor a malformed preceding
+/// line can hide the server's header.
+fn originates_in(block: &[u8], account: &str) -> bool {
+    const HEADER: &[u8] = b"Nats-Request-Info:";
+    #[derive(serde::Deserialize)]
+    struct RequestInfo {
+        acc: String,
+    }
+    memchr::memmem::find_iter(block, HEADER).all(|at| {
+        let value = block[at + HEADER.len()..].split(|byte| *byte == b'\n').next();
+        serde_json::from_slice::<RequestInfo>(value.unwrap_or_default())
+            .is_ok_and(|info| info.acc == account)
+    })
+}
+
+/// The schema name in the `type` field of a response.
+fn response_type(op: JsOp) -> &'static str {
+    match op {
+        JsOp::AccountInfo => "account_info",
+        JsOp::StreamCreate => "stream_create",
+        JsOp::StreamUpdate => "stream_update",
+        JsOp::StreamNames => "stream_names",
+        JsOp::StreamList => "stream_list",
+        JsOp::StreamInfo => "stream_info",
+        JsOp::StreamDelete => "stream_delete",
+        JsOp::StreamPurge => "stream_purge",
+        JsOp::MessageGet => "stream_msg_get",
+        JsOp::MessageDelete => "stream_msg_delete",
+        JsOp::StreamSnapshot => "stream_snapshot",
+        JsOp::StreamRestore => "stream_restore",
+        JsOp::StreamStepDown => "stream_leader_stepdown",
+        JsOp::StreamPeerRemove => "stream_remove_peer",
+        JsOp::StreamPeerEvacuate => "stream_evacuate_peer",
+        JsOp::StreamCancelMove => "stream_cancel_move",
+        JsOp::ConsumerCreate => "consumer_create",
+        JsOp::DurableCreate => "consumer_create",
+        JsOp::ConsumerNames => "consumer_names",
+        JsOp::ConsumerList => "consumer_list",
+        JsOp::ConsumerInfo => "consumer_info",
+        JsOp::ConsumerDelete => "consumer_delete",
+        JsOp::ConsumerPause => "consumer_pause",
+        JsOp::ConsumerUnpin => "consumer_unpin",
+        JsOp::ConsumerStepDown => "consumer_leader_stepdown",
+        JsOp::ConsumerPeerRemove => "consumer_remove_peer",
+        JsOp::ConsumerPeerEvacuate => "consumer_evacuate_peer",
+        JsOp::MetaStepDown => "meta_leader_stepdown",
+        JsOp::MetaRescue => "meta_rescue",
+        JsOp::ServerRemove => "meta_server_remove",
+        JsOp::ServerEvacuate => "meta_server_evacuate",
+        JsOp::AccountPurge => "account_purge",
+        JsOp::AccountStreamMove => "stream_update",
+        JsOp::AccountStreamCancelMove => "stream_update",
+        JsOp::ConsumerNext | JsOp::ConsumerReset | JsOp::DirectGet => {
+            unreachable!("streams and consumers write their own responses")
+        }
+    }
+}
+
+#[derive(Serialize)]
+struct Audit<'a> {
+    server: &'a str,
+    client: Client,
+    subject: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    request: &'a str,
+    response: &'a str,
+}
+
+/// The client of a request, for those who follow what happens.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Client {
+    #[serde(skip_serializing_if = "is_default")]
+    id: u64,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    user: Box<str>,
+    kind: &'static str,
+}
+
+#[derive(Serialize)]
+struct AccountInfo<'a> {
+    #[serde(flatten)]
+    all: Usage,
+    /// The same by the number of copies of streams, if there are limits by it.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    tiers: BTreeMap<String, Usage>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+    api: ApiStats,
+}
+
+/// Bytes, streams and consumers, and how many there may be.
+#[derive(Serialize)]
+struct Usage {
+    memory: u64,
+    storage: u64,
+    reserved_memory: u64,
+    reserved_storage: u64,
+    streams: usize,
+    consumers: usize,
+    limits: StorageLimits,
+}
+
+impl Usage {
+    const fn none(limits: StorageLimits) -> Self {
+        Self {
+            memory: 0,
+            storage: 0,
+            reserved_memory: 0,
+            reserved_storage: 0,
+            streams: 0,
+            consumers: 0,
+            limits,
+        }
+    }
+}
+
+#[derive(Serialize)]
+pub(crate) struct ApiStats {
+    level: u64,
+    total: u64,
+    errors: u64,
+}
+
+impl ApiStats {
+    fn of(account: &Account) -> Self {
+        Self { level: config::LEVEL, total: account.requests, errors: account.refusals }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_forged_header_does_not_hide_the_importing_account() {
+        let info = |account: &str| format!("Nats-Request-Info: {{\"acc\":\"{account}\"}}\r\n");
+        let check =
+            |lines: &str| originates_in(format!("NATS/1.0\r\n{lines}\r\n").as_bytes(), "SYS");
+        assert!(check("") && check(&info("SYS")));
+        for prefix in ["", "X", "\r\n", "Nats-Request-Info:", &info("SYS")] {
+            assert!(!check(&format!("{prefix}{}", info("A"))), "{prefix}");
+        }
+    }
+}

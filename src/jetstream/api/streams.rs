@@ -1,0 +1,483 @@
+//! Making, changing, showing and removing streams.
+
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize, Serializer};
+
+use super::{Answer, Page, PageRequest, Request, answer, success};
+use crate::base::ids::AccountId;
+use crate::base::subject;
+use crate::jetstream::cluster::ClusterInfo;
+use crate::jetstream::core::Core;
+use crate::jetstream::error::{
+    ApiError, BAD_REQUEST, MEMORY_MAX, MIRROR_CHANGED, NOT_EMPTY, SEALED, STORAGE_MAX,
+    STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND, STREAMS_MAX, SUBJECTS_OVERLAP,
+};
+use crate::jetstream::json::{self, Stamp, is_default};
+use crate::jetstream::mirror::upstream::SourceInfo;
+use crate::jetstream::stream::Stream;
+use crate::jetstream::stream::config::{Storage, StreamConfig};
+use crate::jetstream::stream::filters::OverlapIndex;
+use crate::jetstream::{JetStream, Outside};
+
+/// Names, and whole descriptions, on a page.
+pub(crate) const NAMES_A_PAGE: usize = 1024;
+pub(crate) const INFOS_A_PAGE: usize = 256;
+const SUBJECTS_A_PAGE: usize = 100_000;
+/// Sequences listed for `deleted_details`; `num_deleted` is always exact.
+const DELETED_MAX: usize = 100_000;
+/// Streams of an account; each takes some kilobytes.
+const STREAMS_MAX_COUNT: usize = 100_000;
+
+#[derive(Serialize)]
+pub(crate) struct StreamState {
+    messages: u64,
+    bytes: u64,
+    first_seq: u64,
+    first_ts: Stamp,
+    last_seq: u64,
+    last_ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    num_subjects: usize,
+    /// With the number of each one's messages.
+    #[serde(skip_serializing_if = "is_default", serialize_with = "by_subject")]
+    subjects: Vec<(Rc<[u8]>, usize)>,
+    #[serde(skip_serializing_if = "is_default")]
+    num_deleted: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    deleted: Vec<u64>,
+    consumer_count: usize,
+}
+
+fn by_subject<S: Serializer>(
+    subjects: &[(Rc<[u8]>, usize)],
+    serializer: S,
+) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(subjects.iter().map(|(name, len)| (String::from_utf8_lossy(name), len)))
+}
+
+#[derive(Serialize)]
+struct StreamInfo<'a> {
+    #[serde(flatten, skip_serializing_if = "Option::is_none")]
+    page: Option<Page>,
+    config: StreamConfig,
+    created: Stamp,
+    state: StreamState,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cluster: Option<ClusterInfo<'a>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    mirror: Option<SourceInfo<'a>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    sources: Vec<SourceInfo<'a>>,
+    /// The stream and its mirrors; empty if it has none.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    alternates: Vec<Alternate<'a>>,
+    ts: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    did_create: bool,
+}
+
+/// A stream with the same messages.
+#[derive(Serialize)]
+struct Alternate<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    domain: &'a str,
+    cluster: &'a str,
+}
+
+#[derive(Serialize)]
+struct StreamNews<'a> {
+    stream: &'a str,
+    action: &'a str,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct InfoRequest {
+    deleted_details: bool,
+    subjects_filter: String,
+    offset: i64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PurgeRequest {
+    filter: String,
+    seq: u64,
+    keep: u64,
+}
+
+#[derive(Serialize)]
+struct Purged {
+    success: bool,
+    purged: u64,
+}
+
+impl Stream {
+    pub(crate) fn state(&self) -> StreamState {
+        let messages = &self.messages;
+        let first_seq = messages.first_seq();
+        let span = if messages.is_empty() { 0 } else { messages.last_seq + 1 - first_seq };
+        StreamState {
+            messages: messages.len(),
+            bytes: messages.bytes,
+            first_seq,
+            first_ts: Stamp(messages.first().map_or(0, |(_, stored)| stored.time)),
+            last_seq: messages.last_seq,
+            last_ts: Stamp(messages.last_time),
+            num_subjects: messages.subject_count(),
+            subjects: Vec::new(),
+            num_deleted: span - messages.len(),
+            deleted: Vec::new(),
+            consumer_count: self.consumer_count(),
+        }
+    }
+
+    fn info<'a>(&'a self, core: &'a Core) -> StreamInfo<'a> {
+        let upstreams = |is_mirror| {
+            let upstreams = self.upstreams.values().filter(move |it| it.is_mirror == is_mirror);
+            upstreams.map(|upstream| upstream.info(core.now))
+        };
+        StreamInfo {
+            page: None,
+            config: self.config.shown(),
+            created: Stamp(self.created),
+            state: self.state(),
+            domain: &core.options.domain,
+            cluster: core.options.is_grouped.then(|| core.cluster_info('S', &self.config)),
+            mirror: upstreams(true).next(),
+            sources: upstreams(false).collect(),
+            alternates: Vec::new(),
+            ts: Stamp(core.now),
+            did_create: false,
+        }
+    }
+
+    /// Refuses a change after which the stream would have consumers beyond its new limits for them.
+    fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
+        let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
+        let is_changed = |old: i64, new: i64| new > 0 && new != old;
+        if !is_changed(old.inactive_threshold, new.inactive_threshold)
+            && !is_changed(old.max_ack_pending, new.max_ack_pending)
+        {
+            return Ok(());
+        }
+        let is_over = |value: i64, most: i64| most > 0 && value > most;
+        let consumers = self.consumers.iter().map(|(_, consumer)| consumer);
+        let wrong: Vec<&str> = consumers
+            .filter(|consumer| {
+                is_over(consumer.config.inactive_threshold, new.inactive_threshold)
+                    || is_over(consumer.config.max_ack_pending, new.max_ack_pending)
+            })
+            .map(|consumer| &*consumer.name)
+            .take(NAMES_A_PAGE)
+            .collect();
+        if wrong.is_empty() {
+            return Ok(());
+        }
+        let text = format!("change to limits violates consumers: {}", wrong.join(", "));
+        Err(ApiError::new(500, 10069, text))
+    }
+
+    /// The lowest deleted sequences after the first message. A gap may span 2^63 of them.
+    fn deleted(&self) -> Vec<u64> {
+        let messages = &self.messages;
+        let ends = messages.seqs_from(0).skip(1).map(|next| next - 1).chain([messages.last_seq]);
+        let gaps = messages.seqs_from(0).zip(ends).inspect(|_| messages.charge(1));
+        gaps.flat_map(|(seq, end)| (seq..end).map(|it| it + 1)).take(DELETED_MAX).collect()
+    }
+}
+
+/// Reads a configuration, and whether it must be taken at its word.
+fn read_config(request: &Request<'_>) -> Result<(StreamConfig, bool), ApiError> {
+    if request.body.trim_ascii().is_empty() {
+        return Err(STREAM_NAME_MISMATCH);
+    }
+    let mut value = json::parse(request.body)?;
+    let pedantic = value.as_object_mut().and_then(|fields| fields.remove("pedantic"));
+    Ok((json::from_value(value)?, pedantic.is_some_and(|value| value == true)))
+}
+
+/// A request names the stream twice.
+fn check_name(request: &Request<'_>, config: &StreamConfig) -> Result<(), ApiError> {
+    if config.name == request.stream() { Ok(()) } else { Err(STREAM_NAME_MISMATCH) }
+}
+
+impl JetStream {
+    /// The place of the stream that a request names.
+    pub(crate) fn stream_of(&self, request: &Request<'_>) -> Result<u32, ApiError> {
+        self.find(request.message.account, request.stream()).ok_or(STREAM_NOT_FOUND)
+    }
+
+    pub(crate) fn create_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        let account = request.message.account;
+        let (config, pedantic) = read_config(request)?;
+        check_name(request, &config)?;
+        if config.mirror_direct && config.mirror.is_none() {
+            return Err(ApiError::config("stream has no mirror but does have mirror direct"));
+        }
+        let config = config.check(pedantic, &|name| self.config_of(account, name))?;
+        if config.sealed {
+            return Err(ApiError::config("stream configuration for create can not be sealed"));
+        }
+        self.check_replicas(account, &config)?;
+        if let Some(place) = self.find(account, &config.name) {
+            let stream = &self.streams[place as usize];
+            if stream.config != config {
+                return Err(STREAM_NAME_IN_USE);
+            }
+            return answer(&StreamInfo { did_create: true, ..stream.info(&self.core) });
+        }
+        self.check_name(account, &config.name, STREAM_NAME_IN_USE)?;
+        self.check_place(account, &config, 0)?;
+        let name = config.name.clone();
+        let place = self.insert_stream(account, config)?;
+        let account = &mut self.accounts[account.index()];
+        self.streams[place as usize].open(&mut self.core, out, &account.name);
+        account.streams.insert(name.into(), place);
+        self.tell_stream(place, "CREATED", "create", out);
+        let stream = &self.streams[place as usize];
+        answer(&StreamInfo { did_create: true, ..stream.info(&self.core) })
+    }
+
+    /// Adds a stream that no client sees yet.
+    pub(crate) fn insert_stream(
+        &mut self,
+        account: AccountId,
+        config: StreamConfig,
+    ) -> Result<u32, ApiError> {
+        if self.accounts[account.index()].streams.len() >= STREAMS_MAX_COUNT {
+            return Err(STREAMS_MAX);
+        }
+        let entry = self.streams.vacant_entry();
+        let place = u32::try_from(entry.key()).map_err(|_| STREAMS_MAX)?;
+        let stream = entry.insert(Stream::new(&mut self.core, place, account, config));
+        stream.log_config(&mut self.core, &self.accounts[account.index()].name);
+        Ok(place)
+    }
+
+    /// The answer that describes a stream that was made.
+    pub(crate) fn describe_stream(&self, place: u32) -> Answer {
+        answer(&self.streams[place as usize].info(&self.core))
+    }
+
+    /// The configuration of an account's stream.
+    pub(crate) fn config_of(&self, account: AccountId, name: &str) -> Option<&StreamConfig> {
+        let config = &self.streams[self.find(account, name)? as usize].config;
+        // Source validation walks these lists.
+        self.core.charge((1 + config.sources.len()) * (1 + config.subjects.len()));
+        Some(config)
+    }
+
+    /// Refuses subjects that are taken, and bytes that are not there. `before` are bytes that the stream
+    /// has already.
+    pub(crate) fn check_place(
+        &self,
+        account: AccountId,
+        config: &StreamConfig,
+        before: u64,
+    ) -> Result<(), ApiError> {
+        self.check_share(account, config)?;
+        let others = self.streams.iter().map(|(_, stream)| stream);
+        let others = others.filter(|it| it.account == account && it.config.name != config.name);
+        let index = OverlapIndex::new(&config.subjects);
+        let overlaps = index.overlaps(others.flat_map(|other| &other.config.subjects));
+        self.core.charge(self.streams.len() + index.budget.visits());
+        if overlaps? {
+            return Err(SUBJECTS_OVERLAP);
+        }
+        let wanted = config.reserved().saturating_sub(before);
+        let same = self.streams.iter().filter(|(_, it)| it.config.storage == config.storage);
+        let reserved: u64 = same.map(|(_, it)| it.config.reserved()).sum();
+        let options = &self.core.options;
+        let (most, error) = match config.storage {
+            Storage::Memory => (options.max_memory, MEMORY_MAX),
+            Storage::File => (options.max_storage, STORAGE_MAX),
+        };
+        let is_full = wanted > 0 && reserved.saturating_add(wanted) > most;
+        if is_full || most == 0 { Err(error) } else { Ok(()) }
+    }
+
+    fn tell_stream(&mut self, place: u32, subject: &str, action: &str, out: &mut dyn Outside) {
+        let stream = &self.streams[place as usize];
+        let name = &stream.config.name;
+        let subject = format!("ADVISORY.STREAM.{subject}.{name}");
+        let news = StreamNews { stream: name, action };
+        self.core.advise(out, stream.account, (&subject, "advisory.v1.stream_action"), &news);
+    }
+
+    pub(crate) fn update_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        let (config, pedantic) = read_config(request)?;
+        let account = request.message.account;
+        let mut config = config.check(pedantic, &|name| self.config_of(account, name))?;
+        check_name(request, &config)?;
+        let place = self.stream_of(request)?;
+        self.check_replicas(account, &config)?;
+        let stream = &self.streams[place as usize];
+        // A mirror may become a stream of its own.
+        if config.mirror.is_some() && config.mirror != stream.config.mirror {
+            return Err(MIRROR_CHANGED);
+        }
+        config.check_update(&stream.config)?;
+        stream.check_consumers(&config)?;
+        let before = stream.config.reserved();
+        self.check_place(account, &config, before)?;
+        let stream = &mut self.streams[place as usize];
+        let is_heard_elsewhere = stream.config.subjects != config.subjects
+            || stream.config.allow_direct != config.allow_direct;
+        // Another number of copies may have limits of its own.
+        stream.give_back_bytes(&mut self.core);
+        stream.configure(&self.core, config);
+        self.core.shares.add(stream.account, &stream.config, stream.messages.bytes);
+        let account = &self.accounts[account.index()].name;
+        stream.log_config(&mut self.core, account);
+        if is_heard_elsewhere {
+            stream.subscribe(out, self.core.options.is_clustered);
+        }
+        if !stream.config.mirror_direct || stream.config.mirror.is_none() {
+            stream.read_for_origin(&self.core, out, false);
+        }
+        stream.follow(&mut self.core, out, account);
+        stream.enforce_all(&mut self.core);
+        stream.expire(&mut self.core);
+        stream.arm(&mut self.core);
+        self.tell_stream(place, "UPDATED", "modify", out);
+        answer(&self.streams[place as usize].info(&self.core))
+    }
+
+    pub(crate) fn delete_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+        if !json::is_empty(request.body) {
+            return Err(NOT_EMPTY);
+        }
+        let place = self.stream_of(request)?;
+        self.tell_stream(place, "DELETED", "delete", out);
+        self.remove_stream(place, out);
+        success()
+    }
+
+    pub(crate) fn remove_stream(&mut self, place: u32, out: &mut dyn Outside) {
+        let mut stream = self.streams.remove(place as usize);
+        self.accounts[stream.account.index()].streams.remove(&*stream.config.name);
+        stream.give_back_bytes(&mut self.core);
+        stream.log_end(&mut self.core);
+        stream.unsubscribe(out);
+        stream.stop_following(&mut self.core, out);
+        for (_, consumer) in &stream.consumers {
+            for pull in &consumer.waiting {
+                let to = (stream.account, &*pull.reply);
+                self.core.send_status(out, to, "409 Consumer Deleted", "");
+            }
+        }
+    }
+
+    /// An account's streams, by name, that have a subject in common with a filter.
+    fn streams_with<'a>(
+        &'a self,
+        account: AccountId,
+        filter: &'a str,
+    ) -> impl Iterator<Item = (&'a str, &'a Stream)> {
+        let streams = self.accounts[account.index()].streams.iter();
+        let has = move |stream: &Stream| {
+            self.core.charge(1 + stream.config.subjects.len() * filter.len().div_ceil(64));
+            let overlaps =
+                |subject: &String| subject::overlap(subject.as_bytes(), filter.as_bytes());
+            filter.is_empty() || stream.config.subjects.iter().any(overlaps)
+        };
+        streams
+            .map(|(name, place)| (&**name, &self.streams[*place as usize]))
+            .filter(move |(_, stream)| has(stream))
+    }
+
+    pub(crate) fn stream_names(&self, request: &Request<'_>) -> Answer {
+        #[derive(Serialize)]
+        struct Names<'a> {
+            #[serde(flatten)]
+            page: Page,
+            streams: Option<Vec<&'a str>>,
+        }
+        let wish: PageRequest = json::read_if_any(request.body)?;
+        let all = self.streams_with(request.message.account, &wish.subject);
+        let names: Vec<_> = all.map(|(name, _)| name).collect();
+        let page = Page::new(names.len(), wish.offset, NAMES_A_PAGE);
+        let streams = Some(page.of(names)).filter(|names| !names.is_empty());
+        answer(&Names { page, streams })
+    }
+
+    pub(crate) fn stream_list(&self, request: &Request<'_>) -> Answer {
+        #[derive(Serialize)]
+        struct List<'a> {
+            #[serde(flatten)]
+            page: Page,
+            streams: Vec<StreamInfo<'a>>,
+        }
+        let wish: PageRequest = json::read_if_any(request.body)?;
+        let all: Vec<_> =
+            self.streams_with(request.message.account, &wish.subject).map(|(_, it)| it).collect();
+        let mut page = Page::new(all.len(), wish.offset, INFOS_A_PAGE);
+        let streams = page.of(all).into_iter();
+        let streams = streams
+            .map(|stream| StreamInfo { config: stream.config.clone(), ..stream.info(&self.core) });
+        let streams = page.fill(streams, json::encoded_len);
+        answer(&List { page, streams })
+    }
+
+    /// The stream and its mirrors, where members of a cluster share the streams.
+    fn alternates(&self, account: AccountId, name: &str) -> Vec<Alternate<'_>> {
+        if !self.core.options.is_grouped {
+            return Vec::new();
+        }
+        let streams = self.streams_with(account, "").map(|(_, stream)| &stream.config);
+        let is_mirror = |it: &StreamConfig| it.mirror.as_ref().is_some_and(|it| it.name == name);
+        let same = streams.filter(|it| it.name == name || is_mirror(it));
+        let (domain, cluster) = (&*self.core.options.domain, &*self.core.view.cluster);
+        let all: Vec<_> = same
+            .map(|it| Alternate { name: &it.name, domain, cluster })
+            .take(NAMES_A_PAGE)
+            .collect();
+        if all.len() > 1 { all } else { Vec::new() }
+    }
+
+    pub(crate) fn stream_info(&self, request: &Request<'_>) -> Answer {
+        let wish: InfoRequest = json::read_if_any(request.body)?;
+        let stream = &self.streams[self.stream_of(request)? as usize];
+        let mut info = stream.info(&self.core);
+        info.cluster = Some(self.core.cluster_info('S', &stream.config));
+        info.alternates = self.alternates(request.message.account, &stream.config.name);
+        let mut page = Page { total: 0, offset: 0, limit: 0 };
+        if wish.deleted_details {
+            info.state.deleted = stream.deleted();
+        }
+        if !wish.subjects_filter.is_empty() {
+            let filter = wish.subjects_filter.as_bytes();
+            let found: Vec<_> = stream.messages.matching(filter).collect();
+            if !found.is_empty() && usize::try_from(wish.offset).unwrap_or(0) < found.len() {
+                page = Page::new(found.len(), wish.offset, SUBJECTS_A_PAGE);
+                let shown =
+                    page.of(found).into_iter().map(|(name, seqs)| (name.clone(), seqs.len()));
+                info.state.subjects = page.fill(shown, |(name, _)| name.len());
+            }
+        }
+        info.page = Some(page);
+        answer(&info)
+    }
+
+    pub(crate) fn purge_stream(&mut self, request: &Request<'_>) -> Answer {
+        let wish: PurgeRequest = json::read_if_any(request.body)?;
+        let place = self.stream_of(request)?;
+        let stream = &mut self.streams[place as usize];
+        if stream.config.sealed {
+            return Err(SEALED);
+        }
+        if stream.config.deny_purge {
+            return Err(ApiError::new(500, 10110, "stream purge not permitted"));
+        }
+        if wish.seq > 0 && wish.keep > 0 {
+            return Err(BAD_REQUEST);
+        }
+        let purged = stream.purge(&mut self.core, wish.filter.as_bytes(), wish.seq, wish.keep);
+        answer(&Purged { success: true, purged })
+    }
+}

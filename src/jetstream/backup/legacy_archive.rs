@@ -1,0 +1,268 @@
+//! Archives of streams as nats-server wrote them up to 2.14: a `tar` file with the files of its own storage.
+//!
+//! Files come in this order: the configuration, blocks of messages, and three files for each consumer. Checksums
+//! inside of them are not looked at, as the compression around them has its own.
+
+use serde::Deserialize;
+
+use super::archive::{
+    ConsumerState, MESSAGE_TOO_LONG, NAME_MAX, Part, PendingState, StoredConsumer, StoredMessage,
+    read_number,
+};
+use crate::jetstream::consumer::Place;
+use crate::jetstream::consumer::config::ConsumerConfig;
+use crate::jetstream::core::SECOND;
+use crate::jetstream::json::Stamp;
+
+/// Reads such an archive, piece by piece.
+#[derive(Default)]
+pub(crate) struct OldArchive {
+    /// The file that is read.
+    file: File,
+    /// Bytes of it that are still to come, and of the padding behind it.
+    left: u64,
+    padding: u64,
+    /// The name of the next file, where it is too long for its own header.
+    long_name: Option<String>,
+    /// The consumer whose progress comes next.
+    consumer: Option<(u64, ConsumerConfig)>,
+    is_over: bool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+enum File {
+    #[default]
+    None,
+    /// Attributes of the next file.
+    Attributes,
+    Stream,
+    Messages,
+    Consumer,
+    Progress(String),
+    /// The peer's note that the backup failed.
+    Errors,
+    Other,
+}
+
+/// The part of a configuration that is not the configuration itself.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Made {
+    name: String,
+    #[serde(alias = "Created")]
+    created: Stamp,
+}
+
+const BLOCK: usize = 512;
+/// Files that are read as a whole.
+const FILE_MAX: u64 = 2 << 20;
+/// A record without a subject, headers and a payload.
+const RECORD_MIN: usize = 30;
+const HAS_HEADERS: u32 = 1 << 31;
+const ERASED: u64 = 1 << 63;
+const REMOVED: u64 = 1 << 62;
+
+impl OldArchive {
+    /// Reads the next part, and how many bytes were used up; `None` for a part that says nothing. Nothing
+    /// was used up where more must come.
+    pub(crate) fn read(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
+        let skips = if self.left > 0 { self.file == File::Other } else { self.padding > 0 };
+        if skips {
+            return Ok((None, self.pass_over(bytes)));
+        }
+        if self.left > 0 {
+            return self.read_file(bytes, message_max);
+        }
+        if self.is_over {
+            return Ok((Some(Part::End), 0));
+        }
+        let Some(header) = bytes.first_chunk::<BLOCK>() else { return Ok((None, 0)) };
+        if header.iter().all(|byte| *byte == 0) {
+            self.is_over = true;
+            return Ok((None, BLOCK));
+        }
+        self.begin_file(header)?;
+        Ok((None, BLOCK))
+    }
+
+    fn pass_over(&mut self, bytes: &[u8]) -> usize {
+        let left = if self.left > 0 { &mut self.left } else { &mut self.padding };
+        let passed = (*left).min(bytes.len() as u64);
+        *left -= passed;
+        usize::try_from(passed).unwrap_or(0)
+    }
+
+    fn begin_file(&mut self, header: &[u8; BLOCK]) -> Result<(), String> {
+        let text = |bytes: &[u8]| {
+            let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
+            String::from_utf8_lossy(&bytes[..end]).into_owned()
+        };
+        if &header[257..262] != b"ustar" {
+            return Err("archive/tar: invalid tar header".into());
+        }
+        let size = text(&header[124..136]);
+        self.left = u64::from_str_radix(size.trim(), 8).map_err(|_| "a file has no size")?;
+        self.padding = self.left.next_multiple_of(BLOCK as u64) - self.left;
+        let kind = header[156];
+        let name = self.long_name.take().unwrap_or_else(|| text(&header[..100]));
+        self.file = match kind {
+            b'x' => File::Attributes,
+            b'0' | 0 => File::of(&name),
+            _ => File::Other,
+        };
+        if self.left > FILE_MAX && !matches!(self.file, File::Messages | File::Other) {
+            return Err(format!("{name} is too long"));
+        }
+        Ok(())
+    }
+
+    fn read_file(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
+        if self.file == File::Messages {
+            return self.read_record(bytes, message_max);
+        }
+        let len = usize::try_from(self.left).unwrap_or(usize::MAX);
+        let Some(body) = bytes.get(..len) else { return Ok((None, 0)) };
+        self.left = 0;
+        let bad = |error: serde_json::Error| error.to_string();
+        let part = match &self.file {
+            File::Attributes => {
+                self.long_name = path_of(body);
+                None
+            }
+            File::Stream => {
+                let Made { name, created } = serde_json::from_slice(body).map_err(bad)?;
+                Some(Part::Made { name, created: created.0 })
+            }
+            File::Consumer => {
+                let made: Made = serde_json::from_slice(body).map_err(bad)?;
+                let mut value: serde_json::Value = serde_json::from_slice(body).map_err(bad)?;
+                if let Some(fields) = value.as_object_mut() {
+                    let is_config = |name: &str| !matches!(name, "created" | "Created" | "Name");
+                    fields.retain(|name, value| is_config(name) && !value.is_null());
+                }
+                let config = serde_json::from_value(value).map_err(bad)?;
+                self.consumer = Some((made.created.0, config));
+                None
+            }
+            File::Progress(name) => {
+                let state = read_progress(body)?;
+                let (created, config) = self.consumer.take().ok_or("a consumer has no settings")?;
+                let name = name.clone();
+                Some(Part::Consumer(Box::new(StoredConsumer { name, created, config, state })))
+            }
+            File::Errors => return Err(String::from_utf8_lossy(body).into_owned()),
+            File::None | File::Messages | File::Other => None,
+        };
+        Ok((part, len))
+    }
+
+    /// Reads a message, or that one was removed.
+    fn read_record(
+        &mut self,
+        bytes: &[u8],
+        message_max: usize,
+    ) -> Result<(Option<Part>, usize), String> {
+        let bad = || "a message cannot be read".to_owned();
+        let Some((word, _)) = bytes.split_first_chunk() else { return Ok((None, 0)) };
+        let word = u32::from_le_bytes(*word);
+        let len = (word & !HAS_HEADERS) as usize;
+        if len > RECORD_MIN + NAME_MAX + message_max {
+            return Err(MESSAGE_TOO_LONG.into());
+        }
+        if len < RECORD_MIN || len as u64 > self.left {
+            return Err(bad());
+        }
+        let Some(record) = bytes.get(4..len) else { return Ok((None, 0)) };
+        self.left -= len as u64;
+        let (seq, rest) = record.split_first_chunk().ok_or_else(bad)?;
+        let (time, rest) = rest.split_first_chunk().ok_or_else(bad)?;
+        let (subject_len, rest) = rest.split_first_chunk().ok_or_else(bad)?;
+        let seq = u64::from_le_bytes(*seq);
+        if seq & REMOVED != 0 {
+            return Ok((Some(Part::Removed(seq & !(REMOVED | ERASED))), len));
+        }
+        if seq & ERASED != 0 || seq == 0 {
+            return Ok((None, len));
+        }
+        let subject_len = usize::from(u16::from_le_bytes(*subject_len));
+        let (subject, rest) = rest.split_at_checked(subject_len).ok_or_else(bad)?;
+        let (mut body, _checksum) = rest.split_last_chunk::<8>().ok_or_else(bad)?;
+        let mut header_len = 0;
+        if word & HAS_HEADERS != 0 {
+            let (len, rest) = body.split_first_chunk().ok_or_else(bad)?;
+            header_len = u32::from_le_bytes(*len);
+            body = rest;
+        }
+        if header_len as usize > body.len() {
+            return Err(bad());
+        }
+        let message = StoredMessage {
+            seq,
+            time: u64::from_le_bytes(*time),
+            subject: subject.to_vec(),
+            header_len,
+            body: [body, b"\r\n"].concat(),
+        };
+        Ok((Some(Part::Message(message)), len))
+    }
+}
+
+impl File {
+    fn of(name: &str) -> Self {
+        let mut steps = name.split('/');
+        match (steps.next(), steps.next(), steps.next()) {
+            (Some("meta.inf"), None, _) => Self::Stream,
+            (Some("errors.txt"), None, _) => Self::Errors,
+            (Some("msgs"), Some(block), None) if block.ends_with(".blk") => Self::Messages,
+            (Some("obs"), Some(_), Some("meta.inf")) => Self::Consumer,
+            (Some("obs"), Some(consumer), Some("o.dat")) => Self::Progress(consumer.to_owned()),
+            _ => Self::Other,
+        }
+    }
+}
+
+/// The path among a file's attributes: lines of a length, a name, and a value.
+fn path_of(attributes: &[u8]) -> Option<String> {
+    let text = String::from_utf8_lossy(attributes);
+    let mut lines = text.lines().filter_map(|line| line.split_once(' ')?.1.split_once('='));
+    lines.find(|(name, _)| *name == "path").map(|(_, path)| path.to_owned())
+}
+
+/// Reads how far a consumer was.
+fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
+    let short = || "a consumer's progress cannot be read".to_owned();
+    let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
+    let mut number = || read_number(&mut rest)?.ok_or_else(short);
+    let place = |consumer_seq, stream_seq| Place { consumer_seq, stream_seq, ..Place::default() };
+    let mut state = ConsumerState {
+        ack_floor: place(number()?, number()?),
+        delivered: place(number()?, number()?),
+        ..ConsumerState::default()
+    };
+    let count = number()?;
+    if count > 0 {
+        // A signed number, of which the sign stands last.
+        let signed = |number: u64| number >> 1;
+        let base = signed(number()?);
+        for _ in 0..count {
+            let seq = state.ack_floor.stream_seq.saturating_add(number()?);
+            let sequence = state.ack_floor.consumer_seq.saturating_add(number()?);
+            let timestamp = base.saturating_sub(signed(number()?)).saturating_mul(SECOND);
+            state.pending.insert(seq, PendingState { sequence, timestamp });
+        }
+    }
+    for _ in 0..number()? {
+        let seq = state.ack_floor.stream_seq.saturating_add(number()?);
+        let deliveries = u32::try_from(number()?).unwrap_or(u32::MAX);
+        state.redelivered.insert(seq, deliveries);
+    }
+    Ok(state)
+}

@@ -1,0 +1,518 @@
+//! Streams that are made of backups, which a client sends piece by piece.
+//!
+//! Until all of it has come the stream is hidden. A stream whose backup breaks off is removed again, also after a
+//! restart in between.
+//!
+//! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
+//! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
+
+use serde::{Deserialize, Serialize};
+
+use super::archive::{
+    MESSAGE_TOO_LONG, Part, SEQUENCE_MAX, StoredConsumer, StoredMessage, StoredState,
+};
+use super::snapshot::Completed;
+use super::unpack::{Unpacked, Unpacker};
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::subject::Subject;
+use crate::jetstream::JetStream;
+use crate::jetstream::api::{Answer, Client, Request, answer, write_answer};
+use crate::jetstream::consumer::Progress;
+use crate::jetstream::core::{Core, Outside, SECOND, subscribe};
+use crate::jetstream::error::{
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
+    STORAGE_MAX, STREAM_NAME_MISMATCH, TOO_MANY_REQUESTS,
+};
+use crate::jetstream::jobs::{Job, Jobs, MESSAGE, PIECE, Step};
+use crate::jetstream::json::{self, Stamp};
+use crate::jetstream::limits::Demand;
+use crate::jetstream::mirror::config::read_header;
+use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::stream::config::StreamConfig;
+use crate::jetstream::stream::headers::{Ttl, Wishes, ttl};
+use crate::jetstream::stream::index::{Body, Incoming, message_size};
+use crate::jetstream::stream::publish::HEADERS_MAX;
+use crate::jetstream::stream::{NEVER, Stream};
+use crate::routing::router::Delivered;
+use crate::storage::{Place, Position};
+
+/// A stream on its way back.
+pub(crate) struct Restore {
+    _permit: Permit,
+    /// Covers the consumers' pending deliveries until they are checked against the messages.
+    memory: Permit,
+    /// The subject that receives the chunks.
+    inbox: String,
+    /// The server's `max_payload` when the restore began.
+    max_payload: usize,
+    /// Bytes of the distinct source names in message headers, which outlive their messages.
+    source_bytes: usize,
+    /// Consumers that were reconciled with the messages after the end of the archive.
+    reconciled: usize,
+    account: AccountId,
+    /// The stream's place.
+    stream: u32,
+    client: Client,
+    pub(crate) subscription: Option<SubscriptionId>,
+    state: StoredState,
+    unpacker: Unpacker,
+    /// The message to store next, as soon as the disk accepts it.
+    kept: Option<StoredMessage>,
+    /// Where to say that a piece was read.
+    replies: Vec<Box<[u8]>>,
+    /// The client has sent everything.
+    is_sent: bool,
+    /// The end of the backup was read.
+    is_read: bool,
+    bytes: u64,
+    started: u64,
+    heard: u64,
+    pub(crate) armed: u64,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct RestoreRequest {
+    config: StreamConfig,
+    state: StoredState,
+}
+
+/// The reason why a backup is not read any further.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Pause {
+    /// Others have their turn.
+    Turn,
+    /// The disk is busy.
+    Disk,
+    /// All that came was read.
+    Input,
+}
+
+#[derive(Serialize)]
+struct RestoreAnswer<'a> {
+    deliver_subject: &'a str,
+}
+
+#[derive(Serialize)]
+struct Begun<'a> {
+    stream: &'a str,
+    client: &'a Client,
+}
+
+/// How long a client may take for the next piece.
+const PATIENCE: u64 = 5 * SECOND;
+/// How soon a disk that is busy is asked again.
+const REST: u64 = SECOND / 200;
+/// Bytes that may wait to be read.
+const WAITING_MAX: usize = 16 << 20;
+/// Chunks that may wait for their responses.
+const CHUNKS_MAX: usize = 1024;
+/// Limit of [`Restore::source_bytes`].
+const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// Characters of an error description, which may quote the archive.
+const ERROR_MAX: usize = 1024;
+
+fn failed(text: impl std::fmt::Display) -> ApiError {
+    let text = text.to_string();
+    ApiError::new(500, 10062, format!("restore failed: {text:.ERROR_MAX$}"))
+}
+
+impl JetStream {
+    pub(crate) fn restore_stream(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        if json::is_empty(request.body) {
+            return Err(BAD_REQUEST);
+        }
+        let account = request.message.account;
+        let RestoreRequest { mut config, state } = json::read(request.body)?;
+        if config.name.is_empty() {
+            request.stream().clone_into(&mut config.name);
+        }
+        if config.name != request.stream() {
+            return Err(STREAM_NAME_MISMATCH);
+        }
+        let config = config.check(false, &|name| self.config_of(account, name))?;
+        self.check_replicas(account, &config)?;
+        self.check_name(account, &config.name, NAME_TAKEN_FOR_RESTORE)?;
+        self.check_place(account, &config, 0)?;
+        if !state.is_possible() {
+            return Err(failed("invalid stream state"));
+        }
+        let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
+        let permit = permit.ok_or(TOO_MANY_REQUESTS)?;
+        let stream = self.insert_stream(account, config)?;
+        self.begin_restore(request.client(), stream, state, permit, out)
+    }
+
+    /// Refuses a name that a stream has, also one that is on its way back.
+    pub(crate) fn check_name(
+        &self,
+        account: AccountId,
+        name: &str,
+        error: ApiError,
+    ) -> Result<(), ApiError> {
+        let restored = self.jobs.restores.iter().map(|(_, restore)| restore.stream as usize);
+        let mut restored = restored.filter_map(|place| self.streams.get(place));
+        let is_it = |it: &Stream| it.account == account && it.config.name == name;
+        if self.find(account, name).is_some() || restored.any(is_it) { Err(error) } else { Ok(()) }
+    }
+
+    fn begin_restore(
+        &mut self,
+        client: Client,
+        place: u32,
+        state: StoredState,
+        permit: Permit,
+        out: &mut dyn Outside,
+    ) -> Answer {
+        let core = &mut self.core;
+        let stream = &mut self.streams[place as usize];
+        stream.is_whole = false;
+        let account = std::mem::take(&mut stream.account_name);
+        stream.log_config(core, &account);
+        let (account, name) = (stream.account, &stream.config.name);
+        let begun = Begun { stream: name, client: &client };
+        let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
+        core.advise(out, account, (&subject, "advisory.v1.restore_create"), &begun);
+        let entry = self.jobs.restores.vacant_entry();
+        let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
+        let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
+        let max_payload = out.max_payload() as usize;
+        entry.insert(Restore {
+            _permit: permit,
+            memory: core.quotas.charge(account, Resource::BackupBytes, 0),
+            inbox: inbox.clone(),
+            max_payload,
+            source_bytes: 0,
+            reconciled: 0,
+            account,
+            stream: place,
+            client,
+            subscription: subscribe(out, account, &inbox, None, crate::jetstream::RESTORES + slot),
+            state,
+            // Servers add headers to the messages that they store.
+            unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
+            kept: None,
+            replies: Vec::new(),
+            is_sent: false,
+            is_read: false,
+            bytes: 0,
+            started: core.now,
+            heard: core.now,
+            armed: 0,
+        });
+        self.jobs.wake(Job::Restore(slot));
+        answer(&RestoreAnswer { deliver_subject: &inbox })
+    }
+
+    /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
+    fn restore_of<'a>(jobs: &'a mut Jobs, slot: u32, chunk: &Delivered) -> Option<&'a mut Restore> {
+        let restore = jobs.restores.get_mut(slot as usize);
+        restore
+            .filter(|it| it.account == chunk.account && *it.inbox.as_bytes() == chunk.subject[..])
+    }
+
+    /// Aborts a restore, since it would otherwise continue with a gap.
+    pub(crate) fn on_chunk_rejected(
+        &mut self,
+        slot: u32,
+        chunk: &Delivered,
+        out: &mut dyn Outside,
+    ) {
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
+        restore.replies.extend(chunk.reply.clone());
+        self.end_restore(slot, Err(TOO_MANY_REQUESTS), out);
+    }
+
+    /// Takes a piece of a backup; an empty one says that there are no more.
+    pub(crate) fn on_piece(&mut self, slot: u32, message: Delivered, out: &mut dyn Outside) {
+        let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
+        let piece = &message.body[message.header_len as usize..message.body.len() - 2];
+        restore.heard = self.core.now;
+        restore.bytes += piece.len() as u64;
+        restore.is_sent |= piece.is_empty();
+        if !restore.is_read {
+            restore.unpacker.feed(piece);
+        }
+        let is_too_much =
+            restore.unpacker.waiting() > WAITING_MAX || restore.replies.len() >= CHUNKS_MAX;
+        match message.reply {
+            None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), out),
+            Some(reply) => {
+                restore.replies.push(reply);
+                if is_too_much {
+                    let error = failed("chunks come without waiting for answers");
+                    return self.end_restore(slot, Err(error), out);
+                }
+                self.jobs.wake(Job::Restore(slot));
+            }
+        }
+    }
+
+    pub(crate) fn go_on_with_restore(&mut self, slot: u32, out: &mut dyn Outside) -> Step {
+        let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Over };
+        let stream = &mut self.streams[restore.stream as usize];
+        let now = self.core.now;
+        if !restore.replies.is_empty() {
+            // The client is waiting for the server, so its timeout does not run.
+            restore.heard = now;
+        }
+        let result = match restore.read(&mut self.core, stream) {
+            Ok(Pause::Turn) => return Step::More,
+            Ok(Pause::Disk) => return Step::Waits(now + REST),
+            Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
+            Ok(Pause::Input) if restore.is_sent => Err(failed("EOF")),
+            Ok(Pause::Input) if restore.heard + PATIENCE <= now => {
+                Err(failed("no chunk came for too long"))
+            }
+            Ok(Pause::Input) => {
+                for reply in restore.replies.drain(..) {
+                    self.core.send(out, restore.account, &reply, b"\r\n");
+                }
+                return Step::Waits(restore.heard + PATIENCE);
+            }
+            Err(error) => Err(error),
+        };
+        self.end_restore(slot, result, out);
+        Step::Over
+    }
+
+    /// Lets clients see the stream, or removes it.
+    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn Outside) {
+        let mut restore = self.jobs.restores.remove(slot as usize);
+        if let Some(id) = restore.subscription {
+            out.unsubscribe(id);
+        }
+        let (place, account) = (restore.stream, restore.account);
+        let name = self.streams[place as usize].config.name.clone();
+        let text = result.as_ref().err().map_or("", |error| &*error.description).to_owned();
+        let answer = match result {
+            Ok(()) => {
+                self.open_restored(&restore, out);
+                self.describe_stream(place)
+            }
+            Err(error) => {
+                self.remove_stream(place, out);
+                Err(error)
+            }
+        };
+        let last = restore.replies.pop();
+        for reply in restore.replies {
+            self.core.send(out, account, &reply, b"\r\n");
+        }
+        if let Some(reply) = last {
+            // All of the stream must be on disk.
+            self.core.mark = Position(0);
+            self.core.reply(out, account, &reply, &write_answer("stream_create", &answer));
+        }
+        let completed = Completed {
+            stream: &name,
+            start: Stamp(restore.started),
+            end: Stamp(self.core.now),
+            bytes: Some(restore.bytes),
+            client: &restore.client,
+            error: &text,
+        };
+        let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
+        self.core.advise(out, account, (&subject, "advisory.v1.restore_complete"), &completed);
+    }
+
+    fn open_restored(&mut self, restore: &Restore, out: &mut dyn Outside) {
+        let Self { core, streams, accounts, .. } = self;
+        let stream = &mut streams[restore.stream as usize];
+        stream.expire(core);
+        stream.arm(core);
+        stream.is_whole = true;
+        let account = &mut accounts[restore.account.index()];
+        stream.log_config(core, &account.name);
+        account.streams.insert(stream.config.name.as_str().into(), restore.stream);
+        stream.open(core, out, &account.name);
+    }
+}
+
+impl Restore {
+    /// Reads on, as far as what has come and a turn's work allow.
+    fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
+        if core.shares.is_disabled(self.account) {
+            return Err(NOT_ENABLED);
+        }
+        let mut work = 0;
+        loop {
+            if core.is_blocked(self.account) {
+                return Ok(Pause::Disk);
+            }
+            if let Some(message) = self.kept.take() {
+                let checked = stream.check_disk(core, stream.size_of(&message));
+                if checked == Err(TOO_MANY_REQUESTS) {
+                    self.kept = Some(message);
+                    return Ok(Pause::Disk);
+                }
+                checked?;
+                stream.put_back(core, message, &mut self.source_bytes)?;
+            } else if self.is_read {
+                // No consumer is removed during a restore, so their slots are consecutive.
+                let consumer = stream.consumers.get_mut(self.reconciled);
+                let Some(consumer) = consumer else { return Ok(Pause::Input) };
+                self.reconciled += 1;
+                work += consumer.permit.amount()
+                    + MESSAGE * (consumer.pending.len() + consumer.deliveries.len());
+                consumer.forget_missing(&stream.messages);
+                consumer.count_pending(&stream.messages);
+                consumer.log_state(core);
+            } else {
+                let step = self.unpacker.step().map_err(failed)?;
+                let Some(Unpacked { part, bytes }) = step else { return Ok(Pause::Input) };
+                work += MESSAGE + bytes;
+                if let Some(part) = part {
+                    self.apply(core, stream, part)?;
+                }
+            }
+            if work >= PIECE || core.is_turn_over() {
+                return Ok(Pause::Turn);
+            }
+        }
+    }
+
+    fn apply(&mut self, core: &mut Core, stream: &mut Stream, part: Part) -> Result<(), ApiError> {
+        match part {
+            Part::End => {
+                self.is_read = true;
+                stream.messages.skip_to(self.state.last_seq);
+                stream.log_last(core);
+            }
+            Part::State(state) if !state.is_possible() => {
+                return Err(failed("invalid stream state"));
+            }
+            Part::State(state) => {
+                self.state = state;
+                stream.messages.skip_to(state.first_seq.saturating_sub(1));
+            }
+            Part::Made { name, .. } if name != stream.config.name => {
+                return Err(failed("stream names do not match"));
+            }
+            Part::Made { created, .. } => {
+                stream.created = created;
+                stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
+            }
+            Part::Consumer(consumer) => {
+                if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
+                    return Err(ACCOUNT_MAX);
+                }
+                stream.put_back_consumer(core, *consumer)?;
+            }
+            Part::Removed(seq) => drop(stream.take(core, seq)),
+            Part::Message(message)
+                if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
+            Part::Message(message) => {
+                let len = message.body.len() - 2;
+                if len - message.header_len as usize > self.max_payload {
+                    return Err(failed(MESSAGE_TOO_LONG));
+                }
+                if message.seq >= SEQUENCE_MAX || i64::try_from(message.time).is_err() {
+                    return Err(failed("message sequence or timestamp out of range"));
+                }
+                stream.check_size(message.header_len, len)?;
+                self.kept = Some(message);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Stream {
+    fn size_of(&self, message: &StoredMessage) -> u64 {
+        let StoredMessage { subject, header_len, body, .. } = message;
+        message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
+    }
+
+    /// Stores a message under the sequence and the time that it had.
+    fn put_back(
+        &mut self,
+        core: &mut Core,
+        message: StoredMessage,
+        source_bytes: &mut usize,
+    ) -> Result<(), ApiError> {
+        let bytes = self.size_of(&message);
+        let StoredMessage { seq, time, subject, header_len, body } = message;
+        // Publishers may name many subjects by a wildcard, which is stored like any other.
+        Subject::parse(&subject)
+            .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
+        if seq <= self.messages.last_seq {
+            return Err(failed(format!("message sequence {seq} out of order")));
+        }
+        let wishes = Wishes::of(&body[..header_len as usize]);
+        let expires = match wishes.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
+            Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
+            Some(Ok(Ttl::Never)) => NEVER,
+            Some(Err(_)) | None => 0,
+        };
+        if expires != 0 && expires <= core.now {
+            self.messages.skip_to(seq);
+            return Ok(());
+        }
+        if self.config.allow_msg_schedules && wishes.schedule.is_some_and(|it| !it.is_empty()) {
+            self.check_schedule(&wishes, &subject, time.min(core.now))?;
+        }
+        if let Some((key, progress)) = wishes.source.and_then(read_header) {
+            let before = self.progresses.get(&key).map_or(0, |it| key.len() + it.identity.len());
+            *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
+            if *source_bytes > SOURCE_BYTES_MAX {
+                return Err(failed("messages name too many sources"));
+            }
+            let progress =
+                crate::jetstream::mirror::config::SourceProgress { told_by: seq, ..progress };
+            core.forget(self.progresses.note(&key, progress));
+        }
+        let id = wishes.msg_id.unwrap_or_default();
+        let window = self.config.duplicate_window.unsigned_abs();
+        let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;
+        let mut admission = self
+            .admit(core, Demand { bytes, ids: usize::from(tracks_id) })
+            .map_err(|error| if error == INSUFFICIENT { STORAGE_MAX } else { error })?;
+        if tracks_id {
+            self.ids.insert(time.min(core.now), id, seq);
+        }
+        self.last_msg_id = id.into();
+        self.messages.skip_to(seq - 1);
+        let is_marker = wishes.marker.is_some();
+        let (subject, body, place) = (&*subject, Body::Borrowed(&body), Place::default());
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        self.put(core, message, &mut admission);
+        // Messages are restored in order, so no schedule can follow a message that it produced.
+        self.schedules.forget_announced();
+        self.enforce(core, subject);
+        self.enforce_sums(core);
+        Ok(())
+    }
+
+    fn put_back_consumer(
+        &mut self,
+        core: &mut Core,
+        consumer: StoredConsumer,
+    ) -> Result<(), ApiError> {
+        let StoredConsumer { name, created, mut config, state } = consumer;
+        let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
+        if !crate::jetstream::stream::config::is_name(&name) || self.names.contains_key(&*name) {
+            return Err(bad("its name cannot be"));
+        }
+        if !state.is_possible() {
+            return Err(bad("invalid consumer state"));
+        }
+        let refused = |error: ApiError| bad(&error.description);
+        // The checks of a configuration cover its name, and that `durable_name` agrees with it.
+        config.name.clone_from(&name);
+        core.shares.limit_consumer(self.account, &self.config, &mut config).map_err(refused)?;
+        let config = config.check(&self.config, false).map_err(refused)?;
+        let slot = self.add_consumer(core, &name, config, Principal::User).map_err(refused)?;
+        let consumer = &mut self.consumers[slot as usize];
+        consumer.restore(Progress::from(state));
+        if created > 0 {
+            consumer.created = created;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,149 @@
+//! A backup that comes in pieces, cut anywhere, to the parts of a stream.
+//!
+//! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
+//! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
+
+use super::archive::{MAGIC, Part, read_entry};
+use super::legacy_archive::OldArchive;
+use crate::transport::s2::{Decoder, Progress};
+
+/// See the module's documentation.
+pub(crate) struct Unpacker {
+    decoder: Decoder,
+    /// The decoder has more, without new bytes.
+    is_paused: bool,
+    plain: Vec<u8>,
+    /// Bytes of `plain` that were used.
+    used: usize,
+    form: Form,
+    /// The longest message, in bytes of headers and payload.
+    message_max: usize,
+}
+
+/// The result of one [`Unpacker::step`].
+pub(crate) struct Unpacked {
+    /// `None` if the step only decompressed or skipped bytes.
+    pub(crate) part: Option<Part>,
+    /// Uncompressed bytes processed.
+    pub(crate) bytes: usize,
+}
+
+enum Form {
+    Unknown,
+    Current,
+    Old(Box<OldArchive>),
+}
+
+/// Used bytes that are kept before the others are moved.
+const MOVED_MIN: usize = 1 << 20;
+
+impl Unpacker {
+    pub(crate) fn new(message_max: usize) -> Self {
+        let decoder = Decoder::new(usize::MAX);
+        Self {
+            decoder,
+            is_paused: false,
+            plain: Vec::new(),
+            used: 0,
+            form: Form::Unknown,
+            message_max,
+        }
+    }
+
+    /// Bytes that have come and were not decompressed.
+    pub(crate) const fn waiting(&self) -> usize {
+        self.decoder.buffered_bytes()
+    }
+
+    /// Takes more of the backup.
+    pub(crate) fn feed(&mut self, bytes: &[u8]) {
+        self.decoder.keep(bytes);
+        self.is_paused = true;
+    }
+
+    /// Does a bounded amount of work. Returns `None` when more input is needed.
+    pub(crate) fn step(&mut self) -> Result<Option<Unpacked>, String> {
+        let before = self.used;
+        let part = self.read()?;
+        if part.is_some() || self.used > before {
+            return Ok(Some(Unpacked { part, bytes: self.used - before }));
+        }
+        if !self.is_paused {
+            return Ok(None);
+        }
+        if self.used >= MOVED_MIN || self.used == self.plain.len() {
+            self.plain.drain(..self.used);
+            self.used = 0;
+        }
+        let before = self.plain.len();
+        let progress = self.decoder.open(&[], &mut self.plain);
+        self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
+        Ok(Some(Unpacked { part: None, bytes: self.plain.len() - before }))
+    }
+
+    /// Whether the archive is a copy of storage blocks, which may still contain deleted messages.
+    pub(crate) const fn has_raw_blocks(&self) -> bool {
+        matches!(self.form, Form::Old(_))
+    }
+
+    fn read(&mut self) -> Result<Option<Part>, String> {
+        let bytes = &self.plain[self.used..];
+        match &mut self.form {
+            Form::Unknown if bytes.len() < MAGIC.len() => Ok(None),
+            Form::Unknown => {
+                if bytes.starts_with(MAGIC) {
+                    self.form = Form::Current;
+                    self.used += MAGIC.len();
+                } else {
+                    self.form = Form::Old(Box::default());
+                }
+                self.read()
+            }
+            Form::Current => {
+                let Some((part, used)) = read_entry(bytes, self.message_max)? else {
+                    return Ok(None);
+                };
+                self.used += used;
+                Ok(Some(part))
+            }
+            Form::Old(archive) => {
+                let (part, used) = archive.read(bytes, self.message_max)?;
+                self.used += used;
+                Ok(part)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::archive::{self, StoredState};
+    use super::*;
+    use crate::transport::Level;
+    use crate::transport::s2::Encoder;
+
+    #[test]
+    fn a_backup_may_be_cut_anywhere() {
+        let mut plain = Vec::new();
+        archive::begin(&mut plain, 1, &StoredState::default());
+        for seq in 1..200 {
+            archive::write_entry(&mut plain, (b"a.b", 5, seq), b"", &[b'x'; 1000]);
+        }
+        archive::end(&mut plain);
+        let mut sealed = Vec::new();
+        Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
+        let mut unpacker = Unpacker::new(1000);
+        let (mut messages, mut is_over) = (0, false);
+        for piece in sealed.chunks(7) {
+            unpacker.feed(piece);
+            while let Some(Unpacked { part, .. }) = unpacker.step().unwrap() {
+                let Some(part) = part else { continue };
+                messages += usize::from(matches!(part, Part::Message(_)));
+                is_over = part == Part::End;
+            }
+        }
+        assert_eq!((messages, is_over), (199, true));
+        unpacker.feed(b"no backup");
+        assert!(unpacker.step().is_err());
+    }
+}

@@ -1,0 +1,782 @@
+//! The servers of a cluster that have copies of its streams.
+//!
+//! One of them leads: it alone answers clients and decides what happens. Each turn's changes, as the journal has them, are
+//! an entry of a [log](crate::raft) that all have. An answer leaves when most servers have its entry on disk. If the
+//! leader is lost, another one goes on after a second or two, with everything that was answered.
+//!
+//! The others take changes over as soon as they hear of them. If an entry comes to nothing since another leader knew nothing
+//! of it, its changes are taken back: the streams are read again from the journal, which has forgotten them.
+//!
+//! A server without a copy asks for one, and has no vote before it is whole. Letters go by the system account.
+//!
+//! Bounds: servers of a group; bytes on their way to one that is given everything; time without a word of it.
+
+mod letters;
+mod records;
+mod roles;
+mod supply;
+#[cfg(test)]
+mod tests;
+mod view;
+
+use std::collections::{BTreeMap, VecDeque};
+
+use bytes::Bytes;
+use ring::Time;
+use sha2::{Digest, Sha256};
+
+use super::core::{Core, Outside, SECOND, subscribe};
+use super::store::records::Kind;
+use super::{GROUP_ID, JetStream};
+use crate::base::fields::Reader;
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::raft::{self, Member, Peer, Peers, Refused, Vote, Work, Written};
+use crate::routing::router::Delivered;
+use crate::storage::{Journal, Position, RecordKind, Span};
+use letters::{Letter, Text};
+use records::{EntryRecord, Mark, Marks, Milestones};
+use roles::Rereading;
+use supply::{Receiving, Supply};
+
+pub(super) use records::GroupRecords;
+pub use roles::Home;
+pub(super) use view::{ClusterInfo, View};
+
+/// Servers that have copies.
+const SERVERS_MAX: usize = 5;
+/// Pending snapshot requests. Servers beyond that repeat theirs.
+const ASKING_MAX: usize = 64;
+/// Bytes of a member name, which every entry record repeats.
+const NAME_MAX: usize = 1024;
+/// How often a server without a copy asks for one.
+const ASK_EVERY: u64 = SECOND / 4;
+/// How long a server that may begin a group asks whether there is one.
+const ASK_BEFORE_FOUNDING: u64 = SECOND / 2;
+/// Changes that become an entry before the turn ends, in bytes.
+pub(super) const ENTRY_BYTES: usize = 1 << 20;
+/// Entries that a server may lack which gets a vote.
+const LAG_MAX: u64 = 100;
+
+/// The part that a server may have in the streams of its cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// None: other servers store, which are no Ringmesh.
+    Nothing,
+    /// It has a copy as soon as there is a group.
+    Copy,
+    /// The same, and it begins the group if there is none.
+    Founder,
+}
+
+/// The part of a server in the group.
+enum Phase {
+    /// It has no copy, and asks for one: since when, and when again.
+    Asking { since: u64, again: u64 },
+    /// It is being given one, and has none meanwhile.
+    Receiving(Receiving),
+    /// It has one.
+    Member(Box<Member>),
+    /// It reads its own again, without changes that came to nothing.
+    Reading(Box<Rereading>),
+}
+
+impl Phase {
+    /// Asks from now on.
+    const fn asking(now: u64) -> Self {
+        Self::Asking { since: now, again: now }
+    }
+}
+
+/// Work that goes on when records are on disk.
+struct Writing {
+    number: u64,
+    until: Position,
+    later: Vec<raft::Letter>,
+}
+
+/// A server that lacks something.
+struct Asking {
+    name: Box<str>,
+    /// Index and term of the last entry that it has.
+    last: (u64, u64),
+}
+
+/// See the module's documentation.
+pub(super) struct Group {
+    id: u64,
+    name: Box<str>,
+    seed: u64,
+    /// The number of the group; 0 while the server belongs to none.
+    number: u64,
+    part: Option<Part>,
+    /// Others store the streams of the cluster, and this server has some of its own that are out of reach.
+    is_left_out: bool,
+    /// The replica is corrupt or incomplete, and waits for a full snapshot.
+    is_quarantined: bool,
+    phase: Phase,
+    /// A member is being given what it lacks.
+    catching_up: Option<Receiving>,
+    peers: Peers,
+    marks: Marks,
+    milestones: Milestones,
+    writing: VecDeque<Writing>,
+    vote: Vote,
+    entry_at: Position,
+    vote_at: Position,
+    /// Records behind this one come to nothing.
+    void_after: Option<Position>,
+    /// Letters that came in this turn.
+    letters: VecDeque<Box<[u8]>>,
+    subscriptions: Vec<SubscriptionId>,
+    /// Servers that have asked for a copy, and were given none yet.
+    asking: BTreeMap<u64, Asking>,
+    /// How many servers have a copy or want one.
+    known: usize,
+    /// When others were heard last.
+    heard: BTreeMap<u64, u64>,
+    /// The server that is to lead from now on.
+    hand_over_to: Option<u64>,
+    supplies: Vec<Supply>,
+    tick_at: u64,
+    /// When others were told last that there is a group.
+    told_at: u64,
+    /// The operator knows that this server has no part, and why.
+    has_warned: bool,
+}
+
+/// The number of a server, by its name.
+fn number_of(name: &str) -> u64 {
+    let digest = Sha256::digest(name.as_bytes());
+    digest.iter().take(8).fold(0, |number, byte| number << 8 | u64::from(*byte)).max(1)
+}
+
+impl Group {
+    fn new(core: &mut Core, records: GroupRecords) -> Self {
+        let name: Box<str> = core.options.server_name.as_str().into();
+        let (id, seed, now) = (number_of(&name), core.random.u64(..), core.now);
+        let void_after = records.torn_after();
+        let GroupRecords { last, last_at, marks, milestones, entries, vote, vote_at, .. } = records;
+        let mut group = Self {
+            id,
+            name,
+            seed,
+            number: last.group,
+            part: None,
+            is_left_out: false,
+            is_quarantined: last.index == 0 && !last.peers.is_empty(),
+            phase: Phase::asking(now),
+            catching_up: None,
+            peers: last.peers,
+            marks,
+            milestones,
+            writing: VecDeque::new(),
+            vote,
+            entry_at: last_at,
+            vote_at,
+            void_after,
+            letters: VecDeque::new(),
+            subscriptions: Vec::new(),
+            asking: BTreeMap::new(),
+            known: 0,
+            heard: BTreeMap::new(),
+            hand_over_to: None,
+            supplies: Vec::new(),
+            tick_at: now,
+            told_at: 0,
+            has_warned: false,
+        };
+        if last.index > 0 {
+            group.become_member(entries.into());
+        }
+        group
+    }
+
+    /// Begins to take part in the log, which is on disk up to here.
+    fn become_member(&mut self, entries: Vec<raft::LogEntry>) {
+        let Some(first) = self.marks.0.front() else { return };
+        let written = Written {
+            id: self.id,
+            vote: self.vote,
+            commit: first.index,
+            before: (first.index, first.term),
+            entries,
+            peers: self.peers.clone(),
+        };
+        self.seed = self.seed.wrapping_add(1);
+        match Member::new(written, self.seed) {
+            Ok(member) => self.phase = Phase::Member(Box::new(member)),
+            Err(error) => {
+                tracing::error!("JetStream cannot restore its Raft state: {error}");
+                (self.phase, self.is_quarantined) = (Phase::asking(self.tick_at), true);
+            }
+        }
+    }
+
+    fn member(&self) -> Option<&Member> {
+        match &self.phase {
+            Phase::Member(member) => Some(member),
+            Phase::Asking { .. } | Phase::Receiving(_) | Phase::Reading(_) => None,
+        }
+    }
+
+    fn member_mut(&mut self) -> Option<&mut Member> {
+        match &mut self.phase {
+            Phase::Member(member) => Some(member),
+            Phase::Asking { .. } | Phase::Receiving(_) | Phase::Reading(_) => None,
+        }
+    }
+
+    fn is_leader(&self) -> bool {
+        self.member().is_some_and(Member::is_leader)
+    }
+
+    fn send(&self, core: &Core, out: &mut dyn Outside, subject: &str, text: Text<'_>) {
+        let body = Letter { group: self.number, from: self.id, text }.encode();
+        core.replicate(out, subject.as_bytes(), &body);
+    }
+
+    fn ask(&self, core: &Core, name: &str, out: &mut dyn Outside) {
+        if core.journal.as_ref().is_none_or(Journal::has_failed) {
+            return;
+        }
+        let (index, term) = self.marks.last().map_or((0, 0), |last| (last.index, last.term));
+        self.send(
+            core,
+            out,
+            &letters::broadcast(&core.options.domain),
+            Text::Ask(name, index, term),
+        );
+    }
+
+    fn post(&self, core: &Core, out: &mut dyn Outside, letters: Vec<raft::Letter>) {
+        for letter in letters {
+            self.send(core, out, &letters::subject(letter.to), Text::Log(&letter.body));
+        }
+    }
+
+    /// Writes down that an entry ends here.
+    fn mark(&mut self, journal: &mut Journal, (index, term): (u64, u64), change: Bytes) {
+        let commit = self.member().map_or(index, Member::committed);
+        let peers = self.peers.clone();
+        let record = EntryRecord { group: self.number, index, term, commit, change, peers };
+        let place = journal.end_entry(RecordKind(Kind::Entry as u8), |out| record.write(out));
+        let mark = Mark { index, term, at: place.at };
+        self.marks.0.push_back(mark);
+        self.milestones.note(mark);
+        forget(journal, std::mem::replace(&mut self.entry_at, place.at));
+    }
+
+    fn write_vote(&mut self, journal: &mut Journal, vote: Vote) {
+        self.vote = vote;
+        let kind = RecordKind(Kind::Vote as u8);
+        let at = journal.append(kind, |out| records::write_vote(out, vote)).at;
+        forget(journal, std::mem::replace(&mut self.vote_at, at));
+    }
+
+    /// Writes down again what stands in a span of the journal that goes.
+    pub(super) fn log_states_in(&mut self, journal: &mut Journal, span: Span) {
+        if span.contains(self.vote_at) {
+            self.write_vote(journal, self.vote);
+        }
+        if span.contains(self.entry_at) {
+            self.rewrite_last_mark(journal);
+        }
+    }
+
+    /// Persists the current commit index and membership, and extends the last entry over the
+    /// local records behind it, so that a rollback to that entry keeps them.
+    pub(super) fn rewrite_last_mark(&mut self, journal: &mut Journal) {
+        if let Some(Mark { index, term, .. }) = self.marks.0.pop_back() {
+            self.mark(journal, (index, term), Bytes::new());
+        }
+    }
+
+    /// Whether this server claims a position in the log.
+    fn has_log(&self) -> bool {
+        self.marks.last().is_some_and(|last| last.index > 0)
+    }
+
+    /// Persists that this server has no log, and therefore no vote, until it gets a snapshot.
+    fn reset_log(&mut self, journal: &mut Journal) {
+        self.marks.0.clear();
+        self.milestones.clear();
+        self.mark(journal, (0, 0), Bytes::new());
+        journal.note_committed(journal.appended());
+    }
+
+    /// Makes an entry of the changes that this server has decided since the last one.
+    fn close_entry(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        let Some(journal) = core.journal.as_mut().filter(|journal| journal.copied() > 0) else {
+            return;
+        };
+        let records = journal.take_copies();
+        for supply in &mut self.supplies {
+            supply.forward(&records);
+        }
+        let entry = self.member_mut().and_then(|member| member.propose(records));
+        match entry {
+            Some(entry) => self.mark(journal, entry, Bytes::new()),
+            None => self.void_after = self.marks.last().map(|mark| mark.at),
+        }
+        self.send_supplies(core, out);
+    }
+
+    /// `has_others` tells that the server has streams which belong to no group.
+    fn pass_time(&mut self, core: &mut Core, has_others: bool, out: &mut dyn Outside) {
+        if core.now < self.tick_at {
+            return;
+        }
+        self.tick_at = core.now + u64::try_from(raft::TICK.as_nanos()).unwrap_or(SECOND);
+        let now = core.now;
+        self.catching_up.take_if(|receiving| receiving.is_over(now));
+        match &mut self.phase {
+            Phase::Member(member) => member.tick(),
+            Phase::Reading(_) => {}
+            Phase::Receiving(receiving) => {
+                if receiving.is_over(now) {
+                    self.phase = Phase::asking(now);
+                }
+            }
+            Phase::Asking { again, .. } => {
+                if now >= *again {
+                    *again = now + ASK_EVERY;
+                    self.ask(core, if has_others { "" } else { &self.name }, out);
+                }
+            }
+        }
+        self.give_votes();
+        self.show(core);
+    }
+
+    /// Has a server join that has asked for a copy. Returns one that has joined and lacks its copy.
+    fn admit(&mut self) -> Option<u64> {
+        if self.asking.is_empty() || !self.is_leader() {
+            return None;
+        }
+        let is_new = |id: &&u64| !self.peers.contains_key(id);
+        let new = self.asking.keys().find(is_new).copied();
+        self.known = self.peers.len() + self.asking.keys().filter(is_new).count();
+        let has_room = self.peers.len() < SERVERS_MAX;
+        if let (Some(id), true, Phase::Member(member)) = (new, has_room, &mut self.phase)
+            && let Some(asking) = self.asking.get(&id)
+        {
+            member.add(id, &Peer { name: asking.name.clone(), votes: false });
+        }
+        self.asking.keys().find(|id| self.peers.contains_key(id)).copied()
+    }
+
+    /// Has a server vote that has its copy. An even number of votes is no better than one less, so that two get theirs one
+    /// after the other.
+    fn give_votes(&mut self) {
+        let Some(member) = self.member_mut().filter(|member| member.is_leader()) else { return };
+        let peers = member.peers();
+        let is_ready = |id: &u64| matches!(member.lag(*id), Some((..=LAG_MAX, true)));
+        let ready = peers.iter().filter(|(id, peer)| !peer.votes && is_ready(id));
+        let ready: Vec<_> = ready.map(|(id, peer)| (*id, peer.clone())).collect();
+        let voters = peers.values().filter(|peer| peer.votes).count();
+        if let Some((id, peer)) = ready.first().filter(|_| voters % 2 == 0 || ready.len() > 1) {
+            member.add(*id, &Peer { votes: true, ..peer.clone() });
+        }
+    }
+
+    /// Records are on disk: work goes on that waited for them.
+    fn confirm(&mut self, core: &Core, out: &mut dyn Outside) {
+        let Some(durable) = core.journal.as_ref().map(Journal::durable) else { return };
+        while self.writing.front().is_some_and(|writing| writing.until <= durable)
+            && let Some(Writing { number, later, .. }) = self.writing.pop_front()
+        {
+            if let Some(member) = self.member_mut() {
+                member.persisted(number);
+            }
+            self.post(core, out, later);
+        }
+        if self.receiving().is_some_and(|it| it.whole_at.is_some_and(|at| at <= durable)) {
+            self.catching_up = None;
+            self.writing.clear();
+            self.become_member(Vec::new());
+        }
+    }
+}
+
+fn forget(journal: &mut Journal, at: Position) {
+    if at > Position(0) {
+        journal.forget(at);
+    }
+}
+
+impl JetStream {
+    /// Begins to have a part in the streams of the cluster, as the journal tells of it.
+    pub(super) fn join_group(&mut self, records: GroupRecords) {
+        self.group = Some(Box::new(Group::new(&mut self.core, records)));
+    }
+
+    /// Learns which part the server may have in the streams of its cluster.
+    pub fn take_part(&mut self, part: Part, out: &mut dyn Outside) {
+        let Some(group) = &mut self.group else { return };
+        group.part = Some(part);
+        if let Phase::Asking { since, .. } = &mut group.phase {
+            // It was alone before, and no other server could have answered.
+            *since = self.core.now;
+        }
+        if part == Part::Nothing {
+            group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+            if self.replay.is_none() {
+                self.follow(out);
+            }
+        } else if group.subscriptions.is_empty() {
+            for subject in
+                [letters::broadcast(&self.core.options.domain), letters::subject(group.id)]
+            {
+                let account = AccountId::SYSTEM;
+                group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
+            }
+        }
+    }
+
+    /// While the cluster has JetStream members of another domain, the unprefixed API is ambiguous
+    /// and this server serves only `$JS.<domain>.API`.
+    pub fn require_domain_prefix(&mut self, is_required: bool, out: &mut dyn Outside) {
+        if self.core.options.is_clustered != is_required {
+            let was_serving = self.is_serving;
+            self.serve(false, out);
+            std::sync::Arc::make_mut(&mut self.core.options).is_clustered = is_required;
+            self.serve(was_serving, out);
+        }
+    }
+
+    /// Takes a letter of another server, for the end of the turn.
+    pub(super) fn on_letter(&mut self, letter: Delivered) {
+        if let Some(group) = &mut self.group
+            && !matches!(group.phase, Phase::Reading(_))
+        {
+            group.letters.push_back(letter.body);
+        }
+    }
+
+    /// When the group has something to do next.
+    pub(super) fn group_deadline(&self) -> Option<Time> {
+        let group = self.group.as_ref()?;
+        let works = !group.subscriptions.is_empty() || matches!(group.phase, Phase::Reading(_));
+        works.then(|| Time::from_nanos(group.tick_at))
+    }
+
+    /// Makes an entry of changes if they have at least this many bytes.
+    pub(super) fn close_entry(&mut self, bytes: usize, out: &mut dyn Outside) {
+        if let Some(group) = &mut self.group
+            && self.core.journal.as_ref().is_some_and(|journal| journal.copied() >= bytes)
+        {
+            group.close_entry(&mut self.core, out);
+        }
+    }
+
+    /// At the end of a turn: changes leave for the other servers, and theirs are taken over.
+    pub(super) fn run_group(&mut self, out: &mut dyn Outside) {
+        let Some(mut group) = self.group.take() else { return };
+        if matches!(group.phase, Phase::Reading(_)) {
+            return self.read_on(group, out);
+        }
+        self.check_storage(&mut group, out);
+        if !group.subscriptions.is_empty() {
+            group.close_entry(&mut self.core, out);
+            if let Some(after) = group.void_after {
+                return self.take_back(group, after, out);
+            }
+            let has_others = group.number == 0 && !self.streams.is_empty();
+            group.pass_time(&mut self.core, has_others, out);
+            if group.is_leader() && self.core.now >= group.told_at + SECOND {
+                group.told_at = self.core.now;
+                let subject = letters::broadcast(&self.core.options.domain);
+                group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
+            }
+            for letter in std::mem::take(&mut group.letters) {
+                match Letter::decode(&letter) {
+                    Ok(letter) => self.on_letter_of(&mut group, letter, out),
+                    Err(error) => tracing::warn!("A letter of a server is damaged: {error}"),
+                }
+            }
+            group.confirm(&self.core, out);
+            if let (Some(to), Phase::Member(member)) = (group.hand_over_to.take(), &mut group.phase)
+            {
+                member.hand_over(to);
+            }
+            self.do_work(&mut group, out);
+            if let Some(id) = group.admit() {
+                self.begin_supply(&mut group, id, out);
+            }
+            self.supply(&mut group, out);
+            group.close_entry(&mut self.core, out);
+        }
+        self.group = Some(group);
+    }
+
+    fn on_letter_of(&mut self, group: &mut Group, letter: Letter<'_>, out: &mut dyn Outside) {
+        let Letter { group: number, from, text } = letter;
+        if from == group.id {
+            return;
+        }
+        if number != group.number && number != 0 && group.number != 0 {
+            if let Text::Exists(weight) = text {
+                self.meet_other_group(group, (weight, number), out);
+            }
+            return;
+        }
+        if group.peers.contains_key(&from) {
+            group.heard.insert(from, self.core.now);
+        }
+        let is_replaced = group.is_replaced();
+        match text {
+            Text::Ask(name, index, term) => self.on_ask(group, from, (name, (index, term)), out),
+            Text::Exists(_) => self.note_existence(group),
+            Text::Log(body) => {
+                let Some(member) = group.member_mut().filter(|_| !is_replaced) else { return };
+                match member.step(body) {
+                    Ok(()) => {}
+                    Err(Refused::Damaged(error)) => {
+                        tracing::warn!("A message of server {from:016x} is not taken: {error}");
+                    }
+                    Err(Refused::Behind) => group.ask(&self.core, &group.name, out),
+                    Err(Refused::Lost) => {
+                        group.phase = Phase::asking(self.core.now);
+                    }
+                }
+            }
+            Text::Behind => {
+                if group.member().is_some() {
+                    group.ask(&self.core, &group.name, out);
+                }
+            }
+            Text::Begin(supply, term, is_all) => {
+                let known = group.member().map_or(group.vote.term, Member::term);
+                // A server that led before may not know yet that it does no more.
+                if term >= known && !group.is_leader() {
+                    self.begin_receiving(group, number, (from, supply), is_all, out);
+                }
+            }
+            Text::Piece(supply, piece, records) => {
+                self.on_piece_of_all(group, (from, supply), piece, records, out);
+            }
+            Text::End(supply, end) => self.end_receiving(group, (from, supply), end),
+            Text::Taken(supply, piece) => {
+                let now = self.core.now;
+                group.supplies.iter_mut().for_each(|it| it.note_taken(from, supply, piece, now));
+            }
+        }
+    }
+
+    /// A server lacks something, or asks whether there is a group.
+    fn on_ask(
+        &self,
+        group: &mut Group,
+        from: u64,
+        (name, last): (&str, (u64, u64)),
+        out: &mut dyn Outside,
+    ) {
+        if group.number == 0 {
+            return;
+        }
+        let weight = self.weight(group);
+        group.send(&self.core, out, &letters::subject(from), Text::Exists(weight));
+        let has_capacity = group.asking.len() < ASKING_MAX || group.peers.contains_key(&from);
+        let is_acceptable = has_capacity && (1..=NAME_MAX).contains(&name.len());
+        if group.is_leader() && is_acceptable && group.may_ask_again(from, self.core.now) {
+            group.asking.insert(from, Asking { name: name.into(), last });
+        }
+    }
+
+    /// There is a group: this server begins no other one.
+    fn note_existence(&self, group: &mut Group) {
+        if let Phase::Asking { since, .. } = &mut group.phase {
+            // So long as it is there, no other one begins.
+            *since = self.core.now;
+            if group.number == 0 && !self.streams.is_empty() && !group.has_warned {
+                group.has_warned = true;
+                tracing::error!(
+                    "JetStream is off here: the cluster has streams, and this server has others. Back these up, remove \
+                     its store directory, and restore them in the cluster"
+                );
+            }
+        }
+    }
+
+    /// How much a group has to lose: one with streams more than any without.
+    fn weight(&self, group: &Group) -> u64 {
+        let servers = group.peers.len() as u64;
+        if self.streams.is_empty() { servers } else { servers + (1 << 32) }
+    }
+
+    /// Two parts of a cluster have each begun a group before they met: the one that has less to lose gives way.
+    fn meet_other_group(&mut self, group: &mut Group, other: (u64, u64), out: &mut dyn Outside) {
+        if other < (self.weight(group), group.number) {
+            return;
+        }
+        if self.replay.is_none() {
+            self.follow(out);
+        }
+        group.phase = Phase::asking(self.core.now);
+        group.writing.clear();
+        if self.streams.is_empty() {
+            tracing::info!(
+                "JetStream: this server joins those that began to store streams elsewhere"
+            );
+            (group.number, group.peers) = (0, Peers::new());
+            group.catching_up = None;
+            if let Some(journal) = &mut self.core.journal {
+                group.reset_log(journal);
+            }
+            return;
+        }
+        tracing::error!(
+            "JetStream is off here: another part of the cluster has begun to store streams, too. This server's own are kept in its \
+             store directory. To use them, start it alone, and back them up"
+        );
+        (group.part, group.is_left_out) = (Some(Part::Nothing), true);
+        group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+    }
+
+    /// Does what follows from letters and time, and changes roles if it must.
+    fn do_work(&mut self, group: &mut Group, out: &mut dyn Outside) {
+        self.found_if_alone(group);
+        if group.is_replaced() {
+            return;
+        }
+        let mut membership_changed = false;
+        loop {
+            if !group.is_leader() && self.replay.is_none() {
+                self.follow(out);
+                group.supplies.clear();
+                group.asking.clear();
+            }
+            let Phase::Member(member) = &mut group.phase else { break };
+            let Some(work) = member.take() else { break };
+            // Entry records pair the commit index with the membership at that index.
+            if group.peers != *member.peers() {
+                group.peers.clone_from(member.peers());
+                membership_changed = true;
+            }
+            if let Err(void) = self.take_work(group, work, out) {
+                group.void_after = Some(void);
+                return;
+            }
+        }
+        let Some(member) = group.member() else { return };
+        let (committed, leads) = (member.committed(), member.leads());
+        if membership_changed && let Some(journal) = &mut self.core.journal {
+            group.rewrite_last_mark(journal);
+        }
+        if let (Some(mark), Some(journal)) = (group.marks.commit(committed), &mut self.core.journal)
+        {
+            journal.note_committed(mark.at);
+        }
+        if leads && self.replay.is_some() {
+            self.lead(out);
+        } else if self.replay.is_none() && self.is_serving != leads {
+            self.serve(leads, out);
+        }
+    }
+
+    /// Writes down and takes over what others have decided. An error is the place behind which records come to nothing.
+    fn take_work(
+        &mut self,
+        group: &mut Group,
+        work: Work,
+        out: &mut dyn Outside,
+    ) -> Result<(), Position> {
+        let is_written = work.is_written();
+        let Work { number, entries, vote, letters, later } = work;
+        group.post(&self.core, out, letters);
+        if let (Some(vote), Some(journal)) = (vote, &mut self.core.journal) {
+            group.write_vote(journal, vote);
+        }
+        if !entries.is_empty() {
+            // The log goes on by itself, and brings the rest.
+            group.catching_up = None;
+        }
+        for entry in entries {
+            let id = (entry.index, entry.term);
+            if group.marks.last().is_some_and(|last| entry.index <= last.index) {
+                if group.marks.find(entry.index).is_some_and(|mark| mark.term == entry.term) {
+                    // It is this server's own.
+                    continue;
+                }
+                let before = group.marks.find(entry.index - 1);
+                return Err(before.map_or(Position(0), |mark| mark.at));
+            }
+            if let Some(journal) = &mut self.core.journal {
+                journal.begin_entry();
+            }
+            if let Err(error) = self.apply(&entry.data) {
+                self.quarantine(group, &format!("cannot apply entry {}: {error}", id.0), out);
+                return Ok(());
+            }
+            if let Some(journal) = &mut self.core.journal {
+                group.mark(journal, id, entry.change);
+            }
+        }
+        if is_written {
+            let until = self.core.journal.as_ref().map_or(Position(0), Journal::appended);
+            group.writing.push_back(Writing { number, until, later });
+        } else if let Some(before) = group.writing.back_mut() {
+            // Letters keep their order.
+            before.later.extend(later);
+        } else {
+            group.post(&self.core, out, later);
+        }
+        Ok(())
+    }
+
+    /// Begins the group, if this server is to and there is none.
+    fn found_if_alone(&mut self, group: &mut Group) {
+        let now = self.core.now;
+        let Phase::Asking { since, .. } = group.phase else { return };
+        let is_time = now >= since + ASK_BEFORE_FOUNDING;
+        if group.part != Some(Part::Founder) || group.number != 0 || !is_time {
+            return;
+        }
+        let Some(journal) = &mut self.core.journal else { return };
+        group.number = self.core.random.u64(1..);
+        let peer = Peer { name: group.name.clone(), votes: true };
+        group.peers = Peers::from([(group.id, peer)]);
+        journal.join_group(journal.appended());
+        group.marks.0.clear();
+        group.is_quarantined = false;
+        group.mark(journal, (1, 1), Bytes::new());
+        group.vote = Vote { term: 1, member: group.id };
+        group.write_vote(journal, group.vote);
+        group.become_member(Vec::new());
+        tracing::info!("JetStream: this server begins to store the streams of the cluster");
+    }
+
+    /// Takes over changes that another server has decided.
+    fn apply(&mut self, changes: &[u8]) -> Result<(), String> {
+        let Some(mut replay) = self.replay.take() else { return Ok(()) };
+        let mut fields = Reader(changes);
+        let mut result = Ok(());
+        while !fields.0.is_empty() && result.is_ok() {
+            result = fields.number().and_then(|kind| {
+                let kind = u8::try_from(kind).ok().map(RecordKind).and_then(Kind::of);
+                let kind = kind.ok_or("the kind of a record is not known")?;
+                replay.repeat(self, kind, fields.bytes()?)
+            });
+        }
+        self.replay = Some(replay);
+        result
+    }
+
+    /// Begins to read the streams again, without the changes that have come to nothing.
+    fn take_back(&mut self, mut group: Box<Group>, after: Position, out: &mut dyn Outside) {
+        if self.replay.is_none() {
+            self.follow(out);
+        }
+        if self.core.journal.as_ref().is_some_and(Journal::is_idle)
+            && let Some(reading) = self.read_again((after, group.vote_at))
+        {
+            tracing::info!(
+                "JetStream takes changes back that were not answered, and reads its streams again"
+            );
+            group.phase = Phase::Reading(Box::new(reading));
+            group.letters.clear();
+            group.tick_at = self.core.now;
+        }
+        self.group = Some(group);
+    }
+}

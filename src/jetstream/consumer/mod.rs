@@ -1,0 +1,546 @@
+//! One consumer: where it is in its stream, what is not acknowledged, and who asks for messages.
+//!
+//! Invariants: a message that waits for its acknowledgement stands in `pending` and, with its deadline,
+//! in `due`, unless it waits in `again` for its next delivery. `num_pending` is how many messages the
+//! consumer wants and has never had.
+
+pub(super) mod acks;
+pub(super) mod config;
+pub(super) mod deliver;
+pub(super) mod pacing;
+pub(super) mod pull;
+pub(super) mod push;
+pub(super) mod sourcing;
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+
+use serde::{Deserialize, Serialize};
+
+use super::core::{Core, Due};
+use super::json::Stamp;
+use super::quotas::{Permit, metadata_size};
+use super::stream::filters::any_matches;
+use super::stream::index::{Messages, Stored};
+use crate::base::ids::SubscriptionId;
+use crate::storage::Position;
+use config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use pacing::Pace;
+use pull::{Pin, Pull};
+use push::Push;
+
+/// A place in a stream, and the number of the delivery that led there.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Place {
+    pub(crate) consumer_seq: u64,
+    pub(crate) stream_seq: u64,
+    #[serde(skip_serializing_if = "super::json::is_default")]
+    pub(crate) last_active: Stamp,
+}
+
+/// A message that was delivered and is not settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Pending {
+    /// The number of its first delivery.
+    pub(crate) consumer_seq: u64,
+    /// When it was delivered last.
+    pub(crate) delivered: u64,
+    /// When it is delivered again; 0 while it waits for that.
+    due: u64,
+}
+
+/// See the module's documentation.
+pub(crate) struct Consumer {
+    /// Its place in its stream's table.
+    pub(crate) slot: u32,
+    pub(crate) life: u32,
+    pub(crate) name: Rc<str>,
+    pub(crate) config: Box<ConsumerConfig>,
+    pub(crate) created: u64,
+    /// Subject filters, sorted; empty if it receives everything.
+    pub(crate) filters: Vec<Box<[u8]>>,
+    /// The sequence from which on messages are new to it.
+    pub(crate) next: u64,
+    /// Messages before that sequence which it will get first: the last of each subject.
+    listed: VecDeque<u64>,
+    pub(crate) delivered: Place,
+    pub(crate) ack_floor: Place,
+    pub(crate) pending: BTreeMap<u64, Pending>,
+    due: BTreeSet<(u64, u64)>,
+    again: BTreeSet<u64>,
+    /// How often messages were delivered that were so more than once.
+    pub(crate) deliveries: BTreeMap<u64, u32>,
+    /// Messages that were delivered as often as may be, and never settled.
+    exhausted: BTreeSet<u64>,
+    pub(crate) num_pending: u64,
+    /// Requests that wait for messages.
+    pub(crate) waiting: VecDeque<Pull>,
+    pub(crate) pins: Vec<Pin>,
+    pub(crate) push: Option<Box<Push>>,
+    /// `$JS.ACK.`, both names, and a dot.
+    pub(crate) ack_head: Box<[u8]>,
+    pub(crate) subscriptions: Vec<SubscriptionId>,
+    /// The number of its stream, if what happens to it is written down.
+    pub(crate) kept_in: Option<u32>,
+    /// Where its state is written down, and what has changed since.
+    pub(crate) records: Vec<Position>,
+    /// The oldest record of it.
+    pub(crate) since: Position,
+    pub(crate) armed: u64,
+    pub(crate) is_ready: bool,
+    /// The record of the message that the disk has to bring, or to take, before the next delivery.
+    pub(crate) waits_for: Position,
+    /// When it was used last.
+    pub(crate) active_at: u64,
+    /// Nothing is delivered before: its recipient does not keep up, or it must not go faster.
+    pub(crate) slow_until: u64,
+    pub(crate) pace: Pace,
+    /// Covers its definition.
+    pub(crate) permit: Permit,
+}
+
+/// Where a consumer is, as it is written down.
+#[derive(Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Progress {
+    pub(crate) next: u64,
+    pub(crate) listed: Vec<u64>,
+    pub(crate) delivered: Place,
+    pub(crate) ack_floor: Place,
+    /// Sequences with the numbers of their first deliveries, and the times of the last.
+    pub(crate) pending: Vec<(u64, u64, u64)>,
+    pub(crate) deliveries: Vec<(u64, u32)>,
+    pub(crate) exhausted: Vec<u64>,
+}
+
+/// The choice of what to deliver next.
+#[derive(Debug)]
+pub(crate) enum Pick {
+    /// A message, and how often it will have been delivered.
+    Message { seq: u64, deliveries: u32, stored: Stored },
+    /// This one was delivered as often as may be.
+    Exhausted { seq: u64, deliveries: u32 },
+    /// Nothing, or nothing now.
+    Nothing,
+}
+
+impl Consumer {
+    pub(crate) fn new(
+        core: &mut Core,
+        (stream, slot): (&str, u32),
+        name: &str,
+        config: ConsumerConfig,
+        messages: &Messages,
+        permit: Permit,
+    ) -> Self {
+        let mut consumer = Self {
+            slot,
+            life: core.next_life(),
+            name: name.into(),
+            filters: config.filters(),
+            created: core.now,
+            next: 0,
+            listed: VecDeque::new(),
+            delivered: Place::default(),
+            ack_floor: Place::default(),
+            pending: BTreeMap::new(),
+            due: BTreeSet::new(),
+            again: BTreeSet::new(),
+            deliveries: BTreeMap::new(),
+            exhausted: BTreeSet::new(),
+            num_pending: 0,
+            waiting: VecDeque::new(),
+            pins: Vec::new(),
+            push: config.is_push().then(Box::default),
+            ack_head: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
+            subscriptions: Vec::new(),
+            kept_in: None,
+            records: Vec::new(),
+            since: Position(0),
+            armed: 0,
+            is_ready: false,
+            waits_for: Position(0),
+            active_at: core.now,
+            slow_until: 0,
+            pace: Pace::default(),
+            permit,
+            config: Box::new(config),
+        };
+        consumer.begin(messages);
+        consumer
+    }
+
+    /// Goes to where its policy says.
+    fn begin(&mut self, messages: &Messages) {
+        let first = messages.first_seq().max(1);
+        let last = messages.last_seq;
+        self.next = match self.config.deliver_policy {
+            DeliverPolicy::All => first,
+            DeliverPolicy::New => last + 1,
+            DeliverPolicy::Last => {
+                let found = if self.filters.is_empty() {
+                    messages.last_matching(b">")
+                } else {
+                    self.filters.iter().filter_map(|filter| messages.last_matching(filter)).max()
+                };
+                found.unwrap_or(last + 1)
+            }
+            DeliverPolicy::ByStartSequence => self.config.opt_start_seq.max(first),
+            DeliverPolicy::ByStartTime => {
+                let time = self.config.opt_start_time.unwrap_or_default();
+                messages.first_at(time.0).max(first)
+            }
+            DeliverPolicy::LastPerSubject => {
+                let lists = self.filters.iter().flat_map(|filter| messages.matching(filter));
+                let mut newest: Vec<u64> = lists.map(|(_, seqs)| seqs.last()).collect();
+                newest.sort_unstable();
+                self.listed = newest.into();
+                last + 1
+            }
+        };
+        let start = self.listed.front().copied().unwrap_or(self.next);
+        self.delivered = Place { stream_seq: start - 1, ..Place::default() };
+        self.ack_floor = self.delivered;
+        self.count_pending(messages);
+    }
+
+    /// Counts anew what it wants and has not had.
+    pub(crate) fn count_pending(&mut self, messages: &Messages) {
+        self.num_pending = self.listed.len() as u64 + messages.count_from(self.next, &self.filters);
+    }
+
+    /// Where it is, to be written down.
+    pub(crate) fn progress(&self) -> Progress {
+        let pending = self.pending.iter();
+        Progress {
+            next: self.next,
+            listed: self.listed.iter().copied().collect(),
+            delivered: self.delivered,
+            ack_floor: self.ack_floor,
+            pending: pending.map(|(seq, it)| (*seq, it.consumer_seq, it.delivered)).collect(),
+            deliveries: self.deliveries.iter().map(|(seq, count)| (*seq, *count)).collect(),
+            exhausted: self.exhausted.iter().copied().collect(),
+        }
+    }
+
+    /// Goes to where it was when that was written down.
+    pub(crate) fn restore(&mut self, progress: Progress) {
+        self.next = progress.next;
+        self.listed = progress.listed.into();
+        self.delivered = progress.delivered;
+        self.ack_floor = progress.ack_floor;
+        self.deliveries = progress.deliveries.into_iter().collect();
+        self.exhausted = progress.exhausted.into_iter().collect();
+        self.again.clear();
+        self.due.clear();
+        self.pending.clear();
+        for (seq, consumer_seq, delivered) in progress.pending {
+            let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
+            let due = delivered.saturating_add(self.wait_for_ack(deliveries));
+            self.pending.insert(seq, Pending { consumer_seq, delivered, due });
+            self.due.insert((due, seq));
+        }
+    }
+
+    /// Takes over a configuration that was checked.
+    pub(crate) fn configure(&mut self, config: ConsumerConfig, messages: &Messages) {
+        let filters = config.filters();
+        if config.rate_limit_bps != self.config.rate_limit_bps {
+            // The pause that is left belongs to the rate before.
+            (self.pace, self.slow_until) = (Pace::default(), 0);
+        }
+        if *self.config != config {
+            self.permit.resize(metadata_size(&config));
+        }
+        *self.config = config;
+        if filters != self.filters {
+            self.filters = filters;
+            self.count_pending(messages);
+        }
+    }
+
+    /// Begins again behind its floor, or at a sequence. Returns where.
+    pub(crate) fn reset(&mut self, seq: u64, messages: &Messages) -> u64 {
+        self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
+        self.listed.clear();
+        self.pending.clear();
+        self.due.clear();
+        self.again.clear();
+        self.deliveries.clear();
+        self.exhausted.clear();
+        self.delivered = Place { stream_seq: self.next - 1, ..Place::default() };
+        self.ack_floor = self.delivered;
+        self.count_pending(messages);
+        self.next
+    }
+
+    pub(crate) fn wants(&self, subject: &[u8]) -> bool {
+        self.filters.is_empty() || any_matches(&self.filters, subject)
+    }
+
+    /// Whether a client would take a message now.
+    pub(crate) fn has_takers(&self) -> bool {
+        !self.waiting.is_empty() || self.push.as_ref().is_some_and(|push| push.is_awake)
+    }
+
+    /// Lets the consumer be served when this turn's messages are stored.
+    pub(crate) fn wake(&mut self, core: &mut Core, stream: u32, slot: usize) {
+        if !self.is_ready {
+            self.is_ready = true;
+            core.ready.push((stream, u32::try_from(slot).unwrap_or(u32::MAX)));
+        }
+    }
+
+    pub(crate) fn is_paused(&self, now: u64) -> bool {
+        self.config.pause_until.0 > now
+    }
+
+    /// Whether its stream has to keep a message for it.
+    pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
+        let is_open = seq >= self.next
+            || self.pending.contains_key(&seq)
+            || self.exhausted.contains(&seq)
+            || self.listed.binary_search(&seq).is_ok();
+        is_open && self.wants(subject)
+    }
+
+    /// The stream has lost a message that the consumer wants. Says whether there may be room for others.
+    pub(crate) fn forget(&mut self, seq: u64) -> bool {
+        if let Ok(place) = self.listed.binary_search(&seq) {
+            self.listed.remove(place);
+            self.num_pending = self.num_pending.saturating_sub(1);
+            return false;
+        }
+        if seq >= self.next {
+            self.num_pending = self.num_pending.saturating_sub(1);
+            return false;
+        }
+        self.settle(seq)
+    }
+
+    /// The stream has lost all its messages.
+    pub(crate) fn forget_all(&mut self) {
+        let open: Vec<u64> = self.pending.keys().chain(&self.exhausted).copied().collect();
+        for seq in open {
+            self.settle(seq);
+        }
+        self.listed.clear();
+        self.num_pending = 0;
+    }
+
+    /// Goes on behind a message that is damaged on disk.
+    pub(crate) fn skip(&mut self, seq: u64) {
+        let is_new = seq >= self.next;
+        self.forget(seq);
+        if is_new {
+            self.next = seq + 1;
+        }
+    }
+
+    /// Ends the work on messages that have gone, where a start finds no more of them than that they were delivered.
+    pub(crate) fn forget_missing(&mut self, messages: &Messages) {
+        let open = self.pending.keys().chain(&self.exhausted).copied();
+        let gone: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
+        for seq in gone {
+            self.settle(seq);
+        }
+        self.listed.retain(|seq| messages.contains(*seq));
+    }
+
+    /// Picks what to deliver next: messages that come again go first.
+    pub(crate) fn pick(&mut self, messages: &Messages) -> Pick {
+        while let Some(seq) = self.again.first().copied() {
+            let Some(stored) = messages.get(seq) else {
+                self.settle(seq);
+                continue;
+            };
+            let before = self.deliveries.get(&seq).copied().unwrap_or(1);
+            let most = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
+            if before >= most {
+                self.exhaust(seq);
+                return Pick::Exhausted { seq, deliveries: before };
+            }
+            return Pick::Message { seq, deliveries: before.saturating_add(1), stored };
+        }
+        if self.num_pending == 0 && self.next <= messages.last_seq {
+            // Nothing up to the end is for it.
+            self.next = messages.last_seq + 1;
+            self.delivered.stream_seq = messages.last_seq;
+        }
+        if self.is_full() || self.num_pending == 0 {
+            return Pick::Nothing;
+        }
+        let next = match self.listed.front() {
+            Some(seq) => messages.get(*seq).map(|stored| (*seq, stored)),
+            None => messages.next_matching(self.next, &self.filters),
+        };
+        match next {
+            Some((seq, stored)) => Pick::Message { seq, deliveries: 1, stored },
+            None => Pick::Nothing,
+        }
+    }
+
+    /// A message will not be delivered again; it may still be acknowledged.
+    fn exhaust(&mut self, seq: u64) {
+        self.pending.remove(&seq);
+        self.again.remove(&seq);
+        self.exhausted.insert(seq);
+    }
+
+    /// Notes that messages up to one were delivered, `consumer_seq` of them by now, and none of them will come again.
+    pub(crate) fn note_passed(&mut self, seq: u64, consumer_seq: u64, now: u64) {
+        while self.listed.front().is_some_and(|listed| *listed <= seq) {
+            self.listed.pop_front();
+        }
+        self.next = self.next.max(seq.saturating_add(1));
+        self.delivered = Place { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
+        self.ack_floor = self.delivered;
+    }
+
+    /// Notes that a message that was picked is on its way.
+    pub(crate) fn note_delivered(&mut self, seq: u64, deliveries: u32, now: u64) {
+        self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
+        self.delivered.last_active = Stamp(now);
+        let consumer_seq = self.delivered.consumer_seq;
+        if deliveries == 1 {
+            if self.listed.front() == Some(&seq) {
+                self.listed.pop_front();
+            } else {
+                self.next = seq.saturating_add(1);
+            }
+            self.delivered.stream_seq = seq;
+            self.num_pending = self.num_pending.saturating_sub(1);
+        } else {
+            self.again.remove(&seq);
+            self.deliveries.insert(seq, deliveries);
+        }
+        if self.config.ack_policy == AckPolicy::None {
+            self.ack_floor = self.delivered;
+            return;
+        }
+        let due = now.saturating_add(self.wait_for_ack(deliveries));
+        let pending = Pending { consumer_seq, delivered: now, due };
+        let entry = self.pending.entry(seq).or_insert(pending);
+        (entry.delivered, entry.due) = (now, due);
+        self.due.insert((due, seq));
+    }
+
+    fn wait_for_ack(&self, deliveries: u32) -> u64 {
+        if self.config.ack_policy == AckPolicy::FlowControl {
+            return u64::MAX;
+        }
+        let place = (deliveries as usize).saturating_sub(1);
+        let backoff = &self.config.backoff;
+        let wait = backoff.get(place).or_else(|| backoff.last()).unwrap_or(&self.config.ack_wait);
+        wait.unsigned_abs()
+    }
+
+    /// Ends the work on a message. Returns whether it was waited for.
+    pub(crate) fn settle(&mut self, seq: u64) -> bool {
+        self.deliveries.remove(&seq);
+        let was_exhausted = self.exhausted.remove(&seq);
+        let Some(pending) = self.pending.remove(&seq) else { return was_exhausted };
+        self.due.remove(&(pending.due, seq));
+        self.again.remove(&seq);
+        if self.pending.is_empty() {
+            let last_active = self.ack_floor.last_active;
+            self.ack_floor = Place { last_active, ..self.delivered };
+        } else if pending.consumer_seq == self.ack_floor.consumer_seq.saturating_add(1)
+            && let Some((next, open)) = self.pending.first_key_value()
+        {
+            self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
+            self.ack_floor.stream_seq = next.saturating_sub(1);
+        }
+        true
+    }
+
+    /// Whether as many messages wait for their acknowledgements as may.
+    pub(crate) fn is_full(&self) -> bool {
+        usize::try_from(self.config.max_ack_pending)
+            .is_ok_and(|most| most > 0 && self.pending.len() >= most)
+    }
+
+    /// Settles all that was delivered up to a message; returns what was.
+    pub(crate) fn settle_up_to(&mut self, seq: u64) -> Vec<u64> {
+        let open: Vec<u64> = self.pending.range(..=seq).map(|(seq, _)| *seq).collect();
+        for seq in &open {
+            self.settle(*seq);
+        }
+        open
+    }
+
+    /// Has a message delivered again, after `delay`.
+    pub(crate) fn postpone(&mut self, seq: u64, now: u64, delay: u64) {
+        let Some(pending) = self.pending.get_mut(&seq) else { return };
+        self.due.remove(&(pending.due, seq));
+        if delay == 0 {
+            pending.due = 0;
+            self.again.insert(seq);
+        } else {
+            self.again.remove(&seq);
+            pending.due = now.saturating_add(delay);
+            self.due.insert((pending.due, seq));
+        }
+    }
+
+    /// Work on a message goes on: its acknowledgement may take as long as at first.
+    pub(crate) fn extend(&mut self, seq: u64, now: u64) {
+        let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
+        self.postpone(seq, now, self.wait_for_ack(deliveries).max(1));
+    }
+
+    /// Messages whose acknowledgement has not come in time are delivered again.
+    pub(crate) fn expire_acks(&mut self, now: u64) {
+        while let Some((at, seq)) = self.due.first().copied()
+            && at <= now
+        {
+            self.due.pop_first();
+            if let Some(pending) = self.pending.get_mut(&seq) {
+                pending.due = 0;
+                self.again.insert(seq);
+            }
+        }
+    }
+
+    /// When the next acknowledgement is overdue.
+    pub(crate) fn next_due(&self) -> Option<u64> {
+        self.due.first().map(|(at, _)| *at)
+    }
+
+    /// When the last acknowledgement is overdue.
+    pub(crate) fn last_ack_deadline(&self) -> u64 {
+        self.due.last().map_or(0, |(at, _)| *at)
+    }
+
+    /// Whether messages are there that could be delivered now or later.
+    pub(crate) fn available(&self) -> u64 {
+        self.num_pending + self.again.len() as u64
+    }
+
+    /// Writes the subject by which a message is acknowledged, and behind an `@` its own.
+    pub(crate) fn write_ack_subject(
+        &self,
+        out: &mut Vec<u8>,
+        (seq, stored): (u64, &Stored),
+        deliveries: u32,
+    ) {
+        let decimal = crate::proto::encode::decimal;
+        out.extend_from_slice(&self.ack_head);
+        decimal(out, deliveries.into());
+        let is_new = u64::from(deliveries == 1);
+        let numbers = [
+            seq,
+            self.delivered.consumer_seq.saturating_add(1),
+            stored.time,
+            self.num_pending.saturating_sub(is_new),
+        ];
+        for number in numbers {
+            out.push(b'.');
+            decimal(out, number);
+        }
+    }
+
+    pub(crate) fn due_key(&self, stream: u32) -> Due {
+        Due::Consumer { stream, consumer: self.slot, life: self.life }
+    }
+}

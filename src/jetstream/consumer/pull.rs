@@ -1,0 +1,221 @@
+//! Requests for messages, and who of them is served first.
+
+use serde::Deserialize;
+
+use super::Consumer;
+use super::config::PriorityPolicy;
+use crate::base::ids::AccountId;
+use crate::jetstream::core::Outside;
+use crate::jetstream::json;
+use crate::jetstream::quotas::Permit;
+
+/// Bytes of a priority group or pin id. Valid ones are much shorter.
+const NAME_MAX: usize = 64;
+/// The shortest heartbeat interval, in nanoseconds, so that an idle pull cannot keep a shard busy.
+const HEARTBEAT_MIN: u64 = 10_000_000;
+
+/// The fields of a request for messages. Unknown fields are ignored.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct PullRequest {
+    pub(crate) batch: i64,
+    pub(crate) expires: i64,
+    pub(crate) no_wait: bool,
+    pub(crate) max_bytes: i64,
+    pub(crate) idle_heartbeat: i64,
+    pub(crate) group: String,
+    pub(crate) min_pending: u64,
+    pub(crate) min_ack_pending: u64,
+    pub(crate) id: String,
+    pub(crate) priority: i64,
+}
+
+impl PullRequest {
+    /// Reads a request: a number of messages, or JSON; anything else asks for one.
+    pub(crate) fn parse(body: &[u8]) -> Result<Self, String> {
+        let text = body.trim_ascii();
+        if text.starts_with(b"{") {
+            let request = json::parse(text).and_then(json::from_value::<Self>);
+            let request = request.map_err(|error| {
+                let text = error.description;
+                text.strip_prefix("invalid JSON: ").unwrap_or(&text).replace(char::is_control, " ")
+            })?;
+            if request.group.len().max(request.id.len()) > NAME_MAX {
+                return Err("group or id is too long".into());
+            }
+            return Ok(request);
+        }
+        let number = std::str::from_utf8(text).ok().and_then(|text| text.parse().ok());
+        Ok(Self { batch: number.unwrap_or(1), ..Self::default() })
+    }
+}
+
+/// A request that waits for messages.
+#[derive(Debug)]
+pub(crate) struct Pull {
+    pub(crate) reply: Box<[u8]>,
+    /// Messages that it is still to get.
+    pub(crate) left: u64,
+    /// It did not say how many, which is one.
+    is_vague: bool,
+    pub(crate) sent: u64,
+    /// Bytes that it may still get; none for any number.
+    pub(crate) bytes_left: Option<u64>,
+    /// When it ends; 0 for never.
+    pub(crate) expires: u64,
+    /// It ends as soon as nothing is there, once it has had a message.
+    pub(crate) no_wait: bool,
+    /// It does not even wait for the first one.
+    pub(crate) at_once: bool,
+    pub(crate) heartbeat: u64,
+    /// When something was sent to it last.
+    pub(crate) heard: u64,
+    pub(crate) group: Box<str>,
+    pub(crate) min_pending: u64,
+    pub(crate) min_ack_pending: u64,
+    pub(crate) id: Box<str>,
+    pub(crate) priority: u8,
+    /// Covers it once it is queued.
+    pub(crate) permit: Option<Permit>,
+}
+
+impl Pull {
+    pub(crate) fn new(request: PullRequest, reply: &[u8], now: u64) -> Self {
+        let nanos = |number: i64| u64::try_from(number).unwrap_or(0);
+        let expires = nanos(request.expires);
+        Self {
+            reply: reply.into(),
+            left: nanos(request.batch).max(1),
+            is_vague: request.batch <= 0,
+            sent: 0,
+            bytes_left: Some(nanos(request.max_bytes)).filter(|bytes| *bytes > 0),
+            expires: if expires > 0 { now.saturating_add(expires) } else { 0 },
+            no_wait: request.no_wait,
+            at_once: request.no_wait && expires == 0,
+            heartbeat: match nanos(request.idle_heartbeat) {
+                0 => 0,
+                interval => interval.max(HEARTBEAT_MIN),
+            },
+            heard: now,
+            group: request.group.into(),
+            min_pending: request.min_pending,
+            min_ack_pending: request.min_ack_pending,
+            id: request.id.into(),
+            priority: u8::try_from(request.priority).unwrap_or(0),
+            permit: None,
+        }
+    }
+
+    /// The bytes that it occupies while it waits.
+    pub(crate) fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.reply.len() + self.group.len() + self.id.len()
+    }
+
+    /// The time at which the request must be looked at again.
+    pub(crate) fn deadline(&self) -> u64 {
+        let end = if self.expires > 0 { self.expires } else { u64::MAX };
+        let beat =
+            if self.heartbeat > 0 { self.heard.saturating_add(self.heartbeat) } else { u64::MAX };
+        end.min(beat)
+    }
+
+    pub(crate) const fn is_over(&self, now: u64) -> bool {
+        self.expires > 0 && self.expires <= now
+    }
+
+    /// Whether it is to end as soon as nothing is there for it.
+    pub(crate) const fn is_impatient(&self) -> bool {
+        self.at_once || (self.no_wait && self.sent > 0)
+    }
+
+    /// Whether its client still listens.
+    pub(crate) fn is_wanted(&self, out: &mut dyn Outside, account: AccountId) -> bool {
+        out.is_wanted(account, &self.reply, None)
+    }
+
+    /// The headers that say what it asked for and did not get.
+    pub(crate) fn rest(&self) -> String {
+        let bytes = self.bytes_left.unwrap_or(0);
+        let left = if self.is_vague { 0 } else { self.left };
+        format!("Nats-Pending-Messages: {left}\r\nNats-Pending-Bytes: {bytes}\r\n")
+    }
+}
+
+/// The client that gets all messages of a group.
+#[derive(Debug)]
+pub(crate) struct Pin {
+    pub(crate) group: Box<str>,
+    pub(crate) id: Box<str>,
+    pub(crate) since: u64,
+    /// It ends then unless the client asks again.
+    pub(crate) until: u64,
+}
+
+impl Consumer {
+    /// The place of the request that gets the next message.
+    pub(crate) fn next_taker(&self) -> Option<usize> {
+        let open = self.waiting.iter().enumerate();
+        match self.config.priority_policy {
+            PriorityPolicy::None => (!self.waiting.is_empty()).then_some(0),
+            PriorityPolicy::Overflow => {
+                let (pending, open_acks) = (self.num_pending, self.pending.len() as u64);
+                let is_served = |pull: &Pull| {
+                    (pull.min_pending == 0 && pull.min_ack_pending == 0)
+                        || (pull.min_pending > 0 && pending >= pull.min_pending)
+                        || (pull.min_ack_pending > 0 && open_acks >= pull.min_ack_pending)
+                };
+                open.into_iter().find(|(_, pull)| is_served(pull)).map(|(place, _)| place)
+            }
+            PriorityPolicy::Prioritized => {
+                open.min_by_key(|(place, pull)| (pull.priority, *place)).map(|(place, _)| place)
+            }
+            PriorityPolicy::PinnedClient => {
+                // One that names a pin which has ended is refused when its turn comes.
+                let is_next =
+                    |pull: &Pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none();
+                open.into_iter().find(|(_, pull)| is_next(pull)).map(|(place, _)| place)
+            }
+        }
+    }
+
+    /// Whether a request names a pin that its group no longer has.
+    pub(crate) fn has_lost_pin(&self, taker: usize) -> bool {
+        let pull = &self.waiting[taker];
+        !pull.id.is_empty() && self.pin_of(&pull.group).is_none_or(|pin| pin.id != pull.id)
+    }
+
+    /// Whether a request would get its group's pin together with a message.
+    pub(crate) fn is_pinned_next(&self, taker: usize) -> bool {
+        self.config.priority_policy == PriorityPolicy::PinnedClient
+            && self.pin_of(&self.waiting[taker].group).is_none()
+    }
+
+    pub(crate) fn pin_of(&self, group: &str) -> Option<&Pin> {
+        self.pins.iter().find(|pin| *pin.group == *group)
+    }
+
+    /// Lets the others go first after a request has had a message.
+    pub(crate) fn rotate(&mut self, place: usize) {
+        if self.config.priority_policy != PriorityPolicy::Prioritized
+            && let Some(pull) = self.waiting.remove(place)
+        {
+            self.waiting.push_back(pull);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_a_number_or_json_and_anything_else_asks_for_one() {
+        let batch = |body: &str| PullRequest::parse(body.as_bytes()).map(|request| request.batch);
+        assert_eq!(batch(""), Ok(1));
+        assert_eq!(batch("5"), Ok(5));
+        assert_eq!(batch("garbage"), Ok(1));
+        assert_eq!(batch(r#"{"batch":3,"group":null,"unknown":1}"#), Ok(3));
+        assert_eq!(Pull::new(PullRequest::default(), b"r", 0).left, 1);
+        assert!(batch(r#"{"batch":"#).is_err());
+    }
+}

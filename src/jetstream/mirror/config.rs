@@ -1,0 +1,493 @@
+//! Which other streams' messages a stream wants: the origin of a mirror, or sources.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use serde::{Deserialize, Serialize};
+use sha2::{Digest as _, Sha256};
+
+use crate::base::subject::transform::Transform;
+use crate::base::subject::{self, Filter, Subject};
+use crate::jetstream::error::{
+    ApiError, MIRROR_ATOMIC, MIRROR_BATCHED, MIRROR_CONSUMER, MIRROR_COUNTERS, MIRROR_FILTERS,
+    MIRROR_FILTERS_OVERLAP, MIRROR_FIRST_SEQ, MIRROR_MESSAGE_SIZE, MIRROR_NAME, MIRROR_SCHEDULES,
+    MIRROR_SOURCES, MIRROR_SUBJECTS, SOURCE_CONSUMER, SOURCE_CONSUMER_TWICE, SOURCE_FILTERS,
+    SOURCE_FILTERS_OVERLAP, SOURCE_MESSAGE_SIZE, SOURCE_NAME, SOURCE_SCHEDULES, SOURCE_TWICE,
+};
+use crate::jetstream::json::{Stamp, is_default};
+use crate::jetstream::stream::config::{
+    NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error,
+};
+use crate::jetstream::stream::filters::{Budget, check_scans};
+use crate::storage::{Position, Span};
+
+/// Another stream whose messages come here.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Source {
+    pub(crate) name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) opt_start_seq: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) opt_start_time: Stamp,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) filter_subject: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) subject_transforms: Vec<SubjectTransform>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) external: Option<External>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) consumer: Option<SourceConsumer>,
+}
+
+/// The way to a stream of another account or domain.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct External {
+    /// The beginning of its requests, in place of `$JS.API`.
+    pub(crate) api: String,
+    /// The beginning of the subjects to which it delivers.
+    pub(crate) deliver: String,
+}
+
+/// A consumer that the user has made for a source.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct SourceConsumer {
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) name: String,
+    #[serde(skip_serializing_if = "is_default")]
+    pub(crate) deliver_subject: String,
+}
+
+impl SourceConsumer {
+    fn is_valid(&self, source: &Source) -> bool {
+        is_name(&self.name)
+            && subject::is_valid_literal(self.deliver_subject.as_bytes())
+            && source.opt_start_seq == 0
+            && source.opt_start_time == Stamp::default()
+            && source.filter_subject.is_empty()
+    }
+}
+
+/// Finds the configuration of another stream of the account.
+pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a StreamConfig>;
+
+/// Sources of a stream, and transforms of a source: each costs a comparison with all others.
+const SOURCES_MAX: usize = 1000;
+const TRANSFORMS_MAX: usize = 100;
+const API: &str = "$JS.API";
+
+impl Source {
+    /// Checks the longest subjects that requests to the origin compose of the prefixes and filter.
+    fn check_composed(&self) -> Result<(), ApiError> {
+        let External { api, deliver } = self.external.clone().unwrap_or_default();
+        let (name, filter) = ("n".repeat(NAME_MAX), self.filters().pop().unwrap_or_default());
+        let request = format!("{api}.{API}.CONSUMER.CREATE.{name}.{name}.{filter}");
+        for subject in [request, format!("{deliver}.S.{name}")] {
+            Subject::parse(subject.as_bytes()).map_err(|error| {
+                ApiError::config(format!("subject of the source's consumer {error}"))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// The name, the filters and the destinations, which tell a source from others of its stream. Stored messages
+    /// name them.
+    pub(crate) fn key(&self) -> String {
+        let mut name = self.name.clone();
+        if let Some(external) = &self.external {
+            name = name + ":" + &hash(&external.api);
+        }
+        if let Some(consumer) = &self.consumer {
+            name = name + ":C=" + &hash(&consumer.name);
+        }
+        let or_all = |text: &str| if text.is_empty() { ">".to_owned() } else { text.to_owned() };
+        if self.subject_transforms.is_empty() {
+            return format!("{name} {} >", or_all(&self.filter_subject));
+        }
+        let all = |part: fn(&SubjectTransform) -> &str| {
+            let parts = self.subject_transforms.iter().map(|it| or_all(part(it)));
+            parts.collect::<Vec<_>>().join("\x0c")
+        };
+        format!("{name} {} {}", all(|it| &it.src), all(|it| &it.dest))
+    }
+
+    /// The filters for the subjects that it wants; none for all.
+    pub(crate) fn filters(&self) -> Vec<String> {
+        if self.filter_subject.is_empty() {
+            self.subject_transforms.iter().map(|rule| rule.src.clone()).collect()
+        } else {
+            vec![self.filter_subject.clone()]
+        }
+    }
+
+    /// The rules for its subjects. A rule without a destination only selects.
+    pub(crate) fn rules(&self) -> Vec<Transform> {
+        let rules = self.subject_transforms.iter().filter(|rule| !rule.dest.is_empty());
+        rules.filter_map(|rule| Transform::new(&rule.src, &rule.dest).ok()).collect()
+    }
+
+    fn check_rules(
+        &self,
+        codes: (u16, u16),
+        what: &str,
+        overlap: ApiError,
+    ) -> Result<(), ApiError> {
+        if !self.filter_subject.is_empty()
+            && let Err(error) = Filter::parse(self.filter_subject.as_bytes())
+        {
+            return Err(ApiError::new(400, codes.0, format!("{what} filter subject {error}")));
+        }
+        let rules = &self.subject_transforms;
+        if rules.len() > TRANSFORMS_MAX {
+            let text = format!("a {what} can have {TRANSFORMS_MAX} subject transforms at most");
+            return Err(ApiError::config(text));
+        }
+        for SubjectTransform { src, dest } in rules {
+            if !src.is_empty() && !subject::is_valid_filter(src.as_bytes()) {
+                let text = format!("{what} transform source: invalid subject {src}");
+                return Err(ApiError::new(400, codes.0, text));
+            }
+            if !dest.is_empty() {
+                Transform::new(src, dest).map_err(|error| {
+                    ApiError::new(400, codes.1, format!("{what} transform: {error}"))
+                })?;
+            }
+        }
+        check_scans(&self.filters())?;
+        for (place, rule) in rules.iter().enumerate() {
+            let overlaps = |other: &SubjectTransform| {
+                subject::overlap(other.src.as_bytes(), rule.src.as_bytes())
+            };
+            if rules[place + 1..].iter().any(overlaps) {
+                return Err(overlap);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl StreamConfig {
+    /// Refuses an origin or sources that do not fit; `find` knows the account's other streams.
+    pub(crate) fn check_sources(
+        &mut self,
+        pedantic: bool,
+        find: Lookup<'_>,
+    ) -> Result<(), ApiError> {
+        if self.mirror.is_some() {
+            self.check_mirror(pedantic, find)?;
+        }
+        if !self.sources.is_empty() && self.allow_msg_schedules {
+            return Err(SOURCE_SCHEDULES);
+        }
+        if self.sources.len() > SOURCES_MAX {
+            let text = format!("a stream can have {SOURCES_MAX} sources at most");
+            return Err(ApiError::config(text));
+        }
+        let (mut keys, mut consumers) = (BTreeSet::new(), BTreeSet::new());
+        for source in &self.sources {
+            self.check_source(source, find)?;
+            if !keys.insert(source.key()) {
+                return Err(SOURCE_TWICE);
+            }
+            if let Some(consumer) = &source.consumer
+                && !consumers.insert((&source.name, &source.external, &consumer.name))
+            {
+                return Err(SOURCE_CONSUMER_TWICE);
+            }
+        }
+        self.check_prefixes(find)?;
+        self.origins().try_for_each(Source::check_composed)?;
+        if self.is_in_circle(find)? {
+            return Err(ApiError::config("detected cycle"));
+        }
+        Ok(())
+    }
+
+    fn check_mirror(&mut self, pedantic: bool, find: Lookup<'_>) -> Result<(), ApiError> {
+        let Some(mirror) = &self.mirror else { return Ok(()) };
+        let wrong = [
+            (self.first_seq > 0, MIRROR_FIRST_SEQ),
+            (!self.subjects.is_empty(), MIRROR_SUBJECTS),
+            (!self.sources.is_empty(), MIRROR_SOURCES),
+            (self.allow_msg_counter, MIRROR_COUNTERS),
+            (self.allow_atomic, MIRROR_ATOMIC),
+            (self.allow_batched, MIRROR_BATCHED),
+            (self.allow_msg_schedules, MIRROR_SCHEDULES),
+            (mirror.consumer.as_ref().is_some_and(|it| !it.is_valid(mirror)), MIRROR_CONSUMER),
+            (
+                !mirror.filter_subject.is_empty() && !mirror.subject_transforms.is_empty(),
+                MIRROR_FILTERS,
+            ),
+        ];
+        if let Some((_, error)) = wrong.into_iter().find(|(is_wrong, _)| *is_wrong) {
+            return Err(error);
+        }
+        if self.subject_delete_marker_ttl > 0 {
+            return Err(ApiError::config("subject delete markers forbidden on mirrors"));
+        }
+        mirror.check_rules((10151, 10154), "mirror", MIRROR_FILTERS_OVERLAP)?;
+        if !is_name(&mirror.name) {
+            return Err(MIRROR_NAME);
+        }
+        if mirror.external.is_some() {
+            return Ok(());
+        }
+        let Some(origin) = find(&mirror.name) else { return Ok(()) };
+        if self.takes_less(origin) {
+            return Err(MIRROR_MESSAGE_SIZE);
+        }
+        if pedantic && self.mirror_direct != origin.allow_direct {
+            return Err(pedantic_error("origin stream has direct get set, mirror has it disabled"));
+        }
+        self.mirror_direct = origin.allow_direct;
+        Ok(())
+    }
+
+    fn takes_less(&self, origin: &Self) -> bool {
+        self.max_msg_size > 0 && origin.max_msg_size > 0 && self.max_msg_size < origin.max_msg_size
+    }
+
+    fn check_source(&self, source: &Source, find: Lookup<'_>) -> Result<(), ApiError> {
+        if !is_name(&source.name) {
+            return Err(SOURCE_NAME);
+        }
+        if !source.filter_subject.is_empty() && !source.subject_transforms.is_empty() {
+            return Err(SOURCE_FILTERS);
+        }
+        source.check_rules((10145, 10146), "source", SOURCE_FILTERS_OVERLAP)?;
+        if source.consumer.as_ref().is_some_and(|consumer| !consumer.is_valid(source)) {
+            return Err(SOURCE_CONSUMER);
+        }
+        let origin = if source.external.is_none() { find(&source.name) } else { None };
+        if origin.is_some_and(|origin| self.takes_less(origin)) {
+            return Err(SOURCE_MESSAGE_SIZE);
+        }
+        Ok(())
+    }
+
+    fn origins(&self) -> impl Iterator<Item = &Source> {
+        self.mirror.iter().chain(&self.sources)
+    }
+
+    /// Looks at the subjects by which other accounts and domains are reached.
+    fn check_prefixes(&self, find: Lookup<'_>) -> Result<(), ApiError> {
+        let budget = Budget::new();
+        for External { deliver, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
+            if deliver.is_empty() {
+                continue;
+            }
+            if !subject::is_valid_literal(deliver.as_bytes()) {
+                let text =
+                    format!("stream external delivery prefix {deliver} must not contain wildcards");
+                return Err(ApiError::new(400, 10024, text));
+            }
+            let near = self.origins().filter(|it| it.external.is_none());
+            for taken in near.filter_map(|it| find(&it.name)).flat_map(|it| &it.subjects) {
+                if budget.overlap(taken.as_bytes(), format!("{deliver}.{taken}").as_bytes())? {
+                    let text = format!(
+                        "stream external delivery prefix {deliver} overlaps with stream subject {taken}"
+                    );
+                    return Err(ApiError::new(400, 10022, text));
+                }
+            }
+        }
+        for External { api, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
+            if api.is_empty() {
+                continue;
+            }
+            if !subject::is_valid_literal(api.as_bytes()) {
+                return Err(ApiError::config(format!(
+                    "stream external api prefix \"{api}\" must be a valid subject without wildcards"
+                )));
+            }
+            if api == API {
+                let text = format!("stream external api prefix {api} must not overlap with {API}");
+                return Err(ApiError::new(400, 10021, text));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether messages of the stream would come back to it. Each stream is looked at once.
+    fn is_in_circle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
+        let budget = Budget::new();
+        let mut ahead = VecDeque::from([self]);
+        let mut seen = BTreeSet::new();
+        while let Some(stream) = ahead.pop_front() {
+            if !seen.insert(&*stream.name) {
+                continue;
+            }
+            for source in stream.sources.iter().filter(|source| source.external.is_none()) {
+                let filter = source.filter_subject.as_bytes();
+                budget.spend(source.name.len())?;
+                if !seen.contains(&*source.name) {
+                    ahead.extend(find(&source.name));
+                    continue;
+                }
+                if filter.is_empty() {
+                    return Ok(true);
+                }
+                for subject in &stream.subjects {
+                    if budget.overlap(subject.as_bytes(), filter)? {
+                        return Ok(true);
+                    }
+                }
+            }
+            if let Some(mirror) = stream.mirror.as_ref().filter(|it| it.external.is_none()) {
+                if seen.contains(&*mirror.name) {
+                    return Ok(true);
+                }
+                ahead.extend(find(&mirror.name));
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Eight characters that stand for a text in names, the same on every server.
+pub(crate) fn hash(text: &str) -> String {
+    let digest = Sha256::digest(text.as_bytes());
+    digest[..8].iter().map(|byte| char::from(DIGITS[usize::from(*byte) % DIGITS.len()])).collect()
+}
+
+const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+/// How far a stream has got with its sources, as its own messages tell.
+#[derive(Debug, Default)]
+pub(crate) struct Progresses {
+    by_key: BTreeMap<Box<str>, SourceProgress>,
+    /// The sources whose last message a sequence holds.
+    told_by: BTreeMap<u64, Box<str>>,
+}
+
+/// How far a stream has got with one source.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct SourceProgress {
+    /// The last sequence of the source that is here.
+    pub(crate) seq: u64,
+    /// Tells the source from another stream of its name.
+    pub(crate) identity: Box<str>,
+    /// The message that tells it; 0 for none.
+    pub(crate) told_by: u64,
+    /// Where it is written down, unless a message tells it.
+    pub(crate) at: Position,
+}
+
+impl Progresses {
+    pub(crate) fn get(&self, key: &str) -> Option<&SourceProgress> {
+        self.by_key.get(key)
+    }
+
+    /// Notes how far a source is. Returns where that was written down before.
+    pub(crate) fn note(&mut self, key: &str, progress: SourceProgress) -> Position {
+        let told_by = progress.told_by;
+        let before = match self.by_key.get_mut(key) {
+            Some(known) => std::mem::replace(known, progress),
+            None => {
+                self.by_key.insert(key.into(), progress);
+                SourceProgress::default()
+            }
+        };
+        self.told_by.remove(&before.told_by);
+        if told_by > 0 {
+            self.told_by.insert(told_by, key.into());
+        }
+        before.at
+    }
+
+    /// A message has gone. Returns the source of which only it told how far it is.
+    pub(crate) fn forget(&mut self, seq: u64) -> Option<(Box<str>, SourceProgress)> {
+        let key = self.told_by.remove(&seq)?;
+        let progress = SourceProgress { told_by: 0, ..self.by_key.get(&key)?.clone() };
+        Some((key, progress))
+    }
+
+    /// All messages have gone. Returns the sources of which only a message told how far they are.
+    pub(crate) fn forget_all(&mut self) -> Vec<(Box<str>, SourceProgress)> {
+        let seqs: Vec<u64> = self.told_by.keys().copied().collect();
+        seqs.into_iter().filter_map(|seq| self.forget(seq)).collect()
+    }
+
+    /// Progress that is written down in a span.
+    pub(crate) fn written_in(&self, span: Span) -> Vec<(Box<str>, SourceProgress)> {
+        let is_there =
+            |progress: &SourceProgress| progress.at > span.after && progress.at <= span.last;
+        let all = self.by_key.iter().filter(|(_, progress)| is_there(progress));
+        all.map(|(key, progress)| (key.clone(), progress.clone())).collect()
+    }
+
+    /// Where all of it is written down.
+    pub(crate) fn records(&self) -> impl Iterator<Item = Position> {
+        self.by_key.values().map(|progress| progress.at)
+    }
+}
+
+/// Reads the header of a copied message: the source's key, and how far it was.
+pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
+    let text = std::str::from_utf8(value).ok()?.trim_end();
+    let mut fields = text.split(' ');
+    let (name, seq) = (fields.next()?, fields.next()?.parse().ok()?);
+    let (filter, destination) = (fields.next()?, fields.next()?);
+    let identity = fields.nth(1).unwrap_or_default().into();
+    let key = format!("{name} {filter} {destination}");
+    Some((key, SourceProgress { seq, identity, ..SourceProgress::default() }))
+}
+
+/// Writes that header: `subject` is the one that the message had in its stream.
+pub(crate) fn write_header(key: &str, seq: u64, subject: &str, identity: &str) -> String {
+    let (name, rest) = key.split_once(' ').unwrap_or((key, "> >"));
+    let value = format!("{name} {seq} {rest} {subject} {identity}");
+    value.trim_end().to_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stream(json: &str) -> StreamConfig {
+        serde_json::from_str(json).unwrap()
+    }
+
+    #[test]
+    fn a_copied_message_tells_where_it_came_from() {
+        let source: Source =
+            serde_json::from_str(r#"{"name":"ORG","filter_subject":"a.*"}"#).unwrap();
+        assert_eq!(source.key(), "ORG a.* >");
+        let header = write_header(&source.key(), 7, "a.b", "abcdefgh");
+        assert_eq!(header, "ORG 7 a.* > a.b abcdefgh");
+        let (key, progress) = read_header(header.as_bytes()).unwrap();
+        assert_eq!((&*key, progress.seq, &*progress.identity), ("ORG a.* >", 7, "abcdefgh"));
+        assert_eq!(read_header(b"ORG x"), None);
+    }
+
+    #[test]
+    fn the_progress_of_a_source_outlives_the_message_that_told_it() {
+        let mut all = Progresses::default();
+        let progress = |seq, told_by| SourceProgress { seq, told_by, ..SourceProgress::default() };
+        all.note("A > >", progress(1, 10));
+        all.note("A > >", progress(2, 11));
+        assert!(all.forget(10).is_none());
+        assert_eq!(
+            all.forget(11).map(|(key, progress)| (key, progress.seq)),
+            Some(("A > >".into(), 2))
+        );
+        assert!(all.forget(11).is_none());
+        assert_eq!(all.get("A > >").map(|progress| progress.seq), Some(2));
+    }
+
+    #[test]
+    fn streams_that_feed_each_other_are_found() {
+        let others = [
+            stream(r#"{"name":"B","sources":[{"name":"C"}]}"#),
+            stream(r#"{"name":"C","mirror":{"name":"A"}}"#),
+            stream(r#"{"name":"D","sources":[{"name":"E"},{"name":"E"}]}"#),
+        ];
+        let find = |name: &str| others.iter().find(|other| other.name == name);
+        let is_in_circle = |json: &str| stream(json).is_in_circle(&find).unwrap();
+        assert!(is_in_circle(r#"{"name":"A","sources":[{"name":"B"}]}"#));
+        assert!(is_in_circle(r#"{"name":"A","mirror":{"name":"A"}}"#));
+        assert!(!is_in_circle(r#"{"name":"A","sources":[{"name":"D"}]}"#));
+        assert!(!is_in_circle(r#"{"name":"F","sources":[{"name":"G"}]}"#));
+    }
+}

@@ -1,0 +1,391 @@
+//! A stream that copies the messages of others: a mirror of one, or one with sources.
+//!
+//! The numbers of deliveries tell whether one was missed; then the stream asks again for what follows its last
+//! message. A mirror keeps the sequences and times of its origin. Sources have theirs in a header, which tells
+//! after a restart where to go on.
+//!
+//! Bounds: flow control limits what is under way; requests are repeated after growing pauses.
+
+pub(super) mod config;
+pub(super) mod upstream;
+
+use std::collections::BTreeMap;
+
+use super::consumer::config::AckPolicy;
+use super::core::{Core, Destination, Outside, SECOND, Sent, publish};
+use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
+use super::stream::Stream;
+use super::stream::publish::{Arrival, Way, invalid_subject};
+use crate::auth::permissions::Principal;
+use crate::auth::permissions::namespace::Namespace;
+use crate::base::subject::{self, Subject};
+use crate::proto::headers;
+use crate::routing::router::Delivered;
+use crate::storage::Position;
+use config::{Source, SourceProgress, hash, write_header};
+use upstream::{CreateAnswer, Delivery, News, Phase, Upstream};
+
+/// An answer that has not come then will not come.
+const PATIENCE: u64 = 5 * SECOND;
+/// Silence after which a consumer is taken for lost. It says something every second.
+const SILENCE: u64 = 5 * SECOND;
+/// A mirror answers for its origin where it has all but this many messages.
+const LAG_OF_READERS: u64 = 10;
+/// Errors that mean that the other server does not know what it was asked for.
+const TOO_NEW: [u16; 2] = [10185, 10025];
+/// The other stream is not the one that had that name before.
+const OTHER_IDENTITY: u16 = 10225;
+
+impl Stream {
+    /// Begins to copy from the streams that the configuration names, and stops where it no longer does.
+    /// `account` is the name of the stream's account.
+    pub(crate) fn follow(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
+        let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
+        let sources = self.config.sources.iter().map(|source| (false, source.clone()));
+        let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
+        core.charge(wanted.len() * wanted.len());
+        let is_wanted = |it: &Upstream| wanted.iter().any(|(_, source)| *source == it.source);
+        let all = std::mem::take(&mut self.upstreams).into_iter();
+        let (kept, gone) = all.partition(|(_, upstream)| is_wanted(upstream));
+        self.upstreams = kept;
+        let gone: BTreeMap<u32, Upstream> = gone;
+        for (number, upstream) in gone {
+            self.leave(core, out, number, upstream);
+        }
+        for (is_mirror, source) in wanted {
+            if self.upstreams.values().any(|upstream| upstream.source == source) {
+                continue;
+            }
+            let wish = self.name_consumer(core, account, is_mirror, &source);
+            let number = u32::try_from(core.numbers.insert(self.place)).unwrap_or(u32::MAX);
+            self.upstreams.insert(number, Upstream::new(number, source, is_mirror, wish));
+            self.ask(core, out, number);
+        }
+    }
+
+    /// Stops to copy: the stream is deleted.
+    pub(crate) fn stop_following(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        for (number, upstream) in std::mem::take(&mut self.upstreams) {
+            self.leave(core, out, number, upstream);
+        }
+        self.read_for_origin(core, out, false);
+    }
+
+    fn leave(&self, core: &mut Core, out: &mut dyn Outside, number: u32, mut upstream: Upstream) {
+        core.numbers.remove(number as usize);
+        upstream.stop(out);
+        if upstream.is_durable() {
+            let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
+            let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
+            let (account, to) = upstream.call(core, self.account, &call);
+            let dest = Destination::new(Principal::Source, account, &to);
+            publish(out, dest, None, 0, b"\r\n");
+        }
+    }
+
+    /// The name of a source's consumer is the same after a restart, so that one that is kept is found again.
+    fn name_consumer(
+        &self,
+        core: &Core,
+        account: &str,
+        is_mirror: bool,
+        source: &Source,
+    ) -> String {
+        let mut id = format!("{} {account}", self.config.name);
+        if !core.options.domain.is_empty() {
+            id = format!("{id} {}", core.options.domain);
+        }
+        id = hash(&id);
+        if is_mirror {
+            return format!("JS_MIRROR_{id}");
+        }
+        if self.config.sources.iter().filter(|other| other.name == source.name).count() > 1 {
+            id = format!("{id} {}", source.key());
+        }
+        format!("JS_SRC_{}", hash(&id))
+    }
+
+    /// Asks for a consumer of the other stream that delivers what is missing here.
+    fn ask(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
+        let (own, last_seq) = (self.account, self.messages.last_seq);
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        if upstream.is_mirror {
+            upstream.seq = last_seq;
+        } else if let Some(progress) =
+            self.progresses.get(&upstream.key).filter(|_| upstream.consumer.is_empty())
+        {
+            (upstream.seq, upstream.identity) = (progress.seq, progress.identity.clone());
+        }
+        upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
+        (upstream.phase, upstream.due) = (Phase::Asked, core.now + PATIENCE);
+        let mut body = Vec::new();
+        upstream.write_headers(&mut body);
+        let header_len = u32::try_from(body.len()).unwrap_or(0);
+        let call = upstream.write_request(core, &mut body);
+        body.extend_from_slice(b"\r\n");
+        let (account, to) = upstream.call(core, own, &call);
+        upstream.account = account;
+        upstream.listen(out);
+        let reply = upstream.inbox.as_bytes();
+        let dest = Destination::new(Principal::Source, account, &to);
+        if publish(out, dest, Some(reply), header_len, &body) == Sent::Nobody {
+            // A server that has just started may not know its neighbours yet.
+            upstream.fail(core, out, None);
+        }
+        upstream.arm(core, self.place);
+    }
+
+    /// Looks whether an answer or messages have been missing for too long.
+    pub(crate) fn on_upstream_due(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        upstream.armed = 0;
+        if upstream.phase == Phase::Following {
+            upstream.due = upstream.heard + SILENCE;
+        }
+        if upstream.due <= core.now {
+            match upstream.phase {
+                Phase::Waiting | Phase::Following => return self.ask(core, out, number),
+                Phase::Asked => upstream.fail(core, out, None),
+            }
+        }
+        upstream.arm(core, self.place);
+    }
+
+    /// Takes what came from another stream's server: the answer to a request, or something of the consumer.
+    pub(crate) fn on_upstream(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        number: u32,
+        message: Delivered,
+    ) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        if upstream.account != message.account {
+            // The link's number was reused since the message was queued.
+            return;
+        }
+        if upstream.account != message.account {
+            // The number was reused while the message was queued.
+            return;
+        }
+        let is_answer = *message.subject == *upstream.inbox.as_bytes();
+        match upstream.phase {
+            Phase::Asked if is_answer => return self.on_answer(core, out, number, &message),
+            Phase::Following if *message.subject == *upstream.deliver.as_bytes() => {}
+            Phase::Asked if *message.subject == *upstream.deliver.as_bytes() => {
+                return upstream.keep_early(core, self.account, message);
+            }
+            Phase::Waiting | Phase::Asked | Phase::Following => return,
+        }
+        upstream.heard = core.now;
+        let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
+        match upstream.read(&message, reply) {
+            News::Nothing => {}
+            News::Gap => self.ask(core, out, number),
+            News::Question => self.tell_progress(core, out, number, reply.unwrap_or_default()),
+            News::Message(delivery) => {
+                let copied = self.copy(core, out, number, (delivery, subject, &message));
+                if let Some(upstream) = self.upstreams.get_mut(&number) {
+                    match copied {
+                        Ok(()) => upstream.lag = delivery.pending.saturating_sub(1),
+                        Err(error) => upstream.fail(core, out, Some(error)),
+                    }
+                    upstream.arm(core, self.place);
+                }
+            }
+        }
+    }
+
+    fn on_answer(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        number: u32,
+        message: &Delivered,
+    ) {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return };
+        let (block, body) = message.body.split_at(message.header_len as usize);
+        let Ok(answer) = serde_json::from_slice::<CreateAnswer>(body) else {
+            // No server listens, or one that speaks another language.
+            upstream.fail(core, out, None);
+            return upstream.arm(core, self.place);
+        };
+        if let Some(error) = answer.error {
+            if TOO_NEW.contains(&error.err_code) && upstream.level > 0 {
+                upstream.level = if upstream.level == 5 { 4 } else { 0 };
+                return self.ask(core, out, number);
+            }
+            if error.err_code == OTHER_IDENTITY && !upstream.identity.is_empty() {
+                (upstream.seq, upstream.identity) = (0, Box::default());
+                return self.ask(core, out, number);
+            }
+            upstream.fail(core, out, Some(error));
+            return upstream.arm(core, self.place);
+        }
+        if upstream.source.consumer.is_some() && answer.config.ack_policy != AckPolicy::FlowControl
+        {
+            let is_mirror = upstream.is_mirror;
+            let error =
+                if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };
+            upstream.fail(core, out, Some(error));
+            return upstream.arm(core, self.place);
+        }
+        let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+        upstream.identity = String::from_utf8_lossy(identity).into();
+        upstream.succeed(core.now, answer.name);
+        let start = answer.delivered.stream_seq;
+        upstream.seq = upstream.seq.max(start);
+        upstream.due = core.now + SILENCE;
+        upstream.arm(core, self.place);
+        let early = upstream.take_early();
+        if upstream.is_mirror {
+            self.skip_to(core, start);
+        }
+        early.for_each(|message| self.on_upstream(core, out, number, message));
+    }
+
+    /// Tells a consumer how far the stream is; the other stream may delete what was acknowledged so.
+    fn tell_progress(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32, to: &[u8]) {
+        let Some(upstream) = self.upstreams.get(&number) else { return };
+        let block = format!(
+            "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
+            upstream.consumer_seq, upstream.seq
+        );
+        // All that came before must be on disk.
+        core.mark = Position(0);
+        let header_len = u32::try_from(block.len()).unwrap_or(0);
+        // The sender chose the reply subject, so it gets no access to the consumer API.
+        let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
+        let principal = if is_flow_control { Principal::Source } else { Principal::Response };
+        let body = block + "\r\n";
+        let dest = Destination::new(principal, upstream.account, to);
+        core.send_when_durable(out, dest, header_len, body.as_bytes());
+    }
+
+    /// Stores a message of another stream.
+    fn copy(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        number: u32,
+        (delivery, subject, message): (Delivery<'_>, &[u8], &Delivered),
+    ) -> Result<(), ApiError> {
+        let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
+        let (block, payload) = message.body.split_at(message.header_len as usize);
+        let transformed = upstream
+            .rules
+            .iter()
+            .find_map(|rule| rule.apply(subject, &mut core.random).transpose());
+        let transformed = transformed.transpose().map_err(invalid_subject)?;
+        let stored = transformed.as_deref().map_or(subject, Subject::as_bytes);
+        let (is_mirror, seq) = (upstream.is_mirror, delivery.stream_seq);
+        let source = if is_mirror {
+            None
+        } else {
+            let subject = String::from_utf8_lossy(subject);
+            Some(write_header(&upstream.key, seq, &subject, &upstream.identity))
+        };
+        let mut body = Vec::with_capacity(message.body.len() + 128);
+        let header_len = copy_headers(&mut body, block, source.as_deref());
+        body.extend_from_slice(payload);
+        let way = if is_mirror { Way::Mirror(seq, delivery.time) } else { Way::Source };
+        let arrival =
+            Arrival { subject: stored, header_len, body: body.into(), way, is_probe: false };
+        let accepted = self.accept(core, out, arrival)?;
+        let is_near = delivery.pending < LAG_OF_READERS;
+        if let Some(upstream) = self.upstreams.get_mut(&number) {
+            (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
+            if !is_mirror && !accepted.is_stored {
+                let identity = upstream.identity.clone();
+                let progress = SourceProgress { seq, identity, ..SourceProgress::default() };
+                let key = upstream.key.clone();
+                self.log_progress(core, &key, progress);
+            }
+        }
+        if is_mirror && is_near && self.config.mirror_direct {
+            self.read_for_origin(core, out, true);
+        }
+        self.arm(core);
+        Ok(())
+    }
+}
+
+/// Copies headers, without those that were meant for the other stream, and with `source`.
+fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
+    let from = out.len();
+    let is_left_out = |line: &[u8]| {
+        let prefixes = [&b"Nats-Expected-"[..], b"Nats-Batch-"];
+        prefixes.iter().any(|prefix| line.starts_with(prefix))
+            || (source.is_some() && line.starts_with(b"Nats-Stream-Source:"))
+    };
+    let mut lines = 0;
+    for line in block.split_inclusive(|byte| *byte == b'\n') {
+        if !is_left_out(line) && line != b"\r\n" {
+            out.extend_from_slice(line);
+            lines += 1;
+        }
+    }
+    if let Some(source) = source {
+        if lines == 0 {
+            out.extend_from_slice(b"NATS/1.0\r\n");
+        }
+        super::stream::publish::line(out, "Nats-Stream-Source", source);
+        lines += 2;
+    }
+    // The first line alone says nothing.
+    if lines < 2 {
+        out.truncate(from);
+        return 0;
+    }
+    out.extend_from_slice(b"\r\n");
+    u32::try_from(out.len() - from).unwrap_or(u32::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use ring::sim::{SimOptions, SimWorld};
+
+    use super::*;
+    use crate::jetstream::store::crash_tests::Process;
+
+    #[track_caller]
+    fn check(block: &str, source: Option<&str>, expected: &str) {
+        let mut found = Vec::new();
+        let len = copy_headers(&mut found, block.as_bytes(), source);
+        assert_eq!((len as usize, &*String::from_utf8(found).unwrap()), (expected.len(), expected));
+    }
+
+    #[test]
+    fn headers_for_the_other_stream_stay_behind() {
+        check("", None, "");
+        check("", Some("S 1 > > a"), "NATS/1.0\r\nNats-Stream-Source: S 1 > > a\r\n\r\n");
+        check("NATS/1.0\r\nNats-Expected-Stream: S\r\n\r\n", None, "");
+        check(
+            "NATS/1.0\r\nNats-Batch-Id: 1\r\nA: b\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+            Some("S 1 > > a"),
+            "NATS/1.0\r\nA: b\r\nNats-Stream-Source: S 1 > > a\r\n\r\n",
+        );
+        check(
+            "NATS/1.0\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+            None,
+            "NATS/1.0\r\nNats-Stream-Source: R 1 > > a\r\n\r\n",
+        );
+    }
+
+    #[test]
+    fn a_stream_that_no_server_has_yet_is_soon_asked_for_again() {
+        let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
+        let mut process = Process::start(&sim);
+        let mirror = r#"{"name":"M","mirror":{"name":"S","external":{"api":"$JS.absent.API"}}}"#;
+        process.send("$JS.API.STREAM.CREATE.M", mirror, 0);
+        assert_eq!(process.unheard(), 1);
+        // Pauses of a quarter, a half and a whole second.
+        for _ in 0..20 {
+            sim.advance(Duration::from_millis(100));
+            process.end_turn();
+        }
+        assert_eq!(process.unheard(), 4);
+    }
+}

@@ -1,0 +1,477 @@
+//! The link to another stream from which messages are copied: the origin of a mirror, or a source.
+//!
+//! It speaks to the other stream as a client would, by a push consumer, so that it does not matter which server or
+//! account has that. `following` decides when.
+
+use serde::{Deserialize, Serialize};
+
+use super::config::{External, Source};
+use crate::auth::account::{Account, Accounts};
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::subject;
+use crate::base::subject::transform::Transform;
+use crate::jetstream::consumer::Place;
+use crate::jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use crate::jetstream::core::{Core, Due, Outside, subscribe};
+use crate::jetstream::error::ApiError;
+use crate::jetstream::json::{self, Stamp, is_default};
+use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::stream::config::SubjectTransform;
+use crate::jetstream::stream::publish::line;
+use crate::proto::headers;
+use crate::routing::router::Delivered;
+
+/// See the module's documentation.
+pub(crate) struct Upstream {
+    /// Tells its subscriptions from others.
+    number: u32,
+    pub(crate) is_mirror: bool,
+    pub(crate) source: Source,
+    /// See [`Source::key`].
+    pub(crate) key: String,
+    pub(crate) rules: Vec<Transform>,
+    /// The name of the consumer that it asks for.
+    wish: String,
+    /// The name of the consumer that it has.
+    pub(crate) consumer: String,
+    pub(crate) phase: Phase,
+    /// The last sequence of the other stream that came.
+    pub(crate) seq: u64,
+    /// The number of its delivery.
+    pub(crate) consumer_seq: u64,
+    /// Tells the other stream from a later one of its name.
+    pub(crate) identity: Box<str>,
+    /// Messages that the other stream has ready.
+    pub(crate) lag: u64,
+    /// When something came last; 0 for never.
+    pub(crate) heard: u64,
+    pub(crate) error: Option<ApiError>,
+    /// The level of the interface that is asked for; 0 once the other server has refused the others.
+    pub(crate) level: u64,
+    /// The subject for the answer to its request.
+    pub(crate) inbox: String,
+    /// The subject to which the consumer delivers. Other clients may listen there as well, so that messages can
+    /// come before the answer.
+    pub(crate) deliver: String,
+    /// The account that has the other stream.
+    pub(crate) account: AccountId,
+    subscriptions: Vec<SubscriptionId>,
+    /// Messages that came before the answer, and their bytes.
+    early: (Vec<Delivered>, Option<Permit>),
+    failures: u32,
+    /// When it must be looked at.
+    pub(crate) due: u64,
+    pub(crate) armed: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Phase {
+    /// It will ask.
+    Waiting,
+    /// It waits for the answer.
+    Asked,
+    /// Messages come.
+    Following,
+}
+
+/// The description of a stream's origin or source for clients.
+#[derive(PartialEq, Eq, Serialize)]
+pub(crate) struct SourceInfo<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    external: Option<&'a External>,
+    lag: u64,
+    #[serde(skip_serializing_if = "is_default")]
+    seq: u64,
+    /// Nanoseconds since something came; -1 for never.
+    active: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<&'a ApiError>,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    filter_subject: &'a str,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    subject_transforms: &'a [SubjectTransform],
+}
+
+#[derive(Serialize)]
+struct CreateRequest<'a> {
+    stream_name: &'a str,
+    config: ConsumerConfig,
+}
+
+/// The parts of the answer that count.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct CreateAnswer {
+    pub(crate) error: Option<ApiError>,
+    pub(crate) name: String,
+    pub(crate) config: GivenConfig,
+    pub(crate) delivered: Place,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct GivenConfig {
+    pub(crate) ack_policy: AckPolicy,
+}
+
+/// A delivery, as the subject for its acknowledgement tells it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Delivery<'a> {
+    consumer: &'a str,
+    deliveries: u64,
+    pub(crate) stream_seq: u64,
+    pub(crate) consumer_seq: u64,
+    pub(crate) time: u64,
+    pub(crate) pending: u64,
+}
+
+/// The meaning of something that came.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum News<'a> {
+    Message(Delivery<'a>),
+    /// The consumer wants to know how far the stream is.
+    Question,
+    /// It is alive, or repeats itself.
+    Nothing,
+    /// Something in between was lost.
+    Gap,
+}
+
+/// Bytes that may wait for the answer: twice the first window of the flow control.
+const EARLY_MAX: usize = 4 << 20;
+const HEARTBEAT: i64 = 1_000_000_000;
+/// The consumer ends when nothing has listened for this long.
+const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
+const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
+/// Pauses between requests: the first one, and the longest.
+const PAUSE_FIRST: u64 = 250_000_000;
+const PAUSE_MAX: u64 = 10_000_000_000;
+
+impl<'a> Delivery<'a> {
+    /// Reads `$JS.ACK.`, perhaps a domain and an account, both names and five numbers.
+    pub(crate) fn parse(reply: &'a [u8]) -> Option<Self> {
+        let text = std::str::from_utf8(reply).ok()?.strip_prefix("$JS.ACK.")?;
+        let count = text.split('.').count();
+        let ahead = if count >= 9 { 2 } else { 0 };
+        let mut tokens = text.split('.').skip(ahead + 1);
+        let consumer = tokens.next()?;
+        let mut number = || tokens.next()?.parse::<u64>().ok();
+        Some(Self {
+            consumer,
+            deliveries: number()?,
+            stream_seq: number()?,
+            consumer_seq: number()?,
+            time: number()?,
+            pending: number()?,
+        })
+    }
+}
+
+impl Upstream {
+    pub(crate) fn new(number: u32, source: Source, is_mirror: bool, wish: String) -> Self {
+        Self {
+            number,
+            is_mirror,
+            key: source.key(),
+            rules: source.rules(),
+            source,
+            wish,
+            consumer: String::new(),
+            phase: Phase::Waiting,
+            seq: 0,
+            consumer_seq: 0,
+            identity: Box::default(),
+            lag: 0,
+            heard: 0,
+            error: None,
+            level: if is_mirror { 4 } else { 5 },
+            inbox: String::new(),
+            deliver: String::new(),
+            account: AccountId::GLOBAL,
+            subscriptions: Vec::new(),
+            early: Default::default(),
+            failures: 0,
+            due: 0,
+            armed: 0,
+        }
+    }
+
+    pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
+        let since = i64::try_from(now.saturating_sub(self.heard)).unwrap_or(i64::MAX);
+        // The peer tells it once it follows the origin.
+        let is_new = self.is_mirror && self.heard == 0;
+        SourceInfo {
+            name: &self.source.name,
+            external: self.source.external.as_ref(),
+            lag: self.lag,
+            seq: if self.is_mirror { 0 } else { self.seq },
+            active: if self.heard == 0 { -1 } else { since },
+            error: self.error.as_ref(),
+            filter_subject: if is_new { "" } else { &self.source.filter_subject },
+            subject_transforms: &self.source.subject_transforms,
+        }
+    }
+
+    /// Listens for the answer and for messages, and no longer to the subjects before.
+    pub(crate) fn listen(&mut self, out: &mut dyn Outside) {
+        self.stop(out);
+        for subject in [&self.inbox, &self.deliver] {
+            self.subscriptions.extend(subscribe(
+                out,
+                self.account,
+                subject,
+                None,
+                crate::jetstream::UPSTREAMS + self.number,
+            ));
+        }
+    }
+
+    pub(crate) fn stop(&mut self, out: &mut dyn Outside) {
+        self.early = Default::default();
+        for place in self.subscriptions.drain(..) {
+            out.unsubscribe(place);
+        }
+    }
+
+    /// Keeps a message until the answer comes. Those beyond the bound are asked for again.
+    pub(crate) fn keep_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
+        let (messages, permit) = &mut self.early;
+        let permit = permit
+            .get_or_insert_with(|| core.quotas.charge(owner, Resource::EarlyDeliveryBytes, 0));
+        let bytes = permit.amount() + message.memory_size();
+        if (messages.is_empty() || bytes <= EARLY_MAX) && permit.try_resize(bytes) {
+            messages.push(message);
+        }
+    }
+
+    /// The messages that came before the answer, from the consumer's first one on.
+    pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
+        let is_first = |message: &Delivered| {
+            let reply = subject::delivered_as(&message.subject, message.reply.as_deref()).1;
+            reply.and_then(Delivery::parse).is_some_and(|it| it.consumer_seq == 1)
+        };
+        std::mem::take(&mut self.early).0.into_iter().skip_while(move |it| !is_first(it))
+    }
+
+    /// The next request will come after a pause.
+    pub(crate) fn fail(&mut self, core: &mut Core, out: &mut dyn Outside, error: Option<ApiError>) {
+        self.stop(out);
+        self.error = error;
+        self.phase = Phase::Waiting;
+        self.due = core.now + (PAUSE_FIRST << self.failures.min(16)).min(PAUSE_MAX);
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Messages come from now on.
+    pub(crate) fn succeed(&mut self, now: u64, consumer: String) {
+        self.phase = Phase::Following;
+        self.consumer = consumer;
+        (self.consumer_seq, self.failures) = (0, 0);
+        (self.error, self.heard) = (None, now);
+    }
+
+    /// Whether its consumer was kept by the other server, as one that must not lose messages.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.source.consumer.is_none() && self.consumer == self.wish
+    }
+
+    /// Has itself looked at when its time has come.
+    pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
+        let due = Due::Upstream { stream, number: self.number };
+        core.arm(&mut self.armed, self.due, due);
+    }
+
+    /// The account and the subject for a call to the server that has the other stream. `own` is the account of
+    /// the stream that copies.
+    pub(crate) fn call(&self, core: &Core, own: AccountId, call: &str) -> (AccountId, Vec<u8>) {
+        let subject = self.call_subject(core, call).into_bytes();
+        let is_external = self.source.external.is_some();
+        let exporter = is_external.then(|| self.exporter(&core.accounts, own, &subject)).flatten();
+        exporter.unwrap_or((own, subject))
+    }
+
+    /// The account from which `own` imports both the stream's interface and its messages, and the subject there.
+    fn exporter(
+        &self,
+        accounts: &Accounts,
+        own: AccountId,
+        subject: &[u8],
+    ) -> Option<(AccountId, Vec<u8>)> {
+        let Account { services, streams, .. } = accounts.get(own);
+        let deliver = self.deliver.as_bytes();
+        services.iter().find_map(|service| {
+            let wanted = service.request(subject)?;
+            let mut same = streams.iter().filter(|stream| stream.exporter == service.exporter);
+            same.any(|stream| stream.wanted_by(deliver).is_some_and(|it| *it == *deliver))
+                .then_some(())?;
+            Some((accounts.find(service.exporter.as_bytes())?, wanted.to_vec()))
+        })
+    }
+
+    fn call_subject(&self, core: &Core, call: &str) -> String {
+        let options = &core.options;
+        match &self.source.external {
+            Some(external) if !external.api.is_empty() => {
+                format!("{}.{call}", external.api.trim_end_matches('.'))
+            }
+            Some(_) | None if options.is_clustered => format!("$JS.{}.API.{call}", options.domain),
+            Some(_) | None => format!("$JS.API.{call}"),
+        }
+    }
+
+    /// Writes the headers of a request. They ask for a server that knows how to feed another stream.
+    pub(crate) fn write_headers(&self, body: &mut Vec<u8>) {
+        if self.level > 0 {
+            let level = format!("NATS/1.0\r\nNats-Required-Api-Level: {}\r\n", self.level);
+            body.extend_from_slice(level.as_bytes());
+            if self.level == 5 {
+                line(body, "Nats-Stream-Identity", &*self.identity);
+            }
+            body.extend_from_slice(b"\r\n");
+        }
+    }
+
+    /// Writes the request for a consumer that delivers what is missing. Returns the call.
+    pub(crate) fn write_request(&mut self, core: &mut Core, body: &mut Vec<u8>) -> String {
+        let name = &self.source.name;
+        if let Some(consumer) = &self.source.consumer {
+            self.deliver.clone_from(&consumer.deliver_subject);
+            return format!("CONSUMER.RESET.{name}.{}", consumer.name);
+        }
+        let kind = if self.is_mirror { 'M' } else { 'S' };
+        let external = self.source.external.as_ref().map_or("", |external| &external.deliver);
+        let prefix = if external.is_empty() { "$JS" } else { external.trim_end_matches('.') };
+        self.deliver = format!("{prefix}.{kind}.{}", core.random_name(8));
+        let config = self.consumer_config(core);
+        let call = match &*config.filter_subject {
+            "" => format!("CONSUMER.CREATE.{name}"),
+            filter => format!("CONSUMER.CREATE.{name}.{}.{filter}", config.name),
+        };
+        json::write(body, &CreateRequest { stream_name: name, config });
+        call
+    }
+
+    fn consumer_config(&self, core: &mut Core) -> ConsumerConfig {
+        let mut filters = self.source.filters();
+        let filter_subject = if filters.len() == 1 { filters.remove(0) } else { String::new() };
+        let sourcing = self.level > 0;
+        // A server that knows nothing of this use does not make the name unique.
+        let name = if sourcing {
+            self.wish.clone()
+        } else {
+            format!("{}_{}", self.wish, core.random_name(8))
+        };
+        let source = &self.source;
+        let (deliver_policy, opt_start_seq, opt_start_time) = if self.seq > 0 {
+            (DeliverPolicy::ByStartSequence, self.seq.saturating_add(1), None)
+        } else if source.opt_start_seq > 0 {
+            (DeliverPolicy::ByStartSequence, source.opt_start_seq, None)
+        } else if source.opt_start_time != Stamp::default() {
+            (DeliverPolicy::ByStartTime, 0, Some(source.opt_start_time))
+        } else {
+            (DeliverPolicy::All, 0, None)
+        };
+        ConsumerConfig {
+            name,
+            deliver_policy,
+            opt_start_seq,
+            opt_start_time,
+            ack_wait: ACK_WAIT,
+            max_deliver: 1,
+            filter_subject,
+            filter_subjects: filters,
+            flow_control: true,
+            deliver_subject: self.deliver.clone(),
+            idle_heartbeat: HEARTBEAT,
+            inactive_threshold: INACTIVE_THRESHOLD,
+            direct: true,
+            sourcing,
+            ..ConsumerConfig::default()
+        }
+    }
+
+    /// Says what something means that came from the consumer.
+    pub(crate) fn read<'a>(&mut self, message: &Delivered, reply: Option<&'a [u8]>) -> News<'a> {
+        let block = &message.body[..message.header_len as usize];
+        if block.starts_with(b"NATS/1.0 100") {
+            if reply.is_some() {
+                return News::Question;
+            }
+            let last = headers::value(block, b"Nats-Last-Consumer");
+            let last = last.and_then(crate::jetstream::stream::headers::number).unwrap_or(0);
+            return if last > 0 && last != self.consumer_seq { News::Gap } else { News::Nothing };
+        }
+        let Some(delivery) = reply.and_then(Delivery::parse) else { return News::Nothing };
+        if delivery.consumer != self.consumer || delivery.deliveries > 1 {
+            return News::Nothing;
+        }
+        let is_next = delivery.consumer_seq == self.consumer_seq + 1;
+        if delivery.stream_seq <= self.seq {
+            self.consumer_seq += u64::from(is_next);
+            return News::Nothing;
+        }
+        if is_next { News::Message(delivery) } else { News::Gap }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn delivery(reply: &[u8]) -> Option<(&str, u64, u64, u64, u64)> {
+        Delivery::parse(reply)
+            .map(|it| (it.consumer, it.stream_seq, it.consumer_seq, it.time, it.pending))
+    }
+
+    #[test]
+    fn deliveries_are_read_in_both_forms() {
+        let expected = Some(("C", 7, 9, 17, 5));
+        assert_eq!(delivery(b"$JS.ACK.S.C.1.7.9.17.5"), expected);
+        assert_eq!(delivery(b"$JS.ACK._.hash.S.C.1.7.9.17.5"), expected);
+        assert_eq!(delivery(b"$JS.ACK._.hash.S.C.1.7.9.17.5.x"), expected);
+        assert_eq!(delivery(b"$JS.ACK.S.C.1.7.9.17"), None);
+        assert_eq!(delivery(b"x"), None);
+    }
+
+    #[test]
+    fn a_delivery_that_is_missed_is_noticed() {
+        let mut upstream = Upstream::new(0, Source::default(), false, "C".into());
+        upstream.succeed(1, "C".into());
+        let mut read = |reply: &str, status: &str| {
+            let message = Delivered {
+                subscription: 0,
+                account: AccountId(1),
+                subject: b"$JS.S.x"[..].into(),
+                reply: None,
+                header_len: u32::try_from(status.len()).unwrap(),
+                body: format!("{status}\r\n").into_bytes().into(),
+                requester: None,
+                principal: crate::auth::permissions::Principal::User,
+                traced: None,
+            };
+            let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());
+            let news = upstream.read(&message, reply);
+            if let News::Message(delivery) = news {
+                (upstream.consumer_seq, upstream.seq) =
+                    (delivery.consumer_seq, delivery.stream_seq);
+                return "message";
+            }
+            match news {
+                News::Question => "question",
+                News::Gap => "gap",
+                News::Nothing | News::Message(_) => "nothing",
+            }
+        };
+        assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "message");
+        assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "nothing");
+        assert_eq!(read("$JS.ACK.S.OLD.1.9.2.17.0", ""), "nothing");
+        assert_eq!(
+            read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 1\r\n\r\n"),
+            "nothing"
+        );
+        assert_eq!(read("$JS.FC.S.C.x", "NATS/1.0 100 FlowControl Request\r\n\r\n"), "question");
+        assert_eq!(read("$JS.ACK.S.C.1.9.3.17.0", ""), "gap");
+        assert_eq!(read("", "NATS/1.0 100 Idle Heartbeat\r\nNats-Last-Consumer: 2\r\n\r\n"), "gap");
+    }
+}

@@ -1,0 +1,482 @@
+//! Streams on a simulated disk that crashes at any moment: what was answered is there again, and nothing else is.
+//!
+//! After each turn the whole state is noted. A restart must find one of those, and not older than the last answer.
+//! The progress of consumers is left out: it is written some turns later, and messages may be sent again.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimRing, SimWorld};
+use ring::{Completion, Outcome, Ring, Token};
+
+use crate::auth::account::{Accounts, GLOBAL};
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::report::Step;
+use crate::jetstream::stream::bodies::{Found, Read};
+use crate::jetstream::{
+    ConsumerLimits, Delivered, JetStream, JetStreamOptions, Outside, Recovery, Sent,
+};
+use crate::routing::router::InterestKey;
+use crate::routing::router::Message;
+use crate::storage::{Algorithm, Encryption, JournalOptions, recover};
+
+/// The rest of a server: it notes who listens, and which requests were answered.
+#[derive(Default)]
+struct World {
+    subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
+    answers: Vec<usize>,
+    /// The highest sequence that a client was sent.
+    delivered: u64,
+    /// Requests to a domain that is absent.
+    unheard: usize,
+}
+
+impl Outside for World {
+    fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId {
+        self.subscriptions.push(Some((want.subject.into(), id)));
+        SubscriptionId::at(self.subscriptions.len() - 1)
+    }
+
+    fn unsubscribe(&mut self, id: SubscriptionId) {
+        self.subscriptions[id.index()] = None;
+    }
+
+    fn is_wanted(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        subject.starts_with(b"in.")
+    }
+
+    fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
+        subject.starts_with(b"in.")
+    }
+
+    fn generation(&self, _: AccountId) -> u64 {
+        0
+    }
+
+    fn publish(&mut self, message: &Message<'_>) -> Sent {
+        let subject = std::str::from_utf8(message.subject).unwrap();
+        if subject.starts_with("$JS.absent.") {
+            self.unheard += 1;
+            return Sent::Nobody;
+        }
+        if let Some(number) = subject.strip_prefix("in.answer.") {
+            self.answers.push(number.parse().unwrap());
+        }
+        let ack = message.reply.and_then(|reply| std::str::from_utf8(reply).ok());
+        if let Some(seq) = ack.and_then(|ack| ack.strip_prefix("$JS.ACK.")?.split('.').nth(3)) {
+            self.delivered = self.delivered.max(seq.parse().unwrap());
+        }
+        Sent::Taken
+    }
+
+    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+}
+
+pub(crate) struct Process {
+    pub(crate) ring: SimRing,
+    pub(crate) jetstream: JetStream,
+    world: World,
+    /// For each request the turn in which it changed something; none if it did not.
+    changes: Vec<Option<usize>>,
+    ops: Vec<(Token, ring::Op)>,
+    done: Vec<Completion>,
+}
+
+impl Process {
+    pub(crate) fn start(sim: &SimWorld) -> Self {
+        Self::start_with(sim, 64 << 10)
+    }
+
+    fn start_with(sim: &SimWorld, segment_bytes: u64) -> Self {
+        let mut accounts = Accounts::default();
+        accounts.add(GLOBAL, true);
+        Self::start_for(sim, segment_bytes, &Arc::new(accounts))
+    }
+
+    fn start_for(sim: &SimWorld, segment_bytes: u64, accounts: &Arc<Accounts>) -> Self {
+        let mut ring = sim.ring_at([10, 0, 0, 1].into());
+        let options = JetStreamOptions {
+            inbox_limits: crate::jetstream::InboxLimits::default(),
+            max_memory: 1 << 30,
+            max_storage: 1 << 30,
+            store_dir: PathBuf::new(),
+            domain: String::new(),
+            is_clustered: false,
+            consumer_limits: ConsumerLimits::default(),
+            is_grouped: false,
+            server_name: String::new(),
+            encryption: None,
+        };
+        let seed = ring.random_seed();
+        let mut recovery = Recovery::new(Arc::new(options), Arc::clone(accounts), seed, ring.now());
+        let mut options = JournalOptions::new(PathBuf::from("journal"), seed);
+        options.segment_bytes = segment_bytes;
+        // Whatever was written with the other one must be read, and moves.
+        let algorithm = [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm]
+            [usize::from(seed.is_multiple_of(2))];
+        options.encryption = Some(Encryption { algorithm, key: "key".into(), previous: None });
+        let (journal, found) = recover(&ring.disk(), &options, &mut recovery).expect("a journal");
+        assert_eq!(found.lost, []);
+        let mut process = Self {
+            ring,
+            jetstream: recovery.finish(journal),
+            world: World::default(),
+            changes: Vec::new(),
+            ops: Vec::new(),
+            done: Vec::new(),
+        };
+        process.jetstream.set_accounts(accounts, &mut process.world);
+        process.jetstream.serve(true, &mut process.world);
+        process
+    }
+
+    /// Takes turns until everything is on disk.
+    pub(crate) fn write_all(&mut self, sim: &SimWorld) {
+        while !self.jetstream.is_durable() {
+            self.end_turn();
+            sim.advance(Duration::from_micros(100));
+        }
+    }
+
+    /// The number of requests to the domain `absent`.
+    pub(crate) const fn unheard(&self) -> usize {
+        self.world.unheard
+    }
+
+    /// Hands a message to the subscription that wants it, if there is one.
+    pub(crate) fn send(&mut self, subject: &str, body: &str, turn: usize) {
+        self.send_with(subject.as_bytes(), "", body, turn);
+    }
+
+    /// The same with a block of headers.
+    pub(crate) fn send_with(&mut self, subject: &[u8], headers: &str, body: &str, turn: usize) {
+        let wants = |filter: &[u8]| crate::base::subject::matches(filter, subject);
+        let all = self.world.subscriptions.iter().flatten();
+        let Some((_, id)) = all.clone().find(|(filter, _)| wants(filter)) else { return };
+        // Messages of a consumer are not waited for.
+        let is_pull = subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.");
+        let answer = if is_pull { "pull" } else { "answer" };
+        let reply = format!("in.{answer}.{}", self.changes.len());
+        let message = Delivered {
+            subscription: *id,
+            account: AccountId::GLOBAL,
+            subject: subject.into(),
+            reply: Some(reply.into_bytes().into()),
+            header_len: u32::try_from(headers.len()).unwrap(),
+            body: format!("{headers}{body}\r\n").into_bytes().into(),
+            requester: None,
+            principal: crate::auth::permissions::Principal::User,
+            traced: None,
+        };
+        let written = |it: &Self| it.jetstream.core.journal.as_ref().unwrap().appended();
+        let before = written(self);
+        self.jetstream.handle(message, &mut self.world);
+        self.changes.push((written(self) > before).then_some(turn));
+    }
+
+    /// The last turn of which a change was answered.
+    fn answered(&self) -> usize {
+        let turns = self.world.answers.iter().filter_map(|number| self.changes[*number]);
+        turns.max().unwrap_or(0)
+    }
+
+    pub(crate) fn end_turn(&mut self) {
+        self.jetstream.end_turn(&mut self.world);
+        self.use_disk();
+        self.jetstream.begin_turn(self.ring.now());
+    }
+
+    fn use_disk(&mut self) {
+        self.jetstream.take_ops(self.ring.now(), &mut self.ops);
+        self.ops.drain(..).for_each(|(token, op)| self.ring.push(token, op));
+        self.ring.turn(Duration::ZERO, &mut self.done).expect("a turn");
+        for Completion { token, outcome } in self.done.drain(..) {
+            let Outcome::File(outcome) = outcome else { panic!("{outcome:?}") };
+            self.jetstream.complete(token, outcome);
+        }
+    }
+
+    /// The payload of a message, for which the disk may have to be waited for.
+    fn payload(&mut self, place: usize, seq: u64) -> String {
+        for _ in 0..10_000 {
+            let JetStream { streams, core, .. } = &mut self.jetstream;
+            let stored = streams[place].messages.get(seq).expect("a message");
+            match core.read_early(&streams[place].messages, (seq, &stored)) {
+                Read::Here => {
+                    let payload = Found { stored: &stored, body: &core.body }.payload();
+                    return String::from_utf8_lossy(payload).into_owned();
+                }
+                Read::Later => {
+                    self.use_disk();
+                    self.ring.world().advance(Duration::from_millis(1));
+                }
+                Read::Damaged => break,
+            }
+        }
+        panic!("message {seq} cannot be read")
+    }
+
+    /// Everything that must survive, as text.
+    fn state(&mut self) -> String {
+        let mut text = String::new();
+        let streams = self.jetstream.streams.iter();
+        let places: BTreeMap<_, _> =
+            streams.map(|(place, it)| (it.config.name.clone(), place)).collect();
+        for (name, place) in places {
+            let messages = &self.jetstream.streams[place].messages;
+            let last = messages.last_seq;
+            let all: Vec<_> = messages.from(0).map(|(seq, stored)| (seq, stored.time)).collect();
+            let most = self.jetstream.streams[place].config.max_msgs;
+            writeln!(text, "{name} {most} {last}").unwrap();
+            for (seq, time) in all {
+                let payload = self.payload(place, seq);
+                writeln!(text, "{name} {seq} {time} {payload}").unwrap();
+            }
+            for consumer in self.jetstream.streams[place].names.keys() {
+                writeln!(text, "{name} {consumer}").unwrap();
+            }
+        }
+        text
+    }
+}
+
+/// Does something that clients ask for.
+fn ask(process: &mut Process, luck: &mut Rng, number: usize) {
+    let name = ["A", "B", "C"][luck.below(3)];
+    let subject = format!("{name}.{}", luck.below(5));
+    let length = if luck.happens(500) { 9000 } else { luck.below(200) };
+    let seq = luck.below(60);
+    let delete = format!("{{\"seq\":{seq}}}");
+    let most = [-1, 20, 200][luck.below(3)];
+    let config = format!(
+        "{{\"name\":\"{name}\",\"subjects\":[\"{name}.*\"],\"max_msgs\":{most},\"allow_direct\":true}}"
+    );
+    let consumer = format!(
+        "{{\"stream_name\":\"{name}\",\"config\":{{\"durable_name\":\"D\",\"ack_policy\":\"explicit\"}}}}"
+    );
+    let (call, body) = match luck.below(100) {
+        0..4 => (format!("$JS.API.STREAM.CREATE.{name}"), config),
+        4 => (format!("$JS.API.STREAM.UPDATE.{name}"), config),
+        5 => (format!("$JS.API.STREAM.DELETE.{name}"), String::new()),
+        6 => (format!("$JS.API.STREAM.PURGE.{name}"), String::new()),
+        7 => (format!("$JS.API.STREAM.PURGE.{name}"), delete),
+        8..14 => (format!("$JS.API.STREAM.MSG.DELETE.{name}"), delete),
+        14..17 => (format!("$JS.API.CONSUMER.DURABLE.CREATE.{name}.D"), consumer),
+        17 => (format!("$JS.API.CONSUMER.DELETE.{name}.D"), String::new()),
+        18..28 => (format!("$JS.API.CONSUMER.MSG.NEXT.{name}.D"), "5".to_owned()),
+        28..40 => (format!("$JS.ACK.{name}.D.1.{seq}.{seq}.1.0"), "+ACK".to_owned()),
+        _ => (subject.clone(), subject + &"x".repeat(length)),
+    };
+    process.send(&call, &body, number);
+}
+
+/// How many seeds are played; `JETSTREAM_SEEDS=5000` asks for more.
+fn seeds() -> u64 {
+    std::env::var("JETSTREAM_SEEDS").map_or(40, |seeds| seeds.parse().expect("a number"))
+}
+
+/// Plays a scene with each of the seeds, and names the one that fails.
+pub(crate) fn play(seeds: u64, scene: fn(u64)) {
+    for seed in 0..seeds {
+        let played = std::panic::catch_unwind(|| scene(seed));
+        assert!(played.is_ok(), "seed {seed} fails");
+    }
+}
+
+#[test]
+fn what_was_answered_is_there_after_any_crash() {
+    play(seeds(), live_and_die);
+}
+
+fn live_and_die(seed: u64) {
+    let mut luck = Rng::new(seed).fork("streams");
+    let latency_max = Duration::from_micros(luck.below_u64(3000));
+    let disk = DiskFaults { latency_max, ..DiskFaults::NONE };
+    let faults = Faults { disk, ..Faults::NONE };
+    let sim = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
+    // The state after each turn. Requests of a turn have its number.
+    let mut states = vec![String::new()];
+    let mut answered = 0;
+    for _ in 0..8 {
+        let mut process = Process::start(&sim);
+        let found = process.state();
+        let known = (answered..states.len()).rev().find(|number| states[*number] == found);
+        let Some(known) = known else {
+            // The most similar state shows what is wrong.
+            let lines: Vec<_> = found.lines().collect();
+            let differing = |state: &String| {
+                let theirs: Vec<_> = state.lines().collect();
+                let ours = lines.iter().filter(|line| !theirs.contains(line));
+                let others = theirs.iter().filter(|line| !lines.contains(line));
+                let text = |line: &&str| (*line).to_owned();
+                (ours.map(text).collect::<Vec<_>>(), others.map(text).collect::<Vec<_>>())
+            };
+            let all = (answered..states.len()).map(|number| (number, differing(&states[number])));
+            let nearest = all.min_by_key(|(_, (ours, others))| ours.len() + others.len());
+            panic!("{answered} answered, {} known; found, expected: {nearest:#?}", states.len());
+        };
+        states.truncate(known + 1);
+        for _ in 0..luck.below(200) {
+            let number = states.len();
+            for _ in 0..luck.below(4) {
+                ask(&mut process, &mut luck, number);
+            }
+            process.end_turn();
+            states.push(process.state());
+            sim.advance(Duration::from_micros(luck.below_u64(2000)));
+        }
+        answered = process.answered().max(known);
+        if luck.happens(5_000) { process.ring.kill() } else { process.ring.power_off() }
+    }
+}
+
+#[test]
+fn streams_are_there_again_when_their_account_comes_after_the_start() {
+    let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
+    let mut process = Process::start(&sim);
+    process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
+    process.send("S", "x", 0);
+    process.write_all(&sim);
+    let before = process.state();
+    process.ring.power_off();
+    let mut process = Process::start_for(&sim, 64 << 10, &Arc::default());
+    let mut accounts = Accounts::default();
+    accounts.add(GLOBAL, true);
+    process.jetstream.set_accounts(&Arc::new(accounts), &mut process.world);
+    assert_eq!(process.state(), before);
+    process.send("S", "y", 0);
+    process.write_all(&sim);
+    assert!(process.state().contains("\nS 2 "), "{}", process.state());
+}
+
+#[test]
+fn clients_get_no_message_that_a_crash_takes_back() {
+    let mut delivered = 0;
+    for seed in 0..seeds() {
+        let mut luck = Rng::new(seed).fork("deliveries");
+        let disk = DiskFaults { latency_max: Duration::from_millis(1), ..DiskFaults::NONE };
+        let faults = Faults { disk, ..Faults::NONE };
+        let sim = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
+        let mut process = Process::start(&sim);
+        process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
+        let config = r#"{"stream_name":"S","config":{"name":"C","deliver_subject":"in.push"}}"#;
+        process.send("$JS.API.CONSUMER.CREATE.S.C", config, 0);
+        for _ in 0..luck.below(100) {
+            process.send("S", "x", 0);
+            process.end_turn();
+            sim.advance(Duration::from_micros(luck.below_u64(300)));
+        }
+        if luck.happens(5_000) {
+            process.ring.kill()
+        } else {
+            process.ring.power_off()
+        }
+        let seen = process.world.delivered;
+        let process = Process::start(&sim);
+        let last =
+            process.jetstream.streams.iter().next().map_or(0, |(_, it)| it.messages.last_seq);
+        assert!(seen <= last, "seed {seed}: message {seen} was delivered, {last} are there");
+        delivered += seen;
+    }
+    assert!(delivered > 0);
+}
+
+#[test]
+fn a_consumer_without_acknowledgements_goes_on_where_it_was() {
+    let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
+    let mut process = Process::start(&sim);
+    process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
+    let config = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"none","deliver_subject":"in.push"}}"#;
+    process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", config, 0);
+    (0..100).for_each(|_| process.send("S", "x", 0));
+    process.write_all(&sim);
+    let written = |it: &Process| it.jetstream.core.journal.as_ref().unwrap().appended().0;
+    let before = written(&process);
+    process.end_turn();
+    assert_eq!(process.world.delivered, 100);
+    assert_eq!(written(&process) - before, 1, "one record for all that a turn delivers");
+    process.write_all(&sim);
+    process.ring.kill();
+    let mut process = Process::start(&sim);
+    process.send("S", "y", 0);
+    process.write_all(&sim);
+    process.end_turn();
+    let (_, consumer) = process.jetstream.streams[0].consumers.iter().next().unwrap();
+    assert_eq!((consumer.delivered.consumer_seq, consumer.delivered.stream_seq), (101, 101));
+}
+
+#[test]
+fn a_request_gets_nothing_after_its_end() {
+    let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
+    let mut process = Process::start(&sim);
+    process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
+    let config = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
+    process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", config, 0);
+    process.write_all(&sim);
+    let ask = |process: &mut Process| {
+        process.send("$JS.API.CONSUMER.MSG.NEXT.S.C", r#"{"expires":2000000}"#, 0);
+    };
+    ask(&mut process);
+    sim.advance(Duration::from_micros(1900));
+    process.end_turn();
+    // On disk it is only when the request is over.
+    process.send("S", "x", 0);
+    sim.advance(Duration::from_micros(101));
+    process.end_turn();
+    process.write_all(&sim);
+    process.end_turn();
+    assert_eq!(process.world.delivered, 0);
+    ask(&mut process);
+    process.end_turn();
+    assert_eq!(process.world.delivered, 1);
+}
+
+/// The messages are so long that they leave in several writes, and a crash may come between these.
+#[test]
+fn a_batch_is_there_as_a_whole_or_not_at_all() {
+    let mut found = BTreeMap::new();
+    for seed in 0..seeds() {
+        let mut luck = Rng::new(seed).fork("batches");
+        let latency_max = Duration::from_micros(500);
+        let disk = DiskFaults { latency_max, ..DiskFaults::NONE };
+        let faults = Faults { disk, ..Faults::NONE };
+        let sim = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
+        let mut process = Process::start_with(&sim, 8 << 20);
+        process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S","allow_atomic":true}"#, 0);
+        process.write_all(&sim);
+        for seq in 1..=4 {
+            let end = if seq == 4 { "Nats-Batch-Commit: 1\r\n" } else { "" };
+            let headers =
+                format!("NATS/1.0\r\nNats-Batch-Id: x\r\nNats-Batch-Sequence: {seq}\r\n{end}\r\n");
+            process.send_with(b"S", &headers, &"x".repeat(700_000), 0);
+        }
+        for _ in 0..luck.below(8) {
+            process.end_turn();
+            sim.advance(Duration::from_micros(luck.below_u64(500)));
+        }
+        if luck.happens(5_000) {
+            process.ring.kill()
+        } else {
+            process.ring.power_off()
+        }
+        // Later messages are not taken for the rest of a batch that was torn.
+        let mut last = None;
+        for _ in 0..3 {
+            let mut process = Process::start_with(&sim, 8 << 20);
+            let Some((_, stream)) = process.jetstream.streams.iter().next() else { break };
+            let before = stream.messages.last_seq;
+            assert!(last.is_none_or(|last| last == before), "seed {seed}: {last:?} {before}");
+            *found.entry(before).or_insert(0) += 1;
+            process.send("S", "more", 0);
+            process.write_all(&sim);
+            last = Some(before + 1);
+            process.ring.power_off();
+        }
+    }
+    let seqs: Vec<u64> = found.into_keys().collect();
+    assert!(seqs.iter().all(|seq| *seq != 3), "{seqs:?}");
+    assert!(seeds() < 40 || seqs == [0, 1, 2, 4, 5, 6], "both happen: {seqs:?}");
+}

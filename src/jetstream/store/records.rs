@@ -1,0 +1,760 @@
+//! Records of streams in files, and how they become streams again at start.
+//!
+//! A record says what has happened, not what was asked for: a sequence, a time, what went. A start finds them in the order
+//! in which they were written, but for two things: messages and states that were [moved](super::compaction) come later than
+//! others that followed them, and some are there that were of no use any more. So the last word on a message, a state or
+//! a number counts, and a record of what went stays as long as what it is about.
+
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+use ring::Time;
+
+use super::losses::Losses;
+use crate::auth::account::Accounts;
+use crate::base::fields::{Fields, Reader};
+use crate::base::ids::AccountId;
+use crate::jetstream::cluster::GroupRecords;
+use crate::jetstream::consumer::config::ConsumerConfig;
+use crate::jetstream::consumer::{Consumer, Progress};
+use crate::jetstream::core::Core;
+use crate::jetstream::json::Stamp;
+use crate::jetstream::mirror::config::{SourceProgress, read_header};
+use crate::jetstream::stream::Stream;
+use crate::jetstream::stream::config::{Storage, StreamConfig};
+use crate::jetstream::stream::headers::Wishes;
+use crate::jetstream::stream::index::{Body, Incoming};
+use crate::jetstream::{JetStream, JetStreamOptions};
+use crate::storage::{Journal, Lost, Place, Position, RecordKind, Span, Visit};
+
+/// The meaning of a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub(crate) enum Kind {
+    /// A stream was made or changed.
+    Stream = 1,
+    Message,
+    /// The last sequence, which is no message's.
+    Last,
+    /// The configuration and the progress of a consumer.
+    Consumer,
+    Delivered,
+    Settled,
+    /// How far a stream has got with one of its sources.
+    Source,
+    /// Messages below a sequence are gone.
+    First,
+    /// An entry of the log of a [group](crate::jetstream::cluster) ends here.
+    Entry,
+    /// The vote of this server in its group.
+    Vote,
+    /// How far a consumer is that wants no acknowledgements.
+    Passed,
+    StreamDeleted = RecordKind::ENDS,
+    ConsumerDeleted,
+    /// A message went.
+    Removed,
+}
+
+impl Kind {
+    pub(crate) fn of(kind: RecordKind) -> Option<Self> {
+        let all = [
+            Self::Stream,
+            Self::StreamDeleted,
+            Self::Message,
+            Self::Removed,
+            Self::Last,
+            Self::Consumer,
+            Self::ConsumerDeleted,
+            Self::Delivered,
+            Self::Settled,
+            Self::Source,
+            Self::First,
+            Self::Entry,
+            Self::Vote,
+            Self::Passed,
+        ];
+        all.into_iter().find(|known| *known as u8 == kind.0)
+    }
+}
+
+/// No stream reaches this sequence: requests can skip at most half of the range.
+const SEQ_MAX: u64 = u64::MAX / 4 * 3;
+
+/// Changes of a consumer after which its whole state is written down again, and they are forgotten.
+const CHANGES_MAX: usize = 1024;
+
+/// Writes down that the message of a record is gone.
+fn log_removal(journal: &mut Journal, stream: u32, seq: u64, message: Position) {
+    journal.append(RecordKind(Kind::Removed as u8), |out| {
+        Fields(out).number(stream.into()).number(seq).number(message.0);
+    });
+}
+
+/// The body of a message of this length, which ends its record.
+pub(crate) fn body_of(record: &[u8], length: u32) -> Option<&[u8]> {
+    record.len().checked_sub(length as usize).map(|before| &record[before..])
+}
+
+/// Streams that are made of records: those of the journal at a start, or those of the member of the group that leads.
+#[derive(Default)]
+pub(crate) struct Replay {
+    /// The places of streams, by their numbers.
+    pub(crate) places: BTreeMap<u32, u32>,
+    /// Messages that are gone, but for an older record of them: by streams, with their sequences.
+    removed_copies: Vec<(u32, u64, Position)>,
+    /// Records of no use: what they tell has come to nothing.
+    pub(crate) useless: Vec<Position>,
+}
+
+/// JetStream on its way back from a journal.
+pub struct Recovery {
+    jetstream: JetStream,
+    replay: Replay,
+    /// Records of a group of servers.
+    group: GroupRecords,
+    losses: Losses,
+}
+
+impl Recovery {
+    /// Begins without streams.
+    #[must_use]
+    pub fn new(
+        options: Arc<JetStreamOptions>,
+        accounts: Arc<Accounts>,
+        seed: u64,
+        now: Time,
+    ) -> Self {
+        let group = GroupRecords::new(options.is_grouped);
+        let mut jetstream = JetStream::new(options, seed, now);
+        jetstream.accounts.resize_with(accounts.len(), crate::jetstream::Account::default);
+        jetstream.core.accounts = accounts;
+        Self { jetstream, replay: Replay::default(), group, losses: Losses::default() }
+    }
+
+    /// Everything was read: what happens from now on is written to the journal.
+    #[must_use]
+    pub fn finish(self, mut journal: Journal) -> JetStream {
+        let Self { mut jetstream, replay, group, losses } = self;
+        losses.log(&jetstream.streams);
+        let Replay { places, removed_copies, useless } = replay;
+        if !jetstream.core.options.is_grouped {
+            group.detach(&mut journal);
+        } else if let Some(committed) = group.committed() {
+            journal.join_group(committed);
+        }
+        for at in useless.into_iter().filter(|at| *at > Position(0)) {
+            journal.forget(at);
+        }
+        for (life, seq, copy) in removed_copies {
+            log_removal(&mut journal, life, seq, copy);
+        }
+        let is_grouped = jetstream.core.options.is_grouped;
+        jetstream.core.journal = Some(journal);
+        if is_grouped {
+            jetstream.replay = Some(Replay { places, ..Replay::default() });
+            jetstream.join_group(group);
+        } else {
+            jetstream.take_over();
+        }
+        jetstream
+    }
+}
+
+impl Replay {
+    /// The state of streams that were served.
+    pub(crate) fn of(streams: &slab::Slab<Stream>) -> Self {
+        let places = streams.iter().map(|(_, stream)| (stream.life, stream.place)).collect();
+        Self { places, ..Self::default() }
+    }
+
+    pub(crate) fn take(
+        &mut self,
+        jetstream: &mut JetStream,
+        place: Place,
+        kind: Kind,
+        body: &[u8],
+    ) -> Result<(), String> {
+        let (at, mut fields) = (place.at, Reader(body));
+        let life = fields.small()?;
+        if kind == Kind::StreamDeleted {
+            self.take_end(jetstream, life);
+            return Ok(());
+        }
+        let found = self.stream_of(jetstream, life, at)?;
+        if kind == Kind::Stream {
+            return self.take_stream(jetstream, at, found, &mut fields);
+        }
+        let JetStream { core, streams, .. } = jetstream;
+        let (stream, useless) = (&mut streams[found as usize], &mut self.useless);
+        match kind {
+            Kind::Message => stream.take_message(place, &mut fields, useless)?,
+            Kind::Removed => {
+                let seq = fields.number()?;
+                stream.take_removed(seq, useless);
+                if let Some(copy) = stream.messages.copies.remove(&seq) {
+                    self.removed_copies.push((life, seq, copy));
+                }
+            }
+            Kind::First => {
+                let first = fields.number()?;
+                useless.push(std::mem::replace(&mut stream.first_at, at));
+                let gone: Vec<u64> =
+                    stream.messages.seqs_from(0).take_while(|seq| *seq < first).collect();
+                gone.into_iter().for_each(|seq| stream.take_removed(seq, useless));
+                stream.messages.skip_to(first.saturating_sub(1));
+            }
+            Kind::Last => {
+                stream.messages.skip_to(fields.number()?);
+                useless.push(std::mem::replace(&mut stream.last_at, at));
+            }
+            Kind::Source => {
+                let (key, seq, identity) = (fields.text()?, fields.number()?, fields.text()?);
+                let progress = SourceProgress { seq, identity: identity.into(), told_by: 0, at };
+                useless.push(stream.progresses.note(key, progress));
+            }
+            Kind::Consumer => stream.take_consumer(core, at, &mut fields, useless)?,
+            Kind::ConsumerDeleted => {
+                let _since_and_until = (fields.number()?, fields.number()?);
+                stream.take_consumer_end(fields.small()?, useless);
+            }
+            Kind::Delivered | Kind::Settled | Kind::Passed => {
+                stream.take_change(at, kind, &mut fields, useless)?
+            }
+            Kind::Stream | Kind::StreamDeleted | Kind::Entry | Kind::Vote => {}
+        }
+        Ok(())
+    }
+
+    /// Takes over a change that another server has decided, and writes it down here. Places in journals are each server's
+    /// own.
+    pub(crate) fn repeat(
+        &mut self,
+        jetstream: &mut JetStream,
+        kind: Kind,
+        body: &[u8],
+    ) -> Result<(), String> {
+        let mut fields = Reader(body);
+        let life = fields.small()?;
+        let JetStream { core, streams, .. } = jetstream;
+        let stream = self.places.get(&life).and_then(|place| streams.get_mut(*place as usize));
+        match (kind, stream) {
+            (Kind::Removed, Some(stream)) => {
+                let seq = fields.number()?;
+                if let (Some(stored), Some(journal)) = (stream.messages.get(seq), &mut core.journal)
+                {
+                    let copy = stream.messages.copies.remove(&seq);
+                    for at in copy.into_iter().chain([stored.place.at]) {
+                        log_removal(journal, life, seq, at);
+                    }
+                    stream.take_removed(seq, &mut self.useless);
+                }
+            }
+            (Kind::StreamDeleted, Some(stream)) => {
+                core.log_end_of(kind, life, stream.since, |_| {});
+                self.take_end(jetstream, life);
+            }
+            (Kind::ConsumerDeleted, Some(stream)) => {
+                let _since_and_until = (fields.number()?, fields.number()?);
+                let consumer = fields.small()?;
+                let known = stream.consumers.iter().find(|(_, it)| it.life == consumer);
+                if let Some((_, known)) = known {
+                    core.log_end_of(kind, life, known.since, |fields| {
+                        fields.number(consumer.into());
+                    });
+                    stream.take_consumer_end(consumer, &mut self.useless);
+                }
+            }
+            (Kind::Removed | Kind::StreamDeleted | Kind::ConsumerDeleted, None) => {}
+            (Kind::Entry | Kind::Vote, _) => return Err("Raft state is not replicated".into()),
+            _ => {
+                let Some(journal) = &mut core.journal else { return Ok(()) };
+                let place =
+                    journal.append(RecordKind(kind as u8), |out| out.extend_from_slice(body));
+                let result = self.take(jetstream, place, kind, body);
+                if let (Err(_), Some(journal)) = (&result, &mut jetstream.core.journal) {
+                    // Recovery would fail on it, too.
+                    journal.retract(place);
+                }
+                result?;
+            }
+        }
+        self.useless.drain(..).for_each(|at| jetstream.core.forget(at));
+        Ok(())
+    }
+
+    /// A stream was deleted.
+    fn take_end(&mut self, jetstream: &mut JetStream, life: u32) {
+        let Some(place) = self.places.remove(&life) else { return };
+        let stream = jetstream.streams.remove(place as usize);
+        self.useless.extend(stream.messages.places());
+        self.useless.extend(stream.records());
+        let names = &mut jetstream.accounts[stream.account.index()].streams;
+        // The name may belong to a younger stream.
+        if names.get(&*stream.config.name) == Some(&place) {
+            names.remove(&*stream.config.name);
+        }
+    }
+
+    /// The place of a stream by its number. Its configuration may come later.
+    fn stream_of(
+        &mut self,
+        jetstream: &mut JetStream,
+        life: u32,
+        at: Position,
+    ) -> Result<u32, String> {
+        if let Some(place) = self.places.get(&life) {
+            return Ok(*place);
+        }
+        let JetStream { core, streams, .. } = jetstream;
+        let entry = streams.vacant_entry();
+        let place = u32::try_from(entry.key()).map_err(|error| error.to_string())?;
+        let config = StreamConfig { storage: Storage::File, ..StreamConfig::default() };
+        let stream = entry.insert(Stream::new(core, place, AccountId::SYSTEM, config));
+        (stream.life, stream.since) = (life, at);
+        core.note_life(life);
+        self.places.insert(life, place);
+        Ok(place)
+    }
+
+    fn take_stream(
+        &mut self,
+        jetstream: &mut JetStream,
+        at: Position,
+        place: u32,
+        fields: &mut Reader<'_>,
+    ) -> Result<(), String> {
+        let (account, created, is_whole) = (fields.text()?, fields.number()?, fields.number()?);
+        let config: StreamConfig =
+            serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
+        let JetStream { core, streams, accounts, .. } = jetstream;
+        let stream = &mut streams[place as usize];
+        if config.name.is_empty() {
+            return Err("a stream has no name".into());
+        }
+        // A record that changes the name or the account must not leave a dangling index entry.
+        let names = &mut accounts[stream.account.index()].streams;
+        if names.get(&*stream.config.name) == Some(&place) {
+            names.remove(&*stream.config.name);
+        }
+        if let Some(id) = core.accounts.find(account.as_bytes()) {
+            stream.account = id;
+            accounts[id.index()].streams.insert(config.name.as_str().into(), place);
+        } else if stream.config.name.is_empty() {
+            tracing::warn!("Stream {} is not served: there is no account {account}", config.name);
+        }
+        stream.messages.skip_to(config.first_seq.saturating_sub(1));
+        stream.configure(core, config);
+        (stream.account_name, stream.created) = (account.into(), created);
+        stream.is_whole = is_whole > 0;
+        self.useless.push(std::mem::replace(&mut stream.config_at, at));
+        Ok(())
+    }
+}
+
+impl JetStream {
+    /// Begins to decide what happens to streams that were made of records.
+    pub(crate) fn take_over(&mut self) {
+        self.remove_partial_streams();
+        self.remove_remains();
+        let Self { streams, core, .. } = self;
+        for (_, stream) in streams {
+            let (consumers, messages) = (&mut stream.consumers, &stream.messages);
+            for (_, consumer) in consumers {
+                consumer.forget_missing(messages);
+                consumer.count_pending(messages);
+            }
+            stream.forget_unwanted();
+            stream.charge_account(core);
+            if stream.is_served() {
+                stream.expire(core);
+                stream.arm(core);
+            }
+        }
+    }
+
+    /// Forgets streams of which nothing was found but that something of them had gone.
+    fn remove_remains(&mut self) {
+        self.streams.retain(|_, stream| {
+            let is_known = !stream.config.name.is_empty();
+            if !is_known && !stream.messages.is_empty() {
+                tracing::error!(
+                    "{} messages of a stream are kept, but not served: its name is lost",
+                    stream.messages.len()
+                );
+            }
+            is_known || !stream.messages.is_empty()
+        });
+    }
+
+    /// Removes streams that were made of backups when the server ended.
+    fn remove_partial_streams(&mut self) {
+        let Self { core, streams, accounts, .. } = self;
+        streams.retain(|_, stream| {
+            if !stream.is_whole {
+                stream.log_end(core);
+                accounts[stream.account.index()].streams.remove(&*stream.config.name);
+            }
+            stream.is_whole
+        });
+    }
+}
+
+impl Visit for Recovery {
+    fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String> {
+        let known = Kind::of(kind).ok_or_else(|| format!("its kind {} is not known", kind.0))?;
+        if matches!(known, Kind::Entry | Kind::Vote) {
+            return self.group.take(place.at, known, body, &mut self.replay.useless);
+        }
+        self.group.note(kind, body);
+        self.replay.take(&mut self.jetstream, place, known, body)?;
+        let life = Reader(body).small()?;
+        if self.losses.is_open(life)
+            && let Some(place) = self.replay.places.get(&life)
+        {
+            let last_seq = self.jetstream.streams[*place as usize].messages.last_seq;
+            self.losses.note(life, last_seq, known == Kind::Message);
+        }
+        Ok(())
+    }
+
+    fn lost(&mut self, lost: Lost) {
+        self.losses.begin(lost.up_to.0 - lost.after.0, &self.jetstream.streams);
+    }
+}
+
+impl Stream {
+    fn take_message(
+        &mut self,
+        place: Place,
+        fields: &mut Reader<'_>,
+        useless: &mut Vec<Position>,
+    ) -> Result<(), String> {
+        let (seq, time, expires) = (fields.number()?, fields.number()?, fields.number()?);
+        let header_len = fields.small()?;
+        let (subject, body) = (fields.bytes()?, fields.bytes()?);
+        if header_len as usize + 2 > body.len() || !(1..=SEQ_MAX).contains(&seq) {
+            return Err(format!("message {seq} of stream {} cannot be", self.config.name));
+        }
+        if let Some(before) = self.messages.move_to(seq, place) {
+            useless.push(before);
+            self.messages.copies.insert(seq, before);
+            return Ok(());
+        }
+        let is_marker = self.take_headers(time, seq, &body[..header_len as usize], useless);
+        let body = Body::Borrowed(body);
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        self.index(seq, message);
+        Ok(())
+    }
+
+    /// Learns what the headers of a message tell of others. Says whether it is a marker.
+    fn take_headers(
+        &mut self,
+        time: u64,
+        seq: u64,
+        headers: &[u8],
+        useless: &mut Vec<Position>,
+    ) -> bool {
+        let is_newest = seq > self.messages.last_seq;
+        if headers.is_empty() {
+            if is_newest && !self.last_msg_id.is_empty() {
+                self.last_msg_id = Box::default();
+            }
+            return false;
+        }
+        let wishes = Wishes::of(headers);
+        let id = wishes.msg_id.unwrap_or_default();
+        if !id.is_empty() {
+            self.expire_ids(time);
+            self.ids.insert(time, id, seq);
+        }
+        if is_newest {
+            if let Some((key, progress)) = wishes.source.and_then(read_header) {
+                let progress = SourceProgress { told_by: seq, ..progress };
+                useless.push(self.progresses.note(&key, progress));
+            }
+            self.last_msg_id = id.into();
+        }
+        wishes.marker.is_some()
+    }
+
+    /// A message has gone. How far a source is that only it told stands in another record.
+    fn take_removed(&mut self, seq: u64, useless: &mut Vec<Position>) {
+        useless.extend(self.unindex(seq).map(|stored| stored.place.at));
+    }
+
+    fn take_consumer(
+        &mut self,
+        core: &mut Core,
+        at: Position,
+        fields: &mut Reader<'_>,
+        useless: &mut Vec<Position>,
+    ) -> Result<(), String> {
+        let (life, created, name) = (fields.small()?, fields.number()?, fields.text()?);
+        let config: ConsumerConfig =
+            serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
+        let progress: Progress =
+            serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
+        let slot = match self.consumers.iter().find(|(_, it)| it.life == life) {
+            Some((slot, _)) => slot,
+            None => {
+                let slot = self.insert_consumer(core, name, config.clone()) as usize;
+                self.consumers[slot].since = at;
+                slot
+            }
+        };
+        let consumer = &mut self.consumers[slot];
+        (consumer.life, consumer.created) = (life, created);
+        consumer.configure(config, &self.messages);
+        consumer.restore(progress);
+        useless.append(&mut consumer.records);
+        consumer.records.push(at);
+        core.note_life(life);
+        Ok(())
+    }
+
+    fn take_consumer_end(&mut self, life: u32, useless: &mut Vec<Position>) {
+        let found = self.consumers.iter_mut().find(|(_, consumer)| consumer.life == life);
+        let Some((slot, consumer)) = found else { return };
+        useless.append(&mut consumer.records);
+        let name = Rc::clone(&consumer.name);
+        // The name may belong to a younger consumer.
+        if self.names.get(&name).is_some_and(|it| *it as usize == slot) {
+            self.names.remove(&name);
+        }
+        self.consumers.remove(slot);
+    }
+
+    fn take_change(
+        &mut self,
+        at: Position,
+        kind: Kind,
+        fields: &mut Reader<'_>,
+        useless: &mut Vec<Position>,
+    ) -> Result<(), String> {
+        let life = fields.small()?;
+        let Some((_, consumer)) = self.consumers.iter_mut().find(|(_, it)| it.life == life) else {
+            useless.push(at);
+            return Ok(());
+        };
+        consumer.records.push(at);
+        match kind {
+            Kind::Delivered => {
+                let (seq, deliveries, at) = (fields.number()?, fields.small()?, fields.number()?);
+                consumer.note_delivered(seq, deliveries, at);
+            }
+            Kind::Passed => {
+                consumer.note_passed(fields.number()?, fields.number()?, fields.number()?);
+            }
+            _ => {
+                consumer.settle(fields.number()?);
+                consumer.ack_floor.last_active = Stamp(fields.number()?);
+            }
+        }
+        Ok(())
+    }
+
+    /// Where everything of the stream but its messages is written down.
+    fn records(&self) -> Vec<Position> {
+        let consumers = self.consumers.iter().flat_map(|(_, it)| it.records.iter().copied());
+        let sources = self.progresses.records();
+        consumers.chain(sources).chain(self.own_records()).collect()
+    }
+
+    const fn own_records(&self) -> [Position; 3] {
+        [self.config_at, self.first_at, self.last_at]
+    }
+
+    /// Writes down what the stream is, and in which account.
+    pub(crate) fn log_config(&mut self, core: &mut Core, account: &str) {
+        if *self.account_name != *account {
+            self.account_name = account.into();
+        }
+        if self.is_kept {
+            let at = core.log(Kind::Stream, self.life, |fields| {
+                let config = serde_json::to_vec(&self.config).unwrap_or_default();
+                fields.bytes(self.account_name.as_bytes()).number(self.created);
+                fields.number(self.is_whole.into()).bytes(&config);
+            });
+            if self.since == Position(0) {
+                self.since = at;
+            }
+            core.forget(std::mem::replace(&mut self.config_at, at));
+        }
+    }
+
+    /// Writes down again the states whose records are in a span.
+    pub(crate) fn log_states_in(&mut self, core: &mut Core, span: Span) {
+        if span.contains(self.config_at) {
+            let account = std::mem::take(&mut self.account_name);
+            self.log_config(core, &account);
+        }
+        if span.contains(self.first_at) {
+            self.log_first(core);
+        }
+        if span.contains(self.last_at) {
+            self.log_last(core);
+        }
+        for (key, progress) in self.progresses.written_in(span) {
+            self.log_progress(core, &key, progress);
+        }
+        for (_, consumer) in &mut self.consumers {
+            let place = consumer.records.partition_point(|at| *at <= span.after);
+            if consumer.records.get(place).is_some_and(|at| span.contains(*at)) {
+                consumer.log_state(core);
+            }
+        }
+    }
+
+    /// Writes down that the stream is gone, and forgets what it was.
+    pub(crate) fn log_end(&mut self, core: &mut Core) {
+        if self.is_kept {
+            core.log_end_of(Kind::StreamDeleted, self.life, self.since, |_| {});
+            self.records().into_iter().for_each(|at| core.forget(at));
+        }
+        core.leaving.push(self.messages.take_all());
+    }
+
+    /// Writes down a message. Returns where.
+    pub(crate) fn log_message(
+        &self,
+        core: &mut Core,
+        seq: u64,
+        message: &Incoming<'_>,
+    ) -> Option<Place> {
+        let journal = core.journal.as_mut().filter(|_| self.is_kept)?;
+        Some(journal.append(RecordKind(Kind::Message as u8), |out| {
+            let mut fields = Fields(out);
+            fields.number(self.life.into()).number(seq);
+            fields.number(message.time).number(message.expires);
+            fields.number(message.header_len.into());
+            fields.bytes(message.subject).bytes(&message.body);
+        }))
+    }
+
+    /// Writes down that a message is gone. One that was the first goes with the others before the new first one.
+    pub(crate) fn log_removed(&mut self, core: &mut Core, seq: u64, message: Position) {
+        let Some(journal) = core.journal.as_mut().filter(|_| self.is_kept) else {
+            return;
+        };
+        if seq < self.messages.first_seq() {
+            if !std::mem::replace(&mut self.has_new_first, true) {
+                core.shorter.push(self.place);
+            }
+        } else {
+            let copy = self.messages.copies.remove(&seq);
+            for at in copy.into_iter().chain([message]) {
+                log_removal(journal, self.life, seq, at);
+            }
+        }
+        core.forget(message);
+        if seq == self.messages.last_seq {
+            self.log_last(core);
+        }
+    }
+
+    /// Writes down which message is the first now, if that has changed.
+    pub(crate) fn log_new_first(&mut self, core: &mut Core) {
+        if std::mem::take(&mut self.has_new_first) && core.journal.is_some() {
+            self.log_first(core);
+        }
+    }
+
+    fn log_first(&mut self, core: &mut Core) {
+        let at = core.log(Kind::First, self.life, |fields| {
+            fields.number(self.messages.first_seq().max(1));
+        });
+        core.forget(std::mem::replace(&mut self.first_at, at));
+    }
+
+    /// Writes down how far the stream has got with a source, as no message tells it.
+    pub(crate) fn log_progress(
+        &mut self,
+        core: &mut Core,
+        key: &str,
+        mut progress: SourceProgress,
+    ) {
+        if self.is_kept && core.journal.is_some() {
+            progress.at = core.log(Kind::Source, self.life, |fields| {
+                fields.bytes(key.as_bytes()).number(progress.seq);
+                fields.bytes(progress.identity.as_bytes());
+            });
+        }
+        core.forget(self.progresses.note(key, progress));
+    }
+
+    /// Writes down the last sequence, as no message tells it.
+    pub(crate) fn log_last(&mut self, core: &mut Core) {
+        if self.is_kept && core.journal.is_some() {
+            let at = core.log(Kind::Last, self.life, |fields| {
+                fields.number(self.messages.last_seq);
+            });
+            core.forget(std::mem::replace(&mut self.last_at, at));
+        }
+    }
+}
+
+impl Consumer {
+    /// Writes down what has changed of a consumer that is kept.
+    pub(crate) fn log(&mut self, core: &mut Core, kind: Kind, write: impl FnOnce(&mut Fields<'_>)) {
+        let Some(stream) = self.kept_in else { return };
+        let at = core.log(kind, stream, |fields| {
+            fields.number(self.life.into());
+            write(fields);
+        });
+        self.records.push(at);
+        if self.records.len() > CHANGES_MAX {
+            self.log_state(core);
+        }
+    }
+
+    /// Writes down that a message was delivered.
+    pub(crate) fn log_delivered(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
+        let now = core.now;
+        self.log(core, Kind::Delivered, |fields| {
+            fields.number(seq).number(deliveries.into()).number(now);
+        });
+    }
+
+    /// Writes down how far the consumer is, once for all that it delivered in a turn.
+    pub(crate) fn log_passed(&mut self, core: &mut Core) {
+        let at = self.delivered;
+        self.log(core, Kind::Passed, |fields| {
+            fields.number(at.stream_seq).number(at.consumer_seq).number(at.last_active.0);
+        });
+    }
+
+    pub(crate) fn log_settled(&mut self, core: &mut Core, seq: u64) {
+        let at = self.ack_floor.last_active.0;
+        self.log(core, Kind::Settled, |fields| {
+            fields.number(seq).number(at);
+        });
+    }
+
+    /// Writes down what the consumer is, and where. Records that were written of it before are forgotten.
+    pub(crate) fn log_state(&mut self, core: &mut Core) {
+        let Some(stream) = self.kept_in else { return };
+        let at = core.log(Kind::Consumer, stream, |fields| {
+            let config = serde_json::to_vec(&*self.config).unwrap_or_default();
+            let progress = serde_json::to_vec(&self.progress()).unwrap_or_default();
+            fields.number(self.life.into()).number(self.created).bytes(self.name.as_bytes());
+            fields.bytes(&config).bytes(&progress);
+        });
+        self.records.drain(..).for_each(|at| core.forget(at));
+        self.records.push(at);
+        if self.since == Position(0) {
+            self.since = at;
+        }
+    }
+
+    /// Writes down that the consumer is gone.
+    pub(crate) fn log_end(&mut self, core: &mut Core) {
+        let Some(stream) = self.kept_in else { return };
+        core.log_end_of(Kind::ConsumerDeleted, stream, self.since, |fields| {
+            fields.number(self.life.into());
+        });
+        self.records.drain(..).for_each(|at| core.forget(at));
+    }
+}

@@ -1,0 +1,492 @@
+//! Atomic batches: messages that come into a stream together or not at all.
+//!
+//! A batch waits in memory until its last message has come. Then each is checked against the stream as it would be with
+//! those before it, and all are stored at once. The journal writes them in one block, so that also a crash leaves all or none.
+//!
+//! Bounds: the messages and bytes of a batch, the batches of a stream, batches and bytes of an account, and how long one may
+//! be silent.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::Serialize;
+
+use super::Stream;
+use super::config::{Discard, LEVEL};
+use super::counters::Count;
+use super::headers::{Wishes, number, with_line};
+use super::index::{Body, Incoming, message_size};
+use super::publish::{Effects, Way};
+use crate::jetstream::core::{Core, Outside, SECOND, VISITS_A_REQUEST};
+use crate::jetstream::error::{
+    API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
+    BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
+};
+use crate::jetstream::limits::Demand;
+use crate::jetstream::quotas::{Permit, Resource};
+use crate::routing::router::Delivered;
+use crate::storage::Place;
+
+/// Messages of a batch.
+const MESSAGES_MAX: u64 = 1000;
+/// Bytes of a batch: the journal writes it in one piece.
+const BATCH_BYTES_MAX: usize = 7 << 20;
+/// Bytes that a record has beside its message, and a bit more.
+const RECORD: u64 = 100;
+/// Open batches of a stream.
+const OF_STREAM_MAX: usize = 50;
+/// How long a batch waits for its next message.
+const PATIENCE: u64 = 10 * SECOND;
+const ID_MAX: usize = 64;
+
+/// The batches of a stream that are not whole yet, by their ids.
+#[derive(Debug, Default)]
+pub(crate) struct Batches {
+    open: BTreeMap<Box<[u8]>, Batch>,
+}
+
+#[derive(Debug)]
+struct Batch {
+    _slot: Permit,
+    memory: Permit,
+    messages: Vec<Staged>,
+    bytes: usize,
+    /// When its last message came.
+    heard: u64,
+}
+
+#[derive(Debug)]
+struct Staged {
+    subject: Box<[u8]>,
+    header_len: u32,
+    body: Box<[u8]>,
+}
+
+/// A message that may be stored with the rest of its batch.
+struct Checked {
+    message: Staged,
+    expires: u64,
+    is_marker: bool,
+    effects: Effects,
+}
+
+/// The part that a message plays in its batch.
+struct Part {
+    seq: u64,
+    /// Messages of the batch up to here.
+    size: u64,
+    end: End,
+}
+
+/// Whether a batch ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum End {
+    None,
+    /// With this message.
+    Here,
+    /// With the one before: this one only says so.
+    Behind,
+    /// It says so in a way that no server knows.
+    Unknown,
+}
+
+/// Why a batch is over, and how those who listen are told.
+type Failure = (ApiError, Option<&'static str>);
+
+/// All messages of a batch are stored.
+struct Committed {
+    /// The last message's.
+    seq: u64,
+    count: usize,
+    id: Box<[u8]>,
+}
+
+/// A batch so far, while it is checked.
+#[derive(Default)]
+struct Draft {
+    /// Messages by subject.
+    subjects: BTreeMap<Box<[u8]>, u64>,
+    ids: BTreeSet<Box<[u8]>>,
+    counts: BTreeMap<Box<[u8]>, Count>,
+    messages: u64,
+    bytes: u64,
+    /// Older messages whose place these take.
+    replaced: u64,
+}
+
+#[derive(Serialize)]
+struct Abandoned<'a> {
+    stream: &'a str,
+    batch: &'a str,
+    reason: &'a str,
+}
+
+impl Batches {
+    /// When the next one has been silent for too long.
+    pub(crate) fn deadline(&self) -> u64 {
+        let ends = self.open.values().map(|batch| batch.heard.saturating_add(PATIENCE));
+        ends.min().unwrap_or(u64::MAX)
+    }
+}
+
+impl Stream {
+    /// Takes a message of a batch, and answers its publisher: nothing but "it came" until the last one.
+    pub(crate) fn stage(&mut self, core: &mut Core, out: &mut dyn Outside, mut message: Delivered) {
+        let reply = message.reply.take().filter(|_| !self.config.no_ack);
+        let outcome = self.stage_one(core, out, message);
+        self.arm(core);
+        let Some(reply) = reply else { return };
+        let mut text = std::mem::take(&mut core.scratch);
+        text.clear();
+        match outcome {
+            Ok(None) => text.extend_from_slice(b"\r\n"),
+            Ok(Some(Committed { seq, count, id })) => {
+                self.write_batch_ack(&mut text, (seq, false), &id, count as u64);
+            }
+            Err(error) => self.write_refusal(&mut text, &error),
+        }
+        core.reply(out, self.account, &reply, &text);
+        core.scratch = text;
+    }
+
+    fn stage_one(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        message: Delivered,
+    ) -> Result<Option<Committed>, ApiError> {
+        let Delivered { subject, header_len, body, .. } = message;
+        let wishes = Wishes::of(&body[..header_len as usize]);
+        let id: Box<[u8]> = wishes.batch.unwrap_or_default().into();
+        self.check_staged(core, (&subject, header_len, &body))?;
+        if id.len() > ID_MAX {
+            return Err(BATCH_ID);
+        }
+        let part = Part::of(&wishes)?;
+        self.open_batch(core, &id, &part)?;
+        let mut staged = self.check_part(&id, &part, &body[..header_len as usize]);
+        if staged.is_ok() && part.end != End::Behind {
+            staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
+        }
+        if let Err((error, reason)) = staged {
+            self.batches.open.remove(&id);
+            self.tell_abandoned(core, out, &id, reason);
+            return Err(error);
+        }
+        if part.end == End::None {
+            return Ok(None);
+        }
+        let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
+        if let Some(last) = messages.last_mut().filter(|_| part.end == End::Behind) {
+            let line = ("Nats-Batch-Commit", "1");
+            (last.header_len, last.body) = with_line(&last.body, last.header_len, line);
+        }
+        let count = messages.len();
+        let seq = self.commit(core, out, messages)?;
+        Ok(Some(Committed { seq, count, id }))
+    }
+
+    /// Refuses what could not be stored anyway.
+    pub(crate) fn check_staged(
+        &self,
+        core: &Core,
+        (subject, header_len, body): (&[u8], u32, &[u8]),
+    ) -> Result<(), ApiError> {
+        let (storage, len) = (self.config.storage, body.len() - 2);
+        let size = message_size(storage, subject.len(), header_len as usize, len);
+        if self.config.sealed {
+            return Err(SEALED);
+        }
+        self.admit(core, Demand { bytes: size, ids: 0 })?;
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|most| len > most) {
+            return Err(MESSAGE_TOO_LARGE);
+        }
+        Ok(())
+    }
+
+    /// Sees to it that the batch is there: it begins with its first message.
+    fn open_batch(&mut self, core: &mut Core, id: &[u8], part: &Part) -> Result<(), ApiError> {
+        let open = &mut self.batches.open;
+        if !open.contains_key(id) {
+            if part.seq != 1 {
+                return Err(if part.size > MESSAGES_MAX { too_large() } else { BATCH_INCOMPLETE });
+            }
+            if open.len() >= OF_STREAM_MAX {
+                return Err(BATCHES_MAX);
+            }
+            let slot = core.quotas.acquire(self.account, Resource::AtomicBatches, 1);
+            let batch = Batch {
+                _slot: slot.ok_or(BATCHES_MAX)?,
+                memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
+                messages: Vec::new(),
+                bytes: 0,
+                heard: core.now,
+            };
+            open.insert(id.into(), batch);
+        }
+        Ok(())
+    }
+
+    /// Refuses a message that does not go on with its batch, which is over then.
+    fn check_part(&self, id: &[u8], part: &Part, headers: &[u8]) -> Result<(), Failure> {
+        let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
+        if part.end == End::Unknown {
+            Err((BATCH_COMMIT, None))
+        } else if !crate::jetstream::api::has_level(headers, LEVEL) {
+            Err((API_LEVEL, Some("unsupported")))
+        } else if part.seq != before + 1 || part.size == 0 {
+            Err((BATCH_INCOMPLETE, Some("incomplete")))
+        } else if part.size > MESSAGES_MAX {
+            Err((too_large(), Some("large")))
+        } else {
+            Ok(())
+        }
+    }
+
+    fn add_to_batch(&mut self, core: &Core, id: &[u8], staged: Staged) -> Result<(), Failure> {
+        let bytes = staged.subject.len() + staged.body.len();
+        let batch = self.batches.open.get_mut(id);
+        let batch = batch.filter(|batch| batch.bytes + bytes <= BATCH_BYTES_MAX);
+        let batch = batch.ok_or_else(|| (too_large(), Some("large")))?;
+        if !batch.memory.try_resize(batch.memory.amount() + size_of::<Staged>() + bytes) {
+            return Err((BATCHES_MAX, Some("large")));
+        }
+        batch.bytes += bytes;
+        batch.heard = core.now;
+        batch.messages.push(staged);
+        Ok(())
+    }
+
+    /// Ends the batches whose publishers are silent.
+    pub(crate) fn expire_batches(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        let is_over = |batch: &Batch| batch.heard.saturating_add(PATIENCE) <= core.now;
+        let over = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
+        let over: Vec<Box<[u8]>> = over.map(|(id, _)| id.clone()).collect();
+        for id in over {
+            self.batches.open.remove(&id);
+            self.tell_abandoned(core, out, &id, Some("timeout"));
+        }
+    }
+
+    fn tell_abandoned(
+        &self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        id: &[u8],
+        reason: Option<&str>,
+    ) {
+        let Some(reason) = reason else { return };
+        let stream = &self.config.name;
+        let news = Abandoned { stream, batch: &String::from_utf8_lossy(id), reason };
+        let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
+        core.advise(out, self.account, (&subject, "advisory.v1.stream_batch_abandoned"), &news);
+    }
+
+    /// Stores the messages of a batch if all of them can be. Returns the last one's sequence.
+    fn commit(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        messages: Vec<Staged>,
+    ) -> Result<u64, ApiError> {
+        let mut draft = Draft::default();
+        let mut checked = Vec::with_capacity(messages.len());
+        self.expire_ids(core.now);
+        let visits_max =
+            core.visited.get() + VISITS_A_REQUEST + self.messages.subject_count() as u64;
+        for mut message in messages {
+            // Each wildcard in a condition or roll-up scans the subject index.
+            if core.visited.get() > visits_max {
+                return Err(INSUFFICIENT);
+            }
+            if let Some(subject) = self.stored_subject(core, &message.subject)? {
+                message.subject = subject.as_bytes().into();
+            }
+            checked.push(self.check_in_batch(core, &mut draft, message)?);
+        }
+        let mut admission =
+            self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
+        // The journal writes down in the same block what goes.
+        self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD)?;
+        if let Some(journal) = &mut core.journal {
+            journal.keep_together(true);
+        }
+        for Checked { message, expires, is_marker, effects } in checked {
+            let Staged { subject, header_len, body } = message;
+            let (time, subject) = (core.now, &*subject);
+            let (body, place) = (Body::Owned(body), Place::default());
+            let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+            let admission = self.is_wanted(subject).then_some(&mut admission);
+            self.keep(core, out, self.messages.last_seq + 1, message, effects, admission);
+        }
+        if let Some(journal) = &mut core.journal {
+            journal.keep_together(false);
+        }
+        Ok(self.messages.last_seq)
+    }
+
+    /// Refuses a message that may not follow on those before it. Returns it as it is stored.
+    fn check_in_batch(
+        &self,
+        core: &Core,
+        draft: &mut Draft,
+        message: Staged,
+    ) -> Result<Checked, ApiError> {
+        let Staged { subject, mut header_len, mut body } = message;
+        let wishes = Wishes::of(&body[..header_len as usize]);
+        if wishes.last_msg_id.is_some() {
+            let text = "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id";
+            return Err(ApiError::new(400, 10177, text));
+        }
+        self.check_shape(header_len, body.len() - 2)?;
+        self.check_headers(&wishes, body.len() - 2 > header_len as usize)?;
+        let expires = self.end_of(core.now, &wishes, Way::Publisher)?;
+        if let Some(id) = wishes.msg_id
+            && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
+        {
+            return Err(BATCH_DUPLICATE);
+        }
+        self.check_order(draft, &wishes, &subject)?;
+        self.check_schedule(&wishes, &subject, core.now)?;
+        self.check_rollup(&wishes)?;
+        let failed = |text: &str| Err(ApiError::new(500, 10111, text));
+        match wishes.rollup {
+            Some(b"sub") if draft.subjects.contains_key(&subject) => {
+                return failed("batch rollup sub invalid");
+            }
+            Some(b"all") if draft.messages > 0 => return failed("batch rollup all invalid"),
+            Some(_) | None => {}
+        }
+        let (effects, rolls_up) = (self.effects_of(&wishes), wishes.rollup.is_some());
+        draft.replaced += self.count_replaced(&subject, &effects);
+        let (before, is_marker) = (draft.counts.get(&subject), wishes.marker.is_some());
+        let finished =
+            self.finish(&wishes, &subject, before, (header_len, &body), Way::Publisher)?;
+        if let Some(finished) = finished {
+            (header_len, body) = (finished.header_len, finished.body);
+            draft.counts.extend(finished.count.map(|count| (subject.clone(), count)));
+        }
+        let (storage, len) = (self.config.storage, body.len() - 2);
+        draft.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
+        self.check_room_of(draft, &subject, rolls_up)?;
+        let message = Staged { subject, header_len, body };
+        Ok(Checked { message, expires, is_marker, effects })
+    }
+
+    /// Looks at the conditions on sequences. A subject to which the batch itself writes cannot be a condition.
+    fn check_order(
+        &self,
+        draft: &Draft,
+        wishes: &Wishes<'_>,
+        subject: &[u8],
+    ) -> Result<(), ApiError> {
+        let condition = wishes.last_subject.unwrap_or(subject);
+        let is_written =
+            wishes.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
+        let last = self.messages.last_seq + draft.messages;
+        self.check_sequences(wishes, subject, last, is_written)?;
+        if wishes.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+    }
+
+    /// Refuses a batch that is too much, where old messages do not make room.
+    fn check_room_of(&self, draft: &Draft, subject: &[u8], rolls_up: bool) -> Result<(), ApiError> {
+        let config = &self.config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let is_over = |most: i64, sum: u64| u64::try_from(most).is_ok_and(|most| sum > most);
+        if is_over(config.max_msgs, self.messages.len() + draft.messages) {
+            return Err(ApiError::store("maximum messages exceeded"));
+        }
+        if is_over(config.max_bytes, self.messages.bytes + draft.bytes) {
+            return Err(ApiError::store("maximum bytes exceeded"));
+        }
+        let before = self.messages.of_subject(subject).map_or(0, |seqs| seqs.len() as u64);
+        let of_subject = before + draft.subjects.get(subject).copied().unwrap_or(0);
+        if config.discard_new_per_subject
+            && !rolls_up
+            && is_over(config.max_msgs_per_subject, of_subject)
+        {
+            return Err(ApiError::store("maximum messages per subject exceeded"));
+        }
+        Ok(())
+    }
+}
+
+impl Part {
+    fn of(wishes: &Wishes<'_>) -> Result<Self, ApiError> {
+        let seq = wishes.batch_seq.and_then(number).ok_or(BATCH_SEQUENCE)?;
+        let end = match wishes.batch_commit {
+            None => End::None,
+            Some(b"1") => End::Here,
+            Some(b"eob") => End::Behind,
+            Some(_) => End::Unknown,
+        };
+        let size = if end == End::Behind { seq.saturating_sub(1) } else { seq };
+        Ok(Self { seq, size, end })
+    }
+}
+
+impl Draft {
+    fn add(&mut self, subject: &[u8], size: u64) {
+        *self.subjects.entry(subject.into()).or_default() += 1;
+        self.messages += 1;
+        self.bytes += size;
+    }
+}
+
+fn too_large() -> ApiError {
+    ApiError::new(400, 10199, format!("atomic publish batch is too large: {MESSAGES_MAX}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use ring::sim::{SimOptions, SimWorld};
+
+    use crate::jetstream::store::crash_tests::Process;
+
+    /// A server with a stream, and a way to send it a batch of one message.
+    fn start(sim: &SimWorld) -> Process {
+        let mut process = Process::start(sim);
+        let config =
+            r#"{"name":"S","subjects":["s.*"],"allow_atomic":true,"allow_rollup_hdrs":true}"#;
+        process.send("$JS.API.STREAM.CREATE.S", config, 0);
+        process
+    }
+
+    fn send_batch(process: &mut Process, header: &str) {
+        let headers = format!(
+            "NATS/1.0\r\nNats-Batch-Id: x\r\nNats-Batch-Sequence: 1\r\nNats-Batch-Commit: 1\r\n\
+             {header}\r\n\r\n"
+        );
+        process.send_with(b"s.a", &headers, "x", 0);
+    }
+
+    #[test]
+    fn a_batch_with_an_id_waits_for_room_like_any_message() {
+        let mut process = start(&SimWorld::with(SimOptions::default()));
+        let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
+        let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());
+        send_batch(&mut process, "Nats-Msg-Id: y");
+        assert_eq!(process.jetstream.streams[0].messages.last_seq, 0);
+        send_batch(&mut process, "A: b");
+        assert_eq!(process.jetstream.streams[0].messages.last_seq, 1);
+    }
+
+    #[test]
+    fn a_batch_that_removes_too_much_for_the_journal_is_refused() {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = start(&sim);
+        process.send("s.first", "x", 0);
+        let mut check = |older: u64, expected: u64| {
+            for _ in 0..older {
+                process.send("s.a", "x", 0);
+                process.write_all(&sim);
+            }
+            send_batch(&mut process, "Nats-Rollup: sub");
+            process.write_all(&sim);
+            assert_eq!(process.jetstream.streams[0].messages.len(), expected);
+        };
+        check(100, 2);
+        check(1500, 1502);
+    }
+}

@@ -1,0 +1,177 @@
+//! Bodies of messages: in memory for streams in memory, in the journal for streams in files.
+//!
+//! A body that the disk has to bring is asked for, and its reader goes on when it is there. Nothing else waits.
+//!
+//! Invariant: no client reads a message of a stream in files before it is on disk. After a crash another message could have
+//! its sequence, and a consumer that goes on behind it would miss that one.
+//!
+//! Bound: the bytes of each account's waiting requests.
+
+use std::collections::BTreeMap;
+
+use super::index::{Messages, Stored};
+use crate::base::ids::AccountId;
+use crate::jetstream::JetStream;
+use crate::jetstream::api::messages::Reading;
+use crate::jetstream::core::{Core, Outside};
+use crate::jetstream::jobs::Job;
+use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::store::records;
+use crate::routing::router::Delivered;
+use crate::storage::{Fetched, Position};
+
+/// A reader that waits for the disk.
+pub(crate) enum Reader {
+    /// A consumer, by the places of its stream and its own.
+    Consumer(u32, u32),
+    Job(Job),
+    /// A request that is handled once more.
+    Request(Box<Delivered>),
+    /// A direct read that has sent some of its messages.
+    Direct(Box<Reading>),
+}
+
+/// Readers by the records that they wait for.
+#[derive(Default)]
+pub(crate) struct Readers {
+    waiting: BTreeMap<Position, Vec<Waiting>>,
+    /// The same for records that are still being written.
+    early: BTreeMap<Position, Vec<Waiting>>,
+}
+
+struct Waiting {
+    reader: Reader,
+    /// Consumers and jobs need none: their number is limited already.
+    permit: Option<Permit>,
+}
+
+/// A message and its body.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Found<'a> {
+    pub(crate) stored: &'a Stored,
+    /// Headers, payload, and a line end.
+    pub(crate) body: &'a [u8],
+}
+
+impl<'a> Found<'a> {
+    pub(crate) fn headers(self) -> &'a [u8] {
+        &self.body[..self.stored.header_len as usize]
+    }
+
+    pub(crate) fn payload(self) -> &'a [u8] {
+        &self.body[self.stored.header_len as usize..self.body.len() - 2]
+    }
+}
+
+/// Whether a body was read.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Read {
+    Here,
+    /// The disk brings it.
+    Later,
+    /// It is lost. The journal has told so.
+    Damaged,
+}
+
+/// The least that a waiting request is charged, which also limits the disk reads in flight.
+const REQUEST_BYTES_MIN: usize = 4096;
+
+impl Core {
+    /// Reads a message for a client: `body` has its body then.
+    pub(crate) fn read_body(&mut self, messages: &Messages, found: (u64, &Stored)) -> Read {
+        if self.is_written(found.1) { self.read_early(messages, found) } else { Read::Later }
+    }
+
+    /// Whether a crash leaves a message where it is.
+    fn is_written(&self, stored: &Stored) -> bool {
+        self.journal.as_ref().is_none_or(|journal| stored.place.at <= journal.safe())
+    }
+
+    /// Reads a message that may not be on disk yet.
+    pub(crate) fn read_early(
+        &mut self,
+        messages: &Messages,
+        (seq, stored): (u64, &Stored),
+    ) -> Read {
+        self.body.clear();
+        if stored.place.at == Position(0) {
+            let Some(body) = messages.body(seq) else { return Read::Damaged };
+            self.body.extend_from_slice(body);
+            return Read::Here;
+        }
+        let Some(journal) = &mut self.journal else { return Read::Damaged };
+        match journal.read(stored.place) {
+            Fetched::Later => Read::Later,
+            Fetched::Damaged => Read::Damaged,
+            Fetched::Here(record) => match records::body_of(record, stored.body_len) {
+                Some(body) => {
+                    self.body.extend_from_slice(body);
+                    Read::Here
+                }
+                None => Read::Damaged,
+            },
+        }
+    }
+
+    /// Has a reader go on when the disk has brought a message, or has taken it.
+    pub(crate) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
+        let request = match &reader {
+            Reader::Request(message) => Some((message.account, message.memory_size())),
+            Reader::Direct(reading) => Some((reading.account(), reading.memory_size())),
+            Reader::Consumer(..) | Reader::Job(_) => None,
+        };
+        let permit = request.map(|(account, size)| {
+            self.quotas.charge(account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
+        });
+        let is_written = self.is_written(stored);
+        let Readers { waiting, early } = &mut self.readers;
+        let records = if is_written { waiting } else { early };
+        records.entry(stored.place.at).or_default().push(Waiting { reader, permit });
+    }
+
+    /// Whether one more request may wait for the disk.
+    pub(crate) fn may_wait(&self, account: AccountId) -> bool {
+        self.quotas.allows(account, Resource::ReadBytes, REQUEST_BYTES_MIN)
+    }
+}
+
+impl JetStream {
+    /// Lets readers go on whose messages are there.
+    pub(crate) fn wake_readers(&mut self, out: &mut dyn Outside) {
+        let Some(journal) = &mut self.core.journal else { return };
+        let mut ready = Vec::new();
+        if !self.core.readers.early.is_empty() {
+            let still_early = self.core.readers.early.split_off(&Position(journal.safe().0 + 1));
+            let written = std::mem::replace(&mut self.core.readers.early, still_early);
+            ready.extend(written.into_values().flatten());
+        }
+        for span in journal.take_loaded() {
+            let waiting = &mut self.core.readers.waiting;
+            let mut rest = waiting.split_off(&Position(span.after.0 + 1));
+            let mut later = rest.split_off(&Position(span.last.0 + 1));
+            waiting.append(&mut later);
+            ready.extend(rest.into_values().flatten());
+        }
+        for Waiting { reader, permit } in ready {
+            // The reader may have to wait again.
+            drop(permit);
+            match reader {
+                Reader::Consumer(place, slot) => {
+                    let stream = self.streams.get_mut(place as usize);
+                    let consumer = stream.and_then(|it| it.consumers.get_mut(slot as usize));
+                    if let Some(consumer) = consumer {
+                        consumer.waits_for = Position(0);
+                        consumer.wake(&mut self.core, place, slot as usize);
+                    }
+                }
+                Reader::Job(job) => self.jobs.wake(job),
+                Reader::Request(message) => {
+                    self.handle(*message, out);
+                }
+                Reader::Direct(reading) => {
+                    self.go_on_reading(reading, out);
+                }
+            }
+        }
+    }
+}

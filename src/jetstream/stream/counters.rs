@@ -1,0 +1,232 @@
+//! Counters: streams whose messages add to a number, one for each subject.
+//!
+//! A publisher sends how much to add, and the sum is stored. The sums of all messages that are there stay in memory: so the
+//! last one is known also when the message behind it is removed.
+//!
+//! A counter that copies from others keeps the last sum of each, and adds what that has grown by.
+
+use std::collections::BTreeMap;
+
+use num_bigint::BigInt;
+use serde::Deserialize;
+
+use super::Stream;
+use super::headers::Wishes;
+use super::index::Incoming;
+use super::publish::{Finished, Way};
+use super::sequences::Sequences;
+use crate::jetstream::error::{
+    ApiError, COUNTER_BROKEN, COUNTER_DISABLED, COUNTER_INVALID, COUNTER_MISSING, COUNTER_PAYLOAD,
+    MESSAGE_TOO_LARGE,
+};
+use crate::jetstream::json;
+use crate::proto::headers;
+
+/// Characters of an increment or a sum. Decimal conversion takes quadratic time.
+const NUMBER_LEN_MAX: usize = 1024;
+
+/// Sums by sequence.
+pub(crate) type Counters = BTreeMap<u64, Count>;
+
+/// The last sums of other counters, by stream and subject.
+type Sources = BTreeMap<String, BTreeMap<String, String>>;
+
+/// A counter as one message left it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Count {
+    sum: BigInt,
+    /// [`Sources`] as JSON, which takes a fraction of the memory of the maps; empty for none.
+    sources: Box<[u8]>,
+}
+
+/// The payload of a message.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Payload {
+    val: String,
+}
+
+impl Count {
+    /// Reads the state that a stored message tells; none if it is not a counter's.
+    fn of(wishes: &Wishes<'_>, payload: &[u8]) -> Option<Self> {
+        let sources = wishes.counter_sources.map(serde_json::from_slice).transpose().ok()?;
+        Some(Self {
+            sum: read_sum(payload)?,
+            sources: encode_sources(&sources.unwrap_or_default()),
+        })
+    }
+
+    /// The sum, as publishers are told it.
+    pub(crate) fn text(&self) -> String {
+        self.sum.to_string()
+    }
+}
+
+fn encode_sources(sources: &Sources) -> Box<[u8]> {
+    let mut text = Vec::new();
+    if !sources.is_empty() {
+        json::write(&mut text, sources);
+    }
+    text.into()
+}
+
+/// Parses decimal digits after an optional sign, at most [`NUMBER_LEN_MAX`] bytes in all.
+fn parse_integer(text: &[u8]) -> Option<BigInt> {
+    let ([b'+' | b'-', digits @ ..] | digits) = text;
+    // `BigInt` would also accept underscores.
+    let is_valid = text.len() <= NUMBER_LEN_MAX && digits.iter().all(u8::is_ascii_digit);
+    is_valid.then(|| BigInt::parse_bytes(text, 10)).flatten()
+}
+
+/// Reads a sum; one that is not there, or is no number, counts as nothing.
+fn read_sum(payload: &[u8]) -> Option<BigInt> {
+    let payload: Payload = serde_json::from_slice(payload).ok()?;
+    let text = payload.val.as_bytes();
+    (text.len() <= NUMBER_LEN_MAX).then(|| parse_integer(text).unwrap_or_default())
+}
+
+impl Stream {
+    /// Refuses a publisher's increment that this stream cannot take, or not like this.
+    pub(crate) fn check_increment(
+        &self,
+        wishes: &Wishes<'_>,
+        has_payload: bool,
+    ) -> Result<(), ApiError> {
+        let Some(increment) = wishes.increment.filter(|it| !it.is_empty()) else { return Ok(()) };
+        let others = [
+            wishes.rollup,
+            wishes.stream,
+            wishes.last_msg_id,
+            wishes.last_subject,
+            wishes.last_seq,
+            wishes.last_subject_seq,
+        ];
+        if parse_integer(increment).is_none() {
+            Err(COUNTER_INVALID)
+        } else if !self.config.allow_msg_counter {
+            Err(COUNTER_DISABLED)
+        } else if has_payload {
+            Err(COUNTER_PAYLOAD)
+        } else if others.iter().any(|it| it.is_some_and(|value| !value.is_empty())) {
+            Err(COUNTER_INVALID)
+        } else {
+            Ok(())
+        }
+    }
+
+    /// The state of a subject's counter; none before its first message.
+    fn last_count(&self, subject: &[u8]) -> Result<Option<&Count>, ApiError> {
+        let last = self.messages.of_subject(subject).map(Sequences::last);
+        last.map(|seq| self.counters.get(&seq).ok_or(COUNTER_BROKEN)).transpose()
+    }
+
+    /// Adds to a subject's counter; `before` is its state if messages that are not stored yet
+    /// have changed it. Returns the message to store.
+    pub(crate) fn count(
+        &self,
+        wishes: &Wishes<'_>,
+        subject: &[u8],
+        before: Option<&Count>,
+        (header_len, body): (u32, &[u8]),
+        way: Way,
+    ) -> Result<Finished, ApiError> {
+        let (headers, payload) = body[..body.len() - 2].split_at(header_len as usize);
+        let increment = wishes.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
+        let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
+        let before = before.map_or_else(|| self.last_count(subject), |before| Ok(Some(before)))?;
+        let before = before.cloned().unwrap_or_default();
+        let mut sources = before.sources;
+        let mut block = headers.to_vec();
+        if let Some(source) = wishes.source.filter(|_| way == Way::Source) {
+            let sum = read_sum(payload).ok_or(COUNTER_BROKEN)?;
+            let mut decoded = serde_json::from_slice(&sources).unwrap_or_default();
+            increment = &sum - note_source(&mut decoded, source, subject, &sum);
+            sources = encode_sources(&decoded);
+            headers::set(&mut block, "Nats-Incr", increment.to_string().as_bytes());
+        }
+        let count = Count { sum: before.sum + increment, sources };
+        let sum = count.text();
+        if sum.len() > NUMBER_LEN_MAX {
+            return Err(COUNTER_INVALID);
+        }
+        if !count.sources.is_empty() {
+            headers::set(&mut block, "Nats-Counter-Sources", &count.sources);
+        }
+        let header_len = u32::try_from(block.len()).map_err(|_| MESSAGE_TOO_LARGE)?;
+        block.extend_from_slice(format!("{{\"val\":\"{sum}\"}}\r\n").as_bytes());
+        self.check_shape(header_len, block.len() - 2)?;
+        Ok(Finished { header_len, body: block.into(), count: Some(count) })
+    }
+
+    /// Keeps the state that a message leaves.
+    pub(crate) fn note_count(&mut self, seq: u64, message: &Incoming<'_>) {
+        let is_known = !self.config.name.is_empty();
+        if is_known && !self.config.allow_msg_counter {
+            return;
+        }
+        let body = &message.body[..message.body.len() - 2];
+        let (headers, payload) = body.split_at(message.header_len as usize);
+        let wishes = Wishes::of(headers);
+        // At a start the configuration may be found behind the messages. All those of counters say what they add.
+        if is_known || wishes.increment.is_some() {
+            self.counters.extend(Count::of(&wishes, payload).map(|count| (seq, count)));
+        }
+    }
+}
+
+/// Notes the new sum of another counter, and returns the one before.
+fn note_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
+    let header = String::from_utf8_lossy(header);
+    let mut fields = header.split(' ');
+    let stream = fields.next().unwrap_or_default().to_owned();
+    let own = String::from_utf8_lossy(subject);
+    let subject = fields.nth(3).unwrap_or(&own).to_owned();
+    let before = sources.entry(stream).or_default().insert(subject, sum.to_string());
+    before.and_then(|sum| parse_integer(sum.as_bytes())).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use ring::sim::{SimOptions, SimWorld};
+
+    use super::super::config::StreamConfig;
+    use super::*;
+    use crate::base::ids::AccountId;
+    use crate::jetstream::store::crash_tests::Process;
+    use crate::jetstream::stream::index::Body;
+    use crate::storage::Place;
+
+    #[test]
+    fn integers_are_signed_decimals_of_bounded_length() {
+        let read = |text: &str| parse_integer(text.as_bytes()).map(|it| it.to_string());
+        assert_eq!(read("+007"), Some("7".into()));
+        assert_eq!(read("-0"), Some("0".into()));
+        let longest = "9".repeat(NUMBER_LEN_MAX);
+        assert_eq!(read(&longest).as_ref(), Some(&longest));
+        for text in ["", "-", "+-1", "1.5", "1 ", "0x1", "1_000", &format!("{longest}9")] {
+            assert_eq!(read(text), None, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn a_start_keeps_sums_of_counters_only() {
+        let core = &mut Process::start(&SimWorld::with(SimOptions::default())).jetstream.core;
+        let mut stream = Stream::new(core, 0, AccountId::GLOBAL, StreamConfig::default());
+        for (seq, headers) in [(1, ""), (2, "NATS/1.0\r\nNats-Incr: 5\r\n\r\n")] {
+            let body = format!("{headers}{{\"val\":\"5\"}}\r\n").into_bytes();
+            stream.index(
+                seq,
+                Incoming {
+                    time: 0,
+                    subject: b"s",
+                    header_len: u32::try_from(headers.len()).unwrap(),
+                    expires: 0,
+                    is_marker: false,
+                    body: Body::Owned(body.into()),
+                    place: Place::default(),
+                },
+            );
+        }
+        assert_eq!(stream.counters.into_keys().collect::<Vec<_>>(), [2]);
+    }
+}

@@ -1,0 +1,395 @@
+//! Fast batches: many messages in a row, of which a publisher hears now and then how far they are stored.
+//!
+//! Each message is stored by itself, as it comes. All that concerns the batch stands in the subject for answers:
+//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. How often there is an answer follows from the number of batches.
+//!
+//! Bounds: the open batches of a stream and of the server, and how long one may be silent.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::Stream;
+use super::headers::number;
+use super::publish::{Accepted, Arrival, Way};
+use crate::jetstream::core::{Core, Outside, SECOND};
+use crate::jetstream::error::{
+    API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
+    FAST_DISABLED,
+};
+use crate::jetstream::json;
+use crate::jetstream::quotas::{Permit, Resource};
+use crate::routing::router::Delivered;
+use crate::storage::Position;
+
+/// Open batches of a stream.
+const OF_STREAM_MAX: usize = 1000;
+/// How long a batch waits for its next message.
+const PATIENCE: u64 = 10 * SECOND;
+const ID_MAX: usize = 64;
+/// Messages for an answer, of all batches together.
+const FLOW_MAX: u64 = 500;
+/// The same where the publisher does not say.
+const FLOW_DEFAULT: u64 = 10;
+/// The end of the subject for answers.
+const SUFFIX: &[u8] = b".$FI";
+
+/// The fast batches of a stream, by their ids.
+#[derive(Debug, Default)]
+pub(crate) struct FastBatches {
+    open: BTreeMap<Box<[u8]>, FastBatch>,
+    /// No batch has been silent for too long before then.
+    check_at: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+struct FastBatch {
+    _slot: Option<Permit>,
+    /// The last message that came.
+    last: u64,
+    /// The stream's sequence of the last one that was stored.
+    stored: u64,
+    /// The last message of which the publisher was told.
+    told: u64,
+    /// Messages until the next answer, and the most that the publisher wants.
+    flow: u64,
+    flow_max: u64,
+    /// It goes on when messages are missing.
+    gaps_are_fine: bool,
+    heard: u64,
+    /// All of it was stored before.
+    is_old: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Operation {
+    Start,
+    Append,
+    /// This message is the last one.
+    Commit,
+    /// The one before was the last one.
+    End,
+    /// The publisher asks how far it is.
+    Ping,
+}
+
+/// The subject for answers, taken apart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Part<'a> {
+    id: &'a [u8],
+    flow: u64,
+    gaps_are_fine: bool,
+    seq: u64,
+    operation: Operation,
+}
+
+/// News for the publisher, beside the answer to the last message.
+#[derive(Serialize)]
+#[serde(tag = "type", rename_all = "lowercase")]
+enum News<'a> {
+    Ack { seq: u64, msgs: u64 },
+    Gap { last_seq: u64, seq: u64 },
+    Err { seq: u64, error: &'a ApiError },
+}
+
+/// Whether a message belongs to a fast batch.
+pub(crate) fn is_fast(reply: Option<&[u8]>) -> bool {
+    reply.is_some_and(|reply| reply.ends_with(SUFFIX))
+}
+
+impl<'a> Part<'a> {
+    fn parse(reply: &'a [u8]) -> Option<Self> {
+        let mut tokens = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.');
+        let operation = match tokens.next()? {
+            b"0" => Operation::Start,
+            b"1" => Operation::Append,
+            b"2" => Operation::Commit,
+            b"3" => Operation::End,
+            b"4" => Operation::Ping,
+            _ => return None,
+        };
+        let seq = number(tokens.next()?).filter(|seq| (1..u64::MAX).contains(seq))?;
+        let fits = match operation {
+            Operation::Start => seq == 1,
+            Operation::Append | Operation::End => seq > 1,
+            Operation::Commit | Operation::Ping => true,
+        };
+        let gaps_are_fine = match tokens.next()? {
+            b"ok" => true,
+            b"fail" => false,
+            _ => return None,
+        };
+        let flow = number(tokens.next()?).filter(|flow| *flow > 0).unwrap_or(FLOW_DEFAULT);
+        let (id, _inbox) = (tokens.next()?, tokens.next()?);
+        let flow = flow.min(u16::MAX.into());
+        fits.then_some(Self { id, flow, gaps_are_fine, seq, operation })
+    }
+}
+
+impl FastBatches {
+    /// When the next one may have been silent for too long.
+    pub(crate) fn deadline(&self) -> u64 {
+        self.check_at.unwrap_or(u64::MAX)
+    }
+
+    /// Messages for an answer to each batch.
+    fn share(&self) -> u64 {
+        (FLOW_MAX / self.open.len().max(1) as u64).max(1)
+    }
+}
+
+impl FastBatch {
+    /// Notes that messages were stored. Returns what to tell the publisher, if it is time.
+    fn progress(&mut self, share: u64) -> Option<News<'static>> {
+        let steps = (self.last - self.told) / self.flow;
+        if steps == 0 {
+            return None;
+        }
+        self.told += steps * self.flow;
+        let most = share.min(self.flow_max);
+        self.flow =
+            if self.flow < most { (self.flow * 2).min(most) } else { (self.flow / 2).max(most) };
+        Some(self.ack())
+    }
+
+    const fn ack(&self) -> News<'static> {
+        News::Ack { seq: self.told, msgs: self.flow }
+    }
+}
+
+impl Stream {
+    /// Takes a message of a fast batch.
+    pub(crate) fn ingest_fast(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        mut message: Delivered,
+    ) {
+        let Some(reply) = message.reply.take() else { return };
+        if let Err(error) = self.take_fast(core, out, &reply, message) {
+            let mut text = Vec::new();
+            self.write_refusal(&mut text, &error);
+            self.answer_fast(core, out, &reply, &text);
+        }
+        self.arm(core);
+    }
+
+    fn take_fast(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        reply: &[u8],
+        message: Delivered,
+    ) -> Result<(), ApiError> {
+        self.check_staged(core, (&message.subject, message.header_len, &message.body))?;
+        if !self.config.allow_batched {
+            return Err(FAST_DISABLED);
+        }
+        let part = Part::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
+        self.open_fast(core, &part)?;
+        let headers = &message.body[..message.header_len as usize];
+        if !crate::jetstream::api::has_level(headers, super::config::LEVEL) {
+            self.fast_batches.open.remove(part.id);
+            return Err(API_LEVEL);
+        }
+        if !self.goes_on(core, out, reply, &part) {
+            return Ok(());
+        }
+        let Delivered { subject, header_len, body, .. } = message;
+        let arrival =
+            Arrival { subject: &subject, header_len, body, way: Way::Publisher, is_probe: false };
+        match self.accept(core, out, arrival) {
+            Ok(accepted) => self.note_fast(core, out, reply, &part, &accepted),
+            Err(error) => return self.fail_fast(core, out, reply, &part, error),
+        }
+        Ok(())
+    }
+
+    fn open_fast(&mut self, core: &mut Core, part: &Part<'_>) -> Result<(), ApiError> {
+        if part.id.len() > ID_MAX {
+            return Err(FAST_BATCH_ID);
+        }
+        let batches = &mut self.fast_batches;
+        let others = batches.open.len();
+        if let Some(batch) = batches.open.get_mut(part.id) {
+            batch.heard = core.now;
+            return Ok(());
+        }
+        if part.seq != 1 || part.operation == Operation::Ping {
+            return Err(FAST_BATCH_UNKNOWN);
+        }
+        let slot = core.quotas.acquire(self.account, Resource::FastBatches, 1);
+        if others >= OF_STREAM_MAX || slot.is_none() {
+            return Err(FAST_BATCHES_MAX);
+        }
+        let batch = FastBatch {
+            _slot: slot,
+            // One of many begins slowly.
+            flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
+            flow_max: part.flow,
+            gaps_are_fine: part.gaps_are_fine,
+            heard: core.now,
+            ..FastBatch::default()
+        };
+        batches.open.insert(part.id.into(), batch);
+        batches.check_at.get_or_insert_with(|| core.now.saturating_add(PATIENCE));
+        Ok(())
+    }
+
+    /// Answers what needs no message to be stored. Returns whether there is one to store.
+    fn goes_on(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        reply: &[u8],
+        part: &Part<'_>,
+    ) -> bool {
+        let share = self.fast_batches.share();
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
+        let is_ping = part.operation == Operation::Ping;
+        let expected = batch.last + 1;
+        let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
+        if is_missing {
+            let seq = if is_ping { part.seq + 1 } else { part.seq };
+            let fits = batch.gaps_are_fine && part.seq >= expected;
+            batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
+            self.tell_fast(core, out, reply, &News::Gap { last_seq: expected, seq });
+            if !fits {
+                self.commit_fast(core, out, reply, part.id);
+                return false;
+            }
+        }
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
+        match part.operation {
+            Operation::Ping => {
+                let news = batch.progress(share).unwrap_or_else(|| batch.ack());
+                self.tell_fast(core, out, reply, &news);
+                return false;
+            }
+            Operation::End => {
+                self.commit_fast(core, out, reply, part.id);
+                return false;
+            }
+            Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
+        }
+        if part.seq == 1 && part.operation != Operation::Commit {
+            let news = batch.ack();
+            self.tell_fast(core, out, reply, &news);
+        }
+        true
+    }
+
+    /// A message was stored, now or before.
+    fn note_fast(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        reply: &[u8],
+        part: &Part<'_>,
+        accepted: &Accepted,
+    ) {
+        let share = self.fast_batches.share();
+        let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return };
+        let is_last = part.operation == Operation::Commit;
+        // The peer has nothing better to say of a batch that begins and ends with an old message.
+        let is_old = accepted.is_duplicate && part.seq == 1 && !part.gaps_are_fine;
+        if !accepted.is_duplicate || (is_old && is_last) {
+            batch.stored = accepted.seq;
+        }
+        batch.is_old = is_old;
+        let news = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
+        if let Some(news) = news {
+            self.tell_fast(core, out, reply, &news);
+        }
+        if is_last {
+            self.commit_fast(core, out, reply, part.id);
+        }
+    }
+
+    /// A message was refused: the batch is over unless some may be missing.
+    fn fail_fast(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        reply: &[u8],
+        part: &Part<'_>,
+        error: ApiError,
+    ) -> Result<(), ApiError> {
+        if part.seq == 1 && !part.gaps_are_fine {
+            self.fast_batches.open.remove(part.id);
+            return Err(error);
+        }
+        self.tell_fast(core, out, reply, &News::Err { seq: part.seq, error: &error });
+        if part.gaps_are_fine && part.operation != Operation::Commit {
+            return Ok(());
+        }
+        if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
+            batch.last -= 1;
+        }
+        self.commit_fast(core, out, reply, part.id);
+        Ok(())
+    }
+
+    /// Ends a batch, and says what was stored of it.
+    fn commit_fast(&mut self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], id: &[u8]) {
+        if let Some(batch) = self.fast_batches.open.remove(id) {
+            let mut text = Vec::new();
+            let seq = (batch.stored, batch.is_old);
+            self.write_batch_ack(&mut text, seq, id, batch.last);
+            self.answer_fast(core, out, reply, &text);
+        }
+    }
+
+    fn tell_fast(&self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], news: &News<'_>) {
+        let mut text = Vec::new();
+        json::write(&mut text, news);
+        text.extend_from_slice(b"\r\n");
+        self.answer_fast(core, out, reply, &text);
+    }
+
+    fn answer_fast(&self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], text: &[u8]) {
+        if !self.config.no_ack {
+            // It speaks of earlier messages as well, which may not be on disk yet.
+            core.mark = Position(0);
+            core.reply(out, self.account, reply, text);
+        }
+    }
+
+    /// Forgets batches whose publishers are silent.
+    pub(crate) fn expire_fast_batches(&mut self, core: &Core) {
+        let batches = &mut self.fast_batches;
+        if batches.deadline() > core.now {
+            return;
+        }
+        let end = |batch: &FastBatch| batch.heard.saturating_add(PATIENCE);
+        batches.open.retain(|_, batch| end(batch) > core.now);
+        batches.check_at = batches.open.values().map(end).min();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_subject_for_answers_says_all_of_a_batch() {
+        let parse = |text: &'static str| Part::parse(text.as_bytes());
+        let part =
+            Part { id: b"id", flow: 5, gaps_are_fine: true, seq: 1, operation: Operation::Start };
+        assert_eq!(parse("_INBOX.a.id.5.ok.1.0.$FI"), Some(part));
+        let other = Part { flow: 10, gaps_are_fine: false, seq: 7, ..part };
+        let other = Part { operation: Operation::End, ..other };
+        assert_eq!(parse("in.id.0.fail.7.3.$FI"), Some(other));
+        for text in [
+            "in.id.5.ok.1.5.$FI",
+            "in.id.5.ok.2.0.$FI",
+            "in.id.5.ok.1.1.$FI",
+            "in.id.5.ok.0.2.$FI",
+            "in.id.5.maybe.1.0.$FI",
+            "5.ok.1.0.$FI",
+            "in.id.5.ok.1.0",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
+}

@@ -1,0 +1,216 @@
+//! Requests that the headers of a message make of a stream.
+
+use super::publish::{extend_headers, line};
+use crate::jetstream::core::SECOND;
+use crate::jetstream::error::{ApiError, TTL_INVALID};
+use crate::routing::router::Delivered;
+
+/// The values of the headers that concern a stream; of a header that comes twice the first.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Wishes<'a> {
+    pub(crate) msg_id: Option<&'a [u8]>,
+    pub(crate) stream: Option<&'a [u8]>,
+    pub(crate) last_seq: Option<&'a [u8]>,
+    pub(crate) last_subject_seq: Option<&'a [u8]>,
+    pub(crate) last_subject: Option<&'a [u8]>,
+    pub(crate) last_msg_id: Option<&'a [u8]>,
+    pub(crate) ttl: Option<&'a [u8]>,
+    pub(crate) rollup: Option<&'a [u8]>,
+    pub(crate) increment: Option<&'a [u8]>,
+    pub(crate) counter_sources: Option<&'a [u8]>,
+    pub(crate) batch: Option<&'a [u8]>,
+    pub(crate) batch_seq: Option<&'a [u8]>,
+    pub(crate) batch_commit: Option<&'a [u8]>,
+    pub(crate) schedule: Option<&'a [u8]>,
+    pub(crate) schedule_zone: Option<&'a [u8]>,
+    pub(crate) schedule_target: Option<&'a [u8]>,
+    pub(crate) schedule_source: Option<&'a [u8]>,
+    pub(crate) schedule_ttl: Option<&'a [u8]>,
+    pub(crate) schedule_rollup: Option<&'a [u8]>,
+    /// The schedule that a message comes from, and when it is due again.
+    pub(crate) scheduler: Option<&'a [u8]>,
+    pub(crate) schedule_next: Option<&'a [u8]>,
+    pub(crate) source: Option<&'a [u8]>,
+    /// The message says that its subject has ended, and does so for the last time.
+    pub(crate) marker: Option<&'a [u8]>,
+}
+
+impl<'a> Wishes<'a> {
+    /// Reads a block of headers once.
+    pub(crate) fn of(block: &'a [u8]) -> Self {
+        let mut wishes = Self::default();
+        for line in crate::proto::headers::lines(block) {
+            if let Some(operation) = line.strip_prefix(b"KV-Operation:") {
+                let purge = Some(operation.trim_ascii_start()).filter(|it| it == b"PURGE");
+                wishes.marker = wishes.marker.or(purge);
+            }
+            let Some(rest) = line.strip_prefix(b"Nats-") else { continue };
+            let Some(colon) = rest.iter().position(|byte| *byte == b':') else { continue };
+            let value = rest[colon + 1..].trim_ascii_start();
+            let place = match &rest[..colon] {
+                b"Msg-Id" => &mut wishes.msg_id,
+                b"Expected-Stream" => &mut wishes.stream,
+                b"Expected-Last-Sequence" => &mut wishes.last_seq,
+                b"Expected-Last-Subject-Sequence" => &mut wishes.last_subject_seq,
+                b"Expected-Last-Subject-Sequence-Subject" => &mut wishes.last_subject,
+                b"Expected-Last-Msg-Id" => &mut wishes.last_msg_id,
+                b"TTL" => &mut wishes.ttl,
+                b"Rollup" => &mut wishes.rollup,
+                b"Incr" => &mut wishes.increment,
+                b"Counter-Sources" => &mut wishes.counter_sources,
+                b"Batch-Id" => &mut wishes.batch,
+                b"Batch-Sequence" => &mut wishes.batch_seq,
+                b"Batch-Commit" => &mut wishes.batch_commit,
+                b"Schedule" => &mut wishes.schedule,
+                b"Schedule-Time-Zone" => &mut wishes.schedule_zone,
+                b"Schedule-Target" => &mut wishes.schedule_target,
+                b"Schedule-Source" => &mut wishes.schedule_source,
+                b"Schedule-TTL" => &mut wishes.schedule_ttl,
+                b"Schedule-Rollup" => &mut wishes.schedule_rollup,
+                b"Scheduler" => &mut wishes.scheduler,
+                b"Schedule-Next" => &mut wishes.schedule_next,
+                b"Stream-Source" => &mut wishes.source,
+                b"Marker-Reason" => &mut wishes.marker,
+                _ => continue,
+            };
+            place.get_or_insert(value);
+        }
+        wishes
+    }
+}
+
+/// Takes out the line that tells a service who asks: it says nothing of the message, and is not stored.
+pub(crate) fn forget_asker(message: &mut Delivered) {
+    const BEFORE: &[u8] = b"\r\nNats-Request-Info:";
+    const EMPTY: &[u8] = b"NATS/1.0\r\n\r\n";
+    let block = &message.body[..message.header_len as usize];
+    let Some(at) = memchr::memmem::find(block, BEFORE) else { return };
+    let Some(len) = memchr::memmem::find(&block[at + 2..], b"\r\n") else { return };
+    let left = [&block[..at], &block[at + 2 + len..]].concat();
+    let left = if left == EMPTY { &[][..] } else { &left };
+    let payload = &message.body[message.header_len as usize..];
+    message.header_len = u32::try_from(left.len()).unwrap_or(0);
+    message.body = [left, payload].concat().into();
+}
+
+/// Returns a message with one more line at the end of its headers.
+pub(crate) fn with_line(
+    body: &[u8],
+    header_len: u32,
+    (name, value): (&str, &str),
+) -> (u32, Box<[u8]>) {
+    let (block, payload) = body.split_at(header_len as usize);
+    let mut out = Vec::with_capacity(body.len() + name.len() + value.len() + 16);
+    let header_len = extend_headers(&mut out, block, |lines| line(lines, name, value));
+    out.extend_from_slice(payload);
+    (header_len, out.into())
+}
+
+/// A number in a header; what cannot be read equals no sequence.
+pub(crate) fn number(text: &[u8]) -> Option<u64> {
+    std::str::from_utf8(text).ok()?.parse().ok()
+}
+
+/// How long a message lives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ttl {
+    /// As long as the stream lets it, but no age ends it.
+    Never,
+    /// So many nanoseconds, in whole seconds.
+    Nanos(u64),
+}
+
+/// Reads a time to live: `never`, seconds, or a duration such as `1h30m`.
+pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
+    let text = std::str::from_utf8(text).map_err(|_| TTL_INVALID)?.trim();
+    if text == "never" {
+        return Ok(Ttl::Never);
+    }
+    let seconds = match text.parse::<u64>() {
+        Ok(seconds) => seconds,
+        Err(_) => duration(text).ok_or(TTL_INVALID)? / SECOND,
+    };
+    match seconds.checked_mul(SECOND) {
+        Some(nanos @ 1..) => Ok(Ttl::Nanos(nanos)),
+        Some(0) | None => Err(TTL_INVALID),
+    }
+}
+
+/// Reads a duration of one or several numbers with units, as nanoseconds.
+pub(crate) fn duration(text: &str) -> Option<u64> {
+    let (mut rest, mut sum) = (text, 0.0_f64);
+    if rest.is_empty() {
+        return None;
+    }
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
+        let (number, unit) = rest.split_at(digits);
+        let (unit_len, nanos) = match unit.as_bytes() {
+            [b'n', b's', ..] => (2, 1.0),
+            [b'u', b's', ..] => (2, 1e3),
+            [b'm', b's', ..] => (2, 1e6),
+            [b's', ..] => (1, 1e9),
+            [b'm', ..] => (1, 60e9),
+            [b'h', ..] => (1, 3600e9),
+            _ => return None,
+        };
+        sum += number.parse::<f64>().ok()? * nanos;
+        rest = &unit[unit_len..];
+    }
+    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
+    (0.0..1e19).contains(&sum).then_some(sum as u64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headers_are_read_by_exact_names_and_the_first_counts() {
+        let block = b"NATS/1.0\r\nNats-Msg-Id:  a b \r\nNats-Msg-Id: c\r\nnats-ttl: 1\r\n\
+                      Nats-Rollup:sub\r\n\r\n";
+        let expected = Wishes { msg_id: Some(b"a b "), rollup: Some(b"sub"), ..Wishes::default() };
+        assert_eq!(Wishes::of(block), expected);
+        assert_eq!(Wishes::of(b""), Wishes::default());
+    }
+
+    #[test]
+    fn times_to_live_are_whole_seconds() {
+        let check = |text: &str, expected: Option<Ttl>| {
+            assert_eq!(ttl(text.as_bytes()).ok(), expected, "{text}");
+        };
+        check("never", Some(Ttl::Never));
+        check("2", Some(Ttl::Nanos(2 * SECOND)));
+        check("1m30s", Some(Ttl::Nanos(90 * SECOND)));
+        check("1.9s", Some(Ttl::Nanos(SECOND)));
+        for text in ["", "0", "-1", "500ms", "abc", "1x"] {
+            check(text, None);
+        }
+    }
+
+    #[test]
+    fn messages_are_stored_without_the_line_that_tells_who_asks() {
+        let check = |block: &str, expected: &str| {
+            let mut message = Delivered {
+                subscription: 0,
+                account: crate::base::ids::AccountId::GLOBAL,
+                subject: Box::default(),
+                reply: None,
+                header_len: u32::try_from(block.len()).unwrap(),
+                body: format!("{block}hi\r\n").into_bytes().into(),
+                requester: None,
+                principal: crate::auth::permissions::Principal::User,
+                traced: None,
+            };
+            forget_asker(&mut message);
+            assert_eq!(&*message.body, format!("{expected}hi\r\n").as_bytes());
+            assert_eq!(message.header_len as usize, expected.len());
+        };
+        let info = "Nats-Request-Info: {\"acc\":\"A\"}\r\n";
+        check(&format!("NATS/1.0\r\n{info}\r\n"), "");
+        check(&format!("NATS/1.0\r\nA: b\r\n{info}\r\n"), "NATS/1.0\r\nA: b\r\n\r\n");
+        check(&format!("NATS/1.0\r\n{info}A: b\r\n\r\n"), "NATS/1.0\r\nA: b\r\n\r\n");
+        check("NATS/1.0\r\nA: b\r\n\r\n", "NATS/1.0\r\nA: b\r\n\r\n");
+        check("", "");
+    }
+}

@@ -1,0 +1,555 @@
+//! The messages of a stream, by sequence and by subject: an index of about 40 bytes for each.
+//!
+//! Bodies of streams in files are in the journal, and are read from there. Those of streams in memory are here.
+//! Holes cost nothing. For each subject the sequences of its messages are kept in order, so that the
+//! first, the last, the next and the number of them are found without looking at messages.
+//!
+//! Invariant: a sequence stands in the list of its subject exactly while its message is there, and no
+//! list is empty.
+
+use std::cell::Cell;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+use slab::Slab;
+
+use super::NEVER;
+use super::chunks::{Chunk, Chunks, Entry};
+use super::config::Storage;
+use super::filters::any_matches;
+use super::matching::Matching;
+use super::sequences::Sequences;
+use crate::base::subject;
+use crate::storage::{Place, Position};
+
+/// A message as the index knows it.
+#[derive(Clone, Debug)]
+pub(crate) struct Stored {
+    /// When it was stored, in nanoseconds of the wall clock.
+    pub(crate) time: u64,
+    pub(crate) subject: Rc<[u8]>,
+    /// How many bytes of the body are headers.
+    pub(crate) header_len: u32,
+    /// It says that another one has ended.
+    pub(crate) is_marker: bool,
+    /// Bytes of headers, payload, and a line end.
+    pub(crate) body_len: u32,
+    /// When its own time to live is over; 0 for never.
+    pub(crate) expires: u64,
+    /// Where it is written down; 0 for nowhere.
+    pub(crate) place: Place,
+}
+
+impl Stored {
+    /// Returns the bytes that the message counts as, which are those that the peer would take for it.
+    pub(crate) fn size(&self, storage: Storage) -> u64 {
+        let body_len = self.body_len as usize - 2;
+        message_size(storage, self.subject.len(), self.header_len as usize, body_len)
+    }
+}
+
+/// A message to store.
+#[derive(Debug)]
+pub(crate) struct Incoming<'a> {
+    pub(crate) time: u64,
+    pub(crate) subject: &'a [u8],
+    pub(crate) header_len: u32,
+    pub(crate) expires: u64,
+    /// It says that another one has ended.
+    pub(crate) is_marker: bool,
+    /// Headers, payload, and a line end.
+    pub(crate) body: Body<'a>,
+    pub(crate) place: Place,
+}
+
+/// A body that may be kept, or is read from elsewhere.
+#[derive(Debug)]
+pub(crate) enum Body<'a> {
+    Owned(Box<[u8]>),
+    Borrowed(&'a [u8]),
+}
+
+impl std::ops::Deref for Body<'_> {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Owned(bytes) => bytes,
+            Self::Borrowed(bytes) => bytes,
+        }
+    }
+}
+
+/// Returns the bytes that a message with parts of these lengths counts as.
+pub(crate) fn message_size(
+    storage: Storage,
+    subject_len: usize,
+    header_len: usize,
+    body_len: usize,
+) -> u64 {
+    let frame = match storage {
+        Storage::Memory => 16,
+        Storage::File if header_len > 0 => 34,
+        Storage::File => 30,
+    };
+    (subject_len + body_len + frame) as u64
+}
+
+/// See the module's documentation.
+#[derive(Debug, Default)]
+pub(crate) struct Messages {
+    chunks: Chunks,
+    len: u64,
+    subjects: BTreeMap<Rc<[u8]>, Subject>,
+    /// The subjects by their numbers.
+    names: Slab<Rc<[u8]>>,
+    /// The ends of messages that have one of their own.
+    ends: BTreeMap<u64, u64>,
+    /// Every message below this sequence has `Nats-TTL: never`.
+    aging_from: u64,
+    /// Older records of messages that were moved when the server ended. A start finds them as well.
+    pub(crate) copies: BTreeMap<u64, Position>,
+    /// The last sequence that was given away.
+    pub(crate) last_seq: u64,
+    /// The bytes that the messages count as.
+    pub(crate) bytes: u64,
+    /// When the last message was stored.
+    pub(crate) last_time: u64,
+    storage: Storage,
+    /// Subjects that were looked at, of this stream and of others.
+    pub(crate) visited: Rc<Cell<u64>>,
+}
+
+#[derive(Debug)]
+struct Subject {
+    number: u32,
+    seqs: Sequences,
+}
+
+/// Chunks, or subjects, that go in a turn where all do.
+const CHUNKS_A_TURN: usize = 16;
+/// Messages that are looked at one by one before subjects are.
+const SCANNED_MAX: usize = 32;
+
+/// The place of a message in its chunk; for one that is not there, the place that it would have. Mostly none before it is
+/// missing.
+fn place_of(entries: &VecDeque<Entry>, low: u8) -> Result<usize, usize> {
+    match entries.back() {
+        Some(last) if last.low >= low => {}
+        Some(_) | None => return Err(entries.len()),
+    }
+    let first = entries.front().map_or(0, |first| first.low);
+    let likely = usize::from(low.wrapping_sub(first));
+    if entries.get(likely).is_some_and(|entry| entry.low == low) {
+        return Ok(likely);
+    }
+    entries.binary_search_by_key(&low, |entry| entry.low)
+}
+
+const fn split(seq: u64) -> (u64, u8) {
+    (seq >> 8, seq.to_le_bytes()[0])
+}
+
+impl Messages {
+    /// No messages; the first one gets the number `first`.
+    pub(crate) fn new(storage: Storage, first: u64) -> Self {
+        let last_seq = first.saturating_sub(1).min(SKIPPED_MAX);
+        Self { storage, last_seq, ..Self::default() }
+    }
+
+    /// Sets the storage type, which replay may learn only after the messages, and recounts bytes.
+    pub(crate) fn set_storage(&mut self, storage: Storage) {
+        if std::mem::replace(&mut self.storage, storage) != storage {
+            self.bytes = self.from(0).map(|(_, stored)| stored.size(storage)).sum();
+        }
+    }
+
+    pub(crate) const fn len(&self) -> u64 {
+        self.len
+    }
+
+    pub(crate) const fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// The first sequence that is there, or would be; 0 for a stream that never had one.
+    pub(crate) fn first_seq(&self) -> u64 {
+        match self.seqs_from(0).next() {
+            Some(seq) => seq,
+            None if self.last_seq == 0 => 0,
+            None => self.last_seq + 1,
+        }
+    }
+
+    pub(crate) fn first(&self) -> Option<(u64, Stored)> {
+        self.from(0).next()
+    }
+
+    fn find(&self, seq: u64) -> Option<(&Chunk, usize)> {
+        let (high, low) = split(seq);
+        let chunk = self.chunks.get(high)?;
+        let place = place_of(&chunk.entries, low).ok()?;
+        Some((chunk, place))
+    }
+
+    pub(crate) fn contains(&self, seq: u64) -> bool {
+        self.find(seq).is_some()
+    }
+
+    pub(crate) fn get(&self, seq: u64) -> Option<Stored> {
+        let (chunk, place) = self.find(seq)?;
+        Some(self.stored(seq, &chunk.entries[place]))
+    }
+
+    fn stored(&self, seq: u64, entry: &Entry) -> Stored {
+        Stored {
+            time: entry.time,
+            subject: Rc::clone(&self.names[entry.subject as usize]),
+            header_len: entry.header_len.into(),
+            is_marker: entry.is_marker,
+            body_len: entry.body_len,
+            expires: self.ends.get(&seq).copied().unwrap_or(0),
+            place: Place { at: entry.at, offset: entry.offset },
+        }
+    }
+
+    /// The body of a message that is written down nowhere.
+    pub(crate) fn body(&self, seq: u64) -> Option<&[u8]> {
+        let (chunk, place) = self.find(seq)?;
+        chunk.bodies.get(place).map(|body| &**body)
+    }
+
+    /// Adds a message, mostly behind all others. Sequences may be left out.
+    pub(crate) fn push(&mut self, seq: u64, message: Incoming<'_>) {
+        let Incoming { time, subject, header_len, expires, is_marker, body, place } = message;
+        let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
+        self.bytes +=
+            message_size(self.storage, subject.len(), header_len as usize, body.len() - 2);
+        let subject = self.number_of(subject, seq);
+        let (high, low) = split(seq);
+        let entry = Entry {
+            time,
+            at: place.at,
+            offset: place.offset,
+            body_len,
+            subject,
+            header_len: u16::try_from(header_len).unwrap_or(u16::MAX),
+            low,
+            is_marker,
+        };
+        let chunk = self.chunks.get_or_insert(high);
+        let (Ok(place_in) | Err(place_in)) = place_of(&chunk.entries, low);
+        if place_in == chunk.entries.len() {
+            chunk.entries.push_back(entry);
+        } else {
+            chunk.entries.insert(place_in, entry);
+        }
+        if place.at == Position(0) {
+            let body = match body {
+                Body::Owned(body) => body,
+                Body::Borrowed(body) => body.into(),
+            };
+            chunk.bodies.insert(place_in, body);
+        }
+        if expires != 0 {
+            self.ends.insert(seq, expires);
+        }
+        self.aging_from = self.aging_from.min(seq);
+        self.len += 1;
+        if seq > self.last_seq {
+            (self.last_seq, self.last_time) = (seq, time);
+        }
+    }
+
+    /// Returns the number of a subject that has a message with that sequence now.
+    fn number_of(&mut self, subject: &[u8], seq: u64) -> u32 {
+        if let Some(known) = self.subjects.get_mut(subject) {
+            known.seqs.insert(seq);
+            return known.number;
+        }
+        let subject: Rc<[u8]> = subject.into();
+        let number = u32::try_from(self.names.insert(Rc::clone(&subject)));
+        let number = number.expect("a stream has fewer than four billion subjects");
+        self.subjects.insert(subject, Subject { number, seqs: Sequences::new(seq) });
+        number
+    }
+
+    /// Notes that a message is written down elsewhere now. Returns where it was.
+    pub(crate) fn move_to(&mut self, seq: u64, place: Place) -> Option<Position> {
+        if seq > self.last_seq {
+            return None;
+        }
+        let (high, low) = split(seq);
+        let entries = &mut self.chunks.get_mut(high)?.entries;
+        let found = place_of(entries, low).ok()?;
+        let entry = &mut entries[found];
+        entry.offset = place.offset;
+        Some(std::mem::replace(&mut entry.at, place.at))
+    }
+
+    /// Takes a message out.
+    pub(crate) fn remove(&mut self, seq: u64) -> Option<Stored> {
+        let stored = self.get(seq)?;
+        let (high, low) = split(seq);
+        let chunk = self.chunks.get_mut(high)?;
+        let place = place_of(&chunk.entries, low).ok()?;
+        let entry = chunk.entries.remove(place)?;
+        chunk.bodies.remove(place);
+        if chunk.entries.is_empty() {
+            self.chunks.remove(high);
+        }
+        self.len -= 1;
+        self.bytes -= stored.size(self.storage);
+        if stored.expires != 0 {
+            self.ends.remove(&seq);
+        }
+        if self.subjects.get_mut(&stored.subject).is_some_and(|known| known.seqs.remove(seq)) {
+            self.subjects.remove(&stored.subject);
+            self.names.remove(entry.subject as usize);
+        }
+        Some(stored)
+    }
+
+    /// Where the messages are written down.
+    pub(crate) fn places(&self) -> impl Iterator<Item = Position> {
+        self.chunks.from(0).flat_map(|(_, chunk)| &chunk.entries).map(|entry| entry.at)
+    }
+
+    /// Lets go of some messages, and tells where they were written down. Says whether any were left.
+    pub(crate) fn dismantle(&mut self, mut forget: impl FnMut(Position)) -> bool {
+        for _ in 0..CHUNKS_A_TURN {
+            match self.chunks.pop_first() {
+                Some(chunk) => chunk.entries.iter().for_each(|entry| forget(entry.at)),
+                None => drop(self.subjects.pop_first()),
+            }
+        }
+        !self.chunks.is_empty() || !self.subjects.is_empty()
+    }
+
+    /// All messages from a sequence on.
+    pub(crate) fn from(&self, seq: u64) -> impl DoubleEndedIterator<Item = (u64, Stored)> {
+        self.entries_from(seq).map(|(seq, entry)| (seq, self.stored(seq, entry)))
+    }
+
+    /// The messages that `max_age` applies to, oldest first. Exempt messages accumulate at the
+    /// front of a stream, so they are skipped once rather than on every publish.
+    pub(crate) fn aging(&mut self) -> impl Iterator<Item = (u64, Stored)> {
+        let first = self.seqs_from(self.aging_from).find(|seq| self.ends.get(seq) != Some(&NEVER));
+        self.aging_from = first.unwrap_or(self.last_seq);
+        Self::from(self, self.aging_from).filter(|(_, stored)| stored.expires != NEVER)
+    }
+
+    /// Charges work to the current turn, like [`Core::charge`](crate::jetstream::core::Core::charge).
+    pub(crate) fn charge(&self, visits: usize) {
+        self.visited.set(self.visited.get() + visits as u64);
+    }
+
+    /// The sequences of all messages from one on.
+    pub(crate) fn seqs_from(&self, seq: u64) -> impl DoubleEndedIterator<Item = u64> {
+        self.entries_from(seq).map(|(seq, _)| seq)
+    }
+
+    fn entries_from(&self, seq: u64) -> impl DoubleEndedIterator<Item = (u64, &Entry)> {
+        let (first, low) = split(seq);
+        self.chunks.from(first).flat_map(move |(high, chunk)| {
+            let from = if high == first { place_of(&chunk.entries, low) } else { Ok(0) };
+            let (Ok(from) | Err(from)) = from;
+            let seq = move |entry: &Entry| high << 8 | u64::from(entry.low);
+            chunk.entries.range(from..).map(move |entry| (seq(entry), entry))
+        })
+    }
+
+    /// The sequences of one subject.
+    pub(crate) fn of_subject(&self, subject: &[u8]) -> Option<&Sequences> {
+        self.subjects.get(subject).map(|known| &known.seqs)
+    }
+
+    /// The subjects that a filter matches, with their sequences.
+    pub(crate) fn matching<'a>(
+        &'a self,
+        filter: &'a [u8],
+    ) -> impl Iterator<Item = (&'a Rc<[u8]>, &'a Sequences)> {
+        self.charge(1);
+        let all = Matching::new(&self.subjects, filter, &self.visited);
+        all.map(|(subject, known)| (subject, &known.seqs))
+    }
+
+    pub(crate) fn subject_count(&self) -> usize {
+        self.subjects.len()
+    }
+
+    /// The last message that a filter matches.
+    pub(crate) fn last_matching(&self, filter: &[u8]) -> Option<u64> {
+        if !subject::has_wildcard(filter) {
+            return self.of_subject(filter).map(Sequences::last);
+        }
+        let mut newest = self.entries_from(0).rev().take(SCANNED_MAX);
+        let matches = |entry: &Entry| subject::matches(filter, &self.names[entry.subject as usize]);
+        if let Some((seq, _)) = newest.find(|(_, entry)| matches(entry)) {
+            return Some(seq);
+        }
+        self.matching(filter).map(|(_, seqs)| seqs.last()).max()
+    }
+
+    /// The first message from a sequence on that any of the sorted filters matches; without a filter all match.
+    pub(crate) fn next_matching(&self, seq: u64, filters: &[Box<[u8]>]) -> Option<(u64, Stored)> {
+        if filters.is_empty() {
+            return self.get(seq).map(|stored| (seq, stored)).or_else(|| self.from(seq).next());
+        }
+        if let [filter] = filters
+            && !subject::has_wildcard(filter)
+        {
+            return self.next_of(self.of_subject(filter)?, seq);
+        }
+        let mut last = seq;
+        for (seq, entry) in self.entries_from(seq).take(SCANNED_MAX) {
+            let subject = &self.names[entry.subject as usize];
+            if any_matches(filters, subject) {
+                return Some((seq, self.stored(seq, entry)));
+            }
+            last = seq + 1;
+        }
+        let lists = filters.iter().flat_map(|filter| self.matching(filter));
+        let next = lists.filter_map(|(_, seqs)| seqs.next_from(last)).min()?;
+        Some((next, self.get(next)?))
+    }
+
+    fn next_of(&self, seqs: &Sequences, from: u64) -> Option<(u64, Stored)> {
+        let seq = seqs.next_from(from)?;
+        Some((seq, self.get(seq)?))
+    }
+
+    /// How many messages from a sequence on any of the filters matches. Filters do not overlap.
+    pub(crate) fn count_from(&self, seq: u64, filters: &[Box<[u8]>]) -> u64 {
+        if filters.is_empty() {
+            return self.count_all_from(seq);
+        }
+        let lists = filters.iter().flat_map(|filter| self.matching(filter));
+        lists.map(|(_, seqs)| (seqs.len() - seqs.count_below(seq)) as u64).sum()
+    }
+
+    /// Counts whole chunks from the nearer end.
+    fn count_all_from(&self, seq: u64) -> u64 {
+        let (high, low) = split(seq);
+        let below = self
+            .chunks
+            .get(high)
+            .map_or(0, |chunk| chunk.entries.partition_point(|entry| entry.low < low) as u64);
+        let count = |chunk: &Chunk| chunk.entries.len() as u64;
+        if seq > self.last_seq.midpoint(self.first_seq()) {
+            self.chunks.from(high).map(|(_, chunk)| count(chunk)).sum::<u64>() - below
+        } else {
+            self.len - self.chunks.below(high).map(count).sum::<u64>() - below
+        }
+    }
+
+    /// The first message at or after a time. Times ascend with the sequences.
+    pub(crate) fn first_at(&self, time: u64) -> u64 {
+        let (mut low, mut high) = (self.first_seq(), self.last_seq + 1);
+        while low < high {
+            let middle = low.midpoint(high);
+            match self.entries_from(middle).next() {
+                Some((seq, entry)) if entry.time < time => low = seq + 1,
+                Some(_) | None => high = middle,
+            }
+        }
+        self.seqs_from(low).next().unwrap_or(low)
+    }
+
+    /// Leaves no messages, and returns those that were there.
+    pub(crate) fn take_all(&mut self) -> Self {
+        let (last_seq, last_time, storage) = (self.last_seq, self.last_time, self.storage);
+        let visited = Rc::clone(&self.visited);
+        std::mem::replace(self, Self { last_seq, last_time, storage, visited, ..Self::default() })
+    }
+
+    /// Gives sequences away without messages.
+    pub(crate) fn skip_to(&mut self, last_seq: u64) {
+        self.last_seq = self.last_seq.max(last_seq.min(SKIPPED_MAX));
+    }
+}
+
+/// A request skips no sequence beyond this one, so that there are always more.
+const SKIPPED_MAX: u64 = u64::MAX / 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn messages(subjects: &[&str]) -> Messages {
+        let mut messages = Messages::new(Storage::Memory, 0);
+        for (seq, subject) in (1..).zip(subjects) {
+            let message = Incoming {
+                time: seq * 10,
+                subject: subject.as_bytes(),
+                header_len: 0,
+                expires: 0,
+                is_marker: false,
+                body: Body::Borrowed(b"x\r\n"),
+                place: Place::default(),
+            };
+            messages.push(seq, message);
+        }
+        messages
+    }
+
+    fn filters(list: &[&str]) -> Vec<Box<[u8]>> {
+        list.iter().map(|filter| filter.as_bytes().into()).collect()
+    }
+
+    #[test]
+    fn messages_are_found_by_filters() {
+        let mut all = messages(&["a.1", "b", "a.2", "a.1", "c"]);
+        let next = |all: &Messages, seq, list: &[&str]| {
+            all.next_matching(seq, &filters(list)).map(|(seq, _)| seq)
+        };
+        assert_eq!(next(&all, 2, &["a.*"]), Some(3));
+        assert_eq!(next(&all, 2, &["a.1"]), Some(4));
+        assert_eq!(next(&all, 2, &["c", "b"]), Some(2));
+        assert_eq!(next(&all, 5, &["a.*"]), None);
+        assert_eq!(all.last_matching(b"a.*"), Some(4));
+        assert_eq!(all.count_from(2, &filters(&["a.*", "c"])), 3);
+        assert_eq!((all.count_from(1, &[]), all.count_from(4, &[])), (5, 2));
+        assert!(all.remove(4).is_some() && all.remove(4).is_none());
+        assert_eq!(all.last_matching(b"a.1"), Some(1));
+        assert_eq!((all.first_seq(), all.len(), all.bytes), (1, 4, 16 * 4 + 4 + 3 + 1 + 3 + 1));
+    }
+
+    #[test]
+    fn a_filter_that_matches_little_finds_it_far_away() {
+        let mut subjects = vec!["x"; 600];
+        subjects.push("a.b");
+        let all = messages(&subjects);
+        assert_eq!(all.next_matching(1, &filters(&["a.*"])).map(|(seq, _)| seq), Some(601));
+        assert_eq!(all.last_matching(b"a.*"), Some(601));
+        for from in [0, 1, 255, 256, 257, 511, 512, 601, 602] {
+            let expected = 601_u64.saturating_sub(from.max(1) - 1);
+            assert_eq!(all.count_from(from, &[]), expected, "from {from}");
+            assert_eq!(all.seqs_from(from).count() as u64, expected, "from {from}");
+        }
+    }
+
+    #[test]
+    fn a_time_names_the_first_message_behind_it() {
+        let mut all = messages(&["a"; 9]);
+        assert_eq!((all.first_at(0), all.first_at(40), all.first_at(41)), (1, 4, 5));
+        (2..8).for_each(|seq| drop(all.remove(seq)));
+        assert_eq!((all.first_at(25), all.first_at(91)), (8, 10));
+    }
+
+    #[test]
+    fn messages_that_never_expire_are_skipped_once() {
+        let mut all = messages(&["a"; 6]);
+        all.ends.extend([1, 2, 3, 5].map(|seq| (seq, NEVER)));
+        assert_eq!(all.aging().map(|(seq, _)| seq).collect::<Vec<_>>(), [4, 6]);
+        assert_eq!(all.aging_from, 4);
+        all.remove(4);
+        assert_eq!(all.aging().count(), 1);
+        assert_eq!(all.aging_from, 6);
+    }
+
+    #[test]
+    fn an_index_entry_is_small() {
+        assert!(size_of::<Entry>() <= 32);
+    }
+}

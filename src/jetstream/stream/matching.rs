@@ -1,0 +1,168 @@
+//! Subjects that a filter matches, found in their order.
+//!
+//! Subjects with the same first tokens lie together, so those that cannot match are passed at once. `a.*.b` looks at one
+//! subject for each second token, and not at all that begin with `a`.
+
+use std::cell::Cell;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Range;
+use std::ops::Bound;
+use std::rc::Rc;
+
+use memchr::{memchr, memchr2};
+
+/// See the module's documentation.
+pub(crate) struct Matching<'a, T> {
+    subjects: &'a BTreeMap<Rc<[u8]>, T>,
+    rest: Range<'a, Rc<[u8]>, T>,
+    filter: &'a [u8],
+    /// The tokens before the first wildcard, with which all of them begin.
+    prefix: &'a [u8],
+    /// No subject before this one matches.
+    next: Vec<u8>,
+    visited: &'a Cell<u64>,
+}
+
+/// Subjects that are passed one by one before the next one is looked up.
+const STEPS: usize = 8;
+
+impl<'a, T> Matching<'a, T> {
+    /// Begins to look. `visited` counts the subjects that were looked at.
+    pub(crate) fn new(
+        subjects: &'a BTreeMap<Rc<[u8]>, T>,
+        filter: &'a [u8],
+        visited: &'a Cell<u64>,
+    ) -> Self {
+        let wildcard = memchr2(b'*', b'>', filter);
+        let prefix = &filter[..wildcard.unwrap_or(filter.len())];
+        let end = if wildcard.is_some() { Bound::Unbounded } else { Bound::Included(filter) };
+        let rest = subjects.range::<[u8], _>((Bound::Included(prefix), end));
+        Self { subjects, rest, filter, prefix, next: Vec::new(), visited }
+    }
+}
+
+impl<'a, T> Iterator for Matching<'a, T> {
+    type Item = (&'a Rc<[u8]>, &'a T);
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let mut passed = 0;
+        loop {
+            let (subject, value) = self.rest.next()?;
+            self.visited.set(self.visited.get() + 1 + subject.len() as u64 / 64);
+            if !subject.starts_with(self.prefix) {
+                return None;
+            }
+            if **subject >= *self.next {
+                if matches(self.filter, subject, &mut self.next) {
+                    return Some((subject, value));
+                }
+                passed = 0;
+                continue;
+            }
+            passed += 1;
+            if passed == STEPS {
+                let from = Bound::Included(&self.next[..]);
+                self.rest = self.subjects.range::<[u8], _>((from, Bound::Unbounded));
+            }
+        }
+    }
+}
+
+/// Whether a filter matches a subject. If not, `next` is a subject before which none does, or empty.
+fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
+    next.clear();
+    let mut tokens = filter.split(|byte| *byte == b'.').peekable();
+    let mut at = 0;
+    while let Some(wanted) = tokens.next() {
+        let Some(rest) = subject.get(at..) else { return false };
+        let end = memchr(b'.', rest).unwrap_or(rest.len());
+        if wanted == b">" {
+            return true;
+        }
+        if wanted != b"*" && *wanted != rest[..end] {
+            next.extend_from_slice(&subject[..at]);
+            next.extend_from_slice(wanted);
+            next.extend(tokens.peek().map(|_| b'.'));
+            if **next <= *subject {
+                pass_all(&subject[..at], next);
+            }
+            return false;
+        }
+        at += end + 1;
+    }
+    if at > subject.len() {
+        return true;
+    }
+    pass_all(&subject[..at], next);
+    false
+}
+
+/// Sets `next` behind all subjects that begin with these tokens, the last of which ends with its dot.
+fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
+    next.clear();
+    if let Some((dot, tokens)) = tokens.split_last() {
+        next.extend_from_slice(tokens);
+        next.push(dot + 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::base::subject;
+
+    fn found(subjects: &BTreeMap<Rc<[u8]>, ()>, filter: &[u8]) -> (Vec<Rc<[u8]>>, u64) {
+        let visited = Cell::new(0);
+        let all = Matching::new(subjects, filter, &visited).map(|(subject, ())| Rc::clone(subject));
+        (all.collect(), visited.get())
+    }
+
+    #[test]
+    fn the_same_subjects_match_as_one_by_one() {
+        // Characters before the dot, and the one behind it, are the ones that could go wrong.
+        const TOKENS: [&str; 9] = ["a", "b", "a-", "a/", "-", "/", "a0", "ab", "!"];
+        let mut random = fastrand::Rng::with_seed(1);
+        let mut text = |wildcards: bool| {
+            let count = random.usize(1..5);
+            let mut tokens: Vec<&str> =
+                (0..count).map(|_| *random.choice(&TOKENS).unwrap()).collect();
+            if wildcards {
+                for token in &mut tokens {
+                    if random.usize(0..3) == 0 {
+                        *token = "*";
+                    }
+                }
+                if random.usize(0..4) == 0 {
+                    tokens[count - 1] = ">";
+                }
+            }
+            tokens.join(".").into_bytes()
+        };
+        let mut matched = 0;
+        for _ in 0..300 {
+            let subjects: BTreeMap<Rc<[u8]>, ()> =
+                (0..200).map(|_| (text(false).into(), ())).collect();
+            for _ in 0..50 {
+                let filter = text(true);
+                let naive = subjects.keys().filter(|it| subject::matches(&filter, it)).cloned();
+                let naive: Vec<_> = naive.collect();
+                matched += naive.len();
+                let shown = String::from_utf8_lossy(&filter);
+                assert_eq!(found(&subjects, &filter).0, naive, "{shown}");
+            }
+        }
+        assert!(matched > 10_000, "{matched}");
+    }
+
+    #[test]
+    fn subjects_that_cannot_match_are_not_looked_at() {
+        let subject = |number: usize| format!("s.{}.{}", number % 40, number / 40).into_bytes();
+        let subjects: BTreeMap<Rc<[u8]>, ()> =
+            (0..40_000).map(|number| (subject(number).into(), ())).collect();
+        for (filter, matched) in [("s.*.none", 0), ("s.*.7", 40), ("s.*", 0), ("s.7.>", 1000)] {
+            let (all, visited) = found(&subjects, filter.as_bytes());
+            assert_eq!(all.len(), matched, "{filter}");
+            assert!(visited < 1100, "{filter}: {visited}");
+        }
+    }
+}

@@ -1,0 +1,585 @@
+//! One stream: its messages, and what its limits leave of them.
+//!
+//! All changes of messages go through [`put`](Stream::put) and [`take`](Stream::take), which keep the
+//! consumers and the sums in step.
+
+pub(super) mod atomic_batch;
+pub(super) mod bodies;
+pub(super) mod chunks;
+pub(super) mod config;
+pub(super) mod counters;
+pub(super) mod cron;
+pub(super) mod dedup;
+pub(super) mod fast_batch;
+pub(super) mod features;
+pub(super) mod filters;
+pub(super) mod headers;
+pub(super) mod index;
+pub(super) mod matching;
+pub(super) mod publish;
+pub(super) mod schedules;
+pub(super) mod sequences;
+pub(super) mod trace;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+
+use slab::Slab;
+
+use super::consumer::Consumer;
+use super::core::{Core, Due, Outside, subscribe};
+use super::json;
+use super::limits::{Admission, Demand};
+use super::mirror::config::Progresses;
+use super::mirror::upstream::Upstream;
+use super::quotas::{Permit, Resource, metadata_size};
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::subject::transform::Transform;
+use crate::storage::{Place, Position};
+use atomic_batch::Batches;
+use config::{Discard, Retention, Storage, StreamConfig};
+use counters::Counters;
+use dedup::Ids;
+use fast_batch::FastBatches;
+use index::{Body, Incoming, Messages, Stored, message_size};
+use schedules::Schedules;
+
+/// See the module's documentation.
+pub(crate) struct Stream {
+    /// Its place in the table of streams.
+    pub(crate) place: u32,
+    pub(crate) life: u32,
+    pub(crate) account: AccountId,
+    pub(crate) config: StreamConfig,
+    pub(crate) created: u64,
+    pub(crate) messages: Messages,
+    pub(crate) ids: Ids,
+    /// Covers its definition.
+    pub(crate) permit: Permit,
+    pub(crate) last_msg_id: Box<[u8]>,
+    pub(crate) batches: Batches,
+    pub(crate) fast_batches: FastBatches,
+    pub(crate) counters: Counters,
+    pub(crate) schedules: Schedules,
+    pub(crate) consumers: Slab<Consumer>,
+    /// Consumers that only other streams know.
+    pub(crate) feeds: usize,
+    /// Places of the consumers, by name.
+    pub(crate) names: BTreeMap<Rc<str>, u32>,
+    pub(crate) transform: Option<Transform>,
+    pub(crate) republish: Option<Transform>,
+    /// The beginning of every PubAck, up to the sequence.
+    pub(crate) ack_head: Box<[u8]>,
+    /// Links to the streams whose messages come here, by their numbers.
+    pub(crate) upstreams: BTreeMap<u32, Upstream>,
+    /// How far the stream has got with its sources.
+    pub(crate) progresses: Progresses,
+    /// Subscriptions of a mirror to reads of its origin.
+    reads: Vec<SubscriptionId>,
+    /// Messages with an end of their own, by that end.
+    expiring: BTreeSet<(u64, u64)>,
+    /// Subscriptions to the stream's subjects, and to requests for it.
+    subscriptions: Vec<SubscriptionId>,
+    armed: u64,
+    /// The name of the account under which it is written down.
+    pub(crate) account_name: Box<str>,
+    /// It is in the journal: its storage is in files, or other servers have copies.
+    pub(crate) is_kept: bool,
+    /// All of the backup is there of which it was made.
+    pub(crate) is_whole: bool,
+    /// Its first message is another one since that was written down.
+    pub(crate) has_new_first: bool,
+    /// The oldest record of the stream.
+    pub(crate) since: Position,
+    /// Where its configuration is written down, its first sequence unless none has gone before, and its last one unless
+    /// that is a message's.
+    pub(crate) config_at: Position,
+    pub(crate) first_at: Position,
+    pub(crate) last_at: Position,
+}
+
+/// The subjects of direct reads of a stream.
+fn read_subjects(name: &str) -> [String; 2] {
+    [format!("$JS.API.DIRECT.GET.{name}"), format!("$JS.API.DIRECT.GET.{name}.>")]
+}
+
+/// The number of the first stream's subscriptions; those of others follow by their places.
+pub(crate) const STREAMS: u32 = super::FIRST_ID + 0x100;
+
+/// A message without an end of its own that no age ends either.
+pub(crate) const NEVER: u64 = u64::MAX;
+/// Messages that end at once; the others end in the next turns.
+const ENDED_A_TURN: usize = 4096;
+
+impl Stream {
+    pub(crate) fn new(
+        core: &mut Core,
+        place: u32,
+        account: AccountId,
+        config: StreamConfig,
+    ) -> Self {
+        let mut stream = Self {
+            place,
+            life: core.next_life(),
+            account,
+            created: core.now,
+            messages: Messages::new(config.storage, config.first_seq),
+            ids: Ids::new(core.quotas.charge(account, Resource::MessageIds, 0), &mut core.random),
+            permit: core.quotas.charge(account, Resource::MetadataBytes, 0),
+            last_msg_id: Box::default(),
+            batches: Batches::default(),
+            fast_batches: FastBatches::default(),
+            counters: Counters::new(),
+            schedules: Schedules::default(),
+            consumers: Slab::new(),
+            feeds: 0,
+            names: BTreeMap::new(),
+            transform: None,
+            republish: None,
+            ack_head: Box::default(),
+            upstreams: BTreeMap::new(),
+            progresses: Progresses::default(),
+            reads: Vec::new(),
+            expiring: BTreeSet::new(),
+            subscriptions: Vec::new(),
+            armed: 0,
+            account_name: Box::default(),
+            is_kept: config.storage == Storage::File || core.options.is_grouped,
+            is_whole: true,
+            has_new_first: false,
+            since: Position(0),
+            config_at: Position(0),
+            first_at: Position(0),
+            last_at: Position(0),
+            config: StreamConfig::default(),
+        };
+        stream.messages.visited = Rc::clone(&core.visited);
+        stream.configure(core, config);
+        stream
+    }
+
+    /// Takes over a configuration that was checked.
+    pub(crate) fn configure(&mut self, core: &Core, config: StreamConfig) {
+        let transform = |src: &str, dest: &str| Transform::new(src, dest).ok();
+        self.transform =
+            config.subject_transform.as_ref().and_then(|it| transform(&it.src, &it.dest));
+        self.republish = config.republish.as_ref().and_then(|it| transform(&it.src, &it.dest));
+        let mut head = b"{\"stream\":".to_vec();
+        json::write(&mut head, &config.name);
+        if !core.options.domain.is_empty() {
+            head.extend_from_slice(b",\"domain\":");
+            json::write(&mut head, &core.options.domain);
+        }
+        head.extend_from_slice(b",\"seq\":");
+        self.ack_head = head.into();
+        self.permit.resize(metadata_size(&config));
+        self.messages.set_storage(config.storage);
+        self.config = config;
+    }
+
+    /// Listens to all that the stream and its consumers want. `account` is the name of its account.
+    pub(crate) fn open(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
+        if core.shares.is_disabled(self.account) {
+            return;
+        }
+        self.subscribe(out, core.options.is_clustered);
+        let slots: Vec<u32> = self.names.values().copied().collect();
+        for slot in slots {
+            self.open_consumer(core, out, slot);
+        }
+        self.follow(core, out, account);
+    }
+
+    /// Undoes [`open`](Self::open) because the account has lost JetStream. The data is kept.
+    pub(crate) fn suspend(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        self.unsubscribe(out);
+        self.read_for_origin(core, out, false);
+        // Durable consumers on the origins stay, so that sourcing can resume without a gap.
+        for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
+            core.numbers.remove(number as usize);
+            upstream.stop(out);
+        }
+        for (_, consumer) in &mut self.consumers {
+            while !consumer.waiting.is_empty() {
+                consumer.end_pull(core, out, self.account, 0, "409 JetStream Not Enabled");
+            }
+        }
+    }
+
+    /// Subscribes to the stream's subjects, and to reads of it where they are allowed.
+    pub(crate) fn subscribe(&mut self, out: &mut dyn Outside, is_clustered: bool) {
+        let before = std::mem::take(&mut self.subscriptions);
+        let account = self.account;
+        for subject in &self.config.subjects {
+            self.subscriptions.extend(subscribe(out, account, subject, None, STREAMS + self.place));
+        }
+        if self.config.allow_direct && !is_clustered {
+            for subject in read_subjects(&self.config.name) {
+                let queue = Some(crate::base::subject::RESERVED_QUEUE);
+                self.subscriptions.extend(subscribe(
+                    out,
+                    account,
+                    &subject,
+                    queue,
+                    super::DIRECT_ID,
+                ));
+            }
+        }
+        before.into_iter().for_each(|place| out.unsubscribe(place));
+    }
+
+    /// Has a mirror answer reads of its origin, or no longer.
+    pub(crate) fn read_for_origin(&mut self, core: &Core, out: &mut dyn Outside, reads: bool) {
+        if !reads {
+            return self.reads.drain(..).for_each(|place| out.unsubscribe(place));
+        }
+        let Some(mirror) = self.config.mirror.as_ref().filter(|_| self.reads.is_empty()) else {
+            return;
+        };
+        if core.options.is_clustered {
+            return;
+        }
+        for subject in read_subjects(&mirror.name) {
+            let queue = Some(crate::base::subject::RESERVED_QUEUE);
+            self.reads.extend(subscribe(
+                out,
+                self.account,
+                &subject,
+                queue,
+                super::READERS + self.place,
+            ));
+        }
+    }
+
+    /// Ends everything that the stream and its consumers subscribe to.
+    pub(crate) fn unsubscribe(&mut self, out: &mut dyn Outside) {
+        self.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
+        for (_, consumer) in &mut self.consumers {
+            consumer.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
+        }
+    }
+
+    /// Leaves only what is written down of it, as after a start.
+    pub(crate) fn forget_clients(&mut self, core: &mut Core) {
+        let config = std::mem::take(&mut self.config);
+        let fresh = Self::new(core, self.place, self.account, config);
+        let before = std::mem::replace(self, fresh);
+        (self.life, self.created, self.is_whole) = (before.life, before.created, before.is_whole);
+        (self.since, self.config_at) = (before.since, before.config_at);
+        (self.first_at, self.last_at) = (before.first_at, before.last_at);
+        self.messages = before.messages;
+        self.expiring = before.expiring;
+        self.counters = before.counters;
+        self.schedules = before.schedules;
+        self.progresses = before.progresses;
+        self.account_name = before.account_name;
+        (self.ids, self.last_msg_id) = (before.ids, before.last_msg_id);
+        for (_, consumer) in before.consumers {
+            if consumer.kept_in.is_none() {
+                continue;
+            }
+            let progress = consumer.progress();
+            let slot = self.insert_consumer(core, &consumer.name, *consumer.config);
+            let fresh = &mut self.consumers[slot as usize];
+            (fresh.life, fresh.created) = (consumer.life, consumer.created);
+            (fresh.records, fresh.since) = (consumer.records, consumer.since);
+            fresh.restore(progress);
+        }
+    }
+
+    /// Whether clients can use it: its account may be missing after a start.
+    pub(crate) fn is_served(&self) -> bool {
+        self.account != AccountId::SYSTEM
+    }
+
+    /// Stores a message behind all others, and tells the consumers. Returns its sequence.
+    pub(crate) fn put(
+        &mut self,
+        core: &mut Core,
+        mut message: Incoming<'_>,
+        admission: &mut Admission,
+    ) -> u64 {
+        let seq = self.messages.last_seq + 1;
+        message.place = self.log_message(core, seq, &message).unwrap_or_default();
+        for (slot, consumer) in &mut self.consumers {
+            if consumer.wants(message.subject) {
+                consumer.num_pending += 1;
+                if consumer.has_takers() {
+                    consumer.wake(core, self.place, slot);
+                }
+            }
+        }
+        let (before, position) = (self.messages.bytes, message.place.at);
+        self.index(seq, message);
+        let size = self.messages.bytes - before;
+        admission.spend(core, self, size);
+        if self.is_kept {
+            core.unsynced.add(&mut core.quotas, self.account, position, size);
+        }
+        seq
+    }
+
+    /// Adds a message that is written down.
+    pub(crate) fn index(&mut self, seq: u64, message: Incoming<'_>) {
+        if message.expires != 0 && message.expires != NEVER {
+            self.expiring.insert((message.expires, seq));
+        }
+        self.messages.charge(self.consumers.len() + message.header_len as usize / 16);
+        self.note_count(seq, &message);
+        self.note_schedule(seq, &message);
+        self.messages.push(seq, message);
+    }
+
+    /// Takes a message out, and leaves it written down.
+    pub(crate) fn unindex(&mut self, seq: u64) -> Option<Stored> {
+        let stored = self.messages.remove(seq)?;
+        self.counters.remove(&seq);
+        self.schedules.forget(&stored.subject, seq);
+        if stored.expires != 0 {
+            self.expiring.remove(&(stored.expires, seq));
+        }
+        Some(stored)
+    }
+
+    /// Removes a message, and tells the consumers.
+    pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Stored> {
+        let stored = self.unindex(seq)?;
+        core.charge(1 + self.consumers.len());
+        self.log_removed(core, seq, stored.place.at);
+        core.shares.remove(self.account, &self.config, stored.size(self.config.storage));
+        if let Some((key, progress)) = self.progresses.forget(seq) {
+            self.log_progress(core, &key, progress);
+        }
+        for (slot, consumer) in &mut self.consumers {
+            if consumer.wants(&stored.subject) && consumer.forget(seq) && consumer.has_takers() {
+                consumer.wake(core, self.place, slot);
+            }
+        }
+        Some(stored)
+    }
+
+    /// Removes all messages, and tells the consumers. Returns how many there were.
+    fn take_all(&mut self, core: &mut Core) -> u64 {
+        let messages = self.messages.take_all();
+        let count = messages.len();
+        if count == 0 {
+            return 0;
+        }
+        core.shares.remove(self.account, &self.config, messages.bytes);
+        core.leaving.push(messages);
+        self.expiring.clear();
+        self.counters.clear();
+        self.schedules = Schedules::default();
+        for (key, progress) in self.progresses.forget_all() {
+            self.log_progress(core, &key, progress);
+        }
+        for (slot, consumer) in &mut self.consumers {
+            consumer.forget_all();
+            if consumer.has_takers() {
+                consumer.wake(core, self.place, slot);
+            }
+        }
+        self.has_new_first = self.is_kept;
+        count
+    }
+
+    /// Gives sequences away without messages.
+    pub(crate) fn skip_to(&mut self, core: &mut Core, seq: u64) {
+        if seq > self.messages.last_seq {
+            self.messages.skip_to(seq);
+            self.log_last(core);
+        }
+    }
+
+    /// Removes what a new message of `subject` has pushed out.
+    pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
+        if let Ok(most @ 1..) = usize::try_from(self.config.max_msgs_per_subject) {
+            while let Some(seqs) = self.messages.of_subject(subject).filter(|it| it.len() > most) {
+                self.take(core, seqs.first());
+            }
+        }
+        if self.config.discard == Discard::Old {
+            self.enforce_sums(core);
+        }
+    }
+
+    /// Removes from the front while there is too much.
+    pub(crate) fn enforce_sums(&mut self, core: &mut Core) {
+        let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|most| sum > most);
+        while over(self.config.max_msgs, self.messages.len())
+            || over(self.config.max_bytes, self.messages.bytes)
+        {
+            let Some(first) = self.messages.seqs_from(0).next() else { break };
+            self.take(core, first);
+        }
+    }
+
+    /// Removes what new limits do not leave.
+    pub(crate) fn enforce_all(&mut self, core: &mut Core) {
+        if self.config.max_msgs_per_subject > 0 {
+            let subjects: Vec<Rc<[u8]>> =
+                self.messages.matching(b">").map(|(subject, _)| Rc::clone(subject)).collect();
+            subjects.iter().for_each(|subject| self.enforce(core, subject));
+        }
+        self.enforce_sums(core);
+    }
+
+    /// Removes what is too old, and what has come to its own end.
+    pub(crate) fn expire(&mut self, core: &mut Core) {
+        let now = core.now;
+        let mut ended = Vec::new();
+        let age = self.config.max_age.unsigned_abs();
+        if age > 0 {
+            let old =
+                self.messages.aging().take_while(|(_, it)| it.time.saturating_add(age) <= now);
+            ended.extend(old.map(|(seq, _)| seq).take(ENDED_A_TURN));
+        }
+        let own = self.expiring.iter().take_while(|(at, _)| *at <= now).map(|(_, seq)| *seq);
+        ended.extend(own.take(ENDED_A_TURN));
+        for seq in ended {
+            if let Some(stored) = self.take(core, seq) {
+                self.mark_end(core, &stored);
+            }
+        }
+        self.expire_ids(now);
+    }
+
+    /// Expires the message ids that are outside the duplicate window at `now`.
+    pub(crate) fn expire_ids(&mut self, now: u64) {
+        // Replay can reach a stream's messages before its configuration.
+        if !self.config.name.is_empty() {
+            self.ids.expire(now, self.config.duplicate_window.unsigned_abs());
+        }
+    }
+
+    /// Says in the stream that the last message of a subject has gone by age, where that is wanted.
+    fn mark_end(&mut self, core: &mut Core, ended: &Stored) {
+        let ttl = self.config.subject_delete_marker_ttl;
+        if ttl <= 0 || ended.is_marker || self.messages.of_subject(&ended.subject).is_some() {
+            return;
+        }
+        let seconds = ttl / 1_000_000_000;
+        let headers = format!(
+            "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
+        );
+        let bytes =
+            message_size(self.config.storage, ended.subject.len(), headers.len(), headers.len());
+        let Ok(mut admission) = self.admit(core, Demand { bytes, ids: 0 }) else { return };
+        let header_len = u32::try_from(headers.len()).unwrap_or(u32::MAX);
+        let message = Incoming {
+            time: core.now,
+            subject: &ended.subject,
+            header_len,
+            expires: core.now + seconds.unsigned_abs() * 1_000_000_000,
+            is_marker: true,
+            body: Body::Owned((headers + "\r\n").into_bytes().into()),
+            place: Place::default(),
+        };
+        self.put(core, message, &mut admission);
+        self.enforce(core, &ended.subject);
+    }
+
+    /// A timer of the stream itself is due.
+    pub(crate) fn on_due(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        self.armed = 0;
+        self.expire(core);
+        self.expire_batches(core, out);
+        self.expire_fast_batches(core);
+        self.fire_schedules(core, out);
+        self.arm(core);
+    }
+
+    /// Sees to it that the stream is looked at when something ends.
+    pub(crate) fn arm(&mut self, core: &mut Core) {
+        let mut at = self.batches.deadline().min(self.fast_batches.deadline());
+        at = at.min(self.schedules.deadline());
+        let age = self.config.max_age.unsigned_abs();
+        if age > 0
+            && let Some((_, first)) = self.messages.aging().next()
+        {
+            at = at.min(first.time.saturating_add(age));
+        }
+        if let Some((end, _)) = self.expiring.first() {
+            at = at.min(*end);
+        }
+        if let Some(oldest) = self.ids.oldest() {
+            at = at.min(oldest.saturating_add(self.config.duplicate_window.unsigned_abs()));
+        }
+        let due = Due::Stream { stream: self.place, life: self.life };
+        core.arm(&mut self.armed, at, due);
+    }
+
+    /// Removes messages that were settled by a consumer and that no other consumer needs.
+    pub(crate) fn release(&mut self, core: &mut Core, seqs: &[u64]) {
+        if self.config.retention == Retention::Limits {
+            return;
+        }
+        core.charge(seqs.len() * self.consumers.len());
+        for seq in seqs {
+            let Some(stored) = self.messages.get(*seq) else { continue };
+            let is_needed = |consumer: &Consumer| consumer.needs(*seq, &stored.subject);
+            if !self.consumers.iter().any(|(_, consumer)| is_needed(consumer)) {
+                self.take(core, *seq);
+            }
+        }
+        self.log_new_first(core);
+    }
+
+    /// Removes messages that no consumer needs any more, after one has gone.
+    pub(crate) fn release_all(&mut self, core: &mut Core) {
+        if self.config.retention == Retention::Interest {
+            let all: Vec<u64> = self.messages.seqs_from(0).collect();
+            self.release(core, &all);
+        }
+    }
+
+    /// Removes messages below a sequence, or all but the newest `keep`, perhaps of some subjects only.
+    /// Returns how many.
+    pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) -> u64 {
+        if matches!(filter, b"" | b">") && keep == 0 && (seq == 0 || seq > self.messages.last_seq) {
+            let count = self.take_all(core);
+            if seq > 0 {
+                self.skip_to(core, seq - 1);
+            }
+            self.log_new_first(core);
+            return count;
+        }
+        let below = if seq > 0 { seq } else { u64::MAX };
+        let mut gone: Vec<u64> = if matches!(filter, b"" | b">") {
+            self.messages.seqs_from(0).take_while(|seq| *seq < below).collect()
+        } else {
+            let lists = self.messages.matching(filter);
+            lists.flat_map(|(_, seqs)| seqs.iter().take_while(|seq| *seq < below)).collect()
+        };
+        core.charge(gone.len());
+        if keep > 0 {
+            gone.sort_unstable();
+            let kept = usize::try_from(keep).unwrap_or(usize::MAX);
+            gone.truncate(gone.len().saturating_sub(kept));
+        }
+        for seq in &gone {
+            self.take(core, *seq);
+        }
+        if seq > 0 && filter.is_empty() {
+            self.skip_to(core, seq - 1);
+        }
+        self.log_new_first(core);
+        gone.len() as u64
+    }
+
+    /// Leaves out counters and schedules that were read before it was known that the stream has none.
+    pub(crate) fn forget_unwanted(&mut self) {
+        if !self.config.allow_msg_counter {
+            self.counters.clear();
+        }
+        if !self.config.allow_msg_schedules {
+            self.schedules = Schedules::default();
+        }
+        self.schedules.forget_announced();
+    }
+
+    /// Counts the messages no longer, since the stream goes.
+    pub(crate) fn give_back_bytes(&self, core: &mut Core) {
+        core.shares.remove(self.account, &self.config, self.messages.bytes);
+    }
+}

@@ -1,0 +1,610 @@
+//! A message on its way into a stream: conditions, the answer to its publisher, and who hears of it.
+//!
+//! Conditions are looked at in the peer's order, and the first that fails is told. Nothing is stored then.
+
+use super::bodies::{Found, Read};
+use super::config::{Discard, Retention};
+use super::counters::Count;
+use super::fast_batch::is_fast;
+use super::headers::{Ttl, Wishes, forget_asker, number, ttl, with_line};
+use super::index::{Body, Incoming, message_size};
+use super::sequences::Sequences;
+use super::{NEVER, Stream};
+use crate::auth::permissions::Principal;
+use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
+use crate::jetstream::core::{Core, Destination, Outside, publish};
+use crate::jetstream::error::{
+    ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
+    OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS, TTL_DISABLED,
+    WRONG_SEQUENCE,
+};
+use crate::jetstream::json::{self, Stamp};
+use crate::jetstream::limits::{Admission, Demand};
+use crate::jetstream::mirror::config::{SourceProgress, read_header};
+use crate::proto::encode::single_line;
+use crate::routing::router::Delivered;
+use crate::storage::{Place, Position, Refusal};
+
+/// A message on its way into a stream.
+pub(crate) struct Arrival<'a> {
+    pub(crate) subject: &'a [u8],
+    /// How many bytes of the body are headers.
+    pub(crate) header_len: u32,
+    /// Headers, payload, and a line end.
+    pub(crate) body: Box<[u8]>,
+    pub(crate) way: Way,
+    /// It is checked, and not stored.
+    pub(crate) is_probe: bool,
+}
+
+/// The way by which a message comes into a stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Way {
+    /// A client has published it.
+    Publisher,
+    /// It is copied from a source.
+    Source,
+    /// It was due by a schedule.
+    Schedule,
+    /// It is copied from a mirror's origin, where it has this sequence and time.
+    Mirror(u64, u64),
+}
+
+/// A message was stored, or had been before.
+pub(crate) struct Accepted {
+    pub(crate) seq: u64,
+    pub(crate) is_duplicate: bool,
+    /// It is in the stream now.
+    pub(crate) is_stored: bool,
+    /// The counter to which it has added.
+    count: Option<Count>,
+}
+
+/// Effects of a message beside being stored.
+pub(crate) struct Effects {
+    id: Option<Box<[u8]>>,
+    /// It takes the place of all others, or of those of its subject.
+    rollup: Option<bool>,
+    source: Option<(String, SourceProgress)>,
+    /// The schedule that ends with it.
+    ended: Option<Box<[u8]>>,
+}
+
+/// A message in another form than its publisher's.
+pub(crate) struct Finished {
+    pub(crate) header_len: u32,
+    pub(crate) body: Box<[u8]>,
+    /// The counter to which it adds.
+    pub(crate) count: Option<Count>,
+}
+
+fn is_schedule(wishes: &Wishes<'_>) -> bool {
+    wishes.schedule.is_some_and(|pattern| !pattern.is_empty())
+}
+
+/// The longest block of headers that is stored.
+pub(crate) const HEADERS_MAX: u32 = 65_535;
+
+/// The error for a message whose subject cannot be stored.
+pub(crate) fn invalid_subject(error: SubjectError) -> ApiError {
+    ApiError::new(400, 10003, format!("message subject {error}"))
+}
+
+impl Stream {
+    /// Validates the subject of a message, and returns its replacement if the transform applies.
+    pub(crate) fn stored_subject(
+        &self,
+        core: &mut Core,
+        subject: &[u8],
+    ) -> Result<Option<SubjectBuf>, ApiError> {
+        Subject::parse(subject).map_err(invalid_subject)?;
+        let Some(rule) = &self.transform else { return Ok(None) };
+        rule.apply(subject, &mut core.random).map_err(invalid_subject)
+    }
+
+    /// Stores a message that was published to one of the stream's subjects, and answers its publisher.
+    pub(crate) fn ingest(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        mut incoming: Delivered,
+    ) {
+        if !incoming.principal.may_be_stored() {
+            return;
+        }
+        forget_asker(&mut incoming);
+        if let Some(traced) = incoming.traced {
+            return self.ingest_traced(core, out, incoming, traced.is_probe);
+        }
+        if is_fast(incoming.reply.as_deref()) {
+            return self.ingest_fast(core, out, incoming);
+        }
+        let block = &incoming.body[..incoming.header_len as usize];
+        // Most messages are in no batch: their headers are not read here.
+        if self.config.allow_atomic
+            && memchr::memmem::find(block, b"\nNats-Batch-Id:").is_some()
+            && Wishes::of(block).batch.is_some_and(|id| !id.is_empty())
+        {
+            return self.stage(core, out, incoming);
+        }
+        let Delivered { subject, reply, header_len, body, .. } = incoming;
+        let arrival =
+            Arrival { subject: &subject, header_len, body, way: Way::Publisher, is_probe: false };
+        let accepted = self.accept(core, out, arrival);
+        self.arm(core);
+        if let Some(reply) = reply {
+            self.answer(core, out, &reply, accepted);
+        }
+    }
+
+    /// Tells a publisher what has become of its message.
+    pub(crate) fn answer(
+        &self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        reply: &[u8],
+        accepted: Result<Accepted, ApiError>,
+    ) {
+        if self.config.no_ack {
+            return;
+        }
+        let mut text = std::mem::take(&mut core.scratch);
+        text.clear();
+        match accepted {
+            Ok(accepted) => self.write_ack(&mut text, &accepted),
+            Err(error) => self.write_refusal(&mut text, &error),
+        }
+        core.reply(out, self.account, reply, &text);
+        core.scratch = text;
+    }
+
+    fn write_ack(&self, text: &mut Vec<u8>, accepted: &Accepted) {
+        text.extend_from_slice(&self.ack_head);
+        crate::proto::encode::decimal(text, accepted.seq);
+        if accepted.is_duplicate {
+            text.extend_from_slice(b",\"duplicate\": true");
+        }
+        if let Some(count) = &accepted.count {
+            text.extend_from_slice(b",\"val\":");
+            json::write(text, &count.text());
+        }
+        text.extend_from_slice(b"}\r\n");
+    }
+
+    /// Writes the answer to the last message of a batch.
+    pub(crate) fn write_batch_ack(
+        &self,
+        text: &mut Vec<u8>,
+        (seq, is_duplicate): (u64, bool),
+        id: &[u8],
+        count: u64,
+    ) {
+        text.extend_from_slice(&self.ack_head);
+        crate::proto::encode::decimal(text, seq);
+        if is_duplicate {
+            text.extend_from_slice(b",\"duplicate\": true");
+        }
+        text.extend_from_slice(b",\"batch\":");
+        json::write(text, &String::from_utf8_lossy(id));
+        text.extend_from_slice(b",\"count\":");
+        crate::proto::encode::decimal(text, count);
+        text.extend_from_slice(b"}\r\n");
+    }
+
+    pub(crate) fn write_refusal(&self, text: &mut Vec<u8>, error: &ApiError) {
+        text.extend_from_slice(b"{\"error\":");
+        json::write(text, error);
+        text.push(b',');
+        text.extend_from_slice(&self.ack_head[1..]);
+        text.extend_from_slice(b"0}\r\n");
+    }
+
+    /// Stores a message, or says why not.
+    pub(crate) fn accept(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        arrival: Arrival<'_>,
+    ) -> Result<Accepted, ApiError> {
+        let Arrival { subject, header_len, body, way, is_probe } = arrival;
+        let transformed = self.stored_subject(core, subject)?;
+        let subject = transformed.as_deref().map_or(subject, Subject::as_bytes);
+        let wishes = Wishes::of(&body[..header_len as usize]);
+        self.check_shape(header_len, body.len() - 2)?;
+        if way == Way::Publisher {
+            self.check_headers(&wishes, body.len() - 2 > header_len as usize)?;
+            self.check_sequences(&wishes, subject, self.messages.last_seq, false)?;
+            self.check_schedule(&wishes, subject, core.now)?;
+        }
+        if let Some(seq) = self.find_duplicate(core, &wishes, way) {
+            return Ok(Accepted { seq, is_duplicate: true, is_stored: false, count: None });
+        }
+        if way == Way::Publisher {
+            self.check_last_id(&wishes)?;
+            self.check_rollup(&wishes)?;
+        }
+        let effects = self.effects_of(&wishes);
+        let finished = self.finish(&wishes, subject, None, (header_len, &body), way)?;
+        let (header_len, len) =
+            finished.as_ref().map_or((header_len, body.len()), |it| (it.header_len, it.body.len()));
+        let size = message_size(self.config.storage, subject.len(), header_len as usize, len - 2);
+        let is_wanted = self.is_wanted(subject);
+        let (bytes, ids) = (if is_wanted { size } else { 0 }, usize::from(effects.id.is_some()));
+        let mut admission = self.admit(core, Demand { bytes, ids })?;
+        self.check_disk(core, size)?;
+        let (seq, time) = match way {
+            Way::Mirror(seq, time) => (seq, time),
+            Way::Publisher | Way::Source | Way::Schedule => (self.messages.last_seq + 1, core.now),
+        };
+        let expires = self.end_of(time, &wishes, way)?;
+        let is_marker = wishes.marker.is_some();
+        if is_wanted {
+            self.check_room(subject, size, effects.rollup.is_some())?;
+        }
+        if is_probe {
+            return Ok(Accepted { seq, is_duplicate: false, is_stored: is_wanted, count: None });
+        }
+        let (body, count) = finished.map_or((body, None), |it| (it.body, it.count));
+        let (body, place) = (Body::Owned(body), Place::default());
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        let admission = is_wanted.then_some(&mut admission);
+        Ok(Accepted { count, ..self.keep(core, out, seq, message, effects, admission) })
+    }
+
+    /// Puts a message into the form in which it is stored; none if that is its own. `before` is the state of a counter that
+    /// messages have changed which are not stored yet.
+    pub(crate) fn finish(
+        &self,
+        wishes: &Wishes<'_>,
+        subject: &[u8],
+        before: Option<&Count>,
+        (header_len, body): (u32, &[u8]),
+        way: Way,
+    ) -> Result<Option<Finished>, ApiError> {
+        if self.config.allow_msg_counter {
+            return self.count(wishes, subject, before, (header_len, body), way).map(Some);
+        }
+        if way == Way::Publisher && is_schedule(wishes) && wishes.rollup.is_none() {
+            // A subject has one schedule.
+            let (header_len, body) = with_line(body, header_len, ("Nats-Rollup", "sub"));
+            return Ok(Some(Finished { header_len, body, count: None }));
+        }
+        Ok(None)
+    }
+
+    /// Reads what a message does beside being stored.
+    pub(crate) fn effects_of(&self, wishes: &Wishes<'_>) -> Effects {
+        let rollup = wishes.rollup.or_else(|| is_schedule(wishes).then_some(b"sub"));
+        let ended = wishes.scheduler.filter(|_| wishes.schedule_next == Some(b"purge"));
+        Effects {
+            id: wishes.msg_id.map(Into::into),
+            rollup: rollup.filter(|_| self.may_roll_up()).map(|value| value == b"all"),
+            ended: ended.filter(|_| self.config.allow_msg_schedules).map(Into::into),
+            source: wishes.source.and_then(read_header),
+        }
+    }
+
+    /// Stores a checked message and applies its effects. One that is not [wanted](Self::is_wanted)
+    /// comes without an admission, and only consumes its sequence.
+    pub(crate) fn keep(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        seq: u64,
+        message: Incoming<'_>,
+        effects: Effects,
+        admission: Option<&mut Admission>,
+    ) -> Accepted {
+        let Effects { id, rollup, source, ended } = effects;
+        let is_stored = admission.is_some();
+        if let Some(admission) = admission {
+            self.messages.skip_to(seq - 1);
+            self.store(core, out, message, rollup, admission);
+            if let Some((key, progress)) = source {
+                let progress = SourceProgress { told_by: seq, ..progress };
+                core.forget(self.progresses.note(&key, progress));
+            }
+        } else {
+            self.skip_to(core, seq);
+        }
+        if let Some(schedule) = ended {
+            self.purge(core, &schedule, 0, 0);
+        }
+        self.note_id(core, id, seq);
+        Accepted { seq, is_duplicate: false, is_stored, count: None }
+    }
+
+    /// Whether a message of that subject is kept: streams that live by interest keep what consumers want.
+    pub(crate) fn is_wanted(&self, subject: &[u8]) -> bool {
+        let mut consumers = self.consumers.iter().inspect(|_| self.messages.charge(1));
+        self.config.retention != Retention::Interest
+            || consumers.any(|(_, consumer)| consumer.wants(subject))
+    }
+
+    /// Stores a message that was checked, and does what follows from that.
+    fn store(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        message: Incoming<'_>,
+        rollup: Option<bool>,
+        admission: &mut Admission,
+    ) {
+        let subject = message.subject;
+        let before = self.republish.as_ref().map(|_| self.last_of(subject));
+        let seq = self.put(core, message, admission);
+        self.roll_up(core, subject, seq, rollup);
+        self.enforce(core, subject);
+        if let Some(before) = before {
+            self.send_copy(core, out, seq, before);
+        }
+    }
+
+    /// Looks whether the message was stored before. A mirror has no opinion of its own.
+    fn find_duplicate(&mut self, core: &mut Core, wishes: &Wishes<'_>, way: Way) -> Option<u64> {
+        let id = wishes.msg_id.filter(|_| !matches!(way, Way::Mirror(..)))?;
+        self.expire_ids(core.now);
+        let found = self.ids.find(id);
+        if found.is_some() {
+            // The first one may not be on disk yet.
+            core.mark = Position(0);
+        }
+        found
+    }
+
+    fn check_last_id(&self, wishes: &Wishes<'_>) -> Result<(), ApiError> {
+        if wishes.last_msg_id.is_none_or(|id| id == &*self.last_msg_id) {
+            return Ok(());
+        }
+        let last = String::from_utf8_lossy(&self.last_msg_id);
+        Err(ApiError::new(400, 10070, format!("wrong last msg ID: {last}")))
+    }
+
+    /// Remembers the id of the message that was stored last.
+    fn note_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
+        if let Some(id) = id {
+            if self.config.duplicate_window > 0 {
+                self.ids.insert(core.now, &id, seq);
+            }
+            self.last_msg_id = id;
+        } else if !self.last_msg_id.is_empty() {
+            self.last_msg_id = Box::default();
+        }
+    }
+
+    pub(crate) fn check_shape(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
+        if self.config.sealed {
+            return Err(SEALED);
+        }
+        self.check_size(header_len, size)
+    }
+
+    /// Refuses a message whose headers, or whose `size` including them, are too large.
+    pub(crate) fn check_size(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|most| size > most) {
+            return Err(MESSAGE_TOO_LARGE);
+        }
+        if header_len > HEADERS_MAX { Err(HEADERS_TOO_LARGE) } else { Ok(()) }
+    }
+
+    pub(crate) fn check_headers(
+        &self,
+        wishes: &Wishes<'_>,
+        has_payload: bool,
+    ) -> Result<(), ApiError> {
+        self.check_increment(wishes, has_payload)?;
+        if wishes.batch.is_some() && !self.config.allow_atomic {
+            return Err(BATCH_DISABLED);
+        }
+        if wishes.stream.is_some_and(|name| name != self.config.name.as_bytes()) {
+            return Err(OTHER_STREAM);
+        }
+        if wishes.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
+    }
+
+    /// Looks at the conditions on sequences. `last` is that of the last message; `is_moving` says that a batch writes to
+    /// the subject of a condition.
+    pub(crate) fn check_sequences(
+        &self,
+        wishes: &Wishes<'_>,
+        subject: &[u8],
+        last: u64,
+        is_moving: bool,
+    ) -> Result<(), ApiError> {
+        let wrong =
+            |seq: u64| Err(ApiError::new(400, 10071, format!("wrong last sequence: {seq}")));
+        if let Some(expected) = wishes.last_subject_seq {
+            let last = self.last_of(wishes.last_subject.unwrap_or(subject));
+            if is_moving {
+                return Err(WRONG_SEQUENCE);
+            }
+            if number(expected) != Some(last) {
+                return wrong(last);
+            }
+        } else if wishes.last_subject.is_some() {
+            return Err(LAST_SUBJECT_WITHOUT_SEQUENCE);
+        }
+        if let Some(expected) = wishes.last_seq
+            && number(expected) != Some(last)
+        {
+            return wrong(last);
+        }
+        if wishes.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
+    }
+
+    /// Refuses what the disk has no room or time for.
+    pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
+        let Some(journal) = core.journal.as_ref().filter(|_| self.is_kept) else {
+            return Ok(());
+        };
+        journal.accepts(usize::try_from(size).unwrap_or(usize::MAX)).map_err(
+            |refusal| match refusal {
+                Refusal::Full => STORAGE_MAX,
+                Refusal::Busy => TOO_MANY_REQUESTS,
+                Refusal::TooLong => ApiError::store("message too large"),
+                Refusal::Broken(_) => ApiError::store("the disk fails"),
+            },
+        )
+    }
+
+    fn last_of(&self, filter: &[u8]) -> u64 {
+        self.messages.last_matching(filter).unwrap_or(0)
+    }
+
+    const fn may_roll_up(&self) -> bool {
+        self.config.allow_rollup_hdrs && !self.config.deny_purge
+    }
+
+    pub(crate) fn check_rollup(&self, wishes: &Wishes<'_>) -> Result<(), ApiError> {
+        let Some(value) = wishes.rollup else { return Ok(()) };
+        if !self.may_roll_up() {
+            return Err(ApiError::new(500, 10111, "rollup not permitted"));
+        }
+        if matches!(value, b"sub" | b"all") {
+            return Ok(());
+        }
+        let value = String::from_utf8_lossy(value);
+        Err(ApiError::new(500, 10111, format!("rollup value invalid: \"{value}\"")))
+    }
+
+    /// When a message ends by its own wish; 0 for never.
+    pub(crate) fn end_of(&self, time: u64, wishes: &Wishes<'_>, way: Way) -> Result<u64, ApiError> {
+        if way != Way::Publisher && !self.config.allow_msg_ttl {
+            return Ok(0);
+        }
+        Ok(match wishes.ttl.map(ttl).transpose()? {
+            None => 0,
+            Some(Ttl::Never) => NEVER,
+            Some(Ttl::Nanos(nanos)) => {
+                let least = self.config.subject_delete_marker_ttl.unsigned_abs();
+                let least = if self.config.max_msgs_per_subject == 1 { 0 } else { least };
+                time.saturating_add(nanos.max(least))
+            }
+        })
+    }
+
+    /// Refuses what would be too much, where old messages do not make room.
+    fn check_room(&self, subject: &[u8], size: u64, rolls_up: bool) -> Result<(), ApiError> {
+        let config = &self.config;
+        if config.discard == Discard::Old {
+            return Ok(());
+        }
+        let of_subject = self.messages.of_subject(subject);
+        let is_over = usize::try_from(config.max_msgs_per_subject)
+            .is_ok_and(|most| of_subject.is_some_and(|seqs| seqs.len() >= most));
+        if is_over && config.discard_new_per_subject && !rolls_up {
+            return Err(ApiError::store("maximum messages per subject exceeded"));
+        }
+        // The oldest message of the subject goes, and makes room.
+        let leaving =
+            of_subject.and_then(|seqs| self.messages.get(seqs.first())).filter(|_| is_over);
+        let freed = leaving.as_ref().map_or(0, |stored| stored.size(config.storage));
+        if u64::try_from(config.max_msgs)
+            .is_ok_and(|most| self.messages.len() >= most && leaving.is_none())
+        {
+            return Err(ApiError::store("maximum messages exceeded"));
+        }
+        if u64::try_from(config.max_bytes)
+            .is_ok_and(|most| self.messages.bytes + size - freed > most)
+        {
+            return Err(ApiError::store("maximum bytes exceeded"));
+        }
+        Ok(())
+    }
+
+    /// Removes what a message takes the place of: all of its subject, or all there is.
+    fn roll_up(&mut self, core: &mut Core, subject: &[u8], seq: u64, rollup: Option<bool>) {
+        let older: Vec<u64> = match rollup {
+            None => return,
+            Some(true) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
+            // Publishers may name many subjects by a wildcard, which is stored like any other.
+            Some(false) if subject::has_wildcard(subject) => {
+                let seqs = self.messages.matching(subject).flat_map(|(_, seqs)| seqs.iter());
+                let mut older: Vec<u64> = seqs.filter(|it| *it < seq).collect();
+                older.sort_unstable();
+                older
+            }
+            Some(false) => {
+                let seqs = self.messages.of_subject(subject).into_iter().flat_map(Sequences::iter);
+                seqs.take_while(|it| *it < seq).collect()
+            }
+        };
+        for seq in older {
+            self.take(core, seq);
+        }
+    }
+
+    /// How many messages a roll-up would remove one by one. All there is goes at once.
+    pub(crate) fn count_replaced(&self, subject: &[u8], effects: &Effects) -> u64 {
+        if effects.rollup != Some(false) {
+            0
+        } else if subject::has_wildcard(subject) {
+            self.messages.matching(subject).map(|(_, seqs)| seqs.len() as u64).sum()
+        } else {
+            self.messages.of_subject(subject).map_or(0, |seqs| seqs.len() as u64)
+        }
+    }
+
+    /// Publishes a copy of what was stored, where that is wanted.
+    fn send_copy(&self, core: &mut Core, out: &mut dyn Outside, seq: u64, before: u64) {
+        let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
+        let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
+            tracing::debug!(
+                "Message {seq} of {} not republished: subject {error}",
+                self.config.name
+            );
+        });
+        let Ok(Some(subject)) = subject else { return };
+        let headers_only = self.config.republish.as_ref().is_some_and(|it| it.headers_only);
+        if core.read_early(&self.messages, (seq, &stored)) != Read::Here {
+            return;
+        }
+        let found = Found { stored: &stored, body: &core.body };
+        let payload = found.payload();
+        let mut body = Vec::with_capacity(found.body.len() + 256);
+        let header_len = extend_headers(&mut body, found.headers(), |lines| {
+            origin_lines(lines, &self.config.name, (&stored.subject, seq, stored.time));
+            line(lines, "Nats-Last-Sequence", &before.to_string());
+            if headers_only {
+                line(lines, "Nats-Msg-Size", &payload.len().to_string());
+            }
+        });
+        body.extend_from_slice(if headers_only { b"" } else { payload });
+        body.extend_from_slice(b"\r\n");
+        let dest = Destination::new(Principal::Delivery, self.account, &subject);
+        publish(out, dest, None, header_len, &body);
+    }
+}
+
+/// Writes a block of headers with further lines at its end. Returns its length.
+pub(crate) fn extend_headers(
+    out: &mut Vec<u8>,
+    block: &[u8],
+    write: impl FnOnce(&mut Vec<u8>),
+) -> u32 {
+    let from = out.len();
+    let lines = block.strip_suffix(b"\r\n").unwrap_or(block);
+    out.extend_from_slice(if lines.is_empty() { b"NATS/1.0\r\n" } else { lines });
+    write(out);
+    out.extend_from_slice(b"\r\n");
+    u32::try_from(out.len() - from).unwrap_or(u32::MAX)
+}
+
+pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    single_line(out, value.as_ref());
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Writes where a message lies, and since when.
+pub(crate) fn origin_lines(
+    out: &mut Vec<u8>,
+    stream: &str,
+    (subject, seq, time): (&[u8], u64, u64),
+) {
+    line(out, "Nats-Stream", stream);
+    line(out, "Nats-Subject", subject);
+    line(out, "Nats-Sequence", &seq.to_string());
+    line(out, "Nats-Time-Stamp", &Stamp(time).to_string());
+}

@@ -1,0 +1,433 @@
+//! Schedules: messages that the server publishes to another subject of their stream when it is time.
+//!
+//! A subject has one schedule at the most, its last message. Schedules stay in memory as a whole, and are found again at a
+//! start like all messages.
+//!
+//! Bounds: the stream's own limits, and how many are due in a turn.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
+
+use super::Stream;
+use super::bodies::Read;
+use super::cron::Cron;
+use super::headers::{Wishes, duration, ttl};
+use super::index::Incoming;
+use super::publish::{Arrival, Way, extend_headers, line};
+use super::sequences::Sequences;
+use crate::base::subject;
+use crate::jetstream::core::{Core, Outside, SECOND};
+use crate::jetstream::error::{
+    ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
+    SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
+};
+use crate::jetstream::json::Stamp;
+
+/// Schedules that are due in a turn; the others follow in the next ones.
+const FIRED_A_TURN: usize = 256;
+
+/// How soon a message is asked for again that the disk has to bring.
+const REST: u64 = SECOND / 200;
+
+/// The schedules of a stream.
+#[derive(Debug, Default)]
+pub(crate) struct Schedules {
+    by_subject: BTreeMap<Box<[u8]>, Schedule>,
+    /// When each is due.
+    due: BTreeSet<(u64, Box<[u8]>)>,
+    /// When schedules are due again that a start has not found yet, with the sequences of the messages that say so.
+    announced: BTreeMap<Box<[u8]>, (u64, u64)>,
+}
+
+#[derive(Debug)]
+struct Schedule {
+    /// The sequence of its message.
+    seq: u64,
+    at: u64,
+    header_len: u32,
+    body: Box<[u8]>,
+}
+
+/// A message that a schedule publishes.
+struct Due {
+    target: Box<[u8]>,
+    header_len: u32,
+    body: Box<[u8]>,
+    /// When the schedule is due again; none if this was its only time.
+    next: Option<u64>,
+}
+
+/// The disk brings a message, which is asked for again.
+struct Later;
+
+/// The times of a schedule.
+enum Pattern {
+    At(u64),
+    Every(u64),
+    Cron(Box<Cron>),
+}
+
+impl Pattern {
+    /// The times of a schedule; none if the message is not one.
+    fn of(wishes: &Wishes<'_>) -> Result<Option<Self>, ApiError> {
+        let zone = wishes.schedule_zone.map(|name| {
+            let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
+            name.and_then(|name| TimeZone::get(name).ok()).ok_or(SCHEDULE_ZONE)
+        });
+        let zone = zone.transpose()?;
+        let Some(pattern) = wishes.schedule.filter(|pattern| !pattern.is_empty()) else {
+            return Ok(None);
+        };
+        let pattern = std::str::from_utf8(pattern).ok();
+        let pattern = pattern.and_then(|text| Self::parse(text, zone));
+        pattern.map(Some).ok_or(SCHEDULE_PATTERN)
+    }
+
+    fn parse(text: &str, zone: Option<TimeZone>) -> Option<Self> {
+        if let Some(time) = text.strip_prefix("@at ") {
+            let time: Timestamp = time.parse().ok().filter(|_| zone.is_none())?;
+            return Some(Self::At(Stamp::from(time).0));
+        }
+        if let Some(text) = text.strip_prefix("@every ") {
+            let pause = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
+            return pause.map(Self::Every);
+        }
+        let cron = Cron::parse(text, zone.unwrap_or(TimeZone::UTC))?;
+        Some(Self::Cron(Box::new(cron)))
+    }
+
+    /// The next time behind `from`. Times that went by while the server was away count once.
+    fn next(&self, from: u64, now: u64) -> Option<u64> {
+        let whole = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
+        match self {
+            Self::At(time) => Some(*time),
+            Self::Every(pause) => {
+                let next = whole(from).saturating_add(*pause);
+                Some(if next < now { whole(now).saturating_add(*pause) } else { next })
+            }
+            Self::Cron(cron) => {
+                let next = cron.next(from)?;
+                if next < now { cron.next(whole(now)) } else { Some(next) }
+            }
+        }
+    }
+
+    const fn is_repeated(&self) -> bool {
+        !matches!(self, Self::At(_))
+    }
+}
+
+impl Schedules {
+    pub(crate) fn deadline(&self) -> u64 {
+        self.due.first().map_or(u64::MAX, |(at, _)| *at)
+    }
+
+    fn insert(&mut self, subject: &[u8], schedule: Schedule) {
+        self.remove(subject);
+        self.due.insert((schedule.at, subject.into()));
+        self.by_subject.insert(subject.into(), schedule);
+    }
+
+    fn remove(&mut self, subject: &[u8]) -> Option<Schedule> {
+        let schedule = self.by_subject.remove(subject)?;
+        self.due.remove(&(schedule.at, subject.into()));
+        Some(schedule)
+    }
+
+    /// A message has gone, and perhaps a schedule with it.
+    pub(crate) fn forget(&mut self, subject: &[u8], seq: u64) {
+        if self.by_subject.get(subject).is_some_and(|schedule| schedule.seq == seq) {
+            self.remove(subject);
+        }
+    }
+
+    /// Learns from the message `by` when a schedule is due again.
+    fn announce(&mut self, subject: &[u8], by: u64, at: u64) {
+        if let Some(schedule) = self.by_subject.get(subject) {
+            // A start may read an older message behind a newer one.
+            if at > schedule.at {
+                self.postpone(subject, at);
+            }
+        } else if self.announced.get(subject).is_none_or(|(before, _)| *before < by) {
+            self.announced.insert(subject.into(), (by, at));
+        }
+    }
+
+    /// All messages of a start were read.
+    pub(crate) fn forget_announced(&mut self) {
+        self.announced = BTreeMap::new();
+    }
+
+    fn postpone(&mut self, subject: &[u8], at: u64) {
+        if let Some(schedule) = self.remove(subject) {
+            self.insert(subject, Schedule { at, ..schedule });
+        }
+    }
+}
+
+impl Stream {
+    /// Looks at what a publisher's message says of schedules.
+    pub(crate) fn check_schedule(
+        &self,
+        wishes: &Wishes<'_>,
+        subject: &[u8],
+        now: u64,
+    ) -> Result<(), ApiError> {
+        if wishes.schedule.or(wishes.scheduler).or(wishes.schedule_next).is_none() {
+            return Ok(());
+        }
+        let config = &self.config;
+        self.messages.charge(config.subjects.len());
+        let is_ours = |name: &[u8]| {
+            config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
+        };
+        let times = Pattern::of(wishes);
+        let is_wanted = !matches!(times, Ok(None));
+        if is_wanted && !config.allow_msg_schedules {
+            return Err(SCHEDULES_DISABLED);
+        }
+        if let Some(times) = times? {
+            times.next(now, now).ok_or(SCHEDULE_PATTERN)?;
+            let own_ttl = wishes.schedule_ttl.filter(|text| !text.is_empty());
+            if own_ttl.is_some_and(|text| ttl(text).is_err()) {
+                return Err(SCHEDULE_TTL);
+            }
+            if !matches!(wishes.schedule_rollup, None | Some(b"" | b"sub")) {
+                return Err(SCHEDULE_ROLLUP);
+            }
+            if own_ttl.is_some() && !config.allow_msg_ttl {
+                return Err(TTL_DISABLED);
+            }
+            let is_other = |name: &[u8]| name != subject && subject::is_valid_literal(name);
+            let target = wishes.schedule_target.unwrap_or_default();
+            if !is_other(target) {
+                return Err(SCHEDULE_TARGET);
+            }
+            let source = wishes.schedule_source.filter(|name| !name.is_empty());
+            if source.is_some_and(|name| !is_other(name) || name == target) {
+                return Err(SCHEDULE_SOURCE);
+            }
+            if !is_ours(target) {
+                return Err(SCHEDULE_TARGET);
+            }
+            if source.is_some_and(|name| !is_ours(name)) {
+                return Err(SCHEDULE_SOURCE);
+            }
+            if !matches!(wishes.rollup, None | Some(b"" | b"sub")) {
+                return Err(SCHEDULE_ROLLUP);
+            }
+        }
+        self.check_scheduler(wishes, subject)
+    }
+
+    /// Publishers name a schedule only to end it.
+    fn check_scheduler(&self, wishes: &Wishes<'_>, subject: &[u8]) -> Result<(), ApiError> {
+        let name = wishes.scheduler.unwrap_or_default();
+        let next = wishes.schedule_next.unwrap_or_default();
+        if name.is_empty() && next.is_empty() {
+            return Ok(());
+        }
+        if next != b"purge" || name == subject || !subject::is_valid_literal(name) {
+            return Err(SCHEDULER_INVALID);
+        }
+        if !self.config.allow_msg_schedules {
+            return Err(SCHEDULES_DISABLED);
+        }
+        let is_there = self.messages.of_subject(name).is_some();
+        let is_schedule = self.schedules.by_subject.contains_key(name);
+        if is_there && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
+    }
+
+    /// Keeps the schedule that a message is, or that it comes from.
+    pub(crate) fn note_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
+        // At a start the configuration may be found behind the messages, and messages behind later ones.
+        if !self.config.allow_msg_schedules && !self.config.name.is_empty() {
+            return;
+        }
+        let Incoming { time, subject, header_len, body, .. } = message;
+        let wishes = Wishes::of(&body[..*header_len as usize]);
+        let scheduler = wishes.scheduler.unwrap_or_default();
+        let before = self.schedules.by_subject.get(*subject);
+        let is_newest = before.is_none_or(|schedule| schedule.seq < seq);
+        let times = Pattern::of(&wishes).ok().flatten().filter(|_| is_newest);
+        if let Some(at) = times.and_then(|times| times.next(*time, *time)) {
+            let (header_len, body) = (*header_len, body[..].into());
+            let later = self.schedules.announced.remove(*subject);
+            let at = later.filter(|(by, _)| *by > seq).map_or(at, |(_, next)| next);
+            self.schedules.insert(subject, Schedule { seq, at, header_len, body });
+        } else if scheduler.is_empty() && is_newest {
+            self.schedules.remove(subject);
+        }
+        let next = wishes.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
+        let next = next.and_then(|text| text.parse::<Timestamp>().ok());
+        if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok()) {
+            self.schedules.announce(scheduler, seq, next);
+        }
+    }
+
+    /// Publishes what is due.
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
+        let mut due: Vec<(u64, Box<[u8]>)> = due
+            .take(FIRED_A_TURN)
+            .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
+            .collect();
+        due.sort_unstable();
+        for (index, (_, name)) in due.into_iter().enumerate() {
+            if index > 0 && core.is_turn_over() {
+                break;
+            }
+            let Some(Due { target, header_len, body, next }) = self.scheduled(core, &name) else {
+                continue;
+            };
+            core.charge(body.len() / 64);
+            let arrival =
+                Arrival { subject: &target, header_len, body, way: Way::Schedule, is_probe: false };
+            // The message tells the same, but it is not kept if no consumer wants it.
+            match (self.accept(core, out, arrival), next) {
+                (Ok(_), Some(next)) => self.schedules.postpone(&name, next),
+                (Ok(_), None) => {
+                    self.purge(core, &name, 0, 0);
+                }
+                // There may be room later.
+                (Err(_), _) => self.schedules.postpone(&name, core.now + SECOND),
+            }
+        }
+    }
+
+    /// The message that a schedule stands for now, and where it goes.
+    fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Due> {
+        let schedule = self.schedules.by_subject.get(name)?;
+        let block = &schedule.body[..schedule.header_len as usize];
+        core.charge(block.len() / 4);
+        let wishes = Wishes::of(block);
+        let times = Pattern::of(&wishes).ok().flatten();
+        let next = times.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
+        if next == Some(None) {
+            self.schedules.remove(name);
+            return None;
+        }
+        let next = next.flatten();
+        let (len, content) =
+            match self.last_message(core, wishes.schedule_source.unwrap_or_default()) {
+                Ok(None) => (schedule.header_len, &*schedule.body),
+                Ok(Some(len)) => (len, &*core.body),
+                Err(Later) => {
+                    self.schedules.postpone(name, core.now + REST);
+                    return None;
+                }
+            };
+        let (block, payload) = content.split_at(len as usize);
+        let mut body = Vec::with_capacity(content.len() + 128);
+        let header_len = extend_headers(&mut body, &without_wishes(block), |lines| {
+            line(lines, "Nats-Scheduler", name);
+            let next = next.map_or_else(|| "purge".to_owned(), |next| Stamp(next).to_string());
+            line(lines, "Nats-Schedule-Next", &next);
+            let own = [("Nats-TTL", wishes.schedule_ttl), ("Nats-Rollup", wishes.schedule_rollup)];
+            for (header, value) in own {
+                if let Some(value) = value.filter(|value| !value.is_empty()) {
+                    line(lines, header, value);
+                }
+            }
+        });
+        body.extend_from_slice(payload);
+        Some(Due {
+            target: wishes.schedule_target.unwrap_or_default().into(),
+            header_len,
+            body: body.into(),
+            next,
+        })
+    }
+
+    /// Reads the last message of a subject, if there is one. Returns the length of its headers.
+    fn last_message(&self, core: &mut Core, subject: &[u8]) -> Result<Option<u32>, Later> {
+        let last = self.messages.of_subject(subject).map(Sequences::last);
+        let Some((seq, stored)) = last.and_then(|seq| Some((seq, self.messages.get(seq)?))) else {
+            return Ok(None);
+        };
+        match core.read_body(&self.messages, (seq, &stored)) {
+            Read::Here => Ok(Some(stored.header_len)),
+            Read::Later => Err(Later),
+            Read::Damaged => Ok(None),
+        }
+    }
+}
+
+/// Leaves out the headers that were for the schedule, and those that could have its message refused.
+fn without_wishes(block: &[u8]) -> Vec<u8> {
+    let is_left_out = |text: &&[u8]| {
+        let prefixes = [
+            &b"Nats-Schedule"[..],
+            b"Nats-Expected-",
+            b"Nats-Msg-Id:",
+            b"Nats-TTL:",
+            b"Nats-Rollup:",
+        ];
+        prefixes.iter().any(|prefix| text.starts_with(prefix))
+    };
+    block
+        .split_inclusive(|byte| *byte == b'\n')
+        .filter(|text| !is_left_out(text))
+        .flatten()
+        .copied()
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::ops::RangeInclusive;
+    use std::time::Duration;
+
+    use ring::sim::{SimOptions, SimWorld};
+
+    use crate::jetstream::store::crash_tests::Process;
+
+    /// Plays ten seconds, and one more after a restart. Returns the last sequence after each.
+    fn play(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = Process::start(&sim);
+        let config = format!(
+            r#"{{"name":"S","subjects":["s.>"],"retention":"{retention}","allow_msg_schedules":true}}"#
+        );
+        process.send("$JS.API.STREAM.CREATE.S", &config, 0);
+        let consumer =
+            r#"{"stream_name":"S","config":{"durable_name":"C","filter_subject":"s.a"}}"#;
+        process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer, 0);
+        let schedule = format!("Nats-Schedule: {schedule}\r\nNats-Schedule-Target: s.out");
+        let headers = format!("NATS/1.0\r\n{schedule}\r\nNats-Rollup: sub\r\n{rest}");
+        process.send_with(subject, &headers, "x", 0);
+        let last_seq = |process: &mut Process, turns: usize| {
+            for _ in 0..turns {
+                process.end_turn();
+                sim.advance(Duration::from_millis(20));
+            }
+            process.jetstream.streams[0].messages.last_seq
+        };
+        let before = last_seq(&mut process, 500);
+        process.ring.kill();
+        [before, last_seq(&mut Process::start(&sim), 50)]
+    }
+
+    #[test]
+    fn a_schedule_is_due_once_at_each_of_its_times() {
+        type Expected = [RangeInclusive<u64>; 2];
+        let check = |retention, subject: &[u8], schedule, rest, expected: Expected| {
+            let found = play(retention, subject, schedule, rest);
+            let is_right = expected.iter().zip(&found).all(|(range, seq)| range.contains(seq));
+            let subject = String::from_utf8_lossy(subject);
+            assert!(is_right, "{retention} {subject} {schedule} {rest:?}: {found:?}");
+        };
+        let (every, often) = ("@every 1s", [10..=11, 11..=13]);
+        check("limits", b"s.a", every, "\r\n", often.clone());
+        check("limits", b"s.\xff", every, "\r\n", often.clone());
+        // No consumer wants what the schedule publishes.
+        check("interest", b"s.a", every, "\r\n", often.clone());
+        // The block of headers has no end.
+        check("limits", b"s.a", every, "A: b", often);
+        let (at, once) = ("@at 1970-01-01T00:00:01Z", [2..=2, 2..=2]);
+        check("limits", b"s.\xff", at, "\r\n", once.clone());
+        check("limits", b"s.a", at, "A: b", once);
+    }
+}

@@ -1,0 +1,179 @@
+//! The sequences of one subject's messages, in order.
+//!
+//! Most keys of a bucket have one message, and a stream may have one subject with many millions: the first sequence needs
+//! no memory of its own, and the others lie in short lists, so that adding one never moves many.
+//!
+//! Invariants: sequences ascend, and no list is empty.
+
+use std::collections::VecDeque;
+
+/// See the module's documentation. There is always at least one sequence.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Sequences {
+    first: u64,
+    others: Option<Box<Others>>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+struct Others {
+    lists: VecDeque<VecDeque<u64>>,
+    len: usize,
+}
+
+/// Sequences in a list, but for those that come out of order.
+const LIST_MAX: usize = 4096;
+
+impl Sequences {
+    pub(crate) const fn new(first: u64) -> Self {
+        Self { first, others: None }
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        1 + self.others.as_ref().map_or(0, |others| others.len)
+    }
+
+    pub(crate) const fn first(&self) -> u64 {
+        self.first
+    }
+
+    pub(crate) fn last(&self) -> u64 {
+        self.lists().next_back().and_then(VecDeque::back).copied().unwrap_or(self.first)
+    }
+
+    fn lists(&self) -> impl DoubleEndedIterator<Item = &VecDeque<u64>> {
+        self.others.iter().flat_map(|others| &others.lists)
+    }
+
+    pub(crate) fn iter(&self) -> impl Iterator<Item = u64> {
+        std::iter::once(self.first).chain(self.lists().flatten().copied())
+    }
+
+    /// How many are below a sequence.
+    pub(crate) fn count_below(&self, seq: u64) -> usize {
+        if seq <= self.first {
+            return 0;
+        }
+        let mut count = 1;
+        for list in self.lists() {
+            if list.back().is_none_or(|last| *last >= seq) {
+                return count + list.partition_point(|it| *it < seq);
+            }
+            count += list.len();
+        }
+        count
+    }
+
+    /// The first one from a sequence on.
+    pub(crate) fn next_from(&self, seq: u64) -> Option<u64> {
+        if seq <= self.first {
+            return Some(self.first);
+        }
+        let lists = &self.others.as_ref()?.lists;
+        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
+        let list = lists.get(place)?;
+        list.get(list.partition_point(|it| *it < seq)).copied()
+    }
+
+    /// The last one up to a sequence.
+    pub(crate) fn last_up_to(&self, seq: u64) -> Option<u64> {
+        if seq < self.first {
+            return None;
+        }
+        let Some(others) = &self.others else { return Some(self.first) };
+        let place = others.lists.partition_point(|list| list[0] <= seq);
+        let Some(list) = place.checked_sub(1).map(|place| &others.lists[place]) else {
+            return Some(self.first);
+        };
+        list.get(list.partition_point(|it| *it <= seq) - 1).copied()
+    }
+
+    /// Adds one that is not there.
+    pub(crate) fn insert(&mut self, mut seq: u64) {
+        if seq < self.first {
+            std::mem::swap(&mut seq, &mut self.first);
+        }
+        let others = self.others.get_or_insert_default();
+        others.len += 1;
+        let lists = &mut others.lists;
+        if let Some(list) = lists.back_mut().filter(|list| list.len() < LIST_MAX)
+            && list.back().is_some_and(|last| *last < seq)
+        {
+            list.push_back(seq);
+            return;
+        }
+        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
+        if let Some(list) = lists.get_mut(place) {
+            let at = list.partition_point(|it| *it < seq);
+            list.insert(at, seq);
+            if list.len() > 2 * LIST_MAX {
+                let rest = list.split_off(LIST_MAX);
+                lists.insert(place + 1, rest);
+            }
+            return;
+        }
+        lists.push_back(VecDeque::from([seq]));
+    }
+
+    /// Takes one out. Says whether none is left, which the caller must act on.
+    pub(crate) fn remove(&mut self, seq: u64) -> bool {
+        let Some(others) = &mut self.others else { return seq == self.first };
+        let wanted = if seq == self.first { others.lists[0][0] } else { seq };
+        let lists = &mut others.lists;
+        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < wanted));
+        let Some(list) = lists.get_mut(place) else { return false };
+        let Ok(at) = list.binary_search(&wanted) else { return false };
+        list.remove(at);
+        others.len -= 1;
+        if list.is_empty() {
+            lists.remove(place);
+        }
+        if others.len == 0 {
+            self.others = None;
+        }
+        if seq == self.first {
+            self.first = wanted;
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn sequences_are_what_a_set_would_be() {
+        let mut random = fastrand::Rng::with_seed(3);
+        let mut model = BTreeSet::from([500]);
+        let mut ours = Sequences::new(500);
+        for round in 0..40_000_u64 {
+            let seq = if random.u8(..) < 200 { 1000 + round } else { random.u64(..41_000) };
+            if model.insert(seq) {
+                ours.insert(seq);
+            } else if model.len() > 1 {
+                model.remove(&seq);
+                assert!(!ours.remove(seq));
+            }
+            if round % 97 == 0 {
+                let at = random.u64(..42_000);
+                assert_eq!(
+                    (ours.first(), ours.last()),
+                    (*model.first().unwrap(), *model.last().unwrap())
+                );
+                assert_eq!(ours.len(), model.len());
+                assert_eq!(ours.next_from(at), model.range(at..).next().copied());
+                assert_eq!(ours.last_up_to(at), model.range(..=at).next_back().copied());
+                assert_eq!(ours.count_below(at), model.range(..at).count());
+            }
+        }
+        assert!(ours.iter().eq(model.iter().copied()));
+        while model.len() > 1 {
+            let first = model.pop_first().unwrap();
+            assert!(!ours.remove(first));
+            assert_eq!(ours.first(), *model.first().unwrap());
+        }
+        assert!(ours.remove(ours.first()));
+    }
+}

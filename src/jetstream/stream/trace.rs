@@ -1,0 +1,53 @@
+//! Messages whose way is told: their publishers learn what becomes of them in a stream.
+
+use ring::Time;
+
+use super::Stream;
+use super::publish::{Arrival, Way};
+use crate::base::report::Step;
+use crate::jetstream::core::{Core, Outside};
+use crate::proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
+use crate::routing::router::Delivered;
+
+impl Stream {
+    /// Finds out what becomes of a message, and stores it unless it is a probe.
+    pub(crate) fn ingest_traced(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn Outside,
+        incoming: Delivered,
+        is_probe: bool,
+    ) {
+        let Delivered { subject, header_len, body, .. } = &incoming;
+        let renamed = self.stored_subject(core, subject).ok().flatten();
+        let stored_as = renamed.as_ref().map_or(&**subject, |renamed| renamed.as_bytes());
+        let stored_as = String::from_utf8_lossy(stored_as).into_owned();
+        let arrival = Arrival {
+            subject,
+            header_len: *header_len,
+            body: body.clone(),
+            way: Way::Publisher,
+            is_probe: true,
+        };
+        let accepted = self.accept(core, out, arrival);
+        let (subject, is_unwanted, error) = match &accepted {
+            Ok(accepted) if accepted.is_duplicate => {
+                (String::new(), false, "msgid is duplicate".to_owned())
+            }
+            Ok(accepted) => (stored_as, !accepted.is_stored, String::new()),
+            Err(error) => (String::new(), false, error.description.to_string()),
+        };
+        let would_be_stored = error.is_empty();
+        let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
+        core.way = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
+        if !is_probe {
+            // Consumers deliver it later, and that is not told.
+            let (header_len, body) =
+                headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
+            let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
+            self.ingest(core, out, incoming);
+        } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
+            self.answer(core, out, &reply, accepted);
+        }
+    }
+}

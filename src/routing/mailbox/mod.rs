@@ -1,0 +1,525 @@
+//! Messages that shards, and the control thread, send to each other.
+//!
+//! Between each two shards runs one queue in each direction, in order: interest, messages and
+//! acknowledgements keep the order in which they were said, which makes an acknowledgement a barrier.
+//! Messages travel in batches: a turn's messages for a shard in one block. The mailbox knows no
+//! subscription and no ring; it rings the receiver's doorbell.
+//!
+//! Bounds: what lies in a mailbox is counted in bytes; above the bound the mailbox [is
+//! full](Mailboxes::is_full), and the publisher that filled it is paused. Shard messages that find the queue
+//! itself full wait on the sender's side; interest and acknowledgements are never refused.
+
+mod inbound;
+
+use std::collections::VecDeque;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
+
+use ring::spsc::{self, Consumer, Producer};
+use ring::{Doorbell, OwnedSocket, Time, Token};
+
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
+use crate::base::report::Step;
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::routing::router::{
+    Delivered, LostRoute, Message, Origin, RemoteTarget, Traced, WeightedInterest,
+};
+
+pub use inbound::Inbound;
+
+/// Shard messages that fit the queue between two shards.
+const MESSAGES_MAX: usize = 1024;
+/// Bytes of batches in a mailbox above which it is full.
+const MAILBOX_BYTES_MAX: usize = 8 << 20;
+/// A batch of this size leaves before the turn ends.
+const BATCH_BYTES_MAX: usize = 128 << 10;
+
+/// A message from one shard to another.
+pub enum ShardMessage {
+    /// A connection to serve.
+    Adopt {
+        /// The connection; it belongs to the receiver.
+        socket: OwnedSocket,
+        /// The address of the peer that dialled.
+        peer: SocketAddr,
+        /// The kind of listener that it came in by.
+        kind: ListenerKind,
+    },
+    /// The sender's clients, or servers behind its routes, want something more, or something less.
+    Interest(Side, WeightedInterest),
+    /// The sender has lost a connection to another server, and keeps what that wanted.
+    LostRoute(Arc<LostRoute>),
+    /// Messages for the receiver's clients.
+    Batch(MessageBatch),
+    /// Say when everything before this has been done.
+    Barrier {
+        /// The sender's.
+        token: Token,
+        /// How often it was passed on, behind messages that were passed on.
+        hops: u8,
+    },
+    /// Say when the servers behind the receiver's routes have done everything before this; the token
+    /// is the sender's.
+    RoutesBarrier(Token),
+    /// Everything before that barrier has been done.
+    BarrierDone(Token),
+    /// No subscriber took a request of the receiver's client.
+    UnansweredRequest(UnansweredRequest),
+    /// All recipients of this publisher of the receiver's are slow here.
+    Slow(Token),
+    /// One of them is not slow any more.
+    CaughtUp(Token),
+    /// A publisher must wait for its account's JetStream queue, or may continue.
+    Throttle {
+        /// A connection of the receiving shard.
+        publisher: Token,
+        /// Whether it must wait.
+        is_throttled: bool,
+    },
+    /// Messages for the server itself. To the first shard, which publishes the answers: what the sender's
+    /// clients want stands there when they come.
+    ForControl(Inbound<Delivered>),
+    /// The part of a message's way that is on the sender's shard, for a trace of the receiver's.
+    Traced {
+        /// The trace's number there.
+        number: u32,
+        /// The steps of the message there.
+        steps: Vec<Step>,
+    },
+}
+
+/// A request that a shard [was asked about](MessageSource::asks), and that no subscriber took.
+pub struct UnansweredRequest {
+    /// The client that published it.
+    pub publisher: Token,
+    /// The account that it was published in.
+    pub account: AccountId,
+    /// The subject that it was published to.
+    pub subject: SubjectBuf,
+    /// Where it wants its answer.
+    pub reply: SubjectBuf,
+    /// Its number at the publisher's shard.
+    pub number: u32,
+}
+
+/// A listener of the server.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[repr(u8)]
+pub enum ListenerKind {
+    /// The one for clients.
+    Clients,
+    /// The one for other servers.
+    Routes,
+    /// The one for clients that come by WebSocket.
+    WebSockets,
+    /// The one for leaf nodes.
+    Leafnodes,
+    /// The one for servers of other clusters.
+    Gateways,
+    /// The one for clients that speak MQTT.
+    Mqtt,
+}
+
+/// The side whose interest a shard speaks of.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Side {
+    /// That of its own clients, and of the server itself.
+    Clients,
+    /// That of the servers behind its routes.
+    Routes,
+    /// That of its leaf nodes, which serve a queue group only where no other member can.
+    Leafnodes,
+    /// That of other clusters, which do so where no leaf node can.
+    Gateways,
+}
+
+/// Queue groups that another shard must serve, as lists of names between blanks.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupLists<'a> {
+    /// By one of its clients.
+    pub clients: &'a [u8],
+    /// By one of the servers behind its routes.
+    pub routes: &'a [u8],
+}
+
+impl<'a> GroupLists<'a> {
+    /// A group that must be served in another place: the shard, and what it is told. Nothing for a
+    /// route of this shard, which has been served.
+    #[must_use]
+    pub const fn remote(place: RemoteTarget, group: &'a [u8]) -> Option<(ShardId, Self)> {
+        match place {
+            RemoteTarget::Shard(shard) => Some((shard, Self { clients: group, routes: &[] })),
+            RemoteTarget::ShardRoutes(shard) => Some((shard, Self { clients: &[], routes: group })),
+            RemoteTarget::Route(_) => None,
+        }
+    }
+}
+
+/// Messages, one behind the other in one block.
+#[derive(Default)]
+pub struct MessageBatch {
+    bytes: Vec<u8>,
+    /// How many messages.
+    pub messages: u32,
+    /// The turn that posted them.
+    pub posted_at: Time,
+    /// Bytes of messages that the receiver has delivered.
+    pub read: usize,
+}
+
+/// One message of a batch.
+pub struct BatchedMessage<'a> {
+    /// The publisher, its shard, and how the message got here.
+    pub source: MessageSource,
+    /// The message; its origin names the groups that the receiver must serve.
+    pub message: Message<'a>,
+}
+
+/// The publisher of a posted message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MessageSource {
+    /// The publisher, on its own shard.
+    pub publisher: Token,
+    /// That shard.
+    pub home: ShardId,
+    /// It does not want its own messages.
+    pub quiet: bool,
+    /// It is a route: its messages go to clients only.
+    pub routed: bool,
+    /// It wants to know if no subscriber takes the message: its number there, or 0 if the message goes to no
+    /// other shard.
+    pub asks: Option<u32>,
+    /// Only the queue groups that are named want the message: others have had it.
+    pub passed_on: bool,
+    /// How many shards have passed the message on because they had no member of its queue group.
+    pub hops: u8,
+}
+
+/// Lengths at the beginning of a posted message.
+const HEAD: usize = 4 * 12;
+/// In place of a length: not there.
+const NONE: u32 = u32::MAX;
+
+impl MessageBatch {
+    fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
+        let MessageSource { publisher, home, quiet, routed, asks, passed_on, hops } = source;
+        let is_probe = message.traced.is_some_and(|it| it.is_probe);
+        let flags = [quiet, routed, passed_on, is_probe];
+        let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
+        let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
+        let flags = flags | (message.principal as u32) << 4;
+        #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
+        let head = [
+            publisher.index,
+            publisher.generation,
+            u32::from(home.0) << 16 | flags << 8 | u32::from(hops),
+            u32::from(message.account.0),
+            groups.routes.len() as u32,
+            message.subject.len() as u32,
+            message.reply.map_or(NONE, |reply| reply.len() as u32),
+            groups.clients.len() as u32,
+            message.header_len.unwrap_or(NONE),
+            message.body.len() as u32,
+            asks.unwrap_or(NONE),
+            message.traced.map_or(NONE, |it| it.number),
+        ];
+        for word in head {
+            self.bytes.extend_from_slice(&word.to_le_bytes());
+        }
+        for part in [groups.routes, message.subject.as_bytes(), reply, groups.clients, message.body]
+        {
+            self.bytes.extend_from_slice(part);
+        }
+        self.messages += 1;
+    }
+
+    /// The message that begins at byte `at`, as the shard that is `here` sees it, and where the next one
+    /// begins; `None` behind the last.
+    #[must_use]
+    pub fn message(&self, at: usize, here: ShardId) -> Option<(BatchedMessage<'_>, usize)> {
+        let (head, mut parts) = self.bytes[at..].split_at_checked(HEAD)?;
+        let mut words = head
+            .chunks_exact(4)
+            .map(|word| word.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte)));
+        let mut word = || words.next().unwrap_or(0);
+        let publisher = Token::new(word(), word());
+        let [hops, flags, low, high] = word().to_le_bytes();
+        let home = ShardId(u16::from_le_bytes([low, high]));
+        let [quiet, routed, passed_on, is_probe] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
+        #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
+        let account = AccountId(word() as u16);
+        let route_groups = word();
+        let except = (quiet && home == here).then_some(ConnSlot::of(publisher));
+        let [subject, reply, groups, header_len, body, asks, traced] =
+            std::array::from_fn(|_| word());
+        let asks = (asks != NONE).then_some(asks);
+        let source = MessageSource { publisher, home, quiet, routed, asks, passed_on, hops };
+        let mut part = |len: u32| {
+            let (part, rest) = parts.split_at(len as usize);
+            parts = rest;
+            part
+        };
+        let route_groups = part(route_groups);
+        let subject = part(subject);
+        let reply = (reply != NONE).then(|| part(reply));
+        let (subject, reply) =
+            Subject::with_reply(subject, reply).expect("a batch holds valid messages");
+        let groups = part(groups);
+        let message = Message {
+            account,
+            subject,
+            reply,
+            origin: Origin::Shard { groups, route_groups, passed_on, routed, except },
+            principal: Principal::ALL[usize::from(flags >> 4)],
+            header_len: (header_len != NONE).then_some(header_len),
+            body: part(body),
+            block: None,
+            traced: (traced != NONE).then_some(Traced { number: traced, is_probe }),
+        };
+        Some((BatchedMessage { source, message }, self.bytes.len() - parts.len()))
+    }
+
+    /// Whether all messages have been delivered.
+    #[must_use]
+    pub const fn is_read(&self) -> bool {
+        self.read == self.bytes.len()
+    }
+}
+
+/// The boxes of one shard: one to and one from each other shard, and one from the control thread.
+pub struct Mailboxes<C> {
+    /// This shard's number.
+    pub shard: ShardId,
+    /// When this turn began, for measurements.
+    pub now: Time,
+    outgoing: Vec<Option<Outgoing>>,
+    incoming: Vec<Option<Incoming>>,
+    next_from: usize,
+    control: mpsc::Receiver<C>,
+}
+
+struct Outgoing {
+    queue: Producer<ShardMessage>,
+    /// Shard messages of this turn, and those that found the queue full.
+    waiting: VecDeque<ShardMessage>,
+    open: MessageBatch,
+    /// Bytes of batches that the receiver has not taken yet.
+    bytes: Arc<AtomicUsize>,
+    bell: Option<Doorbell>,
+}
+
+struct Incoming {
+    queue: Consumer<ShardMessage>,
+    bytes: Arc<AtomicUsize>,
+}
+
+/// Makes the boxes of `shards` shards, and what the control thread speaks to them with.
+#[must_use]
+pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
+    let mut controls = Vec::new();
+    let mut all: Vec<Mailboxes<C>> = ShardId::first(shards)
+        .map(|shard| {
+            let (sender, control) = mpsc::channel();
+            controls.push(sender);
+            let none = || std::iter::repeat_with(|| None).take(usize::from(shards)).collect();
+            Mailboxes {
+                shard,
+                now: Time::ZERO,
+                outgoing: none(),
+                incoming: (0..shards).map(|_| None).collect(),
+                next_from: 0,
+                control,
+            }
+        })
+        .collect();
+    for from in 0..usize::from(shards) {
+        for to in (0..usize::from(shards)).filter(|to| *to != from) {
+            let (queue, other_end) = spsc::channel(MESSAGES_MAX);
+            let bytes = Arc::new(AtomicUsize::new(0));
+            let taken = Arc::clone(&bytes);
+            let (waiting, open) = (VecDeque::new(), MessageBatch::default());
+            let outgoing = Outgoing { queue, waiting, open, bytes, bell: None };
+            all[from].outgoing[to] = Some(outgoing);
+            all[to].incoming[from] = Some(Incoming { queue: other_end, bytes: taken });
+        }
+    }
+    (all, controls)
+}
+
+impl<C> Mailboxes<C> {
+    /// How many shards there are.
+    #[must_use]
+    pub fn shards(&self) -> usize {
+        self.outgoing.len()
+    }
+
+    /// All other shards.
+    #[must_use]
+    pub fn others(&self) -> ShardSet {
+        (0..).map(ShardId).take(self.shards()).filter(|other| *other != self.shard).collect()
+    }
+
+    /// Learns another shard's doorbell.
+    pub fn set_bell(&mut self, shard: ShardId, bell: Doorbell) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.bell = Some(bell);
+        }
+    }
+
+    /// Posts a shard message, behind everything posted to that shard before.
+    pub fn post(&mut self, shard: ShardId, message: ShardMessage) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.close_batch(self.now);
+            outgoing.waiting.push_back(message);
+        }
+    }
+
+    /// Posts a shard message to each of a set of shards.
+    pub fn post_all(&mut self, shards: ShardSet, message: impl Fn() -> ShardMessage) {
+        for shard in shards.iter() {
+            self.post(shard, message());
+        }
+    }
+
+    /// Posts the message of a publisher of this shard, who may [ask](MessageSource::asks) what becomes of it.
+    pub fn post_message(
+        &mut self,
+        shard: ShardId,
+        publisher: Token,
+        asks: Option<u32>,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let quiet =
+            matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
+        // The first shard alone has gateways, and all routes beside them.
+        let routed = matches!(message.origin, Origin::Route { .. } | Origin::Gateway { .. });
+        let (home, passed_on) = (self.shard, message.origin.is_passed_on());
+        let source = MessageSource { publisher, home, quiet, routed, asks, passed_on, hops: 0 };
+        self.post_from(shard, source, message, groups);
+    }
+
+    /// Passes a message on to a shard that has a member of a queue group that this one has none of.
+    pub fn pass_on(
+        &mut self,
+        shard: ShardId,
+        batched: &BatchedMessage<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let hops = batched.source.hops.saturating_add(1);
+        // Of several shards, one that passes the message on has no word to give.
+        let asks = batched.source.asks.filter(|number| *number == 0);
+        let source = MessageSource { hops, asks, passed_on: true, ..batched.source };
+        self.post_from(shard, source, &batched.message, groups);
+    }
+
+    /// Passes a message that a route of this shard brought on to a shard that must serve these queue groups
+    /// of it, and no other subscriber.
+    pub fn hand_on(
+        &mut self,
+        shard: ShardId,
+        route: Token,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        let (home, asks) = (self.shard, None);
+        let (quiet, routed, passed_on) = (false, true, true);
+        let source =
+            MessageSource { publisher: route, home, quiet, routed, asks, passed_on, hops: 0 };
+        self.post_from(shard, source, message, groups);
+    }
+
+    fn post_from(
+        &mut self,
+        shard: ShardId,
+        source: MessageSource,
+        message: &Message<'_>,
+        groups: GroupLists<'_>,
+    ) {
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.open.add(source, message, groups);
+            if outgoing.open.bytes.len() >= BATCH_BYTES_MAX {
+                outgoing.close_batch(self.now);
+            }
+        }
+    }
+
+    /// Whether a shard has been posted more than it has taken by the bound of its box.
+    #[must_use]
+    pub fn is_full(&self, shard: ShardId) -> bool {
+        self.outgoing[shard.index()].as_ref().is_some_and(|outgoing| {
+            // Relaxed: a bound, not an order.
+            outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.bytes.len() > MAILBOX_BYTES_MAX
+                || outgoing.waiting.len() > MESSAGES_MAX
+        })
+    }
+
+    /// Sends off what was posted in this turn. Returns whether shard messages wait for room.
+    pub fn flush(&mut self) -> bool {
+        let mut waiting = false;
+        for outgoing in self.outgoing.iter_mut().flatten() {
+            outgoing.close_batch(self.now);
+            waiting |= outgoing.flush();
+        }
+        waiting
+    }
+
+    /// The next shard message, and who posted it.
+    pub fn next_message(&mut self) -> Option<(ShardId, ShardMessage)> {
+        let shards = self.incoming.len();
+        for step in 0..shards {
+            // Each sender in turn, so that none is read before the others for ever.
+            let from = (self.next_from + step) % shards;
+            if let Some(message) = self.incoming[from].as_mut().and_then(Incoming::next) {
+                self.next_from = (from + 1) % shards;
+                let from = ShardId(u16::try_from(from).unwrap_or(u16::MAX));
+                return Some((from, message));
+            }
+        }
+        None
+    }
+
+    /// Returns the next command of the control thread.
+    pub fn next_command(&mut self) -> Option<C> {
+        self.control.try_recv().ok()
+    }
+}
+
+impl Outgoing {
+    fn close_batch(&mut self, now: Time) {
+        if self.open.messages > 0 {
+            let mut batch = std::mem::take(&mut self.open);
+            batch.posted_at = now;
+            self.bytes.fetch_add(batch.bytes.len(), Ordering::Relaxed);
+            self.waiting.push_back(ShardMessage::Batch(batch));
+        }
+    }
+
+    fn flush(&mut self) -> bool {
+        // Also for what was posted in a turn before and finds room only now: its reader may sleep again.
+        let has_new = !self.waiting.is_empty();
+        while let Some(message) = self.waiting.pop_front() {
+            if let Err(message) = self.queue.push(message) {
+                self.waiting.push_front(message);
+                break;
+            }
+        }
+        if has_new {
+            self.bell.iter().for_each(Doorbell::ring);
+        }
+        !self.waiting.is_empty()
+    }
+}
+
+impl Incoming {
+    fn next(&mut self) -> Option<ShardMessage> {
+        let message = self.queue.pop()?;
+        if let ShardMessage::Batch(batch) = &message {
+            self.bytes.fetch_sub(batch.bytes.len(), Ordering::Relaxed);
+        }
+        Some(message)
+    }
+}

@@ -1,0 +1,227 @@
+//! Adding and removing subscriptions, and the interest of other shards and servers.
+//!
+//! The interest of another shard, or of a server behind a route, is one subscription for each account,
+//! subject and queue group, found again by these.
+
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::slot_index::hash_of;
+use crate::base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
+use crate::routing::sublist::{Member, Owner, QueueMembership, Subscription};
+
+use super::Router;
+
+/// Something that is wanted: a subject of an account, perhaps by a queue group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct InterestKey<'a> {
+    /// The account.
+    pub account: AccountId,
+    /// The subject, possibly with wildcards.
+    pub subject: &'a Filter,
+    /// The queue group.
+    pub queue: Option<&'a Name>,
+}
+
+impl<'a> InterestKey<'a> {
+    /// Validates interest that this or another server composed.
+    ///
+    /// # Errors
+    /// If the filter or the queue group is invalid.
+    pub fn new(
+        account: AccountId,
+        subject: &'a [u8],
+        queue: Option<&'a [u8]>,
+    ) -> Result<Self, SubjectError> {
+        Ok(Self {
+            account,
+            subject: Filter::new(subject)?,
+            queue: queue.map(Name::new).transpose()?,
+        })
+    }
+
+    /// Like [`new`](Self::new), without a queue group.
+    ///
+    /// # Errors
+    /// If the filter is invalid.
+    pub fn plain(account: AccountId, subject: &'a [u8]) -> Result<Self, SubjectError> {
+        Self::new(account, subject, None)
+    }
+}
+
+/// How many want something now, as others see it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct WeightedInterest {
+    /// The account.
+    pub account: AccountId,
+    /// The subject, possibly with wildcards.
+    pub subject: FilterBuf,
+    /// The queue group.
+    pub queue: Option<NameBuf>,
+    /// How many want it now; of plain subscriptions only whether any.
+    pub weight: u32,
+}
+
+impl WeightedInterest {
+    /// Of what this tells.
+    #[must_use]
+    pub fn key(&self) -> InterestKey<'_> {
+        InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
+    }
+}
+
+impl Subscription {
+    /// Its account, subject and queue group.
+    #[must_use]
+    pub fn key(&self) -> InterestKey<'_> {
+        InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
+    }
+
+    /// Its place in its queue group.
+    fn seat(&self) -> Option<QueueMembership<'_>> {
+        let client = match self.owner {
+            Owner::Client(index) | Owner::Import(index) => Some(index),
+            Owner::Internal(_)
+            | Owner::Route(_)
+            | Owner::RouteLeafs(..)
+            | Owner::Leaf(_)
+            | Owner::Gateway(_)
+            | Owner::Shard(_)
+            | Owner::ShardRoutes(_)
+            | Owner::ShardLeafs(_)
+            | Owner::ShardGateways(_) => None,
+        };
+        self.queue.as_deref().map(|group| QueueMembership { group, client })
+    }
+}
+
+impl Router {
+    /// Adds a subscription and returns its id.
+    pub fn subscribe(&mut self, subscription: Subscription) -> SubscriptionId {
+        let entry = self.subscriptions.vacant_entry();
+        let id = SubscriptionId::at(entry.key());
+        let InterestKey { account, subject, .. } = subscription.key();
+        let member = Member { id, weight: subscription.weight };
+        self.sublists[account.index()].insert(subject, subscription.seat(), member);
+        entry.insert(subscription);
+        id
+    }
+
+    /// Removes a subscription.
+    pub fn unsubscribe(&mut self, id: SubscriptionId) -> Option<Subscription> {
+        let subscription = self.subscriptions.try_remove(id.index())?;
+        let InterestKey { account, subject, .. } = subscription.key();
+        self.sublists[account.index()].remove(subject, subscription.seat(), id);
+        Some(subscription)
+    }
+
+    /// Notes that the interest of another shard or server has changed, to `weight` receivers. Returns how
+    /// many it were before; of a plain subscription both count as one at most.
+    pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
+        let hash = hash_of(&self.hasher, (owner, key));
+        let subscriptions = &self.subscriptions;
+        let is_it = |id: SubscriptionId| {
+            let subscription = &subscriptions[id.index()];
+            subscription.owner == owner && subscription.key() == key
+        };
+        let found = self.foreign.find(hash, is_it);
+        match (found, weight) {
+            (Some(id), 0) => {
+                self.foreign.remove(hash, id);
+                self.unsubscribe(id).map_or(0, |subscription| subscription.weight)
+            }
+            (Some(id), weight) => self.set_weight(id, weight),
+            (None, 0) => 0,
+            (None, weight) => {
+                let id = self.subscribe(Subscription {
+                    owner,
+                    account: key.account,
+                    weight: if key.queue.is_some() { weight } else { 1 },
+                    sid: Box::default(),
+                    subject: key.subject.into(),
+                    queue: key.queue.map(Into::into),
+                    max: 0,
+                    delivered: 0,
+                });
+                self.foreign.insert(hash, id);
+                0
+            }
+        }
+    }
+
+    /// Sets how many receivers stand behind a subscription; returns how many it were.
+    fn set_weight(&mut self, id: SubscriptionId, weight: u32) -> u32 {
+        let subscription = &mut self.subscriptions[id.index()];
+        let Some(queue) = &subscription.queue else { return 1 };
+        let before = std::mem::replace(&mut subscription.weight, weight);
+        if before != weight {
+            let sublist = &mut self.sublists[subscription.account.index()];
+            sublist.set_weight(&subscription.subject, queue, id, weight);
+        }
+        before
+    }
+
+    /// Forgets how to find the interest of other shards or servers, which will not change any more. Returns
+    /// the ids of the subscriptions, which must be [removed](Self::unsubscribe).
+    #[must_use]
+    pub fn disown(&mut self, is_theirs: impl Fn(Owner) -> bool) -> Vec<SubscriptionId> {
+        let subscriptions = &self.subscriptions;
+        self.foreign.take(|id| is_theirs(subscriptions[id.index()].owner))
+    }
+
+    /// The interest of other shards or servers.
+    pub fn interest_of(
+        &self,
+        is_theirs: impl Fn(Owner) -> bool,
+    ) -> impl Iterator<Item = &Subscription> {
+        let subscription = |id: SubscriptionId| self.subscriptions.get(id.index());
+        self.foreign.iter().filter_map(subscription).filter(move |sub| is_theirs(sub.owner))
+    }
+
+    /// How many subscriptions are those of others.
+    #[must_use]
+    pub fn foreign_len(&self) -> usize {
+        self.foreign.len()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::base::ids::ConnSlot;
+    use crate::base::subject::valid;
+    use crate::routing::router::tests::UNLIMITED;
+
+    fn router() -> Router {
+        Router::new(UNLIMITED, Arc::default(), 7)
+    }
+
+    fn route(slot: usize) -> Owner {
+        Owner::Route(ConnSlot::at(slot))
+    }
+
+    #[test]
+    fn what_others_want_is_found_again_by_owner_subject_and_group() {
+        let mut router = router();
+        let (account, plain) = (AccountId::GLOBAL, None);
+        let a = InterestKey { account, subject: valid::filter(b"a"), queue: plain };
+        let q =
+            InterestKey { account, subject: valid::filter(b"a"), queue: Some(valid::name(b"q")) };
+        assert_eq!(router.set_interest(route(1), a, 1), 0);
+        assert_eq!(router.set_interest(route(1), a, 1), 1);
+        assert_eq!(router.set_interest(route(2), a, 1), 0);
+        assert_eq!(router.set_interest(route(1), q, 3), 0);
+        assert_eq!(router.set_interest(route(1), q, 5), 3);
+        assert_eq!((router.foreign_len(), router.subscriptions.len()), (3, 3));
+        assert_eq!(router.set_interest(route(1), a, 0), 1);
+        assert_eq!(router.set_interest(route(1), a, 0), 0);
+        assert_eq!(router.interest_of(|owner| owner == route(1)).count(), 1);
+        let disowned = router.disown(|owner| owner == route(1));
+        let weights: Vec<_> = disowned
+            .iter()
+            .filter_map(|id| router.unsubscribe(*id))
+            .map(|sub| sub.weight)
+            .collect();
+        assert_eq!((weights, router.foreign_len()), (vec![5], 1));
+    }
+}

@@ -1,0 +1,192 @@
+//! Messages for clients that speak MQTT.
+//!
+//! Such a client has up to three kinds of subscriptions. Messages come from their publishers as they do to all clients,
+//! at most once. Those that were published to arrive more surely come from a stream, to a client that wants that. So does
+//! the news that a packet may be forgotten. The sid is the server's own, and says which kind a subscription is.
+
+use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::base::subject::Subject;
+use crate::proto::encode::CRLF;
+use crate::proto::headers;
+use crate::proto::mqtt::{self, Answer, PublishHead, Qos, topic};
+use crate::routing::outbound::{Link, SHARE_BYTES_MIN};
+
+use super::Message;
+use super::publish::FanOut;
+
+/// The header that says how surely a message was published.
+pub const QOS_HEADER: &str = "Nmqtt-Pub";
+/// The same for messages that were kept, with further flags.
+pub const FLAGS_HEADER: &str = "Nmqtt-RFlags";
+/// The header with the id of a packet that its client may forget.
+pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
+/// Subjects of messages that arrive surely, before their own.
+pub const STORED: &str = "$MQTT.msgs.";
+/// Subjects of messages that are kept, before their own.
+pub const RETAINED: &str = "$MQTT.rmsgs.";
+
+/// Where the messages of a subscription come from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Source {
+    /// From their publishers.
+    Publishers,
+    /// From the stream of messages that arrive surely.
+    Stream,
+    /// From the stream of packets that clients may forget.
+    Releases,
+}
+
+impl Source {
+    const fn letter(self) -> u8 {
+        match self {
+            Self::Publishers => b'p',
+            Self::Stream => b's',
+            Self::Releases => b'x',
+        }
+    }
+
+    /// The sid of a subscription.
+    #[must_use]
+    pub fn sid(self, qos: Qos, subject: &str) -> Vec<u8> {
+        [&[self.letter(), b'0' + qos.bits()], subject.as_bytes()].concat()
+    }
+
+    fn of(sid: &[u8]) -> Option<(Self, Qos)> {
+        let all = [Self::Publishers, Self::Stream, Self::Releases];
+        let source = all.into_iter().find(|source| Some(&source.letter()) == sid.first())?;
+        Some((source, Qos::from_bits(sid.get(1)?.checked_sub(b'0')?)?))
+    }
+}
+
+/// The number in a header of the messages' own.
+fn number(block: &[u8], header: &str) -> Option<u16> {
+    std::str::from_utf8(headers::value(block, header.as_bytes())?).ok()?.parse().ok()
+}
+
+/// The level of a number.
+fn level(bits: Option<u16>) -> Qos {
+    let bits = bits.and_then(|bits| u8::try_from(bits).ok());
+    bits.and_then(Qos::from_bits).unwrap_or_default()
+}
+
+impl FanOut<'_> {
+    /// Gives the message to a client that speaks MQTT; says whether it got it. One of a stream counts as delivered also where
+    /// the client must not have it.
+    pub(super) fn publish_to_mqtt(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        let (subject, ack) = self.renamed.unwrap_or((message.subject, message.reply));
+        let ack = ack.map(Subject::as_bytes);
+        let subscription = &self.subscriptions[id.index()];
+        let Some((source, wanted)) = Source::of(&subscription.sid) else { return false };
+        let is_wide = matches!(subscription.subject.first(), Some(b'*' | b'>'));
+        let block = &message.body[..message.header_len.unwrap_or(0) as usize];
+        let published = || level(number(block, QOS_HEADER));
+        let (prefix, qos) = match source {
+            Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
+            Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
+            // The stream has it, too.
+            Source::Publishers if wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce => {
+                return false;
+            }
+            Source::Publishers => ("", Qos::AtMostOnce),
+            Source::Stream => (STORED, published().min(wanted)),
+        };
+        let subject = subject.strip_prefix(prefix.as_bytes()).unwrap_or(subject);
+        // Streams want to know of what arrives by `Source::Stream` alone.
+        let ack = ack.filter(|_| source == Source::Stream);
+        // A consumer's filter is tenant-controlled state, so each delivery is authorized.
+        let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
+        let is_allowed = source == Source::Publishers
+            || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
+        let is_taken = is_allowed && self.write_mqtt(id, slot, message, subject, (qos, ack));
+        if let (Some(ack), false) = (ack, is_taken) {
+            self.settled.push((message.account, ack.into()));
+        }
+        is_taken || ack.is_some()
+    }
+
+    /// Writes the message, unless the client must not have it or too much waits for it.
+    fn write_mqtt(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        subject: &[u8],
+        (qos, ack): (Qos, Option<&[u8]>),
+    ) -> bool {
+        let Some((link, pool)) = self.links.writer(slot) else { return false };
+        if link.guard.as_ref().is_some_and(|guard| guard.withholds(subject, None)) {
+            return false;
+        }
+        let slow = link.is_slow(message.account, self.marks);
+        let pending = link.queue.pending_bytes();
+        if self.drop_for_slow && pending > self.marks.drop && ack.is_none() {
+            *self.dropped += 1;
+            return false;
+        }
+        if pending + message.body.len() > self.marks.max {
+            self.overflowed.push(slot);
+            return ack.is_some();
+        }
+        self.load.note(slot, link, slow && !self.drop_for_slow);
+        let Some(mqtt) = &mut link.mqtt else { return false };
+        if !topic::write(subject, &mut mqtt.topic) {
+            return false;
+        }
+        let (packet, is_repeated) = match qos {
+            Qos::AtMostOnce => (0, false),
+            // With all ids taken the stream sends it again later.
+            _ => match mqtt.number(ack.unwrap_or_default()) {
+                Some(number) => number,
+                None => return ack.is_some(),
+            },
+        };
+        let topic = std::mem::take(&mut mqtt.topic);
+        let from = message.header_len.unwrap_or(0);
+        let payload = &message.body[from as usize..message.body.len() - CRLF.len()];
+        let size = payload.len();
+        let head =
+            PublishHead { topic: &topic, qos, is_retained: false, is_repeated, id: packet, size };
+        let shared = message.block.filter(|_| size >= SHARE_BYTES_MIN);
+        let copied = if shared.is_some() { 0 } else { size };
+        link.queue.write(pool, head.len_max() + copied, |out| {
+            head.encode(out);
+            out.extend_from_slice(&payload[..copied]);
+        });
+        if let Some(block) = shared {
+            #[expect(clippy::cast_possible_truncation, reason = "a message's size fits 32 bits")]
+            link.queue.share(pool, block, from, from + size as u32);
+        }
+        link.count_out(1, size as u64);
+        if let Some(mqtt) = &mut link.mqtt {
+            mqtt.topic = topic;
+        }
+        self.subscriptions[id.index()].delivered += 1;
+        self.bytes += size as u64;
+        self.note_offer(id)
+    }
+
+    /// Tells a client that it may forget a packet.
+    fn release(&mut self, slot: ConnSlot, packet: Option<u16>, ack: Option<&[u8]>) -> bool {
+        let (Some(packet), Some(ack)) = (packet, ack) else { return false };
+        let Some((link, pool)) = self.links.writer(slot) else { return false };
+        if let Some(mqtt) = &mut link.mqtt {
+            mqtt.take(packet, ack);
+        }
+        write_answer(link, pool, Answer::Released, packet);
+        true
+    }
+}
+
+fn write_answer(
+    link: &mut Link,
+    pool: &mut crate::routing::outbound::Pool,
+    answer: Answer,
+    packet: u16,
+) {
+    link.queue.write(pool, 4, |out| mqtt::acknowledge(out, answer, packet));
+}

@@ -1,0 +1,51 @@
+//! Answers of permissions about subjects that come again and again.
+//!
+//! To ask a user's rules costs about as much as to deliver a small message. So their answers are kept with the
+//! recipients of the subject, in the sublist's bounded cache: who may publish there, and which subscribers may get all
+//! of it. Only what is allowed is kept; all else is asked for each message.
+//!
+//! Invariant: whoever gives a client other permissions calls [`Router::invalidate`] before the next message.
+
+use crate::auth::permissions::Publishing;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::routing::outbound::LinkTable;
+use crate::routing::sublist::Owner;
+
+use super::{Message, Router};
+
+impl Router {
+    /// Whether a client may publish to a subject of its account.
+    pub fn may_publish(
+        &mut self,
+        links: &mut LinkTable,
+        slot: ConnSlot,
+        account: AccountId,
+        subject: &[u8],
+    ) -> Publishing {
+        let guard = links.at_mut(slot).and_then(|link| link.guard.as_mut());
+        let Some(guard) = guard else { return Publishing::Allowed };
+        let user = guard.permissions().id();
+        let known = self.sublists[account.index()].publishers(subject);
+        if known.as_ref().is_some_and(|known| known.contains(user)) {
+            return Publishing::Allowed;
+        }
+        let verdict = guard.publish(subject, self.now);
+        if let Some(known) = known
+            && verdict == Publishing::Allowed
+        {
+            known.add(user);
+        }
+        verdict
+    }
+
+    /// Notes which subscribers may get all messages on the subject of the one that was just delivered.
+    pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
+        let Self { sublists, subscriptions, .. } = self;
+        sublists[message.account.index()].cache_permissions(|member, queue| {
+            let owner = subscriptions.get(member.id.index()).map(|it| it.owner);
+            let Some(Owner::Client(slot)) = owner else { return true };
+            let guard = links.at(slot).and_then(|link| link.guard.as_ref());
+            guard.is_none_or(|guard| !guard.withholds(message.subject, queue))
+        });
+    }
+}

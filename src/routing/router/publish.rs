@@ -1,0 +1,643 @@
+//! One message to all subscribers that want it.
+
+use crate::auth::account::Accounts;
+use crate::auth::permissions::namespace::{self, Namespace};
+use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
+use crate::base::subject::{self, Name, SharedName, Subject};
+use crate::base::work;
+use crate::proto::encode::{CRLF, MsgHead};
+use crate::proto::route::RoutedHead;
+use crate::routing::outbound::{
+    Closing, LeafLink, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN,
+};
+use crate::routing::sublist::{Chosen, Eligible, Member, Owner, Subscription};
+
+use super::{
+    Delivered, Message, Offer, Origin, RecipientLoad, Refusal, RemoteTarget, RemoteTargets, Router,
+    WITH_LINE_END,
+    shadows::Shadows,
+    streams::{is_stored_here, stays_in_cluster},
+};
+
+/// The outcome of a message's delivery.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Delivery {
+    /// Clients of this shard that got it.
+    pub local: u32,
+    /// Bytes of headers and payload that they got: not all understand headers.
+    pub local_bytes: u64,
+    /// Subscriptions of the server itself that got it: these do not count as messages out.
+    pub own: u32,
+    /// Routes of this shard that got it.
+    pub routes: u32,
+    /// Other shards that get it.
+    pub shards: ShardSet,
+}
+
+impl Delivery {
+    /// Counts the delivery of the same message to others.
+    pub fn add(&mut self, other: &Self) {
+        self.local += other.local;
+        self.local_bytes += other.local_bytes;
+        self.own += other.own;
+        self.routes += other.routes;
+        self.shards |= other.shards;
+    }
+
+    /// Whether no subscriber wanted the message.
+    #[must_use]
+    pub const fn has_no_recipient(&self) -> bool {
+        self.local == 0 && self.own == 0 && self.routes == 0 && self.shards.is_empty()
+    }
+}
+
+/// The parts of the router that a message changes on its way, while the sublist is read.
+pub(super) struct FanOut<'a> {
+    pub(super) subscriptions: &'a mut slab::Slab<Subscription>,
+    pub(super) links: &'a mut LinkTable,
+    pub(super) shadows: &'a Shadows,
+    pub(super) marks: &'a PendingWatermarks,
+    pub(super) load: &'a mut RecipientLoad,
+    pub(super) overflowed: &'a mut Vec<ConnSlot>,
+    exhausted: &'a mut Vec<SubscriptionId>,
+    pub(super) settled: &'a mut Vec<(AccountId, Box<[u8]>)>,
+    pub(super) targets: &'a mut RemoteTargets,
+    inbox: &'a mut Vec<Delivered>,
+    now: ring::Time,
+    /// Members of a queue group that did not take the message.
+    pub(super) refused: &'a mut Vec<Chosen>,
+    pub(super) drop_for_slow: bool,
+    /// The message goes to no other server.
+    pub(super) stays_here: bool,
+    /// Gateways to other clusters, the nearest first; `None` where the message goes to none.
+    pub(super) gateways: Option<&'a [ConnSlot]>,
+    /// The cluster of the leaf node that it came from.
+    pub(super) leaf_cluster: Option<u32>,
+    /// The subject and the reply that clients get instead of the message's own.
+    pub(super) renamed: Option<(&'a Subject, Option<&'a Subject>)>,
+    /// Permissions were asked whether a client may get the message.
+    is_checked: bool,
+    pub(super) dropped: &'a mut u64,
+    /// Bytes of headers and payload that clients got.
+    pub(super) bytes: u64,
+    /// Subscriptions that the message is for, where they are remembered.
+    pub(super) offers: Option<&'a mut Vec<Offer>>,
+    /// No subscriber may get the message.
+    pub(super) is_probe: bool,
+}
+
+/// Messages for the server itself that one turn may bring; those beyond are dropped.
+const INBOX_MAX: usize = 1024;
+
+impl Router {
+    /// Hands a message to every plain subscription and to one member of every queue group that wants it.
+    /// Recipients that other shards must serve stand in `targets` afterwards.
+    pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
+        self.targets.clear();
+        let heard = self.inbox.len();
+        let (subject, reply) = message.subject.delivered_as(message.reply);
+        let is_renamed = reply.map(|it| it.len()) != message.reply.map(|it| it.len());
+        if is_renamed && let Some(reply) = message.reply {
+            self.replies.expect(message.account, reply, self.now);
+        }
+        // A hub sends its messages to each member of this server's cluster.
+        let is_from_hub = leaf_of(links, &message.origin).is_some_and(|leaf| leaf.is_hub);
+        let stays_here = self.stays_here(message.subject) || is_from_hub;
+        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
+        self.work += work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
+        let leaf_cluster = leaf_cluster(links, &message.origin);
+        let subscribers = plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
+        let is_stored_here = is_stored_here(message.subject, subscribers);
+        let mut fan_out = FanOut {
+            subscriptions: &mut self.subscriptions,
+            links,
+            shadows: &self.shadows,
+            marks: &self.marks,
+            load: &mut self.load,
+            overflowed: &mut self.overflowed,
+            exhausted: &mut self.exhausted,
+            settled: &mut self.settled,
+            targets: &mut self.targets,
+            inbox: &mut self.inbox,
+            now: self.now,
+            refused: &mut self.refused,
+            drop_for_slow: self.drop_for_slow,
+            stays_here,
+            gateways: (self.has_gateways && !is_from_hub).then_some(&self.gateways),
+            leaf_cluster,
+            renamed: is_renamed.then_some((subject, reply)),
+            is_checked: false,
+            dropped: &mut self.dropped,
+            bytes: 0,
+            offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
+            is_probe: message.traced.is_some_and(|it| it.is_probe),
+        };
+        let servers_only = is_replication(message);
+        let mut local = 0;
+        for (place, member) in plain.iter().enumerate() {
+            local += u32::from(match fan_out.owner(*member) {
+                Some(Owner::Client(_) | Owner::Import(_)) if servers_only => false,
+                Some(Owner::Client(slot)) => {
+                    fan_out.publish_to_client(member.id, slot, message, place < matches.free())
+                }
+                Some(Owner::Import(slot)) => fan_out.publish_to_importer(member.id, slot, message),
+                Some(Owner::Leaf(_) | Owner::RouteLeafs(..)) if is_stored_here => false,
+                Some(owner) => fan_out.publish_to_other(owner, message),
+                None => false,
+            });
+        }
+        for queue in matches.queues.iter().filter(|_| !servers_only) {
+            // Drawn for every group, so that what is drawn next does not depend on who is asked.
+            let random = self.random.u64(..);
+            local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
+        }
+        let local_bytes = fan_out.bytes;
+        if fan_out.is_checked && !is_renamed {
+            self.cache_permitted(links, message);
+        }
+        let routes = self.publish_to_routes(links, message);
+        let size = message.body.len() as u64;
+        let bytes = size + local_bytes + u64::from(routes) * size;
+        self.work += u64::from(local + routes) * work::DELIVERY + work::bytes(bytes);
+        let own = u32::try_from(self.inbox.len() - heard).unwrap_or(u32::MAX);
+        Delivery { local: local - own, local_bytes, own, routes, shards: self.targets.all_shards() }
+    }
+
+    /// Writes the message to each route that must get it, once, with the queue groups that the
+    /// server behind it must serve.
+    fn publish_to_routes(&mut self, links: &mut LinkTable, message: &Message<'_>) -> u32 {
+        let RemoteTargets { routes, groups, .. } = &mut self.targets;
+        let with_plain = routes.len();
+        for (target, _) in groups.iter() {
+            if let RemoteTarget::Route(slot) = target
+                && !routes.contains(slot)
+            {
+                routes.push(*slot);
+            }
+        }
+        let leafs = leaf_cluster_name(links, &message.origin);
+        let leafs = leafs.as_deref();
+        let mut written = 0;
+        for (index, slot) in routes.iter().enumerate() {
+            let names = groups
+                .iter()
+                .filter(|(target, _)| *target == RemoteTarget::Route(*slot))
+                .map(|(_, name)| &**name);
+            let only = message.origin.is_passed_on();
+            let link = links.at(*slot);
+            let is_leaf = link.is_some_and(|link| link.leaf.is_some());
+            let is_gateway = link.is_some_and(|link| link.is_gateway);
+            let led;
+            let message = if message.traced.is_some() {
+                let Some((header_len, body)) = self.hops.lead(*slot, link, message) else {
+                    continue;
+                };
+                led = body;
+                &Message { header_len: Some(header_len), body: &led, block: None, ..*message }
+            } else {
+                message
+            };
+            // Leaf nodes are told apart within their cluster alone.
+            let leafs = leafs.filter(|_| !is_gateway);
+            let has_plain = index < with_plain;
+            let names = Names { accounts: &self.accounts, leafs, groups: names, only, has_plain };
+            written += u32::from(if is_leaf {
+                let limits = (&self.marks, &mut self.load, &mut self.overflowed);
+                write_to_leaf(links, *slot, message, &names, limits, self.now)
+            } else if is_gateway {
+                let (marks, load) = (&self.route_marks, &mut self.load);
+                let way =
+                    |reply: &Subject| self.replies.with_prefix(message.account, reply, self.now);
+                let way = message.reply.and_then(way);
+                let message = Message { reply: way.as_deref().or(message.reply), ..*message };
+                write_to_route(links, *slot, &message, &names, marks, load)
+            } else {
+                let (marks, load) = (&self.route_marks, &mut self.load);
+                write_to_route(links, *slot, message, &names, marks, load)
+            });
+        }
+        written
+    }
+
+    /// Hands the answer to a request that crossed a gateway on to the server that asked, by the route in this slot.
+    pub fn hand_on(&mut self, links: &mut LinkTable, slot: ConnSlot, answer: &Message<'_>) {
+        let groups = std::iter::empty();
+        let names =
+            Names { accounts: &self.accounts, leafs: None, groups, only: false, has_plain: true };
+        write_to_route(links, slot, answer, &names, &self.route_marks, &mut self.load);
+    }
+
+    /// Serves queue groups of a message that no member here took: the last one has just left. Another server
+    /// that has one gets it, or another shard, as the target that is returned says.
+    pub fn redirect(
+        &mut self,
+        links: &mut LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+    ) -> Option<RemoteTarget> {
+        let target = self.other_target(links, message, group)?;
+        if let RemoteTarget::Route(slot) = target {
+            let groups = std::iter::once(group);
+            let leafs = leaf_cluster_name(links, &message.origin);
+            let (accounts, leafs) = (&*self.accounts, leafs.as_deref());
+            let names = Names { accounts, leafs, groups, only: true, has_plain: false };
+            if links.at(slot).is_some_and(|link| link.leaf.is_some()) {
+                let limits = (&self.marks, &mut self.load, &mut self.overflowed);
+                write_to_leaf(links, slot, message, &names, limits, self.now);
+                return Some(target);
+            }
+            write_to_route(links, slot, message, &names, &self.route_marks, &mut self.load);
+        }
+        Some(target)
+    }
+
+    /// The other target that could serve a queue group. Also a message that another server sent may leave
+    /// again: the member that it was meant for is gone.
+    fn other_target(
+        &mut self,
+        links: &LinkTable,
+        message: &Message<'_>,
+        group: &Name,
+    ) -> Option<RemoteTarget> {
+        let stays_here = self.stays_here(message.subject);
+        let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
+        let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
+        let subscriptions = &self.subscriptions;
+        // Members that may not have it are here to stay: servers would pass it on without an end.
+        if message.origin.has_wandered() && groups.has_clients(queue) {
+            return None;
+        }
+        let target = |member: Member| match subscriptions.get(member.id.index())?.owner {
+            Owner::Shard(shard) | Owner::ShardLeafs(shard) => Some(RemoteTarget::Shard(shard)),
+            // Another cluster serves a group that has no member here from the beginning, or not at all.
+            Owner::Gateway(_) | Owner::ShardGateways(_) => None,
+            Owner::Leaf(slot) => may_go_to_leaf(links, slot, message, Some(group))
+                .then_some(RemoteTarget::Route(slot)),
+            Owner::ShardRoutes(_) | Owner::Route(_) | Owner::RouteLeafs(..) if stays_here => None,
+            Owner::ShardRoutes(shard) => Some(RemoteTarget::ShardRoutes(shard)),
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
+                links.is_open(slot).then_some(RemoteTarget::Route(slot))
+            }
+            Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => None,
+        };
+        let others = |member| target(member).is_some();
+        let takers = Eligible { clients: false, except: None, others };
+        target(groups.choose(queue, &takers, self.random.u64(..))?.member)
+    }
+
+    /// Whether a client has a plain subscription of its own that a subject matches, and its sid.
+    pub fn own_sid(&mut self, account: AccountId, subject: &[u8], slot: ConnSlot) -> Option<&[u8]> {
+        let matches = self.sublists[account.index()].matches(subject);
+        matches
+            .plain
+            .iter()
+            .filter_map(|member| self.subscriptions.get(member.id.index()))
+            .find(|subscription| subscription.owner == Owner::Client(slot))
+            .map(|subscription| &*subscription.sid)
+    }
+}
+
+impl FanOut<'_> {
+    pub(super) fn owner(&self, member: Member) -> Option<Owner> {
+        self.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
+    }
+
+    /// Gives the message to a client, unless its limits or its permissions keep it back; says whether it got
+    /// it. The permissions of one that `is_free` to get all that comes under this subject need not be asked.
+    pub(super) fn publish_to_client(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        is_free: bool,
+    ) -> bool {
+        if message.origin.left_out() == Some(slot) {
+            return self.refuse(id, Refusal::NoEcho);
+        }
+        let subscription = &mut self.subscriptions[id.index()];
+        if subscription.max > 0 && subscription.delivered >= subscription.max {
+            return self.refuse(id, Refusal::Exceeded);
+        }
+        let Some((link, pool)) = self.links.writer(slot) else {
+            return self.refuse(id, Refusal::Closed);
+        };
+        if link.mqtt.is_some() {
+            return if self.is_probe {
+                self.note_offer(id)
+            } else {
+                self.publish_to_mqtt(id, slot, message)
+            };
+        }
+        let (subject, reply) = self.renamed.unwrap_or((message.subject, message.reply));
+        if (!is_free || self.renamed.is_some())
+            && let Some(guard) = link.guard.as_ref().filter(|guard| guard.is_filtered())
+        {
+            self.is_checked = true;
+            if guard.withholds(subject, subscription.queue.as_deref().map(Name::as_bytes)) {
+                return self.refuse(id, Refusal::Denied);
+            }
+        }
+        let slow = link.is_slow(message.account, self.marks);
+        let pending = link.queue.pending_bytes();
+        if self.drop_for_slow && pending > self.marks.drop {
+            *self.dropped += 1;
+            return self.refuse(id, Refusal::Slow);
+        }
+        if pending + message.body.len() > self.marks.max {
+            self.overflowed.push(slot);
+            return self.refuse(id, Refusal::Slow);
+        }
+        if self.is_probe {
+            return self.note_offer(id);
+        }
+        subscription.delivered += 1;
+        if subscription.delivered == subscription.max {
+            self.exhausted.push(id);
+        }
+        self.load.note(slot, link, slow && !self.drop_for_slow);
+        if let Some(offers) = &mut self.offers {
+            offers.push(Offer { subscription: id, refusal: None, imported_as: None });
+        }
+        if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {
+            guard.note_request(reply, self.now);
+        }
+        let (header_len, from) = headers_for(link, message);
+        let size = size_of_body(&message.body[from as usize..]);
+        link.count_out(1, size.into());
+        self.bytes += u64::from(size);
+        let head = MsgHead { subject, sid: &subscription.sid, reply, header_len, size };
+        write(&mut link.queue, pool, head.len_max(), |out| head.encode(out), from, message);
+        true
+    }
+
+    /// Gives the message to a plain subscription that is no client's; says whether a subscriber here got it.
+    fn publish_to_other(&mut self, owner: Owner, message: &Message<'_>) -> bool {
+        match owner {
+            Owner::Internal(id) => return self.publish_to_server(id, message),
+            Owner::Shard(shard) | Owner::ShardLeafs(shard) if message.origin.may_cross() => {
+                self.targets.shards.insert(shard);
+            }
+            Owner::Leaf(slot) => {
+                if !self.targets.routes.contains(&slot)
+                    && may_go_to_leaf(self.links, slot, message, None)
+                {
+                    self.targets.routes.push(slot);
+                }
+            }
+            Owner::Gateway(slot) => {
+                if !self.targets.routes.contains(&slot) && self.may_go_to_gateway(slot, message) {
+                    self.targets.routes.push(slot);
+                }
+            }
+            Owner::ShardGateways(shard) => {
+                if message.origin.may_cross() && self.may_leave_cluster(message) {
+                    self.targets.shards.insert(shard);
+                }
+            }
+            Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if self.stays_here => {}
+            Owner::RouteLeafs(_, cluster) if self.leaf_cluster == Some(cluster) => {}
+            Owner::ShardRoutes(shard)
+                if message.origin.may_cross() && message.origin.may_leave() =>
+            {
+                self.targets.shards.insert(shard);
+            }
+            Owner::Route(slot) | Owner::RouteLeafs(slot, _) if message.origin.may_leave() => {
+                if !self.targets.routes.contains(&slot) {
+                    self.targets.routes.push(slot);
+                }
+            }
+            Owner::Client(_)
+            | Owner::Import(_)
+            | Owner::Shard(_)
+            | Owner::ShardRoutes(_)
+            | Owner::ShardLeafs(_)
+            | Owner::Route(_)
+            | Owner::RouteLeafs(..) => {}
+        }
+        false
+    }
+
+    /// Whether the message may go to other clusters.
+    pub(super) fn may_leave_cluster(&self, message: &Message<'_>) -> bool {
+        self.gateways.is_some()
+            && message.origin.may_leave_cluster()
+            && !stays_in_cluster(message.account, message.subject)
+    }
+
+    /// Whether a gateway may get the message.
+    pub(super) fn may_go_to_gateway(&self, slot: ConnSlot, message: &Message<'_>) -> bool {
+        self.links.is_open(slot) && self.may_leave_cluster(message)
+    }
+
+    /// Whether a message for the server itself finds room.
+    pub(super) fn has_room(&self) -> bool {
+        self.inbox.len() < INBOX_MAX
+    }
+
+    /// Gives the message to the server itself; says whether that has room.
+    pub(super) fn publish_to_server(&mut self, id: u32, message: &Message<'_>) -> bool {
+        // Streams tell what becomes of a message. All other requests would be carried out.
+        let is_for_stream = id >= WITH_LINE_END && !message.subject.starts_with(b"$JS.");
+        if !self.has_room() || (self.is_probe && !is_for_stream) {
+            return false;
+        }
+        let line_end = if id >= WITH_LINE_END { 0 } else { CRLF.len() };
+        let body = &message.body[..message.body.len() - line_end];
+        self.inbox.push(Delivered {
+            subscription: id,
+            account: message.account,
+            subject: message.subject.into(),
+            reply: message.reply.map(Into::into),
+            header_len: message.header_len.unwrap_or(0),
+            body: body.into(),
+            requester: None,
+            principal: message.principal,
+            traced: message.traced.filter(|_| is_for_stream),
+        });
+        true
+    }
+}
+
+/// Replication messages hold the data of all accounts, so no client receives them.
+fn is_replication(message: &Message<'_>) -> bool {
+    message.account == AccountId::SYSTEM
+        && Namespace::of(message.account, message.subject) == Namespace::Replication
+}
+
+/// The parts of the line to a server beside the message itself.
+struct Names<'a, I> {
+    accounts: &'a Accounts,
+    /// The cluster of the leaf node that the message came from.
+    leafs: Option<&'a Name>,
+    groups: I,
+    /// No other subscriber there may get it, if the server understands that.
+    only: bool,
+    /// The server has plain subscribers, which a second line for more groups must not reach.
+    has_plain: bool,
+}
+
+/// Appends the message to a route's queue of its account, or to that of a gateway; says whether the server is there.
+fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
+    links: &mut LinkTable,
+    slot: ConnSlot,
+    message: &Message<'a>,
+    names: &Names<'a, I>,
+    marks: &PendingWatermarks,
+    load: &mut RecipientLoad,
+) -> bool {
+    let Some((link, pool)) = links.writer(slot) else { return false };
+    load.note_route(slot, link, message.account, marks);
+    let (header_len, from) = headers_for(link, message);
+    let size = size_of_body(&message.body[from as usize..]);
+    let account = names.accounts.wire_name(message.account);
+    let mut head = RoutedHead {
+        origin: names.leafs,
+        account: link.names_accounts.then_some(account),
+        subject: message.subject,
+        reply: message.reply,
+        queues: names.groups.clone(),
+        queues_only: names.only && link.supports_queues_only,
+        header_len: (header_len > 0).then_some(header_len),
+        size,
+    };
+    link.count_out(1, size.into());
+    loop {
+        let queue = link.queue_of(message.account);
+        write(queue, pool, head.len_max(), |out| head.encode(out), from, message);
+        let may_repeat = link.supports_queues_only || !names.has_plain;
+        let Some(queues) = head.overflow().filter(|_| may_repeat) else { return true };
+        (head.queues, head.queues_only) = (queues, link.supports_queues_only);
+    }
+}
+
+/// The leaf node of this shard that has sent a message, if one has.
+fn leaf_of<'a>(links: &'a LinkTable, origin: &Origin<'_>) -> Option<&'a LeafLink> {
+    let Origin::Leaf { slot, .. } = origin else { return None };
+    links.at(*slot)?.leaf.as_deref()
+}
+
+/// The number of the cluster of the leaf node that a message came from, if it came from one.
+fn leaf_cluster(links: &LinkTable, origin: &Origin<'_>) -> Option<u32> {
+    match origin {
+        Origin::Leaf { .. } => Some(leaf_of(links, origin)?.cluster),
+        Origin::Route { leaf_cluster, .. } => *leaf_cluster,
+        Origin::Client { .. }
+        | Origin::Gateway { .. }
+        | Origin::Shard { .. }
+        | Origin::Internal => None,
+    }
+}
+
+/// The name of that cluster, where the leaf node is connected to this shard.
+fn leaf_cluster_name(links: &LinkTable, origin: &Origin<'_>) -> Option<SharedName> {
+    leaf_of(links, origin)?.cluster_name.clone()
+}
+
+/// Whether a leaf node may get the message: not back into the cluster that it came from, nor what the
+/// leaf node's user or the leaf node itself has ruled out.
+pub(super) fn may_go_to_leaf(
+    links: &LinkTable,
+    slot: ConnSlot,
+    message: &Message<'_>,
+    queue: Option<&[u8]>,
+) -> bool {
+    let Some(link) = links.at(slot).filter(|link| link.closing == Closing::No) else {
+        return false;
+    };
+    let Some(leaf) = &link.leaf else { return false };
+    if message.origin.left_out() == Some(slot)
+        || leaf_cluster(links, &message.origin) == Some(leaf.cluster)
+        || (leaf.is_hub && !message.origin.may_leave())
+    {
+        return false;
+    }
+    // As the body ends with a line end.
+    let size = message.body.len().saturating_sub(CRLF.len());
+    if leaf.max_payload.is_some_and(|most| size > most as usize) {
+        return false;
+    }
+    let subject = message.subject;
+    let is_allowed = link.guard.as_ref().is_none_or(|guard| {
+        let permissions = guard.permissions();
+        permissions.may_subscribe(subject, queue) && !permissions.withholds_alias(subject, queue)
+    });
+    let subject = namespace::strip_gateway_prefix(subject);
+    is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+}
+
+/// Appends the message to a leaf node's queue, with the queue groups that it must serve, unless too much waits for
+/// it; says whether it is there.
+fn write_to_leaf<'a>(
+    links: &mut LinkTable,
+    slot: ConnSlot,
+    message: &Message<'a>,
+    names: &Names<'a, impl Iterator<Item = &'a Name> + Clone>,
+    (marks, load, overflowed): (&PendingWatermarks, &mut RecipientLoad, &mut Vec<ConnSlot>),
+    now: ring::Time,
+) -> bool {
+    let Some((link, pool)) = links.writer(slot) else { return false };
+    if link.queue.pending_bytes() + message.body.len() > marks.max {
+        overflowed.push(slot);
+        return false;
+    }
+    load.note(slot, link, link.is_slow(message.account, marks));
+    // The leaf node's clients answer to the reply subject that they see.
+    let (_, reply) = message.subject.delivered_as(message.reply);
+    if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {
+        guard.note_request(reply, now);
+    }
+    let (header_len, from) = headers_for(link, message);
+    let size = size_of_body(&message.body[from as usize..]);
+    let mut head = RoutedHead {
+        origin: None,
+        account: None,
+        subject: message.subject,
+        reply: message.reply,
+        queues: names.groups.clone(),
+        queues_only: false,
+        header_len: (header_len > 0).then_some(header_len),
+        size,
+    };
+    link.count_out(1, size.into());
+    loop {
+        let write_head = |out: &mut Vec<u8>| head.encode_for_leaf(out);
+        write(&mut link.queue, pool, head.len_max(), write_head, from, message);
+        let Some(queues) = head.overflow().filter(|_| !names.has_plain) else { return true };
+        head.queues = queues;
+    }
+}
+
+/// How many bytes of headers a recipient is told of, and where its body begins.
+fn headers_for(link: &Link, message: &Message<'_>) -> (u32, u32) {
+    let announced = message.header_len.unwrap_or(0);
+    if link.headers { (announced, 0) } else { (0, announced) }
+}
+
+#[expect(clippy::cast_possible_truncation, reason = "a message's size fits 32 bits")]
+const fn size_of_body(body: &[u8]) -> u32 {
+    (body.len() - CRLF.len()) as u32
+}
+
+/// Appends a head, and the body from a byte on: as a copy, or as a share of the message's block.
+fn write(
+    queue: &mut Queue,
+    pool: &mut Pool,
+    head_len: usize,
+    encode: impl FnOnce(&mut Vec<u8>),
+    from: u32,
+    message: &Message<'_>,
+) {
+    let body = &message.body[from as usize..];
+    let shared = message.block.filter(|_| body.len() >= SHARE_BYTES_MIN);
+    let copied = if shared.is_some() { 0 } else { body.len() };
+    queue.write(pool, head_len + copied, |out| {
+        encode(out);
+        if shared.is_none() {
+            out.extend_from_slice(body);
+        }
+    });
+    if let Some(block) = shared {
+        queue.share(pool, block, from, from + size_of_body(body) + 2);
+    }
+}

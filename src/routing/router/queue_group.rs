@@ -1,0 +1,219 @@
+//! Which member of a queue group gets a message.
+//!
+//! Chosen by weight among those that may take it: a member that may not has no share, or its neighbour
+//! would get that, too.
+
+use crate::base::ids::ConnSlot;
+use crate::routing::sublist::{Chosen, Eligible, Groups, Member, Owner, QueueMatch};
+
+use super::publish::{FanOut, may_go_to_leaf};
+use super::{Message, Origin, RemoteTarget, is_named};
+
+/// Clients that may refuse one message, as too much waits for them or they may not have it, before it is
+/// given up.
+const REFUSALS_MAX: usize = 1024;
+
+/// Of a queue group, which members the origin of a message allows.
+#[derive(Clone, Copy)]
+#[expect(clippy::struct_excessive_bools, reason = "each kind of member is a question of its own")]
+struct Allowed {
+    /// Those of this shard: clients and the server itself.
+    here: bool,
+    /// Those of other shards.
+    shards: bool,
+    /// Servers behind routes of this shard.
+    routes: bool,
+    /// Servers behind routes of other shards.
+    shard_routes: bool,
+    /// Other clusters.
+    gateways: bool,
+    /// The members that have their turn now.
+    rank: Rank,
+}
+
+/// The kinds of members, the preferred first: each serves a group that has no member of the kinds before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Rank {
+    /// Clients of this cluster, and its servers themselves.
+    Clients,
+    /// Its leaf nodes.
+    Leafs,
+    /// The cluster behind this gateway.
+    Gateway(ConnSlot),
+    /// The clusters behind gateways of another shard.
+    ShardGateways,
+}
+
+impl Allowed {
+    fn of(origin: &Origin<'_>, name: &[u8], stays_here: bool) -> Self {
+        let leaves = !stays_here;
+        let (here, shards, routes, shard_routes) = match *origin {
+            Origin::Client { .. } | Origin::Internal => (true, true, leaves, leaves),
+            Origin::Leaf { groups, .. } | Origin::Gateway { groups } => {
+                let named = is_named(groups, name);
+                (named, named, named && leaves, named && leaves)
+            }
+            Origin::Route { groups, .. } => {
+                let named = is_named(groups, name);
+                (named, named, false, false)
+            }
+            Origin::Shard { groups, route_groups, .. } => {
+                (is_named(groups, name), false, leaves && is_named(route_groups, name), false)
+            }
+        };
+        let gateways = here && origin.may_leave_cluster();
+        Self { here, shards, routes, shard_routes, gateways, rank: Rank::Clients }
+    }
+
+    /// Whether the message is for no member, as it names other groups.
+    const fn none(self) -> bool {
+        !(self.here || self.shards || self.routes || self.shard_routes)
+    }
+}
+
+impl FanOut<'_> {
+    /// Gives the message to one member of a group; says whether that is one of this shard.
+    pub(super) fn publish_to_one(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        random: u64,
+    ) -> bool {
+        let allowed = Allowed::of(&message.origin, &queue.name, self.stays_here);
+        if allowed.none() {
+            return false;
+        }
+        let leafs = Allowed { rank: Rank::Leafs, ..allowed };
+        let taken = self.draw(groups, queue, message, allowed, random);
+        let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
+        let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
+        let Some(taker) = taken else { return false };
+        if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
+            self.targets.served.push(queue.name.clone());
+        }
+        if let Taker::Remote(target) = taker {
+            self.targets.groups.push((target, queue.name.clone()));
+        }
+        taker == Taker::Here
+    }
+
+    /// Finds the nearest other cluster that has a member.
+    fn draw_cluster(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        random: u64,
+    ) -> Option<Taker> {
+        let gateways = self.gateways.filter(|_| allowed.gateways)?;
+        let ranks = gateways.iter().map(|slot| Rank::Gateway(*slot)).chain([Rank::ShardGateways]);
+        ranks
+            .map(|rank| self.draw(groups, queue, message, Allowed { rank, ..allowed }, random))
+            .find_map(|taken| taken)
+    }
+
+    /// Draws members until one takes the message.
+    fn draw(
+        &mut self,
+        groups: &mut Groups,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+        allowed: Allowed,
+        mut random: u64,
+    ) -> Option<Taker> {
+        let mut taken = None;
+        while self.refused.len() < REFUSALS_MAX {
+            let except = message.origin.left_out();
+            let others = |member| self.may_take(member, allowed, queue, message);
+            let clients = allowed.here && allowed.rank == Rank::Clients;
+            let takers = Eligible { clients, except, others };
+            let Some(chosen) = groups.choose(queue, &takers, random) else { break };
+            taken = self.offer(&chosen, queue.is_free(), message);
+            if taken.is_some() {
+                break;
+            }
+            // A client on its way out of the tables is met only once. Others count again afterwards.
+            let Some(client) = chosen.client else { break };
+            groups.set_selectable(&chosen, false);
+            if self.links.is_open(client) {
+                self.refused.push(chosen);
+            }
+            random = fastrand::Rng::with_seed(random).u64(..);
+        }
+        for chosen in self.refused.drain(..) {
+            groups.set_selectable(&chosen, true);
+        }
+        taken
+    }
+
+    /// Whether a message may be given to this member, which is no client's.
+    fn may_take(
+        &self,
+        member: Member,
+        allowed: Allowed,
+        queue: &QueueMatch,
+        message: &Message<'_>,
+    ) -> bool {
+        match self.owner(member) {
+            Some(Owner::Gateway(slot)) => {
+                allowed.rank == Rank::Gateway(slot) && self.may_go_to_gateway(slot, message)
+            }
+            Some(Owner::ShardGateways(_)) => {
+                allowed.rank == Rank::ShardGateways
+                    && message.origin.may_cross()
+                    && self.may_leave_cluster(message)
+            }
+            Some(Owner::Leaf(slot)) => {
+                allowed.rank == Rank::Leafs
+                    && allowed.here
+                    && may_go_to_leaf(self.links, slot, message, Some(&queue.name))
+            }
+            Some(Owner::RouteLeafs(slot, cluster)) => {
+                allowed.rank == Rank::Leafs
+                    && allowed.routes
+                    && self.links.is_open(slot)
+                    && self.leaf_cluster != Some(cluster)
+            }
+            Some(Owner::ShardLeafs(_)) => allowed.rank == Rank::Leafs && allowed.shards,
+            _ if allowed.rank != Rank::Clients => false,
+            Some(Owner::Internal(_)) => allowed.here && self.has_room(),
+            Some(Owner::Shard(_)) => allowed.shards,
+            Some(Owner::ShardRoutes(_)) => allowed.shard_routes,
+            // Its subscriptions may be on their way out of the tables.
+            Some(Owner::Route(slot)) => allowed.routes && self.links.is_open(slot),
+            Some(Owner::Client(_) | Owner::Import(_)) | None => false,
+        }
+    }
+
+    /// Gives the message to a member, unless that cannot take it now.
+    fn offer(&mut self, chosen: &Chosen, is_free: bool, message: &Message<'_>) -> Option<Taker> {
+        let member = chosen.member;
+        let is_given = match self.owner(member)? {
+            Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_free),
+            Owner::Import(slot) => self.publish_to_importer(member.id, slot, message),
+            Owner::Internal(number) => self.publish_to_server(number, message),
+            Owner::Shard(shard) | Owner::ShardLeafs(shard) | Owner::ShardGateways(shard) => {
+                return Some(Taker::Remote(RemoteTarget::Shard(shard)));
+            }
+            Owner::ShardRoutes(shard) => {
+                return Some(Taker::Remote(RemoteTarget::ShardRoutes(shard)));
+            }
+            Owner::Route(slot)
+            | Owner::RouteLeafs(slot, _)
+            | Owner::Leaf(slot)
+            | Owner::Gateway(slot) => {
+                return Some(Taker::Remote(RemoteTarget::Route(slot)));
+            }
+        };
+        is_given.then_some(Taker::Here)
+    }
+}
+
+/// Where the member is that took a message.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Taker {
+    Here,
+    Remote(RemoteTarget),
+}

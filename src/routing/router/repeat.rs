@@ -1,0 +1,340 @@
+//! Messages of one publisher that repeat a control line, the common case of a stream.
+//!
+//! The recipients of a line are found out once and kept with its encoded heads, until interest changes. Then
+//! equal lines that follow each other are encoded for each distinct head once, and shared by all recipients
+//! that get them alike.
+
+use std::sync::Arc;
+
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::Subject;
+use crate::base::work;
+use crate::conn::{CachedPublish, Recipient, RecipientGroup};
+use crate::proto::encode::MsgHead;
+use crate::proto::route::RoutedHead;
+use crate::routing::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
+use crate::routing::sublist::Owner;
+
+use super::{Router, stays_in_cluster};
+
+/// Groups of one line; with more distinct sids, messages go one by one.
+const GROUPS_MAX: usize = 256;
+
+/// Messages to deliver: `count` of `stride` bytes each, from the beginning of `bytes`.
+#[derive(Clone, Copy)]
+pub struct Repeated<'a> {
+    /// The control line that all of them have, and its recipients.
+    pub last: &'a CachedPublish,
+    /// The messages, as they came.
+    pub bytes: &'a [u8],
+    /// How many.
+    pub count: usize,
+    /// Bytes of each, line and payload.
+    pub stride: usize,
+}
+
+impl Repeated<'_> {
+    /// Appends the messages as recipients with this head get them.
+    fn encode(&self, head: &[u8], out: &mut Vec<u8>) {
+        for message in self.bytes[..self.count * self.stride].chunks_exact(self.stride) {
+            out.extend_from_slice(head);
+            out.extend_from_slice(&message[self.last.bytes.len()..]);
+        }
+    }
+}
+
+/// The number of messages that were delivered.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RepeatedDelivery {
+    /// To clients.
+    pub clients: u64,
+    /// To other servers.
+    pub routes: u64,
+}
+
+/// The common parts of a line's messages.
+#[derive(Clone, Copy)]
+pub struct PublishTemplate<'a> {
+    /// The account in which they are published.
+    pub account: AccountId,
+    /// Where they are published.
+    pub subject: &'a Subject,
+    /// Where answers are wanted.
+    pub reply: Option<&'a Subject>,
+    /// The client that does not want its own messages.
+    pub except: Option<ConnSlot>,
+    /// Another server sent them: they go to clients only, and to no queue group.
+    pub routed: bool,
+}
+
+impl Router {
+    /// Whether messages with this line answer a request that has crossed a gateway.
+    pub fn has_way(&mut self, last: &CachedPublish) -> bool {
+        let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
+        let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
+        subject.is_some_and(|it| self.replies.way_of(last.account, it, self.now).is_some())
+    }
+
+    /// Finds out the recipients of a line, and whether its messages are simple: some plain subscriptions of
+    /// this shard's clients and routes want them, none of which has an end, and no others do.
+    pub fn prepare_repeated(
+        &mut self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) {
+        last.generation = Some(self.generation(template.account));
+        last.account = template.account;
+        last.heads.clear();
+        last.groups.clear();
+        last.members.clear();
+        last.work =
+            work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
+        last.simple = self.collect(links, last, template) && self.group(links, last, template);
+    }
+
+    /// Collects the recipients; says whether all of them are simple, and there is one.
+    fn collect(
+        &mut self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) -> bool {
+        let (subject, reply) = template.subject.delivered_as(template.reply);
+        let stays_here = template.routed || self.stays_here(template.subject);
+        let is_kept = template.routed || stays_in_cluster(template.account, template.subject);
+        let matches = self.sublists[template.account.index()].matches(template.subject);
+        if !matches.queues.is_empty() && !template.routed {
+            return false;
+        }
+        for member in &matches.plain {
+            let Some(subscription) = self.subscriptions.get(member.id.index()) else {
+                return false;
+            };
+            let (slot, is_route) = match subscription.owner {
+                Owner::Client(slot) if template.except == Some(slot) => continue,
+                Owner::Client(slot) => (slot, false),
+                Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if stays_here => {
+                    continue;
+                }
+                Owner::Gateway(_) | Owner::ShardGateways(_) if is_kept => continue,
+                // A reply subject may be another one for other clusters.
+                Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
+                Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
+                Owner::Import(_)
+                | Owner::Internal(_)
+                | Owner::Leaf(_)
+                | Owner::Shard(_)
+                | Owner::ShardRoutes(_)
+                | Owner::ShardLeafs(_)
+                | Owner::Gateway(_)
+                | Owner::ShardGateways(_) => return false,
+            };
+            if subscription.max > 0 {
+                return false;
+            }
+            let link = if is_route { None } else { links.at(slot) };
+            if link.is_some_and(|link| link.mqtt.is_some()) {
+                return false;
+            }
+            if let Some(guard) = link.and_then(|link| link.guard.as_ref()) {
+                if guard.withholds(subject, None) {
+                    continue;
+                }
+                if reply.is_some_and(|reply| guard.awaits_answer(reply)) {
+                    return false;
+                }
+            }
+            let known = |to: &Recipient| to.is_route && to.slot == slot;
+            if !is_route || !last.members.iter().any(known) {
+                last.members.push(Recipient { slot, subscription: member.id, is_route });
+            }
+        }
+        !last.members.is_empty()
+    }
+
+    /// Sorts the recipients into groups that get the same head, and encodes the heads.
+    fn group(
+        &self,
+        links: &LinkTable,
+        last: &mut CachedPublish,
+        template: &PublishTemplate<'_>,
+    ) -> bool {
+        let subscriptions = &self.subscriptions;
+        let names = |to: &Recipient| links.at(to.slot).is_some_and(|link| link.names_accounts);
+        let key = |to: &Recipient| {
+            (to.is_route, to.is_route && names(to), &*subscriptions[to.subscription.index()].sid)
+        };
+        last.members.sort_by(|a, b| key(a).cmp(&key(b)));
+        let mut from = 0;
+        for chunk in last.members.chunk_by(|a, b| key(a) == key(b)) {
+            let head = last.heads.len();
+            let (is_route, names_account, sid) = key(&chunk[0]);
+            let size = last.size;
+            if is_route {
+                let account = names_account.then(|| self.accounts.wire_name(template.account));
+                let (subject, reply) = (template.subject, template.reply);
+                let queues = std::iter::empty();
+                let (queues_only, header_len) = (false, None);
+                RoutedHead {
+                    origin: None,
+                    account,
+                    subject,
+                    reply,
+                    queues,
+                    queues_only,
+                    header_len,
+                    size,
+                }
+                .encode(&mut last.heads);
+            } else {
+                let (subject, reply) = template.subject.delivered_as(template.reply);
+                MsgHead { subject, sid, reply, header_len: 0, size }.encode(&mut last.heads);
+            }
+            let members = from..from + chunk.len();
+            from = members.end;
+            let bytes = (last.heads.len() - head + last.size as usize) * chunk.len();
+            last.work += work::bytes(bytes as u64);
+            last.groups.push(RecipientGroup { head: head..last.heads.len(), members });
+        }
+        last.groups.len() <= GROUPS_MAX
+    }
+
+    /// Delivers messages whose line was [prepared](Self::prepare_repeated).
+    pub fn publish_repeated(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+    ) -> RepeatedDelivery {
+        let mut delivered = RepeatedDelivery::default();
+        let last = repeated.last;
+        for group in &last.groups {
+            let head = &last.heads[group.head.clone()];
+            let members = &last.members[group.members.clone()];
+            let count = match members {
+                [one] => self.repeat_to_one(links, repeated, head, *one),
+                many => self.repeat_to_many(links, repeated, head, many),
+            };
+            if members.first().is_some_and(|member| member.is_route) {
+                delivered.routes += count;
+            } else {
+                delivered.clients += count;
+            }
+        }
+        delivered
+    }
+
+    fn repeat_to_one(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+        head: &[u8],
+        to: Recipient,
+    ) -> u64 {
+        let Repeated { last, bytes, count, stride } = *repeated;
+        let each = head.len() + last.size as usize + 2;
+        if !self.admit(links, to, repeated, each * count) {
+            return 0;
+        }
+        let Some((link, pool)) = links.writer(to.slot) else { return 0 };
+        let mut messages = bytes[..count * stride].chunks_exact(stride);
+        let mut left = count;
+        while left > 0 {
+            // As many as one block takes.
+            let queue = link.queue_of(last.account);
+            let some = left.min((queue.block_bytes() / each).max(1));
+            queue.write(pool, some * each, |out| {
+                for message in messages.by_ref().take(some) {
+                    out.extend_from_slice(head);
+                    out.extend_from_slice(&message[last.bytes.len()..]);
+                }
+            });
+            left -= some;
+        }
+        count as u64
+    }
+
+    fn repeat_to_many(
+        &mut self,
+        links: &mut LinkTable,
+        repeated: &Repeated<'_>,
+        head: &[u8],
+        to: &[Recipient],
+    ) -> u64 {
+        let bytes = (head.len() + repeated.last.size as usize + 2) * repeated.count;
+        let mut delivered = 0;
+        if bytes < SHARE_BYTES_MIN {
+            let mut scratch = std::mem::take(&mut self.scratch);
+            scratch.clear();
+            repeated.encode(head, &mut scratch);
+            for recipient in to {
+                delivered += self.repeat_encoded(links, *recipient, repeated, &scratch, None);
+            }
+            self.scratch = scratch;
+            return delivered;
+        }
+        let mut block = links.pool.shared(bytes);
+        if let Some(bytes) = Arc::get_mut(&mut block) {
+            repeated.encode(head, bytes);
+        }
+        for recipient in to {
+            delivered += self.repeat_encoded(links, *recipient, repeated, &block, Some(&block));
+        }
+        links.pool.recycle_shared(block);
+        delivered
+    }
+
+    /// Gives encoded messages to one recipient: a share of their block when it keeps up, or when the
+    /// block is well filled; else a copy, so that what waits long wastes no memory.
+    fn repeat_encoded(
+        &mut self,
+        links: &mut LinkTable,
+        to: Recipient,
+        repeated: &Repeated<'_>,
+        bytes: &[u8],
+        block: Option<&Arc<Vec<u8>>>,
+    ) -> u64 {
+        if !self.admit(links, to, repeated, bytes.len()) {
+            return 0;
+        }
+        let Some((link, pool)) = links.writer(to.slot) else { return 0 };
+        match block {
+            Some(block)
+                if !to.is_route && (!link.refused || bytes.len() * 2 >= block.capacity()) =>
+            {
+                #[expect(clippy::cast_possible_truncation, reason = "no more than a receive")]
+                link.queue.share(pool, block, 0, bytes.len() as u32);
+            }
+            Some(_) | None => link.queue_of(repeated.last.account).copy(pool, bytes),
+        }
+        repeated.count as u64
+    }
+
+    /// Checks a recipient's limits and counts the delivery.
+    fn admit(
+        &mut self,
+        links: &mut LinkTable,
+        to: Recipient,
+        repeated: &Repeated<'_>,
+        bytes: usize,
+    ) -> bool {
+        let CachedPublish { account, size, .. } = *repeated.last;
+        let count = repeated.count as u64;
+        let Some(link) = links.at_mut(to.slot).filter(|link| link.closing == Closing::No) else {
+            return false;
+        };
+        if to.is_route {
+            self.load.note_route(to.slot, link, account, &self.route_marks);
+        } else {
+            let slow = link.is_slow(account, &self.marks);
+            if link.queue.pending_bytes() + bytes > self.marks.max {
+                self.overflowed.push(to.slot);
+                return false;
+            }
+            self.load.note(to.slot, link, slow);
+        }
+        link.count_out(count, count * u64::from(size));
+        self.subscriptions[to.subscription.index()].delivered += count;
+        true
+    }
+}

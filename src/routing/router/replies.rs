@@ -1,0 +1,219 @@
+//! Answers to requests that cross a gateway.
+//!
+//! An answer may be ahead of the interest in it: the responder's cluster does not know yet that the asker listens.
+//! So a reply subject that is wanted only since a moment ago gets a prefix that says where the answer must go,
+//! `_GR_.<cluster>.<server>.`. The responder's client sees the plain subject. Its server remembers the other one
+//! for a while, and uses it when the client answers.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::Time;
+
+use crate::base::ids::AccountId;
+use crate::base::subject::{self, Subject, SubjectBuf};
+
+/// Interest is known to all other clusters after this time, and an answer comes within it, or needs no prefix.
+const KNOWN_AFTER: Duration = Duration::from_secs(2);
+/// Subjects that are looked through for each request. With more new ones than that, all requests get the prefix.
+const RECENT_MAX: usize = 64;
+/// Prefixed replies that are remembered per account. Further responses are routed by interest.
+const EXPECTED_MAX: usize = 1 << 16;
+
+/// See the module's documentation.
+pub struct Replies {
+    /// The prefix of this server; empty where it has no gateways.
+    prefix: Box<[u8]>,
+    /// Subjects that are wanted since a moment ago, the oldest first.
+    recent: VecDeque<(Time, AccountId, Box<[u8]>)>,
+    /// There were too many of them: until then, all count as new.
+    all_until: Time,
+    /// Subjects with their prefix, by account and plain subject.
+    expected: HashMap<Box<[u8]>, Expected, FixedState>,
+    /// The same, the oldest first.
+    order: VecDeque<(Time, AccountId, Box<[u8]>)>,
+    /// Entries of `order` by account.
+    counts: BTreeMap<AccountId, usize>,
+}
+
+/// The subject of an answer with its prefix, and how long that holds.
+type Expected = (SubjectBuf, Time);
+
+impl Replies {
+    pub(super) fn new(seed: u64) -> Self {
+        Self {
+            prefix: Box::default(),
+            recent: VecDeque::new(),
+            all_until: Time::ZERO,
+            expected: HashMap::with_hasher(FixedState::with_seed(seed)),
+            order: VecDeque::new(),
+            counts: BTreeMap::new(),
+        }
+    }
+
+    /// Learns the prefix of this server.
+    pub fn set_prefix(&mut self, prefix: &[u8]) {
+        if *self.prefix != *prefix {
+            self.prefix = prefix.into();
+        }
+    }
+
+    /// A subject is wanted from now on.
+    pub fn note_interest(&mut self, account: AccountId, filter: &[u8], now: Time) {
+        self.forget_known(now);
+        if self.recent.len() == RECENT_MAX {
+            self.all_until = now + KNOWN_AFTER;
+        } else {
+            self.recent.push_back((now + KNOWN_AFTER, account, filter.into()));
+        }
+    }
+
+    fn forget_known(&mut self, now: Time) {
+        while self.recent.front().is_some_and(|(until, ..)| *until <= now) {
+            self.recent.pop_front();
+        }
+    }
+
+    /// A reply subject as other clusters must be told it; `None` where the plain one does.
+    pub(super) fn with_prefix(
+        &mut self,
+        account: AccountId,
+        reply: &[u8],
+        now: Time,
+    ) -> Option<SubjectBuf> {
+        if self.recent.is_empty() && self.all_until <= now {
+            return None;
+        }
+        self.forget_known(now);
+        let is_it = |(_, of, filter): &(Time, AccountId, Box<[u8]>)| {
+            *of == account && subject::matches(filter, reply)
+        };
+        let is_new = self.all_until > now || self.recent.iter().any(is_it);
+        let has_prefix = subject::without_way(reply).is_some();
+        (is_new && !has_prefix).then(|| SubjectBuf::new([&*self.prefix, reply].concat()))?.ok()
+    }
+
+    /// A client may answer to a subject that has a prefix.
+    pub(super) fn expect(&mut self, account: AccountId, reply: &[u8], now: Time) {
+        let Some(plain) = subject::without_way(reply) else { return };
+        // As the client sees it: an acknowledgement has a subject of its own behind it.
+        let (_, plain) = subject::delivered_as(b"", Some(plain));
+        let Some(plain) = plain else { return };
+        self.forget_old(now);
+        let count = self.counts.entry(account).or_default();
+        if *count == EXPECTED_MAX {
+            return;
+        }
+        let Ok(reply) = Subject::new(&reply[..subject::WAY_LEN + plain.len()]) else { return };
+        *count += 1;
+        let (key, until) = (key(account, plain), now + KNOWN_AFTER);
+        self.order.push_back((until, account, key.clone()));
+        self.expected.insert(key, (reply.into(), until));
+    }
+
+    fn forget_old(&mut self, now: Time) {
+        while self.order.front().is_some_and(|(until, ..)| *until <= now) {
+            self.forget_oldest();
+        }
+    }
+
+    fn forget_oldest(&mut self) {
+        let Some((until, account, key)) = self.order.pop_front() else { return };
+        self.counts.entry(account).and_modify(|count| *count -= 1);
+        // It may have been renewed.
+        if self.expected.get(&key).is_some_and(|(_, now)| *now == until) {
+            self.expected.remove(&key);
+        }
+    }
+
+    /// Whether no answer of a client needs a prefix.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.expected.is_empty()
+    }
+
+    /// The subject that a client's answer must be published to, if it is not the plain one.
+    pub fn way_of(&mut self, account: AccountId, subject: &[u8], now: Time) -> Option<SubjectBuf> {
+        self.forget_old(now);
+        self.expected.get(&key(account, subject)).map(|(reply, _)| reply.clone())
+    }
+}
+
+fn key(account: AccountId, subject: &[u8]) -> Box<[u8]> {
+    [&account.0.to_le_bytes()[..], subject].concat().into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const G: AccountId = AccountId::GLOBAL;
+    const WAY: &[u8] = b"_GR_.NUmM6c.P6govl.";
+
+    fn at(millis: u64) -> Time {
+        Time::from_nanos(millis * 1_000_000)
+    }
+
+    #[test]
+    fn only_new_interest_needs_a_prefix() {
+        let mut replies = Replies::new(7);
+        replies.set_prefix(WAY);
+        assert_eq!(replies.with_prefix(G, b"in.1", at(0)), None);
+        replies.note_interest(G, b"in.*", at(0));
+        assert_eq!(
+            replies.with_prefix(G, b"in.1", at(1999)).unwrap().to_vec(),
+            [WAY, b"in.1"].concat()
+        );
+        assert_eq!(replies.with_prefix(AccountId::SYSTEM, b"in.1", at(1)), None);
+        assert_eq!(replies.with_prefix(G, b"out.1", at(1)), None);
+        assert_eq!(replies.with_prefix(G, b"in.1", at(2000)), None);
+    }
+
+    #[test]
+    fn with_too_much_new_interest_all_of_it_counts_as_new() {
+        let mut replies = Replies::new(7);
+        replies.set_prefix(WAY);
+        for number in 0..=RECENT_MAX {
+            replies.note_interest(G, format!("in.{number}").as_bytes(), at(5));
+        }
+        assert!(replies.recent.len() == RECENT_MAX);
+        assert!(replies.with_prefix(G, b"other", at(6)).is_some());
+        assert_eq!(replies.with_prefix(G, b"other", at(2005)), None);
+    }
+
+    #[test]
+    fn an_answer_finds_its_way_for_a_while() {
+        let mut replies = Replies::new(7);
+        let way = [WAY, b"in.1"].concat();
+        replies.expect(G, b"in.1", at(0));
+        assert!(replies.is_empty(), "it has no prefix");
+        replies.expect(G, &way, at(0));
+        replies.expect(G, &way, at(1000));
+        assert_eq!(replies.way_of(G, b"in.1", at(2500)).unwrap().to_vec(), way);
+        assert_eq!(replies.way_of(AccountId::SYSTEM, b"in.1", at(2500)), None);
+        assert_eq!(replies.way_of(G, b"in.1", at(3000)), None);
+        assert!(replies.is_empty());
+    }
+
+    #[test]
+    fn an_acknowledgement_is_expected_without_the_subject_behind_it() {
+        let mut replies = Replies::new(7);
+        let ack = b"$JS.ACK.S.C.1.1.1.17.0";
+        replies.expect(G, &[WAY, ack, b"@s.a"].concat(), at(0));
+        assert_eq!(replies.way_of(G, ack, at(1)).unwrap().to_vec(), [WAY, ack].concat());
+    }
+
+    #[test]
+    fn answers_that_are_remembered_have_a_bound() {
+        let mut replies = Replies::new(7);
+        for number in 0..EXPECTED_MAX + 10 {
+            replies.expect(G, &[WAY, format!("in.{number}").as_bytes()].concat(), at(0));
+        }
+        assert_eq!((replies.expected.len(), replies.order.len()), (EXPECTED_MAX, EXPECTED_MAX));
+        assert_eq!(replies.way_of(G, format!("in.{EXPECTED_MAX}").as_bytes(), at(1)), None);
+        replies.expect(AccountId::SYSTEM, &[WAY, b"in.0"].concat(), at(0));
+        assert!(replies.way_of(AccountId::SYSTEM, b"in.0", at(1)).is_some(), "it is per account");
+    }
+}

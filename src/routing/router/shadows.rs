@@ -1,0 +1,120 @@
+//! Subscriptions to streams of other accounts.
+//!
+//! A client's subscription has a shadow in each account whose stream it asks for, too. A message that comes
+//! by a shadow is delivered as if by the subscription itself, under the stream's local name. So both count
+//! towards one maximum, and end together.
+
+use std::sync::Arc;
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+
+use crate::auth::account::imports::StreamImport;
+use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::routing::sublist::{Owner, Subscription};
+
+use super::Router;
+use super::publish::FanOut;
+use super::{Message, WeightedInterest};
+
+/// See the module's documentation.
+pub(super) struct Shadows {
+    by_id: HashMap<SubscriptionId, Shadow, FixedState>,
+    /// The shadows of each subscription that has some.
+    of: HashMap<SubscriptionId, Vec<SubscriptionId>, FixedState>,
+}
+
+struct Shadow {
+    /// The client's own subscription.
+    of: SubscriptionId,
+    import: Arc<StreamImport>,
+}
+
+impl Shadows {
+    pub(super) fn new(seed: u64) -> Self {
+        let hasher = FixedState::with_seed(seed);
+        Self { by_id: HashMap::with_hasher(hasher.clone()), of: HashMap::with_hasher(hasher) }
+    }
+}
+
+impl Router {
+    /// Adds a shadow of a client's subscription, if that asks for something of a stream. Returns the new interest
+    /// in the stream's account.
+    pub fn subscribe_shadow(
+        &mut self,
+        of: SubscriptionId,
+        import: &Arc<StreamImport>,
+    ) -> Option<WeightedInterest> {
+        let own = self.subscriptions.get(of.index())?;
+        let Owner::Client(slot) = own.owner else { return None };
+        let subject = import.wanted_by(&own.subject)?;
+        let account = self.accounts.find(import.exporter.as_bytes())?;
+        let queue = own.queue.clone();
+        let interest = WeightedInterest { account, subject, queue, weight: 1 };
+        let id = self.subscribe(Subscription {
+            owner: Owner::Import(slot),
+            account,
+            weight: 1,
+            sid: Box::default(),
+            subject: interest.subject.clone(),
+            queue: interest.queue.clone(),
+            max: 0,
+            delivered: 0,
+        });
+        self.shadows.by_id.insert(id, Shadow { of, import: Arc::clone(import) });
+        self.shadows.of.entry(of).or_default().push(id);
+        Some(interest)
+    }
+
+    /// Whether the way of a stream's messages is told beyond its account, by a shadow.
+    #[must_use]
+    pub fn is_traced_beyond(&self, shadow: SubscriptionId) -> bool {
+        self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
+    }
+
+    /// Removes all shadows of a subscription, and returns them.
+    pub fn unsubscribe_shadows(&mut self, of: SubscriptionId) -> Vec<Subscription> {
+        let ids = self.take_shadows(of);
+        self.end_shadows(ids)
+    }
+
+    /// Takes a subscription's shadows from it. They get messages until they are [ended](Self::end_shadows).
+    pub fn take_shadows(&mut self, of: SubscriptionId) -> Vec<SubscriptionId> {
+        self.shadows.of.remove(&of).unwrap_or_default()
+    }
+
+    /// Removes shadows, and returns them.
+    pub fn end_shadows(&mut self, ids: Vec<SubscriptionId>) -> Vec<Subscription> {
+        ids.into_iter()
+            .filter_map(|id| {
+                self.shadows.by_id.remove(&id);
+                self.unsubscribe(id)
+            })
+            .collect()
+    }
+}
+
+impl FanOut<'_> {
+    /// Gives a message of a stream to a client that asks for it in another account.
+    pub(super) fn publish_to_importer(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        // Requests to a service are no part of a stream. Only those have such a reply.
+        if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
+            return false;
+        }
+        let Some(shadow) = self.shadows.by_id.get(&id) else { return false };
+        let Some(subject) = shadow.import.rename(message.subject) else { return false };
+        let message = Message { subject: &subject, ..*message };
+        let is_given = self.publish_to_client(shadow.of, slot, &message, false);
+        if message.traced.is_some()
+            && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
+        {
+            (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
+        }
+        is_given
+    }
+}

@@ -1,0 +1,478 @@
+//! Routers of several shards, joined by hand.
+
+mod permitted;
+
+use ring::{OwnedSocket, Time, Token};
+
+use super::{InterestKey, Message, Origin, RemoteTarget, Router};
+use crate::auth::permissions::{Guard, Lists, Permissions, Publishing, Responses, Rules};
+use crate::base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
+use crate::base::subject::valid;
+use crate::routing::outbound::{Closing, LeafLink, Link, LinkTable, PendingWatermarks};
+use crate::routing::sublist::{Owner, Subscription};
+
+/// Marks that nothing reaches.
+pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
+    high_water: usize::MAX,
+    hard_high_water: usize::MAX,
+    drop: usize::MAX,
+    max: usize::MAX,
+    low_bandwidth_millis: u64::MAX,
+    low_bandwidth_min: usize::MAX,
+};
+
+/// The slot of no client.
+const NOBODY: ConnSlot = ConnSlot::of(Token::new(u32::MAX, 0));
+
+/// One shard's router, and its clients' links.
+struct Shard {
+    router: Router,
+    links: LinkTable,
+}
+
+impl Shard {
+    fn new(seed: u64) -> Self {
+        Self {
+            router: Router::new(UNLIMITED, std::sync::Arc::default(), seed),
+            links: LinkTable::default(),
+        }
+    }
+
+    /// Adds a client with one member of the group; returns its link's slot.
+    fn join(&mut self) -> ConnSlot {
+        self.subscribe(Some(GROUP))
+    }
+
+    fn subscribe(&mut self, queue: Option<&[u8]>) -> ConnSlot {
+        self.subscribe_by(Link::new(OwnedSocket::simulated(0), Time::ZERO, false), queue)
+    }
+
+    fn subscribe_by(&mut self, link: Link, queue: Option<&[u8]>) -> ConnSlot {
+        let client = ConnSlot::of(self.links.insert(link));
+        self.add(client, SUBJECT, queue);
+        client
+    }
+
+    fn add(&mut self, client: ConnSlot, subject: &[u8], queue: Option<&[u8]>) -> SubscriptionId {
+        self.router.subscribe(Subscription {
+            owner: Owner::Client(client),
+            account: AccountId::GLOBAL,
+            weight: 1,
+            sid: (*b"1").into(),
+            subject: valid::filter(subject).into(),
+            queue: queue.map(|queue| valid::name(queue).into()),
+            max: 0,
+            delivered: 0,
+        })
+    }
+
+    /// Learns how many members another shard has.
+    fn learn(&mut self, shard: ShardId, members: u32) {
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: Some(valid::name(GROUP)),
+        };
+        self.router.set_interest(Owner::Shard(shard), key, members);
+    }
+
+    fn deliver(&mut self, origin: Origin<'_>) -> u32 {
+        self.router.publish(&mut self.links, &message(origin)).local
+    }
+
+    fn received(&self) -> impl Iterator<Item = u64> {
+        self.links.iter().map(|(_, link)| link.out_msgs)
+    }
+}
+
+fn message(origin: Origin<'_>) -> Message<'_> {
+    Message {
+        account: AccountId::GLOBAL,
+        subject: valid::subject(SUBJECT),
+        reply: None,
+        header_len: None,
+        body: b"x\r\n",
+        block: None,
+        origin,
+        principal: crate::auth::permissions::Principal::User,
+        traced: None,
+    }
+}
+
+const SUBJECT: &[u8] = b"q.share";
+const GROUP: &[u8] = b"g";
+const MESSAGES: u32 = 6000;
+
+/// Shards with these numbers of members, in an order of joining and hearing that `seed` decides.
+fn shards(members: &[u32], seed: u64) -> Vec<Shard> {
+    let mut random = fastrand::Rng::with_seed(seed);
+    let mut shards: Vec<Shard> = members.iter().map(|_| Shard::new(random.u64(..))).collect();
+    for (here, shard) in shards.iter_mut().enumerate() {
+        let mut joining: Vec<usize> = (0..members[here]).map(|_| here).collect();
+        joining.extend((0..members.len()).filter(|other| *other != here && members[*other] > 0));
+        random.shuffle(&mut joining);
+        for who in joining {
+            if who == here {
+                shard.join();
+            } else {
+                shard.learn(ShardId(u16::try_from(who).unwrap()), members[who]);
+            }
+        }
+    }
+    shards
+}
+
+/// Publishes on one shard, carries what it leaves to others there, and checks each member's share.
+#[track_caller]
+fn check_shares(members: &[u32], publisher: usize, seed: u64) {
+    let mut shards = shards(members, seed);
+    for _ in 0..MESSAGES {
+        let mut taken = shards[publisher].deliver(Origin::Client { slot: NOBODY, echo: true });
+        for (target, name) in std::mem::take(&mut shards[publisher].router.targets.groups) {
+            let RemoteTarget::Shard(shard) = target else {
+                panic!("{target:?}: there are only shards")
+            };
+            let origin = Origin::Shard {
+                groups: &name,
+                route_groups: b"",
+                passed_on: false,
+                routed: false,
+                except: None,
+            };
+            taken += shards[shard.index()].deliver(origin);
+        }
+        assert_eq!(taken, 1, "a message goes to one member");
+    }
+    let all = f64::from(members.iter().sum::<u32>());
+    let expected = f64::from(MESSAGES) / all;
+    // Five standard deviations: no seed here comes near, and a neighbour's share is far beyond.
+    let slack = 5.0 * (expected * (1.0 - 1.0 / all)).sqrt();
+    for received in shards.iter().flat_map(Shard::received) {
+        let off = f64::from(u32::try_from(received).unwrap()) - expected;
+        assert!(
+            off.abs() <= slack,
+            "{received} instead of {expected} +- {slack}: {members:?}, seed {seed}, {:?}",
+            shards.iter().map(|shard| shard.received().collect::<Vec<_>>()).collect::<Vec<_>>(),
+        );
+    }
+}
+
+#[test]
+fn every_member_of_a_queue_group_gets_the_same_share_whatever_shard_it_is_on() {
+    let groups: [&[u32]; 6] = [&[4], &[2, 2], &[1, 5], &[1, 1, 1, 1], &[3, 0, 1, 2], &[5, 2, 7, 1]];
+    for members in groups {
+        for publisher in 0..members.len() {
+            for seed in 0..8 {
+                check_shares(members, publisher, seed);
+            }
+        }
+    }
+}
+
+#[test]
+fn the_share_of_a_publisher_without_echo_goes_to_all_others() {
+    let mut shard = Shard::new(7);
+    for _ in 0..5 {
+        shard.join();
+    }
+    for _ in 0..MESSAGES {
+        assert_eq!(shard.deliver(Origin::Client { slot: ConnSlot::at(2), echo: false }), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    let expected = u64::from(MESSAGES / 4);
+    let is_fair = |count: u64| count.abs_diff(expected) < 170;
+    assert_eq!(received[2], 0);
+    assert!((0..5).filter(|at| *at != 2).all(|at| is_fair(received[at])), "{received:?}");
+}
+
+#[test]
+fn what_was_passed_on_for_a_group_comes_to_nobody_else() {
+    let mut shard = Shard::new(7);
+    shard.subscribe(None);
+    shard.join();
+    let routed = |passed_on| Origin::Route { groups: GROUP, passed_on, leaf_cluster: None };
+    assert_eq!(shard.deliver(routed(true)), 1);
+    assert_eq!(shard.received().collect::<Vec<_>>(), [0, 1]);
+    assert_eq!(shard.deliver(routed(false)), 2);
+    assert_eq!(shard.received().collect::<Vec<_>>(), [1, 2]);
+}
+
+/// Checks the line that a server whose last member has left writes to the one that has another.
+#[track_caller]
+fn check_redirected(supports_queues_only: bool, expected: &str) {
+    let mut shard = Shard::new(7);
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    (link.names_accounts, link.supports_queues_only) = (true, supports_queues_only);
+    let route = shard.links.insert(link);
+    for queue in [None, Some(GROUP)] {
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(SUBJECT),
+            queue: queue.map(valid::name),
+        };
+        shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    }
+    let origin = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    assert_eq!(shard.deliver(origin), 0);
+    let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+    assert_eq!(target, Some(RemoteTarget::Route(ConnSlot::of(route))));
+    let (link, pool) = shard.links.writer(ConnSlot::of(route)).unwrap();
+    let batch = link.queue.take(pool).unwrap();
+    assert_eq!(batch.slices().collect::<Vec<_>>().concat(), expected.as_bytes());
+}
+
+#[test]
+fn what_is_passed_on_to_another_server_says_so_if_that_understands_it() {
+    check_redirected(true, "RMSG $G q.share || g 1\r\nx\r\n");
+    check_redirected(false, "RMSG $G q.share | g 1\r\nx\r\n");
+}
+
+/// A client's link whose user may not have a subject.
+fn denied(subject: &str) -> Link {
+    let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
+    let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
+    let mut guard = Guard::new(permissions.into(), 1);
+    assert!(guard.subscribe(b">", None));
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.guard = Some(Box::new(guard));
+    link
+}
+
+#[test]
+fn what_no_member_may_have_goes_to_one_more_server_and_not_on_from_there() {
+    let mut shard = Shard::new(7);
+    shard.subscribe_by(denied("q.*"), Some(GROUP));
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    let shards = |passed_on| Origin::Shard {
+        groups: GROUP,
+        route_groups: b"",
+        passed_on,
+        routed: true,
+        except: None,
+    };
+    let route = |passed_on| Origin::Route { groups: GROUP, passed_on, leaf_cluster: None };
+    for (origin, goes_on) in
+        [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
+    {
+        assert_eq!(shard.deliver(origin), 0, "{origin:?}");
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), goes_on, "{origin:?}");
+    }
+}
+
+/// A leaf node's link, with what its user may do.
+fn leaf(rules: Rules) -> Link {
+    let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+    link.leaf = Some(Box::new(LeafLink::default()));
+    link.guard = Some(Box::new(Guard::new(Permissions::new(rules).into(), 1)));
+    link
+}
+
+#[test]
+fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue_group() {
+    let deny = |subject: &str| Rules {
+        subscribe: Lists { deny: vec![subject.to_owned()], ..Lists::default() },
+        ..Rules::default()
+    };
+    for (rules, gets_it) in [(deny("q.share"), false), (deny("q.other"), true)] {
+        let mut shard = Shard::new(7);
+        let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
+        let key = InterestKey {
+            account: AccountId::GLOBAL,
+            subject: valid::filter(b">"),
+            queue: Some(valid::name(GROUP)),
+        };
+        shard.router.set_interest(Owner::Leaf(slot), key, 1);
+        // Another shard, whose publisher's message found no other member, leaves it to this one.
+        let origin = Origin::Shard {
+            groups: GROUP,
+            route_groups: b"",
+            passed_on: false,
+            routed: false,
+            except: None,
+        };
+        assert_eq!(shard.deliver(origin), 0);
+        let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
+        assert_eq!(target.is_some(), gets_it);
+    }
+}
+
+#[test]
+fn a_leaf_node_that_may_only_answer_can_acknowledge_a_message_of_a_stream() {
+    let mut shard = Shard::new(7);
+    let responses = Some(Responses { max: 1, expires_nanos: -1 });
+    let publish = Lists { deny: vec![">".to_owned()], ..Lists::default() };
+    let rules = Rules { publish, responses, ..Rules::default() };
+    let slot = ConnSlot::of(shard.links.insert(leaf(rules)));
+    let key =
+        InterestKey { account: AccountId::GLOBAL, subject: valid::filter(SUBJECT), queue: None };
+    shard.router.set_interest(Owner::Leaf(slot), key, 1);
+    let reply = &b"$JS.ACK.S.C.1.1.1.1.0@stored"[..];
+    let message = Message { reply: Some(valid::subject(reply)), ..message(Origin::Internal) };
+    assert_eq!(shard.router.publish(&mut shard.links, &message).routes, 1);
+    let guard = shard.links.at_mut(slot).unwrap().guard.as_mut().unwrap();
+    assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Answer);
+}
+
+#[test]
+fn who_may_not_have_a_message_has_no_share_of_its_queue_group() {
+    let mut shard = Shard::new(7);
+    shard.join();
+    shard.subscribe_by(denied("q.*"), Some(GROUP));
+    shard.join();
+    for _ in 0..MESSAGES {
+        assert_eq!(shard.deliver(Origin::Internal), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    let half = u64::from(MESSAGES) / 2;
+    assert_eq!(received[1], 0);
+    assert!(received[0].abs_diff(half) < half / 10, "{received:?}");
+}
+
+#[test]
+fn what_is_kept_here_goes_to_no_other_server_and_to_none_of_its_queue_members() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let account = AccountId::GLOBAL;
+    for owner in [Owner::Route(ConnSlot::of(route)), Owner::ShardRoutes(ShardId(1))] {
+        for queue in [None, Some(GROUP)] {
+            shard.router.set_interest(
+                owner,
+                InterestKey {
+                    account,
+                    subject: valid::filter(b"q.*"),
+                    queue: queue.map(valid::name),
+                },
+                5,
+            );
+        }
+    }
+    let origin = Origin::Client { slot: NOBODY, echo: true };
+    let deliver = |shard: &mut Shard| shard.router.publish(&mut shard.links, &message(origin));
+    let generation = shard.router.generation(account);
+    shard.router.keep_here(&["q.share".to_owned()]);
+    assert_ne!(shard.router.generation(account), generation, "kept lines are of no use any more");
+    assert!(deliver(&mut shard).has_no_recipient());
+    let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
+
+    shard.join();
+    for _ in 0..100 {
+        assert_eq!((deliver(&mut shard).local, deliver(&mut shard).routes), (1, 0));
+    }
+    shard.router.keep_here(&[]);
+    let delivery = deliver(&mut shard);
+    assert!(delivery.routes == 1 && !delivery.shards.is_empty(), "{delivery:?}");
+}
+
+#[test]
+fn repeated_messages_of_what_is_kept_here_go_to_clients_only() {
+    let mut shard = Shard::new(7);
+    shard.subscribe(None);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let account = AccountId::GLOBAL;
+    let key = InterestKey { account, subject: valid::filter(b">"), queue: None };
+    shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
+    let mut recipients = |kept: &[String]| {
+        shard.router.keep_here(kept);
+        let mut last = crate::conn::CachedPublish::default();
+        let template = super::repeat::PublishTemplate {
+            account,
+            subject: valid::subject(SUBJECT),
+            reply: None,
+            except: None,
+            routed: false,
+        };
+        shard.router.prepare_repeated(&shard.links, &mut last, &template);
+        assert!(last.simple);
+        last.members.len()
+    };
+    assert_eq!(recipients(&["*.share".to_owned()]), 1);
+    assert_eq!(recipients(&["*.other".to_owned()]), 2);
+}
+
+#[test]
+fn a_group_passes_over_members_whose_connections_are_ending() {
+    let mut shard = Shard::new(7);
+    let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
+    let route = ConnSlot::of(route);
+    let key = InterestKey {
+        account: AccountId::GLOBAL,
+        subject: valid::filter(SUBJECT),
+        queue: Some(valid::name(GROUP)),
+    };
+    shard.router.set_interest(Owner::Route(route), key, 5);
+    for _ in 0..3 {
+        shard.join();
+    }
+    for leaving in [route, ConnSlot::at(route.index() + 1)] {
+        shard.links.at_mut(leaving).unwrap().closing = Closing::Ending;
+    }
+    for _ in 0..1_000 {
+        assert_eq!(shard.deliver(Origin::Client { slot: NOBODY, echo: true }), 1);
+    }
+    let received: Vec<u64> = shard.received().collect();
+    assert_eq!(received[..2], [0, 0]);
+    assert!(received[2..].iter().all(|share| (400..600).contains(share)), "{received:?}");
+    let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    assert_eq!(
+        shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
+        None
+    );
+}
+
+#[test]
+fn the_few_of_a_big_group_that_may_take_a_message_share_it_fairly() {
+    for seed in 0..20 {
+        let mut shard = Shard::new(seed);
+        // The publisher has most of the members, and of the other clients most are on their way out.
+        let publisher = shard.join();
+        for _ in 0..1000 {
+            shard.add(publisher, SUBJECT, Some(GROUP));
+        }
+        let others: Vec<ConnSlot> = (0..1000).map(|_| shard.join()).collect();
+        let (staying, leaving) = others.split_at(4);
+        for slot in leaving {
+            shard.links.at_mut(*slot).unwrap().closing = Closing::Draining;
+        }
+        // By another filter it is the same group: this one has half of the five places.
+        shard.add(staying[0], b"q.*", Some(GROUP));
+        for _ in 0..MESSAGES {
+            assert_eq!(shard.deliver(Origin::Client { slot: publisher, echo: false }), 1);
+        }
+        let count = |slot: &ConnSlot| shard.links.at(*slot).unwrap().out_msgs;
+        let received: Vec<u64> = staying.iter().map(count).collect();
+        // Six standard deviations.
+        let is_fair = |count: u64, places: u64| count.abs_diff(places * 1200) < 190;
+        assert!(is_fair(received[0], 2), "{received:?}, seed {seed}");
+        assert!(received[1..].iter().all(|count| is_fair(*count, 1)), "{received:?}, seed {seed}");
+    }
+}
+
+#[test]
+fn a_member_that_is_full_leaves_the_message_to_another() {
+    let mut shard = Shard::new(7);
+    let full: Vec<ConnSlot> = (0..100).map(|_| shard.join()).collect();
+    let empty = shard.join();
+    shard.router.drop_for_slow = true;
+    shard.router.marks.drop = 750;
+    for slot in full {
+        let (link, pool) = shard.links.writer(slot).unwrap();
+        link.queue.copy(pool, &[b'x'; 900]);
+    }
+    for _ in 0..50 {
+        assert_eq!(shard.deliver(Origin::Client { slot: NOBODY, echo: true }), 1);
+        let (link, pool) = shard.links.writer(empty).unwrap();
+        link.queue.discard(pool);
+    }
+    assert_eq!(shard.links.at(empty).unwrap().out_msgs, 50);
+}

@@ -1,0 +1,58 @@
+//! Per-account statistics, shared by `/accstatz` and system account events.
+
+use serde::Serialize;
+
+use crate::auth::account::Accounts;
+use crate::base::report::AccountReport;
+
+/// Statistics of one account, in nats-server's format.
+#[derive(Debug, Serialize)]
+pub struct AccountStats {
+    pub(super) acc: String,
+    pub(super) name: String,
+    pub(super) conns: u64,
+    pub(super) leafnodes: u64,
+    pub(super) total_conns: u64,
+    pub(super) num_subscriptions: u64,
+    pub(super) sent: ByKind,
+    pub(super) received: ByKind,
+    pub(super) slow_consumers: u64,
+}
+
+/// Total traffic. The gateway, route and leaf breakdowns are not tracked per account and stay zero.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct ByKind {
+    #[serde(flatten)]
+    pub(super) all: Traffic,
+    gateways: Traffic,
+    routes: Traffic,
+    leafs: Traffic,
+}
+
+/// Message and byte counts.
+#[derive(Clone, Copy, Debug, Default, Serialize)]
+pub struct Traffic {
+    /// Messages.
+    pub msgs: u64,
+    /// Payload bytes, including headers.
+    pub bytes: u64,
+}
+
+impl AccountStats {
+    /// Builds the statistics from a report that has been merged across shards.
+    #[must_use]
+    pub fn new(accounts: &Accounts, report: &AccountReport) -> Self {
+        let kinds = |msgs, bytes| ByKind { all: Traffic { msgs, bytes }, ..ByKind::default() };
+        Self {
+            acc: accounts.name(report.account).to_owned(),
+            name: accounts.title(report.account).to_owned(),
+            conns: report.clients,
+            leafnodes: report.leafs,
+            total_conns: report.clients + report.leafs,
+            num_subscriptions: report.subscriptions,
+            sent: kinds(report.out_msgs, report.out_bytes),
+            received: kinds(report.in_msgs, report.in_bytes),
+            slow_consumers: report.slow_consumers,
+        }
+    }
+}

@@ -1,0 +1,71 @@
+//! Scans shard tables in small slices, so that monitoring never stalls message delivery.
+
+use super::Source;
+use crate::base::report::{
+    ConnectionReport, ReportRequest, ShardReport, Slots, SubscriptionReport,
+};
+
+/// Calls `visit` for every open connection.
+pub(super) async fn connections(source: &impl Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { connections: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.connections.into_iter().for_each(&mut visit);
+        report.connection_slots
+    })
+    .await;
+}
+
+/// Calls `visit` for every retained closed connection.
+pub(super) async fn closed(source: &impl Source, mut visit: impl FnMut(ConnectionReport)) {
+    let request = |slots| ReportRequest { closed: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.closed.into_iter().for_each(&mut visit);
+        report.closed_slots
+    })
+    .await;
+}
+
+/// Calls `visit` for every subscription.
+pub(super) async fn subscriptions(source: &impl Source, mut visit: impl FnMut(SubscriptionReport)) {
+    let request = |slots| ReportRequest { subscriptions: Some(slots), ..ReportRequest::default() };
+    scan(source, request, |report| {
+        report.subscriptions.into_iter().for_each(&mut visit);
+        report.subscription_slots
+    })
+    .await;
+}
+
+/// Calls `visit` for every remote subscription. Its `cid` is the route id.
+pub(super) async fn route_subscriptions(
+    source: &impl Source,
+    mut visit: impl FnMut(SubscriptionReport),
+) {
+    let request = |slots| ReportRequest { route_subscriptions: Some(slots), ..Default::default() };
+    scan(source, request, |report| {
+        report.route_subscriptions.into_iter().for_each(&mut visit);
+        report.subscription_slots
+    })
+    .await;
+}
+
+/// Requests consecutive slices until all shards are exhausted. `visit` returns the shard's total
+/// number of slots.
+async fn scan(
+    source: &impl Source,
+    request: impl Fn(Slots) -> ReportRequest,
+    mut visit: impl FnMut(ShardReport) -> u32,
+) {
+    let mut from = 0;
+    loop {
+        let slots = Slots { from, to: from.saturating_add(SLICE_SLOTS) };
+        let reports = source.reports(request(slots)).await;
+        let end = reports.into_iter().map(&mut visit).max().unwrap_or(0);
+        if end <= slots.to {
+            return;
+        }
+        from = slots.to;
+    }
+}
+
+/// Slots scanned per request, which takes a shard some tens of microseconds.
+const SLICE_SLOTS: u32 = 256;

@@ -1,0 +1,141 @@
+//! `/healthz`: whether the server can serve clients.
+
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+
+use super::format::json_compact;
+use super::query::Query;
+use super::{ContentType, HttpReply, Monitor, Source, jsz};
+use crate::base::report::{JetStreamRequest, ReportRequest};
+
+/// The parameters of a request.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    account: String,
+    stream: String,
+    consumer: String,
+    details: bool,
+    /// Check only that JetStream is enabled, not that its cluster is ready.
+    #[serde(rename = "js-server-only", alias = "js-enabled-only", alias = "js-enabled")]
+    js_server_only: bool,
+}
+
+impl Params {
+    /// Parses the HTTP query.
+    ///
+    /// # Errors
+    /// The error text for an invalid parameter.
+    pub(super) fn from_query(query: &Query) -> Result<Self, String> {
+        let js_enabled_only = query.boolean("js-enabled")? | query.boolean("js-enabled-only")?;
+        let js_server_only = js_enabled_only | query.boolean("js-server-only")?;
+        query.boolean("js-meta-only")?;
+        Ok(Self {
+            js_server_only,
+            details: query.boolean("details")?,
+            account: query.text("account").into(),
+            stream: query.text("stream").into(),
+            consumer: query.text("consumer").into(),
+        })
+    }
+}
+
+/// Renders the HTTP reply.
+pub(super) fn reply(health: &Health) -> HttpReply {
+    let status = health.status_code.unwrap_or(200);
+    // The status code is already in the status line.
+    let body = json_compact(&Health { status_code: None, ..health.clone() });
+    HttpReply { status, kind: ContentType::Json, body }
+}
+
+impl<S: Source> Monitor<S> {
+    /// Runs the health checks.
+    pub(super) async fn health(&self, params: &Params) -> Health {
+        let problem = match check_request(self.source.readiness_error(), params) {
+            None => self.check_shards(params).await,
+            problem => problem,
+        };
+        let Some(Problem { status, kind, error }) = problem else {
+            return Health {
+                status: "ok",
+                status_code: Some(200),
+                error: None,
+                errors: Vec::new(),
+            };
+        };
+        let (error, errors) = if params.details {
+            (None, vec![HealthError { r#type: kind, error }])
+        } else {
+            (Some(error), Vec::new())
+        };
+        let code = status;
+        let status = if code == 503 { "unavailable" } else { "error" };
+        Health { status, status_code: Some(code), error, errors }
+    }
+
+    /// Fails if a shard is unresponsive or JetStream reports a problem, such as having no leader.
+    async fn check_shards(&self, params: &Params) -> Option<Problem> {
+        let limit = self.limits.health_timeout;
+        let request = ReportRequest {
+            jetstream: Some(JetStreamRequest::default()),
+            ..ReportRequest::default()
+        };
+        match timeout(limit, self.source.reports(request)).await {
+            Err(_) => {
+                let error = format!("a shard has not answered within {limit:?}");
+                Some(Problem { status: 503, kind: "CONNECTION", error })
+            }
+            Ok(reports) => {
+                let problem = jsz::find_report(&reports).map_or("", |report| report.problem);
+                (!problem.is_empty() && !params.js_server_only).then(|| Problem {
+                    status: 503,
+                    kind: "JETSTREAM",
+                    error: problem.into(),
+                })
+            }
+        }
+    }
+}
+
+/// Checks readiness and validates the parameters. Individual streams and consumers are not checked.
+fn check_request(readiness_error: Option<String>, params: &Params) -> Option<Problem> {
+    let missing = |name: &str, kind: &str| {
+        let error = format!("\"{name}\" must not be empty when checking {kind} health");
+        Some(Problem { status: 400, kind: "BAD_REQUEST", error })
+    };
+    if let Some(error) = readiness_error {
+        return Some(Problem { status: 500, kind: "CONNECTION", error });
+    }
+    if !params.stream.is_empty() && params.account.is_empty() {
+        return missing("account", "stream");
+    }
+    if !params.consumer.is_empty() && params.stream.is_empty() {
+        return missing("stream", "consumer");
+    }
+    None
+}
+
+struct Problem {
+    status: u16,
+    kind: &'static str,
+    error: String,
+}
+
+/// The `/healthz` response.
+#[derive(Clone, Debug, Serialize)]
+pub(super) struct Health {
+    status: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    status_code: Option<u16>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    error: Option<String>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    errors: Vec<HealthError>,
+}
+
+/// One failed check.
+#[derive(Clone, Debug, Serialize)]
+struct HealthError {
+    r#type: &'static str,
+    error: String,
+}

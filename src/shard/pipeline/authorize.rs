@@ -1,0 +1,216 @@
+//! The authorization point for everything that clients, MQTT sessions and leaf nodes publish.
+//!
+//! A message can name several subjects: its own, a reply subject, and targets in headers. Each is
+//! normalized and then checked here.
+
+use crate::auth::permissions::Permissions;
+use crate::auth::permissions::namespace::{self, Namespace};
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::{self, Subject};
+use crate::proto::encode::Violation;
+use crate::proto::headers;
+use crate::routing::router::Message;
+
+use super::super::Engine;
+use super::super::leafs::keeps_apart;
+use super::policy::{Policy, Trust};
+
+/// The connection that publishes a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Sender {
+    pub(crate) slot: ConnSlot,
+    pub(crate) account: AccountId,
+    pub(crate) policy: Policy,
+}
+
+/// Why a message is not authorized.
+#[derive(Clone, Copy)]
+pub(crate) enum Denial<'a> {
+    /// The subject, as written, violates the sender's permissions.
+    Permission(Violation<'a>),
+    /// A rule of this server forbids it, which a well-behaved leaf node cannot know.
+    Rule(Violation<'a>),
+}
+
+impl Engine {
+    /// Authorizes the subject of a message. `named` is the subject before account mappings.
+    #[inline]
+    pub(crate) fn authorize_subject<'a>(
+        &mut self,
+        sender: Sender,
+        named: &[u8],
+        subject: &'a [u8],
+    ) -> Result<(), Denial<'a>> {
+        let violation = Violation::Publish(subject);
+        if namespace::may_have_prefix(subject) && self.is_reserved_for(sender, subject) {
+            return Err(Denial::Rule(violation));
+        }
+        if self.permissions_of(sender).is_none() {
+            return Ok(());
+        }
+        let checked = if sender.policy.trust == Trust::Hub { named } else { subject };
+        if self.is_permitted(sender, checked) {
+            Ok(())
+        } else if self.permissions_of(sender).is_some_and(|it| it.may_publish(checked)) {
+            Err(Denial::Rule(violation))
+        } else {
+            Err(Denial::Permission(violation))
+        }
+    }
+
+    /// Authorizes the reply subject. Responders publish to it with their own authority, so it must
+    /// not lead to an API.
+    #[inline]
+    pub(super) fn authorize_reply<'a>(
+        &mut self,
+        sender: Sender,
+        message: &Message<'a>,
+    ) -> Result<(), Denial<'a>> {
+        let Some(reply) = message.reply else { return Ok(()) };
+        let is_server = sender.policy.trust != Trust::Client;
+        let is_allowed = match Namespace::of(sender.account, reply) {
+            Namespace::Application => {
+                (is_server || !subject::is_reserved_reply(reply))
+                    && !self.is_reply_denied(sender, message.subject, reply)
+                    && !(self.options.accounts.has_rules() && self.is_api_alias(sender, reply))
+            }
+            Namespace::Ack | Namespace::FlowControl | Namespace::Snapshot => is_server,
+            Namespace::MqttInbox => is_server && self.may_use_mqtt_internals(sender),
+            Namespace::JetStreamApi(_)
+            | Namespace::System
+            | Namespace::Replication
+            | Namespace::MqttStore => false,
+        };
+        // A leaf node asks for an acknowledgement of each QoS message that it may store.
+        let is_qos =
+            || namespace::mqtt_topic(message.subject).is_some() && reply.starts_with(b"$MQTT.JSA.");
+        if is_allowed || is_qos() { Ok(()) } else { Err(Denial::Rule(Violation::Reply(reply))) }
+    }
+
+    /// Authorizes the headers that make a stream write, read or purge other subjects.
+    #[cold]
+    pub(super) fn authorize_stream_headers<'a>(
+        &self,
+        sender: Sender,
+        message: &Message<'a>,
+    ) -> Result<(), Denial<'a>> {
+        let Some(permissions) = self.permissions_of(sender) else { return Ok(()) };
+        let subject = namespace::strip_gateway_prefix(message.subject);
+        let subject = namespace::split_domain(subject).map_or(subject.into(), |(_, it)| it);
+        // Stored messages keep these headers when a leaf node delivers them to consumers.
+        let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
+        if is_delivery && sender.policy.trust != Trust::Client {
+            return Ok(());
+        }
+        for (name, value) in headers::pairs(message.headers()).filter(|it| !it.1.is_empty()) {
+            let violation = match name {
+                b"Nats-Schedule-Target" | b"Nats-Scheduler" if !permissions.may_publish(value) => {
+                    Violation::Publish(value)
+                }
+                b"Nats-Schedule-Source" if permissions.withholds(value, None) => {
+                    Violation::Subscription { subject: value, queue: None }
+                }
+                // A schedule is an implicit roll-up of its subject.
+                b"Nats-Rollup" | b"Nats-Schedule"
+                    if subject::has_wildcard(&subject)
+                        && !permissions.may_publish_to_all(&subject) =>
+                {
+                    Violation::Publish(message.subject)
+                }
+                _ => continue,
+            };
+            return Err(Denial::Rule(violation));
+        }
+        Ok(())
+    }
+
+    /// Whether servers may publish trace events to `dest` on behalf of the sender.
+    pub(crate) fn may_trace_to(&mut self, sender: Sender, dest: &[u8]) -> bool {
+        sender.policy.trust == Trust::Peer
+            || (Namespace::of(sender.account, dest) == Namespace::Application
+                && !subject::is_reserved(dest)
+                && self.authorize_subject(sender, dest, dest).is_ok())
+    }
+
+    fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
+        self.sessions.client(sender.slot)?.permissions.as_deref()
+    }
+
+    /// Whether a subject is closed to this kind of connection.
+    fn is_reserved_for(&self, sender: Sender, subject: &[u8]) -> bool {
+        let Sender { slot, account, policy } = sender;
+        if !policy.principal.may_address(account, subject) {
+            return true;
+        }
+        let Some(leaf) = self.sessions.client(slot).and_then(|it| it.leaf.as_deref()) else {
+            // As in nats-server, system users may address its Raft groups.
+            return subject::is_reserved(subject)
+                && !(account == AccountId::SYSTEM && subject::is_of_consensus(subject));
+        };
+        let subject = namespace::strip_gateway_prefix(subject);
+        let is_mqtt_internal =
+            Namespace::of(account, subject).is_mqtt() && namespace::mqtt_topic(subject).is_none();
+        subject::is_reserved(subject)
+            || keeps_apart(leaf, account, subject)
+            || (is_mqtt_internal && !self.may_use_mqtt_internals(sender))
+    }
+
+    /// MQTT session state can carry any topic, so a restricted leaf node needs an explicit grant.
+    fn may_use_mqtt_internals(&self, sender: Sender) -> bool {
+        self.permissions_of(sender).is_none_or(|permissions| {
+            let lists = &permissions.rules().publish;
+            (lists.allow.is_empty() && lists.deny.is_empty())
+                || lists.allow.iter().any(|entry| entry.starts_with("$MQTT."))
+        })
+    }
+
+    /// Checks the sender's publish permissions against every spelling of a subject.
+    #[inline]
+    fn is_permitted(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        let Sender { slot, account, .. } = sender;
+        if !namespace::may_have_prefix(subject) {
+            return self.may_publish(slot, account, subject);
+        }
+        let subject = namespace::strip_gateway_prefix(subject);
+        let Some(permissions) = self.permissions_of(sender) else { return true };
+        if namespace::mqtt_topic(subject).is_some_and(|topic| !permissions.may_publish(topic)) {
+            return false;
+        }
+        if let Some((domain, local)) = namespace::split_domain(subject) {
+            let own = self.options.jetstream.as_ref().map(|it| it.domain.as_bytes());
+            let is_own = own == Some(domain);
+            // A member without JetStream does not know the domain of its cluster.
+            let may_be_own = is_own || (own.is_none() && self.options.routes.enabled);
+            if may_be_own && permissions.denies_publish(&local) {
+                return false;
+            }
+            if is_own && permissions.may_publish(&local) {
+                return !permissions.denies_publish(subject);
+            }
+        }
+        self.may_publish(slot, account, subject)
+    }
+
+    /// Whether the server would respond on a subject in the sender's deny list. Allow lists do not
+    /// apply, because requesters are rarely allowed to publish to their own inboxes.
+    fn is_reply_denied(&self, sender: Sender, subject: &[u8], reply: &[u8]) -> bool {
+        if Namespace::of(sender.account, subject) == Namespace::Application {
+            return false;
+        }
+        let reply = namespace::strip_gateway_prefix(reply);
+        let is_inbox = [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|it| reply.starts_with(it));
+        !is_inbox && self.permissions_of(sender).is_some_and(|it| it.denies_publish(reply))
+    }
+
+    /// Whether a mapping or service import turns a subject into one that the server acts on.
+    #[cold]
+    fn is_api_alias(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        let subject = namespace::strip_gateway_prefix(subject);
+        let mapped = self.map_in(sender.account, subject);
+        let subject = mapped.as_deref().map_or(subject, Subject::as_bytes);
+        let is_api = |it: &[u8]| Namespace::of(sender.account, it) != Namespace::Application;
+        let services = &self.options.accounts.get(sender.account).services;
+        is_api(subject)
+            || services.iter().filter_map(|it| it.request(subject)).any(|it| is_api(&it))
+    }
+}

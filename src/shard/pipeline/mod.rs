@@ -1,0 +1,251 @@
+//! The publish pipeline.
+//!
+//! ```text
+//!  connection ─▶ ingest: headers ─▶ map ─▶ authorize ─▶ import ─┐
+//!                                                               ├─▶ deliver: principal ─▶ match
+//!  the server ─▶ publish_internal: headers ─────────────────────┘
+//! ```
+//!
+//! Each protocol parses and validates its own framing, then calls [`Engine::ingest`] with its
+//! [`Policy`]. As in nats-server, permissions apply to the mapped subject.
+
+mod authorize;
+mod policy;
+
+use ring::Token;
+
+use crate::base::close::ErrorText;
+use crate::base::ids::{ConnSlot, ShardSet};
+use crate::base::subject::{self, SubjectBuf};
+use crate::conn::HeaderSupport;
+use crate::proto::encode::{CRLF, Violation};
+use crate::proto::headers;
+use crate::routing::router::{Delivery, Message, Origin};
+
+use super::Engine;
+use super::message_traces::{TraceDecision, TraceRequest};
+use super::request_info::Told;
+use authorize::Denial;
+
+pub(super) use authorize::Sender;
+pub(super) use policy::{Policy, Trust};
+
+/// The publisher of the server's own messages: a token that names no link.
+const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
+
+/// What became of a message from a connection.
+pub(super) enum Ingested {
+    /// It was published, under this subject if a mapping changed it.
+    Published { mapped: Option<SubjectBuf> },
+    /// It was not authorized.
+    Dropped,
+    /// It was not authorized, and the connection must be closed.
+    Fatal,
+}
+
+impl Engine {
+    /// Publishes a message from a connection.
+    #[inline]
+    pub(super) fn ingest(
+        &mut self,
+        slot: ConnSlot,
+        policy: Policy,
+        message: &Message<'_>,
+    ) -> Ingested {
+        debug_assert_eq!(message.principal, policy.principal);
+        let sender = Sender { slot, account: message.account, policy };
+        if policy.trust == Trust::Peer
+            && self.options.has_gateways()
+            && self.take_answer(slot, message)
+        {
+            return Ingested::Published { mapped: None };
+        }
+        if message.header_len.is_some() && headers::has_directives(message.headers()) {
+            return self.ingest_with_directives(sender, message);
+        }
+        self.map_and_authorize(sender, message, false)
+    }
+
+    /// Normalizes the headers that servers act on, and traces the message if they request it.
+    #[cold]
+    fn ingest_with_directives(&mut self, sender: Sender, message: &Message<'_>) -> Ingested {
+        let identified = self.replace_request_info(sender, message);
+        let message = &message.with_body(identified.as_ref());
+        let request = TraceRequest {
+            subject: message.subject,
+            headers: message.headers(),
+            size: u32::try_from(message.body.len() - CRLF.len()).unwrap_or(u32::MAX),
+        };
+        match self.start_trace(sender, &request) {
+            TraceDecision::Publish(traced) => {
+                let outcome = self.map_and_authorize(sender, &Message { traced, ..*message }, true);
+                self.close_trace(traced);
+                outcome
+            }
+            TraceDecision::Denied(dest)
+                if sender.policy.trust == Trust::Client || headers::is_probe(request.headers) =>
+            {
+                self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
+            }
+            TraceDecision::Denied(_) | TraceDecision::Unsampled => {
+                let body = disable_trace(message);
+                self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
+            }
+        }
+    }
+
+    /// Services trust `Nats-Request-Info`, so senders cannot assert it. A leaf node's header names
+    /// an account of the leaf node, and is replaced by the identity that it has here.
+    fn replace_request_info(
+        &self,
+        sender: Sender,
+        message: &Message<'_>,
+    ) -> Option<(u32, Vec<u8>)> {
+        if !headers::contains(message.headers(), headers::REQUEST_INFO) {
+            return None;
+        }
+        match sender.policy.trust {
+            Trust::Client => {
+                Some(headers::without(message.body, message.header_len?, headers::REQUEST_INFO))
+            }
+            Trust::Leaf => {
+                let told = Told::Account { by: sender.account };
+                Some(self.with_request_info(sender.slot, message, told))
+            }
+            Trust::Hub | Trust::Peer => None,
+        }
+    }
+
+    #[inline]
+    fn map_and_authorize(
+        &mut self,
+        sender: Sender,
+        message: &Message<'_>,
+        has_directives: bool,
+    ) -> Ingested {
+        if sender.policy.trust == Trust::Peer {
+            self.forward(sender, message);
+            return Ingested::Published { mapped: None };
+        }
+        let (slot, named) = (sender.slot, message.subject);
+        let has_rules = self.options.accounts.has_rules();
+        let mapped = if has_rules { self.map_subject(slot, named) } else { None };
+        let renamed;
+        let message = if let Some(subject) = &mapped {
+            self.note_step(message.traced, |engine| engine.mapped(subject));
+            renamed = Message { subject, ..*message };
+            &renamed
+        } else {
+            message
+        };
+        let is_pedantic = self.sessions.client(slot).is_some_and(|it| it.options.pedantic);
+        if is_pedantic && !subject::is_valid_literal(named) {
+            self.refuse(slot, ErrorText::InvalidPublishSubject);
+        }
+        let mut verdict = self
+            .authorize_subject(sender, named, message.subject)
+            .and_then(|()| self.authorize_reply(sender, message));
+        if has_directives {
+            verdict = verdict.and_then(|()| self.authorize_stream_headers(sender, message));
+        }
+        if let Err(denial) = verdict {
+            return self.reject(sender, message, denial);
+        }
+        self.import_and_deliver(sender, message);
+        Ingested::Published { mapped }
+    }
+
+    #[cold]
+    fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
+        // A repeated control line skips the pipeline, so only authorized lines stay cached.
+        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
+            publisher.forget_last_publish();
+        }
+        let (Denial::Permission(violation) | Denial::Rule(violation)) = denial;
+        self.note_violation(message.traced, violation);
+        let outcome = match (sender.policy.trust, denial) {
+            (Trust::Client, _) => Ingested::Dropped,
+            (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,
+            (Trust::Leaf, Denial::Rule(_)) | (Trust::Hub | Trust::Peer, _) => {
+                return Ingested::Dropped;
+            }
+        };
+        self.deny(sender.slot, violation, b"");
+        outcome
+    }
+
+    /// Delivers an authorized message to imported services and in its own account.
+    #[inline]
+    fn import_and_deliver(&mut self, sender: Sender, message: &Message<'_>) {
+        let (slot, is_client) = (sender.slot, sender.policy.trust == Trust::Client);
+        if is_client {
+            // `+OK` precedes the deliveries, which may include one to the publisher.
+            self.acknowledge(slot);
+        }
+        // Clients never see the gateway prefix of a reply subject, so it is restored here.
+        let (prefixed, response);
+        let mut message = message;
+        if is_client && !self.router.replies.is_empty() {
+            prefixed = self.router.replies.way_of(message.account, message.subject, self.now);
+            if let Some(subject) = prefixed.as_deref() {
+                response = Message { subject, ..*message };
+                message = &response;
+            }
+        }
+        let wants_responders = message.reply.is_some() && self.wants_no_responders(slot);
+        let imported = self.import(slot, wants_responders, message);
+        let asks = wants_responders && imported.has_no_recipient();
+        let delivery = self.deliver(self.links.token(slot), asks, message);
+        if is_client && imported.has_no_recipient() && delivery.has_no_recipient() {
+            self.on_no_subscriber(slot, wants_responders, message);
+        }
+        self.finish_ingest(sender, delivery.shards | imported.shards);
+    }
+
+    /// Whether a client has opted in to status 503 for requests without a responder.
+    pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
+        self.sessions
+            .client(slot)
+            .is_some_and(|it| it.options.headers == HeaderSupport::NoResponders)
+    }
+
+    /// Delivers a message from a route or gateway.
+    fn forward(&mut self, sender: Sender, message: &Message<'_>) {
+        let token = self.links.token(sender.slot);
+        let mut shards = self.deliver(token, false, message).shards;
+        if let Origin::Route { groups, .. } = message.origin {
+            shards |= self.redirect_routed(token, message, groups);
+        }
+        self.finish_ingest(sender, shards);
+    }
+
+    #[inline]
+    fn finish_ingest(&mut self, sender: Sender, shards: ShardSet) {
+        self.counters.routed_msgs += 1;
+        if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
+            publisher.active_at = self.now;
+            publisher.touched_shards |= shards;
+        }
+        if sender.policy.has_backpressure {
+            self.backpressure.note_shards(shards);
+            self.pause_if_slow(sender.slot);
+        }
+    }
+
+    /// Publishes a message that originates in this server.
+    pub(super) fn publish_internal(&mut self, message: &Message<'_>) -> Delivery {
+        if message.header_len.is_some() && headers::requests_trace(message.headers()) {
+            // The header was copied from a stored message or from another account. Nobody has
+            // authorized its destination here, but the next server would trust it.
+            let body = disable_trace(message);
+            return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
+        }
+        self.deliver(NO_PUBLISHER, false, message)
+    }
+}
+
+/// The header length and body of a message that later servers will not trace.
+fn disable_trace(message: &Message<'_>) -> (u32, Vec<u8>) {
+    let header_len = message.header_len.unwrap_or(0);
+    headers::with(message.body, header_len, headers::TRACE_DEST, headers::TRACE_DISABLED)
+}

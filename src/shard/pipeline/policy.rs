@@ -1,0 +1,44 @@
+//! How the publish pipeline differs between connection kinds.
+
+use crate::auth::permissions::Principal;
+
+/// The pipeline settings of one connection kind.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Policy {
+    /// The principal of the connection's messages.
+    pub(crate) principal: Principal,
+    /// What the connection is trusted with.
+    pub(crate) trust: Trust,
+    /// Slow recipients pause the connection.
+    pub(super) has_backpressure: bool,
+}
+
+/// What a connection is trusted with.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Trust {
+    /// Nothing. A violation is answered with `-ERR`.
+    Client,
+    /// It may relay subjects and replies that only servers create. It was sent its permissions,
+    /// so violating them closes the connection.
+    Leaf,
+    /// Like a leaf node, but it may assert `Nats-Request-Info`. Its permissions apply before
+    /// mappings, and a violation only drops the message.
+    Hub,
+    /// Everything: the first server has already mapped, authorized and imported the message.
+    Peer,
+}
+
+impl Policy {
+    /// NATS and MQTT clients, over any transport.
+    pub(crate) const CLIENT: Self =
+        Self { principal: Principal::User, trust: Trust::Client, has_backpressure: true };
+    pub(crate) const LEAF: Self =
+        Self { principal: Principal::Leaf, trust: Trust::Leaf, has_backpressure: true };
+    pub(crate) const HUB: Self =
+        Self { principal: Principal::Leaf, trust: Trust::Hub, has_backpressure: true };
+    /// Pausing a route would stall every account that shares it.
+    pub(crate) const ROUTE: Self =
+        Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
+    pub(crate) const GATEWAY: Self =
+        Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
+}

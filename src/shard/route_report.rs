@@ -1,0 +1,90 @@
+//! Reports on connections to other servers, which monitoring asks for.
+
+use crate::base::ids::ConnSlot;
+use crate::base::report::{RouteReport, SubscriptionReport, WireCounts};
+use crate::conn::{Route, RouteLane};
+use crate::routing::sublist::{Owner, Subscription};
+use crate::transport::{Level, Mode};
+
+use super::Engine;
+
+impl Engine {
+    /// All registered routes.
+    pub(super) fn route_reports(&self) -> Vec<RouteReport> {
+        self.routes.registered().iter().filter_map(|slot| self.route_report(*slot)).collect()
+    }
+
+    /// How much other servers want over the routes.
+    pub(super) fn routed_subscriptions(&self) -> u64 {
+        let routes = self.routes.registered().iter().filter_map(|slot| self.sessions.route(*slot));
+        routes.map(|route| u64::from(route.subscriptions)).sum()
+    }
+
+    /// Returns the subscription in the slot, if it is another server's.
+    pub(super) fn route_subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
+        let subscription = self.router.subscriptions.get(id)?;
+        let Owner::Route(slot) = subscription.owner else { return None };
+        let route = self.sessions.route(slot)?;
+        let report = self.subscription_report(subscription, route.rid);
+        Some(SubscriptionReport { sid: route_sid(route, subscription, &report.account), ..report })
+    }
+
+    fn route_report(&self, slot: ConnSlot) -> Option<RouteReport> {
+        let (route, link) = (self.sessions.route(slot)?, self.links.at(slot)?);
+        let registration = route.registration.as_deref()?;
+        let (pool_index, account) = match &registration.lane {
+            RouteLane::Pool(slot) => (Some(*slot), None),
+            RouteLane::Account(name) => (None, Some(name.clone())),
+            RouteLane::Unpooled => (None, None),
+        };
+        let transport = link.wire.transport();
+        let level = transport.and_then(|transport| transport.level());
+        Some(RouteReport {
+            rid: route.rid,
+            remote_id: registration.remote_id.to_string(),
+            remote_name: registration.remote_name.to_string(),
+            did_solicit: registration.solicited,
+            is_configured: registration.configured,
+            is_ringmesh: registration.is_ringmesh,
+            peer: route.peer,
+            start: route.start,
+            last_activity: route.publisher.active_at.max(link.active_at),
+            rtt: route.rtt,
+            pending_bytes: link.pending_bytes() as u64,
+            in_msgs: route.publisher.in_msgs,
+            out_msgs: link.out_msgs,
+            in_bytes: route.publisher.in_bytes,
+            out_bytes: link.out_bytes,
+            subscriptions: route.subscriptions,
+            account,
+            pool_index,
+            compression: level.map_or(Mode::Off.as_str(), Level::as_str),
+            wire: transport.map_or_else(WireCounts::default, |transport| {
+                let counts = transport.counts();
+                WireCounts {
+                    wire_in: counts.wire_in,
+                    plain_in: counts.plain_in,
+                    plain_out: counts.plain_out,
+                    wire_out: counts.wire_out,
+                }
+            }),
+            sealing: link
+                .account_queues
+                .as_ref()
+                .map_or_else(<_>::default, |account_queues| account_queues.sealing),
+        })
+    }
+}
+
+/// The name that peers give to a route's subscription: the line that announced it.
+fn route_sid(route: &Route, subscription: &Subscription, account: &str) -> String {
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    let mut sid = "R".to_owned();
+    let account = route.names_accounts().then(|| account.to_owned());
+    let queue = subscription.queue.as_deref().map(|queue| text(queue));
+    for part in account.into_iter().chain([text(&subscription.subject)]).chain(queue) {
+        sid.push(' ');
+        sid.push_str(&part);
+    }
+    sid
+}

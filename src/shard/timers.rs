@@ -1,0 +1,211 @@
+//! Timers, and the work that is due with each.
+//!
+//! Timers are not cancelled: when one is due, it is looked at whether it still means something.
+
+use std::time::Duration;
+
+use ring::{Time, Token};
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::timer::Wheel;
+use crate::conn::{Door, Phase, RoutePhase};
+use crate::proto::encode;
+use crate::routing::outbound::Closing;
+
+use super::Engine;
+
+/// The first PING comes this soon after CONNECT, and measures the round trip.
+const FIRST_PING: Duration = Duration::from_secs(2);
+/// How long a connection that is being closed may still be read from.
+pub(super) const LINGER: Duration = Duration::from_secs(1);
+
+/// The purpose of a timer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Timer {
+    /// The log-in must be done.
+    Login,
+    /// A PING must be sent.
+    Ping,
+    /// The PING that follows CONNECT must be sent.
+    FirstPing,
+    /// Bytes must have left.
+    Write,
+    /// The peer has had its time to read what was sent last.
+    Linger,
+    /// A PING must be sent to another server.
+    RoutePing,
+    /// Requests must be tried again.
+    Deferred,
+    /// Other servers must have answered the PINGs of a round of barriers.
+    Barrier,
+    /// A TLS handshake must be done.
+    Handshake,
+    /// A client that might begin by itself has had its time.
+    Greeting,
+    /// The request for a WebSocket must have come.
+    Upgrade,
+    /// Logs the number of clients that came too fast.
+    Throttled,
+    /// A dial must have come to something.
+    Dial,
+    /// Interest that was kept is forgotten.
+    Retained,
+    /// A client that speaks MQTT must have said something.
+    KeepAlive,
+    /// A client that speaks MQTT has waited for a session that others fight for.
+    Contested,
+    /// Streams must have answered a client that speaks MQTT.
+    Streams,
+    /// Such a client may take retained messages again.
+    ReadRetained,
+    /// The client's rights may be over.
+    Expiry,
+    /// A hash for a client that is checked again must be tried once more.
+    Recheck,
+}
+
+/// Timers that are running.
+pub(super) struct Timers {
+    wheel: Wheel<(Token, Timer)>,
+    /// Those that are due, while they are looked at.
+    due: Vec<(Token, Timer)>,
+}
+
+impl Timers {
+    pub(super) fn new(now: Time) -> Self {
+        Self { wheel: Wheel::new(now), due: Vec::new() }
+    }
+
+    /// Notes what must happen to a connection at a time, or soon after.
+    pub(super) fn schedule(&mut self, at: Time, token: Token, timer: Timer) {
+        self.wheel.schedule(at, (token, timer));
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Time> {
+        self.wheel.next_deadline()
+    }
+}
+
+impl Engine {
+    /// Looks at everything that is due.
+    pub(super) fn expire(&mut self) {
+        let mut due = std::mem::take(&mut self.timers.due);
+        self.timers.wheel.advance(self.now, &mut due);
+        for (token, timer) in due.drain(..) {
+            if timer == Timer::Dial {
+                self.dial_due(token);
+            } else if timer == Timer::Deferred {
+                self.try_deferred();
+            } else if timer == Timer::Retained {
+                self.retained_due();
+            } else if timer == Timer::Recheck {
+                self.recheck_next();
+            } else if timer == Timer::Throttled {
+                self.tell_throttled();
+            } else if timer == Timer::Barrier {
+                self.barrier_due(token);
+            } else if self.links.is_live(token) {
+                match timer {
+                    Timer::Login => self.login_due(token),
+                    Timer::Ping => self.ping_due(token, false),
+                    Timer::FirstPing => self.ping_due(token, true),
+                    Timer::Write => self.write_due(token),
+                    Timer::Linger => self.linger_due(token),
+                    Timer::Expiry => self.expiry_due(token),
+                    Timer::Contested => self.end_duplicate(ConnSlot::of(token)),
+                    Timer::Streams => self.streams_due(token),
+                    Timer::ReadRetained => self.read_retained(ConnSlot::of(token)),
+                    Timer::KeepAlive => self.keep_alive_due(token),
+                    Timer::RoutePing => self.route_ping_due(token),
+                    Timer::Handshake if self.handshakes.has(ConnSlot::of(token)) => {
+                        self.client_handshake_due(token);
+                    }
+                    Timer::Handshake => self.handshake_due(token),
+                    Timer::Greeting => self.greeting_due(token),
+                    Timer::Upgrade => self.upgrade_due(token),
+                    Timer::Dial
+                    | Timer::Barrier
+                    | Timer::Deferred
+                    | Timer::Throttled
+                    | Timer::Retained
+                    | Timer::Recheck => {}
+                }
+            }
+        }
+        self.timers.due = due;
+    }
+
+    pub(super) fn schedule_ping(&mut self, token: Token, after: Duration) {
+        self.timers.schedule(self.now + after, token, Timer::Ping);
+    }
+
+    /// Schedules the PING after CONNECT, spread so that clients that came together are not asked
+    /// together.
+    pub(super) fn schedule_first_ping(&mut self, token: Token, interval: Duration) {
+        let soonest = FIRST_PING.min(interval);
+        let spread = soonest.mul_f64(self.random.f64() * 0.2);
+        self.timers.schedule(self.now + soonest + spread, token, Timer::FirstPing);
+    }
+
+    fn login_due(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        if self.hubs.has(slot) {
+            return self.hub_due(slot);
+        }
+        if self.is_gateway(slot) {
+            return self.gateway_due(slot);
+        }
+        let waits = |phase| phase == Phase::Greeted || phase == Phase::Verifying;
+        let client = self.sessions.client(slot);
+        let route = self.sessions.route(slot);
+        if client.is_some_and(|client| waits(client.phase))
+            || route.is_some_and(|route| route.phase == RoutePhase::Greeted)
+        {
+            self.close(slot, CloseReason::AuthenticationTimeout.into());
+        }
+    }
+
+    fn ping_due(&mut self, token: Token, after_connect: bool) {
+        let slot = ConnSlot::of(token);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let interval = self.options.ping_interval_of(client);
+        let pings = &client.pings;
+        let first = pings.sent_at == Time::ZERO;
+        if first && pings.first_scheduled != after_connect {
+            // CONNECT came meanwhile, and with it a timer of its own.
+            return;
+        }
+        // A client that was heard of needs no PING, except for the first, which measures the round trip.
+        if !first && self.now - client.publisher.heard_at < interval {
+            client.pings.outstanding = 0;
+            return self.schedule_ping(token, interval);
+        }
+        // A PING that waits behind bulk says nothing about a client that takes the bulk.
+        let link = self.links.at(slot);
+        let drains = link.is_some_and(|link| link.drains(self.now, interval));
+        if drains && pings.outstanding > 0 {
+            return self.schedule_ping(token, interval);
+        }
+        // A paused client is not read from: its silence is ours.
+        if !client.is_paused() && pings.outstanding + 1 > self.options.ping_max {
+            match client.door {
+                Door::Leafnodes | Door::Hub => self.counters.stale_leafs += 1,
+                Door::Gateways | Door::OtherCluster => self.counters.stale_gateways += 1,
+                _ => self.counters.stale_clients += 1,
+            }
+            return self.close(slot, CloseReason::StaleConnection.into());
+        }
+        client.pings.outstanding += 1;
+        client.pings.sent_at = self.now;
+        self.trace_answer(slot, "PING");
+        self.reply(slot, encode::PING);
+        self.schedule_ping(token, interval);
+    }
+
+    fn linger_due(&mut self, token: Token) {
+        if self.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
+            self.cut(ConnSlot::of(token));
+        }
+    }
+}
