@@ -3,3 +3,16 @@
 mod plain;
 mod rust;
 mod tls;
+
+/// Arguments of the CLI's health check, without its latency thresholds of 500 ms.
+const CHECK_CONNECTION: &[&str] = &[
+    "server",
+    "check",
+    "connection",
+    "--connect-warn=1m",
+    "--connect-critical=2m",
+    "--rtt-warn=1m",
+    "--rtt-critical=2m",
+    "--req-warn=1m",
+    "--req-critical=2m",
+];

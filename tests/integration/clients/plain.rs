@@ -24,7 +24,7 @@ fn the_nats_command_works(kind: Kind) {
     let home = tempfile::tempdir().unwrap();
     let cli = Cli { program: &program, url: broker.url(), home: home.path() };
 
-    cli.run(&["server", "check", "connection"], "OK Connection OK");
+    cli.run(super::CHECK_CONNECTION, "OK Connection OK");
     cli.run(&["rtt", "3"], "nats://127.0.0.1");
     cli.publishes_and_subscribes();
     cli.asks_and_replies();

@@ -111,9 +111,9 @@ fn the_nats_command_speaks_tls(kind: Kind) {
         said
     };
     let tls = |broker: &Broker| format!("tls://127.0.0.1:{}", broker.port);
-    let check = ["server", "check", "connection"];
-    assert!(run(&tls(&broker), &check).contains("OK Connection OK"));
-    assert!(run(&websocket(&broker), &check).contains("OK Connection OK"));
+    let check = super::CHECK_CONNECTION;
+    assert!(run(&tls(&broker), check).contains("OK Connection OK"));
+    assert!(run(&websocket(&broker), check).contains("OK Connection OK"));
     assert!(run(&tls(&first), &["--tlsfirst", "rtt", "1"]).contains("tls://127.0.0.1"));
     let bench = ["bench", "pub", "a", "--msgs", "5000", "--size", "1024", "--no-progress"];
     assert!(run(&tls(&broker), &bench).contains("msgs/sec"));

@@ -124,6 +124,8 @@ impl Observers {
 
 /// Keeps a subscriber from becoming a slow consumer during an attack.
 fn read_in_background(mut client: Client) -> Receiver<Message> {
+    // An observer may be idle for a whole attack; `receive` has the deadline.
+    client.socket().set_read_timeout(None).unwrap();
     let (sender, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         loop {
