@@ -17,11 +17,12 @@ use std::time::Duration;
 use ring::Ring;
 use ring::uring::{Uring, UringOptions};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
+use ringmesh::conn::{ClientLimits, EngineOptions};
 use ringmesh::proto::info::{InfoTemplate, ServerInfo};
 use ringmesh::routing::mailbox;
 use ringmesh::routing::outbound::OutboundLimits;
 use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{ClientLimits, Engine, EngineOptions, Shared};
+use ringmesh::shard::{Engine, Shared};
 
 /// Counts what the threads that say so allocate.
 struct Counting;
@@ -159,7 +160,7 @@ fn options() -> EngineOptions {
         server_id: "NSIM".into(),
         cluster_name: "".into(),
         accounts: Arc::default(),
-        routes: ringmesh::shard::RouteOptions::default(),
+        routes: ringmesh::conn::route::RouteOptions::default(),
         trace: None,
     }
 }

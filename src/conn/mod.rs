@@ -3,28 +3,45 @@
 //! A session knows what its peer said and may do; it knows no other peer, no queue and no ring. The sessions
 //! of a shard stand in a [`SessionTable`].
 
-mod client;
+mod context;
+mod disconnect;
+pub mod gateway;
 mod input;
-mod mqtt;
+mod kind;
+mod label;
+pub mod leaf;
+pub mod mqtt;
+mod options;
+mod policy;
 mod publisher;
-mod route;
+pub mod route;
+mod session;
 mod sids;
 mod table;
+mod timer;
 
 use std::time::Duration;
 
-pub use crate::routing::router::cached_publish::CachedPublish;
-pub(crate) use crate::routing::router::cached_publish::{Recipient, RecipientGroup};
-pub use client::{
-    About, Authenticated, Claim, Client, ClientOptions, Door, Gateway, HeaderSupport, Introduction,
-    Leaf, Phase, Pings,
-};
 pub use input::{CARRIED_MAX, Input, PartialPayload, Waiting};
-pub use mqtt::{Arrival, Awaited, Mqtt, Retained, Then, Will};
+pub use kind::{ConnectionKind, ProtocolState};
+pub use options::{
+    ClientLimits, ClientTls, EngineOptions, TraceOptions, WebSocketRules, WriteLimit,
+};
 pub use publisher::{PauseReason, Publisher, ReadState};
-pub use route::{PingSent, Registration, Route, RouteLane, RoutePhase, SubjectRule};
+pub use session::{
+    About, Authenticated, Claim, Client, ClientOptions, HeaderSupport, Introduction, Phase, Pings,
+};
 pub use sids::{SidIndex, Sids};
 pub use table::SessionTable;
+
+pub(crate) use context::{Context, Parts};
+pub(crate) use disconnect::Disconnect;
+pub(crate) use label::{Label, member};
+pub(crate) use policy::{Ingested, Policy, Sender, Trust};
+pub(crate) use timer::Timer;
+
+pub use crate::routing::router::cached_publish::CachedPublish;
+pub(crate) use crate::routing::router::cached_publish::{Recipient, RecipientGroup};
 
 /// A round trip as nats-server tells it: below a millisecond it counts whole microseconds.
 #[must_use]

@@ -4,7 +4,8 @@ use ring::{Time, Token};
 
 use crate::base::ids::{ShardId, ShardSet};
 
-use super::{CachedPublish, Input};
+use super::CachedPublish;
+use super::input::Input;
 
 /// A connection as a source of operations and messages.
 pub struct Publisher {

@@ -5,7 +5,9 @@
 
 use crate::base::ids::ConnSlot;
 
-use super::{Client, Publisher, Route};
+use super::publisher::Publisher;
+use super::route::Route;
+use super::session::Client;
 
 /// See the module's documentation.
 #[derive(Default)]
@@ -177,7 +179,7 @@ mod tests {
     use ring::Time;
 
     use super::*;
-    use crate::conn::RoutePhase;
+    use crate::conn::route::RoutePhase;
 
     #[test]
     fn a_slot_has_a_client_or_a_route_and_each_is_found_as_what_it_is() {

@@ -14,14 +14,14 @@ use crate::config::{
     Advertise, ClusterOptions, HandshakeFirst, LeafRemote, Loaded, Options, RoutePermissions,
     RouteUrl, SubBarrier, SubjectRules, TlsOptions, WriteTimeout,
 };
-use crate::conn::SubjectRule;
+use crate::conn::route::{RouteOptions, RouteTls, SubjectRule};
+use crate::conn::{ClientLimits, EngineOptions, TraceOptions};
 use crate::jetstream::{ConsumerLimits, JetStreamOptions};
 use crate::proto::info::{
     COMPATIBLE_VERSION, GIT_COMMIT, InfoTemplate, LANGUAGE, OWN_VERSION, ServerInfo,
 };
 use crate::routing::outbound::OutboundLimits;
 use crate::server::mesh::ClientUrls;
-use crate::shard::{ClientLimits, EngineOptions, RouteOptions, RouteTls, TraceOptions};
 
 use super::cluster::{ClusterFacts, client_urls};
 use super::gateways;

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use crate::auth::ConnectionTypes;
 use crate::base::report::LeafnodeSettings;
 use crate::config::{LeafWrites, LeafnodeOptions, Options, WriteTimeout};
+use crate::conn::WriteLimit;
+use crate::conn::leaf::LeafnodeRules;
 use crate::proto::info::ServerInfo;
 use crate::proto::leaf_handshake::LeafInfo;
-use crate::shard::{LeafnodeRules, WriteLimit};
 
 use super::cluster::client_urls;
 use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};

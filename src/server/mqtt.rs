@@ -5,7 +5,7 @@ use std::sync::Arc;
 use crate::auth::ConnectionTypes;
 use crate::base::report::MqttSettings;
 use crate::config::{MqttOptions, Options};
-use crate::shard::MqttRules;
+use crate::conn::mqtt::MqttRules;
 
 use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT};
 use super::log_ins::authenticator;

@@ -11,9 +11,10 @@ use ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::config::{self, Options};
+use crate::conn::EngineOptions;
 use crate::routing::mailbox::{self, ListenerKind, Mailboxes};
 use crate::shard::event_loop::Shard;
-use crate::shard::{Engine, EngineOptions, HashRequest, ShardCommand, ShardEvent, Shared};
+use crate::shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 
 use super::facts::{self, DerivedOptions, Identity};
 use super::handshakers::{self, Handshakers};

@@ -10,9 +10,9 @@ use ring::file::{Disk, FileOp, FileOutcome, LocalDisk};
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
+use crate::conn::EngineOptions;
 use crate::jetstream::{Home, JetStream};
 use crate::server::mesh::BootstrapServer;
-use crate::shard::EngineOptions;
 use crate::storage::JournalOptions;
 
 /// The directory of the journal.

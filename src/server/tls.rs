@@ -4,7 +4,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
-use crate::shard::{ClientTls, HubTls, RouteTls};
+use crate::conn::ClientTls;
+use crate::conn::route::RouteTls;
+use crate::shard::HubTls;
 use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 
 /// Certificates, by kind of connection.

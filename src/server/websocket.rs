@@ -6,8 +6,8 @@ use std::time::Duration;
 use crate::auth::ConnectionTypes;
 use crate::base::report::WebSocketSettings;
 use crate::config::{Options, WebSocketOptions};
+use crate::conn::WebSocketRules;
 use crate::proto::info::{InfoTemplate, ServerInfo};
-use crate::shard::WebSocketRules;
 use crate::transport::websocket::upgrade::Rules;
 
 use super::cluster::client_urls;

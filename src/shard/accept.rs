@@ -8,12 +8,11 @@ use ring::{OwnedSocket, Token};
 use crate::auth;
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::{Client, Door};
+use crate::conn::{Client, ConnectionKind, Timer};
 use crate::routing::mailbox::{ListenerKind, ShardMessage};
 use crate::routing::outbound::{Link, ReceiveMode};
 
 use super::Engine;
-use super::timers::Timer;
 
 /// Connections to servers of other clusters at once. They do not count as clients.
 const GATEWAYS_MAX: usize = 1024;
@@ -88,51 +87,53 @@ impl Engine {
     /// Serves a connection from now on.
     pub fn adopt(&mut self, socket: OwnedSocket, peer: SocketAddr, kind: ListenerKind) {
         match kind {
-            ListenerKind::Clients => self.adopt_client(socket, peer, Door::Clients),
-            ListenerKind::WebSockets => self.adopt_client(socket, peer, Door::WebSockets),
-            ListenerKind::Leafnodes => self.adopt_client(socket, peer, Door::Leafnodes),
-            ListenerKind::Gateways => self.adopt_client(socket, peer, Door::Gateways),
-            ListenerKind::Mqtt => self.adopt_client(socket, peer, Door::Mqtt),
+            ListenerKind::Clients => self.adopt_client(socket, peer, ConnectionKind::Client),
+            ListenerKind::WebSockets => self.adopt_client(socket, peer, ConnectionKind::WebSocket),
+            ListenerKind::Leafnodes => self.adopt_client(socket, peer, ConnectionKind::InboundLeaf),
+            ListenerKind::Gateways => {
+                self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
+            }
+            ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
             ListenerKind::Routes => self.adopt_route(socket, peer, None),
         }
     }
 
-    fn adopt_client(&mut self, socket: OwnedSocket, peer: SocketAddr, door: Door) {
+    fn adopt_client(&mut self, socket: OwnedSocket, peer: SocketAddr, kind: ConnectionKind) {
         if self.accepting.has_stopped(ListenerKind::Clients) {
             // It came in while the listener was being closed.
             return self.close_socket(socket);
         }
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));
         let slot = ConnSlot::of(token);
-        let is_leaf = door == Door::Leafnodes;
+        let is_leaf = kind == ConnectionKind::InboundLeaf;
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
-        let (open, most) = if door == Door::Gateways {
+        let (open, most) = if kind == ConnectionKind::InboundGateway {
             (self.gateway_slots().len(), GATEWAYS_MAX)
         } else {
             let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             (open, self.options.limits.max_connections)
         };
         let mut client = Client::new(cid, peer, self.now);
-        client.door = door;
+        client.kind = kind;
         let auth = self.options.auth_of(&client);
         client.nonce = (auth.wants_nonce() || is_leaf).then(|| auth::nonce(self.seed, cid));
         self.sessions.insert_client(slot, client);
-        self.counters.total_connections += u64::from(door != Door::Gateways);
+        self.counters.total_connections += u64::from(kind != ConnectionKind::InboundGateway);
         if is_leaf {
             tracing::info!("{peer} - lid:{cid} - Leafnode connection created");
-        } else if door == Door::Gateways {
+        } else if kind == ConnectionKind::InboundGateway {
             tracing::info!("{peer} - gid:{cid} - Processing inbound gateway connection");
         } else if let Some(client) = self.sessions.client(slot) {
             tracing::debug!("{} - Client connection created", self.label(client));
         }
-        if self.options.takes_proxies && door == Door::Clients {
+        if self.options.takes_proxies && kind == ConnectionKind::Client {
             self.proxied.await_header(slot);
         }
-        if !self.speaks_second(door) {
+        if !self.speaks_second(kind) {
             self.send_info(slot);
         }
-        if let Some(link) = self.links.at_mut(slot).filter(|_| self.options.tls_of(door).is_some())
+        if let Some(link) = self.links.at_mut(slot).filter(|_| self.options.tls_of(kind).is_some())
         {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
@@ -142,7 +143,7 @@ impl Engine {
         }
         match self.expect_handshake(token) {
             true => {}
-            false if door == Door::WebSockets => self.await_upgrade(token),
+            false if kind == ConnectionKind::WebSocket => self.await_upgrade(token),
             false => self.begin_session(token),
         }
     }
@@ -151,12 +152,12 @@ impl Engine {
     pub(super) fn begin_session(&mut self, token: Token) {
         let Some(client) = self.sessions.client(ConnSlot::of(token)) else { return };
         let auth = self.options.auth_of(client);
-        let needs_connect =
-            auth.required() || !matches!(client.door, Door::Clients | Door::WebSockets);
+        let needs_connect = auth.required()
+            || !matches!(client.kind, ConnectionKind::Client | ConnectionKind::WebSocket);
         if needs_connect {
             self.timers.schedule(self.now + auth.timeout(), token, Timer::Login);
         }
-        if !client.door.is_of_mqtt() {
+        if !client.kind.is_mqtt() {
             self.schedule_ping(token, self.options.ping_interval_of(client));
         }
         if !needs_connect && let Err(end) = self.admit_anonymous(ConnSlot::of(token)) {

@@ -37,15 +37,14 @@ use ring::{Time, Token};
 
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::conn::{Door, PauseReason};
+use crate::conn::{ConnectionKind, Disconnect, EngineOptions, PauseReason, Timer};
 use crate::routing::mailbox::{MessageSource, ShardMessage};
 use crate::routing::outbound::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
 };
 
+use super::Engine;
 use super::jetstream_inbox::PublisherId;
-use super::timers::Timer;
-use super::{Disconnect, Engine, EngineOptions};
 
 /// The high-water mark is a quarter of `max_pending`, and at most this: what waits longer leaves the
 /// processor's cache. Measured (routed, 4 KiB): 4 and 8 MiB take 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
@@ -223,7 +222,7 @@ impl Engine {
         }
         let Some(client) = self.sessions.client(slot) else { return };
         // By a gateway come the messages of many publishers: they do not wait for a client of one of them.
-        let waits_for_room = client.door.is_of_gateways();
+        let waits_for_room = client.kind.is_gateway();
         let throttled = &self.backpressure.throttled;
         if !throttled.is_empty() && !waits_for_room && throttled.contains(&self.links.token(slot)) {
             return self.pause(slot, PauseReason::JetStreamBacklog);
@@ -508,12 +507,16 @@ impl Engine {
     /// Closes a connection that does not take what waits for it.
     fn close_slow(&mut self, slot: ConnSlot, reason: CloseReason) {
         if let Some(client) = self.sessions.client(slot) {
-            match client.door {
-                Door::Leafnodes | Door::Hub => self.counters.slow_consumers_leafs += 1,
-                Door::Gateways | Door::OtherCluster => self.counters.slow_consumers_gateways += 1,
+            match client.kind {
+                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
+                    self.counters.slow_consumers_leafs += 1
+                }
+                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                    self.counters.slow_consumers_gateways += 1
+                }
                 _ => self.counters.slow_consumers_clients += 1,
             }
-            if !client.door.is_of_gateways() {
+            if !client.kind.is_gateway() {
                 self.tallies.of(client.account).slow_consumers += 1;
             }
         } else {

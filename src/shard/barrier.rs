@@ -12,10 +12,10 @@ use std::time::Duration;
 use ring::Token;
 
 use crate::base::ids::{ConnSlot, ShardId};
+use crate::conn::Timer;
 use crate::routing::mailbox::ShardMessage;
 
 use super::Engine;
-use super::timers::Timer;
 
 /// How long a route may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -9,9 +9,9 @@ use crate::auth::callout::{Admission, Applicant, ApplicantTls};
 use crate::auth::{Identity, Login, Standing, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
-use crate::conn::{Claim, Client, PauseReason, Phase};
+use crate::conn::{Claim, Client, Disconnect, PauseReason, Phase};
 
-use super::{Disconnect, Engine, ShardEvent};
+use super::{Engine, ShardEvent};
 
 /// Requests of this shard that may be under way; further clients are refused.
 const UNDER_WAY_MAX: usize = 1024;

@@ -8,16 +8,15 @@ use std::time::Duration;
 
 use ring::Time;
 
-use crate::auth::account::Accounts;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{About, Claim, Client, Door, Phase};
+use crate::conn::{About, Claim, Client, Disconnect, Label, member};
 use crate::proto::client::ParseError;
 use crate::proto::encode::Violation;
 use crate::proto::quote::{Plain, Quoted};
 use crate::proto::{redact, refusal};
 
-use super::{Disconnect, Engine};
+use super::Engine;
 
 /// The times at which lines that are not logged each time were logged last.
 #[derive(Default)]
@@ -166,70 +165,6 @@ impl Engine {
     ) -> Disconnect {
         self.log_error(slot, refusal::of_end(at, behind));
         error.into()
-    }
-}
-
-/// The beginning of lines about a client: where it comes from, its number, and once it is logged in also
-/// what it runs and who it is.
-pub(super) struct Label<'a> {
-    client: &'a Client,
-    accounts: &'a Accounts,
-}
-
-impl fmt::Display for Label<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Client { peer, cid, phase, account, about, door, .. } = self.client;
-        if let Some(origin) = about.as_ref().and_then(|about| about.forwarded_for) {
-            write!(f, "{origin}/")?;
-        }
-        let kind = match door {
-            Door::Clients => "cid",
-            Door::WebSockets => "wid",
-            Door::Mqtt => "mid",
-            Door::MqttSockets => "mid_ws",
-            Door::Leafnodes | Door::Hub if self.client.is_framed_leaf() => "lid_ws",
-            Door::Leafnodes | Door::Hub => "lid",
-            Door::Gateways | Door::OtherCluster => "gid",
-        };
-        write!(f, "{peer} - {kind}:{cid}")?;
-        if let Some(mqtt) = &self.client.mqtt {
-            return write!(f, " - {}", Quoted(mqtt.record.id.as_bytes()));
-        }
-        // As with the peer, lines about servers say no more.
-        let is_client = !door.is_of_leafs() && !door.is_of_gateways();
-        let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
-        let Some(about) = about.as_deref().filter(|_| is_in) else { return Ok(()) };
-        let program = program(about);
-        if !program.is_empty() {
-            write!(f, " - {}", Quoted(program.as_bytes()))?;
-        }
-        if let Some(member) = member(about) {
-            let member = format!("{}/{member}", self.accounts.label(*account));
-            write!(f, " - {}", Quoted(member.as_bytes()))?;
-        }
-        Ok(())
-    }
-}
-
-/// The program that a client runs: `v1.2:go:name`, as far as it has said so.
-fn program(about: &About) -> String {
-    let version = match &*about.version {
-        "" => String::new(),
-        version => format!("v{version}"),
-    };
-    let parts = [&*version, &*about.lang, &*about.name];
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
-}
-
-/// The identity of a client: `user:ann`.
-fn member(about: &About) -> Option<String> {
-    match &about.claim {
-        Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),
-        Some(Claim::User(user)) => Some(format!("user:{user}")),
-        Some(Claim::Jwt(key)) => Some(format!("jwt:{key}")),
-        Some(Claim::Token) => Some("token".to_owned()),
-        None if about.user.is_empty() => None,
-        None => Some(format!("user:{}", about.user)),
     }
 }
 

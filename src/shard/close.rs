@@ -16,13 +16,12 @@ use ring::{Direction, Op};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::report::{ConnectionReport, End as ReportedEnd};
-use crate::conn::{Door, Input};
+use crate::conn::{Disconnect, Input, Timer};
 use crate::routing::outbound::Closing;
 
 use super::teardown::EndedSession;
-use super::timers::{LINGER, Timer};
-use super::websocket;
-use super::{Disconnect, Engine};
+use super::timers::LINGER;
+use super::{Engine, websocket};
 
 impl Engine {
     /// Ends a connection: its subscriptions get no messages any more, and its peer is told why where
@@ -47,15 +46,7 @@ impl Engine {
             self.trace_error(slot, error);
             self.send_error(slot, error);
         }
-        self.report_closed_route(slot, end.reason);
-        self.report_closed_hub(slot);
-        self.report_closed_gateway(slot);
-        if end.reason == CloseReason::AuthenticationFailure {
-            self.counters.auth_errors += 1;
-        }
-        self.remember_closed(slot, end.reason);
-        self.note_closed(slot, end.reason);
-        self.leave_mqtt(slot);
+        self.on_closing(slot, end);
         self.withdraw(slot);
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
@@ -88,14 +79,10 @@ impl Engine {
         self.proxied.forget(slot);
         self.upgrades.forget(slot);
         self.drop_input(&mut client.publisher.input);
-        if !client.door.is_of_gateways() {
+        if !client.kind.is_gateway() {
             self.shared.clients.fetch_sub(1, Ordering::Relaxed);
         }
-        let ids = match client.door {
-            Door::Leafnodes | Door::Hub => self.forget_leaf(slot, client.account),
-            Door::Gateways | Door::OtherCluster => self.forget_gateway(slot),
-            Door::Clients | Door::WebSockets | Door::Mqtt | Door::MqttSockets => client.sids.ids(),
-        };
+        let ids = self.take_subscriptions(slot, &client);
         self.tear_down(slot, ids, EndedSession::Client(client));
     }
 
@@ -108,18 +95,18 @@ impl Engine {
         }
     }
 
-    fn remember_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+    pub(super) fn remember_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.client(slot)) else {
             return;
         };
         let label = self.label(client);
-        if let Some(leaf) = &client.leaf {
+        if let Some(leaf) = client.state.leaf() {
             let remote = match &*leaf.connect.name {
                 "" => String::new(),
                 name => format!(" - Remote: {name}"),
             };
             tracing::info!("{label} - Leafnode connection closed: {reason}{remote}");
-        } else if client.door.is_of_gateways() {
+        } else if client.kind.is_gateway() {
             let name = client.about.as_ref().map_or("", |about| &about.name);
             let remote = if name.is_empty() { "" } else { " - Remote: " };
             tracing::info!("{label} - Gateway connection closed: {reason}{remote}{name}");
@@ -187,7 +174,7 @@ impl Engine {
     /// Closes clients, as many as are `left` to close, and counts them down. Routes and gateways stay.
     pub(super) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
         let is_client = |slot: ConnSlot| {
-            self.sessions.client(slot).is_some_and(|client| !client.door.is_of_gateways())
+            self.sessions.client(slot).is_some_and(|client| !client.kind.is_gateway())
         };
         let open: Vec<ConnSlot> = self
             .links

@@ -5,10 +5,10 @@ use std::sync::atomic::AtomicUsize;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{Client, Introduction, Publisher};
+use crate::conn::{Client, EngineOptions, Introduction, Publisher};
 use crate::routing::outbound::Closing;
 
-use super::{Engine, EngineOptions, ShardCommand};
+use super::{Engine, ShardCommand};
 
 impl Engine {
     pub(super) fn on_command(&mut self, command: ShardCommand) {

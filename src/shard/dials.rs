@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use ring::{Errno, Op, OwnedSocket, Token};
 
+use crate::conn::Timer;
+
 use super::hubs::{Hub, HubEvent};
 use super::route_commands::RouteEvent;
-use super::timers::Timer;
 use super::{Engine, GatewayEvent, OtherCluster, ShardEvent};
 
 /// Dials that are under way.

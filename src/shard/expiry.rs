@@ -4,9 +4,9 @@ use ring::Token;
 
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
+use crate::conn::{Disconnect, Timer};
 
-use super::timers::Timer;
-use super::{Disconnect, Engine};
+use super::Engine;
 
 impl Engine {
     /// Closes the client when its rights end, if they do.

@@ -15,7 +15,7 @@ use ring::Token;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use crate::base::subject::{self, FilterBuf, NameBuf, SubjectError, WAY_HASH_LEN};
-use crate::conn::Door;
+use crate::conn::{ConnectionKind, Disconnect};
 use crate::proto::gateway_handshake::encode_account;
 use crate::proto::route::{Interest, encode_interest, interest_len_max};
 use crate::routing::mailbox::Side;
@@ -25,7 +25,7 @@ use crate::routing::sublist::Owner;
 use super::announcements::ENTRIES_A_TURN;
 use super::gateways::Greeted;
 use super::leaf_interest::Source;
-use super::{Disconnect, Engine, OtherCluster};
+use super::{Engine, OtherCluster};
 
 /// The gateways of the first shard, beside their sessions.
 pub(super) struct Gateways {
@@ -106,7 +106,10 @@ impl Engine {
         interest: &Interest<'_>,
     ) -> Result<(), Disconnect> {
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
-        if client.door != Door::OtherCluster || !client.has_joined_gateway() || interest.leaf {
+        if client.kind != ConnectionKind::OutboundGateway
+            || !client.has_joined_gateway()
+            || interest.leaf
+        {
             self.log_error(
                 slot,
                 "Received RS+ or RS- where the other side has no interest to tell",
@@ -135,7 +138,7 @@ impl Engine {
 
     fn set_gateway_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, is_wanted: bool) {
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        let Some(gateway) = &mut client.gateway else { return };
+        let Some(gateway) = client.state.gateway_mut() else { return };
         if is_wanted && gateway.subscriptions >= INTEREST_MAX {
             return self.log_subscription_limit(slot);
         }
@@ -164,7 +167,7 @@ impl Engine {
     pub(super) fn open_way(&mut self, account: AccountId, reply: &[u8]) {
         let Some((cluster, _)) = subject::way(reply) else { return };
         let is_it = |slot: &ConnSlot| {
-            let gateway = self.sessions.client(*slot).and_then(|client| client.gateway.as_ref());
+            let gateway = self.sessions.client(*slot).and_then(|client| client.state.gateway());
             gateway.is_some_and(|gateway| gateway.hash.as_bytes() == cluster)
         };
         let Some(slot) = self.router.gateways.iter().copied().find(is_it) else { return };
@@ -208,7 +211,7 @@ impl Engine {
     fn write_to_gateway(&mut self, slot: ConnSlot, key: InterestKey<'_>, is_wanted: bool) {
         let Some(rules) = &self.options.gateways else { return };
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        let Some(gateway) = &mut client.gateway else { return };
+        let Some(gateway) = client.state.gateway_mut() else { return };
         let Some((link, pool)) = self.links.writer(slot) else { return };
         let account = self.options.accounts.name(key.account);
         let is_new = !gateway.accounts.contains_key(&key.account);
@@ -266,7 +269,7 @@ impl Engine {
             self.on_ping(slot);
             return Ok(());
         }
-        let gateway = self.sessions.client_mut(slot).and_then(|client| client.gateway.as_mut());
+        let gateway = self.sessions.client_mut(slot).and_then(|client| client.state.gateway_mut());
         let Some(gateway) = gateway else { return Ok(()) };
         gateway.pongs += 1;
         if gateway.pongs > PONGS_MAX {
@@ -276,7 +279,7 @@ impl Engine {
     }
 
     fn answer_late_pings(&mut self, slot: ConnSlot) {
-        let gateway = self.sessions.client_mut(slot).and_then(|client| client.gateway.as_mut());
+        let gateway = self.sessions.client_mut(slot).and_then(|client| client.state.gateway_mut());
         let pongs = gateway.map_or(0, |gateway| std::mem::take(&mut gateway.pongs));
         for _ in 0..pongs {
             self.pong(slot);
@@ -288,7 +291,7 @@ impl Engine {
         if self.mail.shard != ShardId::FIRST || !self.options.has_gateways() {
             return Vec::new();
         }
-        let gateways = self.sessions.clients().filter(|(_, client)| client.door.is_of_gateways());
+        let gateways = self.sessions.clients().filter(|(_, client)| client.kind.is_gateway());
         gateways.map(|(slot, _)| slot).collect()
     }
 }

@@ -16,12 +16,15 @@ use std::time::Duration;
 
 use ring::{OwnedSocket, Token};
 
-use crate::auth::{Authenticator, Identity};
+use crate::auth::Identity;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, WAY_HASH_LEN};
 use crate::base::work;
-use crate::conn::{Client, Door, Gateway, Introduction, Phase};
+use crate::conn::gateway::Gateway;
+use crate::conn::{
+    Client, ConnectionKind, Disconnect, Introduction, Phase, Policy, ProtocolState, Timer,
+};
 use crate::proto::client::ParseError;
 use crate::proto::connect::Connect;
 use crate::proto::encode::{self, CRLF};
@@ -32,21 +35,7 @@ use crate::routing::mailbox::{Inbound, ListenerKind};
 use crate::routing::outbound::Link;
 use crate::routing::router::{Message, Origin, stays_in_cluster};
 
-use super::pipeline::Policy;
-use super::timers::Timer;
-use super::{ClientTls, Disconnect, Engine, HubTls, ShardEvent};
-
-/// How servers of other clusters connect, and what they are told.
-pub struct GatewayRules {
-    /// Decides which of them may log in.
-    pub auth: Arc<Authenticator>,
-    /// TLS, where it is used.
-    pub tls: Option<Arc<ClientTls>>,
-    /// This server's INFO, with the name of its cluster.
-    pub info: GatewayInfo,
-    /// The clusters that may connect, where not all may.
-    pub known: Option<Vec<String>>,
-}
+use super::{Engine, HubTls, ShardEvent};
 
 /// Another cluster that this server dials, and what it says there.
 pub struct OtherCluster {
@@ -108,8 +97,6 @@ const URLS_MAX: usize = 64;
 const TEXT_MAX: usize = 300;
 /// A server that was dialled must speak within this time.
 const FIRST_INFO_WITHIN: Duration = Duration::from_secs(2);
-/// PINGs come at least this often: their round trips say which cluster is the nearest.
-const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// A name or a URL that may be told on.
 fn is_usable(text: &str) -> bool {
@@ -119,7 +106,7 @@ fn is_usable(text: &str) -> bool {
 impl Engine {
     /// Whether a server of another cluster is connected in a slot.
     pub(super) fn is_gateway(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.door.is_of_gateways())
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_gateway())
     }
 
     /// Sends this server's INFO to one of another cluster.
@@ -151,8 +138,8 @@ impl Engine {
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         let mut client = Client::new(cid, peer, self.now);
-        client.door = Door::OtherCluster;
-        client.gateway = Some(Box::new(Gateway {
+        client.kind = ConnectionKind::OutboundGateway;
+        client.state = ProtocolState::Gateway(Box::new(Gateway {
             name: cluster.name.as_str().into(),
             hash: short_name(&cluster.name).into(),
             is_configured: cluster.is_configured,
@@ -178,7 +165,7 @@ impl Engine {
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
         let Some(client) = self.sessions.client(slot) else { return Ok(0) };
-        let has_dialled = client.door == Door::Gateways;
+        let has_dialled = client.kind == ConnectionKind::InboundGateway;
         let is_greeted = has_dialled && client.phase == Phase::Greeted;
         let has_joined = client.has_joined_gateway();
         match route::next(bytes, true) {
@@ -240,7 +227,7 @@ impl Engine {
         (connect.verbose, connect.pedantic, connect.protocol) = (false, false, 0);
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
         let name = introduction.gateway.as_str().into();
-        client.gateway = Some(Box::new(Gateway { name, ..Gateway::default() }));
+        client.state = ProtocolState::Gateway(Box::new(Gateway { name, ..Gateway::default() }));
         client.connect(&connect, self.options.headers, self.now);
         self.check_login(slot, connect)
     }
@@ -249,7 +236,7 @@ impl Engine {
     pub(super) fn admit_gateway(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some(rules) = self.options.gateways.clone() else { return Ok(()) };
         let client = self.sessions.client(slot);
-        let Some(gateway) = client.and_then(|it| it.gateway.as_ref()) else { return Ok(()) };
+        let Some(gateway) = client.and_then(|it| it.state.gateway()) else { return Ok(()) };
         let name = gateway.name.to_string();
         if name.is_empty() {
             let error = ErrorText::GatewayPort;
@@ -281,8 +268,8 @@ impl Engine {
         };
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
         let has_joined = client.has_joined_gateway();
-        match client.door {
-            Door::OtherCluster if !has_joined => self.join_cluster(slot, info),
+        match client.kind {
+            ConnectionKind::OutboundGateway if !has_joined => self.join_cluster(slot, info),
             _ if !has_joined => self.join_gateway(slot, info),
             _ if info.is_about_interest() => Ok(()),
             _ => {
@@ -421,11 +408,11 @@ impl Engine {
     /// Tells the control plane that a gateway ends, and forgets it.
     pub(super) fn report_closed_gateway(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
-        let (Some(gateway), door) = (&client.gateway, client.door) else { return };
+        let (Some(gateway), kind) = (client.state.gateway(), client.kind) else { return };
         let (name, has_joined) = (gateway.name.to_string(), gateway.has_joined);
         self.gateways.greeted.retain(|(greeted, _)| *greeted != slot);
         self.router.gateways.retain(|other| *other != slot);
-        if door == Door::OtherCluster {
+        if kind == ConnectionKind::OutboundGateway {
             self.emit(ShardEvent::Gateway(GatewayEvent::Ended { name }));
         } else if has_joined {
             self.emit(ShardEvent::Gateway(GatewayEvent::Left { name }));
@@ -539,8 +526,10 @@ impl Engine {
     /// Another server's time to introduce itself is over.
     pub(super) fn gateway_due(&mut self, slot: ConnSlot) {
         let client = self.sessions.client(slot).filter(|client| !client.has_joined_gateway());
-        match client.map(|client| client.door) {
-            Some(Door::OtherCluster) => self.close(slot, CloseReason::StaleConnection.into()),
+        match client.map(|client| client.kind) {
+            Some(ConnectionKind::OutboundGateway) => {
+                self.close(slot, CloseReason::StaleConnection.into())
+            }
             Some(_) => self.close(slot, CloseReason::AuthenticationTimeout.into()),
             None => {}
         }
@@ -550,11 +539,6 @@ impl Engine {
 /// The name of a cluster or the id of a server, as subjects of answers have it.
 pub(super) fn short_name(name: &str) -> String {
     node_hash(name)[..WAY_HASH_LEN].to_owned()
-}
-
-/// The time between PINGs to a server of another cluster.
-pub(super) fn ping_interval(of_clients: Duration) -> Duration {
-    of_clients.min(PING_INTERVAL_MAX)
 }
 
 /// Servers that were dialled and have not spoken.

@@ -24,13 +24,14 @@ use ring::{Time, Token};
 
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
-use crate::conn::{Door, PauseReason, ReadState};
+use crate::conn::{
+    ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
+};
 use crate::routing::outbound::{Closing, ReceiveMode, Wire};
-use crate::transport::tls::{self, HandshakeFirst, Tls, TlsAcceptor, TlsError};
+use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
 use crate::transport::{Progress, Transport};
 
-use super::timers::Timer;
-use super::{Disconnect, Engine, EngineOptions};
+use super::Engine;
 
 /// Memory for opened bytes that is kept for the next ones.
 const PLAIN_KEPT: usize = 1 << 20;
@@ -38,26 +39,6 @@ const PLAIN_KEPT: usize = 1 << 20;
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Handshakes are counted over this time, and those that were refused are told of once in it.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
-
-/// How clients speak TLS.
-pub struct ClientTls {
-    /// The server's certificates, and the demands on those of clients.
-    pub acceptor: TlsAcceptor,
-    /// How long a handshake may take.
-    pub timeout: Duration,
-    /// The side that speaks first.
-    pub first: HandshakeFirst,
-    /// Clients may do without.
-    pub is_optional: bool,
-    /// Clients' certificates say who they are.
-    pub maps_users: bool,
-    /// Handshakes that may begin in a second; 0 for any number.
-    pub rate: u32,
-    /// The public keys that clients may have, as digests; any when there are none.
-    pub pins: Vec<String>,
-    /// When the server's certificate ends, in seconds of the Unix epoch.
-    pub not_after: Option<i64>,
-}
 
 /// Handshakes of the last second, counted by all shards together.
 #[derive(Debug, Default)]
@@ -176,16 +157,16 @@ impl Engine {
     }
 
     /// Whether a newcomer hears nothing before TLS, or before it has kept silent for a while.
-    pub(super) fn speaks_second(&self, door: Door) -> bool {
-        let tls = self.options.tls_of(door);
-        matches!(door, Door::WebSockets | Door::Mqtt)
+    pub(super) fn speaks_second(&self, kind: ConnectionKind) -> bool {
+        let tls = self.options.tls_of(kind);
+        matches!(kind, ConnectionKind::WebSocket | ConnectionKind::Mqtt)
             || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
     }
 
     /// How the client in a slot speaks TLS, where it does.
     fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
         let client = self.sessions.client(slot)?;
-        self.options.tls_of(client.door).cloned()
+        self.options.tls_of(client.kind).cloned()
     }
 
     /// A client was accepted; says whether its session must begin after a handshake only.
@@ -412,7 +393,7 @@ impl Engine {
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
-        if client.door == Door::WebSockets {
+        if client.kind == ConnectionKind::WebSocket {
             self.await_upgrade(token);
         } else {
             if !is_greeted {
@@ -474,12 +455,12 @@ impl Engine {
     /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
     /// protocol. Those of hubs cannot be reloaded.
     fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
-        let of = |door| options.tls_of(door).map_or(&[][..], |tls| &tls.pins);
+        let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
         match self.sessions.client(slot) {
             Some(client) if client.is_tunnelled() => {
-                [of(Door::WebSockets), of(client.door.native())]
+                [of(ConnectionKind::WebSocket), of(client.kind.native())]
             }
-            Some(client) => [of(client.door.native()), &[]],
+            Some(client) => [of(client.kind.native()), &[]],
             None if self.sessions.is_route(slot) => {
                 [options.routes.tls.as_ref().map_or(&[][..], |tls| &tls.pins), &[]]
             }

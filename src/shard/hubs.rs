@@ -20,7 +20,8 @@ use crate::auth::{Identity, UserKey};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Name};
-use crate::conn::{Client, Door, Introduction, Leaf, Phase};
+use crate::conn::leaf::Leaf;
+use crate::conn::{Client, ConnectionKind, Disconnect, Introduction, Phase, Timer};
 use crate::proto::encode;
 use crate::proto::hub_handshake::{HubConnect, HubInfo};
 use crate::proto::leaf_handshake::LeafConnect;
@@ -34,8 +35,7 @@ use crate::transport::{Compression, Transport};
 
 use super::leaf_interest::UNNAMED;
 use super::leafs::link_rules;
-use super::timers::Timer;
-use super::{Disconnect, Engine, ShardEvent};
+use super::{Engine, ShardEvent};
 
 /// A hub, and what it is told.
 pub struct Hub {
@@ -159,8 +159,8 @@ impl Engine {
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         self.shared.clients.fetch_add(1, Ordering::Relaxed);
         let mut client = Client::new(cid, peer, self.now);
-        (client.door, client.account) = (Door::Hub, hub.account);
-        client.leaf.get_or_insert_default().is_framed = hub.websocket.is_some();
+        (client.kind, client.account) = (ConnectionKind::OutboundLeaf, hub.account);
+        client.state.init_leaf().is_framed = hub.websocket.is_some();
         self.sessions.insert_client(slot, client);
         self.counters.total_connections += 1;
         let account = self.options.accounts.name(hub.account);
@@ -321,7 +321,7 @@ impl Engine {
         client.about.get_or_insert_default().name = info.server_name.as_str().into();
         let (name, jetstream) = (info.server_name.clone(), info.jetstream);
         let connect = LeafConnect { name, isolate, jetstream, ..LeafConnect::default() };
-        client.leaf.get_or_insert_default().connect = connect;
+        client.state.init_leaf().connect = connect;
     }
 
     /// Everything that follows is said by TLS.
@@ -367,7 +367,7 @@ impl Engine {
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
         client.introduction = Introduction::Connected;
         client.pings.first_scheduled = true;
-        let Some(leaf) = &mut client.leaf else { return Ok(()) };
+        let Some(leaf) = client.state.leaf_mut() else { return Ok(()) };
         (leaf.cluster, leaf.has_joined) = (cluster, true);
         leaf.keeps_sessions = self.options.jetstream.is_some() && leaf.connect.jetstream;
         let max_payload = Some(info.max_payload).filter(|most| *most > 0);
@@ -410,7 +410,7 @@ impl Engine {
             |leaf: &Leaf| leaf.connect.cluster == hub && (leaf.subscriptions > 0 || !is_first);
         let leafs = self.leafs.joined().filter_map(|slot| self.sessions.client(slot));
         let mut leafs = leafs.filter(|client| client.account == account);
-        !hub.is_empty() && leafs.any(|client| client.leaf.as_deref().is_some_and(stays))
+        !hub.is_empty() && leafs.any(|client| client.state.leaf().is_some_and(stays))
     }
 
     /// Tells the control plane that a hub's connection ends.

@@ -16,13 +16,13 @@ use crate::auth::permissions::Principal;
 use crate::base::api::{self, JsOp};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::SubjectBuf;
+use crate::conn::Timer;
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
 
 use super::Engine;
 use super::answers::Question;
 use super::request_info::Told;
-use super::timers::Timer;
 
 /// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;

@@ -14,12 +14,12 @@ use std::time::Duration;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::Client;
+use crate::conn::{Client, Disconnect};
 use crate::proto::hub_handshake::HubInfo;
 use crate::proto::leaf_handshake::LeafInfo;
 use crate::transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
 
-use super::{Disconnect, Engine};
+use super::Engine;
 
 impl Engine {
     /// A leaf node that has not introduced itself asks to compress the connection.
@@ -35,7 +35,7 @@ impl Engine {
         };
         let mode = self.agreed_mode(slot, own.mode, &info)?;
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        let leaf = client.leaf.get_or_insert_default();
+        let leaf = client.state.init_leaf();
         if leaf.compression.is_some() {
             return Err(CloseReason::AuthenticationFailure.into());
         }
@@ -60,7 +60,7 @@ impl Engine {
     pub(super) fn switch_leaf(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client_mut(slot) else { return };
         let rtt = self.now - client.start;
-        let Some(leaf) = &mut client.leaf else { return };
+        let Some(leaf) = client.state.leaf_mut() else { return };
         leaf.is_switching = false;
         if let Some(how) = leaf.compression.clone() {
             self.compress(slot, &how, rtt);
@@ -75,7 +75,7 @@ impl Engine {
         own: &Compression,
         info: &HubInfo,
     ) -> Result<Option<&'static str>, Disconnect> {
-        let known = |client: &Client| client.leaf.as_ref()?.compression.as_ref().map(|it| it.mode);
+        let known = |client: &Client| client.state.leaf()?.compression.as_ref().map(|it| it.mode);
         if let Some(mode) = self.sessions.client(slot).and_then(known) {
             return Ok(Some(mode.as_str()));
         }
@@ -90,7 +90,7 @@ impl Engine {
             thresholds: own.thresholds.clone(),
         };
         if let Some(client) = self.sessions.client_mut(slot) {
-            client.leaf.get_or_insert_default().compression = Some(how.clone());
+            client.state.init_leaf().compression = Some(how.clone());
         }
         if !mode.compresses() {
             return Ok(Some(how.mode.as_str()));
@@ -141,7 +141,7 @@ impl Engine {
     pub(super) fn choose_leaf_level(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
         let rtt = client.pings.rtt;
-        if let Some(how) = client.leaf.as_ref().and_then(|leaf| leaf.compression.as_ref())
+        if let Some(how) = client.state.leaf().and_then(|leaf| leaf.compression.as_ref())
             && rtt > Duration::ZERO
             && let Some(transport) =
                 self.links.at_mut(slot).and_then(|link| link.wire.transport_mut())

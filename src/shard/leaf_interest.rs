@@ -18,7 +18,8 @@ use crate::auth::permissions::Permissions;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot, ShardId, SubscriptionId};
 use crate::base::subject::{self, FilterBuf, Name, SharedName};
-use crate::conn::{Leaf, note_interest};
+use crate::conn::leaf::Leaf;
+use crate::conn::{Disconnect, note_interest};
 use crate::proto::encode::{self, Violation};
 use crate::proto::route::{Interest, encode_leaf_interest, interest_len_max};
 use crate::routing::mailbox::Side;
@@ -26,10 +27,10 @@ use crate::routing::outbound::{Link, Pool};
 use crate::routing::router::{InterestKey, LocalInterest, Part, Sum, must_announce};
 use crate::routing::sublist::Owner;
 
+use super::Engine;
 use super::announcements::ENTRIES_A_TURN;
 use super::hubs::LOOP_REST;
 use super::leafs::keeps_apart;
-use super::{Disconnect, Engine};
 
 /// The leaf nodes of the first shard, beside their sessions.
 pub(super) struct Leafs {
@@ -281,7 +282,7 @@ impl Engine {
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
         client.publisher.active_at = self.now;
         let account = client.account;
-        let Some(leaf) = &client.leaf else { return Ok(()) };
+        let Some(leaf) = client.state.leaf() else { return Ok(()) };
         let (cluster, count) = (leaf.cluster, leaf.subscriptions);
         let Interest { add, subject, queue, .. } = *interest;
         let Ok(key) = InterestKey::new(account, subject, queue) else {
@@ -300,7 +301,7 @@ impl Engine {
         self.announce_leaf(cluster, key, weight.cast_signed() - before.cast_signed());
         self.touch_shards(slot, self.mail.others());
         let client = self.sessions.client_mut(slot);
-        if let Some(leaf) = client.and_then(|client| client.leaf.as_mut()) {
+        if let Some(leaf) = client.and_then(|client| client.state.leaf_mut()) {
             note_interest(&mut leaf.subscriptions, before, weight);
         }
         Ok(())
@@ -434,8 +435,7 @@ impl Engine {
         }
         for slot in &self.leafs.joined {
             let Some(client) = self.sessions.client(*slot) else { continue };
-            let Some(leaf) = client.leaf.as_deref().filter(|_| client.account == key.account)
-            else {
+            let Some(leaf) = client.state.leaf().filter(|_| client.account == key.account) else {
                 continue;
             };
             let is_unheard = |from: u32| from == leaf.cluster || leaf.connect.isolate;
@@ -461,7 +461,7 @@ impl Engine {
             return;
         }
         let Some(client) = self.sessions.client(slot) else { return };
-        let Some(leaf) = &client.leaf else { return };
+        let Some(leaf) = client.state.leaf() else { return };
         let places = self.leafs.wanted.places();
         let from = announcement.next.min(places);
         announcement.next = places.min(from + ENTRIES_A_TURN);

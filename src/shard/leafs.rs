@@ -11,13 +11,14 @@
 
 use std::sync::Arc;
 
+use crate::auth::Identity;
 use crate::auth::permissions::{Lists, Permissions};
-use crate::auth::{Authenticator, Identity};
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::base::subject::{Name, SharedName};
 use crate::base::work;
-use crate::conn::{Leaf, Phase};
+use crate::conn::leaf::Leaf;
+use crate::conn::{Disconnect, Ingested, Phase, Policy};
 use crate::proto::client::ParseError;
 use crate::proto::connect::Connect;
 use crate::proto::encode::{self, CRLF, Violation};
@@ -28,34 +29,15 @@ use crate::routing::outbound::LeafLink;
 use crate::routing::router::{
     Message, Origin, SESSIONS, is_of_sessions, is_of_streams, subjects_of_streams,
 };
-use crate::transport::{Compression, Mode};
+use crate::transport::Mode;
 
+use super::Engine;
 use super::leaf_interest::UNNAMED;
-use super::pipeline::{Ingested, Policy};
-use super::{ClientTls, Disconnect, Engine};
-
-/// How leaf nodes connect.
-pub struct LeafnodeRules {
-    /// Decides which of them may log in.
-    pub auth: Arc<Authenticator>,
-    /// The account of those that log in as no user in particular.
-    pub account: Option<AccountId>,
-    /// None of them hears of the others' interest.
-    pub are_isolated: bool,
-    /// TLS, where it is used.
-    pub tls: Option<Arc<ClientTls>>,
-    /// How this end compresses.
-    pub compression: Compression,
-    /// Older servers are refused.
-    pub min_version: Option<Version>,
-    /// The INFO for them, but for the connection's own fields.
-    pub info: LeafInfo,
-}
 
 impl Engine {
     /// Whether the connection in a slot is a leaf node's.
     pub(super) fn is_leaf(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.door.is_of_leafs())
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_leaf())
     }
 
     /// Carries out one operation of a leaf node. Returns how many bytes it had; 0 when it is not whole.
@@ -166,7 +148,7 @@ impl Engine {
         (connect.no_responders, connect.protocol) = (false, 0);
         let headers = connect.headers && self.options.headers;
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        client.leaf.get_or_insert_default().connect = introduction;
+        client.state.init_leaf().connect = introduction;
         client.describe(&mut connect);
         client.connect(&connect, headers, self.now);
         if let Some(link) = self.links.at_mut(slot) {
@@ -197,7 +179,7 @@ impl Engine {
         if most.is_some_and(|most| self.tallies.of(account).leafs >= u64::from(most)) {
             return self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
         }
-        let Some(leaf) = &mut client.leaf else { return };
+        let Some(leaf) = client.state.leaf_mut() else { return };
         let cluster = &*leaf.connect.cluster;
         leaf.cluster = if leaf.connect.is_hub {
             self.leafs.enter_hub()
@@ -226,7 +208,7 @@ impl Engine {
     /// The version that a leaf node must have, if it has an older one.
     fn missed_version(&self, slot: ConnSlot) -> Option<Version> {
         let least = self.options.leafnodes.as_ref()?.min_version?;
-        let leaf = self.sessions.client(slot)?.leaf.as_ref()?;
+        let leaf = self.sessions.client(slot)?.state.leaf()?;
         (Version::parse(&leaf.connect.version) < Some(least)).then_some(least)
     }
 
@@ -249,7 +231,7 @@ impl Engine {
     /// Whether a server that has logged in may be a leaf node; if not, why, and what it is told.
     fn check_leaf(&self, slot: ConnSlot) -> Result<(), (CloseReason, &'static str)> {
         let Some(client) = self.sessions.client(slot) else { return Ok(()) };
-        let Some(Leaf { connect, .. }) = client.leaf.as_deref() else { return Ok(()) };
+        let Some(Leaf { connect, .. }) = client.state.leaf() else { return Ok(()) };
         if !self.options.accounts.get(client.account).streams.is_empty() {
             let text = "leaf nodes in an account that imports streams are not supported yet";
             return Err((CloseReason::AuthenticationFailure, text));
@@ -279,7 +261,7 @@ impl Engine {
     fn replace_leaf(&mut self, slot: ConnSlot) {
         let who = |slot: ConnSlot| {
             let client = self.sessions.client(slot)?;
-            let connect = &client.leaf.as_ref()?.connect;
+            let connect = &client.state.leaf()?.connect;
             let names = (&connect.name, &connect.cluster, &connect.remote_account);
             Some((client.account, names))
         };

@@ -7,13 +7,12 @@ use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict}
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{Client, Door, PauseReason, Phase};
+use crate::conn::{Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
 use crate::proto::client::{ParseError, may_be_connect};
 use crate::proto::connect::Connect;
 use crate::proto::quote::Quoted;
 
-use super::timers::Timer;
-use super::{Disconnect, Engine};
+use super::Engine;
 
 impl Engine {
     pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
@@ -110,12 +109,14 @@ impl Engine {
     ) -> Result<bool, Disconnect> {
         self.reject_plaintext(slot)?;
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(false) };
-        match (client.door, client.phase) {
-            (Door::Clients | Door::WebSockets, Phase::Greeted) if !may_be_connect(bytes) => {
+        match (client.kind, client.phase) {
+            (ConnectionKind::Client | ConnectionKind::WebSocket, Phase::Greeted)
+                if !may_be_connect(bytes) =>
+            {
                 self.admit_anonymous(slot).map(|()| true)
             }
             // A hub sends its verdict in band.
-            (Door::Hub, _) | (_, Phase::Greeted | Phase::Open(_)) => Ok(true),
+            (ConnectionKind::OutboundLeaf, _) | (_, Phase::Greeted | Phase::Open(_)) => Ok(true),
             (_, Phase::Verifying | Phase::Judged) => {
                 client.publisher.pause(PauseReason::Login);
                 Ok(false)
@@ -205,7 +206,7 @@ impl Engine {
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
         if let Some(client) = self.sessions.client_mut(slot)
-            && client.mqtt.is_none()
+            && client.state.mqtt().is_none()
             && !client.pings.first_scheduled
             && client.pings.sent_at == Time::ZERO
         {
@@ -213,21 +214,7 @@ impl Engine {
             let interval = self.options.ping_interval_of(client);
             self.schedule_first_ping(self.links.token(slot), interval);
         }
-        if is_leaf {
-            self.join_leaf(slot);
-            return Ok(());
-        }
-        if self.is_gateway(slot) {
-            return self.admit_gateway(slot);
-        }
-        if !self.note_connected(slot) {
-            return Err(CloseReason::MaxAccountConnectionsExceeded.into());
-        }
-        if self.is_mqtt(slot) {
-            self.join_mqtt(slot);
-        }
-        self.acknowledge(slot);
-        Ok(())
+        self.on_authenticated(slot)
     }
 
     /// Subscriptions made before the first CONNECT must not outlive the account and the

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::report::{MessageTrace, Peer, Step};
 use crate::base::subject::{self, Name, Subject};
+use crate::conn::{Policy, ProtocolState, Sender, Trust};
 use crate::proto::client::Publish;
 use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
@@ -22,7 +23,6 @@ use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Message, Origin, Refusal, Traced};
 use crate::routing::sublist::Owner;
 
-use super::pipeline::{Policy, Sender, Trust};
 use super::{Engine, ShardEvent};
 
 /// Open traces per account.
@@ -356,10 +356,10 @@ impl Engine {
         let Some(client) = self.sessions.client(slot) else {
             return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
         };
-        let kind = match (&client.leaf, &client.gateway) {
-            (Some(_), _) => Peer::LEAF,
-            (None, Some(_)) => Peer::GATEWAY,
-            (None, None) => Peer::CLIENT,
+        let kind = match client.state {
+            ProtocolState::Leaf(_) => Peer::LEAF,
+            ProtocolState::Gateway(_) => Peer::GATEWAY,
+            ProtocolState::None | ProtocolState::Mqtt(_) => Peer::CLIENT,
         };
         let name = client.about.as_ref().map(|about| about.name.to_string()).unwrap_or_default();
         Peer { kind, cid: client.cid, name }

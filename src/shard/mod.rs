@@ -30,7 +30,9 @@ mod callouts;
 mod client_log;
 mod close;
 mod commands;
+mod context;
 mod dials;
+mod dispatch;
 pub mod event_loop;
 mod events;
 mod expiry;
@@ -87,43 +89,22 @@ use std::time::Duration;
 
 use ring::{Completion, Op, Outcome, Time, Token};
 
-use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::AccountId;
 use crate::base::report::{ConnectionReport, MessageTrace};
 use crate::base::stats::Counters;
-use crate::conn::SessionTable;
+use crate::conn::{EngineOptions, SessionTable};
 use crate::routing::mailbox::{Inbound, Mailboxes};
 use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivered, Router};
 
 pub use callouts::{CalloutOutcome, CalloutRequest};
 pub use events::{ClientChange, ClientEvent};
-pub use gateways::{GatewayEvent, GatewayRules, Heard, OtherCluster};
-pub use handshakes::{ClientTls, HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
+pub use gateways::{GatewayEvent, Heard, OtherCluster};
+pub use handshakes::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
 pub use hubs::{Hub, HubEvent, HubTls};
 pub use internal::{CALLOUT_ANSWERS, InternalCommand, Scope};
-pub use leafs::LeafnodeRules;
-pub use mqtt::MqttRules;
-pub use options::{
-    ClientCommand, ClientLimits, EngineOptions, HashRequest, HashWaiter, RouteOptions, RouteTls,
-    ShardCommand, Shared, WriteLimit,
-};
+pub use options::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
 pub use route_commands::{RouteCommand, RouteEvent};
-pub use trace::TraceOptions;
-pub use websocket::WebSocketRules;
-
-/// Why a connection ends, and what its peer is told.
-#[derive(Clone, Copy, Debug)]
-struct Disconnect {
-    reason: CloseReason,
-    error: Option<ErrorText>,
-}
-
-impl From<CloseReason> for Disconnect {
-    fn from(reason: CloseReason) -> Self {
-        Self { reason, error: reason.error() }
-    }
-}
 
 /// An event that a shard reports to the control plane.
 #[derive(Debug)]

@@ -9,8 +9,9 @@ use ppp::{v1, v2};
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
+use crate::conn::Disconnect;
 
-use super::{Disconnect, Engine};
+use super::Engine;
 
 /// Clients of which no byte, or only the beginning of a header has come.
 #[derive(Default)]

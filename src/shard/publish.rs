@@ -16,7 +16,8 @@ use ring::Token;
 use crate::auth::permissions::namespace::{self, Namespace};
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::base::subject;
-use crate::conn::{CARRIED_MAX, HeaderSupport, RoutePhase};
+use crate::conn::route::RoutePhase;
+use crate::conn::{CARRIED_MAX, Disconnect, HeaderSupport, Policy};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use crate::proto::encode::CRLF;
 use crate::proto::route::{self, RouteOp, Routed};
@@ -24,9 +25,8 @@ use crate::routing::mailbox::GroupLists;
 use crate::routing::router::repeat::{PublishTemplate, Repeated};
 use crate::routing::router::{Delivery, Message, Origin, names};
 
-use super::pipeline::Policy;
+use super::Engine;
 use super::trace::Way;
-use super::{Disconnect, Engine};
 
 /// Control lines up to this length are compared with the next one.
 const LINE_COMPARED_MAX: usize = 512;
@@ -150,7 +150,7 @@ impl Engine {
     }
 
     /// Publishes a client's message that is all there; `body` holds its headers, payload and line end.
-    fn publish_whole(
+    pub(super) fn publish_whole(
         &mut self,
         slot: ConnSlot,
         publish: &Publish<'_>,
@@ -195,7 +195,7 @@ impl Engine {
     }
 
     /// Delivers another server's message that is all there; `body` holds its headers, payload and line end.
-    fn deliver_routed(
+    pub(super) fn deliver_routed(
         &mut self,
         slot: ConnSlot,
         routed: &Routed<'_>,
@@ -253,51 +253,6 @@ impl Engine {
             }
         }
         shards
-    }
-
-    /// Publishes a large message whose payload was put together from several reads.
-    pub(super) fn publish_assembled(
-        &mut self,
-        slot: ConnSlot,
-        line: &[u8],
-        body: &Arc<Vec<u8>>,
-    ) -> Result<(), Disconnect> {
-        if let Some(route) = self.sessions.route(slot) {
-            if let route::Step::Op { op: RouteOp::Message(routed), .. } =
-                route::next(line, route.names_accounts())
-            {
-                let size = routed.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_routed(slot, &routed, body, Some(body));
-            }
-            return Ok(());
-        }
-        self.trace_line(slot, line);
-        if self.is_gateway(slot) {
-            if let route::Step::Op { op: RouteOp::Message(message), .. } = route::next(line, true) {
-                let size = message.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_of_gateway(slot, &message, body, Some(body));
-            }
-            return Ok(());
-        }
-        if self.is_leaf(slot) {
-            if let route::Step::Op { op: RouteOp::Message(message), .. } = route::next_of_leaf(line)
-            {
-                let size = message.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_of_leaf(slot, &message, body, Some(body))?;
-            }
-            return Ok(());
-        }
-        if let client::Step::Op { op: ClientOp::Publish(publish), .. } =
-            client::next(line, self.options.limits.max_control_line)
-        {
-            let size = publish.size as usize;
-            self.check_end(slot, line.len() + size, &body[size..])?;
-            self.publish_whole(slot, &publish, body, Some(body));
-        }
-        Ok(())
     }
 
     /// Delivers a message to all that want it: clients, other servers, other shards and the server itself. A

@@ -6,20 +6,17 @@
 
 use std::sync::Arc;
 
-use memchr::memchr;
 use ring::Token;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{CARRIED_MAX, Door, PartialPayload, ReadState, Waiting};
-use crate::proto::client::{self, ClientOp, ParseError};
+use crate::conn::{CARRIED_MAX, Disconnect, PartialPayload, ReadState, Waiting};
+use crate::proto::client;
 use crate::proto::encode::{self, CRLF};
-use crate::proto::mqtt;
-use crate::proto::route::{self, RouteOp};
 use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
 use crate::transport::Transport;
 
-use super::{Disconnect, Engine};
+use super::Engine;
 
 /// Waiting bytes of a client whose password is being hashed above which it is refused.
 const UNVERIFIED_MAX: usize = 2 << 20;
@@ -31,12 +28,6 @@ const WAITING_MAX: usize = 64 << 10;
 const SPARE_PAYLOADS: usize = 16;
 /// Memory for bytes that were more than a turn's share, kept for the next ones.
 const SPARE_INPUTS: usize = 4;
-
-impl From<ParseError> for Disconnect {
-    fn from(error: ParseError) -> Self {
-        Self { reason: error.close_reason(), error: error.error() }
-    }
-}
 
 /// Memory for bytes that come in, to be used again.
 #[derive(Default)]
@@ -171,34 +162,6 @@ impl Engine {
         Ok(at)
     }
 
-    /// Carries out one operation of a client. Returns how many bytes it had; 0 when it is not whole.
-    fn read_client_op(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let Some(client) = self.sessions.client(slot) else { return Ok(0) };
-        let door = client.door;
-        if !client.is_open() && !self.screen_input(slot, bytes)? {
-            return Ok(0);
-        }
-        match door {
-            Door::Clients | Door::WebSockets => {}
-            Door::Leafnodes | Door::Hub => return self.read_leaf_op(slot, bytes),
-            Door::Gateways | Door::OtherCluster => return self.read_gateway_op(slot, bytes),
-            Door::Mqtt | Door::MqttSockets => return self.read_mqtt_packet(slot, bytes),
-        }
-        match client::next(bytes, self.options.limits.max_control_line) {
-            client::Step::Incomplete => Ok(0),
-            client::Step::Failed(error) => Err(self.refuse_line(slot, error, bytes)),
-            client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
-                self.publish(slot, &publish, line_len, bytes)
-            }
-            client::Step::Op { op: ClientOp::Connect(_), .. } if !self.may_connect(slot) => Ok(0),
-            client::Step::Op { op, line_len } => {
-                self.trace_line(slot, &bytes[..line_len]);
-                self.on_client_op(slot, &op)?;
-                Ok(line_len)
-            }
-        }
-    }
-
     /// Completes the operation that the last read cut, from the front of `bytes`, and goes on behind it.
     /// Returns how many bytes were used.
     fn read_cut(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
@@ -223,41 +186,6 @@ impl Engine {
             return Ok(taken);
         }
         Ok(taken + self.read_ops(slot, &bytes[taken..])?)
-    }
-
-    /// The number of bytes that the operation in `waiting` lacks, as far as it is known with `next` behind it.
-    fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
-        if let Some(client) = self.sessions.client(slot).filter(|it| it.door.is_of_mqtt()) {
-            return mqtt::missing(waiting, self.packet_max(client));
-        }
-        let by_server = match self.sessions.route(slot) {
-            Some(route) => Some(route::next(waiting, route.names_accounts())),
-            None if self.is_gateway(slot) => Some(route::next(waiting, true)),
-            None => self.is_leaf(slot).then(|| route::next_of_leaf(waiting)),
-        };
-        let message_len = match by_server {
-            Some(step) => match step {
-                route::Step::Incomplete => None,
-                route::Step::Op { op: RouteOp::Message(routed), line_len } => {
-                    Some(line_len + routed.size as usize + CRLF.len())
-                }
-                route::Step::Op { .. } | route::Step::Failed(_) => return 0,
-            },
-            None => match client::next(waiting, self.options.limits.max_control_line) {
-                client::Step::Incomplete => None,
-                client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
-                    Some(line_len + publish.size as usize + CRLF.len())
-                }
-                client::Step::Op { .. } | client::Step::Failed(_) => return 0,
-            },
-        };
-        match message_len {
-            // To the end of the line.
-            None => memchr(b'\n', next).map_or(next.len(), |at| at + 1),
-            // A large one goes into a block of its own, which its first part begins.
-            Some(len) if len > CARRIED_MAX => 0,
-            Some(len) => len.saturating_sub(waiting.len()),
-        }
     }
 
     /// A payload is not whole: `rest` is what there is of `len` bytes, its line end included. Returns how many
@@ -355,7 +283,7 @@ impl Engine {
         let Some(client) = self.sessions.client(slot) else {
             return self.limit_waiting_route(slot);
         };
-        if client.leaf.as_ref().is_some_and(|leaf| leaf.is_switching) {
+        if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
             self.switch_leaf(slot);
             return;
         }

@@ -17,11 +17,11 @@ use hashbrown::HashMap;
 use crate::auth::{HashJob, Standing};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
+use crate::conn::{EngineOptions, Timer};
 use crate::routing::outbound::Closing;
 
 use super::expiry::expired;
-use super::timers::Timer;
-use super::{Engine, EngineOptions, HashRequest, HashWaiter};
+use super::{Engine, HashRequest, HashWaiter};
 
 /// The time for which log-ins go first when they take all the hashing there is.
 const STEP_BACK: Duration = Duration::from_millis(100);
@@ -91,7 +91,7 @@ impl Engine {
             if let Some(client) = self.sessions.client(slot)
                 && client.is_open()
                 && !self.hubs.has(slot)
-                && !client.door.is_of_gateways()
+                && !client.kind.is_gateway()
             {
                 let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
                 let standing = if client.is_by_service {

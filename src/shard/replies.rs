@@ -2,18 +2,17 @@
 
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
-use crate::base::limits;
 use crate::base::subject::Subject;
-use crate::base::work;
-use crate::conn::{Client, Introduction, PauseReason, round_trip};
+use crate::base::{limits, work};
+use crate::conn::{Client, Disconnect, EngineOptions, Introduction, PauseReason, round_trip};
 use crate::proto::client::ClientOp;
 use crate::proto::encode::{self, Violation};
 use crate::proto::info::{ConnectInfo, InfoExtra};
 use crate::proto::quote::Plain;
 use crate::routing::mailbox::ShardMessage;
 
+use super::Engine;
 use super::barrier::BarrierWaiter;
-use super::{Disconnect, Engine, EngineOptions};
 
 /// Answers quote at most a control line; a longer one grows its block.
 const ANSWER_LEN: usize = 512;
@@ -110,13 +109,6 @@ impl Engine {
         }
     }
 
-    pub(super) fn send_error(&mut self, slot: ConnSlot, text: ErrorText) {
-        if self.is_mqtt(slot) {
-            return self.refuse_mqtt(slot, text);
-        }
-        self.write(slot, |out| encode::error(out, text));
-    }
-
     /// Tells a client what it did wrong, and serves it on.
     pub(super) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
         self.trace_error(slot, text);
@@ -146,21 +138,6 @@ impl Engine {
             // No client published this message: as with the peer, nothing counts it.
             link.queue.write(pool, room, |out| encode::no_responders(out, reply, sid, subject));
         }
-    }
-
-    /// Sends INFO to a client.
-    pub(super) fn send_info(&mut self, slot: ConnSlot) {
-        if self.is_leaf(slot) {
-            return self.greet_leaf(slot);
-        }
-        if self.is_gateway(slot) {
-            return self.greet_gateway(slot);
-        }
-        self.write_info(slot, |client, _| {
-            // Only the first INFO says it: clients sign once.
-            let nonce = client.nonce.as_deref().filter(|_| !client.has_connected());
-            InfoExtra { nonce, ..InfoExtra::default() }
-        });
     }
 
     /// Tells a client in which account it is.

@@ -2,12 +2,12 @@
 
 use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
 use crate::base::report::{
-    AccountInterest, ConnectionKind, ConnectionReport, GatewayReport, ReportRequest, ShardReport,
-    Slots, SublistStats, SubscriptionReport,
+    AccountInterest, ConnectionKind as ReportedKind, ConnectionReport, GatewayReport,
+    ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
 };
 use crate::base::stats::Counters;
 use crate::base::subject::Name;
-use crate::conn::{Client, Door};
+use crate::conn::{Client, ConnectionKind};
 use crate::routing::outbound::Link;
 use crate::routing::sublist::{self, Owner, Subscription};
 use crate::transport::{Mode, Transport};
@@ -88,7 +88,7 @@ impl Engine {
 
     fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
         let slot = ConnSlot::at(slot);
-        let client = self.sessions.client(slot).filter(|client| !client.door.is_of_gateways())?;
+        let client = self.sessions.client(slot).filter(|client| !client.kind.is_gateway())?;
         let link = self.links.at(slot)?;
         Some(self.connection(client, link))
     }
@@ -96,7 +96,7 @@ impl Engine {
     /// The connections to servers of other clusters.
     fn gateway_reports(&self) -> Vec<GatewayReport> {
         let gateways = self.sessions.clients().filter_map(|(slot, client)| {
-            let gateway = client.gateway.as_ref().filter(|gateway| gateway.has_joined)?;
+            let gateway = client.state.gateway().filter(|gateway| gateway.has_joined)?;
             let interest =
                 |(account, (plain, queues)): (&AccountId, &(u32, u32))| AccountInterest {
                     name: self.options.accounts.name(*account).to_owned(),
@@ -106,7 +106,7 @@ impl Engine {
             let connection = self.connection(client, self.links.at(slot)?);
             Some(GatewayReport {
                 cluster: gateway.name.to_string(),
-                is_outbound: client.door == Door::OtherCluster,
+                is_outbound: client.kind == ConnectionKind::OutboundGateway,
                 is_configured: gateway.is_configured,
                 accounts: gateway.accounts.iter().map(interest).collect(),
                 connection: ConnectionReport { name: gateway.server_id.to_string(), ..connection },
@@ -181,16 +181,19 @@ impl Engine {
         };
         ConnectionReport {
             cid: client.cid,
-            kind: match client.door {
-                Door::Clients | Door::WebSockets | Door::Mqtt | Door::MqttSockets => {
-                    ConnectionKind::Client
-                }
-                Door::Leafnodes | Door::Hub => match &link.leaf {
-                    Some(leaf) if !leaf.is_hub => ConnectionKind::Leafnode,
-                    None if client.door == Door::Leafnodes => ConnectionKind::Leafnode,
-                    Some(_) | None => ConnectionKind::Hub,
+            kind: match client.kind {
+                ConnectionKind::Client
+                | ConnectionKind::WebSocket
+                | ConnectionKind::Mqtt
+                | ConnectionKind::MqttWebSocket => ReportedKind::Client,
+                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => match &link.leaf {
+                    Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
+                    None if client.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,
+                    Some(_) | None => ReportedKind::Hub,
                 },
-                Door::Gateways | Door::OtherCluster => ConnectionKind::Gateway,
+                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                    ReportedKind::Gateway
+                }
             },
             peer: client.peer,
             start: client.start,
@@ -203,7 +206,7 @@ impl Engine {
             in_bytes: client.publisher.in_bytes,
             out_bytes: link.out_bytes,
             stalls: client.stalls,
-            subscriptions: match &client.leaf {
+            subscriptions: match client.state.leaf() {
                 Some(leaf) => leaf.subscriptions,
                 None => slots(client.sids.len()),
             },
@@ -211,16 +214,16 @@ impl Engine {
             name: said(|about| &about.name),
             lang: said(|about| &about.lang),
             version: said(|about| &about.version),
-            client_type: match client.door {
-                Door::Clients
-                | Door::Leafnodes
-                | Door::Hub
-                | Door::Gateways
-                | Door::OtherCluster => "nats",
-                Door::WebSockets => "websocket",
-                Door::Mqtt | Door::MqttSockets => "mqtt",
+            client_type: match client.kind {
+                ConnectionKind::Client
+                | ConnectionKind::InboundLeaf
+                | ConnectionKind::OutboundLeaf
+                | ConnectionKind::InboundGateway
+                | ConnectionKind::OutboundGateway => "nats",
+                ConnectionKind::WebSocket => "websocket",
+                ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => "mqtt",
             },
-            mqtt_client: client.mqtt.as_ref().map_or_else(String::new, |it| it.record.id.clone()),
+            mqtt_client: client.state.mqtt().map_or_else(String::new, |it| it.record.id.clone()),
             tls: link
                 .wire
                 .transport()
@@ -237,9 +240,9 @@ impl Engine {
 
 /// How a leaf node's connection is compressed now, in the words of `/leafz`.
 fn leaf_compression(client: &Client, link: &Link) -> &'static str {
-    let agreed = client.leaf.as_ref().and_then(|leaf| leaf.compression.as_ref());
+    let agreed = client.state.leaf().and_then(|leaf| leaf.compression.as_ref());
     let level = link.wire.transport().and_then(Transport::level);
-    let says = client.leaf.as_ref().map_or("", |leaf| &leaf.connect.compress_mode);
+    let says = client.state.leaf().map_or("", |leaf| &leaf.connect.compress_mode);
     match (level, agreed) {
         (Some(level), _) => level.as_str(),
         (None, Some(agreed)) => agreed.mode.as_str(),

@@ -17,14 +17,14 @@ use ring::Token;
 
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Name;
-use crate::conn::{Registration, Route};
+use crate::conn::route::{Registration, Route};
+use crate::conn::{Disconnect, Timer};
 use crate::proto::route::{Digest, RouteError, digest_len_max, encode_differs, encode_digest};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{LostRoute, RetainedInterest};
 use crate::routing::sublist::Subscription;
 
-use super::timers::Timer;
-use super::{Disconnect, Engine};
+use super::Engine;
 
 /// Timers that belong to no connection have a token that names none.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);

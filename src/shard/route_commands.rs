@@ -7,7 +7,7 @@ use ring::Token;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnId;
-use crate::conn::Registration;
+use crate::conn::route::Registration;
 use crate::transport::Mode;
 
 /// A command of the control plane to a shard about its routes.

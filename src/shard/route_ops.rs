@@ -6,7 +6,8 @@ use ring::Token;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::{PauseReason, PingSent, Route, RoutePhase};
+use crate::conn::route::{PingSent, Route, RoutePhase};
+use crate::conn::{Disconnect, PauseReason, Timer};
 use crate::proto::encode;
 use crate::proto::route::{self, RouteError, RouteOp, Step};
 use crate::routing::mailbox::ShardMessage;
@@ -15,8 +16,7 @@ use crate::transport::{Progress, Transport, TransportError};
 
 use super::barrier::PINGS_MAX;
 use super::route_commands::RouteEvent;
-use super::timers::Timer;
-use super::{Disconnect, Engine, ShardEvent};
+use super::{Engine, ShardEvent};
 
 /// PONGs that may wait for a route: as many bytes as may wait for a client by default.
 const PONGS_UNREAD_MAX: u32 = (64 << 20) / 6;

@@ -2,7 +2,7 @@
 
 use crate::base::ids::ConnSlot;
 use crate::base::report::{RouteReport, SubscriptionReport, WireCounts};
-use crate::conn::{Route, RouteLane};
+use crate::conn::route::{Route, RouteLane};
 use crate::routing::sublist::{Owner, Subscription};
 use crate::transport::{Level, Mode};
 

@@ -11,7 +11,8 @@ use ring::{Op, OwnedSocket, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnId, ConnSlot};
 use crate::base::subject::{FilterBuf, NameBuf};
-use crate::conn::{ReadState, Registration, Route, RoutePhase, SubjectRule};
+use crate::conn::route::{Registration, Route, RouteOptions, RoutePhase, SubjectRule};
+use crate::conn::{Disconnect, ReadState, Timer};
 use crate::proto::encode;
 use crate::routing::mailbox::ListenerKind;
 use crate::routing::outbound::{AccountQueues, Link, Wire};
@@ -24,8 +25,7 @@ use super::dials::Dial;
 use super::interest::write_interest;
 use super::route_commands::{RouteCommand, RouteEvent};
 use super::teardown::EndedSession;
-use super::timers::Timer;
-use super::{Disconnect, Engine, RouteOptions, ShardEvent};
+use super::{Engine, ShardEvent};
 
 /// The routes of a shard, beside their sessions.
 #[derive(Default)]

@@ -3,8 +3,9 @@
 use std::sync::Arc;
 
 use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::conn::EngineOptions;
 
-use super::{Engine, EngineOptions};
+use super::Engine;
 
 impl Engine {
     /// Subscribes to the streams of other accounts that a client's subscription asks for, too.

@@ -9,7 +9,8 @@ use std::collections::VecDeque;
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::work;
-use crate::conn::{Client, Route};
+use crate::conn::Client;
+use crate::conn::route::Route;
 use crate::routing::sublist::{Owner, Subscription};
 
 use super::Engine;
@@ -94,12 +95,12 @@ impl Engine {
             let Some(subscription) = self.router.unsubscribe(id) else { continue };
             match session {
                 EndedSession::Client(client) => {
-                    if let Some(leaf) = &client.leaf {
+                    if let Some(leaf) = client.state.leaf() {
                         let weight = subscription.weight.cast_signed();
                         self.announce_leaf(leaf.cluster, subscription.key(), -weight);
                         continue;
                     }
-                    if client.gateway.is_some() {
+                    if client.state.gateway().is_some() {
                         self.announce_gateway(subscription.key(), -1);
                         continue;
                     }
@@ -128,7 +129,7 @@ impl Engine {
         match teardown.session {
             EndedSession::Route { route, forgotten } => self.retain_interest(&route, forgotten),
             EndedSession::Client(client) => {
-                if let Some(leaf) = client.leaf.filter(|leaf| leaf.has_joined) {
+                if let Some(leaf) = client.state.leaf().filter(|leaf| leaf.has_joined) {
                     self.leafs.leave_cluster(leaf.cluster);
                 }
             }

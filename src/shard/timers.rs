@@ -9,7 +9,7 @@ use ring::{Time, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::timer::Wheel;
-use crate::conn::{Door, Phase, RoutePhase};
+use crate::conn::{ConnectionKind, Timer};
 use crate::proto::encode;
 use crate::routing::outbound::Closing;
 
@@ -19,51 +19,6 @@ use super::Engine;
 const FIRST_PING: Duration = Duration::from_secs(2);
 /// How long a connection that is being closed may still be read from.
 pub(super) const LINGER: Duration = Duration::from_secs(1);
-
-/// The purpose of a timer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Timer {
-    /// The log-in must be done.
-    Login,
-    /// A PING must be sent.
-    Ping,
-    /// The PING that follows CONNECT must be sent.
-    FirstPing,
-    /// Bytes must have left.
-    Write,
-    /// The peer has had its time to read what was sent last.
-    Linger,
-    /// A PING must be sent to another server.
-    RoutePing,
-    /// Requests must be tried again.
-    Deferred,
-    /// Other servers must have answered the PINGs of a round of barriers.
-    Barrier,
-    /// A TLS handshake must be done.
-    Handshake,
-    /// A client that might begin by itself has had its time.
-    Greeting,
-    /// The request for a WebSocket must have come.
-    Upgrade,
-    /// Logs the number of clients that came too fast.
-    Throttled,
-    /// A dial must have come to something.
-    Dial,
-    /// Interest that was kept is forgotten.
-    Retained,
-    /// A client that speaks MQTT must have said something.
-    KeepAlive,
-    /// A client that speaks MQTT has waited for a session that others fight for.
-    Contested,
-    /// Streams must have answered a client that speaks MQTT.
-    Streams,
-    /// Such a client may take retained messages again.
-    ReadRetained,
-    /// The client's rights may be over.
-    Expiry,
-    /// A hash for a client that is checked again must be tried once more.
-    Recheck,
-}
 
 /// Timers that are running.
 pub(super) struct Timers {
@@ -148,24 +103,6 @@ impl Engine {
         self.timers.schedule(self.now + soonest + spread, token, Timer::FirstPing);
     }
 
-    fn login_due(&mut self, token: Token) {
-        let slot = ConnSlot::of(token);
-        if self.hubs.has(slot) {
-            return self.hub_due(slot);
-        }
-        if self.is_gateway(slot) {
-            return self.gateway_due(slot);
-        }
-        let waits = |phase| phase == Phase::Greeted || phase == Phase::Verifying;
-        let client = self.sessions.client(slot);
-        let route = self.sessions.route(slot);
-        if client.is_some_and(|client| waits(client.phase))
-            || route.is_some_and(|route| route.phase == RoutePhase::Greeted)
-        {
-            self.close(slot, CloseReason::AuthenticationTimeout.into());
-        }
-    }
-
     fn ping_due(&mut self, token: Token, after_connect: bool) {
         let slot = ConnSlot::of(token);
         let Some(client) = self.sessions.client_mut(slot) else { return };
@@ -189,9 +126,13 @@ impl Engine {
         }
         // A paused client is not read from: its silence is ours.
         if !client.is_paused() && pings.outstanding + 1 > self.options.ping_max {
-            match client.door {
-                Door::Leafnodes | Door::Hub => self.counters.stale_leafs += 1,
-                Door::Gateways | Door::OtherCluster => self.counters.stale_gateways += 1,
+            match client.kind {
+                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
+                    self.counters.stale_leafs += 1
+                }
+                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                    self.counters.stale_gateways += 1
+                }
                 _ => self.counters.stale_clients += 1,
             }
             return self.close(slot, CloseReason::StaleConnection.into());

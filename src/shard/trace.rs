@@ -9,26 +9,14 @@ use crate::base::close::ErrorText;
 use crate::base::ids::ConnSlot;
 use crate::base::subject::{self, Name, Subject};
 use crate::conn::Client;
-use crate::proto::client;
 use crate::proto::encode::{self, Violation};
 use crate::proto::quote::{Plain, Quoted};
-use crate::proto::redact;
+use crate::proto::{client, redact};
 use crate::routing::outbound::Link;
 use crate::routing::router::{InterestKey, Message};
 use crate::routing::sublist::Owner;
 
 use super::Engine;
-
-/// The part of the traffic that is logged.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct TraceOptions {
-    /// Payloads are cut to this many bytes; 0 for whole ones.
-    pub payload_bytes_max: usize,
-    /// Of messages only the headers, not the payload.
-    pub headers_only: bool,
-    /// Also what the server itself subscribes to and publishes.
-    pub verbose: bool,
-}
 
 /// The name under which the server's own lines are logged.
 const SYSTEM: &str = "SYSTEM";

@@ -3,45 +3,20 @@
 //! Invariant: a client makes the server keep at most one request of [`upgrade::REQUEST_MAX`] bytes and one
 //! read, and for no longer than the handshake may take.
 
-use std::sync::Arc;
-use std::time::Duration;
-
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
-use crate::auth::{self, Authenticator};
+use crate::auth;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{Client, Door};
+use crate::conn::{ConnectionKind, Timer};
 use crate::proto::connect::Connect;
-use crate::proto::info::InfoTemplate;
-use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome, Rules};
+use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use crate::transport::websocket::{Limits, WebSocket};
 
-use super::timers::Timer;
-use super::{ClientTls, Engine, EngineOptions, gateways};
-
-/// How clients connect by WebSocket.
-pub struct WebSocketRules {
-    /// The demands on requests.
-    pub rules: Rules,
-    /// TLS, where it is used.
-    pub tls: Option<Arc<ClientTls>>,
-    /// The INFO for these clients.
-    pub info: InfoTemplate,
-    /// How long a request may take to come.
-    pub timeout: Duration,
-    /// Decides which of these clients may log in.
-    pub auth: Arc<Authenticator>,
-    /// Authenticates tunnelled MQTT clients, if MQTT is enabled.
-    pub mqtt_auth: Option<Arc<Authenticator>>,
-    /// Authenticates tunnelled leaf nodes, if leaf nodes are enabled.
-    pub leaf_auth: Option<Arc<Authenticator>>,
-    /// Between PINGs.
-    pub ping_interval: Duration,
-}
+use super::Engine;
 
 /// Bytes that a compressed message may have before its client has logged in.
 const STRANGERS_MESSAGE_MAX: usize = 64 << 10;
@@ -64,56 +39,6 @@ impl Upgrades {
     /// The client is gone.
     pub(super) fn forget(&mut self, slot: ConnSlot) {
         self.0.remove(&slot);
-    }
-}
-
-impl EngineOptions {
-    /// How a client speaks TLS, where it does.
-    #[must_use]
-    pub fn tls_of(&self, door: Door) -> Option<&Arc<ClientTls>> {
-        match door {
-            Door::Clients => self.tls.as_ref(),
-            Door::WebSockets | Door::MqttSockets => self.websocket.as_ref()?.tls.as_ref(),
-            Door::Leafnodes => self.leafnodes.as_ref()?.tls.as_ref(),
-            Door::Mqtt => self.mqtt.as_ref()?.tls.as_ref(),
-            Door::Gateways => self.gateways.as_ref()?.tls.as_ref(),
-            Door::Hub | Door::OtherCluster => None,
-        }
-    }
-
-    /// The authenticator for a client's listener and protocol.
-    #[must_use]
-    pub fn auth_of(&self, client: &Client) -> &Authenticator {
-        let websocket = self.websocket.as_ref();
-        let own = match client.door {
-            Door::Clients | Door::Hub | Door::OtherCluster => None,
-            Door::WebSockets => websocket.map(|it| &it.auth),
-            Door::MqttSockets => websocket.and_then(|it| it.mqtt_auth.as_ref()),
-            Door::Leafnodes if client.is_tunnelled() => {
-                websocket.and_then(|it| it.leaf_auth.as_ref())
-            }
-            Door::Leafnodes => self.leafnodes.as_ref().map(|leafnodes| &leafnodes.auth),
-            Door::Gateways => self.gateways.as_ref().map(|gateways| &gateways.auth),
-            Door::Mqtt => self.mqtt.as_ref().map(|mqtt| &mqtt.auth),
-        };
-        own.unwrap_or(&self.auth)
-    }
-
-    /// The time between PINGs to a client.
-    #[must_use]
-    pub fn ping_interval_of(&self, client: &Client) -> Duration {
-        if client.door.is_of_gateways() {
-            return gateways::ping_interval(self.ping_interval);
-        }
-        let websocket = self.websocket.as_ref().filter(|_| client.door == Door::WebSockets);
-        websocket.map_or(self.ping_interval, |websocket| websocket.ping_interval)
-    }
-
-    /// The INFO for a client.
-    #[must_use]
-    pub fn info_of(&self, client: &Client) -> &InfoTemplate {
-        let websocket = self.websocket.as_ref().filter(|_| client.door == Door::WebSockets);
-        websocket.map_or(&self.info, |websocket| &websocket.info)
     }
 }
 
@@ -164,11 +89,11 @@ impl Engine {
                         client.about.get_or_insert_default().forwarded_for = agreed.forwarded_for;
                     }
                     if is_mqtt {
-                        client.door = Door::MqttSockets;
+                        client.kind = ConnectionKind::MqttWebSocket;
                     } else if is_leaf {
-                        client.door = Door::Leafnodes;
+                        client.kind = ConnectionKind::InboundLeaf;
                         client.nonce = Some(auth::nonce(self.seed, client.cid));
-                        client.leaf.get_or_insert_default().is_framed = true;
+                        client.state.init_leaf().is_framed = true;
                     }
                 }
                 self.verify_tunnelled_certificate(slot);
@@ -195,7 +120,7 @@ impl Engine {
     /// protocol's own listener, which may differ from those of the WebSocket listener.
     fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
         let client = self.sessions.client(slot).filter(|client| client.is_tunnelled());
-        let native = client.and_then(|client| self.options.tls_of(client.door.native()));
+        let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
         let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
         let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
         self.budget.spend(work::SIGNATURE);
@@ -249,8 +174,9 @@ impl Engine {
     /// A client that has logged in may send larger messages.
     pub(super) fn set_message_limits(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
-        let may_be_framed = matches!(client.door, Door::WebSockets | Door::MqttSockets);
-        if (may_be_framed || client.door.is_of_leafs())
+        let may_be_framed =
+            matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
+        if (may_be_framed || client.kind.is_leaf())
             && client.is_open()
             && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
         {

@@ -13,13 +13,13 @@ use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh::base::ids::ShardId;
 use ringmesh::base::report::{AccountReport, ConnectionReport, ReportRequest, ShardReport, Slots};
 use ringmesh::base::stats::Counters;
+use ringmesh::conn::route::RouteOptions;
+use ringmesh::conn::{ClientLimits, EngineOptions};
 use ringmesh::proto::info::{InfoTemplate, ServerInfo};
 use ringmesh::routing::mailbox::{self, ListenerKind};
 use ringmesh::routing::outbound::OutboundLimits;
 use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{
-    ClientLimits, Engine, EngineOptions, HashRequest, RouteOptions, ShardCommand, Shared,
-};
+use ringmesh::shard::{Engine, HashRequest, ShardCommand, Shared};
 
 /// Steps after which a run has no end.
 pub const STEPS_MAX: usize = 2_000_000;

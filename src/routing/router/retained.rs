@@ -16,7 +16,7 @@ use ring::Time;
 
 use crate::base::ids::AccountId;
 use crate::base::subject::Name;
-use crate::conn::RouteLane;
+use crate::conn::route::RouteLane;
 use crate::proto::route::Digest;
 use crate::routing::sublist::Subscription;
 

@@ -11,7 +11,8 @@ use ring::Time;
 
 use crate::auth::HashJob;
 use crate::base::ids::{ConnId, ShardId};
-use crate::conn::{self, RouteLane};
+use crate::conn;
+use crate::conn::route::RouteLane;
 use crate::proto::route_info::MESSAGE_TRACES;
 use crate::shard::{RouteCommand, RouteEvent};
 
@@ -158,8 +159,8 @@ impl Action {
 }
 
 /// Converts a registration into the shard's representation.
-fn session_registration(registration: Registration) -> conn::Registration {
-    conn::Registration {
+fn session_registration(registration: Registration) -> conn::route::Registration {
+    conn::route::Registration {
         remote_id: registration.remote_id.into(),
         remote_name: registration.remote_name.into(),
         lane: match registration.lane {

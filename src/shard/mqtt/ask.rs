@@ -15,14 +15,13 @@ use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
-use crate::conn::Mqtt;
+use crate::conn::Timer;
+use crate::conn::mqtt::Mqtt;
 use crate::proto::encode::single_line;
 use crate::proto::route::node_hash;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
-
-use super::super::Engine;
-use super::super::answers::Question;
-use super::super::timers::Timer;
+use crate::shard::Engine;
+use crate::shard::answers::Question;
 
 /// The server's numbers for its subscriptions: to answers, and to answers that sessions of other shards and
 /// servers get when they are written down.

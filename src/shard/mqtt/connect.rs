@@ -11,14 +11,14 @@ use serde_json::json;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::conn::{Awaited, Mqtt, PauseReason, Then, Will};
+use crate::conn::mqtt::{Awaited, Mqtt, Then, Will};
+use crate::conn::{Disconnect, PauseReason, ProtocolState, Timer};
 use crate::proto::connect::Connect;
 use crate::proto::mqtt::record::Record;
 use crate::proto::mqtt::{self, Connack, Qos, topic};
 use crate::proto::route::node_hash;
+use crate::shard::Engine;
 
-use super::super::timers::Timer;
-use super::super::{Disconnect, Engine};
 use super::ask::{Failure, Purpose, Reply};
 use super::{SessionKey, Sessions};
 
@@ -74,7 +74,7 @@ impl Engine {
         };
         let (origin, mut connect) = (self.mqtt_name().to_string(), login_of(packet));
         let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        client.mqtt = Some(Box::new(Mqtt {
+        client.state = ProtocolState::Mqtt(Box::new(Mqtt {
             hash: node_hash(&id).into(),
             record: Record { origin, id, is_clean: packet.is_clean, ..Record::default() },
             keep_alive: Duration::from_secs(packet.keep_alive.into()),
@@ -165,7 +165,7 @@ impl Engine {
     pub(super) fn await_streams(&mut self, slot: ConnSlot, left: u32, then: Then) {
         if let Some(client) = self.sessions.client_mut(slot) {
             client.publisher.pause(PauseReason::Streams);
-            if let Some(mqtt) = &mut client.mqtt {
+            if let Some(mqtt) = client.state.mqtt_mut() {
                 mqtt.awaited = Some(Awaited { left, then });
             }
         }
@@ -206,7 +206,7 @@ impl Engine {
         }
         let Some(client) = self.sessions.client_mut(slot) else { return };
         let account = client.account;
-        let Some(mqtt) = &mut client.mqtt else { return };
+        let Some(mqtt) = client.state.mqtt_mut() else { return };
         let Some(awaited) = &mut mqtt.awaited else { return };
         if reply.seq > 0 {
             mqtt.saved_at = reply.seq;
@@ -252,7 +252,7 @@ impl Engine {
     fn fail_step(&mut self, slot: ConnSlot, error: &Failure) {
         let Some(client) = self.sessions.client(slot) else { return };
         let account = client.account;
-        let awaited = client.mqtt.as_ref().and_then(|mqtt| mqtt.awaited.as_ref());
+        let awaited = client.state.mqtt().and_then(|mqtt| mqtt.awaited.as_ref());
         let makes_streams = awaited.is_some_and(|it| matches!(it.then, Then::Load { .. }));
         let are_many = TOO_MANY_COPIES.contains(&error.err_code);
         if makes_streams && are_many && self.ask_for_fewer_copies() {
@@ -323,7 +323,7 @@ impl Engine {
     /// Lets a client's bytes wait, if too much is missing.
     pub(super) fn pause_mqtt(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        if client.mqtt.as_ref().is_some_and(|mqtt| mqtt.is_waiting()) {
+        if client.state.mqtt().is_some_and(|mqtt| mqtt.is_waiting()) {
             client.publisher.pause(PauseReason::Streams);
         }
     }
@@ -331,7 +331,7 @@ impl Engine {
     /// Goes on with a client whose bytes waited for streams, if nothing is missing any more.
     pub(super) fn resume_mqtt(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
-        let waits = client.mqtt.as_ref().is_some_and(|mqtt| mqtt.is_waiting());
+        let waits = client.state.mqtt().is_some_and(|mqtt| mqtt.is_waiting());
         if !waits && client.publisher.pause_reason() == Some(&PauseReason::Streams) {
             self.resume(slot);
         }

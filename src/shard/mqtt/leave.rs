@@ -1,11 +1,11 @@
 //! The end of a connection: others get the client's will, and streams learn which messages it has not acknowledged.
 
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::conn::Mqtt;
+use crate::conn::mqtt::Mqtt;
 use crate::proto::mqtt::record::{Consumer, Record};
 use crate::routing::outbound::MqttLink;
+use crate::shard::Engine;
 
-use super::super::Engine;
 use super::{SessionKey, Sessions};
 
 /// Offline sessions per account whose packets keep their ids.
@@ -39,7 +39,7 @@ impl Engine {
     /// A client's connection ends.
     pub(crate) fn leave_mqtt(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client_mut(slot) else { return };
-        let (account, Some(mut mqtt)) = (client.account, client.mqtt.take()) else { return };
+        let (account, Some(mut mqtt)) = (client.account, client.state.take_mqtt()) else { return };
         let (key, token) = ((account, mqtt.hash.clone()), self.links.token(slot));
         let is_last = self.mqtt.sessions.get(&key) == Some(&token);
         if is_last {

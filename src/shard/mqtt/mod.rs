@@ -19,48 +19,21 @@ mod subscribe;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::time::Duration;
 
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
-use crate::auth::Authenticator;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::work;
-use crate::conn::{Client, Mqtt, Phase};
+use crate::conn::mqtt::Mqtt;
+use crate::conn::{Client, Disconnect, Phase, Timer};
 use crate::proto::mqtt::{self, Connack, Packet, Refusal, Step};
 use crate::routing::outbound::MqttLink;
 use crate::routing::router::Delivered;
 
-use super::timers::Timer;
-use super::{ClientTls, Disconnect, Engine};
-
-/// How clients connect that speak MQTT.
-pub struct MqttRules {
-    /// Decides which of them may log in.
-    pub auth: Arc<Authenticator>,
-    /// TLS, where it is used.
-    pub tls: Option<Arc<ClientTls>>,
-    /// How long a client may take to acknowledge a message before it gets it again.
-    pub ack_wait: Duration,
-    /// Messages of a subscription that may wait for that.
-    pub max_ack_pending: u16,
-    /// How long an answer of JetStream may take.
-    pub api_timeout: Duration,
-    /// Copies of the streams, where that is configured.
-    pub copies: Option<u8>,
-    /// Consumers are kept in memory.
-    pub keeps_consumers_in_memory: bool,
-    /// After how long the consumers of absent clients end; zero for never.
-    pub consumer_inactive_threshold: Duration,
-    /// Clients may not publish with QoS 2,
-    pub rejects_qos2: bool,
-    /// and subscribe with QoS 1 at the most.
-    pub downgrades_qos2: bool,
-}
+use super::Engine;
 
 /// The longest packet of a client that has not logged in.
 const STRANGERS_PACKET_MAX: usize = 64 << 10;
@@ -177,7 +150,7 @@ impl Engine {
     /// A client, and the part of its session that only one has that speaks MQTT.
     fn session_at(&self, slot: ConnSlot) -> Option<(&Client, &Mqtt)> {
         let client = self.sessions.client(slot)?;
-        Some((client, client.mqtt.as_deref()?))
+        Some((client, client.state.mqtt()?))
     }
 
     fn account_at(&self, slot: ConnSlot) -> Option<AccountId> {
@@ -215,18 +188,19 @@ impl Engine {
 
     /// The part of a session that only a client has that speaks MQTT.
     fn mqtt_mut(&mut self, slot: ConnSlot) -> Option<&mut Mqtt> {
-        self.sessions.client_mut(slot)?.mqtt.as_deref_mut()
+        self.sessions.client_mut(slot)?.state.mqtt_mut()
     }
 
     /// Whether the client in a slot speaks MQTT, and no lines.
     pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.door.is_of_mqtt())
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_mqtt())
     }
 
     /// Tells a client that has not come in why; all others see only the end.
     pub(super) fn refuse_mqtt(&mut self, slot: ConnSlot, text: ErrorText) {
         let is_out = self.sessions.client(slot).is_some_and(|client| !client.is_open());
-        let is_known = self.sessions.client(slot).is_some_and(|client| client.mqtt.is_some());
+        let is_known =
+            self.sessions.client(slot).is_some_and(|client| client.state.mqtt().is_some());
         if is_out && is_known && text == ErrorText::AuthorizationViolation {
             self.write(slot, |out| mqtt::connack(out, Connack::Refused));
         }
@@ -236,7 +210,7 @@ impl Engine {
     pub(super) fn keep_alive_due(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(client) = self.sessions.client(slot) else { return };
-        let Some(mqtt) = &client.mqtt else { return };
+        let Some(mqtt) = client.state.mqtt() else { return };
         let patience = mqtt.keep_alive.mul_f64(1.5);
         if patience.is_zero() {
             return;

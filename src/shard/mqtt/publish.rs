@@ -11,14 +11,14 @@ use serde_json::json;
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
-use crate::conn::{Arrival, Will};
+use crate::conn::mqtt::{Arrival, Will};
+use crate::conn::{Disconnect, Ingested, Policy, Sender};
 use crate::proto::headers;
 use crate::proto::mqtt::{self, Answer, Publish, Qos, Refusal, topic};
 use crate::routing::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
 use crate::routing::router::{Message, Origin};
+use crate::shard::Engine;
 
-use super::super::pipeline::{Ingested, Policy, Sender};
-use super::super::{Disconnect, Engine};
 use super::ask::{self, Purpose, Reply, write_message};
 use super::retained::{ORIGIN_HEADER, SOURCE_HEADER};
 
@@ -182,7 +182,7 @@ impl Engine {
     /// The subject under which a message is stored until its client releases it.
     fn place_of_received(&self, slot: ConnSlot, packet: u16) -> Option<(AccountId, String)> {
         let client = self.sessions.client(slot)?;
-        let id = &client.mqtt.as_ref()?.record.id;
+        let id = &client.state.mqtt()?.record.id;
         Some((client.account, format!("$MQTT.qos2.in.{id}.{packet}")))
     }
 

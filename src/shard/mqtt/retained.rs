@@ -5,13 +5,13 @@ use std::time::Duration;
 use serde_json::json;
 
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::conn::Retained;
+use crate::conn::Timer;
+use crate::conn::mqtt::Retained;
 use crate::proto::headers;
 use crate::proto::mqtt::{PublishHead, Qos, topic};
 use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED};
+use crate::shard::Engine;
 
-use super::super::Engine;
-use super::super::timers::Timer;
 use super::ask::{Purpose, Reply, Stored};
 use super::subscribe::subjects;
 
@@ -60,7 +60,7 @@ impl Engine {
     pub(crate) fn read_retained(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
         let account = client.account;
-        let Some(mqtt) = client.mqtt.as_ref().filter(|mqtt| !mqtt.reads_retained) else { return };
+        let Some(mqtt) = client.state.mqtt().filter(|mqtt| !mqtt.reads_retained) else { return };
         let Some(Retained { subject, next, .. }) = mqtt.retained.front() else { return };
         let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
         let is_slow =

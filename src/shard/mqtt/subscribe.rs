@@ -9,14 +9,14 @@ use serde_json::json;
 
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject;
-use crate::conn::Then;
+use crate::conn::mqtt::Then;
 use crate::proto::encode::Violation;
 use crate::proto::mqtt::record::Consumer;
 use crate::proto::mqtt::{self, Filters, Qos, topic};
 use crate::routing::router::InterestKey;
 use crate::routing::router::mqtt::{STORED, Source};
+use crate::shard::Engine;
 
-use super::super::Engine;
 use super::ask::Purpose;
 
 impl Engine {
@@ -35,7 +35,7 @@ impl Engine {
     fn finish_change(&mut self, slot: ConnSlot, asked: u32, packet: Vec<u8>) {
         let Some(client) = self.sessions.client(slot) else { return };
         let account = client.account;
-        let ends = client.mqtt.as_ref().is_some_and(|mqtt| mqtt.record.is_clean);
+        let ends = client.state.mqtt().is_some_and(|mqtt| mqtt.record.is_clean);
         if ends && asked == 0 {
             self.write(slot, |out| out.extend_from_slice(&packet));
             return self.read_retained(slot);
@@ -206,7 +206,7 @@ impl Engine {
     pub(super) fn restore_subscriptions(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else { return };
         let account = client.account;
-        let Some(mqtt) = &client.mqtt else { return };
+        let Some(mqtt) = client.state.mqtt() else { return };
         let record = mqtt.record.clone();
         for (filter, qos) in &record.filters {
             let may = self.authorize_filter(slot, filter);

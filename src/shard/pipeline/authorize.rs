@@ -5,23 +5,14 @@
 
 use crate::auth::permissions::Permissions;
 use crate::auth::permissions::namespace::{self, Namespace};
-use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::ids::AccountId;
 use crate::base::subject::{self, Subject};
+use crate::conn::{Sender, Trust};
 use crate::proto::encode::Violation;
 use crate::proto::headers;
 use crate::routing::router::Message;
-
-use super::super::Engine;
-use super::super::leafs::keeps_apart;
-use super::policy::{Policy, Trust};
-
-/// The connection that publishes a message.
-#[derive(Clone, Copy)]
-pub(crate) struct Sender {
-    pub(crate) slot: ConnSlot,
-    pub(crate) account: AccountId,
-    pub(crate) policy: Policy,
-}
+use crate::shard::Engine;
+use crate::shard::leafs::keeps_apart;
 
 /// Why a message is not authorized.
 #[derive(Clone, Copy)]
@@ -142,7 +133,7 @@ impl Engine {
         if !policy.principal.may_address(account, subject) {
             return true;
         }
-        let Some(leaf) = self.sessions.client(slot).and_then(|it| it.leaf.as_deref()) else {
+        let Some(leaf) = self.sessions.client(slot).and_then(|it| it.state.leaf()) else {
             // As in nats-server, system users may address its Raft groups.
             return subject::is_reserved(subject)
                 && !(account == AccountId::SYSTEM && subject::is_of_consensus(subject));

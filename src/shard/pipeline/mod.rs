@@ -10,38 +10,24 @@
 //! [`Policy`]. As in nats-server, permissions apply to the mapped subject.
 
 mod authorize;
-mod policy;
 
 use ring::Token;
 
 use crate::base::close::ErrorText;
 use crate::base::ids::{ConnSlot, ShardSet};
-use crate::base::subject::{self, SubjectBuf};
-use crate::conn::HeaderSupport;
+use crate::base::subject;
+use crate::conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
 use crate::proto::encode::{CRLF, Violation};
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
 
+use self::authorize::Denial;
 use super::Engine;
 use super::message_traces::{TraceDecision, TraceRequest};
 use super::request_info::Told;
-use authorize::Denial;
-
-pub(super) use authorize::Sender;
-pub(super) use policy::{Policy, Trust};
 
 /// The publisher of the server's own messages: a token that names no link.
 const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
-
-/// What became of a message from a connection.
-pub(super) enum Ingested {
-    /// It was published, under this subject if a mapping changed it.
-    Published { mapped: Option<SubjectBuf> },
-    /// It was not authorized.
-    Dropped,
-    /// It was not authorized, and the connection must be closed.
-    Fatal,
-}
 
 impl Engine {
     /// Publishes a message from a connection.

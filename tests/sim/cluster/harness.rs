@@ -10,14 +10,14 @@ use ring::{Ring, Time};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh::base::ids::ShardId;
 use ringmesh::base::report::{ReportRequest, ShardReport};
+use ringmesh::conn::route::RouteOptions;
+use ringmesh::conn::{ClientLimits, EngineOptions};
 use ringmesh::proto::info::{InfoTemplate, ServerInfo};
 use ringmesh::routing::mailbox::{self, ListenerKind, Mailboxes};
 use ringmesh::routing::outbound::OutboundLimits;
 use ringmesh::server::mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
 use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{
-    ClientLimits, Engine, EngineOptions, HashRequest, RouteOptions, ShardCommand, Shared,
-};
+use ringmesh::shard::{Engine, HashRequest, ShardCommand, Shared};
 
 use super::node::{ControlLoop, ShardHandles, Turning};
 use super::plan::Shape;

@@ -10,7 +10,6 @@
 //!                        closed
 //! ```
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,115 +20,12 @@ use crate::auth::permissions::Permissions;
 use crate::auth::{ConnectionTypes, Credentials, Expiry, Identity, Login, SessionLimits};
 use crate::base::ids::{AccountId, ShardSet};
 use crate::proto::connect::Connect;
-use crate::proto::leaf_handshake::LeafConnect;
-use crate::transport::Compression;
 use crate::transport::tls::Tls;
 
-use super::{Mqtt, Publisher, Sids, round_trip};
-
-/// The listener that a client came in by, and so what it speaks.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Door {
-    /// That for clients by TCP or TLS.
-    #[default]
-    Clients,
-    /// That for clients by WebSocket.
-    WebSockets,
-    /// That for leaf nodes: servers that are to this one what clients are.
-    Leafnodes,
-    /// That for clients that speak MQTT.
-    Mqtt,
-    /// That for clients by WebSocket, and it speaks MQTT.
-    MqttSockets,
-    /// None: this server has dialled it, a hub of which it is a leaf node.
-    Hub,
-    /// That for servers of other clusters, which bring messages.
-    Gateways,
-    /// None: this server has dialled it, in another cluster, and sends it messages.
-    OtherCluster,
-}
-
-impl Door {
-    /// The listener whose configuration block governs this kind of connection.
-    #[must_use]
-    pub const fn native(self) -> Self {
-        match self {
-            Self::MqttSockets => Self::Mqtt,
-            Self::OtherCluster => Self::Gateways,
-            other => other,
-        }
-    }
-
-    /// Whether a server is at the other end, in the dialect of leaf nodes.
-    #[must_use]
-    pub const fn is_of_leafs(self) -> bool {
-        matches!(self, Self::Leafnodes | Self::Hub)
-    }
-
-    /// Whether a server of another cluster is at the other end.
-    #[must_use]
-    pub const fn is_of_gateways(self) -> bool {
-        matches!(self, Self::Gateways | Self::OtherCluster)
-    }
-
-    /// Whether a client is at the other end that speaks MQTT.
-    #[must_use]
-    pub const fn is_of_mqtt(self) -> bool {
-        matches!(self, Self::Mqtt | Self::MqttSockets)
-    }
-}
-
-/// The part of a session that only a leaf node has.
-#[derive(Debug, Default)]
-pub struct Leaf {
-    /// Its description of itself.
-    pub connect: LeafConnect,
-    /// The number of its cluster among those of all leaf nodes.
-    pub cluster: u32,
-    /// It has been let in: interest and messages flow.
-    pub has_joined: bool,
-    /// How many entries its interest has.
-    pub subscriptions: u32,
-    /// The connection is one by WebSocket.
-    pub is_framed: bool,
-    /// Both sides have streams, so that each keeps the sessions of its clients of MQTT.
-    pub keeps_sessions: bool,
-    /// How the connection is compressed, once both ends have agreed on it.
-    pub compression: Option<Compression>,
-    /// The bytes behind its last line are compressed, and so are those for it from now on.
-    pub is_switching: bool,
-}
-
-/// The part of a session that only a server of another cluster has.
-#[derive(Debug, Default)]
-pub struct Gateway {
-    /// The name of its cluster.
-    pub name: Box<str>,
-    /// The short name of that in the subjects of answers.
-    pub hash: Box<str>,
-    /// The server's id.
-    pub server_id: Box<str>,
-    /// The configuration names it.
-    pub is_configured: bool,
-    /// It has introduced itself: interest and messages flow.
-    pub has_joined: bool,
-    /// How many entries its interest has.
-    pub subscriptions: u32,
-    /// Its interest, or what it was told, by account: plain subjects, and those of queue groups.
-    pub accounts: BTreeMap<AccountId, (u32, u32)>,
-    /// PINGs that are answered when it has been told everything.
-    pub pongs: u32,
-}
-
-impl Gateway {
-    /// Counts interest in an account that has begun, or ended.
-    pub fn note_interest(&mut self, account: AccountId, is_in_group: bool, change: i32) {
-        self.subscriptions = self.subscriptions.saturating_add_signed(change);
-        let (plain, queues) = self.accounts.entry(account).or_default();
-        let count = if is_in_group { queues } else { plain };
-        *count = count.saturating_add_signed(change);
-    }
-}
+use super::kind::{ConnectionKind, ProtocolState};
+use super::publisher::Publisher;
+use super::round_trip;
+use super::sids::Sids;
 
 /// How far the log-in has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -271,13 +167,9 @@ pub struct Client {
     /// The options of its CONNECT.
     pub options: ClientOptions,
     /// How it came in.
-    pub door: Door,
-    /// The part that only a leaf node has, from its CONNECT on.
-    pub leaf: Option<Box<Leaf>>,
-    /// The part that only a server of another cluster has.
-    pub gateway: Option<Box<Gateway>>,
-    /// The part that only a client has that speaks MQTT, from its CONNECT on.
-    pub mqtt: Option<Box<Mqtt>>,
+    pub kind: ConnectionKind,
+    /// The state that is specific to its protocol.
+    pub state: ProtocolState,
     /// It counts among its account's connections.
     pub is_counted: bool,
     /// A service has let it in, whatever the configuration says of its credentials.
@@ -325,10 +217,8 @@ impl Client {
             introduction: Introduction::Awaited,
             account: AccountId::GLOBAL,
             options: ClientOptions::default(),
-            door: Door::Clients,
-            leaf: None,
-            gateway: None,
-            mqtt: None,
+            kind: ConnectionKind::Client,
+            state: ProtocolState::None,
             is_counted: false,
             is_by_service: false,
             has_foreign_certificate: false,
@@ -377,7 +267,8 @@ impl Client {
     /// Whether it tunnels MQTT or the leaf protocol through the WebSocket listener.
     #[must_use]
     pub fn is_tunnelled(&self) -> bool {
-        self.door == Door::MqttSockets || (self.door == Door::Leafnodes && self.is_framed_leaf())
+        self.kind == ConnectionKind::MqttWebSocket
+            || (self.kind == ConnectionKind::InboundLeaf && self.is_framed_leaf())
     }
 
     /// Whether it has sent CONNECT.
@@ -466,7 +357,7 @@ impl Client {
     /// A server of another cluster has introduced itself. Returns the name of its cluster.
     pub fn join_gateway(&mut self, id: &str, name: &str) -> String {
         self.about.get_or_insert_default().name = name.into();
-        let gateway = self.gateway.get_or_insert_default();
+        let gateway = self.state.init_gateway();
         (gateway.has_joined, gateway.server_id) = (true, id.into());
         gateway.name.to_string()
     }
@@ -474,7 +365,7 @@ impl Client {
     /// Whether it is a server of another cluster that has introduced itself.
     #[must_use]
     pub fn has_joined_gateway(&self) -> bool {
-        self.gateway.as_ref().is_some_and(|gateway| gateway.has_joined)
+        self.state.gateway().is_some_and(|gateway| gateway.has_joined)
     }
 
     /// Whether its bytes wait unparsed.
@@ -497,20 +388,24 @@ impl Client {
     /// Whether it is a leaf node or a hub by WebSocket.
     #[must_use]
     pub fn is_framed_leaf(&self) -> bool {
-        self.leaf.as_ref().is_some_and(|leaf| leaf.is_framed)
+        self.state.leaf().is_some_and(|leaf| leaf.is_framed)
     }
 
     /// The kind of its connection, as `allowed_connection_types` has it.
     #[must_use]
     pub fn connection_type(&self) -> ConnectionTypes {
-        match self.door {
-            Door::Clients => ConnectionTypes::STANDARD,
-            Door::WebSockets => ConnectionTypes::WEBSOCKET,
-            Door::Mqtt => ConnectionTypes::MQTT,
-            Door::MqttSockets => ConnectionTypes::MQTT_WS,
-            Door::Leafnodes | Door::Hub if self.is_framed_leaf() => ConnectionTypes::LEAFNODE_WS,
-            Door::Leafnodes | Door::Hub => ConnectionTypes::LEAFNODE,
-            Door::Gateways | Door::OtherCluster => ConnectionTypes::ALL,
+        match self.kind {
+            ConnectionKind::Client => ConnectionTypes::STANDARD,
+            ConnectionKind::WebSocket => ConnectionTypes::WEBSOCKET,
+            ConnectionKind::Mqtt => ConnectionTypes::MQTT,
+            ConnectionKind::MqttWebSocket => ConnectionTypes::MQTT_WS,
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf if self.is_framed_leaf() => {
+                ConnectionTypes::LEAFNODE_WS
+            }
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => ConnectionTypes::LEAFNODE,
+            ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                ConnectionTypes::ALL
+            }
         }
     }
 }

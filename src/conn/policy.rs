@@ -1,6 +1,8 @@
 //! How the publish pipeline differs between connection kinds.
 
 use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::SubjectBuf;
 
 /// The pipeline settings of one connection kind.
 #[derive(Clone, Copy, Debug)]
@@ -10,7 +12,7 @@ pub(crate) struct Policy {
     /// What the connection is trusted with.
     pub(crate) trust: Trust,
     /// Slow recipients pause the connection.
-    pub(super) has_backpressure: bool,
+    pub(crate) has_backpressure: bool,
 }
 
 /// What a connection is trusted with.
@@ -41,4 +43,22 @@ impl Policy {
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: false };
     pub(crate) const GATEWAY: Self =
         Self { principal: Principal::Server, trust: Trust::Peer, has_backpressure: true };
+}
+
+/// The connection that publishes a message.
+#[derive(Clone, Copy)]
+pub(crate) struct Sender {
+    pub(crate) slot: ConnSlot,
+    pub(crate) account: AccountId,
+    pub(crate) policy: Policy,
+}
+
+/// What became of a message from a connection.
+pub(crate) enum Ingested {
+    /// It was published, under this subject if a mapping changed it.
+    Published { mapped: Option<SubjectBuf> },
+    /// It was not authorized.
+    Dropped,
+    /// It was not authorized, and the connection must be closed.
+    Fatal,
 }

@@ -21,10 +21,9 @@ use ring::{Time, Token};
 use crate::auth::account::Accounts;
 use crate::base::ids::{AccountId, ShardSet};
 use crate::base::subject;
+use crate::conn::Publisher;
 use crate::proto::route::pool_index;
 use crate::transport::{Compression, Mode, Transport};
-
-use super::Publisher;
 
 /// How far the handshake has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

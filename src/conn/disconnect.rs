@@ -1,0 +1,23 @@
+//! The error with which a handler closes its connection.
+
+use crate::base::close::{CloseReason, ErrorText};
+use crate::proto::client::ParseError;
+
+/// Why a connection ends, and what its peer is told.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Disconnect {
+    pub(crate) reason: CloseReason,
+    pub(crate) error: Option<ErrorText>,
+}
+
+impl From<CloseReason> for Disconnect {
+    fn from(reason: CloseReason) -> Self {
+        Self { reason, error: reason.error() }
+    }
+}
+
+impl From<ParseError> for Disconnect {
+    fn from(error: ParseError) -> Self {
+        Self { reason: error.close_reason(), error: error.error() }
+    }
+}

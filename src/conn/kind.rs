@@ -1,0 +1,135 @@
+//! Connection kinds, and the state that is specific to each.
+
+use super::gateway::Gateway;
+use super::leaf::Leaf;
+use super::mqtt::Mqtt;
+
+/// The listener that a client came in by, and so what it speaks.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ConnectionKind {
+    /// That for clients by TCP or TLS.
+    #[default]
+    Client,
+    /// That for clients by WebSocket.
+    WebSocket,
+    /// That for leaf nodes: servers that are to this one what clients are.
+    InboundLeaf,
+    /// That for clients that speak MQTT.
+    Mqtt,
+    /// That for clients by WebSocket, and it speaks MQTT.
+    MqttWebSocket,
+    /// None: this server has dialled it, a hub of which it is a leaf node.
+    OutboundLeaf,
+    /// That for servers of other clusters, which bring messages.
+    InboundGateway,
+    /// None: this server has dialled it, in another cluster, and sends it messages.
+    OutboundGateway,
+}
+
+impl ConnectionKind {
+    /// The listener whose configuration block governs this kind of connection.
+    #[must_use]
+    pub const fn native(self) -> Self {
+        match self {
+            Self::MqttWebSocket => Self::Mqtt,
+            Self::OutboundGateway => Self::InboundGateway,
+            other => other,
+        }
+    }
+
+    /// Whether a server is at the other end, in the dialect of leaf nodes.
+    #[must_use]
+    pub const fn is_leaf(self) -> bool {
+        matches!(self, Self::InboundLeaf | Self::OutboundLeaf)
+    }
+
+    /// Whether a server of another cluster is at the other end.
+    #[must_use]
+    pub const fn is_gateway(self) -> bool {
+        matches!(self, Self::InboundGateway | Self::OutboundGateway)
+    }
+
+    /// Whether a client is at the other end that speaks MQTT.
+    #[must_use]
+    pub const fn is_mqtt(self) -> bool {
+        matches!(self, Self::Mqtt | Self::MqttWebSocket)
+    }
+}
+
+/// The state that only one protocol needs. It is boxed to keep client sessions small.
+#[derive(Debug, Default)]
+pub enum ProtocolState {
+    /// A NATS client, which needs only the common state, or a peer before its handshake.
+    #[default]
+    None,
+    /// A leaf node connection, in either direction.
+    Leaf(Box<Leaf>),
+    /// A gateway connection, in either direction.
+    Gateway(Box<Gateway>),
+    /// An MQTT client that has sent CONNECT.
+    Mqtt(Box<Mqtt>),
+}
+
+impl ProtocolState {
+    /// The leaf node state, if any.
+    #[must_use]
+    pub fn leaf(&self) -> Option<&Leaf> {
+        if let Self::Leaf(state) = self { Some(state) } else { None }
+    }
+
+    /// The leaf node state, if any.
+    pub fn leaf_mut(&mut self) -> Option<&mut Leaf> {
+        if let Self::Leaf(state) = self { Some(state) } else { None }
+    }
+
+    /// The leaf node state, created on first use.
+    pub fn init_leaf(&mut self) -> &mut Leaf {
+        if self.leaf().is_none() {
+            debug_assert!(matches!(self, Self::None), "a connection never changes its protocol");
+            *self = Self::Leaf(Box::default());
+        }
+        self.leaf_mut().expect("the state was just created")
+    }
+
+    /// The gateway state, if any.
+    #[must_use]
+    pub fn gateway(&self) -> Option<&Gateway> {
+        if let Self::Gateway(state) = self { Some(state) } else { None }
+    }
+
+    /// The gateway state, if any.
+    pub fn gateway_mut(&mut self) -> Option<&mut Gateway> {
+        if let Self::Gateway(state) = self { Some(state) } else { None }
+    }
+
+    /// The gateway state, created on first use.
+    pub fn init_gateway(&mut self) -> &mut Gateway {
+        if self.gateway().is_none() {
+            debug_assert!(matches!(self, Self::None), "a connection never changes its protocol");
+            *self = Self::Gateway(Box::default());
+        }
+        self.gateway_mut().expect("the state was just created")
+    }
+
+    /// The MQTT state, if any.
+    #[must_use]
+    pub fn mqtt(&self) -> Option<&Mqtt> {
+        if let Self::Mqtt(state) = self { Some(state) } else { None }
+    }
+
+    /// The MQTT state, if any.
+    pub fn mqtt_mut(&mut self) -> Option<&mut Mqtt> {
+        if let Self::Mqtt(state) = self { Some(state) } else { None }
+    }
+
+    /// Removes the MQTT state, which outlives its connection until the end of the turn.
+    pub fn take_mqtt(&mut self) -> Option<Box<Mqtt>> {
+        match std::mem::take(self) {
+            Self::Mqtt(state) => Some(state),
+            other => {
+                *self = other;
+                None
+            }
+        }
+    }
+}

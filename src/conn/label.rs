@@ -1,0 +1,77 @@
+//! The prefix of log lines about a connection, in the format of nats-server.
+
+use std::fmt;
+
+use crate::auth::account::Accounts;
+use crate::proto::quote::Quoted;
+
+use super::kind::ConnectionKind;
+use super::session::{About, Claim, Client, Phase};
+
+/// The beginning of lines about a client: where it comes from, its number, and once it is logged in also
+/// what it runs and who it is.
+pub(crate) struct Label<'a> {
+    pub(crate) client: &'a Client,
+    pub(crate) accounts: &'a Accounts,
+}
+
+impl fmt::Display for Label<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Client { peer, cid, phase, account, about, kind, .. } = self.client;
+        if let Some(origin) = about.as_ref().and_then(|about| about.forwarded_for) {
+            write!(f, "{origin}/")?;
+        }
+        let prefix = match kind {
+            ConnectionKind::Client => "cid",
+            ConnectionKind::WebSocket => "wid",
+            ConnectionKind::Mqtt => "mid",
+            ConnectionKind::MqttWebSocket => "mid_ws",
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf
+                if self.client.is_framed_leaf() =>
+            {
+                "lid_ws"
+            }
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => "lid",
+            ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => "gid",
+        };
+        write!(f, "{peer} - {prefix}:{cid}")?;
+        if let Some(mqtt) = self.client.state.mqtt() {
+            return write!(f, " - {}", Quoted(mqtt.record.id.as_bytes()));
+        }
+        // As with the peer, lines about servers say no more.
+        let is_client = !kind.is_leaf() && !kind.is_gateway();
+        let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
+        let Some(about) = about.as_deref().filter(|_| is_in) else { return Ok(()) };
+        let program = program(about);
+        if !program.is_empty() {
+            write!(f, " - {}", Quoted(program.as_bytes()))?;
+        }
+        if let Some(member) = member(about) {
+            let member = format!("{}/{member}", self.accounts.label(*account));
+            write!(f, " - {}", Quoted(member.as_bytes()))?;
+        }
+        Ok(())
+    }
+}
+
+/// The program that a client runs: `v1.2:go:name`, as far as it has said so.
+fn program(about: &About) -> String {
+    let version = match &*about.version {
+        "" => String::new(),
+        version => format!("v{version}"),
+    };
+    let parts = [&*version, &*about.lang, &*about.name];
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
+}
+
+/// The identity of a client: `user:ann`.
+pub(crate) fn member(about: &About) -> Option<String> {
+    match &about.claim {
+        Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),
+        Some(Claim::User(user)) => Some(format!("user:{user}")),
+        Some(Claim::Jwt(key)) => Some(format!("jwt:{key}")),
+        Some(Claim::Token) => Some("token".to_owned()),
+        None if about.user.is_empty() => None,
+        None => Some(format!("user:{}", about.user)),
+    }
+}

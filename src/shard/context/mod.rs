@@ -1,0 +1,222 @@
+//! The shard's implementation of the contexts in which protocol handlers run.
+
+use std::fmt;
+
+use ring::{Time, Token};
+
+use crate::base::close::ErrorText;
+use crate::base::ids::ConnSlot;
+use crate::base::stats::Counters;
+use crate::conn::{
+    Client, Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, SessionTable, Timer,
+};
+use crate::proto::client::PublishLimits;
+use crate::proto::connect::Connect;
+use crate::proto::encode::Violation;
+use crate::routing::outbound::LinkTable;
+use crate::routing::router::{Delivery, Message, Router};
+
+use super::Engine;
+
+/// Borrows the [`Parts`] of an engine, leaving its other fields available.
+macro_rules! parts {
+    ($engine:expr) => {
+        $crate::conn::Parts {
+            now: $engine.now,
+            options: &$engine.options,
+            sessions: &mut $engine.sessions,
+            links: &mut $engine.links,
+            router: &mut $engine.router,
+            counters: &mut $engine.counters,
+        }
+    };
+}
+pub(super) use parts;
+
+impl Context for Engine {
+    #[inline]
+    fn now(&self) -> Time {
+        self.now
+    }
+
+    #[inline]
+    fn options(&self) -> &EngineOptions {
+        &self.options
+    }
+
+    #[inline]
+    fn sessions(&self) -> &SessionTable {
+        &self.sessions
+    }
+
+    #[inline]
+    fn sessions_mut(&mut self) -> &mut SessionTable {
+        &mut self.sessions
+    }
+
+    #[inline]
+    fn links(&self) -> &LinkTable {
+        &self.links
+    }
+
+    #[inline]
+    fn links_mut(&mut self) -> &mut LinkTable {
+        &mut self.links
+    }
+
+    #[inline]
+    fn router(&self) -> &Router {
+        &self.router
+    }
+
+    #[inline]
+    fn router_mut(&mut self) -> &mut Router {
+        &mut self.router
+    }
+
+    #[inline]
+    fn counters_mut(&mut self) -> &mut Counters {
+        &mut self.counters
+    }
+
+    #[inline]
+    fn random(&mut self) -> &mut fastrand::Rng {
+        &mut self.random
+    }
+
+    #[inline]
+    fn parts(&mut self) -> Parts<'_> {
+        parts!(self)
+    }
+
+    #[inline]
+    fn check_login(&mut self, slot: ConnSlot, connect: Connect) -> Result<(), Disconnect> {
+        Self::check_login(self, slot, connect)
+    }
+
+    #[inline]
+    fn ingest(&mut self, slot: ConnSlot, policy: Policy, message: &Message<'_>) -> Ingested {
+        Self::ingest(self, slot, policy, message)
+    }
+
+    #[inline]
+    fn publish_internal(&mut self, message: &Message<'_>) -> Delivery {
+        Self::publish_internal(self, message)
+    }
+
+    #[inline]
+    fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
+        Self::publish_limits(self, slot)
+    }
+
+    #[inline]
+    fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
+        Self::count_in(self, slot, messages, bytes);
+    }
+
+    #[inline]
+    fn await_payload(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        rest: &[u8],
+        len: usize,
+    ) -> Result<usize, Disconnect> {
+        Self::await_payload(self, slot, line, rest, len)
+    }
+
+    #[inline]
+    fn check_end(&self, slot: ConnSlot, at: usize, behind: &[u8]) -> Result<(), Disconnect> {
+        Self::check_end(self, slot, at, behind)
+    }
+
+    #[inline]
+    fn write(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
+        Self::write(self, slot, write);
+    }
+
+    #[inline]
+    fn reply(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
+        Self::reply(self, slot, bytes);
+    }
+
+    #[inline]
+    fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
+        Self::refuse(self, slot, text);
+    }
+
+    #[inline]
+    fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        Self::deny(self, slot, violation, sid);
+    }
+
+    #[inline]
+    fn on_ping(&mut self, slot: ConnSlot) {
+        Self::on_ping(self, slot);
+    }
+
+    #[inline]
+    fn on_pong(&mut self, slot: ConnSlot) {
+        Self::on_pong(self, slot);
+    }
+
+    #[inline]
+    fn close(&mut self, slot: ConnSlot, end: Disconnect) {
+        Self::close(self, slot, end);
+    }
+
+    #[inline]
+    fn schedule(&mut self, at: Time, token: Token, timer: Timer) {
+        self.timers.schedule(at, token, timer);
+    }
+
+    #[inline]
+    fn spend(&mut self, work: u64) {
+        self.budget.spend(work);
+    }
+
+    #[inline]
+    fn spend_change(&mut self) {
+        self.budget.spend_change();
+    }
+
+    #[inline]
+    fn await_turn(&mut self, slot: ConnSlot) {
+        Self::await_turn(self, slot);
+    }
+
+    #[inline]
+    fn resume(&mut self, slot: ConnSlot) {
+        Self::resume(self, slot);
+    }
+
+    #[inline]
+    fn label<'a>(&'a self, client: &'a Client) -> Label<'a> {
+        Self::label(self, client)
+    }
+
+    #[inline]
+    fn log_error(&self, slot: ConnSlot, text: impl fmt::Display) {
+        Self::log_error(self, slot, text);
+    }
+
+    #[inline]
+    fn log_notice(&self, slot: ConnSlot, text: &str) {
+        Self::log_notice(self, slot, text);
+    }
+
+    #[inline]
+    fn log_debug(&self, slot: ConnSlot, text: impl fmt::Display) {
+        Self::log_debug(self, slot, text);
+    }
+
+    #[inline]
+    fn log_subscription_limit(&mut self, slot: ConnSlot) {
+        Self::log_subscription_limit(self, slot);
+    }
+
+    #[inline]
+    fn trace_line(&self, slot: ConnSlot, bytes: &[u8]) {
+        Self::trace_line(self, slot, bytes);
+    }
+}
