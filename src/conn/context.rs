@@ -16,13 +16,13 @@ use std::fmt;
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::ConnSlot;
+use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::stats::Counters;
 use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
 use crate::proto::encode::Violation;
 use crate::routing::outbound::LinkTable;
-use crate::routing::router::{Delivery, Message, Router};
+use crate::routing::router::{Delivery, InterestKey, Message, Router};
 
 use super::disconnect::Disconnect;
 use super::label::Label;
@@ -111,6 +111,23 @@ pub(crate) trait Context {
 
     /// Checks the CRLF that must follow a payload, `at` bytes into the operation.
     fn check_end(&self, slot: ConnSlot, at: usize, behind: &[u8]) -> Result<(), Disconnect>;
+
+    // Subscribing.
+
+    /// Checks a subscription against the connection's permissions.
+    fn may_subscribe(&mut self, slot: ConnSlot, filter: &[u8], queue: Option<&[u8]>) -> bool;
+
+    /// Whether a connection has reached its subscription limit.
+    fn has_all_subscriptions(&self, client: &Client) -> bool;
+
+    /// Looks up a subscription by its sid.
+    fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId>;
+
+    /// Adds an authorized subscription and propagates its interest.
+    fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]);
+
+    /// Removes a subscription and propagates the loss of interest.
+    fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId);
 
     // Sending and closing.
 

@@ -3,6 +3,7 @@
 //! A session knows what its peer said and may do; it knows no other peer, no queue and no ring. The sessions
 //! of a shard stand in a [`SessionTable`].
 
+pub mod client;
 mod context;
 mod disconnect;
 pub mod gateway;

@@ -10,10 +10,9 @@ use ring::Token;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::route::RoutePhase;
-use crate::conn::{CARRIED_MAX, Client, ConnectionKind, Disconnect, Phase};
+use crate::conn::{self, CARRIED_MAX, Client, ConnectionKind, Disconnect, Phase};
 use crate::proto::client::{self, ClientOp};
 use crate::proto::encode::{self, CRLF};
-use crate::proto::info::InfoExtra;
 use crate::proto::mqtt;
 use crate::proto::route::{self, RouteOp};
 
@@ -28,11 +27,7 @@ impl Engine {
         if self.is_gateway(slot) {
             return self.greet_gateway(slot);
         }
-        self.write_info(slot, |client, _| {
-            // Only the first INFO says it: clients sign once.
-            let nonce = client.nonce.as_deref().filter(|_| !client.has_connected());
-            InfoExtra { nonce, ..InfoExtra::default() }
-        });
+        conn::client::send_server_info(self, slot);
     }
 
     /// Carries out one operation of a client. Returns how many bytes it had; 0 when it is not whole.
@@ -47,28 +42,17 @@ impl Engine {
             return Ok(0);
         }
         match kind {
-            ConnectionKind::Client | ConnectionKind::WebSocket => {}
+            ConnectionKind::Client | ConnectionKind::WebSocket => {
+                conn::client::read_operation(self, slot, bytes)
+            }
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                return self.read_leaf_op(slot, bytes);
+                self.read_leaf_op(slot, bytes)
             }
             ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                return self.read_gateway_op(slot, bytes);
+                self.read_gateway_op(slot, bytes)
             }
             ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => {
-                return self.read_mqtt_packet(slot, bytes);
-            }
-        }
-        match client::next(bytes, self.options.limits.max_control_line) {
-            client::Step::Incomplete => Ok(0),
-            client::Step::Failed(error) => Err(self.refuse_line(slot, error, bytes)),
-            client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
-                self.publish(slot, &publish, line_len, bytes)
-            }
-            client::Step::Op { op: ClientOp::Connect(_), .. } if !self.may_connect(slot) => Ok(0),
-            client::Step::Op { op, line_len } => {
-                self.trace_line(slot, &bytes[..line_len]);
-                self.on_client_op(slot, &op)?;
-                Ok(line_len)
+                conn::mqtt::read_packet(self, slot, bytes)
             }
         }
     }
@@ -76,7 +60,7 @@ impl Engine {
     /// The number of bytes that the operation in `waiting` lacks, as far as it is known with `next` behind it.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
         if let Some(client) = self.sessions.client(slot).filter(|it| it.kind.is_mqtt()) {
-            return mqtt::missing(waiting, self.packet_max(client));
+            return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
         }
         let by_server = match self.sessions.route(slot) {
             Some(route) => Some(route::next(waiting, route.names_accounts())),
@@ -143,19 +127,12 @@ impl Engine {
             }
             return Ok(());
         }
-        if let client::Step::Op { op: ClientOp::Publish(publish), .. } =
-            client::next(line, self.options.limits.max_control_line)
-        {
-            let size = publish.size as usize;
-            self.check_end(slot, line.len() + size, &body[size..])?;
-            self.publish_whole(slot, &publish, body, Some(body));
-        }
-        Ok(())
+        conn::client::publish_large(self, slot, line, body)
     }
 
     pub(super) fn send_error(&mut self, slot: ConnSlot, text: ErrorText) {
         if self.is_mqtt(slot) {
-            return self.refuse_mqtt(slot, text);
+            return conn::mqtt::reject_connect(self, slot, text);
         }
         self.write(slot, |out| encode::error(out, text));
     }
@@ -191,7 +168,7 @@ impl Engine {
             return Err(CloseReason::MaxAccountConnectionsExceeded.into());
         }
         if self.is_mqtt(slot) {
-            self.join_mqtt(slot);
+            conn::mqtt::establish_session(self, slot);
         }
         self.acknowledge(slot);
         Ok(())
@@ -207,7 +184,7 @@ impl Engine {
         }
         self.remember_closed(slot, end.reason);
         self.note_closed(slot, end.reason);
-        self.leave_mqtt(slot);
+        conn::mqtt::detach_session(self, slot);
     }
 
     /// The subscriptions that a closed connection leaves to be torn down.
@@ -228,5 +205,10 @@ impl Engine {
             | ConnectionKind::Mqtt
             | ConnectionKind::MqttWebSocket => client.sids.ids(),
         }
+    }
+
+    /// Whether the client in a slot speaks MQTT, and no lines.
+    pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_mqtt())
     }
 }

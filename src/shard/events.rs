@@ -12,6 +12,7 @@ use std::sync::atomic::AtomicUsize;
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::report::{ConnectionReport, End};
+use crate::conn;
 use crate::routing::mailbox::{Inbound, ShardMessage};
 use crate::routing::router::Delivered;
 
@@ -262,7 +263,7 @@ impl Engine {
         let Some((slot, _)) = found else { return false };
         match command {
             ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),
-            ClientCommand::Warn => self.warn_client(slot),
+            ClientCommand::Warn => conn::client::send_lame_duck_info(self, slot),
         }
         true
     }

@@ -5,6 +5,7 @@
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
+use crate::conn;
 use crate::routing::router::{InterestKey, Message, Origin, Requester};
 
 use super::{Engine, answers};
@@ -100,7 +101,9 @@ impl Engine {
             return;
         }
         let mut inbox = std::mem::take(&mut self.router.inbox);
-        inbox.extract_if(.., |one| Self::is_for_mqtt(one)).for_each(|it| self.mqtt.note_answer(it));
+        inbox
+            .extract_if(.., |one| conn::mqtt::is_response(one))
+            .for_each(|it| self.mqtt.queue_response(it));
         for answer in inbox.extract_if(.., |one| one.subscription == answers::ANSWERS) {
             self.pass_answer(&answer);
         }

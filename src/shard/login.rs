@@ -8,33 +8,20 @@ use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
 use crate::conn::{Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
-use crate::proto::client::{ParseError, may_be_connect};
+use crate::proto::client::may_be_connect;
 use crate::proto::connect::Connect;
 use crate::proto::quote::Quoted;
 
 use super::Engine;
 
 impl Engine {
-    pub(super) fn on_connect(&mut self, slot: ConnSlot, json: &[u8]) -> Result<(), Disconnect> {
-        // The credentials of this CONNECT count from now on.
-        self.rechecks.forget(slot);
-        self.leave_account(slot);
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
-        let mut connect = client.take_last_connect();
-        if let Err(error) = connect.update(json) {
-            self.log_error(slot, error);
-            return Err(ParseError::BadArguments.into());
-        }
-        client.describe(&mut connect);
-        if connect.account_used {
-            return Err(CloseReason::AuthenticationFailure.into());
-        }
-        let headers = connect.headers && self.options.headers;
-        client.connect(&connect, headers, self.now);
-        if let Some(link) = self.links.at_mut(slot) {
-            link.headers = headers;
-        }
-        let refusal = refusal(&connect, headers);
+    /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are valid.
+    pub(super) fn check_client_login(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+        refusal: Option<CloseReason>,
+    ) -> Result<(), Disconnect> {
         self.store_login(slot, connect);
         let verdict = self.authenticate(slot);
         // As with the peer, only clients that may log in are told of it. Nothing is hashed for that.
@@ -122,24 +109,6 @@ impl Engine {
                 Ok(false)
             }
         }
-    }
-
-    /// A further CONNECT ends all subscriptions that came before it. While a turn is not enough for that,
-    /// the CONNECT waits. Says whether it may be carried out.
-    pub(super) fn may_connect(&mut self, slot: ConnSlot) -> bool {
-        let Some(client) = self.sessions.client(slot) else { return false };
-        if !client.has_connected() {
-            return true;
-        }
-        for id in client.sids.some_ids(self.budget.messages(work::CHANGE)) {
-            self.end_subscription(slot, id);
-            self.budget.spend_change();
-        }
-        let is_free = self.sessions.client(slot).is_some_and(|client| client.sids.is_empty());
-        if !is_free {
-            self.await_turn(slot);
-        }
-        is_free
     }
 
     /// Logs in a client that has sent no CONNECT, if its listener allows that.
@@ -276,16 +245,5 @@ impl Engine {
                 }
             }
         }
-    }
-}
-
-/// Why a client may not log in whatever its credentials are.
-fn refusal(connect: &Connect, headers: bool) -> Option<CloseReason> {
-    if !(0..=1).contains(&connect.protocol) {
-        Some(CloseReason::BadClientProtocolVersion)
-    } else if connect.no_responders && !headers {
-        Some(CloseReason::NoRespondersRequiresHeaders)
-    } else {
-        None
     }
 }

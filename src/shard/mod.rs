@@ -52,7 +52,6 @@ mod leafs;
 mod login;
 mod mappings;
 mod message_traces;
-mod mqtt;
 mod options;
 mod permissions;
 mod pipeline;
@@ -92,7 +91,8 @@ use ring::{Completion, Op, Outcome, Time, Token};
 use crate::base::ids::AccountId;
 use crate::base::report::{ConnectionReport, MessageTrace};
 use crate::base::stats::Counters;
-use crate::conn::{EngineOptions, SessionTable};
+use crate::conn::mqtt::MqttState;
+use crate::conn::{self, EngineOptions, SessionTable};
 use crate::routing::mailbox::{Inbound, Mailboxes};
 use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivered, Router};
@@ -172,7 +172,7 @@ pub struct Engine {
     requests: requests::Requests,
     storing: storing::Storing,
     traces: message_traces::MessageTraces,
-    mqtt: mqtt::Sessions,
+    mqtt: MqttState,
     /// Subscriptions of the server itself.
     internal_subscriptions: usize,
     events: events::PendingEvents,
@@ -244,7 +244,7 @@ impl Engine {
             requests: requests::Requests::default(),
             storing: storing::Storing::default(),
             traces: message_traces::MessageTraces::default(),
-            mqtt: mqtt::Sessions::new(copies, seed),
+            mqtt: MqttState::new(copies, seed),
             internal_subscriptions: 0,
             events: events::PendingEvents::default(),
             closed: VecDeque::new(),
@@ -307,8 +307,8 @@ impl Engine {
         }
         // MQTT sessions publish next, and must not be paused for the previous publisher.
         self.router.load.clear();
-        self.hear_answers();
-        self.end_mqtt_sessions();
+        conn::mqtt::process_responses(self);
+        conn::mqtt::finish_disconnects(self);
         self.settle_overflowed();
         self.resume_paused();
         self.rearm_starved();

@@ -13,7 +13,7 @@ use std::sync::Arc;
 
 use ring::Token;
 
-use crate::auth::permissions::namespace::{self, Namespace};
+use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::base::subject;
 use crate::conn::route::RoutePhase;
@@ -26,7 +26,6 @@ use crate::routing::router::repeat::{PublishTemplate, Repeated};
 use crate::routing::router::{Delivery, Message, Origin, names};
 
 use super::Engine;
-use super::trace::Way;
 
 /// Control lines up to this length are compared with the next one.
 const LINE_COMPARED_MAX: usize = 512;
@@ -115,63 +114,11 @@ impl Engine {
         }
     }
 
-    /// Publishes the message of a client that `bytes` begin with, whose control line is `line_len` long.
-    /// Returns how many bytes it had; 0 when its payload is not whole.
-    pub(super) fn publish(
-        &mut self,
-        slot: ConnSlot,
-        publish: &Publish<'_>,
-        line_len: usize,
-        bytes: &[u8],
-    ) -> Result<usize, Disconnect> {
-        let (line, rest) = bytes.split_at(line_len);
-        if let Err(error) = publish.check(&self.publish_limits(slot)) {
-            if matches!(error, ParseError::PayloadTooLarge { .. }) {
-                self.trace_too_large(slot, publish, rest);
-            }
-            return Err(self.refuse_line(slot, error, bytes));
-        }
-        let len = publish.size as usize + CRLF.len();
-        let Some(body) = rest.get(..len) else {
-            return self.await_payload(slot, line, rest, len);
-        };
-        self.trace_line(slot, line);
-        self.check_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
-        self.remember_publish(slot, publish, line);
-        self.publish_whole(slot, publish, body, None);
-        Ok(line_len + len)
-    }
-
     pub(super) fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
         let client = self.sessions.client(slot);
         let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
         let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
         PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
-    }
-
-    /// Publishes a client's message that is all there; `body` holds its headers, payload and line end.
-    pub(super) fn publish_whole(
-        &mut self,
-        slot: ConnSlot,
-        publish: &Publish<'_>,
-        body: &[u8],
-        block: Option<&Arc<Vec<u8>>>,
-    ) {
-        self.trace_payload(slot, Way::In, body, publish.header_len.unwrap_or(0));
-        self.count_in(slot, 1, publish.size.into());
-        let Some(client) = self.sessions.client(slot) else { return };
-        let message = Message {
-            account: client.account,
-            subject: publish.subject,
-            reply: publish.reply,
-            header_len: publish.header_len,
-            body,
-            block,
-            origin: Origin::Client { slot, echo: client.options.echo },
-            principal: Policy::CLIENT.principal,
-            traced: None,
-        };
-        self.ingest(slot, Policy::CLIENT, &message);
     }
 
     /// Publishes the message of another server that `bytes` begin with, whose control line is `line_len` long.
@@ -338,17 +285,6 @@ impl Engine {
         Some(block)
     }
 
-    /// Keeps the control line of a client's plain message, in case the next one has the same.
-    fn remember_publish(&mut self, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
-        let Some(client) = self.sessions.client(slot) else { return };
-        let is_plain = !client.options.verbose
-            && !client.options.pedantic
-            && publish.header_len.is_none()
-            && !namespace::may_have_prefix(publish.subject);
-        let account = is_plain.then_some(client.account);
-        self.remember_line(slot, line, publish.size, account);
-    }
-
     /// Keeps the control line of another server's plain message, in case the next one has the same.
     fn remember_routed(&mut self, slot: ConnSlot, routed: &Routed<'_>, line: &[u8]) {
         let has_way = |subject: &[u8]| subject::without_way(subject).is_some();
@@ -361,7 +297,7 @@ impl Engine {
     }
 
     /// Keeps the control line of a message in an account; without one, the message is not a plain one.
-    fn remember_line(
+    pub(super) fn remember_line(
         &mut self,
         slot: ConnSlot,
         line: &[u8],

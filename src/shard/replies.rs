@@ -1,14 +1,11 @@
 //! Operations of clients that need an answer, and the answers.
 
-use crate::base::close::{CloseReason, ErrorText};
+use crate::base::close::ErrorText;
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
+use crate::base::limits;
 use crate::base::subject::Subject;
-use crate::base::{limits, work};
-use crate::conn::{Client, Disconnect, EngineOptions, Introduction, PauseReason, round_trip};
-use crate::proto::client::ClientOp;
+use crate::conn::{self, Introduction, PauseReason, round_trip};
 use crate::proto::encode::{self, Violation};
-use crate::proto::info::{ConnectInfo, InfoExtra};
-use crate::proto::quote::Plain;
 use crate::routing::mailbox::ShardMessage;
 
 use super::Engine;
@@ -18,34 +15,6 @@ use super::barrier::BarrierWaiter;
 const ANSWER_LEN: usize = 512;
 
 impl Engine {
-    /// Carries out any operation of a client but a publish.
-    pub(super) fn on_client_op(
-        &mut self,
-        slot: ConnSlot,
-        op: &ClientOp<'_>,
-    ) -> Result<(), Disconnect> {
-        self.budget.spend(work::OPERATION);
-        match *op {
-            ClientOp::Connect(json) => self.on_connect(slot, json)?,
-            ClientOp::Subscribe { subject, queue, sid } => {
-                self.on_subscribe(slot, subject, queue, sid);
-                self.budget.spend_change();
-            }
-            ClientOp::Unsubscribe { sid, max } => {
-                self.on_unsubscribe(slot, sid, max);
-                self.budget.spend_change();
-            }
-            ClientOp::Ping => self.on_ping(slot),
-            ClientOp::Pong => self.on_pong(slot),
-            ClientOp::Err(text) => {
-                self.log_error(slot, format_args!("Client Error {}", Plain(text)));
-                return Err(Disconnect { reason: CloseReason::ParseError, error: None });
-            }
-            ClientOp::Publish(_) | ClientOp::Info | ClientOp::Ok => {}
-        }
-        Ok(())
-    }
-
     /// A client asks for a PONG: what it said before must be known to all shards that it concerns, and to all
     /// servers where that is configured.
     pub(super) fn on_ping(&mut self, slot: ConnSlot) {
@@ -74,7 +43,7 @@ impl Engine {
         if client.introduction == Introduction::Connected {
             client.introduction = Introduction::Answered;
             if client.options.later_info {
-                self.send_info_of_account(slot);
+                conn::client::send_account_info(self, slot);
             }
         }
     }
@@ -137,39 +106,6 @@ impl Engine {
             let room = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
             // No client published this message: as with the peer, nothing counts it.
             link.queue.write(pool, room, |out| encode::no_responders(out, reply, sid, subject));
-        }
-    }
-
-    /// Tells a client in which account it is.
-    fn send_info_of_account(&mut self, slot: ConnSlot) {
-        self.write_info(slot, |client, options| {
-            let remote_account = options.accounts.name(client.account);
-            let is_system = client.account == AccountId::SYSTEM;
-            let connect_info = Some(ConnectInfo { remote_account, is_system });
-            let max_payload = client.limits.payload;
-            InfoExtra { connect_info, max_payload, ..InfoExtra::default() }
-        });
-    }
-
-    /// Tells one client that it should find another server.
-    pub(super) fn warn_client(&mut self, slot: ConnSlot) {
-        if self.sessions.client(slot).is_some_and(|client| client.options.later_info) {
-            self.write_info(slot, |_, _| InfoExtra { lame_duck: true, ..InfoExtra::default() });
-        }
-    }
-
-    fn write_info(
-        &mut self,
-        slot: ConnSlot,
-        extra: impl for<'a> FnOnce(&'a Client, &'a EngineOptions) -> InfoExtra<'a>,
-    ) {
-        let Some(client) = self.sessions.client(slot) else { return };
-        let (info, extra) = (self.options.info_of(client), extra(client, &self.options));
-        if let Some((link, pool)) = self.links.writer(slot) {
-            // The address of a proxy means nothing to its clients.
-            let ip = (!self.proxied.awaits(slot)).then(|| client.peer.ip());
-            let cid = client.cid;
-            link.control_queue().write(pool, ANSWER_LEN, |out| info.encode(out, cid, ip, extra));
         }
     }
 }

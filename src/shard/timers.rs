@@ -9,7 +9,7 @@ use ring::{Time, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::timer::Wheel;
-use crate::conn::{ConnectionKind, Timer};
+use crate::conn::{self, ConnectionKind, Timer};
 use crate::proto::encode;
 use crate::routing::outbound::Closing;
 
@@ -68,10 +68,10 @@ impl Engine {
                     Timer::Write => self.write_due(token),
                     Timer::Linger => self.linger_due(token),
                     Timer::Expiry => self.expiry_due(token),
-                    Timer::Contested => self.end_duplicate(ConnSlot::of(token)),
-                    Timer::Streams => self.streams_due(token),
-                    Timer::ReadRetained => self.read_retained(ConnSlot::of(token)),
-                    Timer::KeepAlive => self.keep_alive_due(token),
+                    Timer::Contested => conn::mqtt::close_duplicate(self, ConnSlot::of(token)),
+                    Timer::Streams => conn::mqtt::on_request_timeout(self, token),
+                    Timer::ReadRetained => conn::mqtt::read_retained(self, ConnSlot::of(token)),
+                    Timer::KeepAlive => conn::mqtt::check_keep_alive(self, token),
                     Timer::RoutePing => self.route_ping_due(token),
                     Timer::Handshake if self.handshakes.has(ConnSlot::of(token)) => {
                         self.client_handshake_due(token);

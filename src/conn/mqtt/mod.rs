@@ -1,7 +1,40 @@
 //! MQTT 3.1.1 clients.
+//!
+//! | module | responsibility |
+//! |---|---|
+//! | `read` | packet dispatch and keep-alive |
+//! | `connect` | CONNECT, authentication, session restore and takeover |
+//! | `authorize` | authorization of publishes, wills, subscriptions and retained messages |
+//! | `publish` | PUBLISH and the QoS 1 and 2 acknowledgement flows |
+//! | `subscribe`, `retained` | subscriptions, their consumers, and retained messages |
+//! | `disconnect` | wills and session cleanup |
+//! | `jetstream` | requests to the backing streams |
+//! | `session`, `state` | per-connection and per-shard state |
+//!
+//! Sessions, retained messages and QoS 1 and 2 messages are stored in streams with the names and
+//! formats of nats-server. The streams are reached by request and response, so they can live on
+//! any shard or server. Outbound PUBLISH packets are encoded by the router.
 
+mod authorize;
+mod connect;
+mod context;
+mod disconnect;
+mod jetstream;
 mod options;
+mod publish;
+mod read;
+mod retained;
 mod session;
+mod state;
+mod subscribe;
 
 pub use options::MqttRules;
 pub use session::{Arrival, Awaited, Mqtt, Retained, Then, Will};
+
+pub(crate) use connect::{close_duplicate, establish_session};
+pub(crate) use context::MqttContext;
+pub(crate) use disconnect::{detach_session, finish_disconnects};
+pub(crate) use jetstream::{is_response, on_request_timeout, process_responses};
+pub(crate) use read::{check_keep_alive, max_packet_len, read_packet, reject_connect};
+pub(crate) use retained::read_retained;
+pub(crate) use state::MqttState;

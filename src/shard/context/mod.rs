@@ -1,11 +1,14 @@
 //! The shard's implementation of the contexts in which protocol handlers run.
 
+mod client;
+mod mqtt;
+
 use std::fmt;
 
 use ring::{Time, Token};
 
 use crate::base::close::ErrorText;
-use crate::base::ids::ConnSlot;
+use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::stats::Counters;
 use crate::conn::{
     Client, Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, SessionTable, Timer,
@@ -14,7 +17,7 @@ use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
 use crate::proto::encode::Violation;
 use crate::routing::outbound::LinkTable;
-use crate::routing::router::{Delivery, Message, Router};
+use crate::routing::router::{Delivery, InterestKey, Message, Router};
 
 use super::Engine;
 
@@ -128,6 +131,31 @@ impl Context for Engine {
     #[inline]
     fn check_end(&self, slot: ConnSlot, at: usize, behind: &[u8]) -> Result<(), Disconnect> {
         Self::check_end(self, slot, at, behind)
+    }
+
+    #[inline]
+    fn may_subscribe(&mut self, slot: ConnSlot, filter: &[u8], queue: Option<&[u8]>) -> bool {
+        Self::may_subscribe(self, slot, filter, queue)
+    }
+
+    #[inline]
+    fn has_all_subscriptions(&self, client: &Client) -> bool {
+        Self::has_all_subscriptions(self, client)
+    }
+
+    #[inline]
+    fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
+        Self::find_subscription(self, slot, sid)
+    }
+
+    #[inline]
+    fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
+        Self::subscribe_client(self, slot, key, sid);
+    }
+
+    #[inline]
+    fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
+        Self::end_subscription(self, slot, id);
     }
 
     #[inline]

@@ -1,0 +1,66 @@
+//! CONNECT: client options and authentication.
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::work;
+use crate::conn::{Disconnect, Parts};
+use crate::proto::client::ParseError;
+use crate::proto::connect::Connect;
+
+use super::context::ClientContext;
+
+pub(super) fn on_connect(
+    ctx: &mut impl ClientContext,
+    slot: ConnSlot,
+    json: &[u8],
+) -> Result<(), Disconnect> {
+    // The credentials of this CONNECT count from now on.
+    ctx.reset_login(slot);
+    let Parts { now, options, sessions, .. } = ctx.parts();
+    let Some(client) = sessions.client_mut(slot) else { return Ok(()) };
+    let mut connect = client.take_last_connect();
+    if let Err(error) = connect.update(json) {
+        ctx.log_error(slot, error);
+        return Err(ParseError::BadArguments.into());
+    }
+    client.describe(&mut connect);
+    if connect.account_used {
+        return Err(CloseReason::AuthenticationFailure.into());
+    }
+    let headers = connect.headers && options.headers;
+    client.connect(&connect, headers, now);
+    if let Some(link) = ctx.links_mut().at_mut(slot) {
+        link.headers = headers;
+    }
+    let refusal = refusal(&connect, headers);
+    ctx.check_client_login(slot, connect, refusal)
+}
+
+/// A further CONNECT ends all subscriptions that came before it. While a turn is not enough for that,
+/// the CONNECT waits. Says whether it may be carried out.
+pub(super) fn may_connect(ctx: &mut impl ClientContext, slot: ConnSlot) -> bool {
+    let Some(client) = ctx.sessions().client(slot) else { return false };
+    if !client.has_connected() {
+        return true;
+    }
+    for id in client.sids.some_ids(ctx.affordable(work::CHANGE)) {
+        ctx.end_subscription(slot, id);
+        ctx.spend_change();
+    }
+    let is_free = ctx.sessions().client(slot).is_some_and(|client| client.sids.is_empty());
+    if !is_free {
+        ctx.await_turn(slot);
+    }
+    is_free
+}
+
+/// Why a client may not log in whatever its credentials are.
+fn refusal(connect: &Connect, headers: bool) -> Option<CloseReason> {
+    if !(0..=1).contains(&connect.protocol) {
+        Some(CloseReason::BadClientProtocolVersion)
+    } else if connect.no_responders && !headers {
+        Some(CloseReason::NoRespondersRequiresHeaders)
+    } else {
+        None
+    }
+}

@@ -1,0 +1,97 @@
+//! PUB and HPUB. The publish pipeline, entered through `ingest`, authorizes each message.
+
+use std::sync::Arc;
+
+use crate::auth::permissions::namespace;
+use crate::base::ids::ConnSlot;
+use crate::conn::{Disconnect, Policy};
+use crate::proto::client::{self, ClientOp, ParseError, Publish};
+use crate::proto::encode::CRLF;
+use crate::routing::router::{Message, Origin};
+
+use super::context::ClientContext;
+
+/// Publishes the message of a client that `bytes` begin with, whose control line is `line_len` long.
+/// Returns how many bytes it had; 0 when its payload is not whole.
+pub(super) fn on_publish(
+    ctx: &mut impl ClientContext,
+    slot: ConnSlot,
+    publish: &Publish<'_>,
+    line_len: usize,
+    bytes: &[u8],
+) -> Result<usize, Disconnect> {
+    let (line, rest) = bytes.split_at(line_len);
+    if let Err(error) = publish.check(&ctx.publish_limits(slot)) {
+        if matches!(error, ParseError::PayloadTooLarge { .. }) {
+            ctx.trace_too_large(slot, publish, rest);
+        }
+        return Err(ctx.refuse_line(slot, error, bytes));
+    }
+    let len = publish.size as usize + CRLF.len();
+    let Some(body) = rest.get(..len) else {
+        return ctx.await_payload(slot, line, rest, len);
+    };
+    ctx.trace_line(slot, line);
+    ctx.check_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
+    remember_publish(ctx, slot, publish, line);
+    publish_whole(ctx, slot, publish, body, None);
+    Ok(line_len + len)
+}
+
+/// Publishes a client's message that is all there; `body` holds its headers, payload and line end.
+fn publish_whole(
+    ctx: &mut impl ClientContext,
+    slot: ConnSlot,
+    publish: &Publish<'_>,
+    body: &[u8],
+    block: Option<&Arc<Vec<u8>>>,
+) {
+    ctx.trace_inbound_payload(slot, body, publish.header_len.unwrap_or(0));
+    ctx.count_in(slot, 1, publish.size.into());
+    let Some(client) = ctx.sessions().client(slot) else { return };
+    let message = Message {
+        account: client.account,
+        subject: publish.subject,
+        reply: publish.reply,
+        header_len: publish.header_len,
+        body,
+        block,
+        origin: Origin::Client { slot, echo: client.options.echo },
+        principal: Policy::CLIENT.principal,
+        traced: None,
+    };
+    ctx.ingest(slot, Policy::CLIENT, &message);
+}
+
+/// Keeps the control line of a client's plain message, in case the next one has the same.
+fn remember_publish(
+    ctx: &mut impl ClientContext,
+    slot: ConnSlot,
+    publish: &Publish<'_>,
+    line: &[u8],
+) {
+    let Some(client) = ctx.sessions().client(slot) else { return };
+    let is_plain = !client.options.verbose
+        && !client.options.pedantic
+        && publish.header_len.is_none()
+        && !namespace::may_have_prefix(publish.subject);
+    let account = is_plain.then_some(client.account);
+    ctx.remember_line(slot, line, publish.size, account);
+}
+
+/// Publishes a large message whose payload was assembled from several reads.
+pub(crate) fn publish_large(
+    ctx: &mut impl ClientContext,
+    slot: ConnSlot,
+    line: &[u8],
+    body: &Arc<Vec<u8>>,
+) -> Result<(), Disconnect> {
+    if let client::Step::Op { op: ClientOp::Publish(publish), .. } =
+        client::next(line, ctx.options().limits.max_control_line)
+    {
+        let size = publish.size as usize;
+        ctx.check_end(slot, line.len() + size, &body[size..])?;
+        publish_whole(ctx, slot, &publish, body, Some(body));
+    }
+    Ok(())
+}

@@ -1,0 +1,53 @@
+//! The context of the MQTT handlers.
+
+use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::conn::{Client, Context, Sender};
+use crate::proto::encode::Violation;
+use crate::routing::router::{InterestKey, Message};
+
+use super::session::Mqtt;
+use super::state::MqttState;
+
+/// A client, and the part of its session that only one has that speaks MQTT.
+pub(super) fn session_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<(&Client, &Mqtt)> {
+    let client = ctx.sessions().client(slot)?;
+    Some((client, client.state.mqtt()?))
+}
+
+/// The part of a session that only a client has that speaks MQTT.
+pub(super) fn mqtt_mut(ctx: &mut impl MqttContext, slot: ConnSlot) -> Option<&mut Mqtt> {
+    ctx.sessions_mut().client_mut(slot)?.state.mqtt_mut()
+}
+
+pub(super) fn account_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<AccountId> {
+    ctx.sessions().client(slot).map(|client| client.account)
+}
+
+/// What a shard offers to the MQTT handlers.
+pub(crate) trait MqttContext: Context {
+    /// The MQTT state of this shard.
+    fn state(&self) -> &MqttState;
+
+    /// The MQTT state of this shard.
+    fn state_mut(&mut self) -> &mut MqttState;
+
+    /// The id of this shard.
+    fn shard(&self) -> ShardId;
+
+    /// Adds an internal subscription and propagates its interest.
+    fn subscribe_inbox(&mut self, id: u32, key: InterestKey<'_>);
+
+    /// Returns a reply subject in the system account that forwards one response to `reply` in the
+    /// account of the request.
+    fn import_system_reply(&mut self, request: &Message<'_>, reply: &Subject) -> SubjectBuf;
+
+    /// Applies the subject mappings of an account. Returns `None` if none matches.
+    fn map_in(&mut self, account: AccountId, subject: &[u8]) -> Option<SubjectBuf>;
+
+    /// Runs the authorization stage of the publish pipeline on a mapped subject.
+    fn is_authorized(&mut self, sender: Sender, subject: &[u8]) -> bool;
+
+    /// Logs a permissions violation without reporting it to the peer.
+    fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]);
+}

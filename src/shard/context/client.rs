@@ -1,0 +1,69 @@
+//! The shard's implementation of [`ClientContext`].
+
+use crate::base::close::CloseReason;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::conn::Disconnect;
+use crate::conn::client::ClientContext;
+use crate::proto::client::{ParseError, Publish};
+use crate::proto::connect::Connect;
+use crate::shard::Engine;
+use crate::shard::trace::Way;
+
+impl ClientContext for Engine {
+    #[inline]
+    fn reset_login(&mut self, slot: ConnSlot) {
+        self.rechecks.forget(slot);
+        self.leave_account(slot);
+    }
+
+    #[inline]
+    fn check_client_login(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+        refusal: Option<CloseReason>,
+    ) -> Result<(), Disconnect> {
+        Self::check_client_login(self, slot, connect, refusal)
+    }
+
+    #[inline]
+    fn awaits_proxy_header(&self, slot: ConnSlot) -> bool {
+        self.proxied.awaits(slot)
+    }
+
+    #[inline]
+    fn affordable(&self, work: u64) -> usize {
+        self.budget.messages(work)
+    }
+
+    #[inline]
+    fn acknowledge(&mut self, slot: ConnSlot) {
+        Self::acknowledge(self, slot);
+    }
+
+    #[inline]
+    fn refuse_line(&self, slot: ConnSlot, error: ParseError, bytes: &[u8]) -> Disconnect {
+        Self::refuse_line(self, slot, error, bytes)
+    }
+
+    #[inline]
+    fn remember_line(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        size: u32,
+        account: Option<AccountId>,
+    ) {
+        Self::remember_line(self, slot, line, size, account);
+    }
+
+    #[inline]
+    fn trace_inbound_payload(&self, slot: ConnSlot, body: &[u8], header_len: u32) {
+        self.trace_payload(slot, Way::In, body, header_len);
+    }
+
+    #[inline]
+    fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
+        Self::trace_too_large(self, slot, publish, rest);
+    }
+}

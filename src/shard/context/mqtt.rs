@@ -1,0 +1,54 @@
+//! The shard's implementation of [`MqttContext`].
+
+use crate::auth::account::imports::Answers;
+use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::conn::Sender;
+use crate::conn::mqtt::{MqttContext, MqttState};
+use crate::proto::encode::Violation;
+use crate::routing::router::{InterestKey, Message};
+use crate::shard::Engine;
+use crate::shard::answers::Question;
+
+impl MqttContext for Engine {
+    #[inline]
+    fn state(&self) -> &MqttState {
+        &self.mqtt
+    }
+
+    #[inline]
+    fn state_mut(&mut self) -> &mut MqttState {
+        &mut self.mqtt
+    }
+
+    #[inline]
+    fn shard(&self) -> ShardId {
+        self.mail.shard
+    }
+
+    #[inline]
+    fn subscribe_inbox(&mut self, id: u32, key: InterestKey<'_>) {
+        self.announce(key, 1);
+        self.subscribe_internal(id, key);
+    }
+
+    #[inline]
+    fn import_system_reply(&mut self, request: &Message<'_>, reply: &Subject) -> SubjectBuf {
+        self.expect_answer(AccountId::SYSTEM, Answers::default(), Question::of(request, reply))
+    }
+
+    #[inline]
+    fn map_in(&mut self, account: AccountId, subject: &[u8]) -> Option<SubjectBuf> {
+        Self::map_in(self, account, subject)
+    }
+
+    #[inline]
+    fn is_authorized(&mut self, sender: Sender, subject: &[u8]) -> bool {
+        self.authorize_subject(sender, subject, subject).is_ok()
+    }
+
+    #[inline]
+    fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        Self::log_violation(self, slot, violation, sid);
+    }
+}
