@@ -3,7 +3,7 @@
 use crate::base::close::{CloseReason, ErrorText};
 use crate::proto::client::ParseError;
 
-/// Why a connection ends, and what its peer is told.
+/// The reason for closing a connection, and the `-ERR` to send first, if any.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Disconnect {
     pub(crate) reason: CloseReason,

@@ -1,36 +1,36 @@
-//! Received bytes that wait: for the rest of their operation, or because their session waits.
+//! Buffered input: an incomplete operation, or the unparsed bytes of a paused connection.
 //!
-//! Invariant: while the session does not wait, `carry` holds at most one operation that is not whole.
+//! Invariant: unless the connection is paused, `carry` holds at most one incomplete operation.
 
 use std::sync::Arc;
 
-/// Messages up to this length, line included, wait for their rest in `carry`; larger ones in a block
-/// of their own, from which they are sent.
+/// The largest incomplete message, control line included, that is kept in the input buffer. A
+/// larger one is assembled in a shared block and sent from there without another copy.
 pub const CARRIED_MAX: usize = 8 << 10;
 
-/// See the module's documentation.
+/// The input buffer of a connection.
 #[derive(Default)]
 pub struct Input {
     carry: Vec<u8>,
-    /// Bytes of `carry` that have been taken already.
+    /// The consumed prefix of `carry`, in bytes.
     taken: usize,
-    /// A large message that is coming in.
+    /// The large message being received, if any.
     pub partial: Option<Box<PartialPayload>>,
 }
 
-/// A large message whose payload is not whole yet. It serves one message after the other.
+/// A partly received large message. The allocation is reused.
 #[derive(Default)]
 pub struct PartialPayload {
     /// Its control line.
     pub line: Vec<u8>,
-    /// Headers, payload and line end, as far as they are here; none between two messages.
+    /// The headers, payload and CRLF received so far; `None` between messages.
     pub body: Option<Arc<Vec<u8>>>,
-    /// Bytes that the body will have.
+    /// The length of the complete body.
     pub len: usize,
 }
 
 impl PartialPayload {
-    /// Takes what is missing from the front of `bytes`, and returns the rest.
+    /// Appends the missing part of the body from the front of `bytes`, and returns the remainder.
     pub fn take<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let (now, rest) = bytes.split_at(self.missing().min(bytes.len()));
         if let Some(body) = self.body.as_mut().and_then(Arc::get_mut) {
@@ -39,13 +39,13 @@ impl PartialPayload {
         rest
     }
 
-    /// Whether nothing is missing.
+    /// Whether the body is complete.
     #[must_use]
     pub fn is_whole(&self) -> bool {
         self.missing() == 0
     }
 
-    /// The bytes that have come of the line end behind the payload.
+    /// The received part of the trailing CRLF.
     #[must_use]
     pub fn behind(&self) -> &[u8] {
         let body = self.body.as_ref().map_or(&[][..], |body| body);
@@ -58,30 +58,30 @@ impl PartialPayload {
 }
 
 impl Input {
-    /// Bytes that wait.
+    /// The number of buffered bytes.
     #[must_use]
     pub fn waiting(&self) -> usize {
         self.carry.len() - self.taken
     }
 
-    /// Appends bytes to those that wait.
+    /// Appends to the buffer.
     pub fn keep(&mut self, bytes: &[u8]) {
         self.carry.extend_from_slice(bytes);
     }
 
-    /// Takes all bytes that wait, to be looked at.
+    /// Detaches the buffer for parsing.
     #[must_use]
     pub fn take(&mut self) -> Waiting {
         Waiting { bytes: std::mem::take(&mut self.carry), from: std::mem::take(&mut self.taken) }
     }
 
-    /// Whether this many more bytes can wait where the others do.
+    /// Whether `more` bytes fit without reallocation.
     #[must_use]
     pub const fn has_room(&self, more: usize) -> bool {
         self.carry.len() + more <= self.carry.capacity()
     }
 
-    /// Moves the bytes that wait to this memory, and uses it for the next ones. Returns the memory so far.
+    /// Moves the buffered bytes into `memory`, and returns the previous allocation.
     pub fn move_to(&mut self, mut memory: Vec<u8>) -> Vec<u8> {
         memory.clear();
         memory.extend_from_slice(&self.carry[self.taken..]);
@@ -89,13 +89,13 @@ impl Input {
         std::mem::replace(&mut self.carry, memory)
     }
 
-    /// Puts back what [`take`](Self::take) gave, but for the first `used` bytes of it. Returns memory that is
-    /// not needed any more, and large.
+    /// Reattaches the buffer from [`take`](Self::take), consuming its first `used` bytes. Returns
+    /// the allocation if it is large and now empty.
     pub fn put_back(&mut self, waiting: Waiting, used: usize) -> Option<Vec<u8>> {
         let Waiting { mut bytes, from } = waiting;
         let from = from + used;
         if from == bytes.len() {
-            // Small memory is kept for the next cut operation.
+            // Keep a small allocation for the next incomplete operation.
             if bytes.capacity() > CARRIED_MAX {
                 return Some(bytes);
             }
@@ -108,20 +108,20 @@ impl Input {
     }
 }
 
-/// Bytes that waited.
+/// An input buffer that is detached for parsing.
 pub struct Waiting {
     bytes: Vec<u8>,
     from: usize,
 }
 
 impl Waiting {
-    /// The bytes.
+    /// The unconsumed bytes.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {
         &self.bytes[self.from..]
     }
 
-    /// Appends more.
+    /// Appends to the buffer.
     pub fn extend(&mut self, bytes: &[u8]) {
         self.bytes.extend_from_slice(bytes);
     }

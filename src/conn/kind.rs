@@ -4,25 +4,25 @@ use super::gateway::Gateway;
 use super::leaf::Leaf;
 use super::mqtt::Mqtt;
 
-/// The listener that a client came in by, and so what it speaks.
+/// The protocol, transport and direction of a connection. Routes have their own session type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ConnectionKind {
-    /// That for clients by TCP or TLS.
+    /// A NATS client over TCP or TLS.
     #[default]
     Client,
-    /// That for clients by WebSocket.
+    /// A NATS client over WebSocket, or a WebSocket connection before its upgrade.
     WebSocket,
-    /// That for leaf nodes: servers that are to this one what clients are.
+    /// An accepted leaf node connection.
     InboundLeaf,
-    /// That for clients that speak MQTT.
+    /// An MQTT client over TCP or TLS.
     Mqtt,
-    /// That for clients by WebSocket, and it speaks MQTT.
+    /// An MQTT client over WebSocket.
     MqttWebSocket,
-    /// None: this server has dialled it, a hub of which it is a leaf node.
+    /// A leaf node connection that this server solicited.
     OutboundLeaf,
-    /// That for servers of other clusters, which bring messages.
+    /// An accepted gateway connection, on which this server receives messages.
     InboundGateway,
-    /// None: this server has dialled it, in another cluster, and sends it messages.
+    /// A solicited gateway connection, on which this server sends messages.
     OutboundGateway,
 }
 
@@ -37,19 +37,19 @@ impl ConnectionKind {
         }
     }
 
-    /// Whether a server is at the other end, in the dialect of leaf nodes.
+    /// Whether it uses the leaf node protocol.
     #[must_use]
     pub const fn is_leaf(self) -> bool {
         matches!(self, Self::InboundLeaf | Self::OutboundLeaf)
     }
 
-    /// Whether a server of another cluster is at the other end.
+    /// Whether it uses the gateway protocol.
     #[must_use]
     pub const fn is_gateway(self) -> bool {
         matches!(self, Self::InboundGateway | Self::OutboundGateway)
     }
 
-    /// Whether a client is at the other end that speaks MQTT.
+    /// Whether it uses MQTT.
     #[must_use]
     pub const fn is_mqtt(self) -> bool {
         matches!(self, Self::Mqtt | Self::MqttWebSocket)

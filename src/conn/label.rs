@@ -8,8 +8,8 @@ use crate::proto::quote::Quoted;
 use super::kind::ConnectionKind;
 use super::session::{About, Claim, Client, Phase};
 
-/// The beginning of lines about a client: where it comes from, its number, and once it is logged in also
-/// what it runs and who it is.
+/// Displays the peer address and connection id and, once authenticated, the client library and
+/// user.
 pub(crate) struct Label<'a> {
     pub(crate) client: &'a Client,
     pub(crate) accounts: &'a Accounts,
@@ -38,13 +38,13 @@ impl fmt::Display for Label<'_> {
         if let Some(mqtt) = self.client.state.mqtt() {
             return write!(f, " - {}", Quoted(mqtt.record.id.as_bytes()));
         }
-        // As with the peer, lines about servers say no more.
+        // nats-server adds nothing for server connections.
         let is_client = !kind.is_leaf() && !kind.is_gateway();
         let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
         let Some(about) = about.as_deref().filter(|_| is_in) else { return Ok(()) };
-        let program = program(about);
-        if !program.is_empty() {
-            write!(f, " - {}", Quoted(program.as_bytes()))?;
+        let library = library(about);
+        if !library.is_empty() {
+            write!(f, " - {}", Quoted(library.as_bytes()))?;
         }
         if let Some(member) = member(about) {
             let member = format!("{}/{member}", self.accounts.label(*account));
@@ -54,8 +54,8 @@ impl fmt::Display for Label<'_> {
     }
 }
 
-/// The program that a client runs: `v1.2:go:name`, as far as it has said so.
-fn program(about: &About) -> String {
+/// The version, language and name from CONNECT, such as `v1.2:go:name`.
+fn library(about: &About) -> String {
     let version = match &*about.version {
         "" => String::new(),
         version => format!("v{version}"),

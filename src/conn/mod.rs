@@ -1,7 +1,12 @@
-//! One peer's state.
+//! Connection state and protocol handlers, with one module per connection kind.
 //!
-//! A session knows what its peer said and may do; it knows no other peer, no queue and no ring. The sessions
-//! of a shard stand in a [`SessionTable`].
+//! Each of [`client`], [`mqtt`], [`route`], [`leaf`] and [`gateway`] owns its state and its
+//! handlers. Handlers reach the rest of the server through the `Context` trait, which the shard
+//! implements; nothing here can name the event loop. The files at this level hold the state that
+//! the kinds share.
+//!
+//! A new kind needs a directory here, a [`ConnectionKind`] variant, a configuration block, and its
+//! arms in `shard/dispatch.rs`. Services that only it needs go in `shard/context/`.
 
 pub mod client;
 mod context;
@@ -44,14 +49,15 @@ pub(crate) use timer::Timer;
 pub use crate::routing::router::cached_publish::CachedPublish;
 pub(crate) use crate::routing::router::cached_publish::{Recipient, RecipientGroup};
 
-/// A round trip as nats-server tells it: below a millisecond it counts whole microseconds.
+/// Truncates a round-trip time below one millisecond to whole microseconds, as nats-server does.
 #[must_use]
 pub fn round_trip(span: Duration) -> Duration {
     let nanos = span.subsec_nanos() % 1_000;
     if span < Duration::from_millis(1) { span - Duration::from_nanos(nanos.into()) } else { span }
 }
 
-/// Counts one subject more, or less, in what another server wants, from the subscribers behind it before and now.
+/// Counts one subject more, or less, in what another server wants, from the subscribers behind it
+/// before and now.
 pub const fn note_interest(count: &mut u32, before: u32, now: u32) {
     match (before > 0, now > 0) {
         (false, true) => *count += 1,
@@ -65,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_trip_below_a_millisecond_is_told_in_whole_microseconds() {
-        for (nanos, told) in [(0, 0), (999, 0), (287_912, 287_000), (1_000_001, 1_000_001)] {
-            assert_eq!(round_trip(Duration::from_nanos(nanos)), Duration::from_nanos(told));
+    fn sub_millisecond_rtt_is_truncated_to_microseconds() {
+        for (nanos, expected) in [(0, 0), (999, 0), (287_912, 287_000), (1_000_001, 1_000_001)] {
+            assert_eq!(round_trip(Duration::from_nanos(nanos)), Duration::from_nanos(expected));
         }
     }
 }

@@ -18,59 +18,59 @@ use super::mqtt::MqttRules;
 use super::route::RouteOptions;
 use super::session::Client;
 
-/// Limits on what clients may do.
+/// Server-wide client limits.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientLimits {
-    /// Bytes of headers and payload of one message.
+    /// Maximum bytes of headers and payload per message.
     pub max_payload: u32,
-    /// Bytes of a control line's arguments.
+    /// Maximum bytes of arguments per control line.
     pub max_control_line: usize,
-    /// Clients of the whole server.
+    /// Maximum client connections across all shards.
     pub max_connections: usize,
-    /// Subscriptions of one client; 0 for any number.
+    /// Maximum subscriptions per client; 0 is unlimited.
     pub max_subscriptions: usize,
-    /// Tokens of a subscription's subject; 0 for any number.
+    /// Maximum tokens in a subscription subject; 0 is unlimited.
     pub max_sub_tokens: usize,
 }
 
-/// How long bytes may wait for connections of a kind.
+/// The write deadline of one connection kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteLimit {
-    /// The time without progress after which they end.
+    /// A connection is closed after this long without write progress.
     pub deadline: Duration,
-    /// They end, too, when one batch takes longer.
+    /// Also close it if a single batch exceeds the deadline.
     pub closes_late: bool,
 }
 
-/// An engine's share of the options.
+/// The part of the server configuration that shards use.
 pub struct EngineOptions {
-    /// Limits on what clients may do.
+    /// Client limits.
     pub limits: ClientLimits,
-    /// Limits on the bytes that wait for one client.
+    /// Limits on the pending bytes of one client.
     pub outbound: OutboundLimits,
-    /// Bytes that may wait for all clients of the server.
+    /// Maximum pending bytes across all clients.
     pub max_pending_total: usize,
-    /// Between PINGs.
+    /// The PING interval.
     pub ping_interval: Duration,
-    /// PINGs without an answer after which a client is stale.
+    /// Outstanding PINGs after which a connection is stale.
     pub ping_max: u32,
-    /// Decides which clients may log in.
+    /// The authenticator of the client listener.
     pub auth: Arc<Authenticator>,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// Whether a proxy may say where a client is.
+    /// Whether the PROXY protocol is accepted.
     pub takes_proxies: bool,
-    /// Work that a turn may do, in the unit of [`work`](crate::base::work), before the rest waits for the next one.
+    /// The budget of one event loop turn, in units of [`work`](crate::base::work).
     pub work_a_turn: u64,
-    /// The facts about the server that clients are told.
+    /// The INFO sent to clients.
     pub info: InfoTemplate,
-    /// Messages for slow recipients are dropped, publishers never wait (`no_fast_producer_stall`).
+    /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
-    /// Closed connections that are remembered for monitoring.
+    /// How many closed connections are kept for monitoring.
     pub max_closed: usize,
-    /// The part of the traffic that is logged, if any.
+    /// Protocol tracing, if enabled.
     pub trace: Option<TraceOptions>,
-    /// Clients end that take longer than the deadline for one batch, although bytes leave
+    /// Close a client if one batch exceeds the write deadline despite progress
     /// (`write_timeout: close`).
     pub closes_late: bool,
     /// Whether subscriptions' match results are cached.
@@ -79,27 +79,27 @@ pub struct EngineOptions {
     pub server_id: Arc<str>,
     /// The server's name.
     pub server_name: Arc<str>,
-    /// The cluster's name; empty where there is none.
+    /// The cluster name; empty for a standalone server.
     pub cluster_name: Arc<str>,
     /// The accounts.
     pub accounts: Arc<Accounts>,
-    /// How clients speak TLS, where they do.
+    /// TLS on the client listener, if enabled.
     pub tls: Option<Arc<ClientTls>>,
-    /// How clients connect by WebSocket, where they do.
+    /// The WebSocket listener, if enabled.
     pub websocket: Option<Arc<WebSocketRules>>,
-    /// How leaf nodes connect, where they do.
+    /// The leaf node listener, if enabled.
     pub leafnodes: Option<Arc<LeafnodeRules>>,
-    /// How clients connect that speak MQTT, where they do.
+    /// The MQTT listener, if enabled.
     pub mqtt: Option<Arc<MqttRules>>,
-    /// How servers of other clusters connect, where there are gateways.
+    /// The gateway listener, if enabled.
     pub gateways: Option<Arc<GatewayRules>>,
-    /// It is a leaf node of others.
+    /// Whether leaf node remotes are configured.
     pub has_hubs: bool,
-    /// How long bytes may wait for leaf nodes and hubs; `None` where that is as for clients.
+    /// The write deadline of leaf node connections; `None` uses that of clients.
     pub leaf_writes: Option<WriteLimit>,
-    /// Options for connections to other servers.
+    /// Route options.
     pub routes: RouteOptions,
-    /// Options for JetStream of this server; `None` leaves it to others.
+    /// JetStream, if enabled on this server.
     pub jetstream: Option<Arc<JetStreamOptions>>,
 }
 
@@ -110,26 +110,26 @@ impl EngineOptions {
         self.gateways.is_some()
     }
 
-    /// Whether others than this server's cluster are told of interest. Beside them, the first shard has all routes.
+    /// Whether interest propagates beyond the cluster. If so, shard 0 serves all routes.
     #[must_use]
     pub const fn has_neighbours(&self) -> bool {
         self.has_leafs() || self.has_gateways()
     }
 
-    /// Whether interest is told to leaf nodes or hubs.
+    /// Whether the server accepts or solicits leaf node connections.
     #[must_use]
     pub const fn has_leafs(&self) -> bool {
         self.has_hubs || self.leafnodes.is_some()
     }
 
-    /// Whether requests to JetStream are for this server, and not for others of the cluster.
+    /// Whether this server serves the JetStream API by itself, outside a replication group.
     #[must_use]
     pub fn answers_jetstream(&self) -> bool {
         let answers = |it: &Arc<JetStreamOptions>| !it.is_grouped;
         self.jetstream.as_ref().is_some_and(answers)
     }
 
-    /// How a client speaks TLS, where it does.
+    /// The TLS options of the listener that accepts this kind of connection.
     #[must_use]
     pub fn tls_of(&self, kind: ConnectionKind) -> Option<&Arc<ClientTls>> {
         match kind {
@@ -164,7 +164,7 @@ impl EngineOptions {
         own.unwrap_or(&self.auth)
     }
 
-    /// The time between PINGs to a client.
+    /// The PING interval of a connection.
     #[must_use]
     pub fn ping_interval_of(&self, client: &Client) -> Duration {
         if client.kind.is_gateway() {
@@ -184,53 +184,53 @@ impl EngineOptions {
     }
 }
 
-/// How clients connect by WebSocket.
+/// Options of the WebSocket listener.
 pub struct WebSocketRules {
-    /// The demands on requests.
+    /// Requirements for the HTTP upgrade request.
     pub rules: Rules,
-    /// TLS, where it is used.
+    /// TLS, if enabled.
     pub tls: Option<Arc<ClientTls>>,
     /// The INFO for these clients.
     pub info: InfoTemplate,
-    /// How long a request may take to come.
+    /// The timeout for the upgrade request.
     pub timeout: Duration,
-    /// Decides which of these clients may log in.
+    /// Authenticates NATS clients.
     pub auth: Arc<Authenticator>,
     /// Authenticates tunnelled MQTT clients, if MQTT is enabled.
     pub mqtt_auth: Option<Arc<Authenticator>>,
     /// Authenticates tunnelled leaf nodes, if leaf nodes are enabled.
     pub leaf_auth: Option<Arc<Authenticator>>,
-    /// Between PINGs.
+    /// The PING interval.
     pub ping_interval: Duration,
 }
 
-/// How clients speak TLS.
+/// The TLS options of a listener.
 pub struct ClientTls {
-    /// The server's certificates, and the demands on those of clients.
+    /// The server certificates and the verification of client certificates.
     pub acceptor: TlsAcceptor,
-    /// How long a handshake may take.
+    /// The handshake timeout.
     pub timeout: Duration,
-    /// The side that speaks first.
+    /// Whether the handshake precedes INFO.
     pub first: HandshakeFirst,
-    /// Clients may do without.
+    /// Whether plaintext connections are also accepted.
     pub is_optional: bool,
-    /// Clients' certificates say who they are.
+    /// Whether certificates map to users (`verify_and_map`).
     pub maps_users: bool,
-    /// Handshakes that may begin in a second; 0 for any number.
+    /// Maximum handshakes per second; 0 is unlimited.
     pub rate: u32,
-    /// The public keys that clients may have, as digests; any when there are none.
+    /// SHA-256 digests of the accepted public keys; empty accepts all.
     pub pins: Vec<String>,
-    /// When the server's certificate ends, in seconds of the Unix epoch.
+    /// The expiry of the server certificate, in Unix seconds.
     pub not_after: Option<i64>,
 }
 
-/// The part of the traffic that is logged.
+/// Protocol tracing options.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TraceOptions {
-    /// Payloads are cut to this many bytes; 0 for whole ones.
+    /// Payloads are truncated to this many bytes; 0 is unlimited.
     pub payload_bytes_max: usize,
-    /// Of messages only the headers, not the payload.
+    /// Log headers but no payloads.
     pub headers_only: bool,
-    /// Also what the server itself subscribes to and publishes.
+    /// Also trace the server's internal subscriptions and messages.
     pub verbose: bool,
 }

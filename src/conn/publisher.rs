@@ -1,4 +1,4 @@
-//! Connections that bring messages: the common part of clients and other servers.
+//! The inbound side of a connection, common to all kinds.
 
 use ring::{Time, Token};
 
@@ -7,70 +7,70 @@ use crate::base::ids::{ShardId, ShardSet};
 use super::CachedPublish;
 use super::input::Input;
 
-/// A connection as a source of operations and messages.
+/// The read state and inbound statistics of a connection.
 pub struct Publisher {
-    /// Received bytes that wait.
+    /// Buffered input.
     pub input: Input,
-    /// Whether they wait for more than the rest of their operation.
+    /// Whether input is being processed.
     pub state: ReadState,
-    /// The control line of the last message, and the recipients of that.
+    /// The last publish control line and its cached recipients.
     pub last_publish: Option<Box<CachedPublish>>,
-    /// The peer has sent its last byte, and not all of them are carried out.
+    /// EOF was received while input was still buffered.
     pub has_ended: bool,
-    /// When bytes last came in.
+    /// The time of the last read.
     pub heard_at: Time,
-    /// When a message or a change of interest last came in.
+    /// The time of the last message or interest change.
     pub active_at: Time,
-    /// Messages that came in.
+    /// Messages received.
     pub in_msgs: u64,
-    /// Bytes of their headers and payloads.
+    /// Header and payload bytes received.
     pub in_bytes: u64,
-    /// Other shards that its operations concerned since its last PING.
+    /// Other shards affected by its operations since its last PING.
     pub touched_shards: ShardSet,
 }
 
-/// Whether a connection's bytes are carried out.
+/// Whether a connection's input is being processed.
 #[derive(Debug, Default)]
 pub enum ReadState {
-    /// They are, as they come.
+    /// Input is processed as it arrives.
     #[default]
     Ready,
-    /// The connection has had its share of a turn: the rest waits for the next one.
+    /// The connection has used its budget and continues in the next turn.
     AwaitsTurn,
-    /// They wait for this.
+    /// Input is buffered until the cause clears.
     Paused(Box<PauseReason>),
 }
 
-/// Why a connection's bytes wait unparsed.
+/// Why a connection is paused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PauseReason {
-    /// All recipients of its last messages are slow.
+    /// All recipients of its last messages are slow consumers.
     SlowRecipients {
-        /// Those of this shard.
+        /// The slow consumers on this shard.
         slow: Vec<Token>,
         /// Other shards on which it has recipients.
         shards: ShardSet,
     },
-    /// More waits for these routes than may, and its account has the most of it.
+    /// These routes exceed their pending limit, and its account has the largest backlog on them.
     FullRoutes(Vec<Token>),
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),
-    /// The server holds as many bytes as it may.
+    /// The server-wide limit on pending bytes is reached.
     FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.
     JetStreamBacklog,
-    /// Its password is being hashed, or its TLS handshake goes on.
+    /// Authentication or the TLS handshake is in progress.
     Login,
-    /// Other shards have not yet seen what came before its PING.
+    /// These shards have not yet processed the operations that preceded its PING.
     Barrier(ShardSet),
-    /// Streams owe an answer to what it said last, by MQTT.
+    /// An MQTT session is waiting for JetStream responses.
     Streams,
-    /// The control plane has yet to judge the line that came last.
+    /// The control plane has yet to decide on its last handshake message.
     ControlPlane,
 }
 
 impl Publisher {
-    /// A connection that was just made.
+    /// The state of a new connection.
     pub(crate) fn new(now: Time) -> Self {
         Self {
             input: Input::default(),
@@ -85,18 +85,18 @@ impl Publisher {
         }
     }
 
-    /// Whether its bytes wait unparsed.
+    /// Whether input is buffered instead of processed.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         !matches!(self.state, ReadState::Ready)
     }
 
-    /// Lets its bytes wait.
+    /// Stops processing input.
     pub fn pause(&mut self, reason: PauseReason) {
         self.state = ReadState::Paused(Box::new(reason));
     }
 
-    /// The reason for which its bytes wait, unless it is only a turn.
+    /// Why it is paused; `None` if it is ready or only out of budget.
     #[must_use]
     pub fn pause_reason(&self) -> Option<&PauseReason> {
         match &self.state {
@@ -105,7 +105,7 @@ impl Publisher {
         }
     }
 
-    /// A shard has done everything before its PING. Says whether that was the last one.
+    /// Records that a shard has passed the PING barrier. Returns whether it was the last.
     pub fn end_barrier(&mut self, shard: ShardId) -> bool {
         let ReadState::Paused(reason) = &mut self.state else { return false };
         let PauseReason::Barrier(waiting) = &mut **reason else { return false };
@@ -119,7 +119,7 @@ impl Publisher {
         self.in_bytes += bytes;
     }
 
-    /// The control line of the last message counts no more: what it led to may have changed.
+    /// Invalidates the cached publish, so that the next message takes the full pipeline.
     pub fn forget_last_publish(&mut self) {
         if let Some(last) = &mut self.last_publish {
             last.forget();

@@ -1,14 +1,7 @@
-//! A client's session.
+//! The session state common to client, MQTT, leaf node and gateway connections.
 //!
-//! ```text
-//!             CONNECT                  verdict: yes
-//!  Greeted ───────────▶ Verifying ───────────────────▶ Open
-//!     │                     │                            ▲
-//!     │ authentication off  │ no, or too late            │ any operation
-//!     └─────────────────────┼────────────────────────────┘
-//!                           ▼
-//!                        closed
-//! ```
+//! A session starts without an identity. Authentication either opens it at once, or pauses it until
+//! a password hash or an auth callout completes. Failure or a timeout closes it.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -27,14 +20,14 @@ use super::publisher::Publisher;
 use super::round_trip;
 use super::sids::Sids;
 
-/// How far the log-in has come.
+/// The authentication state of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
-    /// INFO was sent; credentials are awaited.
+    /// Waiting for credentials.
     Greeted,
-    /// The credentials are being checked elsewhere.
+    /// A password hash is being verified off the shard.
     Verifying,
-    /// A service decides about it.
+    /// Waiting for the auth callout service.
     Judged,
     /// The session has an identity and handles traffic.
     Open(Authenticated),
@@ -44,21 +37,21 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authenticated(());
 
-/// As whom a client speaks: the first of these that its CONNECT names. A secret is not kept.
+/// The identity claimed in CONNECT, without its secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// A public key.
+    /// A public NKey.
     Nkey(Box<str>),
-    /// A user.
+    /// A user name.
     User(Box<str>),
-    /// A user whose JWT its account has signed.
+    /// The public key of a JWT user.
     Jwt(Box<str>),
-    /// Any client that has the token.
+    /// Token authentication.
     Token,
 }
 
 impl Claim {
-    /// The claim of a CONNECT; `None` when that makes none.
+    /// The first of NKey, user and token that a CONNECT contains.
     #[must_use]
     pub fn of(connect: &Connect) -> Option<Self> {
         let nkey = connect.nkey.clone().map(Self::Nkey);
@@ -67,7 +60,7 @@ impl Claim {
     }
 }
 
-/// The client's description of itself, for monitoring and the log.
+/// Client metadata for monitoring and logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct About {
     /// `name` of CONNECT.
@@ -76,52 +69,52 @@ pub struct About {
     pub lang: Box<str>,
     /// `version` of CONNECT.
     pub version: Box<str>,
-    /// As whom it logged in.
+    /// The authenticated user.
     pub user: Box<str>,
-    /// The key that has signed its JWT.
+    /// The issuer of the user JWT.
     pub issuer: Box<str>,
-    /// As whom it wanted to, log-ins being checked or not.
+    /// The claimed identity, which may be unverified.
     pub claim: Option<Claim>,
-    /// Its address, as a proxy says that it has come through.
+    /// The original client address reported by a proxy.
     pub forwarded_for: Option<IpAddr>,
 }
 
 /// PINGs that the server sends.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Pings {
-    /// PINGs without an answer so far.
+    /// PINGs without a PONG.
     pub outstanding: u32,
-    /// The one that follows CONNECT has its timer.
+    /// Whether the first PING after CONNECT is scheduled.
     pub first_scheduled: bool,
     /// When the last one was sent.
     pub sent_at: Time,
-    /// The last round trip measured.
+    /// The last measured round-trip time.
     pub rtt: Duration,
 }
 
-/// A client's use of message headers.
+/// The negotiated header support.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HeaderSupport {
-    /// It does not understand them.
+    /// Headers are not supported.
     No,
-    /// It understands them.
+    /// Headers are supported.
     Yes,
-    /// It also wants to be told by one that no subscriber takes its request.
+    /// Headers are supported, and a request without responders gets status 503.
     NoResponders,
 }
 
-/// The options of a client's CONNECT; before that those that hold without one.
+/// The options from CONNECT. The defaults apply until one is received.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientOptions {
-    /// It wants `+OK`.
+    /// Acknowledge operations with `+OK`.
     pub verbose: bool,
-    /// It wants its subjects checked.
+    /// Validate publish subjects strictly.
     pub pedantic: bool,
-    /// It wants its own messages.
+    /// Deliver the client's messages to its own subscriptions.
     pub echo: bool,
-    /// Its use of message headers.
+    /// Header support.
     pub headers: HeaderSupport,
-    /// It understands INFO after the first one.
+    /// The client accepts asynchronous INFO updates (protocol 1).
     pub later_info: bool,
 }
 
@@ -137,75 +130,75 @@ impl Default for ClientOptions {
     }
 }
 
-/// How far a client has introduced itself.
+/// Progress of the initial CONNECT, PING, PONG exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Introduction {
-    /// It has not sent CONNECT.
+    /// No CONNECT has been received.
     Awaited,
-    /// It has.
+    /// CONNECT has been received.
     Connected,
-    /// It has had its first PONG since then.
+    /// The first PONG after CONNECT has been sent.
     Answered,
 }
 
-/// See the module's documentation.
+/// The state of any connection other than a route.
 pub struct Client {
-    /// Its number, unique in the server.
+    /// The connection id, unique within the server.
     pub cid: u64,
-    /// Where it dialled from.
+    /// The remote address.
     pub peer: SocketAddr,
-    /// When it was accepted.
+    /// When the connection was established.
     pub start: Time,
-    /// Its part as a source of messages.
+    /// The inbound side.
     pub publisher: Publisher,
-    /// How far the log-in has come.
+    /// The authentication state.
     pub phase: Phase,
-    /// How far it has introduced itself.
+    /// Progress of the initial exchange.
     pub introduction: Introduction,
-    /// The account that it is in.
+    /// The account to which it is bound.
     pub account: AccountId,
     /// The options of its CONNECT.
     pub options: ClientOptions,
-    /// How it came in.
+    /// The protocol, transport and direction.
     pub kind: ConnectionKind,
     /// The state that is specific to its protocol.
     pub state: ProtocolState,
-    /// It counts among its account's connections.
+    /// Whether it counts towards its account's connection limit.
     pub is_counted: bool,
-    /// A service has let it in, whatever the configuration says of its credentials.
+    /// Whether an auth callout, rather than the configuration, admitted it.
     pub is_by_service: bool,
     /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
     /// of that protocol would reject. Such a certificate is not a credential.
     pub has_foreign_certificate: bool,
     /// The permissions of its user, if it has any. Its link's guard enforces them.
     pub permissions: Option<Arc<Permissions>>,
-    /// Limits that hold for it beside those of the server.
+    /// User and account limits, which apply in addition to the server's.
     pub limits: SessionLimits,
-    /// When it has to go.
+    /// When its credentials expire.
     pub expiry: Option<Expiry>,
-    /// When that is looked at next.
-    pub expiry_looked_at: Time,
+    /// When the pending expiry timer fires.
+    pub expiry_check_at: Time,
     /// Its subscriptions.
     pub sids: Sids,
-    /// Its description of itself.
+    /// Metadata for monitoring and logs.
     pub about: Option<Box<About>>,
-    /// The credentials of its last CONNECT, if it had any: a further one may leave them out, and a
-    /// reload checks them again.
+    /// The credentials of the last CONNECT. A repeated CONNECT may omit them, and a reload checks
+    /// them again.
     pub login: Option<Box<Login>>,
-    /// The nonce of its INFO, where it may log in with a key.
+    /// The nonce sent in INFO for NKey and JWT authentication.
     pub nonce: Option<Box<str>>,
-    /// PINGs to it.
+    /// Keep-alive state.
     pub pings: Pings,
-    /// Times it was paused as a publisher.
+    /// How often backpressure has paused it.
     pub stalls: u64,
-    /// It has changed its interest since its last barrier, and other servers must know of it.
+    /// Its interest has changed since the last PING, so the next PONG waits for the cluster.
     pub touched_cluster: bool,
     /// Other shards where all its recipients are slow.
     pub slow_shards: ShardSet,
 }
 
 impl Client {
-    /// The session of a client that was just accepted.
+    /// An unauthenticated session.
     #[must_use]
     pub fn new(cid: u64, peer: SocketAddr, now: Time) -> Self {
         Self {
@@ -225,7 +218,7 @@ impl Client {
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
-            expiry_looked_at: Time::ZERO,
+            expiry_check_at: Time::ZERO,
             sids: Sids::default(),
             about: None,
             login: None,
@@ -277,7 +270,7 @@ impl Client {
         self.introduction >= Introduction::Connected
     }
 
-    /// The options from which a further CONNECT starts: fields that it leaves out stay as they were.
+    /// The defaults for a repeated CONNECT, whose omitted fields keep their previous values.
     #[must_use]
     pub fn take_last_connect(&mut self) -> Connect {
         let mut connect = Connect::default();
@@ -296,11 +289,11 @@ impl Client {
         connect
     }
 
-    /// Takes over the options of a CONNECT; `headers` where both ends understand them.
+    /// Applies the options of a CONNECT. `headers` is whether both ends support headers.
     pub fn connect(&mut self, connect: &Connect, headers: bool, now: Time) {
         self.introduction = self.introduction.max(Introduction::Connected);
         if self.pings.rtt.is_zero() {
-            // As the peer has it until a PING is answered.
+            // nats-server uses the same estimate until the first PONG.
             self.pings.rtt = round_trip(now - self.start);
         }
         self.options = ClientOptions {
@@ -317,7 +310,7 @@ impl Client {
         self.publisher.forget_last_publish();
     }
 
-    /// Keeps the description that a CONNECT gives of its client.
+    /// Takes the client metadata out of a CONNECT.
     pub fn describe(&mut self, connect: &mut Connect) {
         let (name, lang) = (connect.name.take(), connect.lang.take());
         let version = connect.version.take();
@@ -332,29 +325,29 @@ impl Client {
         }
     }
 
-    /// Shows its user as the one that it claims to be, also where its log-in fails.
+    /// Reports the claimed user in monitoring even though it is not authenticated.
     pub fn show_claimed_user(&mut self) {
         if let Some(user) = self.login.as_ref().and_then(|login| login.user.clone()) {
             self.about.get_or_insert_default().user = user;
         }
     }
 
-    /// Returns when to look next whether its rights are over; `None` when that is settled.
+    /// Returns when to start the next expiry timer, or `None` if no new timer is needed.
     #[must_use]
     pub fn look_at_expiry_next(&mut self, now: Time) -> Option<Time> {
-        /// Timers are not cancelled, and a JWT may hold for years: the end is looked for this often, so that those
-        /// who have left leave no timers behind.
-        const EVERY: Duration = Duration::from_secs(120);
-        let next = self.expiry?.at.min(now + EVERY);
-        // However often a client logs in, one timer goes on.
-        if self.expiry_looked_at > now && self.expiry_looked_at <= next {
+        /// Timers cannot be cancelled and a JWT can be valid for years. Polling bounds how long a
+        /// timer outlives its connection.
+        const CHECK_INTERVAL: Duration = Duration::from_secs(120);
+        let next = self.expiry?.at.min(now + CHECK_INTERVAL);
+        // Repeated logins must not accumulate timers.
+        if self.expiry_check_at > now && self.expiry_check_at <= next {
             return None;
         }
-        self.expiry_looked_at = next;
+        self.expiry_check_at = next;
         Some(next)
     }
 
-    /// A server of another cluster has introduced itself. Returns the name of its cluster.
+    /// Completes the gateway handshake. Returns the name of the remote cluster.
     pub fn join_gateway(&mut self, id: &str, name: &str) -> String {
         self.about.get_or_insert_default().name = name.into();
         let gateway = self.state.init_gateway();
@@ -362,13 +355,13 @@ impl Client {
         gateway.name.to_string()
     }
 
-    /// Whether it is a server of another cluster that has introduced itself.
+    /// Whether it is a gateway connection that has completed its handshake.
     #[must_use]
     pub fn has_joined_gateway(&self) -> bool {
         self.state.gateway().is_some_and(|gateway| gateway.has_joined)
     }
 
-    /// Whether its bytes wait unparsed.
+    /// Whether input is buffered instead of processed.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.publisher.is_paused()
@@ -379,19 +372,19 @@ impl Client {
     pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
         let certificate =
             tls.and_then(Tls::client_certificate).filter(|_| !self.has_foreign_certificate);
-        let shown = self.login.as_deref().map(Login::credentials).unwrap_or_default();
+        let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();
         let connection = self.connection_type();
         let (nonce, address) = (self.nonce.as_deref(), self.peer.ip());
-        Credentials { certificate, nonce, connection, address, now, ..shown }
+        Credentials { certificate, nonce, connection, address, now, ..presented }
     }
 
-    /// Whether it is a leaf node or a hub by WebSocket.
+    /// Whether it is a leaf node connection over WebSocket.
     #[must_use]
     pub fn is_framed_leaf(&self) -> bool {
         self.state.leaf().is_some_and(|leaf| leaf.is_framed)
     }
 
-    /// The kind of its connection, as `allowed_connection_types` has it.
+    /// Its type for the purpose of `allowed_connection_types`.
     #[must_use]
     pub fn connection_type(&self) -> ConnectionTypes {
         match self.kind {

@@ -1,4 +1,4 @@
-//! A client's own names for its subscriptions.
+//! The subscriptions of a connection, indexed by their client-chosen ids (sids).
 
 use foldhash::quality::FixedState;
 use slab::Slab;
@@ -7,18 +7,18 @@ use crate::base::ids::SubscriptionId;
 use crate::base::slot_index::{SlotIndex, hash_of};
 use crate::routing::sublist::Subscription;
 
-/// Up to this many subscriptions a search is as fast as a map, and much smaller.
+/// Up to this many subscriptions, a linear search is as fast as a hash table and much smaller.
 const FEW: usize = 8;
 
-/// From sid to subscription. The names themselves stand in the subscriptions.
+/// A map from sid to subscription. The keys are stored in the subscriptions.
 pub enum Sids {
-    /// A list.
+    /// Searched linearly.
     Few(Vec<SubscriptionId>),
-    /// With an index.
+    /// Indexed by hash.
     Many(Box<SidIndex>),
 }
 
-/// Subscriptions by the hashes of their names: a client may have a million of them.
+/// A compact hash index, because a client can have millions of subscriptions.
 pub struct SidIndex {
     table: SlotIndex<SubscriptionId>,
     hasher: FixedState,
@@ -31,17 +31,17 @@ impl Default for Sids {
 }
 
 impl Sids {
-    /// The subscription of that name.
+    /// Looks up a sid.
     #[must_use]
     pub fn find(&self, subscriptions: &Slab<Subscription>, sid: &[u8]) -> Option<SubscriptionId> {
-        let is_it = |id: &SubscriptionId| *subscriptions[id.index()].sid == *sid;
+        let has_sid = |id: &SubscriptionId| *subscriptions[id.index()].sid == *sid;
         match self {
-            Self::Few(ids) => ids.iter().copied().find(is_it),
-            Self::Many(index) => index.table.find(index.hash(sid), |id| is_it(&id)),
+            Self::Few(ids) => ids.iter().copied().find(has_sid),
+            Self::Many(index) => index.table.find(index.hash(sid), |id| has_sid(&id)),
         }
     }
 
-    /// Adds a name that is not there yet; `seed` keeps a peer from choosing names that collide.
+    /// Adds a subscription whose sid is not in use. `seed` protects against hash flooding.
     pub fn insert(&mut self, subscriptions: &Slab<Subscription>, id: SubscriptionId, seed: u64) {
         match self {
             Self::Few(ids) if ids.len() < FEW => {
@@ -62,7 +62,7 @@ impl Sids {
         }
     }
 
-    /// Removes the name of a subscription.
+    /// Removes a subscription.
     pub fn remove(&mut self, id: SubscriptionId, sid: &[u8]) {
         match self {
             Self::Few(ids) => ids.retain(|other| *other != id),
@@ -72,12 +72,12 @@ impl Sids {
         }
     }
 
-    /// Some subscriptions: `most`, or all if there are fewer.
+    /// Up to `limit` subscriptions, in no particular order.
     #[must_use]
-    pub fn some_ids(&self, most: usize) -> Vec<SubscriptionId> {
+    pub fn some_ids(&self, limit: usize) -> Vec<SubscriptionId> {
         match self {
-            Self::Few(ids) => ids.iter().copied().take(most).collect(),
-            Self::Many(index) => index.table.iter().take(most).collect(),
+            Self::Few(ids) => ids.iter().copied().take(limit).collect(),
+            Self::Many(index) => index.table.iter().take(limit).collect(),
         }
     }
 
@@ -90,7 +90,7 @@ impl Sids {
         }
     }
 
-    /// How many there are.
+    /// The number of subscriptions.
     #[must_use]
     pub fn len(&self) -> usize {
         match self {

@@ -1,7 +1,7 @@
-//! The sessions of one shard, by the slots of their links.
+//! The sessions of one shard, indexed by connection slot.
 //!
-//! A session stays in its place while its own bytes are carried out, so that every part of the shard finds
-//! it there. A slot without a session belongs to a connection that is ending, or to none.
+//! A session stays in the table while its handlers run, so re-entrant calls can find it. A vacant
+//! slot is unused or belongs to a closing connection.
 
 use crate::base::ids::ConnSlot;
 
@@ -9,14 +9,14 @@ use super::publisher::Publisher;
 use super::route::Route;
 use super::session::Client;
 
-/// See the module's documentation.
+/// A map from connection slot to session.
 #[derive(Default)]
 pub struct SessionTable {
-    slots: Vec<Session>,
+    slots: Vec<Entry>,
 }
 
 #[derive(Default)]
-enum Session {
+enum Entry {
     #[default]
     Vacant,
     Client(Box<Client>),
@@ -24,30 +24,30 @@ enum Session {
 }
 
 impl SessionTable {
-    /// Puts a client into a free slot.
+    /// Inserts a session into a vacant slot.
     pub fn insert_client(&mut self, slot: ConnSlot, client: Client) {
-        *self.place(slot) = Session::Client(Box::new(client));
+        *self.vacant_entry(slot) = Entry::Client(Box::new(client));
     }
 
-    /// Puts another server into a free slot.
+    /// Inserts a route into a vacant slot.
     pub fn insert_route(&mut self, slot: ConnSlot, route: Route) {
-        *self.place(slot) = Session::Route(Box::new(route));
+        *self.vacant_entry(slot) = Entry::Route(Box::new(route));
     }
 
-    fn place(&mut self, slot: ConnSlot) -> &mut Session {
+    fn vacant_entry(&mut self, slot: ConnSlot) -> &mut Entry {
         let index = slot.index();
         if self.slots.len() <= index {
-            self.slots.resize_with(index + 1, Session::default);
+            self.slots.resize_with(index + 1, Entry::default);
         }
-        debug_assert!(matches!(self.slots[index], Session::Vacant), "{slot:?} is taken");
+        debug_assert!(matches!(self.slots[index], Entry::Vacant), "{slot:?} is taken");
         &mut self.slots[index]
     }
 
-    /// Takes a client out that is leaving.
+    /// Removes a session, unless it is a route.
     pub fn remove_client(&mut self, slot: ConnSlot) -> Option<Box<Client>> {
         let session = self.slots.get_mut(slot.index())?;
         match std::mem::take(session) {
-            Session::Client(client) => Some(client),
+            Entry::Client(client) => Some(client),
             other => {
                 *session = other;
                 None
@@ -55,11 +55,11 @@ impl SessionTable {
         }
     }
 
-    /// Takes a server out whose connection is ending.
+    /// Removes a route.
     pub fn remove_route(&mut self, slot: ConnSlot) -> Option<Box<Route>> {
         let session = self.slots.get_mut(slot.index())?;
         match std::mem::take(session) {
-            Session::Route(route) => Some(route),
+            Entry::Route(route) => Some(route),
             other => {
                 *session = other;
                 None
@@ -67,72 +67,72 @@ impl SessionTable {
         }
     }
 
-    /// The client in a slot.
+    /// The session in a slot, unless it is a route.
     #[must_use]
     pub fn client(&self, slot: ConnSlot) -> Option<&Client> {
         match self.slots.get(slot.index()) {
-            Some(Session::Client(client)) => Some(client),
-            Some(Session::Vacant | Session::Route(_)) | None => None,
+            Some(Entry::Client(client)) => Some(client),
+            Some(Entry::Vacant | Entry::Route(_)) | None => None,
         }
     }
 
-    /// The client in a slot.
+    /// The session in a slot, unless it is a route.
     pub fn client_mut(&mut self, slot: ConnSlot) -> Option<&mut Client> {
         match self.slots.get_mut(slot.index()) {
-            Some(Session::Client(client)) => Some(client),
-            Some(Session::Vacant | Session::Route(_)) | None => None,
+            Some(Entry::Client(client)) => Some(client),
+            Some(Entry::Vacant | Entry::Route(_)) | None => None,
         }
     }
 
-    /// The server at the other end of the route in a slot.
+    /// The route in a slot.
     #[must_use]
     pub fn route(&self, slot: ConnSlot) -> Option<&Route> {
         match self.slots.get(slot.index()) {
-            Some(Session::Route(route)) => Some(route),
-            Some(Session::Vacant | Session::Client(_)) | None => None,
+            Some(Entry::Route(route)) => Some(route),
+            Some(Entry::Vacant | Entry::Client(_)) | None => None,
         }
     }
 
-    /// The server at the other end of the route in a slot.
+    /// The route in a slot.
     pub fn route_mut(&mut self, slot: ConnSlot) -> Option<&mut Route> {
         match self.slots.get_mut(slot.index()) {
-            Some(Session::Route(route)) => Some(route),
-            Some(Session::Vacant | Session::Client(_)) | None => None,
+            Some(Entry::Route(route)) => Some(route),
+            Some(Entry::Vacant | Entry::Client(_)) | None => None,
         }
     }
 
-    /// The common part of a client or a route.
+    /// The inbound side of a connection of any kind.
     #[must_use]
     pub fn publisher(&self, slot: ConnSlot) -> Option<&Publisher> {
         match self.slots.get(slot.index())? {
-            Session::Client(client) => Some(&client.publisher),
-            Session::Route(route) => Some(&route.publisher),
-            Session::Vacant => None,
+            Entry::Client(client) => Some(&client.publisher),
+            Entry::Route(route) => Some(&route.publisher),
+            Entry::Vacant => None,
         }
     }
 
-    /// The common part of a client or a route.
+    /// The inbound side of a connection of any kind.
     pub fn publisher_mut(&mut self, slot: ConnSlot) -> Option<&mut Publisher> {
         match self.slots.get_mut(slot.index())? {
-            Session::Client(client) => Some(&mut client.publisher),
-            Session::Route(route) => Some(&mut route.publisher),
-            Session::Vacant => None,
+            Entry::Client(client) => Some(&mut client.publisher),
+            Entry::Route(route) => Some(&mut route.publisher),
+            Entry::Vacant => None,
         }
     }
 
     /// Whether there is a route in a slot.
     #[must_use]
     pub fn is_route(&self, slot: ConnSlot) -> bool {
-        matches!(self.slots.get(slot.index()), Some(Session::Route(_)))
+        matches!(self.slots.get(slot.index()), Some(Entry::Route(_)))
     }
 
-    /// Whether bytes of a connection must wait unparsed; also where it is gone.
+    /// Whether a connection is paused or closed.
     #[must_use]
     pub fn is_paused(&self, slot: ConnSlot) -> bool {
         self.publisher(slot).is_none_or(Publisher::is_paused)
     }
 
-    /// Whether bytes that came in must be carried out before more are received.
+    /// Whether buffered input must be processed before the socket is read again.
     #[must_use]
     pub fn is_behind(&self, slot: ConnSlot) -> bool {
         match self.route(slot) {
@@ -141,20 +141,20 @@ impl SessionTable {
         }
     }
 
-    /// All clients, with their slots.
+    /// All sessions except routes, with their slots.
     pub fn clients(&self) -> impl Iterator<Item = (ConnSlot, &Client)> {
         self.slots.iter().enumerate().filter_map(|(index, session)| match session {
-            Session::Client(client) => Some((ConnSlot::at(index), &**client)),
-            Session::Vacant | Session::Route(_) => None,
+            Entry::Client(client) => Some((ConnSlot::at(index), &**client)),
+            Entry::Vacant | Entry::Route(_) => None,
         })
     }
 
-    /// The common parts of all clients and routes.
+    /// The inbound sides of all connections.
     pub fn publishers_mut(&mut self) -> impl Iterator<Item = &mut Publisher> {
         self.slots.iter_mut().filter_map(|session| match session {
-            Session::Client(client) => Some(&mut client.publisher),
-            Session::Route(route) => Some(&mut route.publisher),
-            Session::Vacant => None,
+            Entry::Client(client) => Some(&mut client.publisher),
+            Entry::Route(route) => Some(&mut route.publisher),
+            Entry::Vacant => None,
         })
     }
 
@@ -165,7 +165,7 @@ impl SessionTable {
         (0..self.slots.len()).map(ConnSlot::at).filter(is_route).collect()
     }
 
-    /// How many slots there are.
+    /// The number of slots, including vacant ones.
     #[must_use]
     pub const fn slots(&self) -> usize {
         self.slots.len()
@@ -182,7 +182,7 @@ mod tests {
     use crate::conn::route::RoutePhase;
 
     #[test]
-    fn a_slot_has_a_client_or_a_route_and_each_is_found_as_what_it_is() {
+    fn lookups_distinguish_routes_from_other_sessions() {
         let peer = SocketAddr::from(([127, 0, 0, 1], 1));
         let at = ConnSlot::at;
         let mut table = SessionTable::default();

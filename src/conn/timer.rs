@@ -3,44 +3,44 @@
 /// The purpose of a timer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Timer {
-    /// The log-in must be done.
+    /// Authentication timeout.
     Login,
-    /// A PING must be sent.
+    /// Periodic PING.
     Ping,
-    /// The PING that follows CONNECT must be sent.
+    /// The first PING after CONNECT.
     FirstPing,
-    /// Bytes must have left.
+    /// Write deadline.
     Write,
-    /// The peer has had its time to read what was sent last.
+    /// End of a lingering close.
     Linger,
-    /// A PING must be sent to another server.
+    /// Periodic PING on a route.
     RoutePing,
-    /// Requests must be tried again.
+    /// Retry of deferred requests.
     Deferred,
-    /// Other servers must have answered the PINGs of a round of barriers.
+    /// Timeout of a cluster-wide PING barrier.
     Barrier,
-    /// A TLS handshake must be done.
+    /// TLS handshake timeout.
     Handshake,
-    /// A client that might begin by itself has had its time.
+    /// Fallback to INFO when a client does not start a TLS-first handshake.
     Greeting,
-    /// The request for a WebSocket must have come.
+    /// WebSocket upgrade timeout.
     Upgrade,
-    /// Logs the number of clients that came too fast.
+    /// Logs how many connections the TLS rate limit rejected.
     Throttled,
-    /// A dial must have come to something.
+    /// Connect timeout.
     Dial,
-    /// Interest that was kept is forgotten.
+    /// Expiry of the interest retained from a lost route.
     Retained,
-    /// A client that speaks MQTT must have said something.
+    /// MQTT keep-alive.
     KeepAlive,
-    /// A client that speaks MQTT has waited for a session that others fight for.
+    /// Delayed rejection of an MQTT client whose client id is flapping.
     Contested,
-    /// Streams must have answered a client that speaks MQTT.
+    /// Timeout of an MQTT session's JetStream requests.
     Streams,
-    /// Such a client may take retained messages again.
+    /// Resumes the delivery of retained messages to a slow MQTT client.
     ReadRetained,
-    /// The client's rights may be over.
+    /// Credential expiry check.
     Expiry,
-    /// A hash for a client that is checked again must be tried once more.
+    /// Retry of a password check after a reload.
     Recheck,
 }

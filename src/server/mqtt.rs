@@ -19,7 +19,7 @@ pub(super) fn rules(options: &Options, known: &DerivedOptions) -> Option<Arc<Mqt
         ack_wait: mqtt.ack_wait,
         max_ack_pending: mqtt.max_ack_pending,
         api_timeout: mqtt.api_timeout,
-        copies: mqtt.stream_replicas,
+        replicas: mqtt.stream_replicas,
         keeps_consumers_in_memory: mqtt.keeps_consumers_in_memory,
         consumer_inactive_threshold: mqtt.consumer_inactive_threshold,
         rejects_qos2: mqtt.rejects_qos2,

@@ -14,7 +14,7 @@ pub(super) fn on_connect(
     slot: ConnSlot,
     json: &[u8],
 ) -> Result<(), Disconnect> {
-    // The credentials of this CONNECT count from now on.
+    // A repeated CONNECT replaces the previous login.
     ctx.reset_login(slot);
     let Parts { now, options, sessions, .. } = ctx.parts();
     let Some(client) = sessions.client_mut(slot) else { return Ok(()) };
@@ -36,8 +36,8 @@ pub(super) fn on_connect(
     ctx.check_client_login(slot, connect, refusal)
 }
 
-/// A further CONNECT ends all subscriptions that came before it. While a turn is not enough for that,
-/// the CONNECT waits. Says whether it may be carried out.
+/// Removes the existing subscriptions before a repeated CONNECT, over several turns if necessary.
+/// Returns whether the CONNECT can proceed.
 pub(super) fn may_connect(ctx: &mut impl ClientContext, slot: ConnSlot) -> bool {
     let Some(client) = ctx.sessions().client(slot) else { return false };
     if !client.has_connected() {
@@ -54,7 +54,7 @@ pub(super) fn may_connect(ctx: &mut impl ClientContext, slot: ConnSlot) -> bool 
     is_free
 }
 
-/// Why a client may not log in whatever its credentials are.
+/// Why a CONNECT is invalid regardless of its credentials.
 fn refusal(connect: &Connect, headers: bool) -> Option<CloseReason> {
     if !(0..=1).contains(&connect.protocol) {
         Some(CloseReason::BadClientProtocolVersion)

@@ -12,13 +12,13 @@ const INFO_LEN: usize = 512;
 /// Sends the initial INFO, or an update after a change of configuration or topology.
 pub(crate) fn send_server_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
     write_info(ctx, slot, |client, _| {
-        // Only the first INFO says it: clients sign once.
+        // The nonce is signed once, so later INFO messages omit it.
         let nonce = client.nonce.as_deref().filter(|_| !client.has_connected());
         InfoExtra { nonce, ..InfoExtra::default() }
     });
 }
 
-/// Tells a client in which account it is.
+/// Sends the account and payload limit that resulted from authentication.
 pub(crate) fn send_account_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
     write_info(ctx, slot, |client, options| {
         let remote_account = options.accounts.name(client.account);
@@ -29,7 +29,7 @@ pub(crate) fn send_account_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
     });
 }
 
-/// Tells one client that it should find another server.
+/// Sends a lame duck INFO to one client, prompting it to reconnect elsewhere.
 pub(crate) fn send_lame_duck_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
     if ctx.sessions().client(slot).is_some_and(|client| client.options.later_info) {
         write_info(ctx, slot, |_, _| InfoExtra { lame_duck: true, ..InfoExtra::default() });
@@ -46,7 +46,7 @@ fn write_info(
     let Some(client) = sessions.client(slot) else { return };
     let (info, extra) = (options.info_of(client), extra(client, options));
     if let Some((link, pool)) = links.writer(slot) {
-        // The address of a proxy means nothing to its clients.
+        // Do not report the proxy's address as the client's.
         let ip = (!is_proxy).then(|| client.peer.ip());
         let cid = client.cid;
         link.control_queue().write(pool, INFO_LEN, |out| info.encode(out, cid, ip, extra));

@@ -11,8 +11,8 @@ use crate::routing::router::{Message, Origin};
 
 use super::context::ClientContext;
 
-/// Publishes the message of a client that `bytes` begin with, whose control line is `line_len` long.
-/// Returns how many bytes it had; 0 when its payload is not whole.
+/// Handles the PUB or HPUB at the start of `bytes`. Returns the bytes consumed, or 0 if more input
+/// is needed.
 pub(super) fn on_publish(
     ctx: &mut impl ClientContext,
     slot: ConnSlot,
@@ -33,13 +33,13 @@ pub(super) fn on_publish(
     };
     ctx.trace_line(slot, line);
     ctx.check_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
-    remember_publish(ctx, slot, publish, line);
-    publish_whole(ctx, slot, publish, body, None);
+    cache_publish(ctx, slot, publish, line);
+    publish_message(ctx, slot, publish, body, None);
     Ok(line_len + len)
 }
 
-/// Publishes a client's message that is all there; `body` holds its headers, payload and line end.
-fn publish_whole(
+/// Publishes a complete message. `body` holds the headers, payload and CRLF.
+fn publish_message(
     ctx: &mut impl ClientContext,
     slot: ConnSlot,
     publish: &Publish<'_>,
@@ -63,13 +63,8 @@ fn publish_whole(
     ctx.ingest(slot, Policy::CLIENT, &message);
 }
 
-/// Keeps the control line of a client's plain message, in case the next one has the same.
-fn remember_publish(
-    ctx: &mut impl ClientContext,
-    slot: ConnSlot,
-    publish: &Publish<'_>,
-    line: &[u8],
-) {
+/// Caches the control line if the message qualifies for the repeated-publish fast path.
+fn cache_publish(ctx: &mut impl ClientContext, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
     let Some(client) = ctx.sessions().client(slot) else { return };
     let is_plain = !client.options.verbose
         && !client.options.pedantic
@@ -91,7 +86,7 @@ pub(crate) fn publish_large(
     {
         let size = publish.size as usize;
         ctx.check_end(slot, line.len() + size, &body[size..])?;
-        publish_whole(ctx, slot, &publish, body, Some(body));
+        publish_message(ctx, slot, &publish, body, Some(body));
     }
     Ok(())
 }

@@ -33,7 +33,7 @@ pub(crate) fn read_operation(
     }
 }
 
-/// Carries out any operation of a client but a publish.
+/// Handles any operation other than a publish.
 fn on_client_op(
     ctx: &mut impl ClientContext,
     slot: ConnSlot,

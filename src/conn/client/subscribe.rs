@@ -53,7 +53,7 @@ pub(super) fn on_unsubscribe(ctx: &mut impl ClientContext, slot: ConnSlot, sid: 
         let subscription = &mut ctx.router_mut().subscriptions[id.index()];
         if max > subscription.delivered {
             subscription.max = max;
-            // Repeated messages are not counted one by one: the subscription leaves their short way.
+            // The fast path does not count deliveries, so cached recipients are now invalid.
             ctx.router_mut().invalidate(account);
         } else {
             ctx.end_subscription(slot, id);

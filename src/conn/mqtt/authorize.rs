@@ -46,8 +46,8 @@ pub(super) fn authorize_filter(ctx: &mut impl MqttContext, slot: ConnSlot, filte
         ctx.log_subscription_limit(slot);
         return false;
     }
-    let most = ctx.options().limits.max_sub_tokens;
-    if most > 0 && subject::token_count(filter.as_bytes()) > most {
+    let limit = ctx.options().limits.max_sub_tokens;
+    if limit > 0 && subject::token_count(filter.as_bytes()) > limit {
         ctx.log_violation(slot, Violation::TooManyTokens(filter.as_bytes()), b"");
         return false;
     }

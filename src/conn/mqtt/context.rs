@@ -9,21 +9,6 @@ use crate::routing::router::{InterestKey, Message};
 use super::session::Mqtt;
 use super::state::MqttState;
 
-/// A client, and the part of its session that only one has that speaks MQTT.
-pub(super) fn session_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<(&Client, &Mqtt)> {
-    let client = ctx.sessions().client(slot)?;
-    Some((client, client.state.mqtt()?))
-}
-
-/// The part of a session that only a client has that speaks MQTT.
-pub(super) fn mqtt_mut(ctx: &mut impl MqttContext, slot: ConnSlot) -> Option<&mut Mqtt> {
-    ctx.sessions_mut().client_mut(slot)?.state.mqtt_mut()
-}
-
-pub(super) fn account_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<AccountId> {
-    ctx.sessions().client(slot).map(|client| client.account)
-}
-
 /// What a shard offers to the MQTT handlers.
 pub(crate) trait MqttContext: Context {
     /// The MQTT state of this shard.
@@ -48,6 +33,24 @@ pub(crate) trait MqttContext: Context {
     /// Runs the authorization stage of the publish pipeline on a mapped subject.
     fn is_authorized(&mut self, sender: Sender, subject: &[u8]) -> bool;
 
+    /// Applies backpressure to a publisher whose recipients are congested.
+    fn pause_if_slow(&mut self, slot: ConnSlot);
+
     /// Logs a permissions violation without reporting it to the peer.
     fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]);
+}
+
+/// The common and the MQTT state of a connection.
+pub(super) fn session_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<(&Client, &Mqtt)> {
+    let client = ctx.sessions().client(slot)?;
+    Some((client, client.state.mqtt()?))
+}
+
+/// The MQTT state of a connection.
+pub(super) fn mqtt_mut(ctx: &mut impl MqttContext, slot: ConnSlot) -> Option<&mut Mqtt> {
+    ctx.sessions_mut().client_mut(slot)?.state.mqtt_mut()
+}
+
+pub(super) fn account_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<AccountId> {
+    ctx.sessions().client(slot).map(|client| client.account)
 }

@@ -1,52 +1,55 @@
-//! The end of a connection: others get the client's will, and streams learn which messages it has not acknowledged.
+//! Disconnects: wills, redelivery of unacknowledged messages, and removal of clean sessions.
 
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::proto::mqtt::record::{Consumer, Record};
 
 use super::authorize::authorize_will;
 use super::context::MqttContext;
-use super::jetstream::{acknowledge_to, ask_api};
+use super::jetstream::{ack_delivery, request_api};
 use super::publish::publish_will;
-use super::state::Left;
+use super::state::Disconnected;
 
-/// A client's connection ends.
+/// Detaches the session from a closing connection. A close can happen during a publish, so
+/// everything that publishes is left to [`finish_disconnects`].
 pub(crate) fn detach_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
     let (account, Some(mut mqtt)) = (client.account, client.state.take_mqtt()) else { return };
     let (key, token) = ((account, mqtt.hash.clone()), ctx.links().token(slot));
-    let is_last = ctx.state().sessions.get(&key) == Some(&token);
-    if is_last {
+    let held_session = ctx.state().sessions.get(&key) == Some(&token);
+    if held_session {
         ctx.state_mut().sessions.remove(&key);
     }
-    // Without it the client was never let in.
+    // A connection that was never accepted needs no cleanup.
     let Some(link) = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.take()) else { return };
     mqtt.will = mqtt.will.take().and_then(|will| authorize_will(ctx, slot, will));
     let acks = link.acks().map(Into::into).collect();
     if !mqtt.record.is_clean {
         ctx.state_mut().keep_ids(key, link);
     }
-    ctx.state_mut().left.push(Left { account, mqtt, acks, is_last });
+    ctx.state_mut().disconnected.push(Disconnected { account, mqtt, acks, held_session });
 }
 
-/// Ends the sessions of clients that have gone in this turn, as far as they end.
+/// Publishes the wills and cleans up the sessions of the clients that disconnected in this turn.
 pub(crate) fn finish_disconnects(ctx: &mut impl MqttContext) {
-    for Left { account, mut mqtt, acks, is_last } in std::mem::take(&mut ctx.state_mut().left) {
+    for Disconnected { account, mut mqtt, acks, held_session } in
+        std::mem::take(&mut ctx.state_mut().disconnected)
+    {
         if let Some(will) = mqtt.will.take() {
             publish_will(ctx, account, &will);
         }
         for ack in acks {
-            // So the client gets it at once when it comes back.
-            acknowledge_to(ctx, account, &ack, b"-NAK");
+            // Redeliver on reconnect without waiting for `ack_wait`.
+            ack_delivery(ctx, account, &ack, b"-NAK");
         }
-        if is_last && mqtt.record.is_clean {
+        if held_session && mqtt.record.is_clean {
             remove_consumers(ctx, account, &mqtt.record);
-            let body = format!("{{\"seq\":{},\"no_erase\":true}}", mqtt.saved_at);
-            ask_api(ctx, account, "STREAM.MSG.DELETE.$MQTT_sess", None, &body);
+            let body = format!("{{\"seq\":{},\"no_erase\":true}}", mqtt.record_seq);
+            request_api(ctx, account, "STREAM.MSG.DELETE.$MQTT_sess", None, &body);
         }
     }
 }
 
-/// Removes the consumers of a session that is over.
+/// Deletes the consumers of a discarded session.
 pub(super) fn remove_consumers(ctx: &mut impl MqttContext, account: AccountId, record: &Record) {
     for consumer in record.consumers.values() {
         remove_consumer(ctx, account, "$MQTT_msgs", consumer);
@@ -63,5 +66,5 @@ pub(super) fn remove_consumer(
     it: &Consumer,
 ) {
     let call = format!("CONSUMER.DELETE.{stream}.{}", it.durable_name);
-    ask_api(ctx, account, &call, None, "");
+    request_api(ctx, account, &call, None, "");
 }

@@ -1,7 +1,7 @@
-//! Requests to the streams that MQTT stands on, and their answers.
+//! Requests to the streams that back MQTT, and their responses.
 //!
-//! A shard's replies are `$MQTT.JSA.<shard>.…`, and end with what the answer is for. So requests need no table. All
-//! answers are handled when a turn ends.
+//! Reply subjects start with `$MQTT.JSA.<node>` and encode the connection and the purpose in their
+//! last token, so no request table is needed. Responses are handled at the end of a turn.
 
 use std::rc::Rc;
 
@@ -19,32 +19,32 @@ use crate::proto::encode::single_line;
 use crate::proto::route::node_hash;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 
-use super::connect::{on_step, pause_mqtt, resume_mqtt, taken_over};
+use super::connect::{on_session_persisted, on_step, pause_if_blocked, resume_if_unblocked};
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::publish::{on_completed, on_released, on_stored};
-use super::read::break_off;
+use super::read::protocol_violation;
 use super::retained::on_retained;
 use super::session::Mqtt;
 
-/// The server's numbers for its subscriptions: to answers, and to answers that sessions of other shards and
-/// servers get when they are written down.
-const ANSWERS: u32 = WITH_LINE_END - 3;
-const TAKEN_OVER: u32 = WITH_LINE_END - 4;
+/// Internal subscription ids: for this shard's responses, and for the acknowledgements of session
+/// records from any shard or server.
+const RESPONSES: u32 = WITH_LINE_END - 3;
+const TAKEOVERS: u32 = WITH_LINE_END - 4;
 /// Tokens of an acknowledgement subject that has no domain and account.
 const ACK_TOKENS: usize = 9;
 
-/// The use of an answer.
+/// Selects the handler of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The session goes on with it.
+    /// Part of the session's pending step.
     Step,
-    /// A message that came in is stored.
+    /// Storing an inbound message.
     Stored,
-    /// A message is read again that the client releases.
+    /// Loading a QoS 2 message after PUBREL.
     Released,
-    /// That one has gone out.
+    /// Storing a released QoS 2 message for delivery.
     Completed,
-    /// A message that was there before the client subscribed.
+    /// Loading a retained message.
     Retained,
 }
 
@@ -57,15 +57,14 @@ impl Purpose {
         ('t', Self::Retained),
     ];
 
-    /// The last token of a reply.
+    /// Encodes the last token of a reply subject.
     fn token(self, client: Token, packet: u16) -> String {
-        let letter =
-            Self::ALL.iter().find(|(_, it)| *it == self).map_or('a', |(letter, _)| *letter);
-        format!("{letter}{packet}_{}_{}", client.index, client.generation)
+        let tag = Self::ALL.iter().find(|(_, it)| *it == self).map_or('a', |(tag, _)| *tag);
+        format!("{tag}{packet}_{}_{}", client.index, client.generation)
     }
 
     fn read(token: &str) -> Option<(Self, u16, Token)> {
-        let (_, purpose) = Self::ALL.iter().find(|(letter, _)| token.starts_with(*letter))?;
+        let (_, purpose) = Self::ALL.iter().find(|(tag, _)| token.starts_with(*tag))?;
         let mut numbers = token[1..].split('_');
         let packet = numbers.next()?.parse().ok()?;
         let (index, generation) = (numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?);
@@ -73,20 +72,20 @@ impl Purpose {
     }
 }
 
-/// An answer of JetStream, as far as it matters here.
+/// The fields of a JetStream response that MQTT uses.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Reply {
     pub(super) error: Option<Failure>,
-    /// The place of a message that was stored.
+    /// The stream sequence in a publish acknowledgement.
     pub(super) seq: u64,
     pub(super) message: Option<Stored>,
 }
 
 impl Reply {
-    /// Reads an answer; one that cannot be read counts as a refusal.
-    fn of(answer: &Delivered) -> Self {
-        let json = answer.body.get(answer.header_len as usize..).unwrap_or_default();
+    /// Parses a response. Invalid JSON becomes an error response.
+    fn of(response: &Delivered) -> Self {
+        let json = response.body.get(response.header_len as usize..).unwrap_or_default();
         let failed = |error: serde_json::Error| {
             let description = format!("JetStream gives no answer: {error}");
             Self { error: Some(Failure { err_code: 0, description }), ..Self::default() }
@@ -95,7 +94,7 @@ impl Reply {
     }
 }
 
-/// Why JetStream did not do something.
+/// A JetStream API error.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Failure {
@@ -103,7 +102,7 @@ pub(super) struct Failure {
     pub(super) description: String,
 }
 
-/// A message of a stream.
+/// A stored message.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Stored {
@@ -130,8 +129,8 @@ impl Stored {
     }
 }
 
-/// The short name of this shard, as others see it.
-pub(super) fn mqtt_name(ctx: &mut impl MqttContext) -> Rc<str> {
+/// The hash that identifies this server and shard in subjects and records.
+pub(super) fn node_name(ctx: &mut impl MqttContext) -> Rc<str> {
     if ctx.state().name.is_empty() {
         let (server, shard) = (&ctx.options().server_name, ctx.shard().0);
         let name = if shard == 0 { server.to_string() } else { format!("{server}/{shard}") };
@@ -140,21 +139,21 @@ pub(super) fn mqtt_name(ctx: &mut impl MqttContext) -> Rc<str> {
     Rc::clone(&ctx.state().name)
 }
 
-/// Listens to answers in an account.
-pub(super) fn hear_streams(ctx: &mut impl MqttContext, account: AccountId) {
-    if ctx.state().heard_in.contains(&account) {
+/// Subscribes to responses, once per account.
+pub(super) fn subscribe_responses(ctx: &mut impl MqttContext, account: AccountId) {
+    if ctx.state().subscribed.contains(&account) {
         return;
     }
-    ctx.state_mut().heard_in.push(account);
-    let own = format!("$MQTT.JSA.{}.AN.*", mqtt_name(ctx,));
-    for (subject, number) in [(&*own, ANSWERS), ("$MQTT.JSA.*.SP.*.*", TAKEN_OVER)] {
+    ctx.state_mut().subscribed.push(account);
+    let own = format!("$MQTT.JSA.{}.AN.*", node_name(ctx,));
+    for (subject, number) in [(&*own, RESPONSES), ("$MQTT.JSA.*.SP.*.*", TAKEOVERS)] {
         let key = InterestKey::plain(account, subject.as_bytes()).expect("a hash is alphanumeric");
         ctx.subscribe_inbox(number, key);
     }
 }
 
-/// The subject for an answer that a client waits for. One that waits for too many says nothing more meanwhile.
-pub(super) fn reply_for(
+/// Registers a request and returns its reply subject. Pauses the connection at the in-flight limit.
+pub(super) fn begin_request(
     ctx: &mut impl MqttContext,
     slot: ConnSlot,
     purpose: Purpose,
@@ -162,18 +161,18 @@ pub(super) fn reply_for(
 ) -> String {
     let (token, now) = (ctx.links().token(slot), ctx.now());
     if let Some(mqtt) = mqtt_mut(ctx, slot) {
-        mqtt.owed_since = if mqtt.owed == 0 { now } else { mqtt.owed_since };
-        mqtt.owed += 1;
-        if !std::mem::replace(&mut mqtt.is_timed, true) {
+        mqtt.waiting_since = if mqtt.in_flight == 0 { now } else { mqtt.waiting_since };
+        mqtt.in_flight += 1;
+        if !std::mem::replace(&mut mqtt.has_timer, true) {
             on_request_timeout(ctx, token);
         }
     }
-    pause_mqtt(ctx, slot);
-    format!("$MQTT.JSA.{}.AN.{}", mqtt_name(ctx,), purpose.token(token, packet))
+    pause_if_blocked(ctx, slot);
+    format!("$MQTT.JSA.{}.AN.{}", node_name(ctx,), purpose.token(token, packet))
 }
 
-/// Asks JetStream for something.
-pub(super) fn ask_api(
+/// Sends a request to `$JS.API.<call>`.
+pub(super) fn request_api(
     ctx: &mut impl MqttContext,
     account: AccountId,
     call: &str,
@@ -187,10 +186,10 @@ pub(super) fn ask_api(
     if ctx.options().answers_jetstream() {
         return;
     }
-    // Other servers hear such requests in the system account.
+    // In a cluster, API requests travel in the system account.
     let reply = message.reply.map(|reply| ctx.import_system_reply(&message, reply));
     let name = ctx.options().accounts.name(account);
-    // Streams are placed in the cluster of those who ask.
+    // Streams are placed in the requester's cluster.
     let (server, cluster) = (&*ctx.options().server_name, &*ctx.options().cluster_name);
     let info = json!({ "acc": name, "server": server, "cluster": cluster });
     let headers = format!("NATS/1.0\r\nNats-Request-Info: {info}\r\n\r\n");
@@ -204,8 +203,8 @@ pub(super) fn ask_api(
     });
 }
 
-/// Publishes a message of the server with headers.
-pub(super) fn publish_headed(
+/// Publishes an internal message with headers.
+pub(super) fn publish_with_headers(
     ctx: &mut impl MqttContext,
     account: AccountId,
     subject: &str,
@@ -222,34 +221,34 @@ pub(super) fn publish_headed(
     ctx.state_mut().body = body;
 }
 
-/// Sets aside the answers for sessions of this shard. Returns whether `one` was such an answer.
-pub(crate) const fn is_response(one: &Delivered) -> bool {
-    matches!(one.subscription, ANSWERS | TAKEN_OVER)
+/// Whether a delivery belongs to one of MQTT's internal subscriptions.
+pub(crate) const fn is_response(delivery: &Delivered) -> bool {
+    matches!(delivery.subscription, RESPONSES | TAKEOVERS)
 }
 
-/// Handles the answers of this turn.
+/// Sends the acknowledgements and handles the responses queued in this turn.
 pub(crate) fn process_responses(ctx: &mut impl MqttContext) {
     for (account, ack) in std::mem::take(&mut ctx.router_mut().settled) {
-        acknowledge_to(ctx, account, &ack, b"");
+        ack_delivery(ctx, account, &ack, b"");
     }
-    for answer in std::mem::take(&mut ctx.state_mut().answers) {
-        hear_answer(ctx, &answer);
+    for response in std::mem::take(&mut ctx.state_mut().responses) {
+        on_response(ctx, &response);
     }
 }
 
-fn hear_answer(ctx: &mut impl MqttContext, answer: &Delivered) {
-    let subject = String::from_utf8_lossy(&answer.subject);
+fn on_response(ctx: &mut impl MqttContext, response: &Delivered) {
+    let subject = String::from_utf8_lossy(&response.subject);
     let mut tokens = subject.split('.').skip(2);
     let from = tokens.next().unwrap_or_default();
-    if answer.subscription == TAKEN_OVER && from != &*ctx.state().name {
+    if response.subscription == TAKEOVERS && from != &*ctx.state().name {
         let client = tokens.nth(1).unwrap_or_default();
-        return taken_over(ctx, answer.account, client, &Reply::of(answer));
+        return on_session_persisted(ctx, response.account, client, &Reply::of(response));
     }
     let Some((purpose, packet, token)) = tokens.last().and_then(Purpose::read) else { return };
     let slot = ConnSlot::of(token);
-    // Clients of other accounts may publish there, too.
-    if ctx.links().is_live(token) && account_at(ctx, slot) == Some(answer.account) {
-        on_reply(ctx, slot, purpose, packet, &Reply::of(answer));
+    // Another account can publish to the same subject.
+    if ctx.links().is_live(token) && account_at(ctx, slot) == Some(response.account) {
+        on_reply(ctx, slot, purpose, packet, &Reply::of(response));
     }
 }
 
@@ -262,7 +261,7 @@ fn on_reply(
 ) {
     let now = ctx.now();
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
-    (mqtt.owed, mqtt.owed_since) = (mqtt.owed.saturating_sub(1), now);
+    (mqtt.in_flight, mqtt.waiting_since) = (mqtt.in_flight.saturating_sub(1), now);
     match purpose {
         Purpose::Step => on_step(ctx, slot, packet, reply),
         Purpose::Stored => on_stored(ctx, slot, packet, reply),
@@ -270,15 +269,15 @@ fn on_reply(
         Purpose::Completed => on_completed(ctx, slot, packet, reply),
         Purpose::Retained => on_retained(ctx, slot, reply),
     }
-    resume_mqtt(ctx, slot);
+    resume_if_unblocked(ctx, slot);
 }
 
-/// Tells a stream what became of a message.
-pub(super) fn acknowledge_to(
+/// Acknowledges a delivery from an MQTT stream. An empty payload is an ACK.
+pub(super) fn ack_delivery(
     ctx: &mut impl MqttContext,
     account: AccountId,
     ack: &[u8],
-    what: &[u8],
+    payload: &[u8],
 ) {
     // `ack` is the reply subject of a delivery, which a leaf node can choose freely.
     let tokens: Vec<&[u8]> = ack.split(|byte| *byte == b'.').collect();
@@ -287,13 +286,13 @@ pub(super) fn acknowledge_to(
     if !is_ours || Namespace::of(account, ack) != Namespace::Ack {
         return;
     }
-    let body = [what, b"\r\n"].concat();
+    let body = [payload, b"\r\n"].concat();
     if let Some(message) = internal_message(account, ack, None, &body) {
         ctx.publish_internal(&message);
     }
 }
 
-/// Streams should have answered by now.
+/// Closes the connection if its requests have timed out; otherwise rearms the timer as needed.
 pub(crate) fn on_request_timeout(ctx: &mut impl MqttContext, token: Token) {
     let slot = ConnSlot::of(token);
     let Some(timeout) = ctx.options().mqtt.as_ref().map(|rules| rules.api_timeout) else {
@@ -301,26 +300,26 @@ pub(crate) fn on_request_timeout(ctx: &mut impl MqttContext, token: Token) {
     };
     let now = ctx.now();
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
-    let Mqtt { owed, owed_since, is_timed, .. } = mqtt;
-    if *owed == 0 {
-        *is_timed = false;
-    } else if now - *owed_since < timeout {
-        let due = *owed_since + timeout;
+    let Mqtt { in_flight, waiting_since, has_timer, .. } = mqtt;
+    if *in_flight == 0 {
+        *has_timer = false;
+    } else if now - *waiting_since < timeout {
+        let due = *waiting_since + timeout;
         ctx.schedule(due, token, Timer::Streams);
     } else {
-        fail_mqtt(ctx, slot, "timeout: JetStream does not answer");
+        fail(ctx, slot, "timeout: JetStream does not answer");
     }
 }
 
-/// Ends a connection because of what JetStream has answered.
-pub(super) fn fail_mqtt(ctx: &mut impl MqttContext, slot: ConnSlot, why: &str) {
-    let is_out = ctx.links().at(slot).is_some_and(|link| link.mqtt.is_none());
-    let what = if is_out { "unable to connect: " } else { "" };
-    let end = break_off(ctx, slot, format_args!("{what}{why}"));
+/// Closes a connection after a JetStream failure.
+pub(super) fn fail(ctx: &mut impl MqttContext, slot: ConnSlot, why: &str) {
+    let is_connecting = ctx.links().at(slot).is_some_and(|link| link.mqtt.is_none());
+    let prefix = if is_connecting { "unable to connect: " } else { "" };
+    let end = protocol_violation(ctx, slot, format_args!("{prefix}{why}"));
     ctx.close(slot, end);
 }
 
-/// A message of the server without headers.
+/// An internal message without headers; `None` if a subject is invalid.
 pub(super) fn internal_message<'a>(
     account: AccountId,
     subject: &'a [u8],
@@ -344,7 +343,7 @@ pub(super) fn internal_message<'a>(
     })
 }
 
-/// Writes a message as other clients get it: headers, payload, and a line end. Returns how many bytes are headers.
+/// Encodes headers, payload and CRLF into `body`. Returns the header length.
 pub(super) fn write_message(
     body: &mut Vec<u8>,
     headers: &[(&str, &str)],
@@ -353,7 +352,7 @@ pub(super) fn write_message(
     body.clear();
     body.extend_from_slice(b"NATS/1.0\r\n");
     for (name, value) in headers {
-        // As nats-server writes them.
+        // nats-server puts no space after the colon.
         for part in [name, ":", value] {
             single_line(body, part.as_bytes());
         }
@@ -371,7 +370,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_says_what_its_answer_is_for() {
+    fn reply_token_round_trips() {
         for (_, purpose) in Purpose::ALL {
             let client = Token::new(7, 3);
             assert_eq!(Purpose::read(&purpose.token(client, 9)), Some((purpose, 9, client)));

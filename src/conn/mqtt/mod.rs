@@ -29,7 +29,7 @@ mod state;
 mod subscribe;
 
 pub use options::MqttRules;
-pub use session::{Arrival, Awaited, Mqtt, Retained, Then, Will};
+pub use session::{Continuation, Mqtt, PendingAck, PendingStep, RetainedScan, Will};
 
 pub(crate) use connect::{close_duplicate, establish_session};
 pub(crate) use context::MqttContext;

@@ -6,26 +6,26 @@ use std::time::Duration;
 use crate::auth::Authenticator;
 use crate::conn::ClientTls;
 
-/// How clients connect that speak MQTT.
+/// Options of the MQTT listener.
 pub struct MqttRules {
-    /// Decides which of them may log in.
+    /// Authenticates MQTT clients.
     pub auth: Arc<Authenticator>,
-    /// TLS, where it is used.
+    /// TLS, if enabled.
     pub tls: Option<Arc<ClientTls>>,
-    /// How long a client may take to acknowledge a message before it gets it again.
+    /// The time after which an unacknowledged message is redelivered.
     pub ack_wait: Duration,
-    /// Messages of a subscription that may wait for that.
+    /// Maximum unacknowledged messages per subscription.
     pub max_ack_pending: u16,
-    /// How long an answer of JetStream may take.
+    /// The timeout of JetStream requests.
     pub api_timeout: Duration,
-    /// Copies of the streams, where that is configured.
-    pub copies: Option<u8>,
-    /// Consumers are kept in memory.
+    /// The replica count of the streams; `None` chooses it automatically.
+    pub replicas: Option<u8>,
+    /// Whether consumers use memory storage.
     pub keeps_consumers_in_memory: bool,
-    /// After how long the consumers of absent clients end; zero for never.
+    /// The time after which an offline client's consumers are deleted; zero disables this.
     pub consumer_inactive_threshold: Duration,
-    /// Clients may not publish with QoS 2,
+    /// Reject publishes and wills with QoS 2.
     pub rejects_qos2: bool,
-    /// and subscribe with QoS 1 at the most.
+    /// Grant at most QoS 1 to subscriptions.
     pub downgrades_qos2: bool,
 }

@@ -1,10 +1,9 @@
-//! Messages of clients: those that come in, and the answers by which both sides agree on what has arrived.
+//! PUBLISH and its acknowledgements.
 //!
-//! | level | way of a message that comes in |
-//! |---|---|
-//! | 0 | to its subscribers |
-//! | 1 | to its subscribers and to the stream `$MQTT_msgs`; PUBACK when that has it on disk |
-//! | 2 | to the stream `$MQTT_qos2in`, and PUBREC; after PUBREL on as above, and PUBCOMP |
+//! An inbound message is handled according to its QoS:
+//! - 0: delivered to subscribers.
+//! - 1: also stored in `$MQTT_msgs`. PUBACK follows the stream's acknowledgement.
+//! - 2: staged in `$MQTT_qos2in`, then PUBREC. After PUBREL it is handled as QoS 1, then PUBCOMP.
 
 use serde_json::json;
 
@@ -18,17 +17,17 @@ use crate::routing::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RET
 use crate::routing::router::{Message, Origin};
 
 use super::authorize::{authorize_and_publish, retaining_user};
-use super::connect::pause_mqtt;
+use super::connect::pause_if_blocked;
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::jetstream::{
-    Purpose, Reply, acknowledge_to, ask_api, fail_mqtt, internal_message, mqtt_name,
-    publish_headed, reply_for, write_message,
+    Purpose, Reply, ack_delivery, begin_request, fail, internal_message, node_name,
+    publish_with_headers, request_api, write_message,
 };
-use super::read::{break_off, refuse_packet};
+use super::read::{protocol_violation, refuse_packet};
 use super::retained::{ORIGIN_HEADER, SOURCE_HEADER};
-use super::session::{Arrival, Will};
+use super::session::{PendingAck, Will};
 
-/// A message on its way, under its subject. The id keeps it from being stored twice.
+/// A PUBLISH with its translated subject and an optional deduplication id.
 #[derive(Clone, Copy)]
 struct Outgoing<'a> {
     subject: &'a str,
@@ -37,8 +36,8 @@ struct Outgoing<'a> {
 }
 
 const SUBJECT_HEADER: &str = "Nmqtt-Subject";
-/// The error for a message of QoS 2 that comes again.
-const IS_THERE: &str = "maximum messages per subject exceeded";
+/// The JetStream error for a retransmitted QoS 2 message.
+const DUPLICATE_QOS2: &str = "maximum messages per subject exceeded";
 
 pub(super) fn on_publish_packet(
     ctx: &mut impl MqttContext,
@@ -53,17 +52,17 @@ pub(super) fn on_publish_packet(
     }
     ctx.count_in(slot, 1, packet.payload.len() as u64);
     if packet.qos == Qos::ExactlyOnce {
-        return receive(ctx, slot, packet, &subject);
+        return stage_qos2(ctx, slot, packet, &subject);
     }
     let message = Outgoing { subject: &subject, packet, id: None };
     let is_stored = publish_packet(ctx, slot, &message, Purpose::Stored);
     if packet.qos == Qos::AtLeastOnce {
-        note_arrival(ctx, slot, (packet.id, Answer::Acknowledged), !is_stored);
+        queue_ack(ctx, slot, packet.id, Answer::Acknowledged, !is_stored);
     }
     Ok(())
 }
 
-/// Publishes a message of a client, if the client may do that. Returns whether it is stored, and an answer comes.
+/// Authorizes and publishes a message. Returns whether a stream acknowledgement will follow.
 fn publish_packet(
     ctx: &mut impl MqttContext,
     slot: ConnSlot,
@@ -78,7 +77,7 @@ fn publish_packet(
     let Some(client) = ctx.sessions().client(slot) else { return false };
     let (account, origin) = (client.account, Origin::Client { slot, echo: client.options.echo });
     let mut body = std::mem::take(&mut ctx.state_mut().body);
-    let header_len = write_message(&mut body, &level_of(packet.qos), packet.payload);
+    let header_len = write_message(&mut body, &qos_header(packet.qos), packet.payload);
     let publish = Message {
         account,
         subject,
@@ -97,9 +96,9 @@ fn publish_packet(
     let subject = mapped.as_deref().unwrap_or(named);
     let is_stored = packet.qos > Qos::AtMostOnce;
     if is_stored || packet.is_retained {
-        let reply = is_stored.then(|| reply_for(ctx, slot, purpose, packet.id));
+        let reply = is_stored.then(|| begin_request(ctx, slot, purpose, packet.id));
         let user = packet.is_retained.then(|| retaining_user(ctx, slot, subject)).flatten();
-        keep_copies(
+        store_message(
             ctx,
             account,
             user.as_deref(),
@@ -113,17 +112,24 @@ fn publish_packet(
 /// Publishes an authorized will.
 pub(super) fn publish_will(ctx: &mut impl MqttContext, account: AccountId, will: &Will) {
     let (subject, mut body) = (&*will.subject, Vec::new());
-    let header_len = write_message(&mut body, &level_of(will.qos), &will.payload);
+    let header_len = write_message(&mut body, &qos_header(will.qos), &will.payload);
     let Some(plain) = internal_message(account, subject.as_bytes(), None, &body) else { return };
     ctx.publish_internal(&Message { header_len, ..plain.sent_by(Policy::CLIENT.principal) });
     let Will { qos, is_retained, payload, .. } = will;
     let (qos, is_retained) = (*qos, *is_retained);
     let packet = &Publish { qos, is_retained, payload, ..Publish::default() };
-    keep_copies(ctx, account, will.user.as_deref(), &Outgoing { subject, packet, id: None }, None);
+    store_message(
+        ctx,
+        account,
+        will.user.as_deref(),
+        &Outgoing { subject, packet, id: None },
+        None,
+    );
 }
 
-/// Hands a message to its streams. The answer says that all of them have it.
-fn keep_copies(
+/// Updates the retained message and, for QoS 1 and 2, stores the message. Only the latter is
+/// acknowledged on `reply`.
+fn store_message(
     ctx: &mut impl MqttContext,
     account: AccountId,
     user: Option<&str>,
@@ -131,49 +137,49 @@ fn keep_copies(
     reply: Option<&str>,
 ) {
     let Outgoing { subject, packet: Publish { qos, is_retained, payload, .. }, id } = *message;
-    let kept = format!("{RETAINED}{subject}");
+    let retained_subject = format!("{RETAINED}{subject}");
     if *is_retained && payload.is_empty() {
-        let body = json!({ "filter": kept }).to_string();
-        ask_api(ctx, account, "STREAM.PURGE.$MQTT_rmsgs", None, &body);
+        let body = json!({ "filter": retained_subject }).to_string();
+        request_api(ctx, account, "STREAM.PURGE.$MQTT_rmsgs", None, &body);
     } else if *is_retained {
         let mut topic = Vec::new();
         let _ = topic::write(subject.as_bytes(), &mut topic);
-        let (topic, name) = (String::from_utf8_lossy(&topic), mqtt_name(ctx));
+        let (topic, name) = (String::from_utf8_lossy(&topic), node_name(ctx));
         let flags = (qos.bits() << 1 | 1).to_string();
         let mut headers =
             vec![("Nmqtt-RTopic", &*topic), (FLAGS_HEADER, &flags), (ORIGIN_HEADER, &name)];
         headers.extend(user.map(|user| (SOURCE_HEADER, user)));
-        publish_headed(ctx, account, &kept, None, &headers, payload);
+        publish_with_headers(ctx, account, &retained_subject, None, &headers, payload);
     }
     if *qos > Qos::AtMostOnce {
-        let mut headers = level_of(*qos).to_vec();
+        let mut headers = qos_header(*qos).to_vec();
         headers.extend(id.map(|id| ("Nats-Msg-Id", id)));
         let subject = format!("{STORED}{subject}");
-        publish_headed(ctx, account, &subject, reply, &headers, payload);
+        publish_with_headers(ctx, account, &subject, reply, &headers, payload);
     }
 }
 
-/// A message came in that must arrive once: it is stored until the client releases it.
-fn receive(
+/// Stages a QoS 2 message until its PUBREL.
+fn stage_qos2(
     ctx: &mut impl MqttContext,
     slot: ConnSlot,
     packet: &Publish<'_>,
     subject: &str,
 ) -> Result<(), Disconnect> {
     if ctx.options().mqtt.as_ref().is_some_and(|rules| rules.rejects_qos2) {
-        return Err(break_off(ctx, slot, "QoS2 messages are not accepted by the server"));
+        return Err(protocol_violation(ctx, slot, "QoS2 messages are not accepted by the server"));
     }
-    let Some((account, place)) = place_of_received(ctx, slot, packet.id) else { return Ok(()) };
+    let Some((account, staged)) = staging_subject(ctx, slot, packet.id) else { return Ok(()) };
     let flags = format!("2{}", 4 | u8::from(packet.is_retained));
     let headers = [(QOS_HEADER, &*flags), (SUBJECT_HEADER, subject)];
-    let reply = reply_for(ctx, slot, Purpose::Stored, packet.id);
-    publish_headed(ctx, account, &place, Some(&reply), &headers, packet.payload);
-    note_arrival(ctx, slot, (packet.id, Answer::Received), false);
+    let reply = begin_request(ctx, slot, Purpose::Stored, packet.id);
+    publish_with_headers(ctx, account, &staged, Some(&reply), &headers, packet.payload);
+    queue_ack(ctx, slot, packet.id, Answer::Received, false);
     Ok(())
 }
 
-/// The subject under which a message is stored until its client releases it.
-fn place_of_received(
+/// The account and subject under which a QoS 2 message is staged.
+fn staging_subject(
     ctx: &impl MqttContext,
     slot: ConnSlot,
     packet: u16,
@@ -183,75 +189,64 @@ fn place_of_received(
     Some((client.account, format!("$MQTT.qos2.in.{id}.{packet}")))
 }
 
-/// Notes a message that gets an answer: at once, or when it is stored, but in the order of the messages.
-fn note_arrival(
-    ctx: &mut impl MqttContext,
-    slot: ConnSlot,
-    (id, answer): (u16, Answer),
-    is_done: bool,
-) {
+/// Queues a PUBACK or PUBREC. MQTT requires them in the order of the publishes.
+fn queue_ack(ctx: &mut impl MqttContext, slot: ConnSlot, id: u16, kind: Answer, is_done: bool) {
     if let Some(mqtt) = mqtt_mut(ctx, slot) {
-        mqtt.arrivals.push_back(Arrival { id, answer, is_done });
+        mqtt.pending_acks.push_back(PendingAck { id, kind, is_done });
     }
-    pause_mqtt(ctx, slot);
-    answer_arrivals(ctx, slot);
+    pause_if_blocked(ctx, slot);
+    flush_acks(ctx, slot);
 }
 
-/// Answers the messages that are stored, as far as all before them are.
-fn answer_arrivals(ctx: &mut impl MqttContext, slot: ConnSlot) {
+/// Sends queued acknowledgements up to the first message that is not yet stored.
+fn flush_acks(ctx: &mut impl MqttContext, slot: ConnSlot) {
     while let Some(mqtt) = mqtt_mut(ctx, slot)
-        && let Some(arrival) = mqtt.arrivals.front().copied().filter(|it| it.is_done)
+        && let Some(ack) = mqtt.pending_acks.front().copied().filter(|it| it.is_done)
     {
-        mqtt.arrivals.pop_front();
-        ctx.write(slot, |out| mqtt::acknowledge(out, arrival.answer, arrival.id));
+        mqtt.pending_acks.pop_front();
+        ctx.write(slot, |out| mqtt::acknowledge(out, ack.kind, ack.id));
     }
 }
 
-/// A stream has a message that came in, or does not take it.
+/// Handles the stream's response to an inbound message.
 pub(super) fn on_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
-    if let Some(error) = reply.error.as_ref().filter(|error| error.description != IS_THERE) {
-        return fail_mqtt(ctx, slot, &error.description);
+    if let Some(error) = reply.error.as_ref().filter(|error| error.description != DUPLICATE_QOS2) {
+        return fail(ctx, slot, &error.description);
     }
-    note_stored(ctx, slot, packet);
-    answer_arrivals(ctx, slot);
+    mark_stored(ctx, slot, packet);
+    flush_acks(ctx, slot);
 }
 
-fn note_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
+fn mark_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
-    let mut waiting = mqtt.arrivals.iter_mut().filter(|arrival| !arrival.is_done);
-    if let Some(arrival) = waiting.find(|arrival| arrival.id == packet) {
-        arrival.is_done = true;
+    let mut waiting = mqtt.pending_acks.iter_mut().filter(|ack| !ack.is_done);
+    if let Some(ack) = waiting.find(|ack| ack.id == packet) {
+        ack.is_done = true;
     }
 }
 
-/// A client has answered a packet, or releases one of its own.
-pub(super) fn on_answer_packet(
-    ctx: &mut impl MqttContext,
-    slot: ConnSlot,
-    answer: Answer,
-    packet: u16,
-) {
+/// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
+pub(super) fn on_ack_packet(ctx: &mut impl MqttContext, slot: ConnSlot, kind: Answer, packet: u16) {
     let Some(account) = account_at(ctx, slot) else { return };
-    match answer {
+    match kind {
         Answer::Acknowledged | Answer::Completed => {
             let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.as_mut());
             let ack = link.and_then(|link| link.answered(packet));
             if let Some(ack) = ack.filter(|ack| !ack.is_empty()) {
-                acknowledge_to(ctx, account, &ack, b"");
+                ack_delivery(ctx, account, &ack, b"");
             }
         }
         Answer::Received => release_packet(ctx, slot, account, packet),
         Answer::Released => {
-            let Some((account, place)) = place_of_received(ctx, slot, packet) else { return };
-            let reply = reply_for(ctx, slot, Purpose::Released, packet);
-            let body = json!({ "last_by_subj": place }).to_string();
-            ask_api(ctx, account, "STREAM.MSG.GET.$MQTT_qos2in", Some(&reply), &body);
+            let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
+            let reply = begin_request(ctx, slot, Purpose::Released, packet);
+            let body = json!({ "last_by_subj": staged }).to_string();
+            request_api(ctx, account, "STREAM.MSG.GET.$MQTT_qos2in", Some(&reply), &body);
         }
     }
 }
 
-/// A client has a message that must arrive once. It is told to forget the packet, by way of a stream, so that it hears of
-/// it also after a break.
+/// Handles PUBREC. The PUBREL goes through a stream so that it is redelivered after a reconnect.
 fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId, packet: u16) {
     let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.as_mut());
     let ack = link.and_then(|link| {
@@ -265,16 +260,16 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
     };
     let subject = format!("$MQTT.out.pubrel.{}", mqtt.hash);
     let headers = [(RELEASE_HEADER, &*packet.to_string())];
-    publish_headed(ctx, account, &subject, None, &headers, b"");
+    publish_with_headers(ctx, account, &subject, None, &headers, b"");
     if !ack.is_empty() {
-        acknowledge_to(ctx, account, &ack, b"");
+        ack_delivery(ctx, account, &ack, b"");
     }
 }
 
-/// A message was read that its client has released: it goes on its way.
+/// Publishes the staged message that was loaded after a PUBREL.
 pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     let Some(stored) = &reply.message else {
-        // It has gone out before.
+        // A retransmitted PUBREL: the message is already published.
         return ctx.write(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
     };
     let block = stored.headers();
@@ -287,27 +282,27 @@ pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u1
     let id = format!("q2-{}", stored.seq);
     let message = Outgoing { subject: &subject, packet: publish, id: Some(&id) };
     if !publish_packet(ctx, slot, &message, Purpose::Completed) {
-        end_exchange(ctx, slot, packet);
+        complete_qos2(ctx, slot, packet);
     }
 }
 
-/// A message that its client has released has gone out.
+/// Sends PUBCOMP once a released message is stored.
 pub(super) fn on_completed(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     match &reply.error {
-        Some(error) => fail_mqtt(ctx, slot, &error.description),
-        None => end_exchange(ctx, slot, packet),
+        Some(error) => fail(ctx, slot, &error.description),
+        None => complete_qos2(ctx, slot, packet),
     }
 }
 
-fn end_exchange(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
-    let Some((account, place)) = place_of_received(ctx, slot, packet) else { return };
-    let body = json!({ "filter": place }).to_string();
-    ask_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", None, &body);
+fn complete_qos2(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
+    let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
+    let body = json!({ "filter": staged }).to_string();
+    request_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", None, &body);
     ctx.write(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
 }
 
-/// The header that says how surely a message was published.
-const fn level_of(qos: Qos) -> [(&'static str, &'static str); 1] {
+/// The header that records the QoS of a publish.
+const fn qos_header(qos: Qos) -> [(&'static str, &'static str); 1] {
     let level = match qos {
         Qos::AtMostOnce => "0",
         Qos::AtLeastOnce => "1",

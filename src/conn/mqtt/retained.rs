@@ -1,4 +1,4 @@
-//! Messages that were there before a client subscribed: read from their stream one after the other.
+//! Delivery of retained messages to new subscriptions, one stream read at a time.
 
 use std::time::Duration;
 
@@ -12,61 +12,61 @@ use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED};
 
 use super::authorize::is_revoked;
 use super::context::{MqttContext, account_at, mqtt_mut};
-use super::jetstream::{Purpose, Reply, Stored, ask_api, reply_for};
-use super::session::Retained;
+use super::jetstream::{Purpose, Reply, Stored, begin_request, request_api};
+use super::session::RetainedScan;
 use super::subscribe::subjects;
 
-/// How long a client rests that does not keep up.
-const REST: Duration = Duration::from_millis(5);
+/// The delay before the next read for a slow consumer.
+const BACKOFF: Duration = Duration::from_millis(5);
 /// The configured user that published a retained message.
 pub(super) const SOURCE_HEADER: &str = "Nmqtt-RSource";
 /// The server and shard that accepted it.
 pub(super) const ORIGIN_HEADER: &str = "Nmqtt-ROrigin";
 
-/// A client has subscribed: it wants the messages that are there.
-pub(super) fn want_retained(ctx: &mut impl MqttContext, slot: ConnSlot, filter: &str, qos: Qos) {
+/// Queues a scan of the retained messages that match a new subscription.
+pub(super) fn scan_retained(ctx: &mut impl MqttContext, slot: ConnSlot, filter: &str, qos: Qos) {
     let until = ctx.now();
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     for subject in subjects(filter) {
-        let wanted =
-            Retained { filter: filter.into(), subject: subject.into(), qos, next: 1, until };
-        // The first one is being read.
-        match mqtt.retained.iter_mut().skip(1).find(|it| it.subject == wanted.subject) {
-            Some(before) => *before = wanted,
-            None => mqtt.retained.push_back(wanted),
+        let scan =
+            RetainedScan { filter: filter.into(), subject: subject.into(), qos, next: 1, until };
+        // The first scan is in progress.
+        match mqtt.retained.iter_mut().skip(1).find(|it| it.subject == scan.subject) {
+            Some(before) => *before = scan,
+            None => mqtt.retained.push_back(scan),
         }
     }
 }
 
-/// Asks for the next message.
+/// Requests the next retained message.
 pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
     let Some(client) = ctx.sessions().client(slot) else { return };
     let account = client.account;
     let Some(mqtt) = client.state.mqtt().filter(|mqtt| !mqtt.reads_retained) else { return };
-    let Some(Retained { subject, next, .. }) = mqtt.retained.front() else { return };
+    let Some(RetainedScan { subject, next, .. }) = mqtt.retained.front() else { return };
     let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
     let is_slow =
         |link: &crate::routing::outbound::Link| link.is_slow(account, &ctx.router().marks);
     if ctx.links().at(slot).is_some_and(is_slow) {
         let token = ctx.links().token(slot);
-        return ctx.schedule(ctx.now() + REST, token, Timer::ReadRetained);
+        return ctx.schedule(ctx.now() + BACKOFF, token, Timer::ReadRetained);
     }
-    let reply = reply_for(ctx, slot, Purpose::Retained, 0);
+    let reply = begin_request(ctx, slot, Purpose::Retained, 0);
     if let Some(mqtt) = mqtt_mut(ctx, slot) {
         mqtt.reads_retained = true;
     }
-    ask_api(ctx, account, "STREAM.MSG.GET.$MQTT_rmsgs", Some(&reply), &body.to_string());
+    request_api(ctx, account, "STREAM.MSG.GET.$MQTT_rmsgs", Some(&reply), &body.to_string());
 }
 
-/// A message came, or there are no more.
+/// Delivers a retained message or ends the scan, then continues.
 pub(super) fn on_retained(ctx: &mut impl MqttContext, slot: ConnSlot, reply: &Reply) {
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     mqtt.reads_retained = false;
-    let Some(wanted) = mqtt.retained.front_mut() else { return };
+    let Some(scan) = mqtt.retained.front_mut() else { return };
     match &reply.message {
-        Some(message) if message.nanos() <= wanted.until.nanos() => {
-            wanted.next = message.seq + 1;
-            let qos = wanted.qos;
+        Some(message) if message.nanos() <= scan.until.nanos() => {
+            scan.next = message.seq + 1;
+            let qos = scan.qos;
             write_retained(ctx, slot, message, qos);
         }
         _ => drop(mqtt.retained.pop_front()),
@@ -74,7 +74,7 @@ pub(super) fn on_retained(ctx: &mut impl MqttContext, slot: ConnSlot, reply: &Re
     read_retained(ctx, slot);
 }
 
-fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, most: Qos) {
+fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, max_qos: Qos) {
     let Some(subject) = message.subject.strip_prefix(RETAINED) else { return };
     let block = message.headers();
     if account_at(ctx, slot).is_none_or(|account| is_revoked(ctx, account, subject, &block)) {
@@ -91,8 +91,8 @@ fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, 
     }
     let flags = headers::value(&block, FLAGS_HEADER.as_bytes()).and_then(|it| it.first());
     let qos = flags.and_then(|flags| Qos::from_bits(flags.wrapping_sub(b'0') >> 1 & 3));
-    let qos = qos.unwrap_or_default().min(most);
-    // No stream waits for its acknowledgement.
+    let qos = qos.unwrap_or_default().min(max_qos);
+    // Retained messages have no JetStream acknowledgement subject.
     let number = link.mqtt.as_mut().filter(|_| qos > Qos::AtMostOnce).map(|it| it.number(b""));
     let id = match number {
         None => 0,

@@ -1,4 +1,4 @@
-//! The part of a session that only a client has that speaks MQTT.
+//! Per-connection MQTT state.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -8,112 +8,114 @@ use ring::Time;
 use crate::proto::mqtt::record::Record;
 use crate::proto::mqtt::{Answer, Qos};
 
-/// See the module's documentation.
+/// The state of an MQTT connection from CONNECT on.
 #[derive(Debug, Default)]
 pub struct Mqtt {
-    /// The part that outlives the connection, unless the client wants it otherwise.
+    /// The persisted session, which outlives the connection unless it is a clean session.
     pub record: Record,
-    /// Its place in the stream of sessions.
-    pub saved_at: u64,
-    /// The client's name in subjects.
+    /// The stream sequence of the record; 0, as in JetStream's expected-sequence header, if there
+    /// is none.
+    pub record_seq: u64,
+    /// The hash of the client id, used in subjects.
     pub hash: Box<str>,
-    /// It says something at least as often; zero for no such promise.
+    /// The keep-alive period; zero disables it.
     pub keep_alive: Duration,
-    /// The message that others get when it is lost.
+    /// The message to publish after an ungraceful disconnect.
     pub will: Option<Will>,
-    /// Answers of streams for which everything else waits.
-    pub awaited: Option<Awaited>,
-    /// Messages that came in and are not acknowledged, in their order.
-    pub arrivals: VecDeque<Arrival>,
-    /// Messages that were there before it subscribed, as far as it has not got them.
-    pub retained: VecDeque<Retained>,
-    /// One of these is being read.
+    /// The step for which the connection is paused.
+    pub step: Option<PendingStep>,
+    /// Unsent acknowledgements, in the order of the publishes.
+    pub pending_acks: VecDeque<PendingAck>,
+    /// Unfinished scans for retained messages.
+    pub retained: VecDeque<RetainedScan>,
+    /// Whether a retained message is being read.
     pub reads_retained: bool,
-    /// Answers that streams owe it, and since when they have given none.
-    pub owed: u32,
-    /// See `owed`.
-    pub owed_since: Time,
-    /// A timer looks at that.
-    pub is_timed: bool,
+    /// JetStream requests in flight.
+    pub in_flight: u32,
+    /// The start of the request timeout: the last response, or the first request after being idle.
+    pub waiting_since: Time,
+    /// Whether the request timer is running.
+    pub has_timer: bool,
 }
 
-/// Messages of a client that may wait for their answers, and answers that streams may owe it.
-const OPEN_MAX: u32 = 1024;
+/// The limit on unsent acknowledgements, and on requests in flight, per connection.
+const IN_FLIGHT_MAX: u32 = 1024;
 
 impl Mqtt {
-    /// Whether the client must wait for streams before it says more.
+    /// Whether input must pause until JetStream responds.
     #[must_use]
-    pub fn is_waiting(&self) -> bool {
-        let is_full = self.owed >= OPEN_MAX || self.arrivals.len() >= OPEN_MAX as usize;
-        self.awaited.is_some() || is_full
+    pub fn is_blocked(&self) -> bool {
+        let is_full =
+            self.in_flight >= IN_FLIGHT_MAX || self.pending_acks.len() >= IN_FLIGHT_MAX as usize;
+        self.step.is_some() || is_full
     }
 }
 
-/// Answers without which a session does not go on.
+/// A group of JetStream requests that blocks the session.
 #[derive(Debug)]
-pub struct Awaited {
-    /// How many are missing.
-    pub left: u32,
-    /// The next step.
-    pub then: Then,
+pub struct PendingStep {
+    /// Outstanding responses.
+    pub remaining: u32,
+    /// The action after the last response.
+    pub then: Continuation,
 }
 
-/// The next step of a session.
+/// The action that follows a [`PendingStep`].
 #[derive(Debug)]
-pub enum Then {
-    /// The streams are there: the session is looked for.
+pub enum Continuation {
+    /// The streams exist: load the session.
     Load {
-        /// The number of copies that were asked for.
-        copies: u8,
+        /// The replica count of this attempt.
+        replicas: u8,
     },
-    /// It was found, or was not.
+    /// The lookup has finished: resume or replace the session.
     Restore,
-    /// It is written down: the client is let in.
-    Greet {
-        /// The session was there before.
+    /// The session is persisted: send CONNACK.
+    Accept {
+        /// The Session Present flag.
         is_known: bool,
     },
-    /// The client gets this packet.
-    Say(Vec<u8>),
+    /// Send this encoded SUBACK or UNSUBACK.
+    Send(Vec<u8>),
 }
 
-/// A message that came in.
+/// The unsent acknowledgement of an inbound PUBLISH.
 #[derive(Clone, Copy, Debug)]
-pub struct Arrival {
-    /// The id of its packet.
+pub struct PendingAck {
+    /// The packet id.
     pub id: u16,
-    /// The answer that it gets.
-    pub answer: Answer,
-    /// It is stored.
+    /// PUBACK or PUBREC.
+    pub kind: Answer,
+    /// Whether it can be sent.
     pub is_done: bool,
 }
 
-/// Messages that are read one after the other.
+/// A cursor over the retained messages that match a subscription.
 #[derive(Clone, Debug)]
-pub struct Retained {
+pub struct RetainedScan {
     /// The filter in the client's subscription.
     pub filter: Box<str>,
-    /// The subjects.
+    /// The subject filter to scan.
     pub subject: Box<str>,
-    /// How surely they arrive at the most.
+    /// The granted QoS, which caps that of each message.
     pub qos: Qos,
-    /// The sequence from which to look for the next one.
+    /// The next stream sequence to read.
     pub next: u64,
-    /// Later messages come as they are published.
+    /// The time of the subscription. Later messages are delivered live.
     pub until: Time,
 }
 
-/// A message of a client, under its subject.
+/// A will message.
 #[derive(Clone, Debug, Default)]
 pub struct Will {
     /// The configured user whose permission it depends on; set when it is authorized.
     pub user: Option<Box<str>>,
-    /// Where it is published.
+    /// The translated topic.
     pub subject: Box<str>,
-    /// How surely it arrives.
+    /// The QoS.
     pub qos: Qos,
-    /// Those who subscribe later get it, too.
+    /// The RETAIN flag.
     pub is_retained: bool,
-    /// The message.
+    /// The payload.
     pub payload: Box<[u8]>,
 }

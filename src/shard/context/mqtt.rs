@@ -48,6 +48,11 @@ impl MqttContext for Engine {
     }
 
     #[inline]
+    fn pause_if_slow(&mut self, slot: ConnSlot) {
+        Self::pause_if_slow(self, slot);
+    }
+
+    #[inline]
     fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         Self::log_violation(self, slot, violation, sid);
     }
