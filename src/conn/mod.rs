@@ -18,6 +18,7 @@ mod label;
 pub mod leaf;
 pub mod mqtt;
 mod options;
+pub mod peer;
 mod policy;
 mod publisher;
 pub mod route;

@@ -15,12 +15,14 @@ use tokio::sync::mpsc;
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
 use crate::base::report::GatewaySettings;
 use crate::config::{GatewayOptions, Options, RouteUrl};
-use crate::conn::gateway::GatewayRules;
+use crate::conn::gateway::{GatewayEvent, GatewayRules, Heard, OtherCluster};
+use crate::conn::peer::HubTls;
+use crate::conn::route::RouteCommand;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::info::ServerInfo;
 use crate::proto::route_info::RouteConnect;
 use crate::server::mesh::{Event, RemoteGateways};
-use crate::shard::{GatewayEvent, Heard, HubTls, OtherCluster, RouteCommand, ShardCommand};
+use crate::shard::ShardCommand;
 
 use super::cluster::client_urls;
 use super::control::Control;

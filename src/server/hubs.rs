@@ -14,8 +14,10 @@ use tokio::sync::mpsc;
 
 use crate::auth::UserKey;
 use crate::config::{HubKey, LeafRemote, Options, RouteUrl};
+use crate::conn::leaf::{Hub, HubEvent};
+use crate::conn::peer::HubTls;
 use crate::proto::hub_handshake::HubConnect;
-use crate::shard::{Hub, HubEvent, HubTls, ShardCommand};
+use crate::shard::ShardCommand;
 use crate::transport::websocket::upgrade::ClientHandshake;
 
 use super::control::Control;

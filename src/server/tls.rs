@@ -5,8 +5,8 @@ use std::sync::Arc;
 
 use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
 use crate::conn::ClientTls;
+use crate::conn::peer::HubTls;
 use crate::conn::route::RouteTls;
-use crate::shard::HubTls;
 use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 
 /// Certificates, by kind of connection.

@@ -8,7 +8,7 @@ use ring::{OwnedSocket, Token};
 use crate::auth;
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::{Client, ConnectionKind, Timer};
+use crate::conn::{self, Client, ConnectionKind, Timer};
 use crate::routing::mailbox::{ListenerKind, ShardMessage};
 use crate::routing::outbound::{Link, ReceiveMode};
 
@@ -94,7 +94,7 @@ impl Engine {
                 self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
             }
             ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
-            ListenerKind::Routes => self.adopt_route(socket, peer, None),
+            ListenerKind::Routes => conn::route::on_connected(self, socket, peer, None),
         }
     }
 
@@ -109,7 +109,7 @@ impl Engine {
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         let (open, most) = if kind == ConnectionKind::InboundGateway {
-            (self.gateway_slots().len(), GATEWAYS_MAX)
+            (conn::gateway::slots(self).len(), GATEWAYS_MAX)
         } else {
             let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             (open, self.options.limits.max_connections)

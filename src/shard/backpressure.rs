@@ -24,7 +24,7 @@
 //! All thresholds are chosen here. The router compares each message with some of them. It is handed these as
 //! [`PendingWatermarks`], because a message must not cost a way back to the engine. For a route over a narrow wire
 //! they are lower. Two bounds stand with their queues: that of a mailbox in `mailbox`, and that of the PONGs
-//! that another server has asked for in `route_ops`.
+//! that another server has asked for in `conn::route`.
 //!
 //! Invariant: a recipient that does not keep up costs its own bounded queue, then its own connection, and no
 //! one else's messages.

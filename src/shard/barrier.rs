@@ -12,15 +12,14 @@ use std::time::Duration;
 use ring::Token;
 
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::Timer;
+use crate::conn::route::PINGS_MAX;
+use crate::conn::{self, Timer};
 use crate::routing::mailbox::ShardMessage;
 
 use super::Engine;
 
 /// How long a route may take to answer.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// PINGs that one route may have under way.
-pub(super) const PINGS_MAX: usize = 1024;
 
 /// A client that waits for this shard's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,8 +86,8 @@ impl Engine {
         for slot in asked {
             match self.sessions.route_mut(slot) {
                 // A PONG would prove nothing of subjects that have not been told yet.
-                Some(route) if self.announcements.has(slot) => route.rounds_again.push(round),
-                Some(_) | None => self.ping_route(slot, Some(round)),
+                Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
+                Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
             }
         }
         self.timers.schedule(self.now + PATIENCE, round, Timer::Barrier);
@@ -132,7 +131,7 @@ impl Engine {
         self.counters.barrier_timeouts += waiting.left as u64;
         for slot in self.routes.registered() {
             let Some(route) = self.sessions.route(*slot) else { continue };
-            if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_void) {
+            if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
                 let (rid, slot) = (route.rid, slot.index());
                 tracing::warn!(
                     "{} - rid:{rid} - Route {slot} has not answered within {PATIENCE:?}, \

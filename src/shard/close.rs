@@ -16,7 +16,7 @@ use ring::{Direction, Op};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::report::{ConnectionReport, End as ReportedEnd};
-use crate::conn::{Disconnect, Input, Timer};
+use crate::conn::{self, Disconnect, Input, Timer};
 use crate::routing::outbound::Closing;
 
 use super::teardown::EndedSession;
@@ -72,7 +72,7 @@ impl Engine {
     /// Takes the client's session out, and its subscriptions.
     fn withdraw(&mut self, slot: ConnSlot) {
         let Some(mut client) = self.sessions.remove_client(slot) else {
-            return self.withdraw_route(slot);
+            return conn::route::unregister(self, slot);
         };
         self.rechecks.forget(slot);
         self.handshakes.forget(slot);

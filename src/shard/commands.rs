@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicUsize;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{Client, EngineOptions, Introduction, Publisher};
+use crate::conn::{self, Client, EngineOptions, Introduction, Publisher};
 use crate::routing::outbound::Closing;
 
 use super::{Engine, ShardCommand};
@@ -29,9 +29,9 @@ impl Engine {
             ShardCommand::ServeStreams(part) => self.serve_streams(part),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
             ShardCommand::DialCluster { dial, address, cluster } => {
-                self.dial_cluster(dial, address, cluster);
+                self.dial_gateway(dial, address, cluster);
             }
-            ShardCommand::Route(command) => self.on_route_command(command),
+            ShardCommand::Route(command) => conn::route::on_command(self, command),
             ShardCommand::Internal(command) => self.on_internal_command(command),
             ShardCommand::Client { cid, command, answer } => {
                 answer(self.on_client_command(cid, command));
@@ -40,8 +40,8 @@ impl Engine {
             ShardCommand::End => {
                 self.accepting.end();
                 self.close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
-                self.close_routes(CloseReason::ServerShutdown);
-                for slot in self.gateway_slots() {
+                conn::route::close_all(self, CloseReason::ServerShutdown);
+                for slot in conn::gateway::slots(self) {
                     self.close(slot, CloseReason::ServerShutdown.into());
                 }
             }
@@ -54,10 +54,10 @@ impl Engine {
         let before = std::mem::replace(&mut self.options, options);
         // Remembered lines were checked by options that hold no more.
         self.sessions.publishers_mut().for_each(Publisher::forget_last_publish);
-        self.apply_to_routes(&before.routes);
+        conn::route::on_reload(self, &before.routes);
         self.tell_jetstream_accounts();
         self.renew_shadows(&before);
-        self.renew_leaf_imports();
+        conn::leaf::refresh_imports(self);
         if recheck {
             self.recheck_pins(&before);
             self.recheck_clients(&before);
@@ -80,9 +80,7 @@ impl Engine {
         for slot in listening {
             self.send_info(slot);
         }
-        for slot in self.leafs.joined().collect::<Vec<_>>() {
-            self.remind_leaf(slot);
-        }
-        self.remind_gateways();
+        conn::leaf::resend_info(self);
+        conn::gateway::resend_info(self);
     }
 }

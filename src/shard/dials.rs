@@ -6,27 +6,28 @@ use std::time::Duration;
 
 use ring::{Errno, Op, OwnedSocket, Token};
 
-use crate::conn::Timer;
+use crate::conn::gateway::{GatewayEvent, OtherCluster};
+use crate::conn::leaf::{Hub, HubEvent};
+use crate::conn::route::{RouteDial, RouteEvent};
+use crate::conn::{self, Timer};
 
-use super::hubs::{Hub, HubEvent};
-use super::route_commands::RouteEvent;
-use super::{Engine, GatewayEvent, OtherCluster, ShardEvent};
+use super::{Engine, ShardEvent};
 
-/// Dials that are under way.
+/// Pending connection attempts.
 #[derive(Default)]
 pub(super) struct Dials(slab::Slab<Dial>);
 
 /// One dial.
-pub(super) struct Dial {
-    /// The control plane's number for it.
-    pub(super) id: u64,
+struct Dial {
+    /// The id that the control plane assigned.
+    id: u64,
     address: SocketAddr,
-    /// The name that the server's certificate must show.
-    pub(super) tls_name: Option<String>,
+    /// The TLS server name to verify.
+    tls_name: Option<String>,
     /// The server that is dialled.
     target: Target,
-    /// It took too long: the control plane has been told that it failed.
-    given_up: bool,
+    /// The attempt timed out and was already reported as failed.
+    timed_out: bool,
 }
 
 /// The kind of server that is dialled.
@@ -40,14 +41,14 @@ enum Target {
     Cluster(Arc<OtherCluster>),
 }
 
-/// Tokens from here on are dials; no link has such a slot.
+/// The first token index of dials, above every connection slot.
 const DIALS: u32 = 1 << 31;
-/// A dial that takes longer has failed.
+/// The TCP connect timeout of routes and gateways.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Dial {
-    fn failed(&self, why: &str) -> ShardEvent {
-        let error = format!("dial tcp {}: {why}", self.address);
+    fn failed(&self, cause: &str) -> ShardEvent {
+        let error = format!("dial tcp {}: {cause}", self.address);
         match &self.target {
             Target::Hub(hub) => {
                 ShardEvent::Hub { place: hub.place, event: HubEvent::Failed { error } }
@@ -62,39 +63,39 @@ impl Dial {
 
 impl Engine {
     pub(super) fn dial(&mut self, id: u64, address: SocketAddr, tls_name: Option<String>) {
-        self.begin_dial(Dial { id, address, tls_name, target: Target::Route, given_up: false });
+        self.begin_dial(Dial { id, address, tls_name, target: Target::Route, timed_out: false });
     }
 
-    pub(super) fn dial_cluster(&mut self, id: u64, address: SocketAddr, to: Arc<OtherCluster>) {
+    pub(super) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<OtherCluster>) {
         let target = Target::Cluster(to);
-        self.begin_dial(Dial { id, address, tls_name: None, target, given_up: false });
+        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
     }
 
     pub(super) fn dial_hub(&mut self, id: u64, address: SocketAddr, hub: Arc<Hub>) {
         let target = Target::Hub(hub);
-        self.begin_dial(Dial { id, address, tls_name: None, target, given_up: false });
+        self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
     }
 
     fn begin_dial(&mut self, dial: Dial) {
         let (id, address) = (dial.id, dial.address);
-        let patience = match &dial.target {
+        let timeout = match &dial.target {
             Target::Hub(hub) => hub.dial_within,
             Target::Route | Target::Cluster(_) => DIAL_TIMEOUT,
         };
-        let place = self.dials.0.insert(dial);
-        let token = dial_token(place, id);
+        let index = self.dials.0.insert(dial);
+        let token = dial_token(index, id);
         self.ops.push((token, Op::Connect { address }));
-        self.timers.schedule(self.now + patience, token, Timer::Dial);
+        self.timers.schedule(self.now + timeout, token, Timer::Dial);
     }
 
-    /// A dial has had its time.
-    pub(super) fn dial_due(&mut self, token: Token) {
-        let place = (token.index - DIALS) as usize;
-        if let Some(dial) = self.dials.0.get_mut(place)
-            && dial_token(place, dial.id) == token
-            && !dial.given_up
+    /// Cancels a dial that has timed out.
+    pub(super) fn on_dial_timeout(&mut self, token: Token) {
+        let index = (token.index - DIALS) as usize;
+        if let Some(dial) = self.dials.0.get_mut(index)
+            && dial_token(index, dial.id) == token
+            && !dial.timed_out
         {
-            dial.given_up = true;
+            dial.timed_out = true;
             self.ops.push((token, Op::CancelConnect));
             let event = dial.failed("i/o timeout");
             self.emit(event);
@@ -104,24 +105,38 @@ impl Engine {
     pub(super) fn connected(&mut self, token: Token, outcome: Result<OwnedSocket, Errno>) {
         let Some(dial) = self.dials.0.try_remove((token.index - DIALS) as usize) else { return };
         match outcome {
-            Ok(socket) if dial.given_up => {
+            Ok(socket) if dial.timed_out => {
                 self.ops.push((Token::new(u32::MAX, 1), Op::Close { socket }));
             }
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
-                    Target::Hub(hub) => self.adopt_hub(socket, address, hub),
-                    Target::Cluster(cluster) => self.adopt_cluster(socket, address, cluster),
-                    Target::Route => self.adopt_route(socket, address, Some(dial)),
+                    Target::Hub(hub) => conn::leaf::on_connected(self, socket, address, hub),
+                    Target::Cluster(cluster) => {
+                        conn::gateway::on_connected(self, socket, address, cluster)
+                    }
+                    Target::Route => conn::route::on_connected(
+                        self,
+                        socket,
+                        address,
+                        Some(RouteDial { id: dial.id, tls_name: dial.tls_name }),
+                    ),
                 }
             }
-            Err(_) if dial.given_up => {}
+            Err(_) if dial.timed_out => {}
             Err(error) => self.emit(dial.failed(&format!("connect: {error}"))),
         }
     }
 }
 
-fn dial_token(place: usize, id: u64) -> Token {
-    #[expect(clippy::cast_possible_truncation, reason = "the low bits tell lives of a place apart")]
-    Token::new(DIALS + place as u32, id as u32)
+fn dial_token(index: usize, id: u64) -> Token {
+    #[expect(clippy::cast_possible_truncation, reason = "the low bits detect reuse of an index")]
+    Token::new(DIALS + index as u32, id as u32)
+}
+
+impl Engine {
+    /// Closes a socket that has no session.
+    pub(super) fn close_socket(&mut self, socket: OwnedSocket) {
+        self.ops.push((Token::new(u32::MAX, 1), Op::Close { socket }));
+    }
 }

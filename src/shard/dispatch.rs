@@ -9,6 +9,7 @@ use ring::Token;
 
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::conn::peer::{Dialect, read_assembled};
 use crate::conn::route::RoutePhase;
 use crate::conn::{self, CARRIED_MAX, Client, ConnectionKind, Disconnect, Phase};
 use crate::proto::client::{self, ClientOp};
@@ -22,10 +23,10 @@ impl Engine {
     /// Sends INFO to a client.
     pub(super) fn send_info(&mut self, slot: ConnSlot) {
         if self.is_leaf(slot) {
-            return self.greet_leaf(slot);
+            return conn::leaf::send_info(self, slot);
         }
         if self.is_gateway(slot) {
-            return self.greet_gateway(slot);
+            return conn::gateway::send_info(self, slot);
         }
         conn::client::send_server_info(self, slot);
     }
@@ -46,10 +47,10 @@ impl Engine {
                 conn::client::read_operation(self, slot, bytes)
             }
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                self.read_leaf_op(slot, bytes)
+                conn::leaf::read_operation(self, slot, bytes)
             }
             ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                self.read_gateway_op(slot, bytes)
+                conn::gateway::read_operation(self, slot, bytes)
             }
             ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => {
                 conn::mqtt::read_packet(self, slot, bytes)
@@ -62,11 +63,7 @@ impl Engine {
         if let Some(client) = self.sessions.client(slot).filter(|it| it.kind.is_mqtt()) {
             return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
         }
-        let by_server = match self.sessions.route(slot) {
-            Some(route) => Some(route::next(waiting, route.names_accounts())),
-            None if self.is_gateway(slot) => Some(route::next(waiting, true)),
-            None => self.is_leaf(slot).then(|| route::next_of_leaf(waiting)),
-        };
+        let by_server = Dialect::of(&self.sessions, slot).map(|dialect| dialect.parse(waiting));
         let message_len = match by_server {
             Some(step) => match step {
                 route::Step::Incomplete => None,
@@ -99,34 +96,17 @@ impl Engine {
         line: &[u8],
         body: &Arc<Vec<u8>>,
     ) -> Result<(), Disconnect> {
-        if let Some(route) = self.sessions.route(slot) {
-            if let route::Step::Op { op: RouteOp::Message(routed), .. } =
-                route::next(line, route.names_accounts())
-            {
-                let size = routed.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_routed(slot, &routed, body, Some(body));
-            }
-            return Ok(());
+        if let Some(dialect) = Dialect::of(&self.sessions, slot) {
+            return read_assembled(self, slot, dialect, line, body, |engine, frame| {
+                match dialect {
+                    Dialect::Route { .. } => conn::route::on_message(engine, slot, frame),
+                    Dialect::Gateway => conn::gateway::on_message(engine, slot, frame),
+                    Dialect::Leaf => conn::leaf::on_message(engine, slot, frame)?,
+                }
+                Ok(())
+            });
         }
         self.trace_line(slot, line);
-        if self.is_gateway(slot) {
-            if let route::Step::Op { op: RouteOp::Message(message), .. } = route::next(line, true) {
-                let size = message.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_of_gateway(slot, &message, body, Some(body));
-            }
-            return Ok(());
-        }
-        if self.is_leaf(slot) {
-            if let route::Step::Op { op: RouteOp::Message(message), .. } = route::next_of_leaf(line)
-            {
-                let size = message.size as usize;
-                self.check_end(slot, line.len() + size, &body[size..])?;
-                self.deliver_of_leaf(slot, &message, body, Some(body))?;
-            }
-            return Ok(());
-        }
         conn::client::publish_large(self, slot, line, body)
     }
 
@@ -139,11 +119,11 @@ impl Engine {
 
     pub(super) fn login_due(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        if self.hubs.has(slot) {
-            return self.hub_due(slot);
+        if self.leafs.is_outbound(slot) {
+            return conn::leaf::on_handshake_timeout(self, slot);
         }
         if self.is_gateway(slot) {
-            return self.gateway_due(slot);
+            return conn::gateway::on_handshake_timeout(self, slot);
         }
         let waits = |phase| phase == Phase::Greeted || phase == Phase::Verifying;
         let client = self.sessions.client(slot);
@@ -158,11 +138,11 @@ impl Engine {
     /// Completes the handshake of an authenticated connection.
     pub(super) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         if self.is_leaf(slot) {
-            self.join_leaf(slot);
+            conn::leaf::on_authenticated(self, slot);
             return Ok(());
         }
         if self.is_gateway(slot) {
-            return self.admit_gateway(slot);
+            return conn::gateway::on_authenticated(self, slot);
         }
         if !self.note_connected(slot) {
             return Err(CloseReason::MaxAccountConnectionsExceeded.into());
@@ -176,9 +156,9 @@ impl Engine {
 
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
-        self.report_closed_route(slot, end.reason);
-        self.report_closed_hub(slot);
-        self.report_closed_gateway(slot);
+        conn::route::on_closing(self, slot, end.reason);
+        conn::leaf::on_closing(self, slot);
+        conn::gateway::on_closing(self, slot);
         if end.reason == CloseReason::AuthenticationFailure {
             self.counters.auth_errors += 1;
         }
@@ -195,10 +175,10 @@ impl Engine {
     ) -> Vec<SubscriptionId> {
         match client.kind {
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                self.forget_leaf(slot, client.account)
+                conn::leaf::unregister(self, slot, client.account)
             }
             ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                self.forget_gateway(slot)
+                conn::gateway::unregister(self, slot)
             }
             ConnectionKind::Client
             | ConnectionKind::WebSocket
@@ -210,5 +190,15 @@ impl Engine {
     /// Whether the client in a slot speaks MQTT, and no lines.
     pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
         self.sessions.client(slot).is_some_and(|client| client.kind.is_mqtt())
+    }
+
+    /// Whether a server of another cluster is connected in a slot.
+    pub(super) fn is_gateway(&self, slot: ConnSlot) -> bool {
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_gateway())
+    }
+
+    /// Whether the connection in a slot is a leaf node's.
+    pub(super) fn is_leaf(&self, slot: ConnSlot) -> bool {
+        self.sessions.client(slot).is_some_and(|client| client.kind.is_leaf())
     }
 }

@@ -25,7 +25,7 @@ use ring::{Time, Token};
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
 use crate::conn::{
-    ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
+    self, ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
 };
 use crate::routing::outbound::{Closing, ReceiveMode, Wire};
 use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
@@ -250,7 +250,7 @@ impl Engine {
     pub(super) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if self.sessions.is_route(slot) {
-            return self.received_by_route(slot, bytes);
+            return conn::route::on_encoded_input(self, slot, bytes);
         }
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
             return self.received_sealed(token, bytes);

@@ -1,52 +1,29 @@
-//! Interest: what this shard tells others that its subscribers want, and what others tell it.
+//! Interest propagation between shards and connection kinds.
 //!
-//! ```text
-//!  SUB, UNSUB ─▶ announce ─┬─▶ other shards ─▶ on_shard_interest ─┬─▶ their router
-//!                          └──────────────▶ announce_to_routes ◀──┘
-//!                                                  │ RS+, RS-
-//!                     the router there ◀─ apply_interest ◀─ on_remote_interest, at the other server
-//! ```
+//! | a change from | goes to other shards, and to |
+//! |---|---|
+//! | clients | routes, leaf nodes, gateways |
+//! | routes | leaf nodes, gateways |
+//! | leaf nodes | routes, leaf nodes of other origin clusters, gateways |
+//! | gateways | leaf nodes |
 //!
-//! Others are told sums: of a subject whether it has a subscriber, of a queue group how many.
+//! Each protocol filters and encodes what it sends; the tables are in [`crate::conn::peer`].
 
-use crate::auth::account::Accounts;
-use crate::base::close::ErrorText;
-use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::base::subject::{Name, SubjectError};
-use crate::conn::note_interest;
-use crate::conn::route::RoutePhase;
-use crate::proto::route::{Interest, encode_interest, interest_len_max};
+use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::base::subject::Name;
+use crate::conn;
+use crate::conn::peer::{InterestSource, UNNAMED};
 use crate::routing::mailbox::{ShardMessage, Side};
-use crate::routing::outbound::{Link, Pool};
-use crate::routing::router::{InterestKey, LocalInterest, Part, WeightedInterest, must_announce};
+use crate::routing::router::{InterestKey, Part, WeightedInterest, must_announce};
 use crate::routing::sublist::Owner;
 
 use super::Engine;
-use super::leaf_interest::Source;
-
-/// The interest that others have been told of.
-pub(super) struct Announced {
-    /// That of clients here and on other shards, as other shards and other servers know it.
-    local: LocalInterest,
-    /// That of the servers behind this shard's routes, as other shards know it.
-    routed: LocalInterest,
-}
-
-impl Announced {
-    pub(super) fn new(seed: u64) -> Self {
-        Self { local: LocalInterest::new(seed), routed: LocalInterest::new(seed) }
-    }
-
-    /// The interest of this server's clients: what other servers hear of.
-    pub(super) const fn local(&self) -> &LocalInterest {
-        &self.local
-    }
-}
 
 impl Engine {
-    /// This shard's clients want more, or less, of something. Returns the shards that were told.
+    /// Propagates an interest change of this shard's clients. Returns the shards that a barrier
+    /// must wait for.
     pub(super) fn announce(&mut self, key: InterestKey<'_>, change: i32) -> ShardSet {
-        self.tell_leafs(key, change, Source::Clients);
+        self.update_total_interest(key, change, InterestSource::Clients);
         let others = self.mail.others();
         if others.is_empty() && !self.options.routes.enabled {
             return ShardSet::NONE;
@@ -55,19 +32,19 @@ impl Engine {
         if must_announce(&key, before.own, after.own) {
             self.post_interest(Side::Clients, key, after.own);
         }
-        self.announce_to_routes(None, key, before.all(), after.all());
-        // A barrier waits for all: another client's announcement may still be under way.
+        conn::route::send_interest(self, None, key, before.all(), after.all());
+        // All of them, because another client's update may still be in flight.
         others
     }
 
-    /// The servers behind this shard's routes want more, or less, of something, or their leaf nodes of a cluster do.
-    pub(super) fn announce_routed(
+    /// Propagates an interest change of route peers, or of their leaf nodes in an origin cluster.
+    pub(super) fn propagate_route_interest(
         &mut self,
         key: InterestKey<'_>,
         change: i32,
         leafs: Option<u32>,
     ) {
-        self.tell_leafs(key, change, Source::Routes(leafs));
+        self.update_total_interest(key, change, InterestSource::Routes(leafs));
         if change == 0 || self.mail.others().is_empty() {
             return;
         }
@@ -77,7 +54,7 @@ impl Engine {
         }
     }
 
-    /// Tells the other shards how many want something.
+    /// Sends an interest weight to the other shards.
     pub(super) fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32) {
         self.mail.post_all(self.mail.others(), || {
             let interest = WeightedInterest {
@@ -90,7 +67,7 @@ impl Engine {
         });
     }
 
-    /// Another shard tells how many want something there.
+    /// Applies an interest update from another shard.
     pub(super) fn on_shard_interest(
         &mut self,
         from: ShardId,
@@ -107,123 +84,121 @@ impl Engine {
         let before = self.router.set_interest(owner, key, now);
         let now = if key.queue.is_some() { now } else { now.min(1) };
         let change = now.cast_signed().wrapping_sub(before.cast_signed());
-        // Beside leaf nodes, other shards have no routes.
-        self.tell_leafs(key, change, Source::Clients);
+        // With leaf nodes or gateways, all routes are on the first shard, so this is client
+        // interest.
+        self.update_total_interest(key, change, InterestSource::Clients);
         if side == Side::Clients && self.options.routes.enabled {
             let (before, after) = self.interest.local.change(Part::Others, key, change);
-            self.announce_to_routes(None, key, before.all(), after.all());
+            conn::route::send_interest(self, None, key, before.all(), after.all());
         }
     }
 
-    /// Tells the servers that are concerned how many want something here: clients, or the leaf nodes of a cluster.
-    pub(super) fn announce_to_routes(
+    /// Propagates the removal of a subscription that was received over a route.
+    pub(super) fn remove_route_interest(
         &mut self,
-        leafs: Option<&Name>,
+        owner: Owner,
         key: InterestKey<'_>,
-        before: u32,
-        after: u32,
+        weight: u32,
     ) {
-        if self.routes.registered().is_empty() || !must_announce(&key, before, after) {
-            return;
-        }
-        if !self.options.routes.import.permits(key.subject) {
-            return;
-        }
-        for slot in self.routes.registered() {
-            if self.sessions.route(*slot).is_some_and(|route| route.carries(key.account))
-                && let Some((link, pool)) = self.links.writer(*slot)
-            {
-                write_interest(link, pool, &self.options.accounts, leafs, &key, after);
-            }
-        }
-    }
-
-    /// Another server wants something, or wants it no more.
-    pub(super) fn on_remote_interest(&mut self, slot: ConnSlot, interest: &Interest<'_>) {
-        let Some(route) = self.sessions.route_mut(slot) else { return };
-        route.publisher.active_at = self.now;
-        if route.phase != RoutePhase::Registered {
-            return;
-        }
-        // An account that is not known here has no clients here either.
-        let Some(account) = self.account_of(slot, interest.account) else { return };
-        let key = match InterestKey::new(account, interest.subject, interest.queue) {
-            Ok(key) => key,
-            Err(SubjectError::Token) => {
-                return self.send_error(slot, ErrorText::InvalidSubscription);
-            }
-            // The peer may have laxer limits, and an error would make it close the route.
-            Err(_) => return,
-        };
-        if !self.options.routes.export.permits(interest.subject) {
-            return;
-        }
-        let weight = match (interest.add, interest.queue) {
-            (false, _) => 0,
-            (true, None) => 1,
-            (true, Some(_)) => interest.weight,
-        };
-        if interest.leaf {
-            let before = self.set_interest_of_routed_leafs(slot, interest.origin, key, weight);
-            self.note_route_interest(slot, before, weight);
-            return self.touch_shards(slot, self.mail.others());
-        }
-        self.apply_interest(slot, key, weight);
-    }
-
-    /// Sets how many subscribers behind a route want something. Its next PONG waits until other shards know.
-    pub(super) fn apply_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
-        self.set_route_interest(slot, key, weight);
-        if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.touched_shards = self.mail.others();
-        }
-    }
-
-    /// Sets how many subscribers behind a route want something.
-    pub(super) fn set_route_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) {
-        let before = self.router.set_interest(Owner::Route(slot), key, weight);
-        self.note_route_interest(slot, before, weight);
-        self.announce_routed(key, weight.cast_signed().wrapping_sub(before.cast_signed()), None);
-    }
-
-    /// So many subscribers behind a route want something no more, or leaf nodes of another server do not.
-    pub(super) fn end_route_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) {
         if let Owner::RouteLeafs(_, cluster) = owner {
-            self.announce_routed_leafs(cluster, key, -weight.cast_signed());
-            self.leafs.leave_cluster(cluster);
+            self.propagate_routed_leaf_interest(cluster, key, -weight.cast_signed());
+            self.interest.origins.release(cluster);
         } else {
-            self.announce_routed(key, -weight.cast_signed(), None);
+            self.propagate_route_interest(key, -weight.cast_signed(), None);
         }
     }
 
-    pub(super) fn note_route_interest(&mut self, slot: ConnSlot, before: u32, weight: u32) {
-        if let Some(route) = self.sessions.route_mut(slot) {
-            note_interest(&mut route.subscriptions, before, weight);
+    /// Propagates an interest change of directly connected leaf nodes.
+    pub(super) fn propagate_leaf_interest(
+        &mut self,
+        cluster: u32,
+        key: InterestKey<'_>,
+        change: i32,
+    ) {
+        if change == 0 {
+            return;
         }
+        if let Some(known) = self.interest.origins.get_mut(cluster) {
+            let (before, after) = known.interest.change(Part::Own, key, change);
+            if let Some(name) = known.name.clone() {
+                conn::route::send_interest(self, Some(&*name), key, before.own, after.own);
+            }
+        }
+        let (before, after) = self.interest.leafs.change(Part::Own, key, change);
+        if must_announce(&key, before.own, after.own) {
+            self.post_interest(Side::Leafnodes, key, after.own);
+        }
+        self.update_total_interest(key, change, InterestSource::Leafs(cluster));
     }
 
-    /// The account that a line of a route is about; `None` where it is not known here.
-    pub(super) fn account_of(&self, slot: ConnSlot, named: Option<&[u8]>) -> Option<AccountId> {
-        match named {
-            Some(name) => self.options.accounts.find(name),
-            None => self.sessions.route(slot)?.account,
+    /// Sets the interest of leaf nodes behind a route. Returns the previous weight.
+    pub(super) fn set_routed_leaf_interest(
+        &mut self,
+        slot: ConnSlot,
+        origin: Option<&[u8]>,
+        key: InterestKey<'_>,
+        weight: u32,
+    ) -> u32 {
+        let name = origin.and_then(|name| Name::new(name).ok());
+        // Each subscription holds a reference to the cluster, and so does this call.
+        let cluster = self.interest.origins.acquire(name.unwrap_or(UNNAMED));
+        let before = self.router.set_interest(Owner::RouteLeafs(slot, cluster), key, weight);
+        self.propagate_routed_leaf_interest(
+            cluster,
+            key,
+            weight.cast_signed() - before.cast_signed(),
+        );
+        let (was_wanted, is_wanted) = (before > 0, weight > 0);
+        if was_wanted || !is_wanted {
+            self.interest.origins.release(cluster);
         }
+        if was_wanted && !is_wanted {
+            self.interest.origins.release(cluster);
+        }
+        before
     }
-}
 
-/// Appends the line that tells another server how many want something here; for none, that it has ended. It may be
-/// the interest of leaf nodes, by the name of their cluster.
-pub(super) fn write_interest(
-    link: &mut Link,
-    pool: &mut Pool,
-    accounts: &Accounts,
-    leafs: Option<&Name>,
-    key: &InterestKey<'_>,
-    weight: u32,
-) {
-    let account = link.names_accounts.then(|| accounts.wire_name(key.account));
-    let room = interest_len_max(leafs, account, key.subject, key.queue);
-    link.control_queue().write(pool, room, |out| {
-        encode_interest(out, weight > 0, leafs, account, key.subject, key.queue, weight);
-    });
+    /// Propagates an interest change of leaf nodes behind routes.
+    pub(super) fn propagate_routed_leaf_interest(
+        &mut self,
+        cluster: u32,
+        key: InterestKey<'_>,
+        change: i32,
+    ) {
+        if self.options.has_leafs() && change != 0 {
+            if let Some(known) = self.interest.origins.get_mut(cluster) {
+                known.interest.change(Part::Others, key, change);
+            }
+            self.interest.leafs.change(Part::Others, key, change);
+        }
+        self.propagate_route_interest(key, change, Some(cluster));
+    }
+
+    /// Applies a change to the total interest, and sends it to gateways and to the leaf nodes
+    /// outside its origin cluster.
+    pub(super) fn update_total_interest(
+        &mut self,
+        key: InterestKey<'_>,
+        change: i32,
+        source: InterestSource,
+    ) {
+        if change == 0 || !self.options.has_neighbours() || self.mail.shard != ShardId::FIRST {
+            return;
+        }
+        let (part, from) = match source {
+            InterestSource::Clients | InterestSource::Accounts => (Part::Own, None),
+            InterestSource::Leafs(cluster) => (Part::Own, Some(cluster)),
+            InterestSource::Routes(cluster) => (Part::Others, cluster),
+            InterestSource::Gateways => (Part::Others, None),
+        };
+        let (before, after) = self.interest.total.change(part, key, change);
+        match source {
+            InterestSource::Gateways => {}
+            InterestSource::Accounts => self.gateways.hide(key, change),
+            InterestSource::Clients | InterestSource::Leafs(_) | InterestSource::Routes(_) => {
+                conn::gateway::send_interest(self, key, before, after);
+            }
+        }
+        conn::leaf::send_interest(self, key, from, before, after);
+    }
 }

@@ -7,7 +7,7 @@ use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict}
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
+use crate::conn::{self, Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
 use crate::proto::client::may_be_connect;
 use crate::proto::connect::Connect;
 use crate::proto::quote::Quoted;
@@ -171,7 +171,7 @@ impl Engine {
         identity: Identity,
     ) -> Result<(), Disconnect> {
         let is_leaf = self.is_leaf(slot);
-        let identity = if is_leaf { self.settle_leaf_account(identity) } else { identity };
+        let identity = if is_leaf { conn::leaf::bind_account(self, identity) } else { identity };
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
         if let Some(client) = self.sessions.client_mut(slot)

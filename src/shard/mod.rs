@@ -9,11 +9,10 @@
 //! | `accept`, `proxied`, `handshakes`, `websocket`, `login`, `callouts` | a connection, until it may speak |
 //! | `receive`, `read`, `budget` | bytes, cut into operations and shared out over turns |
 //! | `publish`, `pipeline`, `mappings` | a message on its way to its recipients |
-//! | `subscribe`, `shadows`, `interest`, `leaf_interest` | subscriptions, and what others are told of them |
+//! | `subscribe`, `shadows`, `interest` | subscriptions, and what others are told of them |
 //! | `imports`, `services`, `request_info`, `answers` | requests to other accounts, and their answers |
 //! | `backpressure` | slow recipients, and the publishers that wait for them |
 //! | `flush`, `close` | bytes that leave, and connections that end |
-//! | `routes`, `route_ops`, `leafs`, `leaf_compression`, `hubs`, `gateways`, `gateway_interest` | other servers |
 //! | `mqtt` | clients that speak MQTT |
 //! | `shard_messages`, `commands`, `events` | other shards and the control plane |
 //!
@@ -21,7 +20,6 @@
 //! in flight on its socket and nothing in the tables names it.
 
 mod accept;
-mod announcements;
 mod answers;
 mod backpressure;
 mod barrier;
@@ -37,18 +35,12 @@ pub mod event_loop;
 mod events;
 mod expiry;
 mod flush;
-mod gateway_interest;
-mod gateways;
 mod handshakes;
-mod hubs;
 mod imports;
 mod interest;
 mod internal;
 mod jetstream_inbox;
 mod latency;
-mod leaf_compression;
-mod leaf_interest;
-mod leafs;
 mod login;
 mod mappings;
 mod message_traces;
@@ -65,11 +57,6 @@ mod replies;
 mod report;
 mod request_info;
 mod requests;
-mod retained;
-mod route_commands;
-mod route_ops;
-mod route_report;
-mod routes;
 mod services;
 mod shadows;
 mod shard_messages;
@@ -91,7 +78,11 @@ use ring::{Completion, Op, Outcome, Time, Token};
 use crate::base::ids::AccountId;
 use crate::base::report::{ConnectionReport, MessageTrace};
 use crate::base::stats::Counters;
+use crate::conn::gateway::{GatewayEvent, Gateways};
+use crate::conn::leaf::{HubEvent, Leafs};
 use crate::conn::mqtt::MqttState;
+use crate::conn::peer::InterestTables;
+use crate::conn::route::{RouteEvent, Routes};
 use crate::conn::{self, EngineOptions, SessionTable};
 use crate::routing::mailbox::{Inbound, Mailboxes};
 use crate::routing::outbound::LinkTable;
@@ -99,12 +90,9 @@ use crate::routing::router::{Delivered, Router};
 
 pub use callouts::{CalloutOutcome, CalloutRequest};
 pub use events::{ClientChange, ClientEvent};
-pub use gateways::{GatewayEvent, Heard, OtherCluster};
 pub use handshakes::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
-pub use hubs::{Hub, HubEvent, HubTls};
 pub use internal::{CALLOUT_ANSWERS, InternalCommand, Scope};
 pub use options::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
-pub use route_commands::{RouteCommand, RouteEvent};
 
 /// An event that a shard reports to the control plane.
 #[derive(Debug)]
@@ -157,13 +145,10 @@ pub struct Engine {
     teardowns: teardown::Teardowns,
     backpressure: backpressure::Backpressure,
     sends: flush::Sends,
-    interest: interest::Announced,
-    leafs: leaf_interest::Leafs,
-    hubs: hubs::Hubs,
-    gateways: gateway_interest::Gateways,
-    announcements: announcements::Announcements,
-    retained: retained::Retained,
-    routes: routes::Routes,
+    interest: InterestTables,
+    leafs: Leafs,
+    gateways: Gateways,
+    routes: Routes,
     dials: dials::Dials,
     barriers: barrier::Barriers,
     relays: relay::Relays,
@@ -229,13 +214,10 @@ impl Engine {
             teardowns: teardown::Teardowns::default(),
             backpressure: backpressure::Backpressure::new(now),
             sends: flush::Sends::default(),
-            interest: interest::Announced::new(seed),
-            leafs: leaf_interest::Leafs::new(seed),
-            hubs: hubs::Hubs::default(),
-            gateways: gateway_interest::Gateways::new(seed),
-            announcements: announcements::Announcements::default(),
-            retained: retained::Retained::default(),
-            routes: routes::Routes::default(),
+            interest: InterestTables::new(seed),
+            leafs: Leafs::default(),
+            gateways: Gateways::new(seed),
+            routes: Routes::default(),
             dials: dials::Dials::default(),
             barriers: barrier::Barriers::default(),
             relays: relay::Relays::default(),
@@ -271,7 +253,7 @@ impl Engine {
         self.counters.turns += 1;
         self.heard = read::Heard::default();
         self.continue_teardowns();
-        self.open_waiting();
+        conn::route::decode_deferred(self);
     }
 
     /// Something that was pushed has come back.
@@ -313,10 +295,10 @@ impl Engine {
         self.resume_paused();
         self.rearm_starved();
         self.emit_events();
-        self.answer_interest_requests();
-        self.continue_announcements();
-        self.continue_leaf_announcements();
-        self.continue_gateway_announcements();
+        conn::route::start_requested_syncs(self);
+        conn::route::continue_sync(self);
+        conn::leaf::continue_sync(self);
+        conn::gateway::continue_sync(self);
         self.ping_for_barriers();
         self.flush(clock);
         let is_waiting = self.mail.flush();
@@ -353,8 +335,7 @@ impl Engine {
             && self.router.settled.is_empty()
             && self.backpressure.is_at_rest();
         let is_told =
-            self.events.is_empty() && self.retained.is_at_rest() && self.announcements.is_empty();
-        let is_told = is_told && self.leafs.is_at_rest() && self.gateways.is_at_rest();
+            self.events.is_empty() && self.leafs.is_at_rest() && self.gateways.is_at_rest();
         is_read && is_told && !self.barriers.is_asked() && !self.links.has_dirty()
     }
 

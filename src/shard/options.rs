@@ -10,15 +10,14 @@ use crate::auth::HashJob;
 use crate::base::close::CloseReason;
 use crate::base::ids::ShardId;
 use crate::base::report::{ReportRequest, ShardReport};
-use crate::conn::EngineOptions;
+use crate::conn::gateway::OtherCluster;
+use crate::conn::leaf::Hub;
+use crate::conn::route::RouteCommand;
+use crate::conn::{self, EngineOptions};
 use crate::jetstream::Part;
 use crate::routing::router::Router;
 
-use super::gateways::short_name;
-use super::{
-    CalloutOutcome, HandshakeStepDone, Hub, InternalCommand, OtherCluster, Rate, RouteCommand,
-    backpressure,
-};
+use super::{CalloutOutcome, HandshakeStepDone, InternalCommand, Rate, backpressure};
 
 /// Counts that all shards of a server keep together.
 #[derive(Debug, Default)]
@@ -192,7 +191,10 @@ impl EngineOptions {
         router.keep_here(&self.routes.export.deny);
         router.has_gateways = self.has_gateways();
         if let Some(rules) = &self.gateways {
-            let (cluster, server) = (short_name(&rules.info.gateway), short_name(&self.server_id));
+            let (cluster, server) = (
+                conn::gateway::name_hash(&rules.info.gateway),
+                conn::gateway::name_hash(&self.server_id),
+            );
             router.replies.set_prefix(format!("_GR_.{cluster}.{server}.").as_bytes());
         }
     }

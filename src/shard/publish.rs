@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!  PUB, HPUB ──▶ publish ──▶ publish_whole ────┐
-//!  RMSG ──▶ publish_routed ──▶ deliver_routed ─┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
+//!  RMSG ──▶ conn::route::on_message ───────────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!
@@ -13,17 +13,15 @@ use std::sync::Arc;
 
 use ring::Token;
 
-use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
-use crate::base::subject;
 use crate::conn::route::RoutePhase;
-use crate::conn::{CARRIED_MAX, Disconnect, HeaderSupport, Policy};
+use crate::conn::{CARRIED_MAX, Disconnect, HeaderSupport};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use crate::proto::encode::CRLF;
-use crate::proto::route::{self, RouteOp, Routed};
+use crate::proto::route::{self, RouteOp};
 use crate::routing::mailbox::GroupLists;
 use crate::routing::router::repeat::{PublishTemplate, Repeated};
-use crate::routing::router::{Delivery, Message, Origin, names};
+use crate::routing::router::{Delivery, Message, names};
 
 use super::Engine;
 
@@ -119,59 +117,6 @@ impl Engine {
         let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
         let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
         PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
-    }
-
-    /// Publishes the message of another server that `bytes` begin with, whose control line is `line_len` long.
-    /// Returns how many bytes it had; 0 when its payload is not whole.
-    pub(super) fn publish_routed(
-        &mut self,
-        slot: ConnSlot,
-        routed: &Routed<'_>,
-        line_len: usize,
-        bytes: &[u8],
-    ) -> Result<usize, Disconnect> {
-        let (line, rest) = bytes.split_at(line_len);
-        let len = routed.size as usize + CRLF.len();
-        let Some(body) = rest.get(..len) else {
-            return self.await_payload(slot, line, rest, len);
-        };
-        self.check_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
-        self.remember_routed(slot, routed, line);
-        self.deliver_routed(slot, routed, body, None);
-        Ok(line_len + len)
-    }
-
-    /// Delivers another server's message that is all there; `body` holds its headers, payload and line end.
-    pub(super) fn deliver_routed(
-        &mut self,
-        slot: ConnSlot,
-        routed: &Routed<'_>,
-        body: &[u8],
-        block: Option<&Arc<Vec<u8>>>,
-    ) {
-        self.count_in(slot, 1, routed.size.into());
-        let Some(route) = self.sessions.route_mut(slot) else { return };
-        route.publisher.active_at = self.now;
-        if route.phase != RoutePhase::Registered {
-            return;
-        }
-        let Some(account) = self.account_of(slot, routed.account) else { return };
-        let Some((subject, reply)) = routed.subjects() else { return };
-        let groups = routed.queues.raw();
-        let leafs = routed.origin.filter(|_| self.options.has_leafs());
-        let leaf_cluster = leafs.and_then(|name| self.leafs.cluster_named(name));
-        let message = Message {
-            account,
-            subject,
-            reply,
-            header_len: routed.header_len.filter(|len| *len > 0),
-            body,
-            block,
-            origin: Origin::Route { groups, passed_on: routed.queues_only, leaf_cluster },
-            principal: Policy::ROUTE.principal,
-            traced: None,
-        };
-        self.ingest(slot, Policy::ROUTE, &message);
     }
 
     /// Queue groups of another server's message whose last member here has just left are served by another
@@ -283,17 +228,6 @@ impl Engine {
         let mut block = (body.len() > CARRIED_MAX).then(|| self.links.pool.shared(body.len()))?;
         Arc::get_mut(&mut block)?.extend_from_slice(body);
         Some(block)
-    }
-
-    /// Keeps the control line of another server's plain message, in case the next one has the same.
-    fn remember_routed(&mut self, slot: ConnSlot, routed: &Routed<'_>, line: &[u8]) {
-        let has_way = |subject: &[u8]| subject::without_way(subject).is_some();
-        let crosses = has_way(routed.subject) || routed.reply.is_some_and(has_way);
-        let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
-        let account = self.account_of(slot, routed.account).filter(|account| {
-            is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
-        });
-        self.remember_line(slot, line, routed.size, account);
     }
 
     /// Keeps the control line of a message in an account; without one, the message is not a plain one.

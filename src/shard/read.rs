@@ -10,7 +10,7 @@ use ring::Token;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{CARRIED_MAX, Disconnect, PartialPayload, ReadState, Waiting};
+use crate::conn::{self, CARRIED_MAX, Disconnect, PartialPayload, ReadState, Waiting};
 use crate::proto::client;
 use crate::proto::encode::{self, CRLF};
 use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
@@ -37,7 +37,7 @@ pub(super) struct ReadMemory {
     /// For received bytes that wait.
     inputs: Vec<Vec<u8>>,
     /// For the plain bytes of what came sealed.
-    plain: Vec<u8>,
+    pub(super) plain: Vec<u8>,
 }
 
 impl ReadMemory {
@@ -147,7 +147,7 @@ impl Engine {
         while at < bytes.len() && !self.sessions.is_paused(slot) {
             let rest = &bytes[at..];
             let used = match self.publish_repeated(slot, rest) {
-                0 if is_route => self.read_route_op(slot, rest)?,
+                0 if is_route => conn::route::read_operation(self, slot, rest)?,
                 0 => self.read_client_op(slot, rest)?,
                 used => used,
             };
@@ -281,10 +281,10 @@ impl Engine {
     /// Stops receiving from a connection for which much waits already.
     fn limit_waiting(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.client(slot) else {
-            return self.limit_waiting_route(slot);
+            return conn::route::limit_buffered_input(self, slot);
         };
         if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
-            self.switch_leaf(slot);
+            conn::leaf::start_compression(self, slot);
             return;
         }
         let (is_open, waiting) = (client.is_open(), client.publisher.input.waiting());

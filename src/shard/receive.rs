@@ -117,8 +117,8 @@ impl Engine {
         }
         let Some(publisher) = self.sessions.publisher(slot) else { return };
         let has_ended = publisher.has_ended;
-        if self.sessions.route(slot).is_some_and(|route| route.unopened && !route.is_paused()) {
-            self.routes.open_later(self.links.token(slot));
+        if self.sessions.route(slot).is_some_and(|route| route.undecoded && !route.is_paused()) {
+            self.routes.defer_decoding(self.links.token(slot));
         }
         if has_ended && !self.sessions.is_behind(slot) {
             self.close(slot, CloseReason::ClientClosed.into());

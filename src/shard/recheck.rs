@@ -90,7 +90,7 @@ impl Engine {
         for slot in open {
             if let Some(client) = self.sessions.client(slot)
                 && client.is_open()
-                && !self.hubs.has(slot)
+                && !self.leafs.is_outbound(slot)
                 && !client.kind.is_gateway()
             {
                 let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));

@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use ring::Token;
 
 use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::conn;
 use crate::routing::mailbox::ShardMessage;
 
 use super::Engine;
@@ -95,7 +96,7 @@ impl Engine {
         if token.index != RELAY {
             let slot = ConnSlot::of(token);
             return if self.sessions.is_route(slot) && self.links.is_live(token) {
-                self.on_route_barrier_done(slot, from);
+                conn::route::on_barrier_done(self, slot, from);
             } else {
                 self.on_client_barrier_done(from, token);
             };

@@ -7,7 +7,7 @@ use crate::base::report::{
 };
 use crate::base::stats::Counters;
 use crate::base::subject::Name;
-use crate::conn::{Client, ConnectionKind};
+use crate::conn::{self, Client, ConnectionKind};
 use crate::routing::outbound::Link;
 use crate::routing::sublist::{self, Owner, Subscription};
 use crate::transport::{Mode, Transport};
@@ -22,11 +22,11 @@ impl Engine {
             counters: self.counters_of_all(),
             connections_open: (self.sessions.clients().count()
                 - self.leafs.len()
-                - self.gateway_slots().len()) as u64,
+                - conn::gateway::slots(self).len()) as u64,
             routes_open: self.routes.registered().len() as u64,
             leafs_open: self.leafs.len() as u64,
             subscriptions_open: self.own_subscriptions(),
-            subscriptions_routed: self.routed_subscriptions(),
+            subscriptions_routed: conn::route::subscription_count(self),
             pending_bytes: self.links.iter().map(|(_, l)| l.pending_bytes() as u64).sum(),
             paused_publishers: self.backpressure.paused() as u64,
             sublist: self.sublist_stats(),
@@ -42,14 +42,16 @@ impl Engine {
             subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |asked| {
                 pages(asked).filter_map(|id| self.subscription_at(id)).collect()
             }),
-            routes: if request.routes { self.route_reports() } else { Vec::new() },
+            routes: if request.routes { conn::route::reports(self) } else { Vec::new() },
             gateways: if request.gateways { self.gateway_reports() } else { Vec::new() },
-            route_subscriptions: request
-                .route_subscriptions
-                .as_ref()
-                .map_or_else(Vec::new, |asked| {
-                    pages(asked).filter_map(|id| self.route_subscription_at(id)).collect()
-                }),
+            route_subscriptions: request.route_subscriptions.as_ref().map_or_else(
+                Vec::new,
+                |asked| {
+                    pages(asked)
+                        .filter_map(|id| conn::route::subscription_report(self, id))
+                        .collect()
+                },
+            ),
             latency: if request.latency { self.latency.report() } else { Vec::new() },
             accounts: if request.accounts { self.tallies.reports() } else { Vec::new() },
             account_sublists: if request.accounts {
@@ -81,7 +83,7 @@ impl Engine {
 
     fn sublist_stats(&self) -> SublistStats {
         SublistStats {
-            subscriptions: self.own_subscriptions() + self.routed_subscriptions(),
+            subscriptions: self.own_subscriptions() + conn::route::subscription_count(self),
             ..sublist_stats(&self.router.sublist_stats())
         }
     }

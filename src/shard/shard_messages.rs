@@ -3,6 +3,7 @@
 use ring::Token;
 
 use crate::base::ids::{ConnSlot, ShardId};
+use crate::conn;
 use crate::routing::mailbox::{
     BatchedMessage, GroupLists, MessageBatch, ShardMessage, UnansweredRequest,
 };
@@ -87,7 +88,7 @@ impl Engine {
                 self.on_shard_interest(from, side, &interest);
             }
             ShardMessage::LostRoute(lost) => {
-                self.on_lost_route(lost);
+                conn::route::on_lost_route(self, lost);
             }
             // The caller delivers these, a part at a time.
             ShardMessage::Batch(_) => {}

@@ -9,8 +9,8 @@ use std::collections::VecDeque;
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::work;
-use crate::conn::Client;
 use crate::conn::route::Route;
+use crate::conn::{self, Client};
 use crate::routing::sublist::{Owner, Subscription};
 
 use super::Engine;
@@ -97,11 +97,11 @@ impl Engine {
                 EndedSession::Client(client) => {
                     if let Some(leaf) = client.state.leaf() {
                         let weight = subscription.weight.cast_signed();
-                        self.announce_leaf(leaf.cluster, subscription.key(), -weight);
+                        self.propagate_leaf_interest(leaf.cluster, subscription.key(), -weight);
                         continue;
                     }
                     if client.state.gateway().is_some() {
-                        self.announce_gateway(subscription.key(), -1);
+                        conn::gateway::propagate_interest(self, subscription.key(), -1);
                         continue;
                     }
                     debug_assert!(subscription.owner == Owner::Client(*slot));
@@ -113,7 +113,7 @@ impl Engine {
                 EndedSession::Route { forgotten, .. } => {
                     let owner = subscription.owner;
                     debug_assert!(owner.is_behind(*slot));
-                    self.end_route_interest(owner, subscription.key(), subscription.weight);
+                    self.remove_route_interest(owner, subscription.key(), subscription.weight);
                     // That of leaf nodes is told anew in any case.
                     if owner == Owner::Route(*slot) {
                         forgotten.push(subscription);
@@ -127,10 +127,12 @@ impl Engine {
     /// Nothing of a connection is left in the tables.
     fn finish_teardown(&mut self, teardown: Teardown) {
         match teardown.session {
-            EndedSession::Route { route, forgotten } => self.retain_interest(&route, forgotten),
+            EndedSession::Route { route, forgotten } => {
+                conn::route::retain_interest(self, &route, forgotten)
+            }
             EndedSession::Client(client) => {
                 if let Some(leaf) = client.state.leaf().filter(|leaf| leaf.has_joined) {
-                    self.leafs.leave_cluster(leaf.cluster);
+                    self.interest.origins.release(leaf.cluster);
                 }
             }
         }

@@ -49,11 +49,11 @@ impl Engine {
         self.timers.wheel.advance(self.now, &mut due);
         for (token, timer) in due.drain(..) {
             if timer == Timer::Dial {
-                self.dial_due(token);
+                self.on_dial_timeout(token);
             } else if timer == Timer::Deferred {
                 self.try_deferred();
             } else if timer == Timer::Retained {
-                self.retained_due();
+                conn::route::expire_retained(self);
             } else if timer == Timer::Recheck {
                 self.recheck_next();
             } else if timer == Timer::Throttled {
@@ -72,11 +72,11 @@ impl Engine {
                     Timer::Streams => conn::mqtt::on_request_timeout(self, token),
                     Timer::ReadRetained => conn::mqtt::read_retained(self, ConnSlot::of(token)),
                     Timer::KeepAlive => conn::mqtt::check_keep_alive(self, token),
-                    Timer::RoutePing => self.route_ping_due(token),
+                    Timer::RoutePing => conn::route::on_ping_timer(self, token),
                     Timer::Handshake if self.handshakes.has(ConnSlot::of(token)) => {
                         self.client_handshake_due(token);
                     }
-                    Timer::Handshake => self.handshake_due(token),
+                    Timer::Handshake => conn::route::on_tls_timeout(self, token),
                     Timer::Greeting => self.greeting_due(token),
                     Timer::Upgrade => self.upgrade_due(token),
                     Timer::Dial

@@ -64,7 +64,7 @@ impl Engine {
     /// Bytes of a request came in.
     pub(super) fn received_request(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
-        if let Some((hub, key)) = self.hubs.request(slot) {
+        if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
             return self.received_answer(slot, &hub, &key, bytes);
         }
         let Some(websocket) = self.options.websocket.clone() else { return };

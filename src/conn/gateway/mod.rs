@@ -1,9 +1,37 @@
 //! Gateways: connections between clusters.
+//!
+//! ```text
+//!  outbound   INFO ─▶ CONNECT, INFO, PING ─▶ registered: receives interest, sends messages
+//!  inbound    CONNECT ─▶ INFO ─────────────▶ registered: sends interest, receives messages
+//! ```
+//!
+//! Each server has one outbound gateway to every other cluster. All gateways run on the first
+//! shard, which then also has all routes.
 
+mod auth;
+mod close;
+mod context;
+mod event;
+mod handshake;
+mod interest;
 mod options;
+mod publish;
+mod read;
+mod reply;
 mod session;
+mod state;
 
-pub use options::GatewayRules;
+pub use event::{GatewayEvent, Heard};
+pub use options::{GatewayRules, OtherCluster};
 pub use session::Gateway;
 
+pub(crate) use auth::on_authenticated;
+pub(crate) use close::{on_closing, slots, unregister};
+pub(crate) use context::GatewayContext;
+pub(crate) use handshake::{on_connected, on_handshake_timeout, resend_info, send_info};
+pub(crate) use interest::{continue_sync, propagate_interest, send_interest};
 pub(crate) use options::ping_interval;
+pub(crate) use publish::on_message;
+pub(crate) use read::read_operation;
+pub(crate) use reply::{name_hash, route_reply};
+pub(crate) use state::Gateways;

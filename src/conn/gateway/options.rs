@@ -5,24 +5,38 @@ use std::time::Duration;
 
 use crate::auth::Authenticator;
 use crate::conn::ClientTls;
+use crate::conn::peer::HubTls;
 use crate::proto::gateway_handshake::GatewayInfo;
+use crate::proto::route_info::RouteConnect;
 
-/// How servers of other clusters connect, and what they are told.
+/// The options of the gateway listener.
 pub struct GatewayRules {
-    /// Decides which of them may log in.
+    /// Authenticates inbound connections.
     pub auth: Arc<Authenticator>,
-    /// TLS, where it is used.
+    /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<ClientTls>>,
     /// This server's INFO, with the name of its cluster.
     pub info: GatewayInfo,
-    /// The clusters that may connect, where not all may.
+    /// The allow list of cluster names; `None` accepts any cluster.
     pub known: Option<Vec<String>>,
 }
 
-/// The time between PINGs to a server of another cluster.
-pub(crate) fn ping_interval(of_clients: Duration) -> Duration {
-    of_clients.min(PING_INTERVAL_MAX)
+/// The PING interval of gateways, given that of clients.
+pub(crate) fn ping_interval(client_interval: Duration) -> Duration {
+    client_interval.min(PING_INTERVAL_MAX)
 }
 
-/// PINGs come at least this often: their round trips say which cluster is the nearest.
+/// Caps the PING interval, because the RTT selects the nearest cluster.
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
+
+/// A remote cluster to which this server keeps an outbound gateway.
+pub struct OtherCluster {
+    /// The remote name.
+    pub name: String,
+    /// The remote is configured, not discovered by gossip.
+    pub is_configured: bool,
+    /// The CONNECT to send, including credentials.
+    pub connect: RouteConnect,
+    /// The TLS configuration, if TLS is enabled.
+    pub tls: Option<HubTls>,
+}

@@ -4,29 +4,29 @@ use std::collections::BTreeMap;
 
 use crate::base::ids::AccountId;
 
-/// The part of a session that only a server of another cluster has.
+/// The session state that is specific to gateways.
 #[derive(Debug, Default)]
 pub struct Gateway {
     /// The name of its cluster.
     pub name: Box<str>,
-    /// The short name of that in the subjects of answers.
+    /// The hash of the cluster name in reply prefixes.
     pub hash: Box<str>,
     /// The server's id.
     pub server_id: Box<str>,
-    /// The configuration names it.
+    /// The remote is configured, not discovered by gossip.
     pub is_configured: bool,
-    /// It has introduced itself: interest and messages flow.
+    /// The handshake is complete.
     pub has_joined: bool,
-    /// How many entries its interest has.
+    /// The number of subscriptions.
     pub subscriptions: u32,
-    /// Its interest, or what it was told, by account: plain subjects, and those of queue groups.
+    /// The plain and queue subscriptions received or sent, counted per account.
     pub accounts: BTreeMap<AccountId, (u32, u32)>,
-    /// PINGs that are answered when it has been told everything.
-    pub pongs: u32,
+    /// PONGs deferred until the interest sync is complete.
+    pub deferred_pongs: u32,
 }
 
 impl Gateway {
-    /// Counts interest in an account that has begun, or ended.
+    /// Updates the subscription counts of an account.
     pub fn note_interest(&mut self, account: AccountId, is_in_group: bool, change: i32) {
         self.subscriptions = self.subscriptions.saturating_add_signed(change);
         let (plain, queues) = self.accounts.entry(account).or_default();

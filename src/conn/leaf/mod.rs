@@ -1,7 +1,37 @@
-//! Leaf node connections.
+//! Leaf node connections: each joins one local account to an account on another server.
+//!
+//! An inbound connection comes from a leaf node, which `auth` authenticates like a client. An
+//! `outbound` connection makes this server a leaf node of a hub. After the handshake the two are
+//! symmetric: `LS+` and `LS-` go to `interest`, and `LMSG` to `publish`.
+//!
+//! All of them run on the first shard, so that isolation between leaf nodes is decided in one
+//! place.
 
+mod auth;
+mod compression;
+mod context;
+mod info;
+mod interest;
+mod loop_detection;
 mod options;
+mod outbound;
+mod permissions;
+mod publish;
+mod read;
 mod session;
+mod state;
 
-pub use options::LeafnodeRules;
+pub use options::{Hub, LeafnodeRules};
+pub use outbound::HubEvent;
 pub use session::Leaf;
+
+pub(crate) use auth::{bind_account, on_authenticated};
+pub(crate) use compression::start_compression;
+pub(crate) use context::LeafContext;
+pub(crate) use info::{resend_info, send_info};
+pub(crate) use interest::{continue_sync, refresh_imports, send_interest, unregister};
+pub(crate) use outbound::{on_closing, on_connected, on_handshake_timeout};
+pub(crate) use permissions::is_local_only;
+pub(crate) use publish::on_message;
+pub(crate) use read::read_operation;
+pub(crate) use state::Leafs;

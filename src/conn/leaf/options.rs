@@ -1,27 +1,57 @@
 //! Leaf node options.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use crate::auth::Authenticator;
+use crate::auth::{Authenticator, UserKey};
 use crate::base::ids::AccountId;
 use crate::conn::ClientTls;
+use crate::conn::peer::HubTls;
+use crate::proto::hub_handshake::HubConnect;
 use crate::proto::leaf_handshake::{LeafInfo, Version};
 use crate::transport::Compression;
+use crate::transport::websocket::upgrade::ClientHandshake;
 
-/// How leaf nodes connect.
+/// The options of the leaf node listener.
 pub struct LeafnodeRules {
-    /// Decides which of them may log in.
+    /// Authenticates inbound connections.
     pub auth: Arc<Authenticator>,
-    /// The account of those that log in as no user in particular.
+    /// The account to bind leaf nodes to, overriding that of their identity.
     pub account: Option<AccountId>,
-    /// None of them hears of the others' interest.
+    /// Interest is not propagated between leaf nodes.
     pub are_isolated: bool,
-    /// TLS, where it is used.
+    /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<ClientTls>>,
-    /// How this end compresses.
+    /// The local compression setting.
     pub compression: Compression,
     /// Older servers are refused.
     pub min_version: Option<Version>,
-    /// The INFO for them, but for the connection's own fields.
+    /// The INFO template, without per-connection fields.
     pub info: LeafInfo,
+}
+
+/// A leaf node remote: a hub that this server connects to.
+pub struct Hub {
+    /// The index among the configured remotes.
+    pub place: usize,
+    /// The local account that the connection is bound to.
+    pub account: AccountId,
+    /// The CONNECT to send, including credentials.
+    pub connect: HubConnect,
+    /// The NKey that signs the hub's nonce.
+    pub key: Option<UserKey>,
+    /// The interest of other leaf nodes is not sent to this hub.
+    pub is_isolated: bool,
+    /// The TCP connect timeout.
+    pub dial_within: Duration,
+    /// The timeout for the hub's first INFO.
+    pub first_info_within: Duration,
+    /// Subjects that are never sent to the hub (`deny_exports`).
+    pub denied: Vec<String>,
+    /// The TLS configuration.
+    pub tls: HubTls,
+    /// The local compression setting.
+    pub compression: Compression,
+    /// The upgrade request, if the hub is reached over WebSocket.
+    pub websocket: Option<ClientHandshake>,
 }

@@ -3,23 +3,23 @@
 use crate::proto::leaf_handshake::LeafConnect;
 use crate::transport::Compression;
 
-/// The part of a session that only a leaf node has.
+/// The session state that is specific to leaf nodes.
 #[derive(Debug, Default)]
 pub struct Leaf {
-    /// Its description of itself.
+    /// The peer's CONNECT.
     pub connect: LeafConnect,
-    /// The number of its cluster among those of all leaf nodes.
+    /// The id of its origin cluster.
     pub cluster: u32,
-    /// It has been let in: interest and messages flow.
+    /// The handshake is complete.
     pub has_joined: bool,
-    /// How many entries its interest has.
+    /// The number of subscriptions.
     pub subscriptions: u32,
-    /// The connection is one by WebSocket.
+    /// The connection uses WebSocket.
     pub is_framed: bool,
-    /// Both sides have streams, so that each keeps the sessions of its clients of MQTT.
+    /// Both sides run JetStream, so each stores its own MQTT sessions.
     pub keeps_sessions: bool,
-    /// How the connection is compressed, once both ends have agreed on it.
+    /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
-    /// The bytes behind its last line are compressed, and so are those for it from now on.
+    /// Compression starts after the line that was just parsed.
     pub is_switching: bool,
 }

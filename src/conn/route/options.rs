@@ -10,7 +10,7 @@ use crate::transport::tls::{TlsAcceptor, TlsConnector};
 use super::session::SubjectRule;
 
 impl Default for RouteOptions {
-    /// A server that stands alone.
+    /// The options of a standalone server.
     fn default() -> Self {
         Self {
             enabled: false,
@@ -33,40 +33,39 @@ impl Default for RouteOptions {
     }
 }
 
-/// Options for connections to other servers.
+/// The options of routes.
 #[derive(Clone)]
 pub struct RouteOptions {
-    /// Whether there are any.
+    /// Whether clustering is enabled.
     pub enabled: bool,
-    /// Limits on the bytes that wait for one of them.
+    /// The outbound buffer limits of one route.
     pub outbound: OutboundLimits,
     /// The same as for clients: `cluster.write_timeout: close`.
     pub closes_late: bool,
-    /// How long a server that dials may take to send CONNECT, where it must log in.
+    /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
-    /// Between PINGs.
+    /// The keepalive interval.
     pub ping_interval: Duration,
-    /// PINGs without an answer after which a route is stale.
+    /// The number of outstanding PINGs at which a route is stale.
     pub ping_max: u32,
-    /// How many places of a pool this server's accounts are shared out over.
+    /// The number of pooled routes per peer.
     pub pool_size: u16,
-    /// The part of its interest that this server announces.
+    /// Filters the interest that is sent.
     pub import: SubjectRule,
-    /// The part of other servers' interest that it accepts.
+    /// Filters the interest that is accepted.
     pub export: SubjectRule,
-    /// How this server compresses where a connection is compressed; a mode that does not compress
-    /// leaves it to what was agreed.
+    /// The mode for compressed routes. A mode that does not compress keeps the negotiated one.
     pub compression: Mode,
-    /// Round trips for `s2_auto`.
+    /// The RTT thresholds of `s2_auto`.
     pub thresholds: Vec<Duration>,
-    /// A PONG tells a client that its subscriptions are known in the whole cluster.
+    /// A client's PONG waits until its subscriptions have reached the whole cluster.
     pub barrier: bool,
-    /// Certificates, where connections use TLS.
+    /// The TLS configuration, if TLS is enabled.
     pub tls: Option<Arc<RouteTls>>,
 }
 
 impl RouteOptions {
-    /// Whether the same interest crosses the same connections by both options.
+    /// Whether both options send the same interest over the same routes.
     #[must_use]
     pub fn carries_alike(&self, other: &Self) -> bool {
         self.pool_size == other.pool_size
@@ -75,16 +74,16 @@ impl RouteOptions {
     }
 }
 
-/// Certificates that connections to other servers show and want to see.
+/// The TLS configuration of routes.
 pub struct RouteTls {
-    /// For those that dial.
+    /// For inbound routes.
     pub acceptor: TlsAcceptor,
-    /// For those that are dialled.
+    /// For outbound routes.
     pub connector: TlsConnector,
     /// SHA-256 digests of the accepted public keys; empty accepts all.
     pub pins: Vec<String>,
-    /// How long a handshake may take.
+    /// The handshake timeout.
     pub timeout: Duration,
-    /// When the server's certificate ends, in seconds of the Unix epoch.
+    /// The expiry of the server certificate, in Unix seconds.
     pub not_after: Option<i64>,
 }

@@ -1,15 +1,11 @@
-//! The session of another server.
+//! Per-connection state of a route.
 //!
 //! ```text
-//!                 CONNECT                 INFO, and the control plane's word
-//!  Greeted ─────────────────▶ Introduced ─────────────────────────────────▶ Registered
-//!  (it dialled)                 ▲                                               │
-//!                               │ (this server dialled)                         ▼
-//!                                                                  interest and messages
+//!  inbound ─▶ Greeted ── CONNECT ──▶ Introduced ── INFO, accepted ──▶ Registered
+//!                        outbound ───────▲
 //! ```
 //!
-//! The control plane decides which servers may join, and as what: a server's description of itself is handed
-//! on, and the session waits for the answer. Invariant: while it waits, nothing behind is parsed.
+//! Parsing is paused while the control plane checks a CONNECT or INFO.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -25,10 +21,10 @@ use crate::conn::Publisher;
 use crate::proto::route::pool_index;
 use crate::transport::{Compression, Mode, Transport};
 
-/// How far the handshake has come.
+/// The handshake state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RoutePhase {
-    /// The other server dialled and has not sent CONNECT.
+    /// An inbound route has not sent CONNECT yet.
     Greeted,
     /// INFO is awaited.
     Introduced,
@@ -36,28 +32,28 @@ pub enum RoutePhase {
     Registered,
 }
 
-/// The purpose of a connection to another server.
+/// The accounts that a route carries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteLane {
-    /// The accounts of one place in the pool.
+    /// The accounts that hash to this pool index.
     Pool(u16),
-    /// One account, which no line names.
+    /// One pinned account, which control lines omit.
     Account(String),
-    /// All accounts: the other server knows no pools.
+    /// All accounts, because the peer does not support pooling.
     Unpooled,
 }
 
-/// Subjects that a rule lets through.
+/// An import or export permission of routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubjectRule {
-    /// If any: only what one of these matches.
+    /// If set, a subject must match one of these filters.
     pub allow: Option<Vec<String>>,
-    /// Nothing that one of these matches.
+    /// A subject must match none of these filters.
     pub deny: Vec<String>,
 }
 
 impl SubjectRule {
-    /// Whether the rule lets a subject through, which may have wildcards.
+    /// Whether a subject, which may have wildcards, is permitted.
     #[must_use]
     pub fn permits(&self, filter: &[u8]) -> bool {
         let matches = |rule: &String| subject::matches(rule.as_bytes(), filter);
@@ -66,84 +62,84 @@ impl SubjectRule {
     }
 }
 
-/// The control plane's decision on a connection.
+/// The parameters that the control plane negotiated for a route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Registration {
     /// The other server's id.
     pub remote_id: Box<str>,
-    /// Its name.
+    /// The remote name.
     pub remote_name: Box<str>,
-    /// The purpose of the connection.
+    /// The accounts that the route carries.
     pub lane: RouteLane,
-    /// Accounts that do not go with the pool, having connections of their own.
+    /// Pinned accounts, which have dedicated routes.
     pub pinned_accounts: Vec<String>,
     /// The other server understands message headers.
     pub headers: bool,
-    /// It is one of our kind.
+    /// The peer is a Ringmesh server.
     pub is_ringmesh: bool,
-    /// It knows the mark of messages that only their queue groups get.
+    /// The peer supports messages that are marked for queue groups only.
     pub supports_queues_only: bool,
-    /// It delivers no message that only shows its way.
+    /// The peer supports trace-only messages.
     pub supports_trace_only: bool,
-    /// Both ends keep each other's interest for a while when the connection is lost.
+    /// Both sides retain each other's interest briefly after a disconnect.
     pub retains_interest: bool,
-    /// This server dials the other, if need be.
+    /// This server is responsible for reconnecting.
     pub solicited: bool,
-    /// The connection is one that the configuration asks for.
+    /// The route is configured, not discovered.
     pub configured: bool,
     /// How the connection is compressed.
     pub compression: Mode,
 }
 
-/// A PING that was sent.
+/// An outstanding PING.
 #[derive(Clone, Copy, Debug)]
 pub struct PingSent {
-    /// When.
+    /// When it was sent.
     pub at: Time,
-    /// The round of barriers that waits for its answer; without one, it asks for life.
+    /// The barrier round that waits for the PONG; `None` for a keepalive.
     pub round: Option<Token>,
-    /// The round waits for a later PING: this one came before what it is to prove.
-    pub is_void: bool,
+    /// A resync has superseded this PING, and the round waits for a later one.
+    pub is_superseded: bool,
 }
 
-/// See the module's documentation.
+/// The session of a route.
 pub struct Route {
-    /// Its number, unique in the server among all connections.
+    /// The connection id, unique within the server.
     pub rid: u64,
-    /// The address at the other end.
+    /// The peer address.
     pub peer: SocketAddr,
     /// When the connection was made.
     pub start: Time,
-    /// Its part as a source of messages.
+    /// The input and publish state.
     pub publisher: Publisher,
-    /// How far the handshake has come.
+    /// The handshake state.
     pub phase: RoutePhase,
-    /// More has come in than a turn may open; the rest has its turn later.
-    pub unopened: bool,
-    /// The control plane's decision on the connection, once it is there.
+    /// Some input remains to be decoded in a later turn.
+    pub undecoded: bool,
+    /// The negotiated parameters, once registered.
     pub registration: Option<Box<Registration>>,
     /// By account, whether the connection carries its interest.
     pub carried: Arc<[bool]>,
-    /// The account of a connection whose lines name none.
+    /// The pinned account of a dedicated route.
     pub account: Option<AccountId>,
-    /// PINGs without an answer so far, the oldest first.
+    /// Outstanding PINGs, oldest first.
     pub pings: VecDeque<PingSent>,
-    /// Its PINGs, the oldest first: other shards that must have done what came before.
+    /// Deferred PONGs, oldest first, each with the shards whose barrier is pending.
     pub pongs: VecDeque<ShardSet>,
-    /// PONGs that it has been told since all control had left.
+    /// PONGs queued since the control queue was last empty.
     pub pongs_unread: u32,
     /// The last round trip measured.
     pub rtt: Duration,
-    /// How what is sent is compressed.
+    /// The outbound compression setting.
     pub compression: Compression,
-    /// How much the other server wants over this connection.
+    /// The number of remote subscriptions.
     pub subscriptions: u32,
-    /// Accounts whose interest the other server was told in one line, and may ask for once.
-    pub summed_up: BTreeSet<AccountId>,
-    /// Accounts whose interest it has asked for in this turn.
-    pub asked_for: BTreeSet<AccountId>,
-    /// Rounds of barriers that must have a PING behind that.
-    pub rounds_again: Vec<Token>,
+    /// Accounts for which a digest was sent. The peer may request one full sync of each.
+    pub digests_sent: BTreeSet<AccountId>,
+    /// Accounts for which the peer requested a full sync in this turn.
+    pub resync_accounts: BTreeSet<AccountId>,
+    /// Barrier rounds whose PING is deferred until the sync is complete.
+    pub deferred_rounds: Vec<Token>,
 }
 
 impl Route {
@@ -156,7 +152,7 @@ impl Route {
             start: now,
             publisher: Publisher::new(now),
             phase,
-            unopened: false,
+            undecoded: false,
             registration: None,
             carried: Arc::from([]),
             account: None,
@@ -166,22 +162,22 @@ impl Route {
             rtt: Duration::ZERO,
             compression: Compression { mode: Mode::Off, thresholds: Vec::new() },
             subscriptions: 0,
-            summed_up: BTreeSet::new(),
-            asked_for: BTreeSet::new(),
-            rounds_again: Vec::new(),
+            digests_sent: BTreeSet::new(),
+            resync_accounts: BTreeSet::new(),
+            deferred_rounds: Vec::new(),
         }
     }
 
-    /// Whether its bytes wait unparsed.
+    /// Whether parsing is paused.
     #[must_use]
     pub const fn is_paused(&self) -> bool {
         self.publisher.is_paused()
     }
 
-    /// Whether bytes that came in must be carried out before more are received.
+    /// Whether buffered input must be handled before more is received.
     #[must_use]
     pub const fn is_behind(&self) -> bool {
-        self.is_paused() || self.unopened
+        self.is_paused() || self.undecoded
     }
 
     /// Whether this server's interest of an account goes over this connection.
@@ -190,9 +186,9 @@ impl Route {
         self.carried.get(account.index()).copied().unwrap_or(false)
     }
 
-    /// Works out which accounts the connection carries; to be done again when accounts are added.
+    /// Computes the accounts that the route carries. Call it again when accounts are added.
     ///
-    /// This server shares its accounts out over `pool_size` places of the pool, but for those that go apart.
+    /// Accounts that are not pinned are hashed over `pool_size` routes.
     pub fn assign_accounts(&mut self, accounts: &Accounts, pool_size: u16) {
         let Some(registration) = &self.registration else { return };
         self.carried = accounts
@@ -212,18 +208,18 @@ impl Route {
         };
     }
 
-    /// Tells what seals its bytes which level the last round trip wants.
+    /// Adapts the transport's compression level to the latest RTT.
     pub fn choose_level(&self, transport: &mut Transport) {
         transport.choose_level(&self.compression, self.rtt);
     }
 
-    /// PINGs that asked for life and have no answer.
+    /// The number of outstanding keepalive PINGs.
     #[must_use]
     pub fn pings_outstanding(&self) -> usize {
         self.pings.iter().filter(|ping| ping.round.is_none()).count()
     }
 
-    /// Whether lines of the connection name the account.
+    /// Whether control lines include the account.
     #[must_use]
     pub fn names_accounts(&self) -> bool {
         !matches!(

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use crate::auth::HashJob;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnId;
+use crate::conn::route::RouteEvent;
 use crate::proto::route_info::SubjectRules;
-use crate::shard::RouteEvent;
 use crate::transport::Mode;
 
 use super::bootstrap::BootstrapServer;

@@ -8,9 +8,9 @@ use ring::Time;
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnId;
+use crate::conn::route::RouteEvent;
 use crate::proto::info::LANGUAGE;
 use crate::proto::route_info::{MESSAGE_TRACES, Ringmesh, RouteInfo};
-use crate::shard::RouteEvent;
 use crate::transport::Mode;
 
 use super::bootstrap::BootstrapServer;

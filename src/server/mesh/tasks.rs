@@ -12,9 +12,8 @@ use ring::Time;
 use crate::auth::HashJob;
 use crate::base::ids::{ConnId, ShardId};
 use crate::conn;
-use crate::conn::route::RouteLane;
+use crate::conn::route::{RouteCommand, RouteEvent, RouteLane};
 use crate::proto::route_info::MESSAGE_TRACES;
-use crate::shard::{RouteCommand, RouteEvent};
 
 use super::bootstrap::BootstrapServer;
 use super::event::{Action, Event, Lane, Registration};

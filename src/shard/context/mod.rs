@@ -1,7 +1,11 @@
 //! The shard's implementation of the contexts in which protocol handlers run.
 
 mod client;
+mod gateway;
+mod leaf;
 mod mqtt;
+mod peer;
+mod route;
 
 use std::fmt;
 

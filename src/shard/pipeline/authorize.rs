@@ -7,12 +7,11 @@ use crate::auth::permissions::Permissions;
 use crate::auth::permissions::namespace::{self, Namespace};
 use crate::base::ids::AccountId;
 use crate::base::subject::{self, Subject};
-use crate::conn::{Sender, Trust};
+use crate::conn::{self, Sender, Trust};
 use crate::proto::encode::Violation;
 use crate::proto::headers;
 use crate::routing::router::Message;
 use crate::shard::Engine;
-use crate::shard::leafs::keeps_apart;
 
 /// Why a message is not authorized.
 #[derive(Clone, Copy)]
@@ -142,7 +141,7 @@ impl Engine {
         let is_mqtt_internal =
             Namespace::of(account, subject).is_mqtt() && namespace::mqtt_topic(subject).is_none();
         subject::is_reserved(subject)
-            || keeps_apart(leaf, account, subject)
+            || conn::leaf::is_local_only(leaf, account, subject)
             || (is_mqtt_internal && !self.may_use_mqtt_internals(sender))
     }
 

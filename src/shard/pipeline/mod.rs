@@ -16,7 +16,7 @@ use ring::Token;
 use crate::base::close::ErrorText;
 use crate::base::ids::{ConnSlot, ShardSet};
 use crate::base::subject;
-use crate::conn::{HeaderSupport, Ingested, Policy, Sender, Trust};
+use crate::conn::{self, HeaderSupport, Ingested, Policy, Sender, Trust};
 use crate::proto::encode::{CRLF, Violation};
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin};
@@ -42,7 +42,7 @@ impl Engine {
         let sender = Sender { slot, account: message.account, policy };
         if policy.trust == Trust::Peer
             && self.options.has_gateways()
-            && self.take_answer(slot, message)
+            && conn::gateway::route_reply(self, slot, message)
         {
             return Ingested::Published { mapped: None };
         }

@@ -11,9 +11,10 @@ use ring::sim::{Node, SimRing};
 use ring::{Doorbell, Ring};
 use ringmesh::base::close::CloseReason;
 use ringmesh::base::ids::ShardId;
+use ringmesh::conn::route::{RouteCommand, RouteEvent};
 use ringmesh::server::mesh::{Event, Mesh, Task};
 use ringmesh::shard::event_loop::Shard;
-use ringmesh::shard::{RouteCommand, RouteEvent, ShardCommand, ShardEvent};
+use ringmesh::shard::{ShardCommand, ShardEvent};
 
 /// Round trips for `s2_auto`: those of nats-server.
 const THRESHOLDS: [Duration; 4] = [

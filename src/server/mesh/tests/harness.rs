@@ -6,9 +6,9 @@ use std::time::Duration;
 use ring::{Time, Token};
 
 use crate::base::ids::{ConnId, ShardId};
+use crate::conn::route::RouteEvent;
 use crate::proto::route_info::{RouteConnect, RouteInfo};
 use crate::server::mesh::{Action, Event, Mesh, MeshOptions, Registration, RouteUrl};
-use crate::shard::RouteEvent;
 
 pub(super) const NOW: Time = Time::from_nanos(1_000_000_000_000);
 pub(super) const US: &str = "NM";

@@ -8,12 +8,12 @@ use ring::Token;
 
 use crate::base::close::CloseReason as R;
 use crate::base::ids::{ConnId, ShardId};
+use crate::conn::route::RouteEvent;
 use crate::proto::route::pool_index;
 use crate::proto::route_info::{Ringmesh, RouteConnect, RouteInfo, SubjectRules};
 use crate::server::mesh::{
     Action, ClientUrls, Event, Lane, MeshOptions, RemoteGateways, RouteAuth, RouteUrl,
 };
-use crate::shard::RouteEvent;
 use crate::transport::Mode;
 
 use super::harness::*;

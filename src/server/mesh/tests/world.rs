@@ -10,8 +10,8 @@ use ring::{Time, Token};
 
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnId, ShardId};
+use crate::conn::route::RouteEvent;
 use crate::server::mesh::{Action, ClientUrls, Event, Lane, Mesh, MeshOptions, Registration};
-use crate::shard::RouteEvent;
 
 /// Builds the options of one node.
 pub(super) type MakeOptions = fn(node: usize, id: String, rng: &mut Rng) -> MeshOptions;

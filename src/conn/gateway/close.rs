@@ -1,0 +1,37 @@
+//! Shutdown of gateway connections.
+
+use crate::base::ids::{ConnSlot, ShardId, SubscriptionId};
+use crate::conn::ConnectionKind;
+use crate::routing::sublist::Owner;
+
+use super::context::GatewayContext;
+use super::event::GatewayEvent;
+
+/// Removes a closing gateway from the router and notifies the control plane.
+pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
+    let Some(client) = ctx.sessions().client(slot) else { return };
+    let (Some(gateway), kind) = (client.state.gateway(), client.kind) else { return };
+    let (name, has_joined) = (gateway.name.to_string(), gateway.has_joined);
+    ctx.gateways_mut().handshaking.retain(|(handshaking, _)| *handshaking != slot);
+    ctx.router_mut().gateways.retain(|other| *other != slot);
+    if kind == ConnectionKind::OutboundGateway {
+        ctx.emit_gateway(GatewayEvent::Ended { name });
+    } else if has_joined {
+        ctx.emit_gateway(GatewayEvent::Left { name });
+    }
+}
+
+/// Unregisters a closed gateway. Returns its subscriptions for teardown.
+pub(crate) fn unregister(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Vec<SubscriptionId> {
+    ctx.gateways_mut().inbound.retain(|other| *other != slot);
+    ctx.router_mut().disown(|owner| owner == Owner::Gateway(slot))
+}
+
+/// The slots of all inbound and outbound gateways.
+pub(crate) fn slots(ctx: &impl GatewayContext) -> Vec<ConnSlot> {
+    if ctx.shard() != ShardId::FIRST || !ctx.options().has_gateways() {
+        return Vec::new();
+    }
+    let gateways = ctx.sessions().clients().filter(|(_, client)| client.kind.is_gateway());
+    gateways.map(|(slot, _)| slot).collect()
+}

@@ -1,0 +1,43 @@
+//! What gateways need from their shard.
+
+use std::time::Duration;
+
+use ring::Token;
+
+use crate::base::ids::{ConnSlot, ShardSet};
+use crate::conn::peer::PeerContext;
+use crate::routing::mailbox::Side;
+use crate::routing::router::{InterestKey, Message};
+
+use super::event::{GatewayEvent, Heard};
+use super::state::Gateways;
+
+/// What gateways need from their shard.
+pub(crate) trait GatewayContext: PeerContext {
+    /// The per-shard state.
+    fn gateways(&self) -> &Gateways;
+
+    /// The per-shard state.
+    fn gateways_mut(&mut self) -> &mut Gateways;
+
+    /// The routes to the other members of this cluster.
+    fn registered_routes(&self) -> &[ConnSlot];
+
+    /// Sends an event to the control plane.
+    fn emit_gateway(&self, event: GatewayEvent);
+
+    /// Sends gateway URLs to the control plane through its bounded queue.
+    fn emit_discovered(&mut self, urls: Heard);
+
+    /// Delivers a reply whose gateway prefix was removed. Returns the shards that it was sent to.
+    fn deliver_reply(&mut self, slot: ConnSlot, reply: &Message<'_>) -> ShardSet;
+
+    /// Sends an interest weight to the other shards.
+    fn post_interest(&mut self, side: Side, key: InterestKey<'_>, weight: u32);
+
+    /// Schedules the next keepalive PING.
+    fn schedule_ping(&mut self, token: Token, after: Duration);
+
+    /// Sends PONG without a barrier.
+    fn pong(&mut self, slot: ConnSlot);
+}

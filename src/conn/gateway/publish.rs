@@ -1,0 +1,34 @@
+//! Messages from gateways.
+
+use crate::base::ids::ConnSlot;
+use crate::conn::Policy;
+use crate::conn::peer::Frame;
+use crate::routing::router::{Origin, stays_in_cluster};
+
+use super::context::GatewayContext;
+
+/// Passes a complete gateway message to the publish pipeline.
+pub(crate) fn on_message(ctx: &mut impl GatewayContext, slot: ConnSlot, frame: &Frame<'_>) {
+    let routed = frame.routed;
+    count_inbound(ctx, slot, routed.size.into());
+    // An unknown account has no local clients.
+    let account = routed.account.and_then(|name| ctx.options().accounts.find(name));
+    let Some(account) = account else { return };
+    let origin = Origin::Gateway { groups: routed.queues.raw() };
+    let Some(message) = frame.message(account, origin, Policy::GATEWAY) else { return };
+    if !message.subject.is_literal() || stays_in_cluster(account, message.subject) {
+        return;
+    }
+    ctx.ingest(slot, Policy::GATEWAY, &message);
+}
+
+/// Counts an inbound gateway message, which is not attributed to any account.
+fn count_inbound(ctx: &mut impl GatewayContext, slot: ConnSlot, bytes: u64) {
+    let parts = ctx.parts();
+    parts.counters.in_msgs += 1;
+    parts.counters.in_bytes += bytes;
+    if let Some(publisher) = parts.sessions.publisher_mut(slot) {
+        publisher.count_in(1, bytes);
+        publisher.active_at = parts.now;
+    }
+}

@@ -1,0 +1,87 @@
+//! Parsing and dispatch of gateway operations.
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::work;
+use crate::conn::peer::{Dialect, read_message};
+use crate::conn::{ConnectionKind, Disconnect, Parts, Phase};
+use crate::proto::route::{RouteOp, Step};
+
+use super::auth::on_connect;
+use super::context::GatewayContext;
+use super::handshake::on_info;
+use super::interest::{on_interest, on_ping};
+use super::publish::on_message;
+
+/// Handles one gateway operation. Returns the bytes consumed, or 0 if it is incomplete.
+pub(crate) fn read_operation(
+    ctx: &mut impl GatewayContext,
+    slot: ConnSlot,
+    bytes: &[u8],
+) -> Result<usize, Disconnect> {
+    let Some(client) = ctx.sessions().client(slot) else { return Ok(0) };
+    let is_inbound = client.kind == ConnectionKind::InboundGateway;
+    let is_greeted = is_inbound && client.phase == Phase::Greeted;
+    let has_joined = client.has_joined_gateway();
+    match Dialect::Gateway.parse(bytes) {
+        Step::Incomplete => Ok(0),
+        Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {
+            on_connect(ctx, slot, json)?;
+            Ok(line_len)
+        }
+        Step::Op { .. } | Step::Failed(_) if is_greeted => {
+            Err(CloseReason::AuthenticationFailure.into())
+        }
+        Step::Failed(error) => {
+            ctx.log_error(slot, error);
+            Err(error.into())
+        }
+        Step::Op { op: RouteOp::Message(message), line_len } if is_inbound && has_joined => {
+            read_message(ctx, slot, Dialect::Gateway, &message, line_len, bytes, |ctx, frame| {
+                on_message(ctx, slot, frame);
+                Ok(())
+            })
+        }
+        Step::Op { op, line_len } => {
+            ctx.trace_line(slot, &bytes[..line_len]);
+            on_operation(ctx, slot, &op)?;
+            Ok(line_len)
+        }
+    }
+}
+
+fn on_operation(
+    ctx: &mut impl GatewayContext,
+    slot: ConnSlot,
+    op: &RouteOp<'_>,
+) -> Result<(), Disconnect> {
+    ctx.spend(work::OPERATION);
+    match *op {
+        RouteOp::Interest(interest) => {
+            ctx.spend_change();
+            return on_interest(ctx, slot, &interest);
+        }
+        RouteOp::Info(json) => return on_info(ctx, slot, json),
+        RouteOp::Ping => return on_ping(ctx, slot),
+        RouteOp::Pong => {
+            ctx.on_pong(slot);
+            sort_by_rtt(ctx);
+        }
+        RouteOp::Err(text) => {
+            let text = String::from_utf8_lossy(text);
+            ctx.log_error(slot, format_args!("Gateway Error {text}"));
+        }
+        RouteOp::Connect(_) | RouteOp::Message(_) => {
+            return Err(CloseReason::ProtocolViolation.into());
+        }
+        RouteOp::Ok | RouteOp::Ignored | RouteOp::Same { .. } | RouteOp::Differs { .. } => {}
+    }
+    Ok(())
+}
+
+/// Sorts gateways by RTT. The nearest cluster serves queue groups without a local member.
+fn sort_by_rtt(ctx: &mut impl GatewayContext) {
+    let Parts { router, sessions, .. } = ctx.parts();
+    let rtt = |slot: &ConnSlot| sessions.client(*slot).map(|client| client.pings.rtt);
+    router.gateways.sort_by_key(rtt);
+}

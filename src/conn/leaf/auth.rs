@@ -1,0 +1,174 @@
+//! Authentication and admission of inbound leaf nodes.
+//!
+//! `on_connect` passes the credentials to the authentication function that all listeners share.
+//! If they are accepted, possibly in a later turn, the shard calls `on_authenticated`.
+
+use crate::auth::Identity;
+use crate::base::close::{CloseReason, ErrorText};
+use crate::base::ids::ConnSlot;
+use crate::base::subject::Name;
+use crate::conn::Disconnect;
+use crate::conn::peer::{UNNAMED, lift_decompression_limit, reject};
+use crate::proto::client::ParseError;
+use crate::proto::connect::Connect;
+use crate::proto::leaf_handshake::{LeafConnect, Version};
+use crate::proto::route_info::MESSAGE_TRACES;
+
+use super::context::LeafContext;
+use super::info::{login_info, write_info};
+use super::interest::register;
+use super::permissions::link_rules;
+use super::session::Leaf;
+
+/// Why an authenticated peer is not admitted.
+struct Rejection {
+    reason: CloseReason,
+    /// The text of the `-ERR`.
+    text: &'static str,
+}
+
+/// Parses the CONNECT of an inbound leaf node and authenticates it.
+pub(super) fn on_connect(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    json: &[u8],
+) -> Result<(), Disconnect> {
+    let read = (LeafConnect::parse(json), Connect::parse(json));
+    let (Some(mut introduction), Ok(mut connect)) = read else {
+        ctx.log_error(slot, "CONNECT cannot be read");
+        return Err(ParseError::BadArguments.into());
+    };
+    introduction.isolate |= ctx.options().leafnodes.as_ref().is_some_and(|it| it.are_isolated);
+    (connect.verbose, connect.pedantic, connect.echo) = (false, false, false);
+    (connect.no_responders, connect.protocol) = (false, 0);
+    let headers = connect.headers && ctx.options().headers;
+    let parts = ctx.parts();
+    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
+    client.state.init_leaf().connect = introduction;
+    client.describe(&mut connect);
+    client.connect(&connect, headers, parts.now);
+    if let Some(link) = parts.links.at_mut(slot) {
+        link.headers = headers;
+    }
+    ctx.check_login(slot, connect)
+}
+
+/// Binds an identity to the listener's account, if one is configured.
+pub(crate) fn bind_account(ctx: &impl LeafContext, identity: Identity) -> Identity {
+    let account = ctx.options().leafnodes.as_ref().and_then(|rules| rules.account);
+    match account {
+        Some(account) => Identity { account, ..identity },
+        None => identity,
+    }
+}
+
+/// Admits an authenticated leaf node: sends its account and permissions, and starts its interest
+/// sync.
+pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
+    if let Err(Rejection { reason, text }) = validate_connect(ctx, slot) {
+        ctx.log_error(slot, text);
+        return close_with_error(ctx, slot, reason, text);
+    }
+    close_duplicate(ctx, slot);
+    let Some(client) = ctx.sessions().client(slot) else { return };
+    let (account, permissions) = (client.account, client.permissions.clone());
+    let max = ctx.options().accounts.get(account).leafs_max;
+    if max.is_some_and(|max| *ctx.leaf_count_mut(account) >= u64::from(max)) {
+        return ctx.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+    }
+    let (_, tables, parts) = ctx.split_leafs();
+    let client = parts.sessions.client_mut(slot);
+    let Some(leaf) = client.and_then(|client| client.state.leaf_mut()) else { return };
+    let cluster = &*leaf.connect.cluster;
+    leaf.cluster = if leaf.connect.is_hub {
+        tables.origins.acquire_hub()
+    } else {
+        tables.origins.acquire(Name::parse(cluster.as_bytes()).unwrap_or(UNNAMED))
+    };
+    leaf.has_joined = true;
+    leaf.keeps_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    let name = tables.origins.cluster_name(leaf.cluster);
+    let rules = Some(Box::new(link_rules(leaf, account, name)));
+    let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;
+    if let Some(link) = parts.links.at_mut(slot) {
+        (link.leaf, link.supports_trace_only) = (rules, supports_trace_only);
+    }
+    lift_decompression_limit(ctx, slot);
+    let joined = login_info(ctx, account, permissions.as_deref());
+    write_info(ctx, slot, |info| info.joined = Some(joined));
+    if let Some(min) = unmet_min_version(ctx, slot) {
+        let text = format!("connection rejected since minimum version required is \"{min}\"");
+        ctx.log_error(slot, &text);
+        return close_with_error(ctx, slot, CloseReason::MinimumVersionRequired, &text);
+    }
+    register(ctx, slot, account);
+}
+
+/// Validates the CONNECT of an authenticated leaf node.
+fn validate_connect(ctx: &impl LeafContext, slot: ConnSlot) -> Result<(), Rejection> {
+    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
+    let Some(Leaf { connect, .. }) = client.state.leaf() else { return Ok(()) };
+    if !ctx.options().accounts.get(client.account).streams.is_empty() {
+        let text = "leaf nodes in an account that imports streams are not supported yet";
+        return Err(Rejection { reason: CloseReason::AuthenticationFailure, text });
+    }
+    if !connect.lang.is_empty() {
+        return Err(Rejection {
+            reason: CloseReason::IncorrectPort,
+            text: ErrorText::LeafNodePort.as_str(),
+        });
+    }
+    // The name becomes an argument of route control lines.
+    if connect.cluster.contains(|c: char| c.is_whitespace() || c.is_control()) {
+        return Err(Rejection {
+            reason: CloseReason::ProtocolViolation,
+            text: "cluster name cannot contain spaces",
+        });
+    }
+    if !connect.cluster.is_empty() && Name::parse(connect.cluster.as_bytes()).is_err() {
+        return Err(Rejection {
+            reason: CloseReason::ProtocolViolation,
+            text: "cluster name is too long",
+        });
+    }
+    if !connect.cluster.is_empty() && *connect.cluster == *ctx.options().cluster_name {
+        let text = "remote leafnode has same cluster name";
+        return Err(Rejection { reason: CloseReason::ClusterNamesIdentical, text });
+    }
+    if !connect.gateway.is_empty() {
+        let text = "Rejecting connection from gateway on the leafnode port";
+        return Err(Rejection { reason: CloseReason::WrongGateway, text });
+    }
+    Ok(())
+}
+
+/// The required minimum version, if the leaf node is older.
+fn unmet_min_version(ctx: &impl LeafContext, slot: ConnSlot) -> Option<Version> {
+    let min = ctx.options().leafnodes.as_ref()?.min_version?;
+    let leaf = ctx.sessions().client(slot)?.state.leaf()?;
+    (Version::parse(&leaf.connect.version) < Some(min)).then_some(min)
+}
+
+/// Closes the previous connection of a leaf node that has reconnected.
+fn close_duplicate(ctx: &mut impl LeafContext, slot: ConnSlot) {
+    let identity = |slot: ConnSlot| {
+        let client = ctx.sessions().client(slot)?;
+        let connect = &client.state.leaf()?.connect;
+        let names = (&connect.name, &connect.cluster, &connect.remote_account);
+        Some((client.account, names))
+    };
+    let now = identity(slot);
+    let earlier = ctx.leafs().joined().find(|other| identity(*other) == now);
+    let Some(earlier) = earlier else { return };
+    if let Some(client) = ctx.sessions().client(slot) {
+        tracing::warn!("{} - Replacing connection from same server", ctx.label(client));
+    }
+    let reason = CloseReason::DuplicateRemoteLeafNodeConnection;
+    close_with_error(ctx, earlier, reason, reason.as_str());
+}
+
+/// Sends `-ERR` and closes the connection.
+fn close_with_error(ctx: &mut impl LeafContext, slot: ConnSlot, reason: CloseReason, text: &str) {
+    let end = reject(ctx, slot, reason, text);
+    ctx.close(slot, end);
+}

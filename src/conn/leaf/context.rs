@@ -1,0 +1,52 @@
+//! What leaf node connections need from their shard.
+
+use std::time::Duration;
+
+use ring::Token;
+
+use crate::auth::Identity;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::conn::Parts;
+use crate::conn::peer::{InterestTables, PeerContext};
+use crate::routing::router::InterestKey;
+use crate::transport::tls::Tls;
+use crate::transport::websocket::upgrade::{ClientHandshake, Key};
+
+use super::outbound::HubEvent;
+use super::state::Leafs;
+
+/// What leaf node connections need from their shard.
+pub(crate) trait LeafContext: PeerContext {
+    /// The per-shard state.
+    fn leafs(&self) -> &Leafs;
+
+    /// The per-shard state.
+    fn leafs_mut(&mut self) -> &mut Leafs;
+
+    /// Borrows the per-shard state together with the rest of the context.
+    fn split_leafs(&mut self) -> (&mut Leafs, &mut InterestTables, Parts<'_>);
+
+    /// Sends an event of the remote with this index to the control plane.
+    fn emit_hub(&self, index: usize, event: HubEvent);
+
+    /// The number of leaf node connections of an account.
+    fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64;
+
+    /// Counts a new outbound connection, as the listener does for inbound ones.
+    fn count_connection(&mut self);
+
+    /// Propagates an interest change of the leaf nodes of an origin cluster.
+    fn propagate_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32);
+
+    /// Binds an outbound connection to its account and permissions.
+    fn open_session(&mut self, slot: ConnSlot, identity: Identity);
+
+    /// The TLS state of a connection.
+    fn tls_session(&self, slot: ConnSlot) -> Option<&Tls>;
+
+    /// Sends a WebSocket upgrade request.
+    fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key);
+
+    /// Starts the keepalive.
+    fn schedule_first_ping(&mut self, token: Token, interval: Duration);
+}

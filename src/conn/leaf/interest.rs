@@ -1,0 +1,201 @@
+//! Interest propagation over leaf node connections.
+//!
+//! A leaf node receives the total interest of its account, minus that of its own origin cluster.
+
+use std::sync::Arc;
+
+use crate::base::close::ErrorText;
+use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::base::subject::FilterBuf;
+use crate::conn::peer::{
+    InterestSource, InterestTables, SYNC_BATCH_SIZE, SyncCursor, touch_shards, weight_of,
+};
+use crate::conn::{Disconnect, note_interest};
+use crate::proto::route::{Interest, encode_leaf_interest, interest_len_max};
+use crate::routing::outbound::{Link, Pool};
+use crate::routing::router::{InterestKey, Sum, must_announce};
+use crate::routing::sublist::Owner;
+
+use super::context::LeafContext;
+use super::loop_detection::loop_subject;
+use super::permissions::{authorize_interest, may_publish_to};
+use super::session::Leaf;
+
+/// Caps the queue weight from a leaf node, so that sums cannot overflow.
+const WEIGHT_MAX: u32 = 1 << 12;
+
+/// Registers a leaf node and starts sending it interest at the end of the turn.
+pub(super) fn register(ctx: &mut impl LeafContext, slot: ConnSlot, account: AccountId) {
+    refresh_imports(ctx);
+    let subject = loop_subject(ctx, account);
+    if let Some((link, pool)) = ctx.links_mut().writer(slot) {
+        write_interest(link, pool, InterestKey { account, subject: &subject, queue: None }, 1);
+    }
+    ctx.leafs_mut().joined.push(slot);
+    *ctx.leaf_count_mut(account) += 1;
+    let leaf = ctx.links().token(slot);
+    ctx.leafs_mut().syncs.push_back(SyncCursor::new(leaf));
+}
+
+/// Unregisters a closed leaf node. Returns its subscriptions for teardown.
+pub(crate) fn unregister(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    account: AccountId,
+) -> Vec<SubscriptionId> {
+    let before = ctx.leafs().len();
+    ctx.leafs_mut().joined.retain(|other| *other != slot);
+    *ctx.leaf_count_mut(account) -= (before - ctx.leafs().len()) as u64;
+    ctx.router_mut().disown(|owner| owner == Owner::Leaf(slot))
+}
+
+/// Updates the interest that is advertised for mappings and service imports.
+pub(crate) fn refresh_imports(ctx: &mut impl LeafContext) {
+    let accounts = Arc::clone(&ctx.options().accounts);
+    let now: Vec<(AccountId, FilterBuf)> = accounts
+        .iter()
+        .flat_map(|(id, account)| {
+            let services = account.services.iter().map(|service| service.local());
+            let mapped = account.mappings.iter().map(|mapping| mapping.source());
+            let replies = ctx.options().has_gateways().then_some("_GR_.>");
+            let subjects = services.chain(mapped).chain(replies);
+            subjects.filter_map(move |subject| Some((id, FilterBuf::new(subject).ok()?)))
+        })
+        .collect();
+    if ctx.leafs().imports == now {
+        return;
+    }
+    let before = std::mem::replace(&mut ctx.leafs_mut().imports, now.clone());
+    let changes = now.iter().map(|it| (it, 1)).chain(before.iter().map(|it| (it, -1)));
+    for ((account, subject), change) in changes {
+        let key = InterestKey { account: *account, subject, queue: None };
+        ctx.update_total_interest(key, change, InterestSource::Accounts);
+    }
+}
+
+/// Handles `LS+` or `LS-`.
+pub(super) fn on_interest(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    interest: &Interest<'_>,
+) -> Result<(), Disconnect> {
+    let parts = ctx.parts();
+    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
+    client.publisher.active_at = parts.now;
+    let account = client.account;
+    let Some(leaf) = client.state.leaf() else { return Ok(()) };
+    let (cluster, count) = (leaf.cluster, leaf.subscriptions);
+    let Interest { add, subject, queue, .. } = *interest;
+    let Ok(key) = InterestKey::new(account, subject, queue) else {
+        ctx.refuse(slot, ErrorText::InvalidSubject);
+        return Ok(());
+    };
+    if add {
+        authorize_interest(ctx, slot, account, subject, queue)?;
+    }
+    if add && enforce_subscription_limit(ctx, slot, count) {
+        return Ok(());
+    }
+    let weight = weight_of(interest, 1..=WEIGHT_MAX);
+
+    let before = ctx.router_mut().set_interest(Owner::Leaf(slot), key, weight);
+    ctx.propagate_leaf_interest(cluster, key, weight.cast_signed() - before.cast_signed());
+    touch_shards(ctx, slot, ctx.other_shards());
+    let client = ctx.sessions_mut().client_mut(slot);
+    if let Some(leaf) = client.and_then(|client| client.state.leaf_mut()) {
+        note_interest(&mut leaf.subscriptions, before, weight);
+    }
+    Ok(())
+}
+
+/// Sends `-ERR` and returns true if the leaf node is at its subscription limit.
+fn enforce_subscription_limit(ctx: &mut impl LeafContext, slot: ConnSlot, count: u32) -> bool {
+    let max = ctx.options().limits.max_subscriptions;
+    let own = ctx.sessions().client(slot).and_then(|client| client.limits.subscriptions);
+    let is_full = (max > 0 && count as usize >= max) || own.is_some_and(|max| count >= max);
+    if is_full {
+        ctx.log_subscription_limit(slot);
+        ctx.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
+    }
+    is_full
+}
+
+/// Sends a change of the total interest to the leaf nodes outside the origin cluster `from`.
+pub(crate) fn send_interest(
+    ctx: &mut impl LeafContext,
+    key: InterestKey<'_>,
+    from: Option<u32>,
+    before: Sum,
+    after: Sum,
+) {
+    let (leafs, tables, parts) = ctx.split_leafs();
+    for slot in &leafs.joined {
+        let Some(client) = parts.sessions.client(*slot) else { continue };
+        let Some(leaf) = client.state.leaf().filter(|_| client.account == key.account) else {
+            continue;
+        };
+        let is_excluded = |from: u32| from == leaf.cluster || leaf.connect.isolate;
+        let permissions = client.permissions.as_deref();
+        if from.is_some_and(is_excluded) || !may_publish_to(leaf, permissions, &key) {
+            continue;
+        }
+        let before = advertised_weight(tables, leaf, key, before);
+        let after = advertised_weight(tables, leaf, key, after);
+        if must_announce(&key, before, after)
+            && let Some((link, pool)) = parts.links.writer(*slot)
+        {
+            write_interest(link, pool, key, after);
+        }
+    }
+}
+
+/// Sends the next batch of one pending interest sync.
+pub(crate) fn continue_sync(ctx: &mut impl LeafContext) {
+    let (leafs, tables, parts) = ctx.split_leafs();
+    let Some(mut sync) = leafs.syncs.pop_front() else { return };
+    let slot = ConnSlot::of(sync.conn);
+    if !parts.links.is_live(sync.conn) {
+        return;
+    }
+    let Some(client) = parts.sessions.client(slot) else { return };
+    let Some(leaf) = client.state.leaf() else { return };
+    let batch = sync.advance(&tables.total, SYNC_BATCH_SIZE);
+    for (key, sum) in tables.total.range(batch.entries) {
+        let weight = advertised_weight(tables, leaf, key, sum);
+        if key.account == client.account
+            && weight > 0
+            && may_publish_to(leaf, client.permissions.as_deref(), &key)
+            && let Some((link, pool)) = parts.links.writer(slot)
+        {
+            parts.counters.interest_announced += 1;
+            write_interest(link, pool, key, weight);
+        }
+    }
+    if !batch.is_last {
+        leafs.syncs.push_back(sync);
+    }
+}
+
+/// Queues `LS+`, or `LS-` for weight 0.
+fn write_interest(link: &mut Link, pool: &mut Pool, key: InterestKey<'_>, weight: u32) {
+    let capacity = interest_len_max(None, None, key.subject, key.queue);
+    link.queue
+        .write(pool, capacity, |out| encode_leaf_interest(out, key.subject, key.queue, weight));
+}
+
+/// The subscriber count to advertise to a leaf node. A hub sees only this server's interest.
+fn advertised_weight(
+    tables: &InterestTables,
+    leaf: &Leaf,
+    key: InterestKey<'_>,
+    interest: Sum,
+) -> u32 {
+    let cluster = tables.origins.get(leaf.cluster);
+    let excluded =
+        if leaf.connect.isolate { tables.leafs.sum(key) } else { cluster.interest.sum(key) };
+    if cluster.is_hub() {
+        interest.own.saturating_sub(excluded.own)
+    } else {
+        interest.all().saturating_sub(excluded.all())
+    }
+}

@@ -1,0 +1,59 @@
+//! Loop detection.
+//!
+//! Each account advertises a random `$LDS.` subject to its leaf nodes. A server that receives its
+//! own subject is part of a loop.
+
+use std::time::Duration;
+
+use crate::base::close::CloseReason;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::FilterBuf;
+use crate::conn::Disconnect;
+use crate::conn::peer::LOOP_PREFIX;
+use crate::proto::encode;
+
+use super::context::LeafContext;
+use super::session::Leaf;
+
+/// The reconnect delay after a loop, a duplicate name or a permission violation.
+pub(super) const LOOP_RECONNECT_DELAY: Duration = Duration::from_secs(30);
+
+/// The suffix of the loop error, which states the reconnect delay.
+const LOOP_DELAY: &str = "Delaying attempt to reconnect for 30s";
+
+/// The account's loop detection subject, which returns to this server only through a loop.
+pub(super) fn loop_subject(ctx: &mut impl LeafContext, account: AccountId) -> FilterBuf {
+    const ID_LEN: usize = 22;
+    if let Some((_, subject)) = ctx.leafs().loops.iter().find(|(of, _)| *of == account) {
+        return subject.clone();
+    }
+    let id = std::iter::repeat_with(|| ctx.random().alphanumeric()).take(ID_LEN);
+    let subject = [LOOP_PREFIX, id.collect::<String>().as_bytes()].concat();
+    let subject = FilterBuf::new(subject).expect("the id is alphanumeric");
+    ctx.leafs_mut().loops.push((account, subject.clone()));
+    subject
+}
+
+/// Reports a loop to the peer and fails the connection.
+pub(super) fn reject_loop(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    account: AccountId,
+) -> Result<(), Disconnect> {
+    let name = ctx.options().accounts.name(account);
+    let text = format!("Loop detected for leafnode account=\"{name}\". {LOOP_DELAY}");
+    ctx.log_error(slot, &text);
+    ctx.write(slot, |out| encode::error_text(out, &text));
+    ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
+    Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None })
+}
+
+/// Whether the hub is also connected as a leaf node of this server, and that connection wins. After
+/// a simultaneous connect neither has interest yet, and the cluster names break the tie.
+pub(super) fn is_dialled_by(ctx: &impl LeafContext, account: AccountId, hub: &str) -> bool {
+    let is_first = *ctx.options().cluster_name < *hub;
+    let stays = |leaf: &Leaf| leaf.connect.cluster == hub && (leaf.subscriptions > 0 || !is_first);
+    let leafs = ctx.leafs().joined().filter_map(|slot| ctx.sessions().client(slot));
+    let mut leafs = leafs.filter(|client| client.account == account);
+    !hub.is_empty() && leafs.any(|client| client.state.leaf().is_some_and(stays))
+}

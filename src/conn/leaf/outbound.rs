@@ -1,0 +1,324 @@
+//! Outbound connections, which make this server a leaf node of a hub.
+//!
+//! ```text
+//!  dial ── INFO ──▶ CONNECT ── INFO with the account ──▶ registered ── close ──▶ dial again
+//! ```
+//!
+//! The second INFO carries this server's permissions at the hub. They are enforced locally too,
+//! because the hub closes the connection on a violation.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::OwnedSocket;
+
+use crate::auth::Identity;
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::subject::Name;
+use crate::conn::peer::{Dialect, UNNAMED, lift_decompression_limit, new_outbound, start_tls};
+use crate::conn::{ConnectionKind, Disconnect, Introduction, Phase, Timer};
+use crate::proto::encode;
+use crate::proto::hub_handshake::{HubConnect, HubInfo};
+use crate::proto::leaf_handshake::LeafConnect;
+use crate::proto::route::{RouteOp, Step};
+use crate::proto::route_info::MESSAGE_TRACES;
+use crate::routing::mailbox::ListenerKind;
+use crate::routing::outbound::LeafLink;
+use crate::transport::Transport;
+
+use super::compression::negotiate_outbound;
+use super::context::LeafContext;
+use super::interest::register;
+use super::loop_detection::{LOOP_RECONNECT_DELAY, is_dialled_by, reject_loop};
+use super::options::Hub;
+use super::permissions::{are_valid, hub_permissions, link_rules};
+use super::state::HubLink;
+
+/// An event of an outbound leaf node connection, for the control plane.
+#[derive(Debug)]
+pub enum HubEvent {
+    /// The connection attempt failed.
+    Failed {
+        /// The cause.
+        error: String,
+    },
+    /// The connection closed.
+    Ended {
+        /// Overrides the configured reconnect delay.
+        rest: Option<Duration>,
+        /// The leaf node URLs that the hub advertised.
+        urls: Vec<String>,
+    },
+}
+
+/// The timeout for the hub's response to CONNECT.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The reconnect delay after a hub has rejected this server's version.
+const VERSION_RECONNECT_DELAY: Duration = Duration::from_secs(5);
+/// The maximum number of URLs accepted from a hub.
+const URLS_MAX: usize = 64;
+
+/// Creates the session of an outbound leaf node connection, which then waits for the hub's INFO.
+pub(crate) fn on_connected(
+    ctx: &mut impl LeafContext,
+    socket: OwnedSocket,
+    peer: SocketAddr,
+    hub: Arc<Hub>,
+) {
+    if ctx.has_stopped(ListenerKind::Leafnodes) {
+        return ctx.close_socket(socket);
+    }
+    let (token, mut client) = new_outbound(ctx, socket, peer);
+    let (slot, cid) = (ConnSlot::of(token), client.cid);
+    ctx.count_connection();
+    (client.kind, client.account) = (ConnectionKind::OutboundLeaf, hub.account);
+    client.state.init_leaf().is_framed = hub.websocket.is_some();
+    ctx.sessions_mut().insert_client(slot, client);
+    let account = ctx.options().accounts.name(hub.account);
+    let kind = if hub.websocket.is_some() { "lid_ws" } else { "lid" };
+    tracing::info!("{peer} - {kind}:{cid} - Leafnode connection created for account: {account} ");
+    let tls = hub.tls.comes_first.then(|| hub.tls.clone());
+    let timeout = tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
+    let deadline = ctx.now() + hub.first_info_within + timeout;
+    let (rest, urls, joined, rules) = (None, Vec::new(), None, Default::default());
+    let key = std::array::from_fn(|_| ctx.random().u8(..));
+    let websocket = hub.websocket.clone();
+    ctx.leafs_mut().hubs.push(HubLink { slot, hub, deadline, rest, urls, joined, key, rules });
+    ctx.schedule(deadline, token, Timer::Login);
+    ctx.arm(slot);
+    if let Some(Err(end)) = tls.map(|tls| start_tls(ctx, slot, &tls)) {
+        return ctx.close(slot, end);
+    }
+    if let Some(handshake) = websocket {
+        ctx.ask_for_upgrade(slot, &handshake, &key);
+    }
+}
+
+/// Closes the connection if the current handshake step has timed out.
+pub(crate) fn on_handshake_timeout(ctx: &mut impl LeafContext, slot: ConnSlot) {
+    let (leafs, _, parts) = ctx.split_leafs();
+    let phase = parts.sessions.client(slot).map(|client| client.phase);
+    let is_late = leafs.hub_mut(slot).is_some_and(|link| link.deadline <= parts.now);
+    if matches!(phase, Some(Phase::Open(_))) || !is_late {
+        return;
+    }
+    if phase == Some(Phase::Verifying) {
+        let text = "Stale Leaf Node Connection - Closing";
+        ctx.write(slot, |out| encode::error_text(out, text));
+    }
+    ctx.close(slot, Disconnect { reason: CloseReason::StaleConnection, error: None });
+}
+
+/// Handles one operation of a hub during the handshake. Returns the bytes consumed, or 0 if it is
+/// incomplete.
+pub(super) fn read_handshake_op(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    bytes: &[u8],
+) -> Result<usize, Disconnect> {
+    let (op, line_len) = match Dialect::Leaf.parse(bytes) {
+        Step::Incomplete => return Ok(0),
+        Step::Failed(_) => return Err(protocol_violation()),
+        Step::Op { op, line_len } => (op, line_len),
+    };
+    ctx.trace_line(slot, &bytes[..line_len]);
+    let awaits_tls = ctx.tls_session(slot).is_none()
+        && ctx.leafs_mut().hub_mut(slot).is_some_and(|link| link.hub.tls.is_wanted);
+    match op {
+        RouteOp::Info(json) => on_hub_info(ctx, slot, json)?,
+        _ if awaits_tls => return Err(protocol_violation()),
+        RouteOp::Ping => ctx.on_ping(slot),
+        RouteOp::Err(text) => {
+            let text = String::from_utf8_lossy(text);
+            ctx.log_error(slot, format_args!("Leafnode Error {text}"));
+            on_hub_error(ctx, slot, &text)?;
+        }
+        _ => return Err(protocol_violation()),
+    }
+    Ok(line_len)
+}
+
+/// Derives the reconnect delay from a hub's `-ERR`. A loop error also closes the connection.
+pub(super) fn on_hub_error(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    text: &str,
+) -> Result<(), Disconnect> {
+    let is_loop = text.contains("Loop detected");
+    let violates = text.contains("Permissions Violation");
+    if is_loop || violates || text.contains("remote leafnode has same cluster name") {
+        ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
+    } else if text.contains("connection rejected since minimum version required") {
+        ctx.leafs_mut().delay_reconnect(slot, VERSION_RECONNECT_DELAY);
+    }
+    if is_loop && ctx.leafs().is_outbound(slot) {
+        return Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None });
+    }
+    Ok(())
+}
+
+/// Advances the handshake on a hub's INFO. INFO from an inbound leaf node is ignored.
+pub(super) fn on_hub_info(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    json: &[u8],
+) -> Result<(), Disconnect> {
+    let has_tls = ctx.tls_session(slot).is_some();
+    let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
+    let Some(mut info) = HubInfo::parse(json) else { return Err(protocol_violation()) };
+    if ![&info.import, &info.export].into_iter().all(are_valid) {
+        ctx.log_error(slot, "Invalid subject in the permissions of the hub's INFO");
+        return Err(protocol_violation());
+    }
+    let is_for_leafs = info.is_for_leafs();
+    let urls = if link.hub.websocket.is_some() {
+        std::mem::take(&mut info.ws_connect_urls)
+    } else {
+        std::mem::take(&mut info.leafnode_urls)
+    };
+    // Credentials are sent to discovered URLs, so the INFO that precedes TLS may not add any.
+    let requires_tls =
+        link.hub.tls.is_wanted || (info.tls_required && link.hub.websocket.is_none());
+    if !urls.is_empty() && (has_tls || !requires_tls) {
+        link.urls = urls;
+        link.urls.truncate(URLS_MAX);
+    }
+    let is_changed = link.rules != (info.import.clone(), info.export.clone());
+    let phase = ctx.sessions().client(slot).map(|client| client.phase);
+    match phase {
+        Some(Phase::Greeted) => send_connect(ctx, slot, &info, is_for_leafs),
+        Some(Phase::Verifying) if info.connect_info => complete_handshake(ctx, slot, info),
+        // The permissions changed: reconnect to resynchronize interest.
+        Some(Phase::Open(_)) if info.connect_info && is_changed => {
+            Err(CloseReason::ClientClosed.into())
+        }
+        _ => Ok(()),
+    }
+}
+
+fn send_connect(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    info: &HubInfo,
+    is_for_leafs: bool,
+) -> Result<(), Disconnect> {
+    if !is_for_leafs {
+        ctx.log_error(slot, "attempted to connect to wrong port");
+        return Err(Disconnect { reason: CloseReason::IncorrectPort, error: None });
+    }
+    let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
+    let hub = Arc::clone(&link.hub);
+    let mut timeout = CONNECT_TIMEOUT;
+    let transport = ctx.links().at(slot).and_then(|link| link.wire.transport());
+    let has_tls = transport.is_some_and(Transport::is_tls) || hub.websocket.is_some();
+    if (info.tls_required || hub.tls.is_wanted) && !has_tls {
+        start_tls(ctx, slot, &hub.tls)?;
+        timeout += hub.tls.timeout;
+    }
+    let deadline = ctx.now() + timeout;
+    // With compression, CONNECT waits for the hub's second INFO.
+    if let Some(compress_mode) = negotiate_outbound(ctx, slot, &hub.compression, info)? {
+        record_hub_info(ctx, slot, info);
+        let sig = hub.key.as_ref().and_then(|key| key.sign(&info.nonce));
+        let connect = HubConnect { sig, compress_mode, ..hub.connect.clone() };
+        ctx.write(slot, |out| connect.encode(out));
+        ctx.log_debug(slot, "Remote leafnode connect msg sent");
+    }
+    if let Some(link) = ctx.leafs_mut().hub_mut(slot) {
+        link.deadline = deadline;
+    }
+    ctx.schedule(deadline, ctx.links().token(slot), Timer::Login);
+    Ok(())
+}
+
+/// Records the hub's name and starts waiting for its response to CONNECT.
+fn record_hub_info(ctx: &mut impl LeafContext, slot: ConnSlot, info: &HubInfo) {
+    let isolate = ctx.leafs_mut().hub_mut(slot).is_some_and(|link| link.hub.is_isolated);
+    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    client.phase = Phase::Verifying;
+    client.about.get_or_insert_default().name = info.server_name.as_str().into();
+    let (name, jetstream) = (info.server_name.clone(), info.jetstream);
+    let connect = LeafConnect { name, isolate, jetstream, ..LeafConnect::default() };
+    client.state.init_leaf().connect = connect;
+}
+
+/// Registers the connection after the hub has accepted CONNECT.
+fn complete_handshake(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    info: HubInfo,
+) -> Result<(), Disconnect> {
+    let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
+    let (account, acts_as_hub) = (link.hub.account, link.hub.connect.is_hub);
+    if is_dialled_by(ctx, account, &info.cluster) {
+        return reject_loop(ctx, slot, account);
+    }
+    let remote = if info.cluster.is_empty() { &info.server_id } else { &info.cluster };
+    let joined = Some((remote.clone(), info.remote_account.clone()));
+    let is_same = |link: &HubLink| link.hub.account == account && link.joined == joined;
+    if !acts_as_hub && ctx.leafs().hubs.iter().any(is_same) {
+        return close_redundant(ctx, slot);
+    }
+    let Some(link) = ctx.leafs_mut().hub_mut(slot) else { return Ok(()) };
+    (link.joined, link.rules) = (joined, (info.import.clone(), info.export.clone()));
+    let domain = link.hub.connect.domain.clone();
+    let permissions = hub_permissions(&info, &link.hub);
+    ctx.open_session(slot, Identity { account, permissions, ..Identity::default() });
+    let (_, tables, parts) = ctx.split_leafs();
+    let cluster = if acts_as_hub {
+        let name = if info.cluster.is_empty() { &info.server_name } else { &info.cluster };
+        tables.origins.acquire(Name::parse(name.as_bytes()).unwrap_or(UNNAMED))
+    } else {
+        tables.origins.acquire_hub()
+    };
+    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
+    client.introduction = Introduction::Connected;
+    client.pings.first_scheduled = true;
+    let Some(leaf) = client.state.leaf_mut() else { return Ok(()) };
+    (leaf.cluster, leaf.has_joined) = (cluster, true);
+    leaf.keeps_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    let max_payload = Some(info.max_payload).filter(|max| *max > 0);
+    let rules = Some(Box::new(LeafLink {
+        is_hub: !acts_as_hub,
+        max_payload,
+        ..link_rules(leaf, account, tables.origins.cluster_name(cluster))
+    }));
+    if let Some(link) = parts.links.at_mut(slot) {
+        (link.leaf, link.headers) = (rules, info.headers && parts.options.headers);
+        link.supports_trace_only = info.proto >= MESSAGE_TRACES;
+    }
+    if let Some(client) = ctx.sessions().client(slot) {
+        let (label, remote) = (ctx.label(client), &info.domain);
+        tracing::info!(
+            "{label} - JetStream using domains: local \"{domain}\", remote \"{remote}\""
+        );
+    }
+    lift_decompression_limit(ctx, slot);
+    ctx.schedule_first_ping(ctx.links().token(slot), ctx.options().ping_interval);
+    register(ctx, slot, account);
+    Ok(())
+}
+
+/// Closes a redundant connection between the same two accounts, which would duplicate messages.
+fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Disconnect> {
+    if let Some(client) = ctx.sessions().client(slot) {
+        let label = ctx.label(client);
+        tracing::info!("{label} - Another remote is connected there: this one is a reserve");
+    }
+    ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
+    Err(CloseReason::ClientClosed.into())
+}
+
+/// Notifies the control plane that an outbound connection is closing.
+pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot) {
+    let Some(at) = ctx.leafs().hubs.iter().position(|link| link.slot == slot) else { return };
+    let HubLink { hub, rest, urls, .. } = ctx.leafs_mut().hubs.swap_remove(at);
+    let event = HubEvent::Ended { rest, urls };
+    ctx.emit_hub(hub.place, event);
+}
+
+fn protocol_violation() -> Disconnect {
+    Disconnect { reason: CloseReason::ProtocolViolation, error: None }
+}

@@ -1,0 +1,110 @@
+//! The subjects that may cross a leaf node connection.
+
+use std::sync::Arc;
+
+use crate::auth::permissions::{Lists, Permissions, Rules};
+use crate::base::close::CloseReason;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::{self, SharedName};
+use crate::conn::Disconnect;
+use crate::conn::peer::LOOP_PREFIX;
+use crate::proto::encode::Violation;
+use crate::proto::hub_handshake::HubInfo;
+use crate::proto::route_info::SubjectRules;
+use crate::routing::outbound::LeafLink;
+use crate::routing::router::{
+    InterestKey, SESSIONS, is_of_sessions, is_of_streams, subjects_of_streams,
+};
+
+use super::context::LeafContext;
+use super::loop_detection::{loop_subject, reject_loop};
+use super::options::Hub;
+use super::session::Leaf;
+
+/// Whether a subject or filter is barred from crossing a leaf node connection.
+pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
+    is_of_streams(account, subject) || (leaf.keeps_sessions && is_of_sessions(subject))
+}
+
+/// The delivery restrictions of a leaf node, which apply whatever it subscribes to.
+pub(super) fn link_rules(
+    leaf: &Leaf,
+    account: AccountId,
+    cluster_name: Option<SharedName>,
+) -> LeafLink {
+    let sessions = SESSIONS.iter().filter(|_| leaf.keeps_sessions);
+    let denied = subjects_of_streams(account).chain(sessions.copied()).map(str::to_owned);
+    LeafLink {
+        cluster: leaf.cluster,
+        cluster_name,
+        is_hub: leaf.connect.is_hub,
+        denied: denied.chain(leaf.connect.deny_pub.iter().cloned()).collect(),
+        max_payload: None,
+    }
+}
+
+/// Authorizes a subscription and detects loops. Wildcards are filtered on delivery instead.
+pub(super) fn authorize_interest(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    account: AccountId,
+    subject: &[u8],
+    queue: Option<&[u8]>,
+) -> Result<(), Disconnect> {
+    if subject.starts_with(LOOP_PREFIX) {
+        if *loop_subject(ctx, account) != *subject {
+            return Ok(());
+        }
+        return reject_loop(ctx, slot, account);
+    }
+    let permissions = ctx.sessions().client(slot).and_then(|it| it.permissions.as_ref());
+    let is_allowed = subject::has_wildcard(subject)
+        || permissions.is_none_or(|permissions| permissions.may_subscribe(subject, queue));
+    if is_allowed || ctx.leafs().is_outbound(slot) {
+        return Ok(());
+    }
+    reject_violation(ctx, slot, Violation::Subscription { subject, queue: None })
+}
+
+/// Whether the leaf node may publish to any subject that the interest matches.
+pub(super) fn may_publish_to(
+    leaf: &Leaf,
+    permissions: Option<&Permissions>,
+    key: &InterestKey<'_>,
+) -> bool {
+    !is_local_only(leaf, key.account, key.subject)
+        && permissions.is_none_or(|it| it.may_publish_to_some(key.subject))
+}
+
+/// Rejects a permission violation. It is fatal, because the leaf node was sent its permissions.
+fn reject_violation(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    violation: Violation<'_>,
+) -> Result<(), Disconnect> {
+    ctx.deny(slot, violation, b"");
+    Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None })
+}
+
+/// The hub's local permissions, which mirror those that it grants: it may publish what this server
+/// may import. `None` if unrestricted.
+pub(super) fn hub_permissions(info: &HubInfo, hub: &Hub) -> Option<Arc<Permissions>> {
+    let lists = |rules: &SubjectRules, denied: &[String]| Lists {
+        allow: rules.allow.clone(),
+        deny: [&rules.deny, denied].concat(),
+    };
+    let rules = Rules {
+        publish: lists(&info.import, &hub.connect.deny_pub),
+        subscribe: lists(&info.export, &hub.denied),
+        responses: None,
+    };
+    (rules != Rules::default()).then(|| Arc::new(Permissions::new(rules)))
+}
+
+/// Whether the subjects and queue groups of a hub's permissions are valid.
+pub(super) fn are_valid(rules: &SubjectRules) -> bool {
+    let entries = rules.allow.iter().chain(&rules.deny);
+    entries
+        .flat_map(|entry| entry.split_ascii_whitespace())
+        .all(|word| subject::is_valid_filter(word.as_bytes()))
+}

@@ -1,0 +1,50 @@
+//! Messages from leaf nodes and hubs.
+
+use crate::base::close::{CloseReason, ErrorText};
+use crate::base::ids::ConnSlot;
+use crate::conn::peer::{Dialect, Frame, read_message};
+use crate::conn::{Disconnect, Ingested, Policy};
+use crate::proto::route::Routed;
+use crate::routing::router::Origin;
+
+use super::context::LeafContext;
+
+/// Enforces the payload limit, then frames and publishes an `LMSG`. Returns the bytes consumed.
+pub(super) fn read_publish(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    message: &Routed<'_>,
+    line_len: usize,
+    bytes: &[u8],
+) -> Result<usize, Disconnect> {
+    if message.size > ctx.publish_limits(slot).max_payload {
+        return Err(CloseReason::MaxPayloadExceeded.into());
+    }
+    read_message(ctx, slot, Dialect::Leaf, message, line_len, bytes, |ctx, frame| {
+        on_message(ctx, slot, frame)
+    })
+}
+
+/// Passes a complete leaf node message to the publish pipeline.
+pub(crate) fn on_message(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    frame: &Frame<'_>,
+) -> Result<(), Disconnect> {
+    let routed = frame.routed;
+    ctx.count_in(slot, 1, routed.size.into());
+    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
+    let policy = if ctx.leafs().is_outbound(slot) { Policy::HUB } else { Policy::LEAF };
+    let origin = Origin::Leaf { slot, groups: routed.queues.raw() };
+    let Some(message) = frame.message(client.account, origin, policy) else {
+        ctx.refuse(slot, ErrorText::InvalidPublishSubject);
+        return Ok(());
+    };
+    if !message.subject.is_literal() {
+        return Ok(());
+    }
+    match ctx.ingest(slot, policy, &message) {
+        Ingested::Published { .. } | Ingested::Dropped => Ok(()),
+        Ingested::Fatal => Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None }),
+    }
+}

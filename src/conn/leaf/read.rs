@@ -1,0 +1,86 @@
+//! Parsing and dispatch of leaf node operations.
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::work;
+use crate::conn::peer::Dialect;
+use crate::conn::{Disconnect, Phase};
+use crate::proto::route::{RouteOp, Step};
+
+use super::auth::on_connect;
+use super::compression::{adapt_compression, negotiate_inbound};
+use super::context::LeafContext;
+use super::interest::on_interest;
+use super::outbound::{on_hub_error, on_hub_info, read_handshake_op};
+use super::publish::read_publish;
+
+/// Handles one leaf node operation. Returns the bytes consumed, or 0 if it is incomplete.
+pub(crate) fn read_operation(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    bytes: &[u8],
+) -> Result<usize, Disconnect> {
+    let phase = ctx.sessions().client(slot).map(|client| client.phase);
+    if ctx.leafs().is_outbound(slot) && !matches!(phase, Some(Phase::Open(_))) {
+        return read_handshake_op(ctx, slot, bytes);
+    }
+    let is_greeted = phase == Some(Phase::Greeted);
+    match Dialect::Leaf.parse(bytes) {
+        Step::Incomplete => Ok(0),
+        Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {
+            on_connect(ctx, slot, json)?;
+            Ok(line_len)
+        }
+        Step::Op { op: RouteOp::Info(json), line_len } if is_greeted => {
+            negotiate_inbound(ctx, slot, json)?;
+            Ok(line_len)
+        }
+        Step::Op { .. } | Step::Failed(_) if is_greeted => {
+            Err(CloseReason::AuthenticationFailure.into())
+        }
+        Step::Failed(error) => {
+            ctx.log_error(slot, error);
+            Err(error.into())
+        }
+        Step::Op { op: RouteOp::Message(message), line_len } => {
+            read_publish(ctx, slot, &message, line_len, bytes)
+        }
+        Step::Op { op, line_len } => {
+            ctx.trace_line(slot, &bytes[..line_len]);
+            on_operation(ctx, slot, &op)?;
+            Ok(line_len)
+        }
+    }
+}
+
+fn on_operation(
+    ctx: &mut impl LeafContext,
+    slot: ConnSlot,
+    op: &RouteOp<'_>,
+) -> Result<(), Disconnect> {
+    ctx.spend(work::OPERATION);
+    match *op {
+        RouteOp::Interest(interest) => {
+            ctx.spend_change();
+            return on_interest(ctx, slot, &interest);
+        }
+        RouteOp::Ping => ctx.on_ping(slot),
+        RouteOp::Pong => {
+            ctx.on_pong(slot);
+            adapt_compression(ctx, slot);
+        }
+        RouteOp::Err(text) => {
+            let text = String::from_utf8_lossy(text);
+            ctx.log_error(slot, format_args!("Leafnode Error {text}"));
+            return on_hub_error(ctx, slot, &text);
+        }
+        RouteOp::Connect(_) => return Err(CloseReason::ProtocolViolation.into()),
+        RouteOp::Info(json) => return on_hub_info(ctx, slot, json),
+        RouteOp::Ok
+        | RouteOp::Ignored
+        | RouteOp::Same { .. }
+        | RouteOp::Differs { .. }
+        | RouteOp::Message(_) => {}
+    }
+    Ok(())
+}

@@ -1,0 +1,83 @@
+//! Per-shard leaf node state.
+
+use std::collections::VecDeque;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ring::Time;
+
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::FilterBuf;
+use crate::conn::peer::SyncCursor;
+use crate::proto::route_info::SubjectRules;
+use crate::transport::websocket::upgrade::{ClientHandshake, Key};
+
+use super::options::Hub;
+
+/// The leaf node state of a shard. Only the first shard has leaf nodes.
+#[derive(Default)]
+pub(crate) struct Leafs {
+    /// Registered leaf node connections, inbound and outbound.
+    pub(super) joined: Vec<ConnSlot>,
+    /// The outbound connections, at most one per configured remote.
+    pub(super) hubs: Vec<HubLink>,
+    /// Mapping sources and imported service subjects, which are advertised without subscribers.
+    pub(super) imports: Vec<(AccountId, FilterBuf)>,
+    /// The loop detection subject of each account.
+    pub(super) loops: Vec<(AccountId, FilterBuf)>,
+    pub(super) syncs: VecDeque<SyncCursor>,
+}
+
+impl Leafs {
+    /// Whether a hub is connected in a slot.
+    pub(crate) fn is_outbound(&self, slot: ConnSlot) -> bool {
+        self.hubs.iter().any(|link| link.slot == slot)
+    }
+
+    /// The WebSocket upgrade request of an outbound connection, and its key.
+    pub(crate) fn upgrade_request(&self, slot: ConnSlot) -> Option<(ClientHandshake, Key)> {
+        let link = self.hubs.iter().find(|link| link.slot == slot)?;
+        Some((link.hub.websocket.clone()?, link.key))
+    }
+
+    pub(super) fn hub_mut(&mut self, slot: ConnSlot) -> Option<&mut HubLink> {
+        self.hubs.iter_mut().find(|link| link.slot == slot)
+    }
+
+    /// Sets the delay before reconnecting. Does nothing for an inbound connection.
+    pub(super) fn delay_reconnect(&mut self, slot: ConnSlot, rest: Duration) {
+        if let Some(link) = self.hub_mut(slot) {
+            link.rest = Some(rest);
+        }
+    }
+
+    /// The slots of the registered connections.
+    pub(super) fn joined(&self) -> impl Iterator<Item = ConnSlot> {
+        self.joined.iter().copied()
+    }
+
+    /// The number of registered connections.
+    pub(crate) const fn len(&self) -> usize {
+        self.joined.len()
+    }
+
+    /// Whether no interest sync is in progress.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        self.syncs.is_empty()
+    }
+}
+
+pub(super) struct HubLink {
+    pub(super) slot: ConnSlot,
+    pub(super) hub: Arc<Hub>,
+    /// The deadline of the current handshake step.
+    pub(super) deadline: Time,
+    pub(super) rest: Option<Duration>,
+    pub(super) urls: Vec<String>,
+    /// The hub's cluster name (or server id) and the remote account, once registered.
+    pub(super) joined: Option<(String, String)>,
+    /// The `Sec-WebSocket-Key` of the upgrade request.
+    pub(super) key: Key,
+    /// The import and export permissions from the hub's INFO.
+    pub(super) rules: (SubjectRules, SubjectRules),
+}

@@ -1,0 +1,37 @@
+//! What the server-to-server protocols need from their shard.
+
+use ring::OwnedSocket;
+
+use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::conn::Context;
+use crate::routing::mailbox::ListenerKind;
+use crate::routing::router::InterestKey;
+
+use super::interest::{InterestSource, InterestTables};
+
+/// What the server-to-server protocols need from their shard.
+pub(crate) trait PeerContext: Context {
+    /// The interest that this shard advertises.
+    fn interest(&self) -> &InterestTables;
+
+    /// The id of this shard.
+    fn shard(&self) -> ShardId;
+
+    /// All shards but this one.
+    fn other_shards(&self) -> ShardSet;
+
+    /// Applies a change to the total interest, and sends it to gateways and leaf nodes.
+    fn update_total_interest(&mut self, key: InterestKey<'_>, change: i32, source: InterestSource);
+
+    /// Allocates a connection id that is unique within the server.
+    fn next_connection_id(&self) -> u64;
+
+    /// Whether the shard takes no new connections of a kind.
+    fn has_stopped(&self, kind: ListenerKind) -> bool;
+
+    /// Closes a socket that has no session.
+    fn close_socket(&mut self, socket: OwnedSocket);
+
+    /// Starts receiving on a connection. Returns false if it is already receiving.
+    fn arm(&mut self, slot: ConnSlot) -> bool;
+}

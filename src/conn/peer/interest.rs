@@ -1,0 +1,111 @@
+//! The interest that is exchanged with other servers.
+//!
+//! Peers receive aggregates: whether a subject has subscribers, and the weight of a queue group. A
+//! new peer receives the existing table in batches, so that a million subjects do not stall the
+//! shard. Changes are sent immediately meanwhile. The peer may therefore see a subscription twice,
+//! or the removal of one that it never received; both are harmless.
+
+use std::ops::{Range, RangeInclusive};
+
+use ring::Token;
+
+use crate::base::ids::{ConnSlot, ShardSet};
+use crate::conn::Context;
+use crate::proto::route::Interest;
+use crate::routing::router::LocalInterest;
+
+use super::origin::OriginClusters;
+
+/// The number of table entries that an interest sync visits per turn.
+pub(crate) const SYNC_BATCH_SIZE: usize = 4096;
+
+/// The aggregated interest that a shard advertises.
+pub(crate) struct InterestTables {
+    /// The interest of the clients of all shards, which is advertised over routes.
+    pub(crate) local: LocalInterest,
+    /// The interest received over this shard's routes, which is advertised to other shards.
+    pub(crate) routed: LocalInterest,
+    /// All local and remote interest, from which that for leaf nodes and gateways is derived.
+    /// Only the first shard maintains it, and only if either is configured.
+    pub(crate) total: LocalInterest,
+    /// The part of `total` that comes from leaf nodes.
+    pub(crate) leafs: LocalInterest,
+    /// The interest of leaf nodes by origin cluster.
+    pub(crate) origins: OriginClusters,
+}
+
+impl InterestTables {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self {
+            local: LocalInterest::new(seed),
+            routed: LocalInterest::new(seed),
+            total: LocalInterest::new(seed),
+            leafs: LocalInterest::new(seed),
+            origins: OriginClusters::new(seed),
+        }
+    }
+}
+
+/// The progress of sending an interest table to one peer.
+pub(crate) struct SyncCursor {
+    /// The connection, which may have closed since the last batch.
+    pub(crate) conn: Token,
+    next: usize,
+}
+
+/// The table entries to send in one step.
+pub(crate) struct SyncBatch {
+    pub(crate) entries: Range<usize>,
+    pub(crate) is_last: bool,
+}
+
+impl SyncCursor {
+    pub(crate) const fn new(conn: Token) -> Self {
+        Self { conn, next: 0 }
+    }
+
+    /// Advances by up to `max` entries.
+    pub(crate) fn advance(&mut self, table: &LocalInterest, max: usize) -> SyncBatch {
+        // The table may have shrunk since the last batch.
+        let end = table.places();
+        let start = self.next.min(end);
+        self.next = end.min(start + max);
+        SyncBatch { entries: start..self.next, is_last: self.next == end }
+    }
+}
+
+/// The weight that a peer's update sets: 0 to unsubscribe, 1 for a plain subscription, and the
+/// member count, clamped to `bounds`, for a queue group.
+pub(crate) fn weight_of(interest: &Interest<'_>, bounds: RangeInclusive<u32>) -> u32 {
+    match (interest.add, interest.queue) {
+        (false, _) => 0,
+        (true, None) => 1,
+        (true, Some(_)) => interest.weight.clamp(*bounds.start(), *bounds.end()),
+    }
+}
+
+/// The origin of an interest change.
+#[derive(Clone, Copy)]
+pub(crate) enum InterestSource {
+    /// Local clients and internal subscribers.
+    Clients,
+    /// Directly connected leaf nodes or hubs of this origin cluster.
+    Leafs(u32),
+    /// Route peers, or their leaf nodes of this origin cluster.
+    Routes(Option<u32>),
+    /// Other clusters.
+    Gateways,
+    /// Mappings and service imports. They are advertised only to leaf nodes, because other clusters
+    /// share the account configuration.
+    Accounts,
+}
+
+/// The prefix of the subjects that detect leaf node loops.
+pub(crate) const LOOP_PREFIX: &[u8] = b"$LDS.";
+
+/// Defers the connection's next PONG until these shards have processed its operations.
+pub(crate) fn touch_shards(ctx: &mut impl Context, slot: ConnSlot, shards: ShardSet) {
+    if let Some(publisher) = ctx.sessions_mut().publisher_mut(slot) {
+        publisher.touched_shards |= shards;
+    }
+}

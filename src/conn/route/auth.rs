@@ -1,0 +1,38 @@
+//! Authentication of routes.
+//!
+//! CONNECT and INFO are checked by the control plane (`server::mesh`). Nothing that follows them is
+//! parsed until it responds.
+
+use crate::base::ids::ConnSlot;
+use crate::conn::{PauseReason, ReadState};
+
+use super::context::RouteContext;
+use super::event::{RouteEvent, conn_id};
+use super::session::RoutePhase;
+
+/// Hands the CONNECT of an inbound route to the control plane, which authenticates it.
+pub(super) fn on_connect(ctx: &mut impl RouteContext, slot: ConnSlot, json: &[u8]) {
+    let Some(route) = ctx.sessions_mut().route_mut(slot) else { return };
+    if route.phase == RoutePhase::Greeted {
+        route.phase = RoutePhase::Introduced;
+        let (conn, json) = (conn_id(ctx, slot), json.to_vec());
+        await_control_plane(ctx, slot, RouteEvent::Connect { conn, json });
+    }
+}
+
+/// Emits an event and pauses parsing until the control plane responds.
+pub(super) fn await_control_plane(ctx: &mut impl RouteContext, slot: ConnSlot, event: RouteEvent) {
+    if let Some(publisher) = ctx.sessions_mut().publisher_mut(slot) {
+        publisher.pause(PauseReason::ControlPlane);
+    }
+    ctx.emit_route(event);
+}
+
+/// Resumes parsing after the control plane has accepted a CONNECT or INFO.
+pub(super) fn resume_parsing(ctx: &mut impl RouteContext, slot: ConnSlot) {
+    let Some(publisher) = ctx.sessions().publisher(slot) else { return };
+    // A route that is waiting for its turn is resumed by the scheduler.
+    if !matches!(publisher.state, ReadState::AwaitsTurn) {
+        ctx.resume(slot);
+    }
+}

@@ -1,0 +1,49 @@
+//! Messages from routes.
+
+use crate::auth::permissions::namespace::Namespace;
+use crate::base::ids::ConnSlot;
+use crate::base::subject;
+use crate::conn::Policy;
+use crate::conn::peer::Frame;
+use crate::proto::route::Routed;
+use crate::routing::router::Origin;
+
+use super::context::RouteContext;
+use super::interest::account_of;
+use super::session::RoutePhase;
+
+/// Passes a complete route message to the publish pipeline.
+pub(crate) fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Frame<'_>) {
+    let routed = frame.routed;
+    ctx.count_in(slot, 1, routed.size.into());
+    let parts = ctx.parts();
+    let Some(route) = parts.sessions.route_mut(slot) else { return };
+    route.publisher.active_at = parts.now;
+    if route.phase != RoutePhase::Registered {
+        return;
+    }
+    let Some(account) = account_of(ctx, slot, routed.account) else { return };
+    let groups = routed.queues.raw();
+    let leafs = routed.origin.filter(|_| ctx.options().has_leafs());
+    let leaf_cluster = leafs.and_then(|name| ctx.interest().origins.id_of(name));
+    let origin = Origin::Route { groups, passed_on: routed.queues_only, leaf_cluster };
+    let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
+    ctx.ingest(slot, Policy::ROUTE, &message);
+}
+
+/// Caches the control line of a plain message for the repeated-publish fast path.
+pub(super) fn cache_control_line(
+    ctx: &mut impl RouteContext,
+    slot: ConnSlot,
+    routed: &Routed<'_>,
+    line: &[u8],
+) {
+    let has_gateway_prefix = |subject: &[u8]| subject::without_way(subject).is_some();
+    let crosses =
+        has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
+    let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;
+    let account = account_of(ctx, slot, routed.account).filter(|account| {
+        is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
+    });
+    ctx.remember_line(slot, line, routed.size, account);
+}

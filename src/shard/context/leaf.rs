@@ -1,0 +1,76 @@
+//! The shard's implementation of [`LeafContext`].
+
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use ring::Token;
+
+use crate::auth::Identity;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::conn::Parts;
+use crate::conn::leaf::{HubEvent, LeafContext, Leafs};
+use crate::conn::peer::InterestTables;
+use crate::routing::router::InterestKey;
+use crate::shard::{Engine, ShardEvent};
+use crate::transport::tls::Tls;
+use crate::transport::websocket::upgrade::{ClientHandshake, Key};
+
+use super::parts;
+
+impl LeafContext for Engine {
+    #[inline]
+    fn leafs(&self) -> &Leafs {
+        &self.leafs
+    }
+
+    #[inline]
+    fn leafs_mut(&mut self) -> &mut Leafs {
+        &mut self.leafs
+    }
+
+    #[inline]
+    fn split_leafs(&mut self) -> (&mut Leafs, &mut InterestTables, Parts<'_>) {
+        (&mut self.leafs, &mut self.interest, parts!(self))
+    }
+
+    #[inline]
+    fn emit_hub(&self, index: usize, event: HubEvent) {
+        self.emit(ShardEvent::Hub { place: index, event });
+    }
+
+    #[inline]
+    fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64 {
+        &mut self.tallies.of(account).leafs
+    }
+
+    #[inline]
+    fn count_connection(&mut self) {
+        self.shared.clients.fetch_add(1, Ordering::Relaxed);
+        self.counters.total_connections += 1;
+    }
+
+    #[inline]
+    fn propagate_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
+        Self::propagate_leaf_interest(self, cluster, key, change);
+    }
+
+    #[inline]
+    fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
+        Self::open_session(self, slot, identity);
+    }
+
+    #[inline]
+    fn tls_session(&self, slot: ConnSlot) -> Option<&Tls> {
+        Self::tls_session(self, slot)
+    }
+
+    #[inline]
+    fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
+        Self::ask_for_upgrade(self, slot, wishes, key);
+    }
+
+    #[inline]
+    fn schedule_first_ping(&mut self, token: Token, interval: Duration) {
+        Self::schedule_first_ping(self, token, interval);
+    }
+}

@@ -1,0 +1,53 @@
+//! The shard's implementation of [`PeerContext`].
+
+use std::sync::atomic::Ordering;
+
+use ring::OwnedSocket;
+
+use crate::base::ids::{ConnSlot, ShardId, ShardSet};
+use crate::conn::peer::{InterestSource, InterestTables, PeerContext};
+use crate::routing::mailbox::ListenerKind;
+use crate::routing::router::InterestKey;
+use crate::shard::Engine;
+
+impl PeerContext for Engine {
+    #[inline]
+    fn interest(&self) -> &InterestTables {
+        &self.interest
+    }
+
+    #[inline]
+    fn shard(&self) -> ShardId {
+        self.mail.shard
+    }
+
+    #[inline]
+    fn other_shards(&self) -> ShardSet {
+        self.mail.others()
+    }
+
+    #[inline]
+    fn update_total_interest(&mut self, key: InterestKey<'_>, change: i32, source: InterestSource) {
+        Self::update_total_interest(self, key, change, source);
+    }
+
+    #[inline]
+    fn next_connection_id(&self) -> u64 {
+        self.shared.next_cid.fetch_add(1, Ordering::Relaxed)
+    }
+
+    #[inline]
+    fn has_stopped(&self, kind: ListenerKind) -> bool {
+        self.accepting.has_stopped(kind)
+    }
+
+    #[inline]
+    fn close_socket(&mut self, socket: OwnedSocket) {
+        Self::close_socket(self, socket);
+    }
+
+    #[inline]
+    fn arm(&mut self, slot: ConnSlot) -> bool {
+        Self::arm(self, slot)
+    }
+}
