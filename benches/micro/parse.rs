@@ -5,9 +5,9 @@ use std::hint::black_box;
 use criterion::Criterion;
 use ringmesh::base::ids::AccountId;
 use ringmesh::base::limits::MAX_CONTROL_LINE_DEFAULT;
-use ringmesh::conn::CachedPublish;
 use ringmesh::proto::client::{self, ClientOp};
 use ringmesh::proto::route::{self, RouteOp};
+use ringmesh::routing::router::CachedPublish;
 
 use crate::throughput;
 

@@ -26,7 +26,26 @@ pub enum ConnectionKind {
     OutboundGateway,
 }
 
+/// The protocol of a [`ConnectionKind`], which selects the module that handles it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Protocol {
+    Client,
+    Mqtt,
+    Leaf,
+    Gateway,
+}
+
 impl ConnectionKind {
+    /// The protocol, regardless of transport and direction.
+    pub(crate) const fn protocol(self) -> Protocol {
+        match self {
+            Self::Client | Self::WebSocket => Protocol::Client,
+            Self::Mqtt | Self::MqttWebSocket => Protocol::Mqtt,
+            Self::InboundLeaf | Self::OutboundLeaf => Protocol::Leaf,
+            Self::InboundGateway | Self::OutboundGateway => Protocol::Gateway,
+        }
+    }
+
     /// The listener whose configuration block governs this kind of connection.
     #[must_use]
     pub const fn native(self) -> Self {

@@ -43,12 +43,10 @@ pub use table::SessionTable;
 
 pub(crate) use context::{Context, Parts};
 pub(crate) use disconnect::Disconnect;
+pub(crate) use kind::Protocol;
 pub(crate) use label::{Label, member};
 pub(crate) use policy::{Ingested, Policy, Sender, Trust};
 pub(crate) use timer::Timer;
-
-pub use crate::routing::router::cached_publish::CachedPublish;
-pub(crate) use crate::routing::router::cached_publish::{Recipient, RecipientGroup};
 
 /// Truncates a round-trip time below one millisecond to whole microseconds, as nats-server does.
 #[must_use]

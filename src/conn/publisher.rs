@@ -3,8 +3,8 @@
 use ring::{Time, Token};
 
 use crate::base::ids::{ShardId, ShardSet};
+use crate::routing::router::CachedPublish;
 
-use super::CachedPublish;
 use super::input::Input;
 
 /// The read state and inbound statistics of a connection.

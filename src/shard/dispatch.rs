@@ -11,7 +11,7 @@ use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::peer::{Dialect, read_assembled};
 use crate::conn::route::RoutePhase;
-use crate::conn::{self, CARRIED_MAX, Client, ConnectionKind, Disconnect, Phase};
+use crate::conn::{self, CARRIED_MAX, Client, Disconnect, Phase, Protocol, Timer};
 use crate::proto::client::{self, ClientOp};
 use crate::proto::encode::{self, CRLF};
 use crate::proto::mqtt;
@@ -20,45 +20,45 @@ use crate::proto::route::{self, RouteOp};
 use super::Engine;
 
 impl Engine {
-    /// Sends INFO to a client.
-    pub(super) fn send_info(&mut self, slot: ConnSlot) {
-        if self.is_leaf(slot) {
-            return conn::leaf::send_info(self, slot);
-        }
-        if self.is_gateway(slot) {
-            return conn::gateway::send_info(self, slot);
-        }
-        conn::client::send_server_info(self, slot);
+    /// The protocol of a connection; `None` for a route or a closed connection.
+    fn protocol(&self, slot: ConnSlot) -> Option<Protocol> {
+        self.sessions.client(slot).map(|client| client.kind.protocol())
     }
 
-    /// Carries out one operation of a client. Returns how many bytes it had; 0 when it is not whole.
-    pub(super) fn read_client_op(
+    /// Sends INFO in the connection's protocol.
+    pub(super) fn send_info(&mut self, slot: ConnSlot) {
+        match self.protocol(slot) {
+            Some(Protocol::Leaf) => conn::leaf::send_info(self, slot),
+            Some(Protocol::Gateway) => conn::gateway::send_info(self, slot),
+            Some(Protocol::Client | Protocol::Mqtt) => conn::client::send_server_info(self, slot),
+            None => {}
+        }
+    }
+
+    /// Handles one operation. Returns its length, or 0 if it is incomplete or has to wait.
+    #[inline]
+    pub(super) fn read_operation(
         &mut self,
         slot: ConnSlot,
         bytes: &[u8],
     ) -> Result<usize, Disconnect> {
+        if self.sessions.is_route(slot) {
+            return conn::route::read_operation(self, slot, bytes);
+        }
         let Some(client) = self.sessions.client(slot) else { return Ok(0) };
         let kind = client.kind;
         if !client.is_open() && !self.screen_input(slot, bytes)? {
             return Ok(0);
         }
-        match kind {
-            ConnectionKind::Client | ConnectionKind::WebSocket => {
-                conn::client::read_operation(self, slot, bytes)
-            }
-            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                conn::leaf::read_operation(self, slot, bytes)
-            }
-            ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                conn::gateway::read_operation(self, slot, bytes)
-            }
-            ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => {
-                conn::mqtt::read_packet(self, slot, bytes)
-            }
+        match kind.protocol() {
+            Protocol::Client => conn::client::read_operation(self, slot, bytes),
+            Protocol::Leaf => conn::leaf::read_operation(self, slot, bytes),
+            Protocol::Gateway => conn::gateway::read_operation(self, slot, bytes),
+            Protocol::Mqtt => conn::mqtt::read_packet(self, slot, bytes),
         }
     }
 
-    /// The number of bytes that the operation in `waiting` lacks, as far as it is known with `next` behind it.
+    /// How many bytes of `next` the incomplete operation in `waiting` needs, as far as is known.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
         if let Some(client) = self.sessions.client(slot).filter(|it| it.kind.is_mqtt()) {
             return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
@@ -83,13 +83,13 @@ impl Engine {
         match message_len {
             // To the end of the line.
             None => memchr(b'\n', next).map_or(next.len(), |at| at + 1),
-            // A large one goes into a block of its own, which its first part begins.
+            // A large payload is assembled in its own block instead.
             Some(len) if len > CARRIED_MAX => 0,
             Some(len) => len.saturating_sub(waiting.len()),
         }
     }
 
-    /// Publishes a large message whose payload was put together from several reads.
+    /// Publishes a large message whose payload was assembled from several reads.
     pub(super) fn publish_assembled(
         &mut self,
         slot: ConnSlot,
@@ -137,21 +137,60 @@ impl Engine {
 
     /// Completes the handshake of an authenticated connection.
     pub(super) fn on_authenticated(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
-        if self.is_leaf(slot) {
-            conn::leaf::on_authenticated(self, slot);
-            return Ok(());
+        match self.protocol(slot) {
+            Some(Protocol::Leaf) => conn::leaf::on_authenticated(self, slot),
+            Some(Protocol::Gateway) => conn::gateway::on_authenticated(self, slot)?,
+            Some(Protocol::Client | Protocol::Mqtt) | None => {
+                if !self.note_connected(slot) {
+                    return Err(CloseReason::MaxAccountConnectionsExceeded.into());
+                }
+                if self.is_mqtt(slot) {
+                    conn::mqtt::establish_session(self, slot);
+                }
+                self.acknowledge(slot);
+            }
         }
-        if self.is_gateway(slot) {
-            return conn::gateway::on_authenticated(self, slot);
-        }
-        if !self.note_connected(slot) {
-            return Err(CloseReason::MaxAccountConnectionsExceeded.into());
-        }
-        if self.is_mqtt(slot) {
-            conn::mqtt::establish_session(self, slot);
-        }
-        self.acknowledge(slot);
         Ok(())
+    }
+
+    /// Runs the handler of a timer.
+    pub(super) fn on_timer(&mut self, token: Token, timer: Timer) {
+        let slot = ConnSlot::of(token);
+        match timer {
+            Timer::Dial => self.on_dial_timeout(token),
+            Timer::Deferred => self.try_deferred(),
+            Timer::Retained => conn::route::expire_retained(self),
+            Timer::Recheck => self.recheck_next(),
+            Timer::Throttled => self.tell_throttled(),
+            Timer::Barrier => self.barrier_due(token),
+            // The remaining timers belong to a connection, which may have closed.
+            _ if !self.links.is_live(token) => {}
+            Timer::Login => self.login_due(token),
+            Timer::Ping => self.ping_due(token, false),
+            Timer::FirstPing => self.ping_due(token, true),
+            Timer::Write => self.write_due(token),
+            Timer::Linger => self.linger_due(token),
+            Timer::Expiry => self.expiry_due(token),
+            Timer::Contested => conn::mqtt::close_duplicate(self, slot),
+            Timer::Streams => conn::mqtt::on_request_timeout(self, token),
+            Timer::ReadRetained => conn::mqtt::read_retained(self, slot),
+            Timer::KeepAlive => conn::mqtt::check_keep_alive(self, token),
+            Timer::RoutePing => conn::route::on_ping_timer(self, token),
+            Timer::Handshake if self.handshakes.has(slot) => {
+                self.client_handshake_due(token);
+            }
+            Timer::Handshake => conn::route::on_tls_timeout(self, token),
+            Timer::Greeting => self.greeting_due(token),
+            Timer::Upgrade => self.upgrade_due(token),
+        }
+    }
+
+    /// Continues the incremental transfer of interest to other servers.
+    pub(super) fn sync_interest(&mut self) {
+        conn::route::start_requested_syncs(self);
+        conn::route::continue_sync(self);
+        conn::leaf::continue_sync(self);
+        conn::gateway::continue_sync(self);
     }
 
     /// Reports a closing connection while its session still exists.
@@ -173,31 +212,24 @@ impl Engine {
         slot: ConnSlot,
         client: &Client,
     ) -> Vec<SubscriptionId> {
-        match client.kind {
-            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                conn::leaf::unregister(self, slot, client.account)
-            }
-            ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                conn::gateway::unregister(self, slot)
-            }
-            ConnectionKind::Client
-            | ConnectionKind::WebSocket
-            | ConnectionKind::Mqtt
-            | ConnectionKind::MqttWebSocket => client.sids.ids(),
+        match client.kind.protocol() {
+            Protocol::Leaf => conn::leaf::unregister(self, slot, client.account),
+            Protocol::Gateway => conn::gateway::unregister(self, slot),
+            Protocol::Client | Protocol::Mqtt => client.sids.ids(),
         }
     }
 
-    /// Whether the client in a slot speaks MQTT, and no lines.
+    /// Whether a slot holds an MQTT client.
     pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
         self.sessions.client(slot).is_some_and(|client| client.kind.is_mqtt())
     }
 
-    /// Whether a server of another cluster is connected in a slot.
+    /// Whether a slot holds a gateway connection.
     pub(super) fn is_gateway(&self, slot: ConnSlot) -> bool {
         self.sessions.client(slot).is_some_and(|client| client.kind.is_gateway())
     }
 
-    /// Whether the connection in a slot is a leaf node's.
+    /// Whether a slot holds a leaf node connection.
     pub(super) fn is_leaf(&self, slot: ConnSlot) -> bool {
         self.sessions.client(slot).is_some_and(|client| client.kind.is_leaf())
     }

@@ -295,10 +295,7 @@ impl Engine {
         self.resume_paused();
         self.rearm_starved();
         self.emit_events();
-        conn::route::start_requested_syncs(self);
-        conn::route::continue_sync(self);
-        conn::leaf::continue_sync(self);
-        conn::gateway::continue_sync(self);
+        self.sync_interest();
         self.ping_for_barriers();
         self.flush(clock);
         let is_waiting = self.mail.flush();

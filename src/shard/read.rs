@@ -142,13 +142,11 @@ impl Engine {
     /// Carries out whole operations until the bytes end, or the connection has had its share of the turn, must
     /// wait, or ends. Returns how many bytes were used.
     fn read_ops(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
-        let is_route = self.sessions.is_route(slot);
         let mut at = self.read_payload(slot, bytes)?;
         while at < bytes.len() && !self.sessions.is_paused(slot) {
             let rest = &bytes[at..];
             let used = match self.publish_repeated(slot, rest) {
-                0 if is_route => conn::route::read_operation(self, slot, rest)?,
-                0 => self.read_client_op(slot, rest)?,
+                0 => self.read_operation(slot, rest)?,
                 used => used,
             };
             if used == 0 {

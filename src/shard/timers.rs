@@ -9,7 +9,7 @@ use ring::{Time, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::timer::Wheel;
-use crate::conn::{self, ConnectionKind, Timer};
+use crate::conn::{ConnectionKind, Timer};
 use crate::proto::encode;
 use crate::routing::outbound::Closing;
 
@@ -48,45 +48,7 @@ impl Engine {
         let mut due = std::mem::take(&mut self.timers.due);
         self.timers.wheel.advance(self.now, &mut due);
         for (token, timer) in due.drain(..) {
-            if timer == Timer::Dial {
-                self.on_dial_timeout(token);
-            } else if timer == Timer::Deferred {
-                self.try_deferred();
-            } else if timer == Timer::Retained {
-                conn::route::expire_retained(self);
-            } else if timer == Timer::Recheck {
-                self.recheck_next();
-            } else if timer == Timer::Throttled {
-                self.tell_throttled();
-            } else if timer == Timer::Barrier {
-                self.barrier_due(token);
-            } else if self.links.is_live(token) {
-                match timer {
-                    Timer::Login => self.login_due(token),
-                    Timer::Ping => self.ping_due(token, false),
-                    Timer::FirstPing => self.ping_due(token, true),
-                    Timer::Write => self.write_due(token),
-                    Timer::Linger => self.linger_due(token),
-                    Timer::Expiry => self.expiry_due(token),
-                    Timer::Contested => conn::mqtt::close_duplicate(self, ConnSlot::of(token)),
-                    Timer::Streams => conn::mqtt::on_request_timeout(self, token),
-                    Timer::ReadRetained => conn::mqtt::read_retained(self, ConnSlot::of(token)),
-                    Timer::KeepAlive => conn::mqtt::check_keep_alive(self, token),
-                    Timer::RoutePing => conn::route::on_ping_timer(self, token),
-                    Timer::Handshake if self.handshakes.has(ConnSlot::of(token)) => {
-                        self.client_handshake_due(token);
-                    }
-                    Timer::Handshake => conn::route::on_tls_timeout(self, token),
-                    Timer::Greeting => self.greeting_due(token),
-                    Timer::Upgrade => self.upgrade_due(token),
-                    Timer::Dial
-                    | Timer::Barrier
-                    | Timer::Deferred
-                    | Timer::Throttled
-                    | Timer::Retained
-                    | Timer::Recheck => {}
-                }
-            }
+            self.on_timer(token, timer);
         }
         self.timers.due = due;
     }
@@ -103,7 +65,7 @@ impl Engine {
         self.timers.schedule(self.now + soonest + spread, token, Timer::FirstPing);
     }
 
-    fn ping_due(&mut self, token: Token, after_connect: bool) {
+    pub(super) fn ping_due(&mut self, token: Token, after_connect: bool) {
         let slot = ConnSlot::of(token);
         let Some(client) = self.sessions.client_mut(slot) else { return };
         let interval = self.options.ping_interval_of(client);
@@ -144,7 +106,7 @@ impl Engine {
         self.schedule_ping(token, interval);
     }
 
-    fn linger_due(&mut self, token: Token) {
+    pub(super) fn linger_due(&mut self, token: Token) {
         if self.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
             self.cut(ConnSlot::of(token));
         }

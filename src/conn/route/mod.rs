@@ -25,7 +25,7 @@ mod sync;
 pub use command::RouteCommand;
 pub use event::RouteEvent;
 pub use options::{RouteOptions, RouteTls};
-pub use session::{PingSent, Registration, Route, RouteLane, RoutePhase, SubjectRule};
+pub use session::{PingSent, Registration, Route, RoutePhase, SubjectRule};
 
 pub(crate) use close::{close_all, on_closing, unregister};
 pub(crate) use command::on_command;

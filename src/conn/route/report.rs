@@ -2,11 +2,12 @@
 
 use crate::base::ids::ConnSlot;
 use crate::base::report::{RouteReport, SubscriptionReport, WireCounts};
+use crate::routing::router::RouteLane;
 use crate::routing::sublist::{Owner, Subscription};
 use crate::transport::{Level, Mode};
 
 use super::context::RouteContext;
-use super::session::{Route, RouteLane};
+use super::session::Route;
 
 /// All registered routes.
 pub(crate) fn reports(ctx: &impl RouteContext) -> Vec<RouteReport> {

@@ -19,6 +19,7 @@ use crate::base::ids::{AccountId, ShardSet};
 use crate::base::subject;
 use crate::conn::Publisher;
 use crate::proto::route::pool_index;
+use crate::routing::router::RouteLane;
 use crate::transport::{Compression, Mode, Transport};
 
 /// The handshake state.
@@ -30,17 +31,6 @@ pub enum RoutePhase {
     Introduced,
     /// Interest and messages flow.
     Registered,
-}
-
-/// The accounts that a route carries.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum RouteLane {
-    /// The accounts that hash to this pool index.
-    Pool(u16),
-    /// One pinned account, which control lines omit.
-    Account(String),
-    /// All accounts, because the peer does not support pooling.
-    Unpooled,
 }
 
 /// An import or export permission of routes.

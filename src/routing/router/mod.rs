@@ -9,7 +9,7 @@
 //!
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
 
-pub(crate) mod cached_publish;
+mod cached_publish;
 mod interest;
 mod local;
 pub mod mqtt;
@@ -38,11 +38,12 @@ use crate::base::subject::{self, Name, SharedName, Subject};
 use crate::routing::outbound::{Link, PendingWatermarks};
 use crate::routing::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
+pub use cached_publish::CachedPublish;
 pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
 pub use publish::Delivery;
 pub use replies::Replies;
-pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest};
+pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
 pub use streams::{SESSIONS, is_of_sessions, is_of_streams, stays_in_cluster, subjects_of_streams};
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 

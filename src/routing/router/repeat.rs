@@ -9,12 +9,12 @@ use std::sync::Arc;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::base::work;
-use crate::conn::{CachedPublish, Recipient, RecipientGroup};
 use crate::proto::encode::MsgHead;
 use crate::proto::route::RoutedHead;
 use crate::routing::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
 use crate::routing::sublist::Owner;
 
+use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Router, stays_in_cluster};
 
 /// Groups of one line; with more distinct sids, messages go one by one.

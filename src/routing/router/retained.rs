@@ -16,11 +16,21 @@ use ring::Time;
 
 use crate::base::ids::AccountId;
 use crate::base::subject::Name;
-use crate::conn::route::RouteLane;
 use crate::proto::route::Digest;
 use crate::routing::sublist::Subscription;
 
 use super::WeightedInterest;
+
+/// The accounts that a route carries.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum RouteLane {
+    /// The accounts that hash to this pool index.
+    Pool(u16),
+    /// One pinned account, which control lines omit.
+    Account(String),
+    /// All accounts, because the peer does not support pooling.
+    Unpooled,
+}
 
 /// How long interest is kept. The two ends of a silent cut notice it up to an interval of PINGs
 /// apart, which is half a minute.

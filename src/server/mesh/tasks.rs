@@ -12,8 +12,9 @@ use ring::Time;
 use crate::auth::HashJob;
 use crate::base::ids::{ConnId, ShardId};
 use crate::conn;
-use crate::conn::route::{RouteCommand, RouteEvent, RouteLane};
+use crate::conn::route::{RouteCommand, RouteEvent};
 use crate::proto::route_info::MESSAGE_TRACES;
+use crate::routing::router::RouteLane;
 
 use super::bootstrap::BootstrapServer;
 use super::event::{Action, Event, Lane, Registration};

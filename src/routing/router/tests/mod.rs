@@ -384,7 +384,7 @@ fn repeated_messages_of_what_is_kept_here_go_to_clients_only() {
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     let mut recipients = |kept: &[String]| {
         shard.router.keep_here(kept);
-        let mut last = crate::conn::CachedPublish::default();
+        let mut last = crate::routing::router::CachedPublish::default();
         let template = super::repeat::PublishTemplate {
             account,
             subject: valid::subject(SUBJECT),
