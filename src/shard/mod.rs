@@ -1,72 +1,36 @@
-//! One shard's core, sans-io: completions in, operations out.
+//! A shard: one event loop and the connections that it serves.
 //!
-//! The engine knows no ring and no clock: completions and the time come in, operations collect in
-//! [`Engine::take_ops`]. Its parts are borrowed side by side. Each has a module, which alone knows the fields of
-//! its part and adds the functions that need others, too. In the order of a message:
+//! [`event_loop`] drives the ring. [`Engine`] is sans-io: it takes completions and the time, and
+//! collects operations in [`Engine::take_ops`]. The protocols live in [`crate::conn`].
 //!
-//! | module | job |
+//! | module | responsibility |
 //! |---|---|
-//! | `accept`, `proxied`, `handshakes`, `websocket`, `login`, `callouts` | a connection, until it may speak |
-//! | `receive`, `read`, `budget` | bytes, cut into operations and shared out over turns |
-//! | `publish`, `pipeline`, `mappings` | a message on its way to its recipients |
-//! | `subscribe`, `shadows`, `interest` | subscriptions, and what others are told of them |
-//! | `imports`, `services`, `request_info`, `answers` | requests to other accounts, and their answers |
-//! | `backpressure` | slow recipients, and the publishers that wait for them |
-//! | `flush`, `close` | bytes that leave, and connections that end |
-//! | `mqtt` | clients that speak MQTT |
-//! | `shard_messages`, `commands`, `events` | other shards and the control plane |
+//! | `dispatch`, `context` | calls into the protocol handlers, and the services they call back |
+//! | `handshake`, `auth` | connection setup and authentication |
+//! | `io`, `scheduling` | reads, writes and closes; budgets, backpressure and timers |
+//! | `pipeline`, `accounts` | the publish path, and imports between accounts |
+//! | `subscriptions` | subscriptions and interest propagation |
+//! | `jetstream` | hosts JetStream as an internal subscriber |
+//! | `mailbox`, `control` | messages from other shards and from the control plane |
+//! | `telemetry` | logs, traces and monitoring reports |
 //!
-//! Invariant: a connection's link and its session stand in the same slot. A slot is freed only when nothing is
-//! in flight on its socket and nothing in the tables names it.
+//! Invariant: a connection's link and session have the same slot. A slot is freed only when no
+//! operation is in flight on its socket and no table refers to it.
 
-mod accept;
-mod answers;
-mod backpressure;
-mod barrier;
-mod budget;
-mod callouts;
-mod client_log;
-mod close;
-mod commands;
+mod accounts;
+mod auth;
 mod context;
-mod dials;
+mod control;
 mod dispatch;
 pub mod event_loop;
-mod events;
-mod expiry;
-mod flush;
-mod handshakes;
-mod imports;
-mod interest;
-mod internal;
-mod jetstream_inbox;
-mod latency;
-mod login;
-mod mappings;
-mod message_traces;
-mod options;
-mod permissions;
+mod handshake;
+mod io;
+mod jetstream;
+mod mailbox;
 mod pipeline;
-mod proxied;
-mod publish;
-mod read;
-mod receive;
-mod recheck;
-mod relay;
-mod replies;
-mod report;
-mod request_info;
-mod requests;
-mod services;
-mod shadows;
-mod shard_messages;
-mod storing;
-mod subscribe;
-mod tallies;
-mod teardown;
-mod timers;
-mod trace;
-mod websocket;
+mod scheduling;
+mod subscriptions;
+mod telemetry;
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -88,11 +52,11 @@ use crate::routing::mailbox::{Inbound, Mailboxes};
 use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivered, Router};
 
-pub use callouts::{CalloutOutcome, CalloutRequest};
-pub use events::{ClientChange, ClientEvent};
-pub use handshakes::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
-pub use internal::{CALLOUT_ANSWERS, InternalCommand, Scope};
-pub use options::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
+pub use auth::callout::{CalloutOutcome, CalloutRequest};
+pub use control::events::{ClientChange, ClientEvent};
+pub use control::internal_client::{CALLOUT_ANSWERS, InternalCommand, Scope};
+pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
+pub use handshake::tls::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
 
 /// An event that a shard reports to the control plane.
 #[derive(Debug)]
@@ -137,43 +101,43 @@ pub struct Engine {
     sessions: SessionTable,
     router: Router,
     mail: Mailboxes<ShardCommand>,
-    incoming: shard_messages::Incoming,
-    memory: read::ReadMemory,
-    heard: read::Heard,
-    starved: receive::Starved,
-    budget: budget::Budget,
-    teardowns: teardown::Teardowns,
-    backpressure: backpressure::Backpressure,
-    sends: flush::Sends,
+    incoming: mailbox::Incoming,
+    memory: io::read::ReadMemory,
+    heard: io::read::Heard,
+    starved: io::receive::Starved,
+    budget: scheduling::budget::Budget,
+    teardowns: subscriptions::teardown::Teardowns,
+    backpressure: scheduling::backpressure::Backpressure,
+    sends: io::flush::Sends,
     interest: InterestTables,
     leafs: Leafs,
     gateways: Gateways,
     routes: Routes,
-    dials: dials::Dials,
-    barriers: barrier::Barriers,
-    relays: relay::Relays,
-    imports: imports::Imports,
-    answers: answers::AwaitedAnswers,
-    requests: requests::Requests,
-    storing: storing::Storing,
-    traces: message_traces::MessageTraces,
+    dials: handshake::dial::Dials,
+    barriers: subscriptions::cluster_barrier::Barriers,
+    relays: subscriptions::shard_barrier::Relays,
+    imports: accounts::jetstream_import::Imports,
+    answers: accounts::responses::AwaitedAnswers,
+    requests: pipeline::no_responders::Requests,
+    storing: jetstream::host::Storing,
+    traces: pipeline::message_trace::MessageTraces,
     mqtt: MqttState,
     /// Subscriptions of the server itself.
     internal_subscriptions: usize,
-    events: events::PendingEvents,
+    events: control::events::PendingEvents,
     closed: VecDeque<ConnectionReport>,
-    rechecks: recheck::Rechecks,
+    rechecks: auth::reload::Rechecks,
     /// Clients about whom a service was asked, and has not answered.
     callouts: usize,
-    handshakes: handshakes::Handshakes,
-    proxied: proxied::Proxied,
-    upgrades: websocket::Upgrades,
-    timers: timers::Timers,
-    accepting: accept::Accepting,
-    tallies: tallies::Tallies,
+    handshakes: handshake::tls::Handshakes,
+    proxied: handshake::proxy_protocol::Proxied,
+    upgrades: handshake::websocket::Upgrades,
+    timers: scheduling::timers::Timers,
+    accepting: handshake::accept::Accepting,
+    tallies: telemetry::account_stats::Tallies,
     counters: Counters,
-    latency: latency::Latencies,
-    log_throttle: client_log::LogThrottle,
+    latency: telemetry::latency::Latencies,
+    log_throttle: telemetry::log::LogThrottle,
 }
 
 impl Engine {
@@ -188,7 +152,7 @@ impl Engine {
         now: Time,
     ) -> Self {
         let mut router = Router::new(
-            backpressure::marks(&options.outbound),
+            scheduling::backpressure::marks(&options.outbound),
             Arc::clone(&options.accounts),
             seed,
         );
@@ -206,41 +170,41 @@ impl Engine {
             sessions: SessionTable::default(),
             router,
             mail,
-            incoming: shard_messages::Incoming::default(),
-            memory: read::ReadMemory::default(),
-            heard: read::Heard::default(),
-            starved: receive::Starved::default(),
-            budget: budget::Budget::new(),
-            teardowns: teardown::Teardowns::default(),
-            backpressure: backpressure::Backpressure::new(now),
-            sends: flush::Sends::default(),
+            incoming: mailbox::Incoming::default(),
+            memory: io::read::ReadMemory::default(),
+            heard: io::read::Heard::default(),
+            starved: io::receive::Starved::default(),
+            budget: scheduling::budget::Budget::new(),
+            teardowns: subscriptions::teardown::Teardowns::default(),
+            backpressure: scheduling::backpressure::Backpressure::new(now),
+            sends: io::flush::Sends::default(),
             interest: InterestTables::new(seed),
             leafs: Leafs::default(),
             gateways: Gateways::new(seed),
             routes: Routes::default(),
-            dials: dials::Dials::default(),
-            barriers: barrier::Barriers::default(),
-            relays: relay::Relays::default(),
-            imports: imports::Imports::default(),
-            answers: answers::AwaitedAnswers::default(),
-            requests: requests::Requests::default(),
-            storing: storing::Storing::default(),
-            traces: message_traces::MessageTraces::default(),
+            dials: handshake::dial::Dials::default(),
+            barriers: subscriptions::cluster_barrier::Barriers::default(),
+            relays: subscriptions::shard_barrier::Relays::default(),
+            imports: accounts::jetstream_import::Imports::default(),
+            answers: accounts::responses::AwaitedAnswers::default(),
+            requests: pipeline::no_responders::Requests::default(),
+            storing: jetstream::host::Storing::default(),
+            traces: pipeline::message_trace::MessageTraces::default(),
             mqtt: MqttState::new(copies, seed),
             internal_subscriptions: 0,
-            events: events::PendingEvents::default(),
+            events: control::events::PendingEvents::default(),
             closed: VecDeque::new(),
-            rechecks: recheck::Rechecks::new(seed, hashing),
+            rechecks: auth::reload::Rechecks::new(seed, hashing),
             callouts: 0,
-            handshakes: handshakes::Handshakes::new(seed),
-            proxied: proxied::Proxied::default(),
-            upgrades: websocket::Upgrades::new(seed),
-            timers: timers::Timers::new(now),
-            accepting: accept::Accepting::default(),
-            tallies: tallies::Tallies::default(),
+            handshakes: handshake::tls::Handshakes::new(seed),
+            proxied: handshake::proxy_protocol::Proxied::default(),
+            upgrades: handshake::websocket::Upgrades::new(seed),
+            timers: scheduling::timers::Timers::new(now),
+            accepting: handshake::accept::Accepting::default(),
+            tallies: telemetry::account_stats::Tallies::default(),
             counters: Counters::default(),
-            latency: latency::Latencies::default(),
-            log_throttle: client_log::LogThrottle::default(),
+            latency: telemetry::latency::Latencies::default(),
+            log_throttle: telemetry::log::LogThrottle::default(),
         }
     }
 
@@ -251,7 +215,7 @@ impl Engine {
         self.router.now = now;
         self.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
-        self.heard = read::Heard::default();
+        self.heard = io::read::Heard::default();
         self.continue_teardowns();
         conn::route::decode_deferred(self);
     }
@@ -266,7 +230,7 @@ impl Engine {
             Outcome::Received { bytes } => self.received(token, &bytes),
             Outcome::ReceiveEnded { reason } => self.receive_ended(token, reason),
             Outcome::Sent { batch, bytes, error, copied, timely } => {
-                self.sent(token, flush::Sent { batch, bytes, error, copied, timely });
+                self.sent(token, io::flush::Sent { batch, bytes, error, copied, timely });
             }
             Outcome::Writable => self.has_room(token),
             Outcome::Connected { socket } => self.connected(token, Ok(socket)),

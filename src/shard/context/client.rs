@@ -7,7 +7,7 @@ use crate::conn::client::ClientContext;
 use crate::proto::client::{ParseError, Publish};
 use crate::proto::connect::Connect;
 use crate::shard::Engine;
-use crate::shard::trace::Way;
+use crate::shard::telemetry::protocol_trace::Way;
 
 impl ClientContext for Engine {
     #[inline]

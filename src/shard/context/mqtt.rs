@@ -8,7 +8,7 @@ use crate::conn::mqtt::{MqttContext, MqttState};
 use crate::proto::encode::Violation;
 use crate::routing::router::{InterestKey, Message};
 use crate::shard::Engine;
-use crate::shard::answers::Question;
+use crate::shard::accounts::responses::Question;
 
 impl MqttContext for Engine {
     #[inline]

@@ -13,7 +13,7 @@ use crate::conn::{Disconnect, EngineOptions, Input, Parts};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{InterestKey, LostRoute};
 use crate::routing::sublist::{Owner, Subscription};
-use crate::shard::teardown::EndedSession;
+use crate::shard::subscriptions::teardown::EndedSession;
 use crate::shard::{Engine, ShardEvent};
 
 use super::parts;

@@ -10,6 +10,10 @@
 //! [`Policy`]. As in nats-server, permissions apply to the mapped subject.
 
 mod authorize;
+pub(super) mod deliver;
+pub(super) mod mappings;
+pub(super) mod message_trace;
+pub(super) mod no_responders;
 
 use ring::Token;
 
@@ -23,8 +27,8 @@ use crate::routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use super::Engine;
-use super::message_traces::{TraceDecision, TraceRequest};
-use super::request_info::Told;
+use super::accounts::request_info::Told;
+use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
 const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);

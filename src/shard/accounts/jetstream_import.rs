@@ -1,0 +1,213 @@
+//! Requests of an account's clients to JetStream, which lives in the system account of other servers.
+//!
+//! A request to `$JS.API.>` leaves its account for the system account with a reply of this shard's
+//! making; the answer finds its way back by that. Pulls, resets of consumers and direct reads stay in their
+//! account, where the servers that store the stream listen themselves.
+//!
+//! Requests that come before what they are for are tried again a few times.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use ring::{Time, Token};
+
+use super::request_info::Told;
+use super::responses::Question;
+use crate::auth::account::imports::Answers;
+use crate::auth::permissions::Principal;
+use crate::base::api::{self, JsOp};
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::SubjectBuf;
+use crate::conn::Timer;
+use crate::proto::headers;
+use crate::routing::router::{Delivery, Message, Origin};
+use crate::shard::Engine;
+
+/// Requests of one account that may wait for a retry.
+const DEFERRED_MAX: usize = 1024;
+/// How soon a request is tried again, and how often.
+const AGAIN_AFTER: Duration = Duration::from_millis(20);
+const TRIES: u32 = 6;
+const PREFIX: &[u8] = b"$JS.API.";
+
+/// A request to a stream or consumer that is not known here yet.
+struct Deferred {
+    client: Token,
+    account: AccountId,
+    subject: SubjectBuf,
+    reply: SubjectBuf,
+    header_len: Option<u32>,
+    body: Box<[u8]>,
+    tries: u32,
+}
+
+/// Requests that came too early.
+#[derive(Default)]
+pub(crate) struct Imports {
+    /// Requests that are tried again, in the order in which they are due.
+    deferred: VecDeque<(Time, Deferred)>,
+    /// How many of them each account has.
+    counts: BTreeMap<AccountId, usize>,
+}
+
+/// Whether a subject of a client is for JetStream's interface in the system account.
+///
+/// Administrative requests are not: forwarding them would lend a tenant the system account's rights.
+pub(crate) fn is_imported(subject: &[u8]) -> bool {
+    tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
+}
+
+fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
+    api::resolve(AccountId::GLOBAL, subject)?.jetstream()
+}
+
+impl Engine {
+    /// Whether servers that store answer what clients of an account publish there.
+    pub(crate) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
+        account != AccountId::SYSTEM
+            && self.options.accounts.get(account).jetstream
+            && !self.options.answers_jetstream()
+            && is_imported(subject)
+    }
+
+    /// Takes a client's message to the other accounts that want it: to the system account, if it is a request to
+    /// JetStream, and to services.
+    pub(crate) fn import(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        if message.subject.first() != Some(&b'$') && !self.options.accounts.has_rules() {
+            return Delivery::default();
+        }
+        if self.is_for_jetstream(message.account, message.subject) {
+            return self.ask_jetstream(slot, message);
+        }
+        self.ask_services(slot, wants_responders, message)
+    }
+
+    fn ask_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
+        let subject = message.subject;
+        self.note_step(message.traced, |it| it.asked(AccountId::SYSTEM, subject, subject));
+        if message.traced.is_some_and(|it| it.is_probe) {
+            return Delivery::default();
+        }
+        let reply = message.reply.map(|reply| {
+            // No 503 on eviction: JetStream may have responded in the account itself.
+            let asked = Question { client: None, ..Question::of(message, reply) };
+            self.expect_answer(AccountId::SYSTEM, Answers::default(), asked)
+        });
+        let (header_len, body) =
+            self.export_request(slot, message, Told::Client, headers::TRACE_DISABLED);
+        let imported = Message {
+            account: AccountId::SYSTEM,
+            reply: reply.as_deref(),
+            header_len: Some(header_len),
+            body: &body,
+            block: None,
+            origin: Origin::Client { slot, echo: true },
+            traced: None,
+            ..*message
+        };
+        let delivery = self.deliver(self.links.token(slot), false, &imported);
+        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+            self.answers.give_up(&reply);
+        }
+        self.backpressure.note_shards(delivery.shards);
+        delivery
+    }
+
+    /// Puts off a request that no subscriber wants: the answer to the making of a consumer comes by one
+    /// connection and the interest of that consumer by another, so a quick client may be ahead of it.
+    /// Says whether it did.
+    pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
+        let jetstream = message.subject.starts_with(PREFIX)
+            && self.options.accounts.get(message.account).jetstream
+            && !self.options.answers_jetstream()
+            && !self.routes.registered().is_empty();
+        let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
+        if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
+            || message.traced.is_some()
+            || self.imports.counts.get(&message.account).is_some_and(|it| *it >= DEFERRED_MAX)
+        {
+            return false;
+        }
+        let deferred = Deferred {
+            client: self.links.token(slot),
+            account: message.account,
+            subject: message.subject.into(),
+            reply: reply.into(),
+            header_len: message.header_len,
+            body: message.body.into(),
+            tries: 1,
+        };
+        self.put_off(deferred);
+        true
+    }
+
+    fn put_off(&mut self, deferred: Deferred) {
+        let (due, client) = (self.now + AGAIN_AFTER, deferred.client);
+        *self.imports.counts.entry(deferred.account).or_default() += 1;
+        self.imports.deferred.push_back((due, deferred));
+        self.timers.schedule(due, client, Timer::Deferred);
+    }
+
+    /// Tries requests again whose time has come.
+    pub(crate) fn try_deferred(&mut self) {
+        while let Some((due, _)) = self.imports.deferred.front()
+            && *due <= self.now
+            && let Some((_, mut deferred)) = self.imports.deferred.pop_front()
+        {
+            let Deferred { client, account, subject, reply, header_len, body, .. } = &deferred;
+            self.imports.counts.entry(*account).and_modify(|count| *count -= 1);
+            let slot = ConnSlot::of(*client);
+            if !self.links.is_live(*client) {
+                continue;
+            }
+            let message = Message {
+                account: *account,
+                subject,
+                reply: Some(reply),
+                header_len: *header_len,
+                body,
+                block: None,
+                origin: Origin::Client { slot, echo: true },
+                principal: Principal::User,
+                traced: None,
+            };
+            let delivery = self.deliver(*client, false, &message);
+            if !delivery.has_no_recipient() {
+                continue;
+            }
+            if deferred.tries < TRIES {
+                deferred.tries += 1;
+                self.put_off(deferred);
+            } else {
+                self.counters.unrouted_msgs += 1;
+                self.send_no_responders(slot, *account, reply, subject);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn requests_to_consumers_and_direct_reads_stay_in_their_account() {
+        let check = |subject: &str, expected: bool| {
+            assert_eq!(is_imported(subject.as_bytes()), expected, "{subject}");
+        };
+        check("$JS.API.INFO", true);
+        check("$JS.API.STREAM.CREATE.S", true);
+        check("$JS.API.CONSUMER.MSG.NEXT.S.C", false);
+        check("$JS.API.CONSUMER.RESET.S.C", false);
+        check("$JS.API.DIRECT.GET.S", false);
+        check("$JS.ACK.S.C.1.1.1.1.1", false);
+        check("$JS.API.SERVER.REMOVE", false);
+        check("$JS.API.STREAM.DELETE.S.x", false);
+        check("orders", false);
+    }
+}

@@ -1,0 +1,128 @@
+//! The header that tells a service in another account who asks.
+
+use std::net::SocketAddr;
+
+use ring::Time;
+
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::proto::headers;
+use crate::routing::router::Message;
+use crate::shard::Engine;
+
+/// How much a service is told.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Told {
+    /// The client's account, and the one that it came by, if that is another one.
+    Account {
+        /// The last account that imported the service.
+        by: AccountId,
+    },
+    /// Everything about the client.
+    Client,
+}
+
+impl Engine {
+    /// The body with a header that names the client that asks; one that the client wrote itself is left out.
+    pub(crate) fn with_request_info(
+        &self,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        told: Told,
+    ) -> (u32, Vec<u8>) {
+        let (header_len, info) = (message.header_len.unwrap_or(0), self.request_info(slot, told));
+        headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
+    }
+
+    /// The header length and body of a request in the account of its service. A trace destination
+    /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
+    pub(crate) fn export_request(
+        &self,
+        slot: ConnSlot,
+        message: &Message<'_>,
+        told: Told,
+        trace_dest: &[u8],
+    ) -> (u32, Vec<u8>) {
+        let (header_len, body) = self.with_request_info(slot, message, told);
+        if message.traced.is_some() || headers::requests_trace(message.headers()) {
+            return headers::with(&body, header_len, headers::TRACE_DEST, trace_dest);
+        }
+        (header_len, body)
+    }
+
+    fn request_info(&self, slot: ConnSlot, told: Told) -> Vec<u8> {
+        let Some(client) = self.sessions.client(slot) else { return Vec::new() };
+        let accounts = &self.options.accounts;
+        let acc = accounts.name(client.account);
+        let rtt = u64::try_from(client.pings.rtt.as_nanos()).unwrap_or(u64::MAX);
+        if let Told::Account { by } = told {
+            let svc = if by == client.account { "" } else { accounts.name(by) };
+            return serde_json::to_vec(&AccountInfo { acc, svc, rtt }).unwrap_or_default();
+        }
+        let about = client.about.as_deref();
+        let said = |text: Option<&str>| text.unwrap_or_default().to_owned();
+        let info = ClientInfo {
+            start: format_time(client.start),
+            host: host(client.peer),
+            id: client.cid,
+            acc,
+            user: said(about.map(|about| &*about.user)),
+            name: said(about.map(|about| &*about.name)),
+            lang: said(about.map(|about| &*about.lang)),
+            ver: said(about.map(|about| &*about.version)),
+            rtt,
+            server: &self.options.server_name,
+            cluster: &self.options.cluster_name,
+            kind: "Client",
+            client_type: "nats",
+        };
+        serde_json::to_vec(&info).unwrap_or_default()
+    }
+}
+
+/// The facts that a service is told of a client whose account does not share more.
+#[derive(serde::Serialize)]
+struct AccountInfo<'a> {
+    acc: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    svc: &'a str,
+    #[serde(skip_serializing_if = "is_unknown")]
+    rtt: u64,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+const fn is_unknown(rtt: &u64) -> bool {
+    *rtt == 0
+}
+
+/// The facts that a JetStream server wants to know of the client that asks. The names are those of the
+/// header.
+#[derive(serde::Serialize)]
+struct ClientInfo<'a> {
+    start: String,
+    host: String,
+    id: u64,
+    acc: &'a str,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    user: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    name: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    lang: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    ver: String,
+    rtt: u64,
+    server: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    cluster: &'a str,
+    kind: &'static str,
+    client_type: &'static str,
+}
+
+fn host(peer: SocketAddr) -> String {
+    peer.ip().to_string()
+}
+
+fn format_time(time: Time) -> String {
+    let nanos = i128::from(time.nanos());
+    jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())
+}

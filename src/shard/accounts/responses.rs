@@ -1,0 +1,277 @@
+//! Answers that come from other accounts.
+//!
+//! A request that leaves its account takes a reply subject of this shard's making with it, `_R_.<shard>.<request>`,
+//! by which the answer finds its way back.
+//!
+//! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
+//! of that pair fails with status 503; other accounts are not affected.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::{Time, Token};
+
+use crate::auth::account::imports::Answers;
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
+use crate::shard::Engine;
+
+/// Pending requests from one account to another, per shard.
+const WAITING_MAX: usize = 16_384;
+/// Bytes of their subjects and reply subjects.
+const WAITING_BYTES_MAX: usize = 8 << 20;
+/// The server's number for the subscriptions to which answers come.
+pub(crate) const ANSWERS: u32 = WITH_LINE_END - 1;
+
+/// Reply subjects that only servers make.
+const PREFIX: &[u8] = b"_R_.";
+const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
+
+/// Six characters that tell requests, or shards, apart.
+type Name = [u8; 6];
+
+/// Requests whose answers have not come.
+#[derive(Default)]
+pub(crate) struct AwaitedAnswers {
+    /// This shard's part of the replies; none before the first request.
+    shard: Option<Name>,
+    /// Accounts in which this shard listens for answers.
+    heard_in: Vec<AccountId>,
+    waiting: HashMap<Name, Waiting, FixedState>,
+    /// Usage by requesting and responding account.
+    quotas: BTreeMap<(AccountId, AccountId), Quota>,
+}
+
+/// The pending requests from one account to another.
+#[derive(Default)]
+struct Quota {
+    /// Oldest first. Some may have been answered.
+    order: VecDeque<Name>,
+    count: usize,
+    bytes: usize,
+}
+
+struct Waiting {
+    /// The account that answers.
+    from: AccountId,
+    asked: Question,
+    answers: Answers,
+    due: Time,
+    /// The client to notify if the request is evicted.
+    requester: Option<Token>,
+}
+
+impl Waiting {
+    const fn accounts(&self) -> (AccountId, AccountId) {
+        (self.asked.account, self.from)
+    }
+
+    fn bytes(&self) -> usize {
+        self.asked.subject.len() + self.asked.reply.len()
+    }
+}
+
+/// A request as the client sent it.
+#[derive(Clone)]
+pub(crate) struct Question {
+    pub(crate) account: AccountId,
+    pub(crate) subject: SubjectBuf,
+    pub(crate) reply: SubjectBuf,
+    /// The connection of this shard that sent it.
+    pub(crate) client: Option<ConnSlot>,
+}
+
+impl Question {
+    /// A message that wants answers for `reply`.
+    pub(crate) fn of(message: &Message<'_>, reply: &Subject) -> Self {
+        let (account, subject) = (message.account, message.subject.into());
+        Self { account, subject, reply: reply.into(), client: message.origin.client() }
+    }
+}
+
+impl AwaitedAnswers {
+    /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
+    fn insert(&mut self, name: Name, request: Waiting, now: Time) -> Vec<Waiting> {
+        self.remove(name);
+        let quota = self.quotas.entry(request.accounts()).or_default();
+        let is_ours = |it: &&Waiting| it.accounts() == request.accounts();
+        let mut evicted = Vec::new();
+        while let Some(oldest) = quota.order.front() {
+            if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
+                let is_full = quota.count >= WAITING_MAX || quota.bytes >= WAITING_BYTES_MAX;
+                if waiting.due > now && !is_full {
+                    break;
+                }
+                quota.count -= 1;
+                quota.bytes -= waiting.bytes();
+                evicted.extend(self.waiting.remove(oldest).filter(|it| it.due > now));
+            }
+            quota.order.pop_front();
+        }
+        if quota.order.len() >= 2 * WAITING_MAX {
+            quota.order.retain(|name| self.waiting.contains_key(name));
+        }
+        quota.order.push_back(name);
+        quota.count += 1;
+        quota.bytes += request.bytes();
+        self.waiting.insert(name, request);
+        evicted
+    }
+
+    fn remove(&mut self, name: Name) -> Option<Waiting> {
+        let waiting = self.waiting.remove(&name)?;
+        let quota = self.quotas.get_mut(&waiting.accounts())?;
+        quota.count -= 1;
+        quota.bytes -= waiting.bytes();
+        Some(waiting)
+    }
+
+    /// Takes out a request that has found no subscriber, by the reply subject that it was given.
+    pub(crate) fn give_up(&mut self, reply: &[u8]) -> Option<Question> {
+        let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
+        self.remove(*name).map(|waiting| waiting.asked)
+    }
+}
+
+impl Engine {
+    /// The reply subject in another account under which answers for a client come back.
+    pub(crate) fn expect_answer(
+        &mut self,
+        from: AccountId,
+        answers: Answers,
+        asked: Question,
+    ) -> SubjectBuf {
+        let shard = match self.answers.shard {
+            Some(shard) => shard,
+            None => self.random_name(),
+        };
+        self.answers.shard = Some(shard);
+        if !self.answers.heard_in.contains(&from) {
+            self.answers.heard_in.push(from);
+            let subject = [PREFIX, &shard, b".>"].concat();
+            let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
+            self.announce(key, 1);
+            self.subscribe_internal(ANSWERS, key);
+        }
+        let request = self.random_name();
+        let due = self.now + answers.threshold;
+        let requester = asked.client.filter(|slot| self.wants_no_responders(*slot));
+        let requester = requester.map(|slot| self.links.token(slot));
+        let waiting = Waiting { from, asked, answers, due, requester };
+        for Waiting { asked, requester, .. } in self.answers.insert(request, waiting, self.now) {
+            if let Some(slot) = requester.filter(|it| self.links.is_live(*it)).map(ConnSlot::of) {
+                self.send_no_responders(slot, asked.account, &asked.reply, &asked.subject);
+            }
+        }
+        SubjectBuf::new([PREFIX, &shard, b".", &request].concat()).expect("names are alphanumeric")
+    }
+
+    /// An answer has come: it goes where it was asked for.
+    pub(crate) fn pass_answer(&mut self, answer: &Delivered) {
+        let Some(name) = answer.subject.last_chunk::<6>() else { return };
+        let Some(waiting) = self.answers.waiting.get_mut(name) else { return };
+        if waiting.from != answer.account {
+            return;
+        }
+        let is_late = waiting.due <= self.now;
+        waiting.requester = None;
+        waiting.due = self.now + waiting.answers.threshold;
+        let Question { account, reply, .. } = waiting.asked.clone();
+        if is_late || answer.body.is_empty() || !waiting.answers.are_many {
+            self.answers.remove(*name);
+        }
+        if is_late {
+            return;
+        }
+        // Such a reply is no client's. To follow it could take as many steps as requests wait.
+        let back = answer.reply.as_deref().filter(|back| !back.starts_with(PREFIX));
+        let back = back.and_then(|back| self.reply_to_answer(answer, account, back));
+        let body = [&answer.body[..], b"\r\n"].concat();
+        self.publish_internal(&Message {
+            account,
+            subject: &reply,
+            reply: back.as_deref(),
+            header_len: Some(answer.header_len).filter(|len| *len > 0),
+            body: &body,
+            block: None,
+            origin: Origin::Internal,
+            principal: if answer.principal.may_be_stored() {
+                Principal::Delivery
+            } else {
+                Principal::Response
+            },
+            traced: None,
+        });
+    }
+
+    /// The subject by which an account that got an answer can answer in its turn.
+    fn reply_to_answer(
+        &mut self,
+        answer: &Delivered,
+        asker: AccountId,
+        back: &[u8],
+    ) -> Option<SubjectBuf> {
+        let back = Subject::new(back).ok()?;
+        // Messages of streams are acknowledged by the subject that they bring.
+        if back.starts_with(b"$JS.ACK.") {
+            return Some(back.into());
+        }
+        let (account, subject) = (answer.account, SubjectBuf::new(&*answer.subject).ok()?);
+        let asked = Question { account, subject, reply: back.into(), client: None };
+        Some(self.expect_answer(asker, Answers::default(), asked))
+    }
+
+    fn random_name(&mut self) -> Name {
+        std::array::from_fn(|_| DIGITS[self.random.usize(..DIGITS.len())])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn name(number: usize) -> Name {
+        let digits = format!("{number:06}");
+        *digits.as_bytes().first_chunk().unwrap()
+    }
+
+    fn ask(answers: &mut AwaitedAnswers, number: usize, now: Time) {
+        let (account, reply) = (AccountId::GLOBAL, Subject::from_static("a").into());
+        let asked =
+            Question { account, subject: Subject::from_static("a").into(), reply, client: None };
+        let due = now + Answers::default().threshold;
+        let waiting =
+            Waiting { from: account, asked, answers: Answers::default(), due, requester: None };
+        answers.insert(name(number), waiting, now);
+    }
+
+    fn queued(answers: &AwaitedAnswers) -> usize {
+        answers.quotas.values().map(|quota| quota.order.len()).sum()
+    }
+
+    #[test]
+    fn the_oldest_requests_go_when_too_many_wait() {
+        let mut answers = AwaitedAnswers::default();
+        (0..WAITING_MAX + 10).for_each(|number| ask(&mut answers, number, Time::ZERO));
+        assert_eq!(answers.waiting.len(), WAITING_MAX);
+        assert!(!answers.waiting.contains_key(&name(9)) && answers.waiting.contains_key(&name(10)));
+        ask(&mut answers, 0, Time::ZERO + Answers::default().threshold);
+        assert_eq!((answers.waiting.len(), queued(&answers)), (1, 1), "all others are late");
+    }
+
+    #[test]
+    fn answered_requests_take_no_memory_behind_one_that_waits() {
+        let mut answers = AwaitedAnswers::default();
+        ask(&mut answers, 0, Time::ZERO);
+        for number in 1..5 * WAITING_MAX {
+            ask(&mut answers, number, Time::ZERO);
+            let reply = [PREFIX, b"shard0.", &name(number)].concat();
+            assert!(answers.give_up(&reply).is_some());
+            assert!(queued(&answers) <= 2 * WAITING_MAX);
+        }
+        assert!(answers.waiting.contains_key(&name(0)));
+    }
+}

@@ -1,0 +1,125 @@
+//! Requests to services of other accounts.
+//!
+//! A message that an account's import covers is published once more, in the account that has the service. An
+//! import there may take it further. Each import serves a message once, so there are no circles.
+
+use std::sync::Arc;
+
+use super::request_info::Told;
+use super::responses::Question;
+use crate::auth::account::imports::{Answers, ServiceImport};
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::{self, Subject, SubjectBuf};
+use crate::proto::headers;
+use crate::routing::router::{Delivery, Message, Origin, Traced};
+use crate::shard::Engine;
+
+/// A client's message on its way to services.
+struct Request<'a> {
+    slot: ConnSlot,
+    message: &'a Message<'a>,
+    /// The client wants to be told when no subscriber takes it.
+    wants_responders: bool,
+    /// The trace, unless an earlier import in the chain does not allow tracing.
+    traced: Option<Traced>,
+}
+
+impl Engine {
+    /// Takes a client's message to the services that its account imports under that subject.
+    #[cold]
+    pub(crate) fn ask_services(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        let mut all = Delivery::default();
+        if self.options.accounts.get(message.account).services.is_empty() {
+            return all;
+        }
+        let accounts = Arc::clone(&self.options.accounts);
+        let mut used: Vec<&Arc<ServiceImport>> = Vec::new();
+        let mut next = vec![(message.account, SubjectBuf::from(message.subject), message.traced)];
+        while let Some((account, subject, traced)) = next.pop() {
+            let request = Request { slot, message, wants_responders, traced };
+            for service in &accounts.get(account).services {
+                if used.iter().any(|other| Arc::ptr_eq(other, service)) {
+                    continue;
+                }
+                let Some(wanted) = service.request(&subject) else { continue };
+                let Some(exporter) = accounts.find(service.exporter.as_bytes()) else { continue };
+                used.push(service);
+                let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
+                all.add(&self.ask(&request, (account, service), (exporter, &wanted)));
+                next.push((exporter, wanted, traced.filter(|_| service.allow_trace)));
+            }
+        }
+        if !used.is_empty()
+            && let Some(publisher) = self.sessions.publisher_mut(slot)
+        {
+            // The next message with this line must come here, too.
+            publisher.forget_last_publish();
+        }
+        self.backpressure.note_shards(all.shards);
+        all
+    }
+
+    /// The subject by which servers tell the way of a request from the account of its service to the subscriber in the
+    /// account that asks.
+    fn trace_dest_in(
+        &mut self,
+        exporter: AccountId,
+        message: &Message<'_>,
+        traced: Option<Traced>,
+    ) -> Option<SubjectBuf> {
+        let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
+        let dest = Subject::parse(dest.filter(|dest| subject::is_valid_literal(dest))?).ok()?;
+        let answers = Answers { are_many: true, ..Answers::default() };
+        Some(self.expect_answer(
+            exporter,
+            answers,
+            Question { client: None, ..Question::of(message, dest) },
+        ))
+    }
+
+    /// Publishes a request in the account of a service, which another account has imported.
+    fn ask(
+        &mut self,
+        request: &Request<'_>,
+        (importer, service): (AccountId, &ServiceImport),
+        (exporter, subject): (AccountId, &Subject),
+    ) -> Delivery {
+        let Request { slot, message, wants_responders, traced } = *request;
+        self.note_step(traced, |it| it.asked(exporter, message.subject, subject));
+        let traced = traced.filter(|_| service.allow_trace);
+        if traced.is_none() && message.traced.is_some_and(|it| it.is_probe) {
+            return Delivery::default();
+        }
+        let told = if service.is_informed { Told::Client } else { Told::Account { by: importer } };
+        let dest = self.trace_dest_in(exporter, message, traced);
+        let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
+        let (header_len, body) = self.export_request(slot, message, told, dest);
+        let reply = message.reply.map(|reply| {
+            self.expect_answer(exporter, service.answers, Question::of(message, reply))
+        });
+        // A subscriber in the client's own account is one, too.
+        let asks = wants_responders && !self.router.has_interest(message.account, message.subject);
+        let asked = Message {
+            account: exporter,
+            subject,
+            reply: reply.as_deref(),
+            header_len: Some(header_len),
+            body: &body,
+            block: None,
+            origin: Origin::Client { slot, echo: true },
+            principal: Principal::User,
+            traced,
+        };
+        let delivery = self.deliver(self.links.token(slot), asks, &asked);
+        if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
+            self.answers.give_up(&reply);
+        }
+        delivery
+    }
+}

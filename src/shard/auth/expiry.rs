@@ -1,0 +1,32 @@
+//! Clients whose rights end at a time: that of their JWT, or of their account's.
+
+use ring::Token;
+
+use crate::base::close::{CloseReason, ErrorText};
+use crate::base::ids::ConnSlot;
+use crate::conn::{Disconnect, Timer};
+use crate::shard::Engine;
+
+impl Engine {
+    /// Closes the client when its rights end, if they do.
+    pub(crate) fn await_expiry(&mut self, token: Token) {
+        let client = self.sessions.client_mut(ConnSlot::of(token));
+        if let Some(next) = client.and_then(|client| client.look_at_expiry_next(self.now)) {
+            self.timers.schedule(next, token, Timer::Expiry);
+        }
+    }
+
+    pub(crate) fn expiry_due(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        match self.sessions.client(slot).and_then(|client| client.expiry) {
+            Some(expiry) if expiry.at <= self.now => self.close(slot, expired(expiry.is_account)),
+            Some(_) | None => self.await_expiry(token),
+        }
+    }
+}
+
+/// The end of a client whose rights are over, or those of its whole account.
+pub(crate) const fn expired(is_account: bool) -> Disconnect {
+    let error = Some(ErrorText::expired(is_account));
+    Disconnect { reason: CloseReason::AuthenticationExpired, error }
+}

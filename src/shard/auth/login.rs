@@ -1,0 +1,248 @@
+//! Logins. Every accepted connection but a route gets its verdict from `authenticate` and its
+//! identity from `open_session`, whatever its listener and protocol.
+
+use ring::{Time, Token};
+
+use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict};
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::work;
+use crate::conn::{self, Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
+use crate::proto::client::may_be_connect;
+use crate::proto::connect::Connect;
+use crate::proto::quote::Quoted;
+use crate::shard::Engine;
+
+impl Engine {
+    /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are valid.
+    pub(crate) fn check_client_login(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+        refusal: Option<CloseReason>,
+    ) -> Result<(), Disconnect> {
+        self.store_login(slot, connect);
+        let verdict = self.authenticate(slot);
+        // As with the peer, only clients that may log in are told of it. Nothing is hashed for that.
+        match (refusal, verdict) {
+            (Some(reason), verdict) if self.judge_of(slot, &verdict).is_some() => {
+                Err(reason.into())
+            }
+            (Some(reason), Verdict::Accepted(identity)) => {
+                self.open_session(slot, identity);
+                Err(reason.into())
+            }
+            (Some(reason), Verdict::Hash(_)) => Err(reason.into()),
+            (_, verdict) => self.log_in(slot, verdict),
+        }
+    }
+
+    /// Logs in an MQTT client, a leaf node or a gateway.
+    pub(crate) fn check_login(
+        &mut self,
+        slot: ConnSlot,
+        connect: Connect,
+    ) -> Result<(), Disconnect> {
+        self.store_login(slot, connect);
+        self.log_in(slot, self.authenticate(slot))
+    }
+
+    /// Keeps the credentials of a CONNECT, which a reload checks again.
+    fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
+        self.add_cookies(slot, &mut connect);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let auth = self.options.auth_of(client);
+        let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
+        // Clients with a JWT send it to every server.
+        let jwt = jwt.filter(|_| auth.wants_jwt());
+        if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
+            self.budget.spend(work::SIGNATURE);
+        }
+        client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
+        client.is_by_service = false;
+    }
+
+    /// The credentials of a connection, and the authenticator of its listener.
+    pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
+        let client = self.sessions.client(slot)?;
+        Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.now)))
+    }
+
+    /// Checks the credentials of a connection.
+    fn authenticate(&self, slot: ConnSlot) -> Verdict {
+        let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
+        let verdict = auth.check(&credentials);
+        if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
+            && auth.maps_certificate(&credentials)
+            && identity.user.as_deref() != Some(claimed)
+            && let Some(client) = self.sessions.client(slot)
+        {
+            let (label, claimed) = (self.label(client), Quoted(claimed.as_bytes()));
+            tracing::warn!(
+                "{label} - User {claimed} found in connect proto, but user required from cert"
+            );
+        }
+        verdict
+    }
+
+    /// Screens the input of a connection that has no identity. Returns whether its protocol may
+    /// parse the next operation, which is then part of the handshake unless the session is open.
+    #[cold]
+    pub(crate) fn screen_input(
+        &mut self,
+        slot: ConnSlot,
+        bytes: &[u8],
+    ) -> Result<bool, Disconnect> {
+        self.reject_plaintext(slot)?;
+        let Some(client) = self.sessions.client_mut(slot) else { return Ok(false) };
+        match (client.kind, client.phase) {
+            (ConnectionKind::Client | ConnectionKind::WebSocket, Phase::Greeted)
+                if !may_be_connect(bytes) =>
+            {
+                self.admit_anonymous(slot).map(|()| true)
+            }
+            // A hub sends its verdict in band.
+            (ConnectionKind::OutboundLeaf, _) | (_, Phase::Greeted | Phase::Open(_)) => Ok(true),
+            (_, Phase::Verifying | Phase::Judged) => {
+                client.publisher.pause(PauseReason::Login);
+                Ok(false)
+            }
+        }
+    }
+
+    /// Logs in a client that has sent no CONNECT, if its listener allows that.
+    pub(crate) fn admit_anonymous(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
+        let Some((auth, credentials)) = self.credentials(slot) else { return Ok(()) };
+        let verdict = self.authenticate(slot);
+        if auth.allows_implicit_login(credentials.connection)
+            && self.judge_of(slot, &verdict).is_none()
+            && let Verdict::Accepted(identity) = verdict
+        {
+            self.open_session(slot, identity);
+            return Ok(());
+        }
+        Err(CloseReason::AuthenticationFailure.into())
+    }
+
+    pub(crate) fn log_in(&mut self, slot: ConnSlot, verdict: Verdict) -> Result<(), Disconnect> {
+        if let Some(account) = self.judge_of(slot, &verdict) {
+            return self.call_out(slot, account);
+        }
+        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
+        match verdict {
+            Verdict::Accepted(identity) => self.accept_login(slot, identity)?,
+            Verdict::Rejected => {
+                client.show_claimed_user();
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Unsigned(error) => {
+                self.log_debug(slot, error);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Uncertified(error) => {
+                self.log_debug(slot, error);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Untrusted(refusal) => {
+                self.log_debug(slot, refusal);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
+            Verdict::Hash(job) => {
+                client.show_claimed_user();
+                client.phase = Phase::Verifying;
+                client.publisher.pause(PauseReason::Login);
+                let (token, address) = (self.links.token(slot), client.peer.ip());
+                let due = self.now + self.options.auth_of(client).timeout();
+                self.timers.schedule(due, token, Timer::Login);
+                if !self.hash(token, address, job) {
+                    // More wait than can be hashed in time.
+                    return Err(CloseReason::AuthenticationTimeout.into());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// The client's CONNECT is accepted.
+    pub(crate) fn accept_login(
+        &mut self,
+        slot: ConnSlot,
+        identity: Identity,
+    ) -> Result<(), Disconnect> {
+        let is_leaf = self.is_leaf(slot);
+        let identity = if is_leaf { conn::leaf::bind_account(self, identity) } else { identity };
+        self.end_anonymous_subscriptions(slot, &identity)?;
+        self.open_session(slot, identity);
+        if let Some(client) = self.sessions.client_mut(slot)
+            && client.state.mqtt().is_none()
+            && !client.pings.first_scheduled
+            && client.pings.sent_at == Time::ZERO
+        {
+            client.pings.first_scheduled = true;
+            let interval = self.options.ping_interval_of(client);
+            self.schedule_first_ping(self.links.token(slot), interval);
+        }
+        self.on_authenticated(slot)
+    }
+
+    /// Subscriptions made before the first CONNECT must not outlive the account and the
+    /// permissions under which they were made.
+    fn end_anonymous_subscriptions(
+        &mut self,
+        slot: ConnSlot,
+        identity: &Identity,
+    ) -> Result<(), Disconnect> {
+        /// More would stall the shard, whereas a closed session is torn down over several turns.
+        const SUBSCRIPTIONS_MAX: usize = 1024;
+        let client = self.sessions.client(slot).filter(|client| !client.has_rights_of(identity));
+        let Some(client) = client else { return Ok(()) };
+        if client.sids.len() > SUBSCRIPTIONS_MAX {
+            return Err(CloseReason::MaxSubscriptionsExceeded.into());
+        }
+        for id in client.sids.ids() {
+            self.end_subscription(slot, id);
+            self.budget.spend_change();
+        }
+        Ok(())
+    }
+
+    /// Binds a session to an identity and starts to enforce its permissions and expiry.
+    pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
+        // The guard knows which existing subscriptions need their deliveries filtered.
+        if !self.sessions.client(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+            self.set_permissions(slot, identity.permissions.clone());
+        }
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        client.open(identity);
+        self.await_expiry(self.links.token(slot));
+    }
+
+    /// It has turned out whether the password that a client logs in with is right. A reload may have
+    /// come meanwhile, and then something else may be asked of it.
+    pub(crate) fn on_verdict(&mut self, token: Token, job: &HashJob, is_right: bool) {
+        if !self.links.is_live(token) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        self.rechecks.note_outcome(slot);
+        let Some(client) = self.sessions.client(slot) else { return };
+        if client.phase != Phase::Verifying {
+            return;
+        }
+        let verdict = match self.authenticate(slot) {
+            Verdict::Hash(now) if now.is_same(job) && is_right => {
+                Verdict::Accepted(now.into_identity())
+            }
+            Verdict::Hash(now) if now.is_same(job) => Verdict::Rejected,
+            changed => changed,
+        };
+        match self.log_in(slot, verdict) {
+            Err(end) => self.close(slot, end),
+            Ok(()) => {
+                if self.sessions.client(slot).is_some_and(Client::is_open) {
+                    self.resume(slot);
+                }
+            }
+        }
+    }
+}

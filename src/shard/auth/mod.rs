@@ -1,0 +1,7 @@
+//! Authentication and permissions, shared by clients, MQTT, leaf nodes and gateways.
+
+pub(super) mod callout;
+pub(super) mod expiry;
+pub(super) mod login;
+pub(super) mod permissions;
+pub(super) mod reload;

@@ -1,0 +1,175 @@
+//! Clients are checked again when a reload has changed who may log in.
+//!
+//! Clients whose passwords have to be hashed for that go on until the password is known to be wrong:
+//! nearly all are right, and to hold the clients would stop their messages for as long as the hashes of
+//! all others take. One hash is under way at a time, so that log-ins get their turn; its outcome holds for
+//! all clients that show the same password.
+
+use std::cmp::Reverse;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+use std::time::Duration;
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+
+use crate::auth::{HashJob, Standing};
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::conn::{EngineOptions, Timer};
+use crate::routing::outbound::Closing;
+
+use super::expiry::expired;
+use crate::shard::{Engine, HashRequest, HashWaiter};
+
+/// The time for which log-ins go first when they take all the hashing there is.
+const STEP_BACK: Duration = Duration::from_millis(100);
+
+/// Clients whose passwords must be hashed.
+pub(crate) struct Rechecks {
+    /// By their links' slots.
+    waiting: HashMap<ConnSlot, HashJob, FixedState>,
+    /// Clients that log in and wait for the outcome, by their links' slots.
+    log_ins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
+    /// A hash is being computed, or it will be tried again when the timer is due.
+    is_busy: bool,
+    /// Where passwords are hashed.
+    hashing: SyncSender<HashRequest>,
+}
+
+impl Rechecks {
+    pub(crate) fn new(seed: u64, hashing: SyncSender<HashRequest>) -> Self {
+        let hasher = FixedState::with_seed(seed);
+        let (waiting, log_ins) =
+            (HashMap::with_hasher(hasher.clone()), HashMap::with_hasher(hasher));
+        Self { waiting, log_ins, is_busy: false, hashing }
+    }
+
+    /// The client is gone, or shows something else.
+    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+        self.waiting.remove(&slot);
+        self.note_outcome(slot);
+    }
+
+    /// The client waits no more for the outcome of its log-in.
+    pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
+        if let Some(waiter) = self.log_ins.remove(&slot) {
+            waiter.note_gone();
+        }
+    }
+
+    /// The client has sent its last byte.
+    pub(crate) fn note_end(&self, slot: ConnSlot) {
+        if let Some(waiter) = self.log_ins.get(&slot) {
+            waiter.note_end();
+        }
+    }
+}
+
+impl Engine {
+    /// Has the password hashed that a client logs in with; says whether that can be done.
+    pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) -> bool {
+        let waiter = Arc::new(HashWaiter::new(address));
+        self.rechecks.log_ins.insert(ConnSlot::of(token), Arc::clone(&waiter));
+        let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };
+        self.rechecks.hashing.try_send(request).is_ok()
+    }
+
+    /// Checks clients again: others may log in now than by `earlier`. A client that has not logged in yet
+    /// is checked when it does.
+    pub(crate) fn recheck_clients(&mut self, earlier: &EngineOptions) {
+        let mut open: Vec<ConnSlot> = self
+            .links
+            .iter()
+            .filter(|(_, link)| link.closing == Closing::No)
+            .map(|(slot, _)| slot)
+            .collect();
+        // If a connection limit was lowered, the newest clients are the ones to go.
+        open.sort_by_key(|slot| Reverse(self.sessions.client(*slot).map(|client| client.cid)));
+        for slot in open {
+            if let Some(client) = self.sessions.client(slot)
+                && client.is_open()
+                && !self.leafs.is_outbound(slot)
+                && !client.kind.is_gateway()
+            {
+                let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
+                let standing = if client.is_by_service {
+                    self.recheck_callout(client)
+                } else {
+                    let mut credentials = client.credentials(self.tls_session(slot), self.now);
+                    if before.maps_certificate(&credentials) {
+                        credentials.user = client.about.as_ref().map(|about| &*about.user);
+                    }
+                    now.recheck(before, &credentials, client.account)
+                };
+                self.settle_standing(slot, standing);
+            }
+        }
+        if !self.rechecks.is_busy {
+            self.recheck_next();
+        }
+    }
+
+    /// Hashes the next password.
+    pub(crate) fn recheck_next(&mut self) {
+        self.rechecks.is_busy = false;
+        let Some(job) = self.rechecks.waiting.values().next().cloned() else { return };
+        self.rechecks.is_busy = true;
+        let (shard, waiter) = (self.mail.shard, Arc::default());
+        let request = HashRequest { shard, token: None, waiter, job };
+        if self.rechecks.hashing.try_send(request).is_err() {
+            let nobody = ring::Token::new(u32::MAX, 1);
+            self.timers.schedule(self.now + STEP_BACK, nobody, Timer::Recheck);
+        }
+    }
+
+    /// It has turned out whether a password is right.
+    pub(crate) fn on_recheck(&mut self, job: &HashJob, is_right: bool) {
+        let same = |(slot, own): (&ConnSlot, &HashJob)| own.is_same(job).then_some(*slot);
+        let decided: Vec<ConnSlot> = self.rechecks.waiting.iter().filter_map(same).collect();
+        for slot in decided {
+            let Some(job) = self.rechecks.waiting.remove(&slot) else { continue };
+            let standing =
+                if is_right { Standing::Stays(job.into_identity()) } else { Standing::Wrong };
+            self.settle_standing(slot, standing);
+        }
+        self.recheck_next();
+    }
+
+    /// Closes a client that exceeds a limit which its account has lowered.
+    fn recheck_limits(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client(slot) else { return };
+        if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
+            self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
+        } else if self.options.accounts.get(client.account).seats.is_exceeded() {
+            self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
+        }
+    }
+
+    fn settle_standing(&mut self, slot: ConnSlot, standing: Standing) {
+        if !matches!(standing, Standing::Unchanged) {
+            self.rechecks.forget(slot);
+        }
+        match standing {
+            Standing::Unchanged => {}
+            // It is told anew what it may do when it comes again.
+            Standing::Stays(_) if self.is_leaf(slot) => {
+                self.close(slot, CloseReason::ClientClosed.into());
+            }
+            Standing::Stays(identity) => {
+                self.open_session(slot, identity);
+                self.recheck_subscriptions(slot);
+                self.recheck_limits(slot);
+            }
+            // The client should come again, and is not told that anything was wrong.
+            Standing::Moved => self.close(slot, CloseReason::ClientClosed.into()),
+            Standing::Wrong => self.close(slot, CloseReason::AuthenticationFailure.into()),
+            Standing::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),
+            Standing::Expired { is_account } => self.close(slot, expired(is_account)),
+            Standing::Hash(job) => {
+                self.rechecks.waiting.insert(slot, job);
+            }
+        }
+    }
+}

@@ -1,0 +1,85 @@
+//! Commands of the control plane, and new options.
+
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::conn::{self, Client, EngineOptions, Introduction, Publisher};
+use crate::routing::outbound::Closing;
+use crate::shard::{Engine, ShardCommand};
+
+impl Engine {
+    pub(crate) fn on_command(&mut self, command: ShardCommand) {
+        match command {
+            ShardCommand::Verdict { token: Some(token), job, is_right } => {
+                self.on_verdict(token, &job, is_right);
+            }
+            ShardCommand::Verdict { token: None, job, is_right } => self.on_recheck(&job, is_right),
+            ShardCommand::Callout(outcome) => self.on_callout(*outcome),
+            ShardCommand::Handshake(done) => self.take_back_handshake_step(*done),
+            ShardCommand::Report { request, answer } => answer(self.report(&request)),
+            ShardCommand::Options { options, recheck, announce } => {
+                self.set_options(options, recheck, announce);
+            }
+            ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
+            ShardCommand::DismissPulls => self.dismiss_pulls(),
+            ShardCommand::RequireDomainPrefix(required) => self.require_domain_prefix(required),
+            ShardCommand::ServeStreams(part) => self.serve_streams(part),
+            ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
+            ShardCommand::DialCluster { dial, address, cluster } => {
+                self.dial_gateway(dial, address, cluster);
+            }
+            ShardCommand::Route(command) => conn::route::on_command(self, command),
+            ShardCommand::Internal(command) => self.on_internal_command(command),
+            ShardCommand::Client { cid, command, answer } => {
+                answer(self.on_client_command(cid, command));
+            }
+            ShardCommand::CloseSome { left, reason } => self.close_some(&left, reason),
+            ShardCommand::End => {
+                self.accepting.end();
+                self.close_some(&AtomicUsize::new(usize::MAX), CloseReason::ServerShutdown);
+                conn::route::close_all(self, CloseReason::ServerShutdown);
+                for slot in conn::gateway::slots(self) {
+                    self.close(slot, CloseReason::ServerShutdown.into());
+                }
+            }
+        }
+    }
+
+    fn set_options(&mut self, options: Arc<EngineOptions>, recheck: bool, announce: bool) {
+        self.router.set_accounts(Arc::clone(&options.accounts));
+        options.apply_to(&mut self.router);
+        let before = std::mem::replace(&mut self.options, options);
+        // Remembered lines were checked by options that hold no more.
+        self.sessions.publishers_mut().for_each(Publisher::forget_last_publish);
+        conn::route::on_reload(self, &before.routes);
+        self.tell_jetstream_accounts();
+        self.renew_shadows(&before);
+        conn::leaf::refresh_imports(self);
+        if recheck {
+            self.recheck_pins(&before);
+            self.recheck_clients(&before);
+        }
+        if announce {
+            self.announce_info();
+        }
+    }
+
+    /// Clients that want to hear of changes do, and leaf nodes learn where else they can connect.
+    fn announce_info(&mut self) {
+        let is_listening = |client: &Client| {
+            client.options.later_info && client.introduction == Introduction::Answered
+        };
+        let listening: Vec<ConnSlot> = (self.links.iter())
+            .filter(|(_, link)| link.closing == Closing::No)
+            .filter(|(slot, _)| self.sessions.client(*slot).is_some_and(is_listening))
+            .map(|(slot, _)| slot)
+            .collect();
+        for slot in listening {
+            self.send_info(slot);
+        }
+        conn::leaf::resend_info(self);
+        conn::gateway::resend_info(self);
+    }
+}

@@ -1,0 +1,269 @@
+//! News that the control plane hears when a turn ends: messages for the server itself, accounts that have
+//! more clients or fewer, and clients that came and went.
+//!
+//! Clients that came and went are reported only while a subscriber in the cluster listens; otherwise this
+//! costs a connection one comparison. Accounts that changed are reported once a turn, however many clients
+//! it brought.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+
+use crate::base::close::CloseReason;
+use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use crate::base::report::{ConnectionReport, End};
+use crate::conn;
+use crate::routing::mailbox::{Inbound, ShardMessage};
+use crate::routing::router::Delivered;
+use crate::shard::{ClientCommand, Engine, EventSink, ShardEvent};
+
+/// Bytes that the report of a client takes beside its texts.
+const CLIENT_EVENT_BYTES: usize = 512;
+/// Bytes that a message takes beside its subject and body.
+const DELIVERED_BYTES: usize = 192;
+/// Messages per account, and client events, that one turn reports. The rest are dropped.
+const TOLD_A_TURN: usize = 1024;
+
+/// A client came or went.
+#[derive(Debug)]
+pub struct ClientEvent {
+    /// Which of both.
+    pub change: ClientChange,
+    /// The client; with its end, if it went.
+    pub client: ConnectionReport,
+}
+
+/// An event in the life of a client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClientChange {
+    /// It has logged in.
+    Connected,
+    /// It is gone.
+    Disconnected,
+    /// Its log-in was refused.
+    Refused,
+}
+
+/// News that this turn has brought.
+#[derive(Default)]
+pub(crate) struct PendingEvents {
+    deliveries: BTreeMap<AccountId, Vec<Delivered>>,
+    /// Bytes of each tenant's requests and traces that wait for the control plane.
+    backlogs: BTreeMap<AccountId, Arc<AtomicUsize>>,
+    accounts: BTreeSet<AccountId>,
+    clients: Vec<ClientEvent>,
+    /// Whether subscribers listen, by account, as far as it is known.
+    listening: Vec<Listening>,
+    /// Whether subscribers listen to refusals.
+    refusals: Listening,
+    /// Tells the control plane; without it, that learns nothing.
+    sink: Option<EventSink>,
+}
+
+impl PendingEvents {
+    /// Whether the control plane has been told everything.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.deliveries.is_empty() && self.accounts.is_empty() && self.clients.is_empty()
+    }
+}
+
+/// Whether a subscriber listens. It holds as long as the interest of the system account stays the same.
+#[derive(Clone, Copy, Default)]
+struct Listening {
+    generation: Option<u64>,
+    connects: bool,
+    disconnects: bool,
+}
+
+impl Engine {
+    /// Sets the function that tells the control plane what it must know; without one, it learns nothing.
+    pub fn set_event_sink(&mut self, sink: EventSink) {
+        self.events.sink = Some(sink);
+    }
+
+    /// Tells the control plane something.
+    pub(crate) fn emit(&self, event: ShardEvent) {
+        if let Some(sink) = &self.events.sink {
+            sink(event);
+        }
+    }
+
+    /// The server itself wanted these messages.
+    pub(crate) fn note_deliveries(&mut self, deliveries: Vec<Delivered>) {
+        if self.events.sink.is_none() {
+            return;
+        }
+        for delivered in deliveries {
+            let list = self.events.deliveries.entry(delivered.account).or_default();
+            if list.len() < TOLD_A_TURN {
+                list.push(delivered);
+            } else {
+                self.counters.unheard += 1;
+            }
+        }
+    }
+
+    /// A client has logged in. Says whether its account may have one more.
+    pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
+        let Some(client) = self.sessions.client_mut(slot) else { return true };
+        let account = client.account;
+        if !self.options.accounts.get(account).seats.take() {
+            return false;
+        }
+        client.is_counted = true;
+        self.tallies.of(account).clients += 1;
+        self.note_account(account);
+        if self.listening(account).connects {
+            self.push_client_event(slot, ClientChange::Connected, None);
+        }
+        true
+    }
+
+    /// A client leaves its account, perhaps for another one.
+    pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        if std::mem::take(&mut client.is_counted) {
+            let account = client.account;
+            self.tallies.of(account).clients -= 1;
+            self.options.accounts.get(account).seats.leave();
+            self.note_account(account);
+        }
+    }
+
+    /// A connection is being closed.
+    pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let Some(client) = self.sessions.client(slot) else { return };
+        let (account, is_counted) = (client.account, client.is_counted);
+        let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
+        if refused && self.listening_to_refusals() {
+            self.push_client_event(slot, ClientChange::Refused, Some(reason));
+        }
+        if (is_counted || refused) && self.listening(account).disconnects {
+            self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
+        }
+        self.leave_account(slot);
+    }
+
+    /// The global account has no owner who would count its clients.
+    fn note_account(&mut self, account: AccountId) {
+        if account != AccountId::GLOBAL && self.events.sink.is_some() {
+            self.events.accounts.insert(account);
+        }
+    }
+
+    fn push_client_event(
+        &mut self,
+        slot: ConnSlot,
+        change: ClientChange,
+        reason: Option<CloseReason>,
+    ) {
+        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.client(slot)) else {
+            return;
+        };
+        if self.events.clients.len() == TOLD_A_TURN {
+            return;
+        }
+        let end = reason.map(|reason| End { at: self.now, reason: reason.as_str() });
+        let client = ConnectionReport { end, ..self.connection(client, link) };
+        self.events.clients.push(ClientEvent { change, client });
+    }
+
+    fn listening(&mut self, account: AccountId) -> Listening {
+        if self.events.sink.is_none() {
+            return Listening::default();
+        }
+        let generation = Some(self.router.generation(AccountId::SYSTEM));
+        let place = account.index();
+        if self.events.listening.len() <= place {
+            self.events.listening.resize(place + 1, Listening::default());
+        }
+        if self.events.listening[place].generation != generation {
+            let name = self.options.accounts.name(account).as_bytes();
+            let mut wanted = |what: &[u8]| {
+                let subject = [b"$SYS.ACCOUNT.", name, what].concat();
+                self.router.has_interest(AccountId::SYSTEM, &subject)
+            };
+            let (connects, disconnects) = (wanted(b".CONNECT"), wanted(b".DISCONNECT"));
+            self.events.listening[place] = Listening { generation, connects, disconnects };
+        }
+        self.events.listening[place]
+    }
+
+    fn listening_to_refusals(&mut self) -> bool {
+        if self.events.sink.is_none() {
+            return false;
+        }
+        let generation = Some(self.router.generation(AccountId::SYSTEM));
+        if self.events.refusals.generation != generation {
+            let id = self.options.server_id.as_bytes();
+            let subject = [b"$SYS.SERVER.", id, b".CLIENT.AUTH.ERR"].concat();
+            let disconnects = self.router.has_interest(AccountId::SYSTEM, &subject);
+            self.events.refusals = Listening { generation, connects: false, disconnects };
+        }
+        self.events.refusals.disconnects
+    }
+
+    /// Tells the control plane what the turn has brought.
+    pub(crate) fn emit_events(&mut self) {
+        if !self.events.accounts.is_empty() {
+            let accounts = std::mem::take(&mut self.events.accounts);
+            self.emit(ShardEvent::Accounts(accounts));
+        }
+        let size = |one: &Delivered| DELIVERED_BYTES + one.subject.len() + one.body.len();
+        while let Some((account, deliveries)) = self.events.deliveries.pop_first() {
+            self.emit_inbound(account, deliveries, size, Self::pass_to_server);
+        }
+        let size = |event: &ClientEvent| {
+            let client = &event.client;
+            let texts = [&client.name, &client.lang, &client.version, &client.authorized_user];
+            CLIENT_EVENT_BYTES + texts.iter().map(|text| text.len()).sum::<usize>()
+        };
+        let clients = std::mem::take(&mut self.events.clients);
+        self.emit_inbound(AccountId::SYSTEM, clients, size, |engine, list| {
+            engine.emit(ShardEvent::Clients(list))
+        });
+    }
+
+    /// Messages for the server go by way of the shard that its answers come from.
+    fn pass_to_server(&mut self, list: Inbound<Delivered>) {
+        if self.mail.shard == ShardId::FIRST {
+            self.emit(ShardEvent::Deliveries(list));
+        } else {
+            self.mail.post(ShardId::FIRST, ShardMessage::ForControl(list));
+        }
+    }
+
+    /// Sends a list to the control plane, unless the account's backlog is full.
+    pub(crate) fn emit_inbound<T>(
+        &mut self,
+        account: AccountId,
+        list: Vec<T>,
+        size: impl Fn(&T) -> usize,
+        tell: impl FnOnce(&mut Self, Inbound<T>),
+    ) {
+        if list.is_empty() {
+            return;
+        }
+        let bytes = list.iter().map(size).sum();
+        let backlog = if account == AccountId::SYSTEM {
+            &self.shared.inbound_bytes
+        } else {
+            &*self.events.backlogs.entry(account).or_default()
+        };
+        match Inbound::new(list, bytes, backlog) {
+            Some(list) => tell(self, list),
+            None => self.counters.unheard += 1,
+        }
+    }
+
+    /// Does something with one client; says whether it is here.
+    pub(crate) fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
+        let found = self.sessions.clients().find(|(_, client)| client.cid == cid);
+        let Some((slot, _)) = found else { return false };
+        match command {
+            ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),
+            ClientCommand::Warn => conn::client::send_lame_duck_info(self, slot),
+        }
+        true
+    }
+}

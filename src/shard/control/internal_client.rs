@@ -1,0 +1,125 @@
+//! The server's own part in its messages: what it wants and what it publishes.
+//!
+//! The control plane is to the shard that serves it what a client is, without a socket.
+
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::Subject;
+use crate::conn;
+use crate::routing::router::{InterestKey, Message, Origin, Requester};
+use crate::shard::Engine;
+use crate::shard::accounts::responses;
+
+/// A request of the control plane to the shard that serves it.
+#[derive(Debug)]
+pub enum InternalCommand {
+    /// It wants messages.
+    Subscribe {
+        /// Its number for the subscription.
+        id: u32,
+        /// The account.
+        account: AccountId,
+        /// The subject, possibly with wildcards.
+        subject: Box<[u8]>,
+        /// The queue group to join.
+        queue: Option<Box<[u8]>>,
+        /// The publishers whose messages it wants.
+        scope: Scope,
+    },
+    /// It publishes a message.
+    Publish {
+        /// On whose authority.
+        principal: Principal,
+        /// The account.
+        account: AccountId,
+        /// The subject.
+        subject: Vec<u8>,
+        /// Where answers go.
+        reply: Option<Vec<u8>>,
+        /// How many bytes of the body are headers.
+        header_len: u32,
+        /// Headers, payload, and a line end.
+        body: Vec<u8>,
+    },
+}
+
+/// The publishers whose messages come to a subscription of the server's own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope {
+    /// All publishers: other shards and other servers hear of the subscription.
+    Cluster,
+    /// This shard's clients. No other shard or server hears of the subscription.
+    Shard,
+}
+
+impl Engine {
+    pub(crate) fn on_internal_command(&mut self, command: InternalCommand) {
+        match command {
+            InternalCommand::Subscribe { id, account, subject, queue, scope } => {
+                let key = match InterestKey::new(account, &subject, queue.as_deref()) {
+                    Ok(key) => key,
+                    Err(error) => {
+                        return tracing::warn!("System subscription skipped: subject {error}");
+                    }
+                };
+                match scope {
+                    Scope::Cluster => {
+                        self.trace_own_subscription(id, key);
+                        self.announce(key, 1);
+                    }
+                    Scope::Shard => {}
+                }
+                self.subscribe_internal(id, key);
+            }
+            InternalCommand::Publish { principal, account, subject, reply, header_len, body } => {
+                let (subject, reply) = match Subject::with_reply(&subject, reply.as_deref()) {
+                    Ok(subjects) => subjects,
+                    Err(error) => return tracing::warn!("System message dropped: subject {error}"),
+                };
+                let message = Message {
+                    account,
+                    subject,
+                    reply,
+                    header_len: Some(header_len).filter(|len| *len > 0),
+                    body: &body,
+                    block: None,
+                    origin: Origin::Internal,
+                    principal,
+                    traced: None,
+                };
+                self.trace_own_message(&message);
+                self.publish_internal(&message);
+            }
+        }
+    }
+
+    /// Sets aside the messages that the server itself will get when the turn ends: copies of this one.
+    pub(crate) fn hand_over_inbox(&mut self, message: &Message<'_>) {
+        let client = message.origin.client();
+        self.hand_to_jetstream(&message.origin);
+        if self.router.inbox.is_empty() {
+            return;
+        }
+        let mut inbox = std::mem::take(&mut self.router.inbox);
+        inbox
+            .extract_if(.., |one| conn::mqtt::is_response(one))
+            .for_each(|it| self.mqtt.queue_response(it));
+        for answer in inbox.extract_if(.., |one| one.subscription == responses::ANSWERS) {
+            self.pass_answer(&answer);
+        }
+        if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
+            inbox.iter_mut().for_each(|delivered| delivered.requester = Some(requester.clone()));
+        }
+        self.note_deliveries(inbox);
+    }
+
+    /// A client, as those see it who answer its requests.
+    pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
+        let client = self.sessions.client(slot)?;
+        let user = client.about.as_ref().map(|about| about.user.clone()).unwrap_or_default();
+        Some(Requester { cid: client.cid, user, permissions: client.permissions.clone() })
+    }
+}
+
+/// The server's number for the subscription to answers about clients that want to log in.
+pub const CALLOUT_ANSWERS: u32 = responses::ANSWERS - 1;

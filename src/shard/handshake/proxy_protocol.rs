@@ -1,0 +1,185 @@
+//! Clients that come by a proxy. That may say first where they are, by the PROXY protocol, version 1 or 2.
+//!
+//! Bound: a header for each client.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+use ppp::{v1, v2};
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::conn::Disconnect;
+use crate::shard::Engine;
+
+/// Clients of which no byte, or only the beginning of a header has come.
+#[derive(Default)]
+pub(crate) struct Proxied(BTreeMap<ConnSlot, Vec<u8>>);
+
+/// The beginning of a header of version 1.
+const TEXT: &[u8] = b"PROXY ";
+/// The longest header of version 1, with its line end.
+const TEXT_MAX: usize = 107;
+/// Bytes that decide whether there is a header.
+const DECISIVE: usize = TEXT.len();
+/// The part of a header of version 2 before its addresses.
+const FIXED: usize = 16;
+/// A header of version 2 with more bytes than this brings more than addresses and a few labels.
+const BINARY_MAX: usize = 4096;
+
+/// The outcome of a look at the first bytes.
+#[derive(Debug, PartialEq, Eq)]
+enum Found {
+    /// More bytes are needed.
+    Part,
+    /// The client speaks for itself.
+    Nothing,
+    /// A header of this length, and the address where it names one.
+    Header(usize, Option<SocketAddr>),
+}
+
+impl Proxied {
+    /// The first bytes of a new client may be a header.
+    pub(crate) fn await_header(&mut self, slot: ConnSlot) {
+        self.0.insert(slot, Vec::new());
+    }
+
+    /// Whether the next bytes of a client may belong to a header.
+    pub(crate) fn awaits(&self, slot: ConnSlot) -> bool {
+        !self.0.is_empty() && self.0.contains_key(&slot)
+    }
+
+    /// The client has gone.
+    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+        self.0.remove(&slot);
+    }
+}
+
+impl Engine {
+    /// Takes the first bytes of a client. Returns what is left for the client once that is known.
+    pub(crate) fn read_proxy_header(&mut self, slot: ConnSlot, bytes: &[u8]) -> Option<Vec<u8>> {
+        let mut all = self.proxied.0.remove(&slot)?;
+        all.extend_from_slice(bytes);
+        match find(&all) {
+            Ok(Found::Part) => {
+                self.proxied.0.insert(slot, all);
+                None
+            }
+            Ok(Found::Nothing) => Some(all),
+            Ok(Found::Header(length, address)) => {
+                if let (Some(address), Some(client)) = (address, self.sessions.client_mut(slot)) {
+                    client.peer = address;
+                }
+                Some(all.split_off(length))
+            }
+            Err(why) => {
+                if let Some(client) = self.sessions.client(slot) {
+                    tracing::warn!(
+                        "Error reading PROXY protocol header from {}: {why}",
+                        client.peer
+                    );
+                }
+                let reason = CloseReason::ProtocolViolation;
+                self.close(slot, Disconnect { reason, error: None });
+                None
+            }
+        }
+    }
+}
+
+/// Looks for a header. The error is the peer's text.
+fn find(bytes: &[u8]) -> Result<Found, String> {
+    let decisive = &bytes[..bytes.len().min(DECISIVE)];
+    if TEXT.starts_with(decisive) || v2::PROTOCOL_PREFIX.starts_with(decisive) {
+        match bytes.len() {
+            ..DECISIVE => Ok(Found::Part),
+            _ if decisive == TEXT => find_text(bytes),
+            _ => find_binary(bytes),
+        }
+    } else {
+        Ok(Found::Nothing)
+    }
+}
+
+fn find_text(bytes: &[u8]) -> Result<Found, String> {
+    let line = &bytes[..bytes.len().min(TEXT_MAX)];
+    let Some(end) = memchr::memchr(b'\n', line) else {
+        let is_too_long = line.len() == TEXT_MAX;
+        return if is_too_long { Err(invalid("v1 line too long")) } else { Ok(Found::Part) };
+    };
+    let header = v1::Header::try_from(&bytes[..=end]).map_err(|error| match error {
+        v1::BinaryParseError::Parse(error) => text_fault(&error, line),
+        v1::BinaryParseError::InvalidUtf8(_) => invalid("invalid v1 format"),
+    })?;
+    let address = match header.addresses {
+        v1::Addresses::Tcp4(it) => Some((it.source_address, it.source_port).into()),
+        v1::Addresses::Tcp6(it) => Some((it.source_address, it.source_port).into()),
+        v1::Addresses::Unknown => None,
+    };
+    Ok(Found::Header(end + 1, address))
+}
+
+fn text_fault(error: &v1::ParseError, line: &[u8]) -> String {
+    use v1::ParseError as E;
+    let mut words = line.split(|byte| *byte == b' ').skip(1).map(String::from_utf8_lossy);
+    let protocol = words.next().unwrap_or_default();
+    match error {
+        E::InvalidProtocol => invalid(&format!("invalid protocol {protocol}")),
+        E::InvalidSourceAddress(_) | E::InvalidDestinationAddress(_) => {
+            match (&*protocol, words.next().and_then(|word| word.parse().ok())) {
+                ("TCP4", Some(std::net::IpAddr::V6(_))) => invalid("TCP4 with IPv6 address"),
+                ("TCP6", Some(std::net::IpAddr::V4(_))) => invalid("TCP6 with IPv4 address"),
+                _ => invalid("invalid address"),
+            }
+        }
+        E::InvalidSourcePort(_) => "invalid source port".to_owned(),
+        E::InvalidDestinationPort(_) => "invalid dest port".to_owned(),
+        _ => invalid("invalid v1 format"),
+    }
+}
+
+fn find_binary(bytes: &[u8]) -> Result<Found, String> {
+    let Some(fixed) = bytes.get(..FIXED) else { return Ok(Found::Part) };
+    let length = FIXED + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
+    if length > BINARY_MAX {
+        return Err(invalid("v2 header too long"));
+    }
+    let Some(header) = bytes.get(..length) else { return Ok(Found::Part) };
+    let header = v2::Header::try_from(header).map_err(|error| match error {
+        v2::ParseError::Version(_) => {
+            invalid(&format!("invalid version 0x{:02x}", fixed[12] & 0xf0))
+        }
+        v2::ParseError::Command(_) => {
+            format!("unknown PROXY protocol command: 0x{:02x}", fixed[12] & 0xf)
+        }
+        v2::ParseError::AddressFamily(_) => {
+            format!(
+                "unsupported PROXY protocol feature: unsupported address family 0x{:02x}",
+                fixed[13] & 0xf0
+            )
+        }
+        error => invalid(&error.to_string()),
+    })?;
+    if header.command == v2::Command::Local {
+        return Ok(Found::Header(length, None));
+    }
+    if header.protocol != v2::Protocol::Stream {
+        return Err("unsupported PROXY protocol feature: only STREAM protocol supported".to_owned());
+    }
+    match header.addresses {
+        v2::Addresses::IPv4(it) => {
+            Ok(Found::Header(length, Some((it.source_address, it.source_port).into())))
+        }
+        v2::Addresses::IPv6(it) => {
+            Ok(Found::Header(length, Some((it.source_address, it.source_port).into())))
+        }
+        v2::Addresses::Unspecified | v2::Addresses::Unix(_) => Err(format!(
+            "unsupported PROXY protocol feature: unsupported address family 0x{:02x}",
+            fixed[13] & 0xf0
+        )),
+    }
+}
+
+fn invalid(why: &str) -> String {
+    format!("invalid PROXY protocol header: {why}")
+}

@@ -1,0 +1,557 @@
+//! Clients that come by TLS, from the first byte to the end of the handshake.
+//!
+//! ```text
+//!            INFO in clear, or not yet
+//!  accepted ───────────▶ Awaited ── 0x16 ──▶ Shaking ── agreed ──▶ a session like any other
+//!                           └── anything else, where TLS is optional ───▲
+//! ```
+//!
+//! The cryptography of one handshake takes a processor as long as hundreds of messages. So it is done on
+//! threads of its own, one step at a time, and a storm of connections delays no message. Without such
+//! threads, as in simulations, it is done on the spot.
+//!
+//! Invariant: before the handshake is over nothing is queued for the client but what TLS says, and a
+//! client makes the server keep two short reads at most: one that a thread works on, and one that waits for
+//! that.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::{Time, Token};
+
+use crate::base::close::{CloseReason, ErrorText};
+use crate::base::ids::ConnSlot;
+use crate::conn::{
+    self, ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
+};
+use crate::routing::outbound::{Closing, ReceiveMode, Wire};
+use crate::shard::Engine;
+use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
+use crate::transport::{Progress, Transport};
+
+/// Memory for opened bytes that is kept for the next ones.
+const PLAIN_KEPT: usize = 1 << 20;
+/// The first byte of a TLS connection.
+const HANDSHAKE_RECORD: u8 = 0x16;
+/// Handshakes are counted over this time, and those that were refused are told of once in it.
+const RATE_WINDOW: Duration = Duration::from_secs(1);
+
+/// Handshakes of the last second, counted by all shards together.
+#[derive(Debug, Default)]
+pub struct Rate {
+    /// When the second began, and how many there were.
+    window: AtomicU64,
+    /// Clients that came too fast since that was last logged.
+    refused: AtomicU32,
+}
+
+impl Rate {
+    /// Counts one, and says whether it is one too many.
+    fn is_exceeded(&self, now: Time, most: u32) -> bool {
+        const COUNT_BITS: u32 = 20;
+        const COUNT: u64 = (1 << COUNT_BITS) - 1;
+        let now = now.nanos() / 1_000_000;
+        let next = |packed: u64| {
+            let (since, count) = (packed >> COUNT_BITS, packed & COUNT);
+            let is_over = packed == 0 || now.saturating_sub(since) >= 1000;
+            Some(if is_over {
+                now << COUNT_BITS | 1
+            } else {
+                since << COUNT_BITS | (count + 1).min(COUNT)
+            })
+        };
+        // Relaxed: a bound, not an order.
+        let before = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+        let after = next(before.unwrap_or_else(|packed| packed)).unwrap_or_default();
+        after & COUNT > u64::from(most)
+    }
+}
+
+/// One step of a handshake, to be done off the shard.
+pub struct HandshakeStep {
+    /// The client.
+    token: Token,
+    tls: Box<Tls>,
+    /// The bytes that arrived.
+    wire: Vec<u8>,
+    /// The time after which the answer would come too late.
+    patience: Duration,
+}
+
+/// The outcome of a step.
+pub struct HandshakeStepDone {
+    token: Token,
+    tls: Box<Tls>,
+    /// Bytes that the client has sent behind its handshake.
+    plain: Vec<u8>,
+    error: Option<TlsError>,
+}
+
+impl HandshakeStep {
+    /// Does the work, unless the step has `waited` beyond the client's time: then a timer closes the client.
+    #[must_use]
+    pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
+        let mut plain = Vec::new();
+        let is_late = waited > self.patience;
+        let opened =
+            if is_late { Ok(()) } else { self.tls.open(&mut Vec::new(), &self.wire, &mut plain) };
+        HandshakeStepDone { token: self.token, tls: self.tls, plain, error: opened.err() }
+    }
+}
+
+/// Has a step done elsewhere; it does not wait.
+pub type ShakeHands = Box<dyn Fn(HandshakeStep) + Send>;
+
+/// Clients whose handshakes are not over, by their links' slots.
+pub(crate) struct Handshakes {
+    entries: HashMap<ConnSlot, Entry, FixedState>,
+    pub(crate) offload: Option<ShakeHands>,
+    /// Steps that are being done elsewhere.
+    steps_away: usize,
+}
+
+struct Entry {
+    stage: Stage,
+    /// The client has had its INFO, in clear.
+    is_greeted: bool,
+    due: Time,
+}
+
+enum Stage {
+    /// Nothing has arrived.
+    Awaited,
+    /// The handshake goes on.
+    Shaking {
+        /// The connection; none while a step is done elsewhere.
+        tls: Option<Box<Tls>>,
+        /// Bytes that arrived meanwhile.
+        waiting: Vec<u8>,
+    },
+}
+
+impl Handshakes {
+    pub(crate) fn new(seed: u64) -> Self {
+        let entries = HashMap::with_hasher(FixedState::with_seed(seed));
+        Self { entries, offload: None, steps_away: 0 }
+    }
+
+    /// Whether a client's handshake is not over.
+    pub(crate) fn has(&self, slot: ConnSlot) -> bool {
+        self.entries.contains_key(&slot)
+    }
+
+    /// The client is gone.
+    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+        self.entries.remove(&slot);
+    }
+}
+
+impl Engine {
+    /// Has the cryptography of handshakes done elsewhere; without, it is done on the spot.
+    pub fn set_shake_hands(&mut self, shake: ShakeHands) {
+        self.handshakes.offload = Some(shake);
+    }
+
+    /// Whether a newcomer hears nothing before TLS, or before it has kept silent for a while.
+    pub(crate) fn speaks_second(&self, kind: ConnectionKind) -> bool {
+        let tls = self.options.tls_of(kind);
+        matches!(kind, ConnectionKind::WebSocket | ConnectionKind::Mqtt)
+            || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
+    }
+
+    /// How the client in a slot speaks TLS, where it does.
+    fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
+        let client = self.sessions.client(slot)?;
+        self.options.tls_of(client.kind).cloned()
+    }
+
+    /// A client was accepted; says whether its session must begin after a handshake only.
+    pub(crate) fn expect_handshake(&mut self, token: Token) -> bool {
+        let slot = ConnSlot::of(token);
+        let Some(tls) = self.tls_at(slot) else { return false };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire = Wire::Handshaking;
+        }
+        let is_greeted = tls.first == HandshakeFirst::No;
+        let due = self.now + tls.timeout;
+        let entry = Entry { stage: Stage::Awaited, is_greeted, due };
+        self.handshakes.entries.insert(slot, entry);
+        self.timers.schedule(due, token, Timer::Handshake);
+        if let HandshakeFirst::Within(delay) = tls.first {
+            self.timers.schedule(self.now + delay, token, Timer::Greeting);
+        }
+        if !tls.is_optional {
+            self.refuse_if_too_fast(slot, &tls);
+        }
+        true
+    }
+
+    /// Closes a client that came too soon after too many others.
+    fn refuse_if_too_fast(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
+        let is_refused = tls.rate > 0 && self.shared.handshakes.is_exceeded(self.now, tls.rate);
+        if is_refused {
+            // Relaxed: a number for the log.
+            if self.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
+                let nobody = Token::new(u32::MAX, 1);
+                self.timers.schedule(self.now + RATE_WINDOW, nobody, Timer::Throttled);
+            }
+            let error = Some(ErrorText::ConnectionThrottling);
+            self.close(slot, Disconnect { reason: CloseReason::TlsHandshakeFailure, error });
+        }
+        is_refused
+    }
+
+    /// It is time to tell the number of clients that came too fast.
+    pub(crate) fn tell_throttled(&self) {
+        let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
+        tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
+    }
+
+    /// A client that might have begun by itself has not: it may wait for INFO.
+    pub(crate) fn greeting_due(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        if let Some(entry) = self.handshakes.entries.get_mut(&slot)
+            && matches!(entry.stage, Stage::Awaited)
+            && !std::mem::replace(&mut entry.is_greeted, true)
+        {
+            self.send_info(slot);
+        }
+    }
+
+    /// A handshake has had its time. A silent client that may do without TLS is taken for a plain one.
+    pub(crate) fn client_handshake_due(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(entry) = self.handshakes.entries.get(&slot) else { return };
+        let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
+        if matches!(entry.stage, Stage::Awaited) && entry.is_greeted && is_optional {
+            return self.go_on_plain(token);
+        }
+        self.log_debug(slot, "TLS handshake error: i/o timeout");
+        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+    }
+
+    fn go_on_plain(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let entry = self.handshakes.entries.remove(&slot);
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire = Wire::Plain;
+        }
+        if entry.is_some_and(|entry| !entry.is_greeted) {
+            self.send_info(slot);
+        }
+        self.begin_session(token);
+    }
+
+    /// Bytes came in that must not be parsed as they are.
+    pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if self.sessions.is_route(slot) {
+            return conn::route::on_encoded_input(self, slot, bytes);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
+            return self.received_sealed(token, bytes);
+        };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.receive_mode = ReceiveMode::HANDSHAKE;
+        }
+        match &mut entry.stage {
+            Stage::Awaited => self.begin_handshake(token, bytes),
+            Stage::Shaking { tls, waiting } => {
+                if let Some(tls) = tls.take() {
+                    let patience = entry.due - self.now;
+                    return self.shake(HandshakeStep {
+                        token,
+                        tls,
+                        wire: bytes.to_vec(),
+                        patience,
+                    });
+                }
+                waiting.extend_from_slice(bytes);
+                if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                    publisher.pause(PauseReason::Login);
+                }
+                self.stop_receiving(slot);
+            }
+        }
+    }
+
+    /// The first bytes of a client decide what it speaks, where it may choose.
+    fn begin_handshake(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        let Some(options) = self.tls_at(slot) else {
+            // A reload has switched TLS off meanwhile.
+            self.go_on_plain(token);
+            return self.received(token, bytes);
+        };
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
+        if is_plain && options.is_optional && entry.is_greeted {
+            self.go_on_plain(token);
+            return self.received(token, bytes);
+        }
+        match Tls::accept(&options.acceptor) {
+            Ok(tls) => {
+                entry.stage = Stage::Shaking { tls: None, waiting: Vec::new() };
+                let patience = entry.due - self.now;
+                if options.is_optional && self.refuse_if_too_fast(slot, &options) {
+                    return;
+                }
+                let (tls, wire) = (Box::new(tls), bytes.to_vec());
+                self.shake(HandshakeStep { token, tls, wire, patience });
+            }
+            Err(error) => self.fail_handshake(slot, &error),
+        }
+    }
+
+    fn shake(&mut self, step: HandshakeStep) {
+        match &self.handshakes.offload {
+            Some(offload) => {
+                self.handshakes.steps_away += 1;
+                offload(step);
+            }
+            None => self.on_handshake_step(step.run(Duration::ZERO)),
+        }
+    }
+
+    /// Whether other threads shake hands for this shard's clients.
+    #[must_use]
+    pub const fn has_steps_away(&self) -> bool {
+        self.handshakes.steps_away > 0
+    }
+
+    /// A step that was done elsewhere has come back.
+    pub(crate) fn take_back_handshake_step(&mut self, done: HandshakeStepDone) {
+        self.handshakes.steps_away -= 1;
+        self.on_handshake_step(done);
+    }
+
+    /// A step of a client's handshake is done.
+    fn on_handshake_step(&mut self, done: HandshakeStepDone) {
+        let HandshakeStepDone { token, mut tls, plain, error } = done;
+        if !self.links.is_live(token) || !self.handshakes.has(ConnSlot::of(token)) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        // A client that speaks no TLS understands no alert either.
+        let has_words =
+            error.as_ref().map_or_else(|| tls.is_handshaking(), |it| *it != TlsError::NotTls);
+        if has_words {
+            self.links.touch(slot);
+            if let Some((link, pool)) = self.links.with_pool(slot) {
+                let mut block = pool.block(0);
+                tls.take_output(&mut block);
+                link.queue.append_block(pool, block);
+            }
+        }
+        if let Some(error) = error {
+            return self.fail_handshake(slot, &error);
+        }
+        let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
+        let Stage::Shaking { tls: place, waiting } = &mut entry.stage else { return };
+        let waiting = std::mem::take(waiting);
+        if !tls.is_handshaking() {
+            let is_greeted = entry.is_greeted;
+            return self.enter_by_tls(token, tls, is_greeted, (&plain, &waiting));
+        }
+        if waiting.is_empty() {
+            *place = Some(tls);
+            if let Some(publisher) = self.sessions.publisher_mut(slot).filter(|it| it.is_paused()) {
+                publisher.state = ReadState::Ready;
+                self.receive_next(slot);
+            }
+        } else {
+            let patience = entry.due - self.now;
+            self.shake(HandshakeStep { token, tls, wire: waiting, patience });
+        }
+    }
+
+    /// The handshake is over: the session begins, with what the client has sent already.
+    fn enter_by_tls(
+        &mut self,
+        token: Token,
+        tls: Box<Tls>,
+        is_greeted: bool,
+        (plain, waiting): (&[u8], &[u8]),
+    ) {
+        let slot = ConnSlot::of(token);
+        self.handshakes.forget(slot);
+        // A reload may have changed the pins during the handshake.
+        if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
+            return self.fail_handshake(slot, &TlsError::NotPinned);
+        }
+        let Some(link) = self.links.at_mut(slot) else { return };
+        // The last words in clear have left, or the client could not have answered.
+        if link.queue.has_work() || link.closing != Closing::No {
+            return self.cut(slot);
+        }
+        link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let was_paused = client.is_paused();
+        client.publisher.state = ReadState::Ready;
+        let has_ended = std::mem::take(&mut client.publisher.has_ended);
+        if client.kind == ConnectionKind::WebSocket {
+            self.await_upgrade(token);
+        } else {
+            if !is_greeted {
+                self.send_info(slot);
+            }
+            self.begin_session(token);
+        }
+        self.links.touch(slot);
+        self.take_opened(token, plain);
+        if !waiting.is_empty() {
+            self.received_sealed(token, waiting);
+        }
+        if has_ended {
+            self.on_eof(slot);
+        } else if was_paused && self.links.is_open(slot) {
+            self.arm_unless_paused(slot);
+        }
+    }
+
+    /// Takes what has come out of the transport: a request, or what a session says.
+    fn take_opened(&mut self, token: Token, plain: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if plain.is_empty() {
+            return;
+        }
+        if self.upgrades.has(slot) {
+            self.received_request(token, plain);
+        } else {
+            self.read(slot, plain);
+        }
+    }
+
+    fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) {
+        let text = format_args!("TLS handshake error: {error}");
+        if *error == TlsError::NotTls {
+            // Mostly a probe.
+            self.log_debug(slot, text);
+        } else {
+            self.log_error(slot, text);
+        }
+        self.close(slot, CloseReason::TlsHandshakeFailure.into());
+    }
+
+    /// The TLS state of a connection, if it has any.
+    pub(crate) fn tls_session(&self, slot: ConnSlot) -> Option<&Tls> {
+        self.links.at(slot)?.wire.transport()?.tls_layer()
+    }
+
+    /// Fails if a connection with unparsed input is in its TLS handshake. TLS yields no data
+    /// before the handshake is complete, so that input arrived in clear.
+    pub(crate) fn reject_plaintext(&self, slot: ConnSlot) -> Result<(), Disconnect> {
+        if !self.tls_session(slot).is_some_and(Tls::is_handshaking) {
+            return Ok(());
+        }
+        self.log_error(slot, "TLS handshake error: plaintext received before the handshake");
+        Err(Disconnect { reason: CloseReason::TlsHandshakeFailure, error: None })
+    }
+
+    /// The pin sets that apply to a connection: that of its listener, and that of a tunnelled
+    /// protocol. Those of hubs cannot be reloaded.
+    fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
+        let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
+        match self.sessions.client(slot) {
+            Some(client) if client.is_tunnelled() => {
+                [of(ConnectionKind::WebSocket), of(client.kind.native())]
+            }
+            Some(client) => [of(client.kind.native()), &[]],
+            None if self.sessions.is_route(slot) => {
+                [options.routes.tls.as_ref().map_or(&[][..], |tls| &tls.pins), &[]]
+            }
+            None => [&[], &[]],
+        }
+    }
+
+    /// Closes connections of every kind whose key is no longer pinned.
+    pub(crate) fn recheck_pins(&mut self, earlier: &EngineOptions) {
+        let is_unpinned = |slot: &ConnSlot| {
+            let Some(tls) = self.tls_session(*slot) else { return false };
+            let sets = self.pins_of(*slot, &self.options);
+            sets != self.pins_of(*slot, earlier)
+                && !sets.iter().all(|pins| satisfies_pins(tls, pins))
+        };
+        let unpinned: Vec<_> =
+            self.links.iter().map(|(slot, _)| slot).filter(is_unpinned).collect();
+        for slot in unpinned {
+            self.close(slot, CloseReason::TlsHandshakeFailure.into());
+        }
+    }
+
+    /// Bytes of a client came in under TLS or in frames: opened, they take the same road as plain ones.
+    fn received_sealed(&mut self, token: Token, bytes: &[u8]) {
+        let mut progress = self.open_sealed(token, bytes);
+        while progress == Progress::Paused && !self.sessions.is_paused(ConnSlot::of(token)) {
+            progress = self.open_sealed(token, &[]);
+        }
+    }
+
+    /// Opens the frames that had to wait until a client's other bytes were carried out.
+    pub(crate) fn open_kept(&mut self, slot: ConnSlot) {
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
+        if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
+            self.received_sealed(self.links.token(slot), &[]);
+        }
+    }
+
+    /// Opens one step of a client's bytes and carries it out. Says whether there is more.
+    fn open_sealed(&mut self, token: Token, bytes: &[u8]) -> Progress {
+        let slot = ConnSlot::of(token);
+        self.set_message_limits(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };
+        let Some(transport) = link.wire.transport_mut() else { return Progress::Done };
+        let mut plain = self.memory.take_plain();
+        let opened = transport.open(&mut pool.scratch, bytes, &mut plain);
+        let (wants_write, has_ended) = (transport.wants_write(), transport.peer_has_closed());
+        let is_shaking = transport.is_handshaking();
+        if wants_write {
+            self.links.touch(slot);
+        }
+        self.take_opened(token, &plain);
+        plain.clear();
+        plain.shrink_to(PLAIN_KEPT);
+        self.memory.put_back_plain(plain);
+        if !self.links.is_live(token) || !self.links.is_open(slot) {
+            return Progress::Done;
+        }
+        if let Err(error) = &opened {
+            // Only a hub's handshake is made here.
+            let (what, reason) = if is_shaking {
+                ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
+            } else {
+                ("", CloseReason::ReadError)
+            };
+            self.log_error(slot, format_args!("{what}{error}"));
+            self.close(slot, Disconnect { reason, error: None });
+        } else if has_ended && opened == Ok(Progress::Done) {
+            self.on_eof(slot);
+        }
+        opened.unwrap_or(Progress::Done)
+    }
+}
+
+/// Whether the peer's key is pinned. An empty set allows any peer.
+fn satisfies_pins(tls: &Tls, pins: &[String]) -> bool {
+    pins.is_empty() || tls.peer_certificates().first().is_some_and(|it| tls::is_pinned(it, pins))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn so_many_handshakes_pass_in_a_second_and_then_as_many_again() {
+        let rate = Rate::default();
+        let passed = |at: u64| {
+            // As far from zero as the real clock is.
+            let now = Time::ZERO + Duration::from_secs(1 << 31) + Duration::from_millis(at);
+            (0..7).filter(|_| !rate.is_exceeded(now, 3)).count()
+        };
+        assert_eq!([passed(5000), passed(5999), passed(6000), passed(9000)], [3, 0, 3, 3]);
+    }
+}

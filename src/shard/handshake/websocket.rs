@@ -1,0 +1,243 @@
+//! Clients that come by WebSocket, until their session begins.
+//!
+//! Invariant: a client makes the server keep at most one request of [`upgrade::REQUEST_MAX`] bytes and one
+//! read, and for no longer than the handshake may take.
+
+use foldhash::quality::FixedState;
+use hashbrown::HashMap;
+use ring::{Time, Token};
+
+use crate::auth;
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::work;
+use crate::conn::{ConnectionKind, Timer};
+use crate::proto::connect::Connect;
+use crate::shard::Engine;
+use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
+use crate::transport::websocket::{Limits, WebSocket};
+
+/// Bytes that a compressed message may have before its client has logged in.
+const STRANGERS_MESSAGE_MAX: usize = 64 << 10;
+/// Bytes that a message may have beside the largest payload: its line, and small ones before it.
+const LINES_MAX: usize = 64 << 10;
+
+/// Requests that are not whole, by their links' slots.
+pub(crate) struct Upgrades(HashMap<ConnSlot, Vec<u8>, FixedState>);
+
+impl Upgrades {
+    pub(crate) fn new(seed: u64) -> Self {
+        Self(HashMap::with_hasher(FixedState::with_seed(seed)))
+    }
+
+    /// Whether a client has not made its handshake yet.
+    pub(crate) fn has(&self, slot: ConnSlot) -> bool {
+        self.0.contains_key(&slot)
+    }
+
+    /// The client is gone.
+    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+        self.0.remove(&slot);
+    }
+}
+
+impl Engine {
+    /// A client's request must come now.
+    pub(crate) fn await_upgrade(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(websocket) = self.options.websocket.clone() else { return };
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire.add_layers();
+        }
+        self.upgrades.0.insert(slot, Vec::new());
+        self.timers.schedule(self.now + websocket.timeout, token, Timer::Upgrade);
+    }
+
+    pub(crate) fn upgrade_due(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        if self.upgrades.has(slot) {
+            self.close(slot, CloseReason::ProtocolViolation.into());
+        }
+    }
+
+    /// Bytes of a request came in.
+    pub(crate) fn received_request(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
+            return self.received_answer(slot, &hub, &key, bytes);
+        }
+        let Some(websocket) = self.options.websocket.clone() else { return };
+        let Some(request) = self.upgrades.0.get_mut(&slot) else { return };
+        request.extend_from_slice(bytes);
+        match upgrade::respond(request, &websocket.rules) {
+            Outcome::Incomplete => {}
+            Outcome::Refused(answer, why) => {
+                request.clear();
+                self.write(slot, |out| out.extend_from_slice(&answer));
+                self.log_upgrade_error(slot, why);
+            }
+            Outcome::Broken(why) => {
+                self.log_upgrade_error(slot, why);
+                self.close(slot, CloseReason::ProtocolViolation.into());
+            }
+            Outcome::Upgraded(agreed, answer) => {
+                self.upgrades.forget(slot);
+                let (is_mqtt, is_leaf) = (agreed.is_mqtt, agreed.is_leaf);
+                if let Some(client) = self.sessions.client_mut(slot) {
+                    if agreed.forwarded_for.is_some() {
+                        client.about.get_or_insert_default().forwarded_for = agreed.forwarded_for;
+                    }
+                    if is_mqtt {
+                        client.kind = ConnectionKind::MqttWebSocket;
+                    } else if is_leaf {
+                        client.kind = ConnectionKind::InboundLeaf;
+                        client.nonce = Some(auth::nonce(self.seed, client.cid));
+                        client.state.init_leaf().is_framed = true;
+                    }
+                }
+                self.verify_tunnelled_certificate(slot);
+                let limits = Limits { message_max: STRANGERS_MESSAGE_MAX };
+                let frames = WebSocket::new(*agreed, answer, limits);
+                if let Some(transport) =
+                    self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+                {
+                    transport.frame(frames);
+                }
+                self.links.touch(slot);
+                if is_leaf {
+                    self.log_notice(slot, "Leafnode connection created");
+                }
+                if !is_mqtt {
+                    self.send_info(slot);
+                }
+                self.begin_session(token);
+            }
+        }
+    }
+
+    /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
+    /// protocol's own listener, which may differ from those of the WebSocket listener.
+    fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
+        let client = self.sessions.client(slot).filter(|client| client.is_tunnelled());
+        let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
+        let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
+        let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
+        self.budget.spend(work::SIGNATURE);
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.has_foreign_certificate = !is_trusted;
+        }
+    }
+
+    /// A hub is asked to speak by WebSocket.
+    pub(crate) fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
+        if let Some(link) = self.links.at_mut(slot) {
+            link.wire.add_layers();
+        }
+        self.upgrades.0.insert(slot, Vec::new());
+        self.write(slot, |out| out.extend_from_slice(&wishes.request(key)));
+    }
+
+    /// Bytes of a hub's answer came in.
+    fn received_answer(
+        &mut self,
+        slot: ConnSlot,
+        wishes: &ClientHandshake,
+        key: &Key,
+        bytes: &[u8],
+    ) {
+        let Some(answer) = self.upgrades.0.get_mut(&slot) else { return };
+        answer.extend_from_slice(bytes);
+        let (len, agreed) = match wishes.agree(key, answer) {
+            Ok(None) => return,
+            Ok(Some(agreed)) => agreed,
+            Err(why) => {
+                self.log_error(slot, format_args!("Error soliciting websocket connection: {why}"));
+                return self.close(slot, CloseReason::ReadError.into());
+            }
+        };
+        let behind = answer.split_off(len);
+        self.upgrades.forget(slot);
+        let mut frames =
+            WebSocket::new(agreed, Vec::new(), Limits { message_max: STRANGERS_MESSAGE_MAX });
+        frames.keep(behind);
+        if let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut()) {
+            transport.frame(frames);
+        }
+        self.open_kept(slot);
+    }
+
+    fn log_upgrade_error(&self, slot: ConnSlot, why: &str) {
+        self.log_error(slot, format_args!("websocket handshake error: {why}"));
+    }
+
+    /// A client that has logged in may send larger messages.
+    pub(crate) fn set_message_limits(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client(slot) else { return };
+        let may_be_framed =
+            matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
+        if (may_be_framed || client.kind.is_leaf())
+            && client.is_open()
+            && let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
+        {
+            let largest = usize::try_from(self.options.limits.max_payload).unwrap_or(usize::MAX);
+            transport.set_message_limits(Limits { message_max: largest.saturating_add(LINES_MAX) });
+        }
+    }
+
+    /// Cookies say what a CONNECT leaves out.
+    pub(crate) fn add_cookies(&self, slot: ConnSlot, connect: &mut Connect) {
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let Some(cookies) = transport.and_then(|it| it.cookies()) else { return };
+        let fill = |slot: &mut Option<Box<str>>, value: &Option<Box<str>>| {
+            if slot.as_ref().is_none_or(|text| text.is_empty()) && value.is_some() {
+                slot.clone_from(value);
+            }
+        };
+        fill(&mut connect.user, &cookies.user);
+        fill(&mut connect.pass, &cookies.pass);
+        fill(&mut connect.auth_token, &cookies.token);
+        fill(&mut connect.jwt, &cookies.jwt);
+    }
+}
+
+/// The status of the last frame for a reason to close.
+pub(crate) const fn status(reason: CloseReason) -> u16 {
+    match reason {
+        CloseReason::ClientClosed => 1000,
+        CloseReason::ServerShutdown | CloseReason::StaleConnection => 1001,
+        CloseReason::ProtocolViolation
+        | CloseReason::ParseError
+        | CloseReason::BadClientProtocolVersion => 1002,
+        CloseReason::MaxPayloadExceeded => 1009,
+        CloseReason::AuthenticationTimeout
+        | CloseReason::AuthenticationFailure
+        | CloseReason::AuthenticationExpired
+        | CloseReason::CredentialsRevoked
+        | CloseReason::MaxConnectionsExceeded
+        | CloseReason::MaxAccountConnectionsExceeded
+        | CloseReason::MaxControlLineExceeded
+        | CloseReason::MaxSubscriptionsExceeded
+        | CloseReason::MissingAccount
+        | CloseReason::SlowConsumerPendingBytes
+        | CloseReason::SlowConsumerWriteDeadline => 1008,
+        CloseReason::TlsHandshakeFailure
+        | CloseReason::WriteError
+        | CloseReason::ReadError
+        | CloseReason::IncorrectPort
+        | CloseReason::DuplicateRoute
+        | CloseReason::RouteRemoved
+        | CloseReason::WrongGateway
+        | CloseReason::InternalClient
+        | CloseReason::MessageHeaderViolation
+        | CloseReason::NoRespondersRequiresHeaders
+        | CloseReason::ClusterNameConflict
+        | CloseReason::DuplicateRemoteLeafNodeConnection
+        | CloseReason::DuplicateClientId
+        | CloseReason::DuplicateServerName
+        | CloseReason::MinimumVersionRequired
+        | CloseReason::ClusterNamesIdentical
+        | CloseReason::Kicked
+        | CloseReason::ProxyNotTrusted
+        | CloseReason::ProxyRequired => 1011,
+    }
+}

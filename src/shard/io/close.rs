@@ -1,0 +1,193 @@
+//! Ends of connections.
+//!
+//! ```text
+//!  No ── close ──▶ Draining ── all has left ──▶ Lingering ── EOF, or a second ──▶ Ending ──▶ freed
+//!   └── nothing to say, or no peer to say it to ──────────────────────────────────▲
+//! ```
+//!
+//! The last bytes for the peer must reach it: a socket that is closed while received bytes wait unread
+//! is reset, and takes what was just sent with it. So the sending direction ends first, and the peer is
+//! read from until it closes, too, for a bounded time.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use ring::{Direction, Op};
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::base::report::{ConnectionReport, End as ReportedEnd};
+use crate::conn::{self, Disconnect, Input, Timer};
+use crate::routing::outbound::Closing;
+use crate::shard::Engine;
+use crate::shard::handshake::websocket;
+use crate::shard::scheduling::timers::LINGER;
+use crate::shard::subscriptions::teardown::EndedSession;
+
+impl Engine {
+    /// Ends a connection: its subscriptions get no messages any more, and its peer is told why where
+    /// that is usual.
+    pub(crate) fn close(&mut self, slot: ConnSlot, end: Disconnect) {
+        let Some(link) = self.links.at(slot) else { return };
+        if link.closing != Closing::No {
+            return;
+        }
+        if link.is_awaited {
+            self.backpressure.note_progress();
+        }
+        let speaks = link.wire.transport().is_some_and(|transport| transport.has_pending_close());
+        let dead = end.reason == CloseReason::WriteError
+            || (end.reason == CloseReason::ReadError && !speaks);
+        let slow = matches!(
+            end.reason,
+            CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
+        );
+        self.log_close(slot, end.reason);
+        if let Some(error) = end.error {
+            self.trace_error(slot, error);
+            self.send_error(slot, error);
+        }
+        self.on_closing(slot, end);
+        self.withdraw(slot);
+        let token = self.links.token(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        link.closing = Closing::Draining;
+        if let Some(transport) = link.wire.transport_mut() {
+            transport.set_close_frame(websocket::status(end.reason), end.reason.as_str());
+        }
+        if dead || slow {
+            if !link.is_sending() {
+                link.discard(pool);
+            }
+            self.cut(slot);
+        } else {
+            self.timers.schedule(self.now + LINGER, token, Timer::Linger);
+            self.links.touch(slot);
+            if end.reason != CloseReason::ClientClosed {
+                // Unread bytes would reset the connection, and take the last answer with them.
+                self.arm(slot);
+            }
+        }
+    }
+
+    /// Takes the client's session out, and its subscriptions.
+    fn withdraw(&mut self, slot: ConnSlot) {
+        let Some(mut client) = self.sessions.remove_client(slot) else {
+            return conn::route::unregister(self, slot);
+        };
+        self.rechecks.forget(slot);
+        self.handshakes.forget(slot);
+        self.proxied.forget(slot);
+        self.upgrades.forget(slot);
+        self.drop_input(&mut client.publisher.input);
+        if !client.kind.is_gateway() {
+            self.shared.clients.fetch_sub(1, Ordering::Relaxed);
+        }
+        let ids = self.take_subscriptions(slot, &client);
+        self.tear_down(slot, ids, EndedSession::Client(client));
+    }
+
+    /// Bytes of a session that has ended are not looked at; a large message's block serves the next one.
+    pub(crate) fn drop_input(&mut self, input: &mut Input) {
+        let body = std::mem::take(input).partial.and_then(|mut partial| partial.body.take());
+        if let Some(body) = body {
+            self.links.pool.count(&body);
+            self.links.pool.recycle_shared(body);
+        }
+    }
+
+    pub(crate) fn remember_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.client(slot)) else {
+            return;
+        };
+        let label = self.label(client);
+        if let Some(leaf) = client.state.leaf() {
+            let remote = match &*leaf.connect.name {
+                "" => String::new(),
+                name => format!(" - Remote: {name}"),
+            };
+            tracing::info!("{label} - Leafnode connection closed: {reason}{remote}");
+        } else if client.kind.is_gateway() {
+            let name = client.about.as_ref().map_or("", |about| &about.name);
+            let remote = if name.is_empty() { "" } else { " - Remote: " };
+            tracing::info!("{label} - Gateway connection closed: {reason}{remote}{name}");
+            return;
+        } else {
+            tracing::debug!("{label} - Client connection closed: {reason}");
+        }
+        if self.options.max_closed == 0 {
+            return;
+        }
+        let end = ReportedEnd { at: self.now, reason: reason.as_str() };
+        let closed = ConnectionReport {
+            end: Some(end),
+            pending_bytes: 0,
+            closed_subscriptions: self.closed_subscriptions(client),
+            ..self.connection(client, link)
+        };
+        if self.closed.len() >= self.options.max_closed {
+            self.closed.pop_front();
+        }
+        self.closed.push_back(closed);
+    }
+
+    /// Something that a closing connection waited for has happened.
+    pub(crate) fn advance_closing(&mut self, slot: ConnSlot, peer_is_gone: bool) {
+        let token = self.links.token(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        if peer_is_gone && link.closing == Closing::Lingering {
+            link.closing = Closing::Ending;
+        }
+        let drained = !link.is_sending() && !link.has_work();
+        if link.closing == Closing::Draining && drained {
+            if link.is_receiving() {
+                link.closing = Closing::Lingering;
+                let socket = link.socket;
+                self.ops.push((token, Op::Shutdown { socket, how: Direction::Write }));
+                return;
+            }
+            link.closing = Closing::Ending;
+        }
+        if link.closing == Closing::Ending && !link.is_sending() && !link.is_receiving() {
+            link.closing = Closing::Gone;
+            link.discard(pool);
+            self.sends.count_pending(link);
+            self.ops.extend(link.take_socket().map(|socket| (token, Op::Close { socket })));
+        }
+        if link.closing == Closing::Gone && !link.is_tearing_down {
+            self.links.remove(slot);
+        }
+    }
+
+    /// Ends both directions now; what is still queued is lost.
+    pub(crate) fn cut(&mut self, slot: ConnSlot) {
+        let token = self.links.token(slot);
+        let Some(link) = self.links.at_mut(slot).filter(|it| it.closing != Closing::Gone) else {
+            return;
+        };
+        link.closing = Closing::Ending;
+        if link.is_sending() || link.is_receiving() {
+            self.ops.push((token, Op::Shutdown { socket: link.socket, how: Direction::Both }));
+        }
+        self.advance_closing(slot, false);
+    }
+
+    /// Closes clients, as many as are `left` to close, and counts them down. Routes and gateways stay.
+    pub(crate) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
+        let is_client = |slot: ConnSlot| {
+            self.sessions.client(slot).is_some_and(|client| !client.kind.is_gateway())
+        };
+        let open: Vec<ConnSlot> = self
+            .links
+            .iter()
+            .filter(|(slot, link)| link.closing == Closing::No && is_client(*slot))
+            .map(|(slot, _)| slot)
+            .take_while(|_| {
+                let one_less = |left: usize| left.checked_sub(1);
+                left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_less).is_ok()
+            })
+            .collect();
+        for slot in open {
+            self.close(slot, reason.into());
+        }
+    }
+}

@@ -1,0 +1,244 @@
+//! Bytes that leave at the end of a turn: each queue with new ones is sent, once.
+
+use std::sync::atomic::Ordering;
+
+use ring::{Batch, Errno, Op, SendMode, Time, Token};
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::routing::outbound::{Closing, Link, SendState};
+use crate::shard::Engine;
+
+/// From this length on a send without copying may pay.
+const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
+/// Bytes, and sends, that may leave before a sleep without being heard of: bytes that are still counted then
+/// as waiting, and held in memory, have left.
+const UNHEARD_BYTES_MAX: usize = 64 << 10;
+const UNHEARD_SENDS_MAX: usize = 16;
+/// Bytes that are handed to sockets in one turn. Connections with much more to send wait for the next turn,
+/// those with little do not: the kernel copies a megabyte in some 200 us.
+const FLUSHED_A_TURN: usize = 4 << 20;
+
+/// The sends of a turn, and the bytes that wait.
+#[derive(Default)]
+pub(crate) struct Sends {
+    count: usize,
+    bytes: usize,
+    /// Something follows when they are over.
+    has_sequel: bool,
+    /// This turn's change to the number of bytes that wait in the whole server.
+    pending_change: isize,
+    /// Memory of shared blocks, as far as the server's sum has been told.
+    shared_bytes_in_use: usize,
+}
+
+impl Sends {
+    /// Whether the turn that carries them out must not sleep before it tells of them.
+    pub(crate) const fn is_awaited(&self) -> bool {
+        let is_much = self.count > UNHEARD_SENDS_MAX || self.bytes > UNHEARD_BYTES_MAX;
+        self.has_sequel || is_much
+    }
+
+    /// Counts the bytes that wait for a link again.
+    pub(crate) fn count_pending(&mut self, link: &mut Link) {
+        self.pending_change += link.count_bytes();
+    }
+
+    fn begin_flush(&mut self) {
+        (self.count, self.bytes, self.has_sequel) = (0, 0, false);
+    }
+}
+
+/// The outcome of a send.
+pub(crate) struct Sent {
+    pub(crate) batch: Batch,
+    /// How many bytes of the batch the socket took.
+    pub(crate) bytes: usize,
+    pub(crate) error: Option<Errno>,
+    /// The kernel copied although it was asked not to.
+    pub(crate) copied: bool,
+    /// It is told as soon as it was over.
+    pub(crate) timely: bool,
+}
+
+impl Engine {
+    /// Each link that something was queued for sends it, if it is not sending already.
+    pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
+        self.sends.begin_flush();
+        let dirty = self.links.take_dirty();
+        for slot in &dirty {
+            if self.sends.bytes >= FLUSHED_A_TURN && self.has_much_to_send(*slot) {
+                self.links.postpone_flush(*slot);
+            } else {
+                self.flush_link(*slot, clock);
+            }
+        }
+        self.links.restore_dirty(dirty);
+        if !self.router.overflowed.is_empty() {
+            self.sends.has_sequel = true;
+            self.settle_overflowed();
+        }
+        self.share_pending();
+        let is_awaited = self.backpressure.is_awaited() || self.latency.is_one_to_be_timed();
+        self.sends.has_sequel |= self.sends.count > 0 && is_awaited;
+    }
+
+    fn has_much_to_send(&self, slot: ConnSlot) -> bool {
+        self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNHEARD_BYTES_MAX)
+    }
+
+    /// Adds this turn's change to the number of bytes that wait in the whole server.
+    fn share_pending(&mut self) {
+        let lent = self.links.pool.shared_bytes_in_use();
+        let lent_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, lent);
+        let change = std::mem::take(&mut self.sends.pending_change)
+            + lent.cast_signed().wrapping_sub(lent_before.cast_signed());
+        if change != 0 {
+            // Relaxed: a bound, not an order. Adding a negative number wraps around to less.
+            self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
+        }
+    }
+
+    fn flush_link(&mut self, slot: ConnSlot, clock: &dyn Fn() -> Time) {
+        let token = self.links.token(slot);
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        link.dirty = false;
+        if std::mem::take(&mut link.has_messages) {
+            link.active_at = self.now;
+        }
+        self.sends.count_pending(link);
+        if self.options.is_overflowed(link) {
+            self.router.overflowed.push(slot);
+        }
+        if link.is_sending() {
+            return;
+        }
+        if matches!(link.closing, Closing::Ending | Closing::Gone) {
+            return self.advance_closing(slot, false);
+        }
+        if link.awaits_writable() {
+            return self.await_room(token);
+        }
+        let has_room = std::mem::take(&mut link.send) == SendState::Writable;
+        let is_rest = link.queue.has_partial_batch();
+        link.refill(pool, clock);
+        if !is_rest {
+            link.batch_at = self.now;
+        }
+        let Some(batch) = link.queue.take(pool) else {
+            if link.closing != Closing::No {
+                self.advance_closing(slot, false);
+            }
+            return;
+        };
+        let mode = send_mode(link, &batch, has_room);
+        if !link.refused {
+            link.progress_at = self.now;
+        }
+        link.send = SendState::InFlight;
+        if !has_room {
+            link.arrived_at = self.latency.send();
+        }
+        self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
+        self.sends.count += 1;
+        self.sends.bytes += batch.remaining();
+        // A send that waited for room is timed whatever it costs: the wait says how the route does.
+        self.sends.has_sequel |= link.has_work() || link.closing != Closing::No || has_room;
+        self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
+        if mode != SendMode::Try {
+            self.watch_progress(token);
+        }
+    }
+
+    /// The bytes that leave next are chosen when the socket has room for them.
+    fn await_room(&mut self, token: Token) {
+        let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
+        link.send = SendState::InFlight;
+        link.batch_at = self.now;
+        link.arrived_at = self.latency.send();
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_poll(self.counters.turns);
+        }
+        self.ops.push((token, Op::AwaitWritable { socket: link.socket }));
+        self.watch_progress(token);
+    }
+
+    /// A socket has room for the bytes that leave next.
+    pub(crate) fn has_room(&mut self, token: Token) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.links.at_mut(slot) else { return };
+        debug_assert!(link.is_sending(), "a completion for nothing");
+        link.send = SendState::Writable;
+        if let Some(estimator) = &mut link.estimator {
+            estimator.record_writable(self.counters.turns);
+        }
+        self.links.touch(slot);
+    }
+
+    /// Settles a send that is over, whether its bytes were sent or not.
+    pub(crate) fn sent(&mut self, token: Token, sent: Sent) {
+        let slot = ConnSlot::of(token);
+        let Sent { batch, bytes, error, copied, timely } = sent;
+        let now = self.now;
+        if !self.links.is_live(token) {
+            return;
+        }
+        let Some((link, pool)) = self.links.with_pool(slot) else { return };
+        debug_assert!(link.is_sending(), "a completion for nothing");
+        link.send = SendState::Idle;
+        link.zero_copy &= !copied;
+        let whole = bytes == batch.remaining();
+        // Also when the socket refused nothing: what it refused may have left in the turn before.
+        if bytes > 0 && (link.refused || link.is_awaited) {
+            self.backpressure.note_progress();
+        }
+        if bytes > 0 {
+            link.progress_at = now;
+        }
+        link.queue.settle(pool, batch, bytes);
+        link.is_awaited &= link.pending_bytes() > 0;
+        link.refused = !whole || (link.low_bandwidth().is_some() && link.has_work());
+        if link.record_send(now, bytes, whole) {
+            let rate = link.low_bandwidth().map(|low_bandwidth| low_bandwidth.rate);
+            self.ops.push((token, Op::TuneSendBuffer { socket: link.socket, rate }));
+        }
+        self.sends.count_pending(link);
+        if timely {
+            self.latency.sent(now, link.arrived_at);
+        } else {
+            self.latency.sent_at_some_time();
+        }
+        self.counters.sends += 1;
+        self.counters.short_sends += u64::from(!whole && error.is_none());
+        self.counters.zero_copy_copied += u64::from(copied);
+        if error.is_some() {
+            link.discard(pool);
+            return self.send_failed(slot);
+        }
+        let goes_on = link.has_work() || link.closing != Closing::No;
+        if !whole {
+            self.watch_progress(token);
+        }
+        if goes_on {
+            self.links.touch(slot);
+        }
+    }
+
+    fn send_failed(&mut self, slot: ConnSlot) {
+        if self.links.is_open(slot) {
+            self.close(slot, CloseReason::WriteError.into());
+        } else {
+            self.cut(slot);
+        }
+    }
+}
+
+fn send_mode(link: &Link, batch: &Batch, has_room: bool) -> SendMode {
+    if link.zero_copy && batch.remaining() >= ZERO_COPY_BYTES_MIN {
+        SendMode::ZeroCopy
+    } else if link.refused && !has_room {
+        SendMode::Wait
+    } else {
+        SendMode::Try
+    }
+}

@@ -1,0 +1,345 @@
+//! From received bytes to operations.
+//!
+//! Operations borrow the receive buffer and are gone before the next read. An operation that is cut off at
+//! its end waits for the next read; a large payload that is cut off is put together in the block that it
+//! will be sent from.
+
+use std::sync::Arc;
+
+use ring::Token;
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::conn::{self, CARRIED_MAX, Disconnect, PartialPayload, ReadState, Waiting};
+use crate::proto::client;
+use crate::proto::encode::{self, CRLF};
+use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
+use crate::shard::Engine;
+use crate::transport::Transport;
+
+/// Waiting bytes of a client whose password is being hashed above which it is refused.
+const UNVERIFIED_MAX: usize = 2 << 20;
+/// Waiting bytes of such a client above which its receive is cancelled.
+const UNVERIFIED_HEARD_MAX: usize = 1 << 10;
+/// Waiting bytes of a paused client above which its receive is cancelled.
+const WAITING_MAX: usize = 64 << 10;
+/// Memory for large payloads that is kept for the next ones.
+const SPARE_PAYLOADS: usize = 16;
+/// Memory for bytes that were more than a turn's share, kept for the next ones.
+const SPARE_INPUTS: usize = 4;
+
+/// Memory for bytes that come in, to be used again.
+#[derive(Default)]
+pub(crate) struct ReadMemory {
+    #[expect(clippy::vec_box, reason = "the boxes themselves are what is used again")]
+    payloads: Vec<Box<PartialPayload>>,
+    /// For received bytes that wait.
+    inputs: Vec<Vec<u8>>,
+    /// For the plain bytes of what came sealed.
+    pub(crate) plain: Vec<u8>,
+}
+
+impl ReadMemory {
+    /// An empty buffer for opened bytes, to be [put back](Self::put_back_plain).
+    pub(crate) fn take_plain(&mut self) -> Vec<u8> {
+        let mut plain = std::mem::take(&mut self.plain);
+        plain.clear();
+        plain
+    }
+
+    pub(crate) fn put_back_plain(&mut self, plain: Vec<u8>) {
+        self.plain = plain;
+    }
+
+    /// Memory with room for a whole piece, for this many waiting bytes; `None` where they are few and no
+    /// such memory is free.
+    fn input(&mut self, len: usize) -> Option<Vec<u8>> {
+        let made = || (len > CARRIED_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
+        self.inputs.pop().or_else(made)
+    }
+}
+
+/// The connections that a turn's bytes came by.
+#[derive(Default)]
+pub(crate) struct Heard {
+    /// Clients under TLS.
+    encrypted: bool,
+    /// All others.
+    others: bool,
+}
+
+impl Engine {
+    /// Whether this turn's bytes came from clients under TLS alone, for whom the ring does not poll: they have chosen
+    /// safety before the last microseconds.
+    #[must_use]
+    pub const fn has_heard_only_encrypted(&self) -> bool {
+        self.heard.encrypted && !self.heard.others
+    }
+
+    /// Bytes came in over a connection.
+    pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
+        let slot = ConnSlot::of(token);
+        let Some(link) = self.links.get_mut(token) else { return };
+        if link.closing != Closing::No {
+            return;
+        }
+        link.receive_mode = link.receive_mode.after(bytes.len());
+        let is_wrapped = !matches!(link.wire, Wire::Plain);
+        let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
+        if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
+            // The next receive is one for bulk.
+            self.stop_receiving(slot);
+        }
+        // Routes bring the messages of all kinds of clients.
+        if is_encrypted && !self.sessions.is_route(slot) {
+            self.heard.encrypted = true;
+        } else {
+            self.heard.others = true;
+        }
+        if self.proxied.awaits(slot) {
+            let Some(rest) = self.read_proxy_header(slot, bytes) else { return };
+            return self.received_behind_header(token, is_wrapped, &rest);
+        }
+        self.received_behind_header(token, is_wrapped, bytes);
+    }
+
+    /// Bytes came in that are the client's own.
+    fn received_behind_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
+        if bytes.is_empty() {
+            return;
+        }
+        if is_wrapped {
+            return self.received_wrapped(token, bytes);
+        }
+        self.read(ConnSlot::of(token), bytes);
+    }
+
+    /// Carries out what a connection has said, behind what waited. The rest waits.
+    pub(crate) fn read(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        let is_route = self.sessions.is_route(slot);
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        // An answer to a PING says that the client is there, which is what the next one asks again.
+        if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
+            publisher.heard_at = self.now;
+        }
+        if !publisher.is_paused() && self.budget.is_turn_over() {
+            self.await_turn(slot);
+        }
+        if self.sessions.is_paused(slot) {
+            self.keep(slot, bytes);
+            return self.finish_read(slot, Ok(()));
+        }
+        self.begin_publisher();
+        let used = match self.sessions.publisher(slot).map_or(0, |it| it.input.waiting()) {
+            0 => self.read_ops(slot, bytes),
+            _ => self.read_cut(slot, bytes),
+        };
+        let outcome = used.map(|used| self.keep_rest(slot, &bytes[used..]));
+        self.finish_read(slot, outcome);
+    }
+
+    /// Carries out whole operations until the bytes end, or the connection has had its share of the turn, must
+    /// wait, or ends. Returns how many bytes were used.
+    fn read_ops(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let mut at = self.read_payload(slot, bytes)?;
+        while at < bytes.len() && !self.sessions.is_paused(slot) {
+            let rest = &bytes[at..];
+            let used = match self.publish_repeated(slot, rest) {
+                0 => self.read_operation(slot, rest)?,
+                used => used,
+            };
+            if used == 0 {
+                break;
+            }
+            at += used;
+            if self.is_share_used() && at < bytes.len() && !self.sessions.is_paused(slot) {
+                self.await_turn(slot);
+            }
+        }
+        Ok(at)
+    }
+
+    /// Completes the operation that the last read cut, from the front of `bytes`, and goes on behind it.
+    /// Returns how many bytes were used.
+    fn read_cut(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let mut waiting = publisher.input.take();
+        let mut taken = 0;
+        loop {
+            let rest = &bytes[taken..];
+            let missing = self.missing(slot, waiting.as_slice(), rest);
+            let now = missing.min(rest.len());
+            waiting.extend(&rest[..now]);
+            taken += now;
+            if now == 0 {
+                break;
+            }
+        }
+        let used = self.read_ops(slot, waiting.as_slice());
+        self.put_back(slot, waiting, used.unwrap_or(0));
+        used?;
+        // Only a cut that is still not healed leaves something, and then all bytes went into it.
+        if self.sessions.is_paused(slot) {
+            return Ok(taken);
+        }
+        Ok(taken + self.read_ops(slot, &bytes[taken..])?)
+    }
+
+    /// A payload is not whole: `rest` is what there is of `len` bytes, its line end included. Returns how many
+    /// bytes were used: all of them when it goes into a block of its own, else none.
+    pub(crate) fn await_payload(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        rest: &[u8],
+        len: usize,
+    ) -> Result<usize, Disconnect> {
+        let size = len - CRLF.len();
+        if rest.len() > size {
+            // The last byte is missing; what is there must be right already.
+            client::payload_end(&rest[size..])
+                .map_err(|error| self.refuse_end(slot, error, line.len() + size, &rest[size..]))?;
+        }
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        if line.len() + len <= CARRIED_MAX {
+            return Ok(0);
+        }
+        let mut body = self.links.pool.shared(len);
+        // It counts as waiting once it is whole: before that the peer alone decides how long it takes.
+        self.links.pool.set_aside(&body);
+        if let Some(body) = Arc::get_mut(&mut body) {
+            body.extend_from_slice(rest);
+        }
+        let mut partial = self.memory.payloads.pop().unwrap_or_default();
+        partial.line.clear();
+        partial.line.extend_from_slice(line);
+        (partial.body, partial.len) = (Some(body), len);
+        publisher.input.partial = Some(partial);
+        Ok(line.len() + rest.len())
+    }
+
+    /// Completes the large payload that is coming in, if one is, from the front of `bytes`, and publishes it
+    /// once it is whole. Returns how many bytes were used.
+    fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
+        let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
+        let used = bytes.len() - partial.take(bytes).len();
+        if !partial.is_whole() {
+            // The last byte may be missing; what is there must be right already.
+            let (behind, at) = (partial.behind(), partial.line.len() + partial.len - CRLF.len());
+            let checked = client::payload_end(behind)
+                .map_err(|error| self.refuse_end(slot, error, at, behind));
+            if let Some(publisher) = self.sessions.publisher_mut(slot) {
+                publisher.input.partial = Some(partial);
+            }
+            return checked.map(|_| used);
+        }
+        let Some(body) = partial.body.take() else { return Ok(used) };
+        self.links.pool.count(&body);
+        let published = self.publish_assembled(slot, &partial.line, &body);
+        self.links.pool.recycle_shared(body);
+        published?;
+        if self.memory.payloads.len() < SPARE_PAYLOADS {
+            self.memory.payloads.push(partial);
+        }
+        Ok(used)
+    }
+
+    /// Goes on with a connection whose bytes waited.
+    pub(crate) fn resume(&mut self, slot: ConnSlot) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        publisher.state = ReadState::Ready;
+        let waiting = publisher.input.take();
+        self.begin_publisher();
+        let used = self.read_ops(slot, waiting.as_slice());
+        self.put_back(slot, waiting, used.unwrap_or(0));
+        self.finish_read(slot, used.map(drop));
+        self.receive_next(slot);
+    }
+
+    /// A publisher's turn begins: no recipient has been reached yet.
+    fn begin_publisher(&mut self) {
+        self.router.load.clear();
+        self.backpressure.begin_publisher();
+        self.budget.begin_session();
+    }
+
+    /// A connection's bytes have been carried out as far as its turn goes: now it may have to end, or it is
+    /// received from no longer.
+    pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
+        match outcome {
+            Err(end) => self.close(slot, end),
+            Ok(()) if self.sessions.is_behind(slot) => self.limit_waiting(slot),
+            Ok(()) => {}
+        }
+        self.settle_overflowed();
+    }
+
+    /// Stops receiving from a connection for which much waits already.
+    fn limit_waiting(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client(slot) else {
+            return conn::route::limit_buffered_input(self, slot);
+        };
+        if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
+            conn::leaf::start_compression(self, slot);
+            return;
+        }
+        let (is_open, waiting) = (client.is_open(), client.publisher.input.waiting());
+        if !is_open
+            && waiting > 0
+            && let Err(end) = self.reject_plaintext(slot)
+        {
+            return self.close(slot, end);
+        }
+        let transport = self.links.at(slot).and_then(|link| link.wire.transport());
+        let waiting = waiting + transport.map_or(0, Transport::buffered_bytes);
+        if waiting > UNVERIFIED_MAX && !is_open {
+            return self.close(slot, CloseReason::AuthenticationFailure.into());
+        }
+        // Before its log-in a client may not make the server keep much more than one read brings. But the
+        // receive goes on behind a PING, so that the end of the connection is noticed.
+        let most = if is_open { WAITING_MAX } else { UNVERIFIED_HEARD_MAX };
+        if waiting > most {
+            self.stop_receiving(slot);
+        }
+    }
+
+    /// Keeps bytes of a connection that waits, in memory that has room for a whole piece where they are many,
+    /// or where some is free.
+    fn keep(&mut self, slot: ConnSlot, bytes: &[u8]) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let input = &mut publisher.input;
+        if !input.has_room(bytes.len())
+            && let Some(memory) = self.memory.input(input.waiting() + bytes.len())
+        {
+            let small = input.move_to(memory);
+            self.links.pool.recycle_block(small);
+        }
+        input.keep(bytes);
+    }
+
+    /// Keeps the bytes behind the last operation that was carried out.
+    fn keep_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
+        if rest.is_empty() {
+            return;
+        }
+        if self.sessions.is_paused(slot) {
+            self.keep(slot, rest);
+        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.input.keep(rest);
+        }
+    }
+
+    /// Puts back bytes that were looked at, but for the first `used` of them.
+    fn put_back(&mut self, slot: ConnSlot, waiting: Waiting, used: usize) {
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        if let Some(memory) = publisher.input.put_back(waiting, used)
+            && self.memory.inputs.len() < SPARE_INPUTS
+            && memory.capacity() == ring::BULK_RECEIVE_BYTES_MAX
+        {
+            self.memory.inputs.push(memory);
+            // For the next operation that is cut.
+            publisher.input.move_to(self.links.pool.block(0));
+        }
+    }
+}

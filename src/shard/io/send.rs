@@ -1,0 +1,110 @@
+//! Operations of clients that need an answer, and the answers.
+
+use crate::base::close::ErrorText;
+use crate::base::ids::{AccountId, ConnSlot, ShardSet};
+use crate::base::limits;
+use crate::base::subject::Subject;
+use crate::conn::{self, Introduction, PauseReason, round_trip};
+use crate::proto::encode::{self, Violation};
+use crate::routing::mailbox::ShardMessage;
+use crate::shard::Engine;
+use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
+
+/// Answers quote at most a control line; a longer one grows its block.
+const ANSWER_LEN: usize = 512;
+
+impl Engine {
+    /// A client asks for a PONG: what it said before must be known to all shards that it concerns, and to all
+    /// servers where that is configured.
+    pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
+        let token = self.links.token(slot);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
+        if std::mem::take(&mut client.touched_cluster) {
+            // Its own routes are one more shard to wait for.
+            concerned = self.mail.others() | ShardSet::of(self.mail.shard);
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
+            self.ask_routes(BarrierWaiter { shard: self.mail.shard, token });
+        } else if concerned.is_empty() {
+            self.pong(slot);
+        } else {
+            client.publisher.pause(PauseReason::Barrier(concerned));
+            self.mail.post_all(concerned, || ShardMessage::Barrier { token, hops: 0 });
+        }
+    }
+
+    /// Answers a PING, before which everything has been done.
+    pub(crate) fn pong(&mut self, slot: ConnSlot) {
+        self.trace_answer(slot, "PONG");
+        self.reply(slot, encode::PONG);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        if client.introduction == Introduction::Connected {
+            client.introduction = Introduction::Answered;
+            if client.options.later_info {
+                conn::client::send_account_info(self, slot);
+            }
+        }
+    }
+
+    pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        client.pings.outstanding = 0;
+        if client.pings.sent_at > ring::Time::ZERO {
+            client.pings.rtt = round_trip(self.now - client.pings.sent_at);
+        }
+    }
+
+    /// Says `+OK` to a client that wants it.
+    pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
+        if self.sessions.client(slot).is_some_and(|client| client.options.verbose) {
+            self.trace_answer(slot, "OK");
+            self.reply(slot, encode::OK);
+        }
+    }
+
+    /// Sends a peer bytes of the program itself.
+    pub(crate) fn reply(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
+        if let Some((link, pool)) = self.links.writer(slot) {
+            link.control_queue().push_static(pool, bytes);
+        }
+    }
+
+    /// Sends a peer a short answer.
+    pub(crate) fn write(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
+        if let Some((link, pool)) = self.links.writer(slot) {
+            link.control_queue().write(pool, ANSWER_LEN, write);
+        }
+    }
+
+    /// Tells a client what it did wrong, and serves it on.
+    pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
+        self.trace_error(slot, text);
+        self.send_error(slot, text);
+    }
+
+    /// Tells a client and the log that it may not do what it tried; `sid` is that of a subscription.
+    pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        self.log_violation(slot, violation, sid);
+        self.trace_violation(slot, violation);
+        if !self.is_mqtt(slot) {
+            self.write(slot, |out| encode::violation(out, violation));
+        }
+    }
+
+    /// Tells a client that no subscriber took its request.
+    pub(crate) fn send_no_responders(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        reply: &Subject,
+        subject: &Subject,
+    ) {
+        let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
+        if let Some((link, pool)) = self.links.writer(slot) {
+            let room = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
+            // No client published this message: as with the peer, nothing counts it.
+            link.queue.write(pool, room, |out| encode::no_responders(out, reply, sid, subject));
+        }
+    }
+}

@@ -1,0 +1,306 @@
+//! JetStream in the shard that has it: messages go in when a turn ends, and come out as the server's own.
+//!
+//! Messages that a turn brought are stored before anything of them is delivered, and answers of one turn
+//! for a client leave in one send. Work that follows from answers (a copy that another stream takes) is for
+//! the next turn.
+
+use std::time::Duration;
+
+use ring::{FileOutcome, Time, Token};
+
+use super::inbox::{Inbox, Ingress, PublisherId};
+use crate::auth::permissions::Principal;
+use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
+use crate::jetstream::{JetStream, Outside, Part, Sent};
+use crate::routing::mailbox::ShardMessage;
+use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
+use crate::shard::Engine;
+
+/// A shard's part of JetStream.
+#[derive(Default)]
+pub(crate) struct Storing {
+    /// They are not in their place while they handle messages.
+    jetstream: Option<Box<JetStream>>,
+    inbox: Inbox,
+    /// Rejections are not logged again before this time.
+    quiet_until: Time,
+    /// Until when it takes short steps, because others are served beside it.
+    steps_until: Time,
+}
+
+/// Messages of a turn for JetStream while others are served beside it: they wait that long at the most.
+const STEP: usize = 128;
+/// How long others are expected to go on.
+const STEPS_FOR: Duration = Duration::from_millis(20);
+/// When more messages than this wait, they are handled at once: publishers may bring more in a turn than a step.
+const WAITING_MAX: usize = 2048;
+/// The most messages that a turn processes, which is more than a turn can read.
+const BACKLOG: usize = 16_384;
+/// Extra budget per message while the backlog is twice that. Ordinary publications then drain
+/// faster than a route, which is never throttled, can add them; expensive requests gain nothing.
+const CATCH_UP_WORK: u64 = 1_000;
+/// The shortest interval between two warnings about rejected messages.
+const WARNING_INTERVAL: Duration = Duration::from_secs(1);
+
+fn is_request(message: &Delivered) -> bool {
+    message.subject.starts_with(b"$JS.API.")
+}
+
+impl Storing {
+    /// When something of it is due.
+    pub(crate) fn next_deadline(&self) -> Option<Time> {
+        self.jetstream.as_ref()?.next_deadline()
+    }
+
+    /// A report for monitoring.
+    pub(crate) fn report(&self, request: &JetStreamRequest) -> Option<JetStreamReport> {
+        self.jetstream.as_ref().map(|jetstream| jetstream.report(request))
+    }
+
+    /// Whether a server that ends has written everything down.
+    pub(crate) fn is_durable(&self) -> bool {
+        self.jetstream.as_ref().is_none_or(|it| it.is_durable())
+    }
+
+    /// How many messages this turn handles.
+    fn step(&self, now: Time) -> usize {
+        let waiting = self.inbox.len();
+        if now < self.steps_until && waiting <= WAITING_MAX { waiting.min(STEP) } else { waiting }
+    }
+
+    /// Whether messages wait that it can process now.
+    pub(crate) fn has_messages(&self) -> bool {
+        let Some(jetstream) = &self.jetstream else { return false };
+        self.inbox.has_work(|account| jetstream.is_blocked(account))
+    }
+
+    /// Whether nothing is left for another turn.
+    pub(crate) fn is_at_rest(&self) -> bool {
+        !self.has_messages() && self.jetstream.as_ref().is_none_or(|it| it.is_at_rest())
+    }
+}
+
+impl Engine {
+    /// Begins to answer requests for streams; this is the shard that has them.
+    pub fn store(&mut self, jetstream: JetStream) {
+        self.storing.jetstream = Some(Box::new(jetstream));
+        if let Some(options) = &self.options.jetstream {
+            self.storing.inbox = Inbox::new(options.inbox_limits);
+        }
+        self.tell_jetstream_accounts();
+        if self.options.jetstream.as_ref().is_none_or(|options| !options.is_grouped) {
+            self.with_jetstream(|jetstream, engine| jetstream.serve(true, engine));
+        }
+    }
+
+    /// An operation on a file is over.
+    pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
+        if let Some(jetstream) = &mut self.storing.jetstream {
+            jetstream.complete(token, outcome);
+        }
+    }
+
+    /// Tells which accounts there are.
+    pub(crate) fn tell_jetstream_accounts(&mut self) {
+        let accounts = std::sync::Arc::clone(&self.options.accounts);
+        let cluster = std::sync::Arc::clone(&self.options.cluster_name);
+        self.with_jetstream(|jetstream, engine| {
+            jetstream.set_cluster_name(&cluster);
+            jetstream.set_accounts(&accounts, engine);
+        });
+    }
+
+    /// Queues the copies of one message that the router has made for JetStream.
+    pub(crate) fn hand_to_jetstream(&mut self, origin: &Origin<'_>) {
+        let is_shared = matches!(
+            origin,
+            Origin::Route { .. } | Origin::Gateway { .. } | Origin::Shard { routed: true, .. }
+        );
+        let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
+        let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
+        let requester = client.and_then(|slot| self.requester(slot));
+        let requester = requester.map(|it| Requester { permissions: None, ..it });
+        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_LINE_END) {
+            let account = message.account;
+            message.requester.clone_from(&requester);
+            if self.storing.inbox.push(message, ingress) {
+                self.router.load.congested = Some(account);
+            }
+        }
+    }
+
+    /// Makes a publisher wait for the congested queue of `account`.
+    pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
+        if self.storing.inbox.throttle(publisher, account) {
+            self.notify_throttled(publisher, true);
+        }
+    }
+
+    fn notify_throttled(&mut self, publisher: PublisherId, is_throttled: bool) {
+        let PublisherId { shard, token } = publisher;
+        if shard == self.mail.shard {
+            self.backpressure.set_throttled(token, is_throttled);
+        } else {
+            self.mail.post(shard, ShardMessage::Throttle { publisher: token, is_throttled });
+        }
+    }
+
+    fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
+        for message in self.storing.inbox.take_rejected() {
+            if self.storing.quiet_until <= self.now {
+                self.storing.quiet_until = self.now + WARNING_INTERVAL;
+                tracing::warn!(
+                    "JetStream is rejecting messages of account {}: its queue has reached \
+                     max_buffered_msgs or max_buffered_size",
+                    self.options.accounts.label(message.account)
+                );
+            }
+            jetstream.reject(&message, self);
+        }
+    }
+
+    /// Learns which part this server may have in the streams of its cluster.
+    pub(crate) fn serve_streams(&mut self, part: Part) {
+        self.with_jetstream(|jetstream, engine| jetstream.take_part(part, engine));
+    }
+
+    pub(crate) fn require_domain_prefix(&mut self, required: bool) {
+        self.with_jetstream(|jetstream, engine| jetstream.require_domain_prefix(required, engine));
+    }
+
+    /// Tells clients that wait for messages that the server ends.
+    pub(crate) fn dismiss_pulls(&mut self) {
+        self.with_jetstream(|jetstream, engine| jetstream.dismiss_pulls(engine));
+    }
+
+    /// JetStream sends by way of the engine, so it stands beside it meanwhile.
+    fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
+        if let Some(mut jetstream) = self.storing.jetstream.take() {
+            act(&mut jetstream, self);
+            self.storing.jetstream = Some(jetstream);
+        }
+    }
+
+    /// Stores and delivers what the turn has brought, and does what is due.
+    pub(crate) fn run_jetstream(&mut self) {
+        let Some(mut jetstream) = self.storing.jetstream.take() else { return };
+        jetstream.begin_turn(self.now);
+        if self.has_delivered() {
+            self.storing.steps_until = self.now + STEPS_FOR;
+        }
+        while let Some(message) = self.storing.inbox.pop_replication() {
+            jetstream.handle(message, self);
+        }
+        self.respond_to_rejected(&mut jetstream);
+        // Copies that other streams take come behind, and are for the next turn. So is the rest, once
+        // answers have cost as much as a turn may.
+        let before = self.router.work;
+        let (mut looked, mut budget) = (0, self.options.work_a_turn);
+        for _ in 0..self.storing.step(self.now).min(BACKLOG) {
+            let Some(message) = self.storing.inbox.pop(|it| jetstream.is_blocked(it)) else {
+                break;
+            };
+            jetstream.handle(message, self);
+            looked += jetstream.take_visits();
+            if self.storing.inbox.len() > 2 * BACKLOG {
+                budget += CATCH_UP_WORK;
+            }
+            if self.router.work.saturating_sub(before) + looked > budget {
+                break;
+            }
+        }
+        self.storing.inbox.end_quantum();
+        for publisher in self.storing.inbox.take_released() {
+            self.notify_throttled(publisher, false);
+        }
+        jetstream.end_turn(self);
+        jetstream.take_visits();
+        jetstream.take_ops(self.now, &mut self.ops);
+        self.storing.jetstream = Some(jetstream);
+    }
+}
+
+impl Outside for Engine {
+    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
+        self.announce(key, 1);
+        self.subscribe_internal(id, key)
+    }
+
+    fn unsubscribe(&mut self, id: SubscriptionId) {
+        if let Some(subscription) = self.router.unsubscribe(id) {
+            self.internal_subscriptions -= 1;
+            self.announce(subscription.key(), -1);
+        }
+    }
+
+    fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
+        Principal::Delivery.may_address(account, subject)
+            && self.router.has_interest_in(account, subject, queue)
+    }
+
+    fn is_named(&self, account: AccountId, subject: &[u8]) -> bool {
+        Principal::Delivery.may_address(account, subject)
+            && self.router.has_subscription_to(account, subject)
+    }
+
+    fn generation(&self, account: AccountId) -> u64 {
+        self.router.generation(account)
+    }
+
+    fn publish(&mut self, message: &Message<'_>) -> Sent {
+        self.router.load.clear();
+        let delivery = self.publish_internal(message);
+        let fills_inbox =
+            self.router.load.congested.is_some_and(|it| self.storing.inbox.is_full(it));
+        if delivery.has_no_recipient() {
+            Sent::Nobody
+        } else if fills_inbox || self.router.load.all_slow() {
+            Sent::Slow
+        } else {
+            Sent::Taken
+        }
+    }
+
+    fn max_payload(&self) -> u32 {
+        self.options.limits.max_payload
+    }
+
+    fn tell_way(&mut self, trace: u32, step: Option<Step>) {
+        self.add_to_trace(trace, step.into_iter().collect());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn streams_take_short_steps_beside_others_unless_too_much_waits() {
+        let message = Delivered {
+            subscription: WITH_LINE_END,
+            account: AccountId::GLOBAL,
+            subject: Box::default(),
+            reply: None,
+            header_len: 0,
+            body: Box::default(),
+            requester: None,
+            principal: Principal::User,
+            traced: None,
+        };
+        let now = Time::from_nanos(1);
+        let fill = |inbox: &mut Inbox, len| {
+            while inbox.len() < len {
+                inbox.push(message.clone(), Ingress::Local);
+            }
+        };
+        let mut storing = Storing::default();
+        fill(&mut storing.inbox, 1000);
+        assert_eq!(storing.step(now), 1000, "nobody waits");
+        storing.steps_until = now + STEPS_FOR;
+        assert_eq!(storing.step(now), STEP);
+        assert_eq!(storing.step(now + STEPS_FOR), 1000, "the others have gone");
+        fill(&mut storing.inbox, WAITING_MAX + 1);
+        assert_eq!(storing.step(now), WAITING_MAX + 1, "what publishers can feed has a bound");
+    }
+}

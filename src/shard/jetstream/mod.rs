@@ -1,0 +1,4 @@
+//! Runs JetStream as an internal subscriber of the shard.
+
+pub(super) mod host;
+pub(super) mod inbox;

@@ -1,0 +1,237 @@
+//! Messages between this shard and the others.
+
+use ring::Token;
+
+use crate::base::ids::{ConnSlot, ShardId};
+use crate::conn;
+use crate::routing::mailbox::{
+    BatchedMessage, GroupLists, MessageBatch, ShardMessage, UnansweredRequest,
+};
+use crate::routing::router::{Message, Origin, RemoteTarget, names};
+
+use super::accounts::responses::Question;
+use super::subscriptions::cluster_barrier::BarrierWaiter;
+use super::{Engine, ShardEvent};
+
+/// The part of what came in that the last turn has left.
+#[derive(Default)]
+pub(super) struct Incoming {
+    /// More may be in the mailboxes.
+    has_more: bool,
+    /// Messages of another shard that were more than a turn's part for them.
+    partial_batch: Option<(ShardId, MessageBatch)>,
+}
+
+impl Incoming {
+    /// Whether everything has been read.
+    pub(super) const fn is_at_rest(&self) -> bool {
+        !self.has_more
+    }
+
+    /// Something waits for room on its way to another shard.
+    pub(super) const fn note_waiting(&mut self, is_waiting: bool) {
+        self.has_more |= is_waiting;
+    }
+}
+
+/// Messages that are read in one turn.
+const MESSAGES_A_TURN: usize = 256;
+/// Batches among them: what they bring must leave before more comes.
+const BATCHES_A_TURN: usize = 8;
+/// They may cost one part in this many of a turn. The rest of a batch waits for the next one.
+const PARTS_FOR_MESSAGES: u64 = 2;
+/// Shards that may pass a message on before it is given up.
+const HOPS_MAX: u8 = 8;
+
+impl Engine {
+    /// Reads what came in, as far as one turn goes.
+    pub fn read_shard_messages(&mut self) {
+        self.incoming.has_more = false;
+        let mut batches = 0;
+        while let Some(command) = self.mail.next_command() {
+            self.on_command(command);
+        }
+        self.budget.begin_part(self.options.work_a_turn / PARTS_FOR_MESSAGES);
+        for _ in 0..MESSAGES_A_TURN {
+            let Some((from, message)) = self.next_shard_message() else { return };
+            if let ShardMessage::Batch(mut batch) = message {
+                self.on_batch(from, &mut batch);
+                if !batch.is_read() {
+                    self.incoming.partial_batch = Some((from, batch));
+                    break;
+                }
+                batches += 1;
+                if batches == BATCHES_A_TURN {
+                    break;
+                }
+            } else {
+                self.on_shard_message(from, message);
+            }
+            if self.is_share_used() {
+                break;
+            }
+        }
+        self.incoming.has_more = true;
+    }
+
+    fn next_shard_message(&mut self) -> Option<(ShardId, ShardMessage)> {
+        let partial = self.incoming.partial_batch.take();
+        let partial = partial.map(|(from, batch)| (from, ShardMessage::Batch(batch)));
+        partial.or_else(|| self.mail.next_message())
+    }
+
+    fn on_shard_message(&mut self, from: ShardId, message: ShardMessage) {
+        match message {
+            ShardMessage::Adopt { socket, peer, kind } => self.adopt(socket, peer, kind),
+            ShardMessage::Interest(side, interest) => {
+                self.budget.spend_change();
+                self.on_shard_interest(from, side, &interest);
+            }
+            ShardMessage::LostRoute(lost) => {
+                conn::route::on_lost_route(self, lost);
+            }
+            // The caller delivers these, a part at a time.
+            ShardMessage::Batch(_) => {}
+            ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
+            ShardMessage::RoutesBarrier(token) => {
+                self.ask_routes(BarrierWaiter { shard: from, token });
+            }
+            ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
+            ShardMessage::UnansweredRequest(request) => self.on_unanswered(&request),
+            ShardMessage::Slow(token) => self.on_slow(from, token, true),
+            ShardMessage::CaughtUp(token) => self.on_slow(from, token, false),
+            ShardMessage::Throttle { publisher, is_throttled } => {
+                self.backpressure.set_throttled(publisher, is_throttled);
+            }
+            ShardMessage::ForControl(list) => self.emit(ShardEvent::Deliveries(list)),
+            ShardMessage::Traced { number, steps } => self.add_to_trace(number, steps),
+        }
+    }
+
+    /// Posts the message that was just delivered to the shards that want it, too. A publisher that `asks` had
+    /// no recipient here: it is told when no other shard has one, either.
+    pub(super) fn post_to_shards(&mut self, publisher: Token, asks: bool, message: &Message<'_>) {
+        let targets = &self.router.targets;
+        let shards = targets.all_shards();
+        let asks = asks.then(|| self.requests.number(shards.len()));
+        let (mut clients, mut routes) = (Vec::new(), Vec::new());
+        for shard in shards.iter() {
+            clients.clear();
+            routes.clear();
+            for (target, name) in &targets.groups {
+                let list = match target {
+                    RemoteTarget::Shard(of) if *of == shard => &mut clients,
+                    RemoteTarget::ShardRoutes(of) if *of == shard => &mut routes,
+                    RemoteTarget::Shard(_)
+                    | RemoteTarget::ShardRoutes(_)
+                    | RemoteTarget::Route(_) => continue,
+                };
+                list.extend_from_slice(name);
+                list.push(b' ');
+            }
+            let groups = GroupLists { clients: &clients, routes: &routes };
+            self.mail.post_message(shard, publisher, asks, message, groups);
+        }
+        self.counters.mailbox_out_msgs += 1;
+    }
+
+    /// Delivers messages of another shard, as many as the budget allows; one at least.
+    fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
+        if batch.read == 0 {
+            self.counters.mailbox_in_msgs += u64::from(batch.messages);
+            self.latency.taken(self.now, batch.posted_at, batch.messages);
+        }
+        let mut last = None;
+        let mut at = batch.read;
+        self.router.load.clear();
+        while let Some((batched, next)) = batch.message(at, self.mail.shard) {
+            at = next;
+            let source = (batched.source, batched.message.account);
+            if last != Some(source) {
+                self.report_load(from, last.replace(source));
+            }
+            let message = &batched.message;
+            let traced = message.traced;
+            let traced = traced.map(|it| self.trace_for_shard(from, it, message.account));
+            let message = Message { traced, ..*message };
+            let delivery = self.deliver(batched.source.publisher, false, &message);
+            self.close_trace(traced);
+            let redirected = self.redirect_unserved(from, &batched);
+            let is_unanswered = delivery.has_no_recipient() && !redirected;
+            if let Some(number) = batched.source.asks.filter(|_| is_unanswered) {
+                self.report_unanswered(&batched, number);
+            }
+            if self.is_share_used() {
+                break;
+            }
+        }
+        batch.read = at;
+        self.report_load(from, last);
+        self.settle_overflowed();
+    }
+
+    /// Queue groups whose last member here has just left are served by another shard or another
+    /// server, if one has a member. It knows by then that this shard has none: that was told before the
+    /// message. Returns whether the message went anywhere.
+    fn redirect_unserved(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> bool {
+        let Origin::Shard { groups, route_groups, .. } = batched.message.origin else {
+            return false;
+        };
+        if batched.source.hops >= HOPS_MAX {
+            return false;
+        }
+        if batched.message.traced.is_some_and(|it| it.is_probe) {
+            return false;
+        }
+        let message = Message { traced: None, ..batched.message };
+        let batched = &BatchedMessage { source: batched.source, message };
+        let mut redirected = false;
+        for group in names(groups).chain(names(route_groups)) {
+            if self.router.targets.is_served(group) {
+                continue;
+            }
+            let target = self.router.redirect(&mut self.links, &batched.message, group);
+            redirected |= target.is_some();
+            if let Some((shard, groups)) =
+                target.and_then(|target| GroupLists::remote(target, group))
+            {
+                self.mail.pass_on(shard, batched, groups);
+                self.relays.note((from, batched.source.hops), shard);
+            }
+        }
+        redirected
+    }
+
+    /// Tells a publisher's shard that its request found no recipient: those that wanted it have just left, or
+    /// may not have it.
+    fn report_unanswered(&mut self, batched: &BatchedMessage<'_>, number: u32) {
+        let BatchedMessage { source, message } = batched;
+        let Some(reply) = message.reply else { return };
+        let request = UnansweredRequest {
+            publisher: source.publisher,
+            account: message.account,
+            subject: message.subject.into(),
+            reply: reply.into(),
+            number,
+        };
+        if source.home == self.mail.shard {
+            self.on_unanswered(&request);
+        } else {
+            self.mail.post(source.home, ShardMessage::UnansweredRequest(request));
+        }
+    }
+
+    fn on_unanswered(&mut self, request: &UnansweredRequest) {
+        let UnansweredRequest { publisher, account, subject, reply, number } = request;
+        if self.requests.is_settled(*number) && self.links.is_live(*publisher) {
+            self.counters.unrouted_msgs += 1;
+            let slot = ConnSlot::of(*publisher);
+            match self.answers.give_up(reply) {
+                Some(Question { account, subject, reply, .. }) => {
+                    self.send_no_responders(slot, account, &reply, &subject);
+                }
+                None => self.send_no_responders(slot, *account, reply, subject),
+            }
+        }
+    }
+}

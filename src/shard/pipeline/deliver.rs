@@ -1,0 +1,275 @@
+//! The publish path of clients and routes.
+//!
+//! ```text
+//!  PUB, HPUB ──▶ publish ──▶ publish_whole ────┐
+//!  RMSG ──▶ conn::route::on_message ───────────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
+//!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
+//! ```
+//!
+//! Under load most messages repeat the control line before them. Their subject is not parsed and no
+//! subscription is looked up: the recipients are known since the first repetition, until interest changes.
+
+use std::sync::Arc;
+
+use ring::Token;
+
+use crate::base::ids::{AccountId, ConnSlot, ShardSet};
+use crate::conn::route::RoutePhase;
+use crate::conn::{CARRIED_MAX, Disconnect, HeaderSupport};
+use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
+use crate::proto::encode::CRLF;
+use crate::proto::route::{self, RouteOp};
+use crate::routing::mailbox::GroupLists;
+use crate::routing::router::repeat::{PublishTemplate, Repeated};
+use crate::routing::router::{Delivery, Message, names};
+use crate::shard::Engine;
+
+/// Control lines up to this length are compared with the next one.
+const LINE_COMPARED_MAX: usize = 512;
+
+impl Engine {
+    /// Publishes messages that repeat the control line before them: as many as `bytes` begin with and the turn
+    /// allows. Returns how many bytes they had; 0 when the next message must take the usual way.
+    pub(crate) fn publish_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> usize {
+        if !self.is_repeated(slot, bytes) {
+            return 0;
+        }
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return 0 };
+        let Some(last) = publisher.last_publish.as_deref() else { return 0 };
+        // Large ones have a block each. Where messages may be dropped, each is looked at by itself.
+        if !last.simple || last.size as usize > CARRIED_MAX || self.router.drop_for_slow {
+            return 0;
+        }
+        if !self.router.replies.is_empty() && self.router.has_way(last) {
+            return 0;
+        }
+        let (count, stride) = last.count(bytes, self.budget.messages(last.work));
+        if count == 0 {
+            return 0;
+        }
+        let repeated = Repeated { last, bytes, count, stride };
+        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
+        let (account, messages, size) = (last.account, count as u64, u64::from(last.size));
+        self.budget.spend(messages * last.work);
+        publisher.active_at = self.now;
+        self.count_in(slot, messages, messages * size);
+        self.counters.routed_msgs += messages;
+        self.count_out(account, delivered.clients, delivered.clients * size);
+        self.count_out_routes(delivered.routes, delivered.routes * size);
+        self.pause_if_slow(slot);
+        count * stride
+    }
+
+    /// Whether `bytes` begin with the last control line again. Its recipients are found out if interest has
+    /// changed since then.
+    fn is_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> bool {
+        let last = self.sessions.publisher(slot).and_then(|it| it.last_publish.as_deref());
+        let Some(last) = last.filter(|last| last.is_set() && last.begins(bytes)) else {
+            return false;
+        };
+        let account = last.account;
+        if last.generation == Some(self.router.generation(account)) {
+            return true;
+        }
+        let Some(template) = self.template(slot, account, bytes) else { return false };
+        let publisher = self.sessions.publisher_mut(slot);
+        let Some(last) = publisher.and_then(|it| it.last_publish.as_deref_mut()) else {
+            return false;
+        };
+        self.router.prepare_repeated(&self.links, last, &template);
+        true
+    }
+
+    /// The common parts of the messages with the control line that `bytes` begin with.
+    fn template<'a>(
+        &self,
+        slot: ConnSlot,
+        account: AccountId,
+        bytes: &'a [u8],
+    ) -> Option<PublishTemplate<'a>> {
+        if let Some(client) = self.sessions.client(slot) {
+            let except = (!client.options.echo).then_some(slot);
+            return match client::next(bytes, self.options.limits.max_control_line) {
+                client::Step::Op { op: ClientOp::Publish(publish), .. } => {
+                    let Publish { subject, reply, .. } = publish;
+                    Some(PublishTemplate { account, subject, reply, except, routed: false })
+                }
+                client::Step::Op { .. } | client::Step::Incomplete | client::Step::Failed(_) => {
+                    None
+                }
+            };
+        }
+        let route = self.sessions.route(slot)?;
+        match route::next(bytes, route.names_accounts()) {
+            route::Step::Op { op: RouteOp::Message(routed), .. }
+                if route.phase == RoutePhase::Registered =>
+            {
+                let (subject, reply) = routed.subjects()?;
+                Some(PublishTemplate { account, subject, reply, except: None, routed: true })
+            }
+            route::Step::Op { .. } | route::Step::Incomplete | route::Step::Failed(_) => None,
+        }
+    }
+
+    pub(crate) fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
+        let client = self.sessions.client(slot);
+        let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
+        let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
+        PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
+    }
+
+    /// Queue groups of another server's message whose last member here has just left are served by another
+    /// shard or another server, if one has a member. Returns the shards that the message went to.
+    pub(crate) fn redirect_routed(
+        &mut self,
+        route: Token,
+        message: &Message<'_>,
+        groups: &[u8],
+    ) -> ShardSet {
+        let mut shards = ShardSet::NONE;
+        if message.traced.is_some_and(|it| it.is_probe) {
+            return shards;
+        }
+        let message = &Message { traced: None, ..*message };
+        for group in names(groups) {
+            if self.router.targets.is_served(group) {
+                continue;
+            }
+            let target = self.router.redirect(&mut self.links, message, group);
+            if let Some((shard, groups)) =
+                target.and_then(|target| GroupLists::remote(target, group))
+            {
+                self.mail.hand_on(shard, route, message, groups);
+                shards.insert(shard);
+            }
+        }
+        shards
+    }
+
+    /// Delivers a message to all that want it: clients, other servers, other shards and the server itself. A
+    /// publisher that `wants_responders` is told later when the one shard that wants the message has no
+    /// subscriber any more.
+    pub(crate) fn deliver(
+        &mut self,
+        publisher: Token,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) -> Delivery {
+        if !message.principal.may_address(message.account, message.subject) {
+            return Delivery::default();
+        }
+        // A large body that came in one piece is copied once, into a block that all recipients share.
+        let block = message.block.is_none().then(|| self.share(message.body)).flatten();
+        let delivery = match block {
+            Some(block) => {
+                let message = Message { block: Some(&block), ..*message };
+                let delivery = self.router.publish(&mut self.links, &message);
+                self.links.pool.recycle_shared(block);
+                delivery
+            }
+            None => self.router.publish(&mut self.links, message),
+        };
+        if let Some(traced) = message.traced {
+            self.note_recipients(traced, message);
+        }
+        self.trace_deliveries(message);
+        let size = (message.body.len() - CRLF.len()) as u64;
+        self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
+        self.count_out_routes(delivery.routes.into(), u64::from(delivery.routes) * size);
+        if !delivery.shards.is_empty() {
+            let asks = wants_responders
+                && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
+            self.post_to_shards(publisher, asks, message);
+        }
+        while let Some(id) = self.router.exhausted.pop() {
+            self.end_exhausted(id);
+        }
+        if !self.router.inbox.is_empty() {
+            self.hand_over_inbox(message);
+        }
+        delivery
+    }
+
+    /// No subscriber wanted a client's message: a client that wants to know of it is told.
+    pub(crate) fn on_no_subscriber(
+        &mut self,
+        slot: ConnSlot,
+        wants_responders: bool,
+        message: &Message<'_>,
+    ) {
+        if wants_responders && self.defer(slot, message) {
+            return;
+        }
+        self.counters.unrouted_msgs += 1;
+        if let Some(reply) = message.reply.filter(|_| wants_responders) {
+            self.send_no_responders(slot, message.account, reply, message.subject);
+        }
+    }
+
+    /// A line end must stand behind a payload; the operation has had `at` bytes before.
+    #[inline]
+    pub(crate) fn check_end(
+        &self,
+        slot: ConnSlot,
+        at: usize,
+        behind: &[u8],
+    ) -> Result<(), Disconnect> {
+        match client::payload_end(behind) {
+            Ok(true) => Ok(()),
+            Ok(false) | Err(_) => {
+                Err(self.refuse_end(slot, ParseError::UnknownOperation, at, behind))
+            }
+        }
+    }
+
+    /// Copies a body that is large into a block.
+    fn share(&mut self, body: &[u8]) -> Option<Arc<Vec<u8>>> {
+        let mut block = (body.len() > CARRIED_MAX).then(|| self.links.pool.shared(body.len()))?;
+        Arc::get_mut(&mut block)?.extend_from_slice(body);
+        Some(block)
+    }
+
+    /// Keeps the control line of a message in an account; without one, the message is not a plain one.
+    pub(crate) fn remember_line(
+        &mut self,
+        slot: ConnSlot,
+        line: &[u8],
+        size: u32,
+        account: Option<AccountId>,
+    ) {
+        let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
+        let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
+        let Some(account) = account.filter(|_| is_comparable) else {
+            return publisher.forget_last_publish();
+        };
+        let last = publisher.last_publish.get_or_insert_default();
+        if !last.is(line) {
+            last.remember(line, size, account);
+        }
+    }
+
+    /// Counts messages that a connection brought, and the bytes of their headers and payloads.
+    pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
+        self.counters.in_msgs += messages;
+        self.counters.in_bytes += bytes;
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.publisher.count_in(messages, bytes);
+            self.tallies.of(client.account).count_in(messages, bytes);
+        } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.count_in(messages, bytes);
+        }
+    }
+
+    /// Counts messages that clients got, and the bytes of their headers and payloads.
+    fn count_out(&mut self, account: AccountId, messages: u64, bytes: u64) {
+        self.counters.out_msgs += messages;
+        self.counters.out_bytes += bytes;
+        self.tallies.of(account).count_out(messages, bytes);
+    }
+
+    /// Counts messages that other servers got, and the bytes of their headers and payloads.
+    const fn count_out_routes(&mut self, messages: u64, bytes: u64) {
+        self.counters.out_msgs += messages;
+        self.counters.out_bytes += bytes;
+    }
+}

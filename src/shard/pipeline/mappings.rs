@@ -1,0 +1,35 @@
+//! Messages that an account publishes under other subjects than its clients name.
+
+use crate::auth::account::mapping;
+use crate::base::close::ErrorText;
+use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::shard::Engine;
+
+impl Engine {
+    /// The subject that a client's message gets instead of its own, if its account has a mapping for it.
+    #[cold]
+    pub(crate) fn map_subject(&mut self, slot: ConnSlot, subject: &[u8]) -> Option<SubjectBuf> {
+        let account = self.sessions.client(slot)?.account;
+        let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            // The next message with this line may get another subject.
+            publisher.forget_last_publish();
+        }
+        mapping.apply(subject, &self.options.cluster_name, &mut self.random).unwrap_or_else(
+            |error| {
+                self.log_error(slot, format_args!("Mapped subject {error}"));
+                self.refuse(slot, ErrorText::InvalidPublishSubject);
+                Some(Subject::UNROUTABLE.into())
+            },
+        )
+    }
+
+    /// The subject that an account gives a message instead of its own, if it has a mapping for it.
+    pub(crate) fn map_in(&mut self, account: AccountId, subject: &[u8]) -> Option<SubjectBuf> {
+        let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
+        mapping
+            .apply(subject, &self.options.cluster_name, &mut self.random)
+            .unwrap_or_else(|_| Some(Subject::UNROUTABLE.into()))
+    }
+}

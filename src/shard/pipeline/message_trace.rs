@@ -1,0 +1,378 @@
+//! The ways of messages, told to subscribers that their publishers name (`Nats-Trace-Dest`).
+//!
+//! Each server tells its own part of a way. A trace stays open until all have told theirs that got the message
+//! without having handled it yet: other shards, and streams.
+//!
+//! ```text
+//!  PUB, RMSG ─▶ open_trace ─▶ deliver ─▶ note_recipients ─▶ close_trace ─▶ the control plane publishes it
+//!                                └──▶ other shards, streams ──▶ add_to_trace ──┘
+//! ```
+//!
+//! Bounds: a number of traces is open at most; the oldest is told as it is when there are more.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::base::ids::{AccountId, ConnSlot, ShardId};
+use crate::base::report::{MessageTrace, Peer, Step};
+use crate::base::subject::{self, Name, Subject};
+use crate::conn::{Policy, ProtocolState, Sender, Trust};
+use crate::proto::client::Publish;
+use crate::proto::encode::{self, Violation};
+use crate::proto::headers;
+use crate::routing::mailbox::ShardMessage;
+use crate::routing::router::{Message, Origin, Refusal, Traced};
+use crate::routing::sublist::Owner;
+use crate::shard::{Engine, ShardEvent};
+
+/// Open traces per account.
+const OPEN_MAX: usize = 16_384;
+/// Clients of a shard that a trace names. Each takes some hundred bytes.
+const CLIENTS_MAX: usize = 4096;
+/// In place of a trace's number: no subscriber may hear of it.
+const UNHEARD: u32 = 0;
+/// Bytes that a trace takes beside its headers and steps, and a step beside its texts.
+const TRACE_BYTES: usize = 256;
+const STEP_BYTES: usize = 256;
+
+/// Traces of messages that are on their way through this shard.
+#[derive(Default)]
+pub(crate) struct MessageTraces {
+    open: VecDeque<Open>,
+    /// Open traces by account.
+    counts: BTreeMap<AccountId, usize>,
+    last: u32,
+}
+
+struct Open {
+    number: u32,
+    /// The account into which the message came.
+    account: AccountId,
+    listener: Listener,
+    steps: Vec<Step>,
+    /// The parts of the way that others have yet to tell; one more while the message is being delivered.
+    missing: u32,
+}
+
+/// The receiver of a trace.
+enum Listener {
+    /// A subscriber.
+    Subscriber { dest: Box<[u8]>, headers: Box<[u8]>, size: u32 },
+    /// The shard that the message came into, and the number of the trace there.
+    Shard(ShardId, u32),
+}
+
+/// The parts of a message that its trace reports.
+pub(crate) struct TraceRequest<'a> {
+    pub(crate) subject: &'a [u8],
+    pub(crate) headers: &'a [u8],
+    /// Bytes of headers and payload.
+    pub(crate) size: u32,
+}
+
+/// Whether a message is traced.
+pub(crate) enum TraceDecision {
+    /// Publish it, with this trace if there is one.
+    Publish(Option<Traced>),
+    /// The account's sampling has skipped it, and other servers must skip it too.
+    Unsampled,
+    /// The sender may not publish to this trace destination.
+    Denied(Box<[u8]>),
+}
+
+impl MessageTraces {
+    /// The place of a trace. Numbers ascend.
+    fn place_of(&self, number: u32) -> Option<usize> {
+        self.open.binary_search_by_key(&number, |open| open.number).ok()
+    }
+
+    fn get(&mut self, number: u32) -> Option<&mut Open> {
+        let place = self.place_of(number)?;
+        self.open.get_mut(place)
+    }
+}
+
+impl Engine {
+    /// Starts a trace if the headers request one and the sender may publish to its destination.
+    pub(crate) fn start_trace(
+        &mut self,
+        sender: Sender,
+        request: &TraceRequest<'_>,
+    ) -> TraceDecision {
+        let (Sender { slot, account, policy }, headers) = (sender, request.headers);
+        let mut named = headers::trace_dests(headers).filter(|it| subject::is_valid_literal(it));
+        if let Some(dest) = named.find(|dest| !self.may_trace_to(sender, dest)) {
+            return TraceDecision::Denied(dest.into());
+        }
+        let Some((dest, sampling)) = self.dest_of(account, headers) else {
+            return TraceDecision::Publish(None);
+        };
+        let is_first_server = policy.trust == Trust::Client;
+        if !subject::is_valid_literal(&dest) {
+            if is_first_server {
+                let dest = String::from_utf8_lossy(&dest);
+                let problem = "is not valid, won't be able to trace events";
+                self.log_error(slot, format_args!("Destination {dest:?} {problem}"));
+            }
+            return TraceDecision::Publish(unheard(headers));
+        }
+        if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
+            return TraceDecision::Unsampled;
+        }
+        let is_account_default = headers::trace_dest(headers).is_none();
+        if is_account_default && !self.may_trace_to(sender, &dest) {
+            return TraceDecision::Denied(dest);
+        }
+        TraceDecision::Publish(Some(self.begin_trace(slot, account, &dest, request)))
+    }
+
+    /// The subject to which the way of a message with these headers is told, and for how many percent of such messages.
+    fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
+        if let Some(dest) = headers::trace_dest(headers) {
+            return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
+        }
+        let rule = self.options.accounts.get(account).msg_trace.as_ref()?;
+        headers::is_sampled(headers).then(|| (rule.dest.as_bytes().into(), rule.sampling))
+    }
+
+    fn begin_trace(
+        &mut self,
+        slot: ConnSlot,
+        account: AccountId,
+        dest: &[u8],
+        request: &TraceRequest<'_>,
+    ) -> Traced {
+        let TraceRequest { subject, headers, size } = *request;
+        let peer = self.peer(slot);
+        let hop = headers::value(headers, headers::TRACE_HOP.as_bytes());
+        let hop = hop.filter(|_| peer.kind != Peer::CLIENT).map(text);
+        self.router.hops.begin(hop.unwrap_or_default());
+        let listener = Listener::Subscriber { dest: dest.into(), headers: headers.into(), size };
+        let step = Step::Ingress {
+            ts: self.now,
+            peer,
+            acc: self.options.accounts.name(account).to_owned(),
+            subj: text(subject),
+            error: String::new(),
+        };
+        let number = self.open_trace(account, listener, vec![step]);
+        Traced { number, is_probe: headers::is_probe(headers) }
+    }
+
+    /// Begins to tell another shard the part of the way that is on this one.
+    pub(crate) fn trace_for_shard(
+        &mut self,
+        from: ShardId,
+        traced: Traced,
+        account: AccountId,
+    ) -> Traced {
+        // Hops from here must have other names than those from the first shard.
+        self.router.hops.begin(format!("s{}", self.mail.shard.0));
+        let number = self.open_trace(account, Listener::Shard(from, traced.number), Vec::new());
+        Traced { number, ..traced }
+    }
+
+    fn open_trace(&mut self, account: AccountId, listener: Listener, steps: Vec<Step>) -> u32 {
+        let count = self.traces.counts.entry(account).or_default();
+        *count += 1;
+        if *count > OPEN_MAX
+            && let Some(index) = self.traces.open.iter().position(|it| it.account == account)
+            && let Some(oldest) = self.traces.open.remove(index)
+        {
+            self.tell_trace(oldest);
+        }
+        self.traces.last = self.traces.last.wrapping_add(1).max(UNHEARD + 1);
+        let number = self.traces.last;
+        self.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
+        number
+    }
+
+    /// Adds a step to a trace.
+    pub(crate) fn note_step(&mut self, traced: Option<Traced>, step: impl FnOnce(&Self) -> Step) {
+        if let Some(traced) = traced {
+            let step = step(self);
+            self.note_steps(traced.number, [step]);
+        }
+    }
+
+    fn note_steps(&mut self, number: u32, steps: impl IntoIterator<Item = Step>) {
+        if let Some(open) = self.traces.get(number) {
+            open.steps.extend(steps);
+        }
+    }
+
+    /// Tells that a client's message is too large to go any further, if its headers have come.
+    pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
+        let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
+        let Some(client) = self.sessions.client(slot) else { return };
+        let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
+        let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
+        if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
+            self.note_refusal(traced, "maximum payload exceeded".to_owned());
+            self.close_trace(traced);
+        }
+    }
+
+    /// Notes that a client may not publish its message.
+    pub(crate) fn note_violation(&mut self, traced: Option<Traced>, violation: Violation<'_>) {
+        self.note_refusal(traced, text(&encode::violation_text(violation)));
+    }
+
+    /// Notes why a client's message goes no further.
+    fn note_refusal(&mut self, traced: Option<Traced>, reason: String) {
+        let open = traced.and_then(|traced| self.traces.get(traced.number));
+        if let Some(Step::Ingress { error, .. }) = open.and_then(|open| open.steps.first_mut()) {
+            *error = reason;
+        }
+    }
+
+    /// The step to the subject that an account's mappings gave a message.
+    pub(crate) fn mapped(&self, subject: &Subject) -> Step {
+        Step::Mapped { ts: self.now, to: text(subject.reported()) }
+    }
+
+    /// Notes where the message that was just delivered went.
+    pub(crate) fn note_recipients(&mut self, traced: Traced, message: &Message<'_>) {
+        let hops = std::mem::take(&mut self.router.hops.sent);
+        let Some(open) = self.traces.get(traced.number) else { return };
+        let streams = self.router.inbox.iter().filter(|one| one.traced.is_some()).count();
+        open.missing += self.router.targets.all_shards().len();
+        open.missing += u32::try_from(streams).unwrap_or(0);
+        let mut steps = self.steps_to_clients();
+        if !matches!(message.origin, Origin::Shard { .. }) {
+            steps.extend(self.own_service(message));
+        }
+        for hop in hops {
+            steps.push(Step::Egress {
+                ts: self.now,
+                peer: self.peer(hop.slot),
+                hop: hop.name,
+                acc: String::new(),
+                sub: String::new(),
+                queue: String::new(),
+                error: if hop.is_kept_back { KEPT_BACK } else { "" },
+            });
+        }
+        self.note_steps(traced.number, steps);
+    }
+
+    /// The steps to the clients that the message at hand was for.
+    fn steps_to_clients(&self) -> Vec<Step> {
+        let mut steps = Vec::new();
+        for offer in self.router.offers.iter().take(CLIENTS_MAX) {
+            let subscription = self.router.subscriptions.get(offer.subscription.index());
+            let Some(subscription) = subscription else { continue };
+            let (Owner::Client(slot) | Owner::Import(slot)) = subscription.owner else { continue };
+            let Some(client) = self.sessions.client(slot) else { continue };
+            let acc = self.options.accounts.name(client.account).to_owned();
+            if let Some(subject) = &offer.imported_as {
+                steps.push(Step::Export { ts: self.now, acc: acc.clone(), to: text(subject) });
+                if !self.router.is_traced_beyond(offer.subscription) {
+                    continue;
+                }
+            }
+            steps.push(Step::Egress {
+                ts: self.now,
+                peer: self.peer(slot),
+                hop: String::new(),
+                acc,
+                sub: text(&subscription.subject),
+                queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
+                error: offer.refusal.map_or("", Refusal::as_str),
+            });
+        }
+        steps
+    }
+
+    /// The step to a service of another account.
+    pub(crate) fn asked(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
+        let acc = self.options.accounts.name(account).to_owned();
+        Step::Service { ts: self.now, acc, from: text(from), to: text(to) }
+    }
+
+    /// The step to a service of the server itself.
+    fn own_service(&self, message: &Message<'_>) -> Option<Step> {
+        let is_own =
+            message.subject.starts_with(b"$JS.API.") || message.subject == b"$SYS.REQ.USER.INFO";
+        is_own.then(|| self.asked(AccountId::SYSTEM, message.subject, message.subject))
+    }
+
+    /// The message has gone wherever it goes from here.
+    pub(crate) fn close_trace(&mut self, traced: Option<Traced>) {
+        if let Some(traced) = traced {
+            self.add_to_trace(traced.number, Vec::new());
+        }
+    }
+
+    /// A shard or a stream has told its part of the way.
+    pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
+        self.note_steps(number, steps);
+        let Some(place) = self.traces.place_of(number) else { return };
+        self.traces.open[place].missing -= 1;
+        if self.traces.open[place].missing == 0
+            && let Some(open) = self.traces.open.remove(place)
+        {
+            self.tell_trace(open);
+        }
+    }
+
+    fn tell_trace(&mut self, open: Open) {
+        let Open { account, listener, mut steps, .. } = open;
+        self.traces.counts.entry(account).and_modify(|count| *count -= 1);
+        match listener {
+            Listener::Shard(shard, number) => {
+                self.mail.post(shard, ShardMessage::Traced { number, steps });
+            }
+            Listener::Subscriber { dest, headers, size } => {
+                // Only other accounts are named.
+                let home = self.options.accounts.name(account);
+                for step in &mut steps {
+                    if let Step::Egress { acc, .. } = step
+                        && acc == home
+                    {
+                        acc.clear();
+                    }
+                }
+                let bytes = TRACE_BYTES + headers.len() + steps.len() * STEP_BYTES;
+                let trace = MessageTrace { account, dest, headers, size, steps };
+                self.emit_inbound(
+                    account,
+                    vec![trace],
+                    |_| bytes,
+                    |engine, list| {
+                        engine.emit(ShardEvent::Traces(list));
+                    },
+                );
+            }
+        }
+    }
+
+    /// The other end of a connection, as traces name it.
+    fn peer(&self, slot: ConnSlot) -> Peer {
+        if let Some(route) = self.sessions.route(slot) {
+            let name = route.registration.as_ref().map(|it| it.remote_name.to_string());
+            return Peer { kind: Peer::ROUTE, cid: route.rid, name: name.unwrap_or_default() };
+        }
+        let Some(client) = self.sessions.client(slot) else {
+            return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
+        };
+        let kind = match client.state {
+            ProtocolState::Leaf(_) => Peer::LEAF,
+            ProtocolState::Gateway(_) => Peer::GATEWAY,
+            ProtocolState::None | ProtocolState::Mqtt(_) => Peer::CLIENT,
+        };
+        let name = client.about.as_ref().map(|about| about.name.to_string()).unwrap_or_default();
+        Peer { kind, cid: client.cid, name }
+    }
+}
+
+/// The reason why a server does not get a message that only shows its way.
+const KEPT_BACK: &str = "Not delivered because remote does not support message tracing";
+
+/// The mark of a message whose way no subscriber may hear of: if it is a probe, it must not be delivered either.
+fn unheard(headers: &[u8]) -> Option<Traced> {
+    headers::is_probe(headers).then_some(Traced { number: UNHEARD, is_probe: true })
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

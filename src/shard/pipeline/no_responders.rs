@@ -1,0 +1,66 @@
+//! Requests that several other shards want: the publisher is told that there is no subscriber only when none of
+//! them has one. That happens where all subscribers may not have the message.
+
+use std::collections::VecDeque;
+
+/// Requests that are remembered; of older ones, publishers are told nothing.
+const REQUESTS_MAX: usize = 1024;
+
+/// See the module's documentation.
+#[derive(Default)]
+pub(crate) struct Requests {
+    /// How many shards may still have a subscriber, by request.
+    open: VecDeque<u32>,
+    /// The number of the last request.
+    last: u32,
+}
+
+impl Requests {
+    /// The number of a request that goes to several shards; 0 for one shard, whose word is enough.
+    pub(crate) fn number(&mut self, shards: u32) -> u32 {
+        if shards == 1 {
+            return 0;
+        }
+        if self.open.len() == REQUESTS_MAX {
+            self.open.pop_front();
+        }
+        self.last = self.last.checked_add(1).unwrap_or_else(|| {
+            self.open.clear();
+            1
+        });
+        self.open.push_back(shards);
+        self.last
+    }
+
+    /// A shard has no subscriber for a request. Says whether it was the last one that might.
+    pub(crate) fn is_settled(&mut self, number: u32) -> bool {
+        if number == 0 {
+            return true;
+        }
+        let since = self.last.wrapping_sub(number) as usize;
+        let at = self.open.len().checked_sub(since + 1);
+        let Some(open) = at.and_then(|at| self.open.get_mut(at)) else { return false };
+        let was_last = *open == 1;
+        *open = open.saturating_sub(1);
+        was_last
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_request_is_settled_once_every_shard_has_said_so() {
+        let mut requests = Requests::default();
+        assert_eq!(requests.number(1), 0);
+        assert!(requests.is_settled(0));
+        let [two, three] = [2, 3].map(|shards| requests.number(shards));
+        let said =
+            [three, two, three, two, two, three, three, 99].map(|it| requests.is_settled(it));
+        assert_eq!(said, [false, false, false, true, false, true, false, false]);
+        (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.number(2), 0));
+        assert_eq!(requests.open.len(), REQUESTS_MAX);
+        assert!(!requests.is_settled(two), "it is forgotten");
+    }
+}

@@ -1,0 +1,5 @@
+//! What runs when: turn budgets, backpressure and timers.
+
+pub(super) mod backpressure;
+pub(super) mod budget;
+pub(super) mod timers;

@@ -1,0 +1,154 @@
+//! Barriers that reach the whole cluster (`sub_barrier: cluster`).
+//!
+//! A client's PONG waits until every server that hears this server's interest has answered a PING sent
+//! behind it. PINGs of a turn are sent together at its end, when all interest of the turn is queued
+//! before them, so a turn costs each route one PING however many clients ask.
+//!
+//! Bounds: a route that closes, or does not answer for two seconds, leaves the wait, counted and
+//! logged; and the number of PINGs that a route has under way is bounded.
+
+use std::time::Duration;
+
+use ring::Token;
+
+use crate::base::ids::{ConnSlot, ShardId};
+use crate::conn::route::PINGS_MAX;
+use crate::conn::{self, Timer};
+use crate::routing::mailbox::ShardMessage;
+use crate::shard::Engine;
+
+/// How long a route may take to answer.
+const PATIENCE: Duration = Duration::from_secs(2);
+
+/// A client that waits for this shard's routes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct BarrierWaiter {
+    /// The shard.
+    pub(crate) shard: ShardId,
+    /// Its client.
+    pub(crate) token: Token,
+}
+
+/// Clients that wait for routes.
+#[derive(Default)]
+pub(crate) struct Barriers {
+    /// Those that ask in this turn.
+    asking: Vec<BarrierWaiter>,
+    /// Those whose PINGs are under way, by rounds.
+    rounds: slab::Slab<Round>,
+    /// Tells lives of a round's place apart.
+    next: u32,
+}
+
+/// Clients that asked in one turn.
+struct Round {
+    waiters: Vec<BarrierWaiter>,
+    /// Routes that have not answered.
+    left: usize,
+    life: u32,
+}
+
+impl Barriers {
+    /// Whether a client waits for PINGs that have not been sent.
+    pub(crate) fn is_asked(&self) -> bool {
+        !self.asking.is_empty()
+    }
+}
+
+impl Engine {
+    /// Notes that a client waits for the routes of this shard.
+    pub(crate) fn ask_routes(&mut self, waiter: BarrierWaiter) {
+        self.barriers.asking.push(waiter);
+    }
+
+    /// The turn's work is done: one PING to each route for all clients that asked.
+    pub(crate) fn ping_for_barriers(&mut self) {
+        if self.barriers.asking.is_empty() {
+            return;
+        }
+        let answers = |slot: &ConnSlot| {
+            self.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
+        };
+        let registered = self.routes.registered();
+        let asked: Vec<ConnSlot> = registered.iter().copied().filter(answers).collect();
+        // Routes that owe this many answers will not give one in time.
+        self.counters.barrier_timeouts += (registered.len() - asked.len()) as u64;
+        let waiters = std::mem::take(&mut self.barriers.asking);
+        if asked.is_empty() {
+            return self.release_waiters(waiters);
+        }
+        let life = self.barriers.next;
+        self.barriers.next = life.wrapping_add(1) & 0x00ff_ffff;
+        let left = asked.len();
+        let slot = self.barriers.rounds.insert(Round { waiters, left, life });
+        let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), life);
+        for slot in asked {
+            match self.sessions.route_mut(slot) {
+                // A PONG would prove nothing of subjects that have not been told yet.
+                Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
+                Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
+            }
+        }
+        self.timers.schedule(self.now + PATIENCE, round, Timer::Barrier);
+    }
+
+    /// A route has answered, or is gone.
+    pub(crate) fn leave_round(&mut self, round: Token) {
+        let slot = round.index as usize;
+        let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
+        if waiting.life != round.generation {
+            return;
+        }
+        waiting.left = waiting.left.saturating_sub(1);
+        if waiting.left == 0 {
+            let waiters = self.barriers.rounds.remove(slot).waiters;
+            self.release_waiters(waiters);
+        }
+    }
+
+    /// Another shard has done everything before a client's PING.
+    pub(crate) fn on_client_barrier_done(&mut self, from: ShardId, token: Token) {
+        if !self.links.is_live(token) {
+            return;
+        }
+        let slot = ConnSlot::of(token);
+        let Some(client) = self.sessions.client_mut(slot) else { return };
+        if client.publisher.end_barrier(from) {
+            self.pong(slot);
+            self.resume(slot);
+        }
+    }
+
+    /// A round has had its time.
+    pub(crate) fn barrier_due(&mut self, round: Token) {
+        let slot = round.index as usize;
+        let is_it = |waiting: &Round| waiting.life == round.generation;
+        if !self.barriers.rounds.get(slot).is_some_and(is_it) {
+            return;
+        }
+        let waiting = self.barriers.rounds.remove(slot);
+        self.counters.barrier_timeouts += waiting.left as u64;
+        for slot in self.routes.registered() {
+            let Some(route) = self.sessions.route(*slot) else { continue };
+            if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
+                let (rid, slot) = (route.rid, slot.index());
+                tracing::warn!(
+                    "{} - rid:{rid} - Route {slot} has not answered within {PATIENCE:?}, \
+                     subscriptions may not be known there yet",
+                    route.peer
+                );
+            }
+        }
+        self.release_waiters(waiting.waiters);
+    }
+
+    fn release_waiters(&mut self, waiters: Vec<BarrierWaiter>) {
+        for BarrierWaiter { shard, token } in waiters {
+            if shard == self.mail.shard {
+                self.on_barrier_done(shard, token);
+            } else {
+                self.mail.post(shard, ShardMessage::BarrierDone(token));
+            }
+        }
+    }
+}

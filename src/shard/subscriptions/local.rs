@@ -1,0 +1,92 @@
+//! SUB and UNSUB, and subscriptions that end by themselves.
+
+use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::conn::Client;
+use crate::routing::router::InterestKey;
+use crate::routing::sublist::{Owner, Subscription};
+use crate::shard::Engine;
+
+impl Engine {
+    /// Whether a client has as many subscriptions as it may have.
+    pub(crate) fn has_all_subscriptions(&self, client: &Client) -> bool {
+        let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
+        let server = Some(self.options.limits.max_subscriptions).filter(|max| *max > 0);
+        client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
+    }
+
+    /// A client's subscription of that name.
+    pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
+        self.sessions.client(slot)?.sids.find(&self.router.subscriptions, sid)
+    }
+
+    pub(crate) fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
+        let id = self.router.subscribe(Subscription {
+            owner: Owner::Client(slot),
+            account: key.account,
+            weight: 1,
+            sid: sid.into(),
+            subject: key.subject.into(),
+            queue: key.queue.map(Into::into),
+            max: 0,
+            delivered: 0,
+        });
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.sids.insert(&self.router.subscriptions, id, self.seed);
+        }
+        self.tallies.of(key.account).subscriptions += 1;
+        self.announce_client(slot, key, 1);
+        if !self.options.accounts.get(key.account).streams.is_empty() {
+            self.subscribe_shadows(slot, id);
+        }
+    }
+
+    /// Removes a client's subscription.
+    pub(crate) fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
+        let Some(subscription) = self.router.unsubscribe(id) else { return };
+        if let Some(client) = self.sessions.client(slot) {
+            self.trace_ended(client, &subscription.sid);
+        }
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.sids.remove(id, &subscription.sid);
+        }
+        self.tallies.of(subscription.account).subscriptions -= 1;
+        self.announce_client(slot, subscription.key(), -1);
+        self.unsubscribe_shadows(id);
+    }
+
+    /// Removes a subscription that has had its last message.
+    pub(crate) fn end_exhausted(&mut self, id: SubscriptionId) {
+        let subscription = self.router.subscriptions.get(id.index());
+        if let Some(Owner::Client(slot)) = subscription.map(|subscription| subscription.owner) {
+            self.end_subscription(slot, id);
+        }
+    }
+
+    /// A client wants more, or less, of something. Its next PONG waits until others know it.
+    pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
+        let shards = self.announce(key, change);
+        if let Some(client) = self.sessions.client_mut(slot) {
+            client.touched_cluster = self.options.routes.barrier;
+            client.publisher.touched_shards |= shards;
+        }
+    }
+
+    /// Adds a subscription of the server itself; returns its id.
+    pub(crate) fn subscribe_internal(
+        &mut self,
+        number: u32,
+        key: InterestKey<'_>,
+    ) -> SubscriptionId {
+        self.internal_subscriptions += 1;
+        self.router.subscribe(Subscription {
+            owner: Owner::Internal(number),
+            account: key.account,
+            weight: 1,
+            sid: Box::default(),
+            subject: key.subject.into(),
+            queue: key.queue.map(Into::into),
+            max: 0,
+            delivered: 0,
+        })
+    }
+}

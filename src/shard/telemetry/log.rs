@@ -1,0 +1,183 @@
+//! Errors of clients, in the log, in nats-server's words.
+//!
+//! Each is one bounded line, and goes the log's way: lines for which the writer is too slow are dropped
+//! there. Lines that a crowd of clients would have repeated word for word are logged once in a while.
+
+use std::fmt;
+use std::time::Duration;
+
+use ring::Time;
+
+use crate::base::close::CloseReason;
+use crate::base::ids::ConnSlot;
+use crate::conn::{About, Claim, Client, Disconnect, Label, member};
+use crate::proto::client::ParseError;
+use crate::proto::encode::Violation;
+use crate::proto::quote::{Plain, Quoted};
+use crate::proto::{redact, refusal};
+use crate::shard::Engine;
+
+/// The times at which lines that are not logged each time were logged last.
+#[derive(Default)]
+pub(crate) struct LogThrottle {
+    max_connections: Option<Time>,
+    max_subscriptions: Option<Time>,
+}
+
+/// Full servers say so once in this time.
+const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
+/// So do those whose clients want too much.
+const MAX_SUBSCRIPTIONS_EVERY: Duration = Duration::from_secs(2);
+
+/// Whether a line must be logged again; if so, notes that it is.
+fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
+    let due = last.is_none_or(|at| now - at >= every);
+    if due {
+        *last = Some(now);
+    }
+    due
+}
+
+impl Engine {
+    /// The beginning of lines about a client.
+    pub(crate) fn label<'a>(&'a self, client: &'a Client) -> Label<'a> {
+        Label { client, accounts: &self.options.accounts }
+    }
+
+    /// Logs what a client did wrong.
+    pub(crate) fn log_error(&self, slot: ConnSlot, text: impl fmt::Display) {
+        if let Some(client) = self.sessions.client(slot) {
+            tracing::error!("{} - {text}", self.label(client));
+        }
+    }
+
+    /// Logs an event in the life of a server.
+    pub(crate) fn log_notice(&self, slot: ConnSlot, text: &str) {
+        if let Some(client) = self.sessions.client(slot) {
+            tracing::info!("{} - {text}", self.label(client));
+        }
+    }
+
+    /// Logs something about a client that matters for finding faults only.
+    pub(crate) fn log_debug(&self, slot: ConnSlot, text: impl fmt::Display) {
+        if let Some(client) = self.sessions.client(slot) {
+            tracing::debug!("{} - {text}", self.label(client));
+        }
+    }
+
+    /// Logs why a client is closed, where the reason alone says it.
+    pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let is_full = reason == CloseReason::MaxConnectionsExceeded;
+        if is_full
+            && !is_due(&mut self.log_throttle.max_connections, self.now, MAX_CONNECTIONS_EVERY)
+        {
+            return;
+        }
+        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(error) = reason.error() else { return };
+        let about = client.about.as_deref();
+        if is_full && client.has_connected() {
+            let account = self.options.accounts.label(client.account);
+            let who = about.and_then(member).map_or_else(String::new, |who| format!(" - {who}"));
+            self.log_error(slot, format_args!("{error} - Account:{account}{who}"));
+        } else if reason == CloseReason::AuthenticationFailure {
+            self.log_error(slot, format_args!("authentication error{}", Who(about)));
+        } else if is_full
+            || reason == CloseReason::BadClientProtocolVersion
+            || reason == CloseReason::NoRespondersRequiresHeaders
+        {
+            self.log_error(slot, error);
+        }
+    }
+
+    /// Logs that a client has all the subscriptions that it may have.
+    pub(crate) fn log_subscription_limit(&mut self, slot: ConnSlot) {
+        if is_due(&mut self.log_throttle.max_subscriptions, self.now, MAX_SUBSCRIPTIONS_EVERY) {
+            self.log_error(slot, "maximum subscriptions exceeded");
+        }
+    }
+
+    /// Logs that a client may not do what it tried; `sid` is that of a subscription.
+    pub(crate) fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
+        let sid = Plain(sid);
+        match violation {
+            Violation::Publish(subject) => {
+                let subject = Quoted(subject);
+                self.log_error(slot, format_args!("Publish Violation - Subject {subject}"));
+            }
+            Violation::Reply(reply) => {
+                let reply = Quoted(reply);
+                self.log_error(slot, format_args!("Publish Violation - Reply {reply}"));
+            }
+            Violation::Subscription { subject, queue } => {
+                let queue = queue.map_or_else(String::new, |q| format!(", Queue: {}", Quoted(q)));
+                let what = format_args!("Subject {}{queue}, SID {sid}", Quoted(subject));
+                self.log_error(slot, format_args!("Subscription Violation - {what}"));
+            }
+            Violation::Removed { subject, queue, sid } => {
+                let queue =
+                    queue.map_or_else(String::new, |q| format!(" using queue {}", Quoted(q)));
+                let about = self.sessions.client(slot).and_then(|client| client.about.as_ref());
+                let user = about.map_or("", |about| &about.user);
+                let (subject, sid, user) = (Quoted(subject), Quoted(sid), Quoted(user.as_bytes()));
+                tracing::info!(
+                    "Removed sub {subject}{queue} (sid {sid}) for User {user} - not authorized"
+                );
+            }
+            Violation::TooManyTokens(subject) => {
+                let what = format_args!("Subject {}, SID {sid}", Quoted(subject));
+                self.log_error(
+                    slot,
+                    format_args!("Subscription Violation Too Many Tokens - {what}"),
+                );
+            }
+        }
+    }
+
+    /// A client's line, which `bytes` begin with, is refused.
+    #[cold]
+    pub(crate) fn refuse_line(
+        &self,
+        slot: ConnSlot,
+        error: ParseError,
+        bytes: &[u8],
+    ) -> Disconnect {
+        match error {
+            ParseError::UnknownOperation | ParseError::ControlLineTooLong { .. } => {}
+            ParseError::BadArguments
+            | ParseError::InvalidSubject(_)
+            | ParseError::HeadersNotSupported
+            | ParseError::PayloadTooLarge { .. } => self.trace_line(slot, bytes),
+        }
+        self.log_error(slot, refusal::of_line(error, bytes));
+        error.into()
+    }
+
+    /// Something else stands behind a payload than a line end; the operation has had `at` bytes before.
+    #[cold]
+    pub(crate) fn refuse_end(
+        &self,
+        slot: ConnSlot,
+        error: ParseError,
+        at: usize,
+        behind: &[u8],
+    ) -> Disconnect {
+        self.log_error(slot, refusal::of_end(at, behind));
+        error.into()
+    }
+}
+
+/// The identity that a client claims, behind a dash: ` - User "ann"`.
+struct Who<'a>(Option<&'a About>);
+
+impl fmt::Display for Who<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0.and_then(|about| about.claim.as_ref()) {
+            Some(Claim::Nkey(key)) => write!(f, " - Nkey {}", Quoted(key.as_bytes())),
+            Some(Claim::User(user)) => write!(f, " - User {}", Quoted(user.as_bytes())),
+            Some(Claim::Jwt(key)) => write!(f, " - JWT User {}", Quoted(key.as_bytes())),
+            Some(Claim::Token) => write!(f, " - Token {}", Quoted(redact::REDACTED.as_bytes())),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,255 @@
+//! Reports that monitoring asks for.
+
+use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::base::report::{
+    AccountInterest, ConnectionKind as ReportedKind, ConnectionReport, GatewayReport,
+    ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
+};
+use crate::base::stats::Counters;
+use crate::base::subject::Name;
+use crate::conn::{self, Client, ConnectionKind};
+use crate::routing::outbound::Link;
+use crate::routing::sublist::{self, Owner, Subscription};
+use crate::shard::Engine;
+use crate::transport::{Mode, Transport};
+
+impl Engine {
+    pub(crate) fn report(&self, request: &ReportRequest) -> ShardReport {
+        let pages = |slots: &Slots| slots.from as usize..slots.to as usize;
+        ShardReport {
+            shard: self.mail.shard,
+            counters: self.counters_of_all(),
+            connections_open: (self.sessions.clients().count()
+                - self.leafs.len()
+                - conn::gateway::slots(self).len()) as u64,
+            routes_open: self.routes.registered().len() as u64,
+            leafs_open: self.leafs.len() as u64,
+            subscriptions_open: self.own_subscriptions(),
+            subscriptions_routed: conn::route::subscription_count(self),
+            pending_bytes: self.links.iter().map(|(_, l)| l.pending_bytes() as u64).sum(),
+            paused_publishers: self.backpressure.paused() as u64,
+            sublist: self.sublist_stats(),
+            connection_slots: slots(self.sessions.slots()),
+            connections: request.connections.as_ref().map_or_else(Vec::new, |asked| {
+                pages(asked).filter_map(|slot| self.connection_at(slot)).collect()
+            }),
+            closed_slots: slots(self.closed.len()),
+            closed: request.closed.as_ref().map_or_else(Vec::new, |asked| {
+                pages(asked).map_while(|at| self.closed.get(at).cloned()).collect()
+            }),
+            subscription_slots: slots(self.router.subscriptions.capacity()),
+            subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |asked| {
+                pages(asked).filter_map(|id| self.subscription_at(id)).collect()
+            }),
+            routes: if request.routes { conn::route::reports(self) } else { Vec::new() },
+            gateways: if request.gateways { self.gateway_reports() } else { Vec::new() },
+            route_subscriptions: request.route_subscriptions.as_ref().map_or_else(
+                Vec::new,
+                |asked| {
+                    pages(asked)
+                        .filter_map(|id| conn::route::subscription_report(self, id))
+                        .collect()
+                },
+            ),
+            latency: if request.latency { self.latency.report() } else { Vec::new() },
+            accounts: if request.accounts { self.tallies.reports() } else { Vec::new() },
+            account_sublists: if request.accounts {
+                self.router.account_stats().map(|stats| sublist_stats(&stats)).collect()
+            } else {
+                Vec::new()
+            },
+            jetstream: request.jetstream.as_ref().and_then(|asked| self.storing.report(asked)),
+        }
+    }
+
+    /// The counters; what clients do is counted by account.
+    fn counters_of_all(&self) -> Counters {
+        let clients = self.tallies.sum();
+        Counters {
+            in_client_msgs: clients.in_msgs,
+            in_client_bytes: clients.in_bytes,
+            out_client_msgs: clients.out_msgs,
+            out_client_bytes: clients.out_bytes,
+            ..self.counters
+        }
+    }
+
+    /// Subscriptions of this shard's clients; what other shards want is counted there.
+    fn own_subscriptions(&self) -> u64 {
+        let foreign = self.router.foreign_len() + self.teardowns.routed_subscriptions();
+        (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64
+    }
+
+    fn sublist_stats(&self) -> SublistStats {
+        SublistStats {
+            subscriptions: self.own_subscriptions() + conn::route::subscription_count(self),
+            ..sublist_stats(&self.router.sublist_stats())
+        }
+    }
+
+    fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
+        let slot = ConnSlot::at(slot);
+        let client = self.sessions.client(slot).filter(|client| !client.kind.is_gateway())?;
+        let link = self.links.at(slot)?;
+        Some(self.connection(client, link))
+    }
+
+    /// The connections to servers of other clusters.
+    fn gateway_reports(&self) -> Vec<GatewayReport> {
+        let gateways = self.sessions.clients().filter_map(|(slot, client)| {
+            let gateway = client.state.gateway().filter(|gateway| gateway.has_joined)?;
+            let interest =
+                |(account, (plain, queues)): (&AccountId, &(u32, u32))| AccountInterest {
+                    name: self.options.accounts.name(*account).to_owned(),
+                    subscriptions: plain + queues,
+                    queue_subscriptions: *queues,
+                };
+            let connection = self.connection(client, self.links.at(slot)?);
+            Some(GatewayReport {
+                cluster: gateway.name.to_string(),
+                is_outbound: client.kind == ConnectionKind::OutboundGateway,
+                is_configured: gateway.is_configured,
+                accounts: gateway.accounts.iter().map(interest).collect(),
+                connection: ConnectionReport { name: gateway.server_id.to_string(), ..connection },
+            })
+        });
+        gateways.collect()
+    }
+
+    fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
+        let subscription = self.router.subscriptions.get(id)?;
+        let (Owner::Client(slot) | Owner::Leaf(slot)) = subscription.owner else { return None };
+        let cid = self.sessions.client(slot)?.cid;
+        Some(self.subscription_report(subscription, cid))
+    }
+}
+
+fn sublist_stats(stats: &sublist::SublistStats) -> SublistStats {
+    SublistStats {
+        subscriptions: stats.num_subscriptions,
+        cache_entries: stats.num_cache,
+        inserts: stats.num_inserts,
+        removes: stats.num_removes,
+        matches: stats.num_matches,
+        cache_hits: stats.cache_hits,
+        fanout_max: stats.max_fanout,
+        fanout_total: stats.total_fanout,
+    }
+}
+
+fn slots(len: usize) -> u32 {
+    u32::try_from(len).unwrap_or(u32::MAX)
+}
+
+fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}
+
+/// Subscriptions of a closed connection that are remembered.
+const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
+
+impl Engine {
+    /// What is remembered of a closed connection's subscriptions.
+    pub(crate) fn closed_subscriptions(&self, client: &Client) -> Vec<SubscriptionReport> {
+        let subscriptions = &self.router.subscriptions;
+        let report = |id: &SubscriptionId| {
+            Some(self.subscription_report(subscriptions.get(id.index())?, client.cid))
+        };
+        client.sids.ids().iter().take(CLOSED_SUBSCRIPTIONS_MAX).filter_map(report).collect()
+    }
+
+    pub(crate) fn subscription_report(
+        &self,
+        subscription: &Subscription,
+        cid: u64,
+    ) -> SubscriptionReport {
+        SubscriptionReport {
+            account: self.options.accounts.name(subscription.account).to_owned(),
+            subject: text(&subscription.subject),
+            queue: text(subscription.queue.as_deref().map(Name::as_bytes).unwrap_or_default()),
+            sid: text(&subscription.sid),
+            msgs: subscription.delivered,
+            max: subscription.max,
+            cid,
+        }
+    }
+
+    /// What is told of one connection.
+    pub(crate) fn connection(&self, client: &Client, link: &Link) -> ConnectionReport {
+        let about = client.about.as_deref();
+        let said = |field: fn(&crate::conn::About) -> &str| {
+            about.map_or_else(String::new, |about| field(about).to_owned())
+        };
+        ConnectionReport {
+            cid: client.cid,
+            kind: match client.kind {
+                ConnectionKind::Client
+                | ConnectionKind::WebSocket
+                | ConnectionKind::Mqtt
+                | ConnectionKind::MqttWebSocket => ReportedKind::Client,
+                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => match &link.leaf {
+                    Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
+                    None if client.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,
+                    Some(_) | None => ReportedKind::Hub,
+                },
+                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
+                    ReportedKind::Gateway
+                }
+            },
+            peer: client.peer,
+            start: client.start,
+            last_activity: client.publisher.active_at.max(link.active_at),
+            end: None,
+            rtt: client.pings.rtt,
+            pending_bytes: link.queue.pending_bytes() as u64,
+            in_msgs: client.publisher.in_msgs,
+            out_msgs: link.out_msgs,
+            in_bytes: client.publisher.in_bytes,
+            out_bytes: link.out_bytes,
+            stalls: client.stalls,
+            subscriptions: match client.state.leaf() {
+                Some(leaf) => leaf.subscriptions,
+                None => slots(client.sids.len()),
+            },
+            compression: leaf_compression(client, link),
+            name: said(|about| &about.name),
+            lang: said(|about| &about.lang),
+            version: said(|about| &about.version),
+            client_type: match client.kind {
+                ConnectionKind::Client
+                | ConnectionKind::InboundLeaf
+                | ConnectionKind::OutboundLeaf
+                | ConnectionKind::InboundGateway
+                | ConnectionKind::OutboundGateway => "nats",
+                ConnectionKind::WebSocket => "websocket",
+                ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => "mqtt",
+            },
+            mqtt_client: client.state.mqtt().map_or_else(String::new, |it| it.record.id.clone()),
+            tls: link
+                .wire
+                .transport()
+                .and_then(|it| it.tls_layer())
+                .map(|tls| Box::new(tls.report())),
+            authorized_user: said(|about| &about.user),
+            account: self.options.accounts.name(client.account).to_owned(),
+            account_display_name: self.options.accounts.title(client.account).to_owned(),
+            issuer: said(|about| &about.issuer),
+            closed_subscriptions: Vec::new(),
+        }
+    }
+}
+
+/// How a leaf node's connection is compressed now, in the words of `/leafz`.
+fn leaf_compression(client: &Client, link: &Link) -> &'static str {
+    let agreed = client.state.leaf().and_then(|leaf| leaf.compression.as_ref());
+    let level = link.wire.transport().and_then(Transport::level);
+    let says = client.state.leaf().map_or("", |leaf| &leaf.connect.compress_mode);
+    match (level, agreed) {
+        (Some(level), _) => level.as_str(),
+        (None, Some(agreed)) => agreed.mode.as_str(),
+        (None, None) if says.is_empty() || says == Mode::NotSupported.as_str() => {
+            Mode::NotSupported.as_str()
+        }
+        (None, None) => Mode::Off.as_str(),
+    }
+}
