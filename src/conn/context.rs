@@ -28,7 +28,7 @@ use super::disconnect::Disconnect;
 use super::label::Label;
 use super::options::EngineOptions;
 use super::policy::{Ingested, Policy};
-use super::session::Client;
+use super::session::Session;
 use super::table::SessionTable;
 use super::timer::Timer;
 
@@ -83,7 +83,7 @@ pub(crate) trait Context {
 
     /// Authenticates a connection against its listener. The verdict may be asynchronous (bcrypt,
     /// auth callout); on success the shard calls the login handler of the connection's kind.
-    fn check_login(&mut self, slot: ConnSlot, connect: Connect) -> Result<(), Disconnect>;
+    fn authenticate(&mut self, slot: ConnSlot, connect: Connect) -> Result<(), Disconnect>;
 
     // Publishing.
 
@@ -110,7 +110,8 @@ pub(crate) trait Context {
     ) -> Result<usize, Disconnect>;
 
     /// Checks the CRLF that must follow a payload, `at` bytes into the operation.
-    fn check_end(&self, slot: ConnSlot, at: usize, behind: &[u8]) -> Result<(), Disconnect>;
+    fn check_payload_end(&self, slot: ConnSlot, at: usize, behind: &[u8])
+    -> Result<(), Disconnect>;
 
     // Subscribing.
 
@@ -118,7 +119,7 @@ pub(crate) trait Context {
     fn may_subscribe(&mut self, slot: ConnSlot, filter: &[u8], queue: Option<&[u8]>) -> bool;
 
     /// Whether a connection has reached its subscription limit.
-    fn has_all_subscriptions(&self, client: &Client) -> bool;
+    fn is_at_subscription_limit(&self, client: &Session) -> bool;
 
     /// Looks up a subscription by its sid.
     fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId>;
@@ -132,10 +133,10 @@ pub(crate) trait Context {
     // Sending and closing.
 
     /// Encodes a short protocol message into a connection's control queue.
-    fn write(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>));
+    fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>));
 
     /// Sends a constant protocol message.
-    fn reply(&mut self, slot: ConnSlot, bytes: &'static [u8]);
+    fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]);
 
     /// Sends `-ERR` and keeps the connection open.
     fn refuse(&mut self, slot: ConnSlot, text: ErrorText);
@@ -172,7 +173,7 @@ pub(crate) trait Context {
     // Logging.
 
     /// The log prefix of a connection.
-    fn label<'a>(&'a self, client: &'a Client) -> Label<'a>;
+    fn label<'a>(&'a self, client: &'a Session) -> Label<'a>;
 
     /// Logs an error about a connection.
     fn log_error(&self, slot: ConnSlot, text: impl fmt::Display);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 /// The largest incomplete message, control line included, that is kept in the input buffer. A
 /// larger one is assembled in a shared block and sent from there without another copy.
-pub const CARRIED_MAX: usize = 8 << 10;
+pub const INLINE_MESSAGE_MAX: usize = 8 << 10;
 
 /// The input buffer of a connection.
 #[derive(Default)]
@@ -41,13 +41,13 @@ impl PartialPayload {
 
     /// Whether the body is complete.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_complete(&self) -> bool {
         self.missing() == 0
     }
 
     /// The received part of the trailing CRLF.
     #[must_use]
-    pub fn behind(&self) -> &[u8] {
+    pub fn terminator(&self) -> &[u8] {
         let body = self.body.as_ref().map_or(&[][..], |body| body);
         body.get(self.len - 2..).unwrap_or_default()
     }
@@ -60,24 +60,27 @@ impl PartialPayload {
 impl Input {
     /// The number of buffered bytes.
     #[must_use]
-    pub fn waiting(&self) -> usize {
+    pub fn buffered(&self) -> usize {
         self.carry.len() - self.taken
     }
 
     /// Appends to the buffer.
-    pub fn keep(&mut self, bytes: &[u8]) {
+    pub fn append(&mut self, bytes: &[u8]) {
         self.carry.extend_from_slice(bytes);
     }
 
     /// Detaches the buffer for parsing.
     #[must_use]
-    pub fn take(&mut self) -> Waiting {
-        Waiting { bytes: std::mem::take(&mut self.carry), from: std::mem::take(&mut self.taken) }
+    pub fn take(&mut self) -> DetachedInput {
+        DetachedInput {
+            bytes: std::mem::take(&mut self.carry),
+            from: std::mem::take(&mut self.taken),
+        }
     }
 
     /// Whether `more` bytes fit without reallocation.
     #[must_use]
-    pub const fn has_room(&self, more: usize) -> bool {
+    pub const fn has_capacity(&self, more: usize) -> bool {
         self.carry.len() + more <= self.carry.capacity()
     }
 
@@ -91,12 +94,12 @@ impl Input {
 
     /// Reattaches the buffer from [`take`](Self::take), consuming its first `used` bytes. Returns
     /// the allocation if it is large and now empty.
-    pub fn put_back(&mut self, waiting: Waiting, used: usize) -> Option<Vec<u8>> {
-        let Waiting { mut bytes, from } = waiting;
+    pub fn put_back(&mut self, waiting: DetachedInput, used: usize) -> Option<Vec<u8>> {
+        let DetachedInput { mut bytes, from } = waiting;
         let from = from + used;
         if from == bytes.len() {
             // Keep a small allocation for the next incomplete operation.
-            if bytes.capacity() > CARRIED_MAX {
+            if bytes.capacity() > INLINE_MESSAGE_MAX {
                 return Some(bytes);
             }
             bytes.clear();
@@ -109,12 +112,12 @@ impl Input {
 }
 
 /// An input buffer that is detached for parsing.
-pub struct Waiting {
+pub struct DetachedInput {
     bytes: Vec<u8>,
     from: usize,
 }
 
-impl Waiting {
+impl DetachedInput {
     /// The unconsumed bytes.
     #[must_use]
     pub fn as_slice(&self) -> &[u8] {

@@ -6,19 +6,19 @@ use crate::auth::account::Accounts;
 use crate::proto::quote::Quoted;
 
 use super::kind::ConnectionKind;
-use super::session::{About, Claim, Client, Phase};
+use super::session::{Claim, ClientMetadata, Phase, Session};
 
 /// Displays the peer address and connection id and, once authenticated, the client library and
 /// user.
 pub(crate) struct Label<'a> {
-    pub(crate) client: &'a Client,
+    pub(crate) client: &'a Session,
     pub(crate) accounts: &'a Accounts,
 }
 
 impl fmt::Display for Label<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Client { peer, cid, phase, account, about, kind, .. } = self.client;
-        if let Some(origin) = about.as_ref().and_then(|about| about.forwarded_for) {
+        let Session { peer, cid, phase, account, metadata, kind, .. } = self.client;
+        if let Some(origin) = metadata.as_ref().and_then(|metadata| metadata.forwarded_for) {
             write!(f, "{origin}/")?;
         }
         let prefix = match kind {
@@ -27,7 +27,7 @@ impl fmt::Display for Label<'_> {
             ConnectionKind::Mqtt => "mid",
             ConnectionKind::MqttWebSocket => "mid_ws",
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf
-                if self.client.is_framed_leaf() =>
+                if self.client.is_websocket_leaf() =>
             {
                 "lid_ws"
             }
@@ -41,12 +41,12 @@ impl fmt::Display for Label<'_> {
         // nats-server adds nothing for server connections.
         let is_client = !kind.is_leaf() && !kind.is_gateway();
         let is_in = is_client && matches!(phase, Phase::Open(_)) && self.client.has_connected();
-        let Some(about) = about.as_deref().filter(|_| is_in) else { return Ok(()) };
-        let library = library(about);
+        let Some(metadata) = metadata.as_deref().filter(|_| is_in) else { return Ok(()) };
+        let library = library(metadata);
         if !library.is_empty() {
             write!(f, " - {}", Quoted(library.as_bytes()))?;
         }
-        if let Some(member) = member(about) {
+        if let Some(member) = member(metadata) {
             let member = format!("{}/{member}", self.accounts.label(*account));
             write!(f, " - {}", Quoted(member.as_bytes()))?;
         }
@@ -55,23 +55,23 @@ impl fmt::Display for Label<'_> {
 }
 
 /// The version, language and name from CONNECT, such as `v1.2:go:name`.
-fn library(about: &About) -> String {
-    let version = match &*about.version {
+fn library(metadata: &ClientMetadata) -> String {
+    let version = match &*metadata.version {
         "" => String::new(),
         version => format!("v{version}"),
     };
-    let parts = [&*version, &*about.lang, &*about.name];
+    let parts = [&*version, &*metadata.lang, &*metadata.name];
     parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(":")
 }
 
 /// The identity of a client: `user:ann`.
-pub(crate) fn member(about: &About) -> Option<String> {
-    match &about.claim {
+pub(crate) fn member(metadata: &ClientMetadata) -> Option<String> {
+    match &metadata.claim {
         Some(Claim::Nkey(key)) => Some(format!("nkey:{key}")),
         Some(Claim::User(user)) => Some(format!("user:{user}")),
         Some(Claim::Jwt(key)) => Some(format!("jwt:{key}")),
         Some(Claim::Token) => Some("token".to_owned()),
-        None if about.user.is_empty() => None,
-        None => Some(format!("user:{}", about.user)),
+        None if metadata.user.is_empty() => None,
+        None => Some(format!("user:{}", metadata.user)),
     }
 }

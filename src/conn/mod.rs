@@ -29,14 +29,15 @@ mod timer;
 
 use std::time::Duration;
 
-pub use input::{CARRIED_MAX, Input, PartialPayload, Waiting};
+pub use input::{DetachedInput, INLINE_MESSAGE_MAX, Input, PartialPayload};
 pub use kind::{ConnectionKind, ProtocolState};
 pub use options::{
     ClientLimits, ClientTls, EngineOptions, TraceOptions, WebSocketRules, WriteLimit,
 };
 pub use publisher::{PauseReason, Publisher, ReadState};
 pub use session::{
-    About, Authenticated, Claim, Client, ClientOptions, HeaderSupport, Introduction, Phase, Pings,
+    Authenticated, Claim, ClientMetadata, ClientOptions, HandshakeProgress, HeaderSupport, Phase,
+    Pings, Session,
 };
 pub use sids::{SidIndex, Sids};
 pub use table::SessionTable;

@@ -16,7 +16,7 @@ use super::kind::ConnectionKind;
 use super::leaf::LeafnodeRules;
 use super::mqtt::MqttRules;
 use super::route::RouteOptions;
-use super::session::Client;
+use super::session::Session;
 
 /// Server-wide client limits.
 #[derive(Clone, Copy, Debug)]
@@ -146,15 +146,15 @@ impl EngineOptions {
 
     /// The authenticator for a client's listener and protocol.
     #[must_use]
-    pub fn auth_of(&self, client: &Client) -> &Authenticator {
+    pub fn auth_of(&self, session: &Session) -> &Authenticator {
         let websocket = self.websocket.as_ref();
-        let own = match client.kind {
+        let own = match session.kind {
             ConnectionKind::Client
             | ConnectionKind::OutboundLeaf
             | ConnectionKind::OutboundGateway => None,
             ConnectionKind::WebSocket => websocket.map(|it| &it.auth),
             ConnectionKind::MqttWebSocket => websocket.and_then(|it| it.mqtt_auth.as_ref()),
-            ConnectionKind::InboundLeaf if client.is_tunnelled() => {
+            ConnectionKind::InboundLeaf if session.is_tunnelled() => {
                 websocket.and_then(|it| it.leaf_auth.as_ref())
             }
             ConnectionKind::InboundLeaf => self.leafnodes.as_ref().map(|leafnodes| &leafnodes.auth),
@@ -166,20 +166,20 @@ impl EngineOptions {
 
     /// The PING interval of a connection.
     #[must_use]
-    pub fn ping_interval_of(&self, client: &Client) -> Duration {
-        if client.kind.is_gateway() {
+    pub fn ping_interval_of(&self, session: &Session) -> Duration {
+        if session.kind.is_gateway() {
             return ping_interval(self.ping_interval);
         }
         let websocket =
-            self.websocket.as_ref().filter(|_| client.kind == ConnectionKind::WebSocket);
+            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
         websocket.map_or(self.ping_interval, |websocket| websocket.ping_interval)
     }
 
     /// The INFO for a client.
     #[must_use]
-    pub fn info_of(&self, client: &Client) -> &InfoTemplate {
+    pub fn info_of(&self, session: &Session) -> &InfoTemplate {
         let websocket =
-            self.websocket.as_ref().filter(|_| client.kind == ConnectionKind::WebSocket);
+            self.websocket.as_ref().filter(|_| session.kind == ConnectionKind::WebSocket);
         websocket.map_or(&self.info, |websocket| &websocket.info)
     }
 }

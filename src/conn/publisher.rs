@@ -18,7 +18,7 @@ pub struct Publisher {
     /// EOF was received while input was still buffered.
     pub has_ended: bool,
     /// The time of the last read.
-    pub heard_at: Time,
+    pub last_read_at: Time,
     /// The time of the last message or interest change.
     pub active_at: Time,
     /// Messages received.
@@ -64,7 +64,7 @@ pub enum PauseReason {
     /// These shards have not yet processed the operations that preceded its PING.
     Barrier(ShardSet),
     /// An MQTT session is waiting for JetStream responses.
-    Streams,
+    JetStream,
     /// The control plane has yet to decide on its last handshake message.
     ControlPlane,
 }
@@ -77,7 +77,7 @@ impl Publisher {
             state: ReadState::Ready,
             last_publish: None,
             has_ended: false,
-            heard_at: now,
+            last_read_at: now,
             active_at: now,
             in_msgs: 0,
             in_bytes: 0,
@@ -120,7 +120,7 @@ impl Publisher {
     }
 
     /// Invalidates the cached publish, so that the next message takes the full pipeline.
-    pub fn forget_last_publish(&mut self) {
+    pub fn invalidate_publish_cache(&mut self) {
         if let Some(last) = &mut self.last_publish {
             last.forget();
         }

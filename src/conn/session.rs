@@ -24,16 +24,16 @@ use super::sids::Sids;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// Waiting for credentials.
-    Greeted,
+    Unauthenticated,
     /// A password hash is being verified off the shard.
     Verifying,
     /// Waiting for the auth callout service.
-    Judged,
+    Callout,
     /// The session has an identity and handles traffic.
     Open(Authenticated),
 }
 
-/// Proof that a session has an identity. Only [`Client::open`] creates one.
+/// Proof that a session has an identity. Only [`Session::open`] creates one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Authenticated(());
 
@@ -62,7 +62,7 @@ impl Claim {
 
 /// Client metadata for monitoring and logs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct About {
+pub struct ClientMetadata {
     /// `name` of CONNECT.
     pub name: Box<str>,
     /// `lang` of CONNECT.
@@ -115,7 +115,7 @@ pub struct ClientOptions {
     /// Header support.
     pub headers: HeaderSupport,
     /// The client accepts asynchronous INFO updates (protocol 1).
-    pub later_info: bool,
+    pub async_info: bool,
 }
 
 impl Default for ClientOptions {
@@ -125,24 +125,24 @@ impl Default for ClientOptions {
             pedantic: true,
             echo: true,
             headers: HeaderSupport::No,
-            later_info: false,
+            async_info: false,
         }
     }
 }
 
 /// Progress of the initial CONNECT, PING, PONG exchange.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Introduction {
+pub enum HandshakeProgress {
     /// No CONNECT has been received.
-    Awaited,
+    AwaitingConnect,
     /// CONNECT has been received.
     Connected,
     /// The first PONG after CONNECT has been sent.
-    Answered,
+    Complete,
 }
 
 /// The state of any connection other than a route.
-pub struct Client {
+pub struct Session {
     /// The connection id, unique within the server.
     pub cid: u64,
     /// The remote address.
@@ -154,7 +154,7 @@ pub struct Client {
     /// The authentication state.
     pub phase: Phase,
     /// Progress of the initial exchange.
-    pub introduction: Introduction,
+    pub handshake: HandshakeProgress,
     /// The account to which it is bound.
     pub account: AccountId,
     /// The options of its CONNECT.
@@ -166,7 +166,7 @@ pub struct Client {
     /// Whether it counts towards its account's connection limit.
     pub is_counted: bool,
     /// Whether an auth callout, rather than the configuration, admitted it.
-    pub is_by_service: bool,
+    pub is_from_callout: bool,
     /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
     /// of that protocol would reject. Such a certificate is not a credential.
     pub has_foreign_certificate: bool,
@@ -181,7 +181,7 @@ pub struct Client {
     /// Its subscriptions.
     pub sids: Sids,
     /// Metadata for monitoring and logs.
-    pub about: Option<Box<About>>,
+    pub metadata: Option<Box<ClientMetadata>>,
     /// The credentials of the last CONNECT. A repeated CONNECT may omit them, and a reload checks
     /// them again.
     pub login: Option<Box<Login>>,
@@ -197,7 +197,7 @@ pub struct Client {
     pub slow_shards: ShardSet,
 }
 
-impl Client {
+impl Session {
     /// An unauthenticated session.
     #[must_use]
     pub fn new(cid: u64, peer: SocketAddr, now: Time) -> Self {
@@ -206,21 +206,21 @@ impl Client {
             peer,
             start: now,
             publisher: Publisher::new(now),
-            phase: Phase::Greeted,
-            introduction: Introduction::Awaited,
+            phase: Phase::Unauthenticated,
+            handshake: HandshakeProgress::AwaitingConnect,
             account: AccountId::GLOBAL,
             options: ClientOptions::default(),
             kind: ConnectionKind::Client,
             state: ProtocolState::None,
             is_counted: false,
-            is_by_service: false,
+            is_from_callout: false,
             has_foreign_certificate: false,
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
             expiry_check_at: Time::ZERO,
             sids: Sids::default(),
-            about: None,
+            metadata: None,
             login: None,
             nonce: None,
             pings: Pings::default(),
@@ -237,11 +237,11 @@ impl Client {
         (self.account, self.permissions) = (account, permissions);
         (self.limits, self.expiry) = (limits, expiry);
         if let (Some(user), Some(issuer)) = (&user, issuer) {
-            let about = self.about.get_or_insert_default();
-            (about.claim, about.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
+            let metadata = self.metadata.get_or_insert_default();
+            (metadata.claim, metadata.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
         }
-        if user.is_some() || self.about.is_some() {
-            self.about.get_or_insert_default().user = user.unwrap_or_default();
+        if user.is_some() || self.metadata.is_some() {
+            self.metadata.get_or_insert_default().user = user.unwrap_or_default();
         }
     }
 
@@ -261,13 +261,13 @@ impl Client {
     #[must_use]
     pub fn is_tunnelled(&self) -> bool {
         self.kind == ConnectionKind::MqttWebSocket
-            || (self.kind == ConnectionKind::InboundLeaf && self.is_framed_leaf())
+            || (self.kind == ConnectionKind::InboundLeaf && self.is_websocket_leaf())
     }
 
     /// Whether it has sent CONNECT.
     #[must_use]
     pub fn has_connected(&self) -> bool {
-        self.introduction >= Introduction::Connected
+        self.handshake >= HandshakeProgress::Connected
     }
 
     /// The defaults for a repeated CONNECT, whose omitted fields keep their previous values.
@@ -284,14 +284,14 @@ impl Client {
             connect.echo = options.echo;
             connect.headers = options.headers != HeaderSupport::No;
             connect.no_responders = options.headers == HeaderSupport::NoResponders;
-            connect.protocol = i64::from(options.later_info);
+            connect.protocol = i64::from(options.async_info);
         }
         connect
     }
 
     /// Applies the options of a CONNECT. `headers` is whether both ends support headers.
     pub fn connect(&mut self, connect: &Connect, headers: bool, now: Time) {
-        self.introduction = self.introduction.max(Introduction::Connected);
+        self.handshake = self.handshake.max(HandshakeProgress::Connected);
         if self.pings.rtt.is_zero() {
             // nats-server uses the same estimate until the first PONG.
             self.pings.rtt = round_trip(now - self.start);
@@ -305,9 +305,9 @@ impl Client {
                 (true, false) => HeaderSupport::Yes,
                 (true, true) => HeaderSupport::NoResponders,
             },
-            later_info: connect.protocol == 1,
+            async_info: connect.protocol == 1,
         };
-        self.publisher.forget_last_publish();
+        self.publisher.invalidate_publish_cache();
     }
 
     /// Takes the client metadata out of a CONNECT.
@@ -315,26 +315,26 @@ impl Client {
         let (name, lang) = (connect.name.take(), connect.lang.take());
         let version = connect.version.take();
         if name.is_some() || lang.is_some() || version.is_some() {
-            let about = self.about.get_or_insert_default();
-            about.name = name.unwrap_or_default();
-            about.lang = lang.unwrap_or_default();
-            about.version = version.unwrap_or_default();
+            let metadata = self.metadata.get_or_insert_default();
+            metadata.name = name.unwrap_or_default();
+            metadata.lang = lang.unwrap_or_default();
+            metadata.version = version.unwrap_or_default();
         }
         if let Some(claim) = Claim::of(connect) {
-            self.about.get_or_insert_default().claim = Some(claim);
+            self.metadata.get_or_insert_default().claim = Some(claim);
         }
     }
 
     /// Reports the claimed user in monitoring even though it is not authenticated.
     pub fn show_claimed_user(&mut self) {
         if let Some(user) = self.login.as_ref().and_then(|login| login.user.clone()) {
-            self.about.get_or_insert_default().user = user;
+            self.metadata.get_or_insert_default().user = user;
         }
     }
 
     /// Returns when to start the next expiry timer, or `None` if no new timer is needed.
     #[must_use]
-    pub fn look_at_expiry_next(&mut self, now: Time) -> Option<Time> {
+    pub fn next_expiry_check(&mut self, now: Time) -> Option<Time> {
         /// Timers cannot be cancelled and a JWT can be valid for years. Polling bounds how long a
         /// timer outlives its connection.
         const CHECK_INTERVAL: Duration = Duration::from_secs(120);
@@ -349,7 +349,7 @@ impl Client {
 
     /// Completes the gateway handshake. Returns the name of the remote cluster.
     pub fn join_gateway(&mut self, id: &str, name: &str) -> String {
-        self.about.get_or_insert_default().name = name.into();
+        self.metadata.get_or_insert_default().name = name.into();
         let gateway = self.state.init_gateway();
         (gateway.has_joined, gateway.server_id) = (true, id.into());
         gateway.name.to_string()
@@ -380,7 +380,7 @@ impl Client {
 
     /// Whether it is a leaf node connection over WebSocket.
     #[must_use]
-    pub fn is_framed_leaf(&self) -> bool {
+    pub fn is_websocket_leaf(&self) -> bool {
         self.state.leaf().is_some_and(|leaf| leaf.is_framed)
     }
 
@@ -392,7 +392,9 @@ impl Client {
             ConnectionKind::WebSocket => ConnectionTypes::WEBSOCKET,
             ConnectionKind::Mqtt => ConnectionTypes::MQTT,
             ConnectionKind::MqttWebSocket => ConnectionTypes::MQTT_WS,
-            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf if self.is_framed_leaf() => {
+            ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf
+                if self.is_websocket_leaf() =>
+            {
                 ConnectionTypes::LEAFNODE_WS
             }
             ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => ConnectionTypes::LEAFNODE,

@@ -7,7 +7,7 @@ use crate::base::ids::ConnSlot;
 
 use super::publisher::Publisher;
 use super::route::Route;
-use super::session::Client;
+use super::session::Session;
 
 /// A map from connection slot to session.
 #[derive(Default)]
@@ -19,14 +19,14 @@ pub struct SessionTable {
 enum Entry {
     #[default]
     Vacant,
-    Client(Box<Client>),
+    Session(Box<Session>),
     Route(Box<Route>),
 }
 
 impl SessionTable {
     /// Inserts a session into a vacant slot.
-    pub fn insert_client(&mut self, slot: ConnSlot, client: Client) {
-        *self.vacant_entry(slot) = Entry::Client(Box::new(client));
+    pub fn insert(&mut self, slot: ConnSlot, session: Session) {
+        *self.vacant_entry(slot) = Entry::Session(Box::new(session));
     }
 
     /// Inserts a route into a vacant slot.
@@ -44,12 +44,12 @@ impl SessionTable {
     }
 
     /// Removes a session, unless it is a route.
-    pub fn remove_client(&mut self, slot: ConnSlot) -> Option<Box<Client>> {
-        let session = self.slots.get_mut(slot.index())?;
-        match std::mem::take(session) {
-            Entry::Client(client) => Some(client),
+    pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Session>> {
+        let entry = self.slots.get_mut(slot.index())?;
+        match std::mem::take(entry) {
+            Entry::Session(session) => Some(session),
             other => {
-                *session = other;
+                *entry = other;
                 None
             }
         }
@@ -57,11 +57,11 @@ impl SessionTable {
 
     /// Removes a route.
     pub fn remove_route(&mut self, slot: ConnSlot) -> Option<Box<Route>> {
-        let session = self.slots.get_mut(slot.index())?;
-        match std::mem::take(session) {
+        let entry = self.slots.get_mut(slot.index())?;
+        match std::mem::take(entry) {
             Entry::Route(route) => Some(route),
             other => {
-                *session = other;
+                *entry = other;
                 None
             }
         }
@@ -69,17 +69,17 @@ impl SessionTable {
 
     /// The session in a slot, unless it is a route.
     #[must_use]
-    pub fn client(&self, slot: ConnSlot) -> Option<&Client> {
+    pub fn get(&self, slot: ConnSlot) -> Option<&Session> {
         match self.slots.get(slot.index()) {
-            Some(Entry::Client(client)) => Some(client),
+            Some(Entry::Session(session)) => Some(session),
             Some(Entry::Vacant | Entry::Route(_)) | None => None,
         }
     }
 
     /// The session in a slot, unless it is a route.
-    pub fn client_mut(&mut self, slot: ConnSlot) -> Option<&mut Client> {
+    pub fn get_mut(&mut self, slot: ConnSlot) -> Option<&mut Session> {
         match self.slots.get_mut(slot.index()) {
-            Some(Entry::Client(client)) => Some(client),
+            Some(Entry::Session(session)) => Some(session),
             Some(Entry::Vacant | Entry::Route(_)) | None => None,
         }
     }
@@ -89,7 +89,7 @@ impl SessionTable {
     pub fn route(&self, slot: ConnSlot) -> Option<&Route> {
         match self.slots.get(slot.index()) {
             Some(Entry::Route(route)) => Some(route),
-            Some(Entry::Vacant | Entry::Client(_)) | None => None,
+            Some(Entry::Vacant | Entry::Session(_)) | None => None,
         }
     }
 
@@ -97,7 +97,7 @@ impl SessionTable {
     pub fn route_mut(&mut self, slot: ConnSlot) -> Option<&mut Route> {
         match self.slots.get_mut(slot.index()) {
             Some(Entry::Route(route)) => Some(route),
-            Some(Entry::Vacant | Entry::Client(_)) | None => None,
+            Some(Entry::Vacant | Entry::Session(_)) | None => None,
         }
     }
 
@@ -105,7 +105,7 @@ impl SessionTable {
     #[must_use]
     pub fn publisher(&self, slot: ConnSlot) -> Option<&Publisher> {
         match self.slots.get(slot.index())? {
-            Entry::Client(client) => Some(&client.publisher),
+            Entry::Session(session) => Some(&session.publisher),
             Entry::Route(route) => Some(&route.publisher),
             Entry::Vacant => None,
         }
@@ -114,7 +114,7 @@ impl SessionTable {
     /// The inbound side of a connection of any kind.
     pub fn publisher_mut(&mut self, slot: ConnSlot) -> Option<&mut Publisher> {
         match self.slots.get_mut(slot.index())? {
-            Entry::Client(client) => Some(&mut client.publisher),
+            Entry::Session(session) => Some(&mut session.publisher),
             Entry::Route(route) => Some(&mut route.publisher),
             Entry::Vacant => None,
         }
@@ -142,17 +142,17 @@ impl SessionTable {
     }
 
     /// All sessions except routes, with their slots.
-    pub fn clients(&self) -> impl Iterator<Item = (ConnSlot, &Client)> {
-        self.slots.iter().enumerate().filter_map(|(index, session)| match session {
-            Entry::Client(client) => Some((ConnSlot::at(index), &**client)),
+    pub fn iter(&self) -> impl Iterator<Item = (ConnSlot, &Session)> {
+        self.slots.iter().enumerate().filter_map(|(index, entry)| match entry {
+            Entry::Session(session) => Some((ConnSlot::at(index), &**session)),
             Entry::Vacant | Entry::Route(_) => None,
         })
     }
 
     /// The inbound sides of all connections.
     pub fn publishers_mut(&mut self) -> impl Iterator<Item = &mut Publisher> {
-        self.slots.iter_mut().filter_map(|session| match session {
-            Entry::Client(client) => Some(&mut client.publisher),
+        self.slots.iter_mut().filter_map(|entry| match entry {
+            Entry::Session(session) => Some(&mut session.publisher),
             Entry::Route(route) => Some(&mut route.publisher),
             Entry::Vacant => None,
         })
@@ -187,17 +187,17 @@ mod tests {
         let at = ConnSlot::at;
         let mut table = SessionTable::default();
         table.insert_route(at(3), Route::new(7, peer, Time::ZERO, RoutePhase::Greeted));
-        table.insert_client(at(1), Client::new(8, peer, Time::ZERO));
+        table.insert(at(1), Session::new(8, peer, Time::ZERO));
         assert!(table.is_route(at(3)) && !table.is_route(at(1)) && !table.is_route(at(9)));
-        assert!(table.client(at(3)).is_none() && table.remove_client(at(3)).is_none());
+        assert!(table.get(at(3)).is_none() && table.remove(at(3)).is_none());
         assert_eq!(table.route(at(3)).map(|route| route.rid), Some(7));
         assert_eq!(
-            table.clients().map(|(slot, client)| (slot, client.cid)).collect::<Vec<_>>(),
+            table.iter().map(|(slot, session)| (slot, session.cid)).collect::<Vec<_>>(),
             [(at(1), 8)]
         );
         assert_eq!((table.route_slots(), table.slots()), (vec![at(3)], 4));
         assert!(table.is_paused(at(0)) && !table.is_paused(at(1)));
-        assert_eq!(table.remove_client(at(1)).map(|client| client.cid), Some(8));
+        assert_eq!(table.remove(at(1)).map(|session| session.cid), Some(8));
         assert!(table.publisher(at(1)).is_none() && table.publisher(at(3)).is_some());
     }
 }

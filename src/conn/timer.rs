@@ -22,7 +22,7 @@ pub(crate) enum Timer {
     /// TLS handshake timeout.
     Handshake,
     /// Fallback to INFO when a client does not start a TLS-first handshake.
-    Greeting,
+    TlsFirstFallback,
     /// WebSocket upgrade timeout.
     Upgrade,
     /// Logs how many connections the TLS rate limit rejected.
@@ -30,15 +30,15 @@ pub(crate) enum Timer {
     /// Connect timeout.
     Dial,
     /// Expiry of the interest retained from a lost route.
-    Retained,
+    RetainedInterest,
     /// MQTT keep-alive.
-    KeepAlive,
+    MqttKeepAlive,
     /// Delayed rejection of an MQTT client whose client id is flapping.
-    Contested,
+    MqttFlapping,
     /// Timeout of an MQTT session's JetStream requests.
-    Streams,
+    MqttRequest,
     /// Resumes the delivery of retained messages to a slow MQTT client.
-    ReadRetained,
+    MqttRetained,
     /// Credential expiry check.
     Expiry,
     /// Retry of a password check after a reload.

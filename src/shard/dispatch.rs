@@ -11,7 +11,7 @@ use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::peer::{Dialect, read_assembled};
 use crate::conn::route::RoutePhase;
-use crate::conn::{self, CARRIED_MAX, Client, Disconnect, Phase, Protocol, Timer};
+use crate::conn::{self, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, Session, Timer};
 use crate::proto::client::{self, ClientOp};
 use crate::proto::encode::{self, CRLF};
 use crate::proto::mqtt;
@@ -22,7 +22,7 @@ use super::Engine;
 impl Engine {
     /// The protocol of a connection; `None` for a route or a closed connection.
     fn protocol(&self, slot: ConnSlot) -> Option<Protocol> {
-        self.sessions.client(slot).map(|client| client.kind.protocol())
+        self.sessions.get(slot).map(|client| client.kind.protocol())
     }
 
     /// Sends INFO in the connection's protocol.
@@ -45,7 +45,7 @@ impl Engine {
         if self.sessions.is_route(slot) {
             return conn::route::read_operation(self, slot, bytes);
         }
-        let Some(client) = self.sessions.client(slot) else { return Ok(0) };
+        let Some(client) = self.sessions.get(slot) else { return Ok(0) };
         let kind = client.kind;
         if !client.is_open() && !self.screen_input(slot, bytes)? {
             return Ok(0);
@@ -60,7 +60,7 @@ impl Engine {
 
     /// How many bytes of `next` the incomplete operation in `waiting` needs, as far as is known.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
-        if let Some(client) = self.sessions.client(slot).filter(|it| it.kind.is_mqtt()) {
+        if let Some(client) = self.sessions.get(slot).filter(|it| it.kind.is_mqtt()) {
             return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
         }
         let by_server = Dialect::of(&self.sessions, slot).map(|dialect| dialect.parse(waiting));
@@ -84,7 +84,7 @@ impl Engine {
             // To the end of the line.
             None => memchr(b'\n', next).map_or(next.len(), |at| at + 1),
             // A large payload is assembled in its own block instead.
-            Some(len) if len > CARRIED_MAX => 0,
+            Some(len) if len > INLINE_MESSAGE_MAX => 0,
             Some(len) => len.saturating_sub(waiting.len()),
         }
     }
@@ -114,10 +114,10 @@ impl Engine {
         if self.is_mqtt(slot) {
             return conn::mqtt::reject_connect(self, slot, text);
         }
-        self.write(slot, |out| encode::error(out, text));
+        self.send(slot, |out| encode::error(out, text));
     }
 
-    pub(super) fn login_due(&mut self, token: Token) {
+    pub(super) fn on_auth_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         if self.leafs.is_outbound(slot) {
             return conn::leaf::on_handshake_timeout(self, slot);
@@ -125,8 +125,8 @@ impl Engine {
         if self.is_gateway(slot) {
             return conn::gateway::on_handshake_timeout(self, slot);
         }
-        let waits = |phase| phase == Phase::Greeted || phase == Phase::Verifying;
-        let client = self.sessions.client(slot);
+        let waits = |phase| phase == Phase::Unauthenticated || phase == Phase::Verifying;
+        let client = self.sessions.get(slot);
         let route = self.sessions.route(slot);
         if client.is_some_and(|client| waits(client.phase))
             || route.is_some_and(|route| route.phase == RoutePhase::Greeted)
@@ -159,29 +159,29 @@ impl Engine {
         match timer {
             Timer::Dial => self.on_dial_timeout(token),
             Timer::Deferred => self.try_deferred(),
-            Timer::Retained => conn::route::expire_retained(self),
+            Timer::RetainedInterest => conn::route::expire_retained(self),
             Timer::Recheck => self.recheck_next(),
-            Timer::Throttled => self.tell_throttled(),
-            Timer::Barrier => self.barrier_due(token),
+            Timer::Throttled => self.log_throttled(),
+            Timer::Barrier => self.on_barrier_timeout(token),
             // The remaining timers belong to a connection, which may have closed.
             _ if !self.links.is_live(token) => {}
-            Timer::Login => self.login_due(token),
-            Timer::Ping => self.ping_due(token, false),
-            Timer::FirstPing => self.ping_due(token, true),
-            Timer::Write => self.write_due(token),
-            Timer::Linger => self.linger_due(token),
-            Timer::Expiry => self.expiry_due(token),
-            Timer::Contested => conn::mqtt::close_duplicate(self, slot),
-            Timer::Streams => conn::mqtt::on_request_timeout(self, token),
-            Timer::ReadRetained => conn::mqtt::read_retained(self, slot),
-            Timer::KeepAlive => conn::mqtt::check_keep_alive(self, token),
+            Timer::Login => self.on_auth_timeout(token),
+            Timer::Ping => self.on_ping_timer(token, false),
+            Timer::FirstPing => self.on_ping_timer(token, true),
+            Timer::Write => self.on_write_deadline(token),
+            Timer::Linger => self.on_linger_timeout(token),
+            Timer::Expiry => self.on_expiry_timer(token),
+            Timer::MqttFlapping => conn::mqtt::close_duplicate(self, slot),
+            Timer::MqttRequest => conn::mqtt::on_request_timeout(self, token),
+            Timer::MqttRetained => conn::mqtt::read_retained(self, slot),
+            Timer::MqttKeepAlive => conn::mqtt::check_keep_alive(self, token),
             Timer::RoutePing => conn::route::on_ping_timer(self, token),
             Timer::Handshake if self.handshakes.has(slot) => {
-                self.client_handshake_due(token);
+                self.on_tls_timeout(token);
             }
             Timer::Handshake => conn::route::on_tls_timeout(self, token),
-            Timer::Greeting => self.greeting_due(token),
-            Timer::Upgrade => self.upgrade_due(token),
+            Timer::TlsFirstFallback => self.on_tls_first_timeout(token),
+            Timer::Upgrade => self.on_upgrade_timeout(token),
         }
     }
 
@@ -201,7 +201,7 @@ impl Engine {
         if end.reason == CloseReason::AuthenticationFailure {
             self.counters.auth_errors += 1;
         }
-        self.remember_closed(slot, end.reason);
+        self.record_closed(slot, end.reason);
         self.note_closed(slot, end.reason);
         conn::mqtt::detach_session(self, slot);
     }
@@ -210,7 +210,7 @@ impl Engine {
     pub(super) fn take_subscriptions(
         &mut self,
         slot: ConnSlot,
-        client: &Client,
+        client: &Session,
     ) -> Vec<SubscriptionId> {
         match client.kind.protocol() {
             Protocol::Leaf => conn::leaf::unregister(self, slot, client.account),
@@ -221,16 +221,16 @@ impl Engine {
 
     /// Whether a slot holds an MQTT client.
     pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.kind.is_mqtt())
+        self.sessions.get(slot).is_some_and(|client| client.kind.is_mqtt())
     }
 
     /// Whether a slot holds a gateway connection.
     pub(super) fn is_gateway(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.kind.is_gateway())
+        self.sessions.get(slot).is_some_and(|client| client.kind.is_gateway())
     }
 
     /// Whether a slot holds a leaf node connection.
     pub(super) fn is_leaf(&self, slot: ConnSlot) -> bool {
-        self.sessions.client(slot).is_some_and(|client| client.kind.is_leaf())
+        self.sessions.get(slot).is_some_and(|client| client.kind.is_leaf())
     }
 }

@@ -90,7 +90,7 @@ impl<R: Ring> Shard<R> {
     pub fn turn(&mut self, timeout: Duration) -> io::Result<()> {
         self.arm_accept();
         let wait = self.wait().min(timeout);
-        self.ring.set_yield(self.engine.has_steps_away());
+        self.ring.set_yield(self.engine.has_offloaded_steps());
         let (before, sleeps_before) = (self.ring.now(), self.ring.counters().sleeps);
         self.ring.turn(wait, &mut self.done)?;
         if !self.acceptors.iter().any(|acceptor| acceptor.kind == ListenerKind::Clients) {
@@ -123,7 +123,7 @@ impl<R: Ring> Shard<R> {
         self.done = done;
         let ring = &self.ring;
         self.engine.end_turn(&|| ring.clock());
-        if self.engine.has_heard_only_encrypted() {
+        if self.engine.received_only_tls() {
             self.ring.discount_arrival();
         }
         let ops = self.engine.take_ops();

@@ -9,7 +9,7 @@ use crate::routing::mailbox::{
 };
 use crate::routing::router::{Message, Origin, RemoteTarget, names};
 
-use super::accounts::responses::Question;
+use super::accounts::responses::ImportedRequest;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
 use super::{Engine, ShardEvent};
 
@@ -94,10 +94,10 @@ impl Engine {
             ShardMessage::Batch(_) => {}
             ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
             ShardMessage::RoutesBarrier(token) => {
-                self.ask_routes(BarrierWaiter { shard: from, token });
+                self.begin_cluster_barrier(BarrierWaiter { shard: from, token });
             }
             ShardMessage::BarrierDone(token) => self.on_barrier_done(from, token),
-            ShardMessage::UnansweredRequest(request) => self.on_unanswered(&request),
+            ShardMessage::UnansweredRequest(request) => self.on_no_responders(&request),
             ShardMessage::Slow(token) => self.on_slow(from, token, true),
             ShardMessage::CaughtUp(token) => self.on_slow(from, token, false),
             ShardMessage::Throttle { publisher, is_throttled } => {
@@ -159,7 +159,7 @@ impl Engine {
             let redirected = self.redirect_unserved(from, &batched);
             let is_unanswered = delivery.has_no_recipient() && !redirected;
             if let Some(number) = batched.source.asks.filter(|_| is_unanswered) {
-                self.report_unanswered(&batched, number);
+                self.report_no_responders(&batched, number);
             }
             if self.is_share_used() {
                 break;
@@ -204,7 +204,7 @@ impl Engine {
 
     /// Tells a publisher's shard that its request found no recipient: those that wanted it have just left, or
     /// may not have it.
-    fn report_unanswered(&mut self, batched: &BatchedMessage<'_>, number: u32) {
+    fn report_no_responders(&mut self, batched: &BatchedMessage<'_>, number: u32) {
         let BatchedMessage { source, message } = batched;
         let Some(reply) = message.reply else { return };
         let request = UnansweredRequest {
@@ -215,19 +215,19 @@ impl Engine {
             number,
         };
         if source.home == self.mail.shard {
-            self.on_unanswered(&request);
+            self.on_no_responders(&request);
         } else {
             self.mail.post(source.home, ShardMessage::UnansweredRequest(request));
         }
     }
 
-    fn on_unanswered(&mut self, request: &UnansweredRequest) {
+    fn on_no_responders(&mut self, request: &UnansweredRequest) {
         let UnansweredRequest { publisher, account, subject, reply, number } = request;
         if self.requests.is_settled(*number) && self.links.is_live(*publisher) {
             self.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
             match self.answers.give_up(reply) {
-                Some(Question { account, subject, reply, .. }) => {
+                Some(ImportedRequest { account, subject, reply, .. }) => {
                     self.send_no_responders(slot, account, &reply, &subject);
                 }
                 None => self.send_no_responders(slot, *account, reply, subject),

@@ -103,7 +103,7 @@ pub struct Engine {
     mail: Mailboxes<ShardCommand>,
     incoming: mailbox::Incoming,
     memory: io::read::ReadMemory,
-    heard: io::read::Heard,
+    input_sources: io::read::InputSources,
     starved: io::receive::Starved,
     budget: scheduling::budget::Budget,
     teardowns: subscriptions::teardown::Teardowns,
@@ -117,9 +117,9 @@ pub struct Engine {
     barriers: subscriptions::cluster_barrier::Barriers,
     relays: subscriptions::shard_barrier::Relays,
     imports: accounts::jetstream_import::Imports,
-    answers: accounts::responses::AwaitedAnswers,
+    answers: accounts::responses::PendingResponses,
     requests: pipeline::no_responders::Requests,
-    storing: jetstream::host::Storing,
+    jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
     mqtt: MqttState,
     /// Subscriptions of the server itself.
@@ -134,7 +134,7 @@ pub struct Engine {
     upgrades: handshake::websocket::Upgrades,
     timers: scheduling::timers::Timers,
     accepting: handshake::accept::Accepting,
-    tallies: telemetry::account_stats::Tallies,
+    account_counters: telemetry::account_stats::AccountCounters,
     counters: Counters,
     latency: telemetry::latency::Latencies,
     log_throttle: telemetry::log::LogThrottle,
@@ -158,7 +158,7 @@ impl Engine {
         );
         options.apply_to(&mut router);
         router.set_cached(options.sublist_cache);
-        let copies = if options.routes.enabled { 3 } else { 1 };
+        let replicas = if options.routes.enabled { 3 } else { 1 };
         Self {
             options,
             shared,
@@ -172,7 +172,7 @@ impl Engine {
             mail,
             incoming: mailbox::Incoming::default(),
             memory: io::read::ReadMemory::default(),
-            heard: io::read::Heard::default(),
+            input_sources: io::read::InputSources::default(),
             starved: io::receive::Starved::default(),
             budget: scheduling::budget::Budget::new(),
             teardowns: subscriptions::teardown::Teardowns::default(),
@@ -186,11 +186,11 @@ impl Engine {
             barriers: subscriptions::cluster_barrier::Barriers::default(),
             relays: subscriptions::shard_barrier::Relays::default(),
             imports: accounts::jetstream_import::Imports::default(),
-            answers: accounts::responses::AwaitedAnswers::default(),
+            answers: accounts::responses::PendingResponses::default(),
             requests: pipeline::no_responders::Requests::default(),
-            storing: jetstream::host::Storing::default(),
+            jetstream_host: jetstream::host::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),
-            mqtt: MqttState::new(copies, seed),
+            mqtt: MqttState::new(replicas, seed),
             internal_subscriptions: 0,
             events: control::events::PendingEvents::default(),
             closed: VecDeque::new(),
@@ -201,7 +201,7 @@ impl Engine {
             upgrades: handshake::websocket::Upgrades::new(seed),
             timers: scheduling::timers::Timers::new(now),
             accepting: handshake::accept::Accepting::default(),
-            tallies: telemetry::account_stats::Tallies::default(),
+            account_counters: telemetry::account_stats::AccountCounters::default(),
             counters: Counters::default(),
             latency: telemetry::latency::Latencies::default(),
             log_throttle: telemetry::log::LogThrottle::default(),
@@ -215,7 +215,7 @@ impl Engine {
         self.router.now = now;
         self.latency.begin_turn(arrived_at);
         self.counters.turns += 1;
-        self.heard = io::read::Heard::default();
+        self.input_sources = io::read::InputSources::default();
         self.continue_teardowns();
         conn::route::decode_deferred(self);
     }
@@ -243,12 +243,12 @@ impl Engine {
     /// The turn's work is done: bytes that it queued leave, and clients that may go on go on. A clock is
     /// read to measure what sealing costs, and for nothing else. Bulk and streams may be left for the next turn.
     pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
-        let gives_way = self.gives_way();
-        if !gives_way {
+        let should_yield = self.should_yield();
+        if !should_yield {
             self.serve_waiting();
         }
         self.expire();
-        if !gives_way {
+        if !should_yield {
             self.run_jetstream();
         }
         // MQTT sessions publish next, and must not be paused for the previous publisher.
@@ -279,7 +279,7 @@ impl Engine {
         if !self.is_at_rest() || self.sends.is_awaited() || self.accepting.is_closing() {
             return Duration::ZERO;
         }
-        let deadlines = [self.timers.next_deadline(), self.storing.next_deadline()];
+        let deadlines = [self.timers.next_deadline(), self.jetstream_host.next_deadline()];
         let timer = deadlines.into_iter().flatten().min().map_or(LONGEST, |at| at - self.now);
         timer.min(self.backpressure.tick().unwrap_or(LONGEST))
     }
@@ -291,7 +291,7 @@ impl Engine {
             && self.starved.is_empty()
             && self.budget.is_empty()
             && self.teardowns.is_empty()
-            && self.storing.is_at_rest()
+            && self.jetstream_host.is_at_rest()
             && self.mqtt.is_at_rest()
             && self.router.settled.is_empty()
             && self.backpressure.is_at_rest();
@@ -303,7 +303,7 @@ impl Engine {
     /// Whether the shard was told to end, and has.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.accepting.is_ending() && self.links.is_empty() && self.storing.is_durable()
+        self.accepting.is_ending() && self.links.is_empty() && self.jetstream_host.is_durable()
     }
 
     /// A turn's work is done and handed to the ring, at `clock`.

@@ -17,7 +17,7 @@ pub(super) fn on_connect(
     // A repeated CONNECT replaces the previous login.
     ctx.reset_login(slot);
     let Parts { now, options, sessions, .. } = ctx.parts();
-    let Some(client) = sessions.client_mut(slot) else { return Ok(()) };
+    let Some(client) = sessions.get_mut(slot) else { return Ok(()) };
     let mut connect = client.take_last_connect();
     if let Err(error) = connect.update(json) {
         ctx.log_error(slot, error);
@@ -33,21 +33,21 @@ pub(super) fn on_connect(
         link.headers = headers;
     }
     let refusal = refusal(&connect, headers);
-    ctx.check_client_login(slot, connect, refusal)
+    ctx.authenticate_client(slot, connect, refusal)
 }
 
 /// Removes the existing subscriptions before a repeated CONNECT, over several turns if necessary.
 /// Returns whether the CONNECT can proceed.
 pub(super) fn may_connect(ctx: &mut impl ClientContext, slot: ConnSlot) -> bool {
-    let Some(client) = ctx.sessions().client(slot) else { return false };
+    let Some(client) = ctx.sessions().get(slot) else { return false };
     if !client.has_connected() {
         return true;
     }
-    for id in client.sids.some_ids(ctx.affordable(work::CHANGE)) {
+    for id in client.sids.first_ids(ctx.affordable(work::CHANGE)) {
         ctx.end_subscription(slot, id);
         ctx.spend_change();
     }
-    let is_free = ctx.sessions().client(slot).is_some_and(|client| client.sids.is_empty());
+    let is_free = ctx.sessions().get(slot).is_some_and(|client| client.sids.is_empty());
     if !is_free {
         ctx.await_turn(slot);
     }

@@ -13,7 +13,7 @@ pub(crate) trait ClientContext: Context {
     fn reset_login(&mut self, slot: ConnSlot);
 
     /// Authenticates a client. `refusal` closes the connection even if the credentials are valid.
-    fn check_client_login(
+    fn authenticate_client(
         &mut self,
         slot: ConnSlot,
         connect: Connect,
@@ -30,11 +30,11 @@ pub(crate) trait ClientContext: Context {
     fn acknowledge(&mut self, slot: ConnSlot);
 
     /// Logs the invalid control line at the start of `bytes`.
-    fn refuse_line(&self, slot: ConnSlot, error: ParseError, bytes: &[u8]) -> Disconnect;
+    fn reject_line(&self, slot: ConnSlot, error: ParseError, bytes: &[u8]) -> Disconnect;
 
     /// Caches a control line for the repeated-publish fast path. Clears the cache if `account` is
     /// `None`.
-    fn remember_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>);
+    fn cache_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>);
 
     /// Logs a payload if protocol tracing is enabled.
     fn trace_inbound_payload(&self, slot: ConnSlot, body: &[u8], header_len: u32);

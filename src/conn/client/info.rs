@@ -1,7 +1,7 @@
 //! The INFO messages sent to clients.
 
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::conn::{Client, EngineOptions, Parts};
+use crate::conn::{EngineOptions, Parts, Session};
 use crate::proto::info::{ConnectInfo, InfoExtra};
 
 use super::context::ClientContext;
@@ -31,7 +31,7 @@ pub(crate) fn send_account_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
 
 /// Sends a lame duck INFO to one client, prompting it to reconnect elsewhere.
 pub(crate) fn send_lame_duck_info(ctx: &mut impl ClientContext, slot: ConnSlot) {
-    if ctx.sessions().client(slot).is_some_and(|client| client.options.later_info) {
+    if ctx.sessions().get(slot).is_some_and(|client| client.options.async_info) {
         write_info(ctx, slot, |_, _| InfoExtra { lame_duck: true, ..InfoExtra::default() });
     }
 }
@@ -39,11 +39,11 @@ pub(crate) fn send_lame_duck_info(ctx: &mut impl ClientContext, slot: ConnSlot) 
 fn write_info(
     ctx: &mut impl ClientContext,
     slot: ConnSlot,
-    extra: impl for<'a> FnOnce(&'a Client, &'a EngineOptions) -> InfoExtra<'a>,
+    extra: impl for<'a> FnOnce(&'a Session, &'a EngineOptions) -> InfoExtra<'a>,
 ) {
     let is_proxy = ctx.awaits_proxy_header(slot);
     let Parts { options, sessions, links, .. } = ctx.parts();
-    let Some(client) = sessions.client(slot) else { return };
+    let Some(client) = sessions.get(slot) else { return };
     let (info, extra) = (options.info_of(client), extra(client, options));
     if let Some((link, pool)) = links.writer(slot) {
         // Do not report the proxy's address as the client's.

@@ -25,14 +25,14 @@ pub(super) fn on_publish(
         if matches!(error, ParseError::PayloadTooLarge { .. }) {
             ctx.trace_too_large(slot, publish, rest);
         }
-        return Err(ctx.refuse_line(slot, error, bytes));
+        return Err(ctx.reject_line(slot, error, bytes));
     }
     let len = publish.size as usize + CRLF.len();
     let Some(body) = rest.get(..len) else {
         return ctx.await_payload(slot, line, rest, len);
     };
     ctx.trace_line(slot, line);
-    ctx.check_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
+    ctx.check_payload_end(slot, line_len + len - CRLF.len(), &rest[len - CRLF.len()..])?;
     cache_publish(ctx, slot, publish, line);
     publish_message(ctx, slot, publish, body, None);
     Ok(line_len + len)
@@ -48,7 +48,7 @@ fn publish_message(
 ) {
     ctx.trace_inbound_payload(slot, body, publish.header_len.unwrap_or(0));
     ctx.count_in(slot, 1, publish.size.into());
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let message = Message {
         account: client.account,
         subject: publish.subject,
@@ -65,13 +65,13 @@ fn publish_message(
 
 /// Caches the control line if the message qualifies for the repeated-publish fast path.
 fn cache_publish(ctx: &mut impl ClientContext, slot: ConnSlot, publish: &Publish<'_>, line: &[u8]) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let is_plain = !client.options.verbose
         && !client.options.pedantic
         && publish.header_len.is_none()
         && !namespace::may_have_prefix(publish.subject);
     let account = is_plain.then_some(client.account);
-    ctx.remember_line(slot, line, publish.size, account);
+    ctx.cache_line(slot, line, publish.size, account);
 }
 
 /// Publishes a large message whose payload was assembled from several reads.
@@ -85,7 +85,7 @@ pub(crate) fn publish_large(
         client::next(line, ctx.options().limits.max_control_line)
     {
         let size = publish.size as usize;
-        ctx.check_end(slot, line.len() + size, &body[size..])?;
+        ctx.check_payload_end(slot, line.len() + size, &body[size..])?;
         publish_message(ctx, slot, &publish, body, Some(body));
     }
     Ok(())

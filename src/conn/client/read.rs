@@ -20,7 +20,7 @@ pub(crate) fn read_operation(
 ) -> Result<usize, Disconnect> {
     match client::next(bytes, ctx.options().limits.max_control_line) {
         client::Step::Incomplete => Ok(0),
-        client::Step::Failed(error) => Err(ctx.refuse_line(slot, error, bytes)),
+        client::Step::Failed(error) => Err(ctx.reject_line(slot, error, bytes)),
         client::Step::Op { op: ClientOp::Publish(publish), line_len } => {
             on_publish(ctx, slot, &publish, line_len, bytes)
         }

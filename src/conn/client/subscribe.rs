@@ -17,7 +17,7 @@ pub(super) fn on_subscribe(
     sid: &[u8],
 ) {
     let now = ctx.now();
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     client.publisher.active_at = now;
     let (account, is_restricted) = (client.account, client.permissions.is_some());
     if queue == Some(subject::RESERVED_QUEUE.as_bytes())
@@ -30,7 +30,7 @@ pub(super) fn on_subscribe(
     if limits.max_sub_tokens > 0 && subject::token_count(subject) > limits.max_sub_tokens {
         return ctx.deny(slot, Violation::TooManyTokens(subject), sid);
     }
-    if ctx.sessions().client(slot).is_some_and(|client| ctx.has_all_subscriptions(client)) {
+    if ctx.sessions().get(slot).is_some_and(|client| ctx.is_at_subscription_limit(client)) {
         ctx.log_subscription_limit(slot);
         return ctx.refuse(slot, ErrorText::MaxSubscriptionsExceeded);
     }
@@ -46,7 +46,7 @@ pub(super) fn on_subscribe(
 
 pub(super) fn on_unsubscribe(ctx: &mut impl ClientContext, slot: ConnSlot, sid: &[u8], max: u64) {
     let now = ctx.now();
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     client.publisher.active_at = now;
     let account = client.account;
     if let Some(id) = ctx.find_subscription(slot, sid) {

@@ -24,11 +24,11 @@ pub(super) fn on_connect(
     };
     (connect.verbose, connect.pedantic, connect.protocol) = (false, false, 0);
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
+    let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
     let name = introduction.gateway.as_str().into();
-    client.state = ProtocolState::Gateway(Box::new(Gateway { name, ..Gateway::default() }));
-    client.connect(&connect, parts.options.headers, parts.now);
-    ctx.check_login(slot, connect)
+    session.state = ProtocolState::Gateway(Box::new(Gateway { name, ..Gateway::default() }));
+    session.connect(&connect, parts.options.headers, parts.now);
+    ctx.authenticate(slot, connect)
 }
 
 /// Checks that an authenticated peer is a gateway of an allowed cluster.
@@ -37,8 +37,8 @@ pub(crate) fn on_authenticated(
     slot: ConnSlot,
 ) -> Result<(), Disconnect> {
     let Some(rules) = ctx.options().gateways.clone() else { return Ok(()) };
-    let client = ctx.sessions().client(slot);
-    let Some(gateway) = client.and_then(|it| it.state.gateway()) else { return Ok(()) };
+    let session = ctx.sessions().get(slot);
+    let Some(gateway) = session.and_then(|it| it.state.gateway()) else { return Ok(()) };
     let name = gateway.name.to_string();
     if name.is_empty() {
         let error = ErrorText::GatewayPort;

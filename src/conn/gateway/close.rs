@@ -9,8 +9,8 @@ use super::event::GatewayEvent;
 
 /// Removes a closing gateway from the router and notifies the control plane.
 pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
-    let (Some(gateway), kind) = (client.state.gateway(), client.kind) else { return };
+    let Some(session) = ctx.sessions().get(slot) else { return };
+    let (Some(gateway), kind) = (session.state.gateway(), session.kind) else { return };
     let (name, has_joined) = (gateway.name.to_string(), gateway.has_joined);
     ctx.gateways_mut().handshaking.retain(|(handshaking, _)| *handshaking != slot);
     ctx.router_mut().gateways.retain(|other| *other != slot);
@@ -32,6 +32,6 @@ pub(crate) fn slots(ctx: &impl GatewayContext) -> Vec<ConnSlot> {
     if ctx.shard() != ShardId::FIRST || !ctx.options().has_gateways() {
         return Vec::new();
     }
-    let gateways = ctx.sessions().clients().filter(|(_, client)| client.kind.is_gateway());
+    let gateways = ctx.sessions().iter().filter(|(_, session)| session.kind.is_gateway());
     gateways.map(|(slot, _)| slot).collect()
 }

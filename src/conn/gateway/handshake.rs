@@ -10,7 +10,7 @@ use crate::auth::Identity;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::conn::peer::{new_outbound, reject, start_tls};
-use crate::conn::{ConnectionKind, Disconnect, Introduction, ProtocolState, Timer};
+use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, ProtocolState, Timer};
 use crate::proto::encode;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::route_info::{MESSAGE_TRACES, RouteConnect};
@@ -29,7 +29,7 @@ const FIRST_INFO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Sends this server's gateway INFO.
 pub(crate) fn send_info(ctx: &mut impl GatewayContext, slot: ConnSlot) {
     if let Some(rules) = ctx.options().gateways.clone() {
-        ctx.write(slot, |out| rules.info.encode(out));
+        ctx.send(slot, |out| rules.info.encode(out));
     }
 }
 
@@ -50,16 +50,16 @@ pub(crate) fn on_connected(
     if ctx.has_stopped(ListenerKind::Gateways) {
         return ctx.close_socket(socket);
     }
-    let (token, mut client) = new_outbound(ctx, socket, peer);
-    let (slot, cid) = (ConnSlot::of(token), client.cid);
-    client.kind = ConnectionKind::OutboundGateway;
-    client.state = ProtocolState::Gateway(Box::new(Gateway {
+    let (token, mut session) = new_outbound(ctx, socket, peer);
+    let (slot, cid) = (ConnSlot::of(token), session.cid);
+    session.kind = ConnectionKind::OutboundGateway;
+    session.state = ProtocolState::Gateway(Box::new(Gateway {
         name: cluster.name.as_str().into(),
         hash: name_hash(&cluster.name).into(),
         is_configured: cluster.is_configured,
         ..Gateway::default()
     }));
-    ctx.sessions_mut().insert_client(slot, client);
+    ctx.sessions_mut().insert(slot, session);
     let name = &cluster.name;
     tracing::info!("{peer} - gid:{cid} - Creating outbound gateway connection to {name:?}");
     let timeout = cluster.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
@@ -81,9 +81,9 @@ pub(super) fn on_info(
         ctx.log_error(slot, "INFO cannot be read");
         return Err(Disconnect { reason: CloseReason::ParseError, error: None });
     };
-    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
-    let has_joined = client.has_joined_gateway();
-    match client.kind {
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
+    let has_joined = session.has_joined_gateway();
+    match session.kind {
         ConnectionKind::OutboundGateway if !has_joined => register_outbound(ctx, slot, info),
         _ if !has_joined => register_inbound(ctx, slot, info),
         _ if info.is_about_interest() => Ok(()),
@@ -112,8 +112,8 @@ fn register_inbound(
     info: GatewayInfo,
 ) -> Result<(), Disconnect> {
     check_name(ctx, slot, &info.server_name)?;
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return Ok(()) };
-    let name = client.join_gateway(&info.server_id, &info.server_name);
+    let Some(session) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
+    let name = session.join_gateway(&info.server_id, &info.server_name);
     let id = &info.server_id;
     let text = format!("Inbound gateway connection from {name:?} ({id}) registered");
     ctx.log_notice(slot, &text);
@@ -176,9 +176,9 @@ fn check_cluster(
 }
 
 fn send_connect(ctx: &mut impl GatewayContext, slot: ConnSlot, connect: &RouteConnect) {
-    ctx.write(slot, |out| connect.encode_line(out));
+    ctx.send(slot, |out| connect.encode_line(out));
     send_info(ctx, slot);
-    ctx.reply(slot, encode::PING);
+    ctx.send_static(slot, encode::PING);
 }
 
 /// Opens the session and makes the gateway available to the router.
@@ -189,21 +189,21 @@ fn open_outbound(ctx: &mut impl GatewayContext, slot: ConnSlot, info: &GatewayIn
         link.supports_trace_only = info.proto >= MESSAGE_TRACES;
     }
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return };
+    let Some(session) = parts.sessions.get_mut(slot) else { return };
     // A dialled server is identified by its address and certificate, and is not a user.
-    client.open(Identity::default());
-    client.introduction = Introduction::Connected;
-    (client.pings.sent_at, client.pings.outstanding) = (now, 1);
-    client.join_gateway(&info.server_id, &info.server_name);
-    let interval = parts.options.ping_interval_of(client);
+    session.open(Identity::default());
+    session.handshake = HandshakeProgress::Connected;
+    (session.pings.sent_at, session.pings.outstanding) = (now, 1);
+    session.join_gateway(&info.server_id, &info.server_name);
+    let interval = parts.options.ping_interval_of(session);
     ctx.schedule_ping(ctx.links().token(slot), interval);
     ctx.router_mut().gateways.push(slot);
 }
 
 /// Closes a gateway that has not completed its handshake in time.
 pub(crate) fn on_handshake_timeout(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    let client = ctx.sessions().client(slot).filter(|client| !client.has_joined_gateway());
-    match client.map(|client| client.kind) {
+    let session = ctx.sessions().get(slot).filter(|session| !session.has_joined_gateway());
+    match session.map(|session| session.kind) {
         Some(ConnectionKind::OutboundGateway) => {
             ctx.close(slot, CloseReason::StaleConnection.into())
         }

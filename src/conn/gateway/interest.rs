@@ -36,9 +36,9 @@ pub(super) fn on_interest(
     slot: ConnSlot,
     interest: &Interest<'_>,
 ) -> Result<(), Disconnect> {
-    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
-    if client.kind != ConnectionKind::OutboundGateway
-        || !client.has_joined_gateway()
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
+    if session.kind != ConnectionKind::OutboundGateway
+        || !session.has_joined_gateway()
         || interest.leaf
     {
         ctx.log_error(slot, "Received RS+ or RS- where the other side has no interest to tell");
@@ -71,8 +71,8 @@ pub(super) fn set_interest(
     is_subscribed: bool,
 ) {
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return };
-    let Some(gateway) = client.state.gateway_mut() else { return };
+    let Some(session) = parts.sessions.get_mut(slot) else { return };
+    let Some(gateway) = session.state.gateway_mut() else { return };
     if is_subscribed && gateway.subscriptions >= INTEREST_MAX {
         return ctx.log_subscription_limit(slot);
     }
@@ -137,8 +137,8 @@ fn write_interest(
 ) {
     let parts = ctx.parts();
     let Some(rules) = &parts.options.gateways else { return };
-    let Some(client) = parts.sessions.client_mut(slot) else { return };
-    let Some(gateway) = client.state.gateway_mut() else { return };
+    let Some(session) = parts.sessions.get_mut(slot) else { return };
+    let Some(gateway) = session.state.gateway_mut() else { return };
     let Some((link, pool)) = parts.links.writer(slot) else { return };
     let account = parts.options.accounts.name(key.account);
     let is_new = !gateway.accounts.contains_key(&key.account);
@@ -159,7 +159,7 @@ fn write_interest(
 pub(crate) fn continue_sync(ctx: &mut impl GatewayContext) {
     let Some(mut sync) = ctx.gateways_mut().syncs.pop_front() else { return };
     let slot = ConnSlot::of(sync.conn);
-    let is_gateway = ctx.sessions().client(slot).is_some_and(|client| client.kind.is_gateway());
+    let is_gateway = ctx.sessions().get(slot).is_some_and(|session| session.kind.is_gateway());
     if !ctx.links().is_live(sync.conn) || !is_gateway {
         return;
     }
@@ -191,7 +191,7 @@ pub(super) fn on_ping(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Result<(
         ctx.on_ping(slot);
         return Ok(());
     }
-    let gateway = ctx.sessions_mut().client_mut(slot).and_then(|client| client.state.gateway_mut());
+    let gateway = ctx.sessions_mut().get_mut(slot).and_then(|session| session.state.gateway_mut());
     let Some(gateway) = gateway else { return Ok(()) };
     gateway.deferred_pongs += 1;
     if gateway.deferred_pongs > PONGS_MAX {
@@ -201,7 +201,7 @@ pub(super) fn on_ping(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Result<(
 }
 
 fn send_deferred_pongs(ctx: &mut impl GatewayContext, slot: ConnSlot) {
-    let gateway = ctx.sessions_mut().client_mut(slot).and_then(|client| client.state.gateway_mut());
+    let gateway = ctx.sessions_mut().get_mut(slot).and_then(|session| session.state.gateway_mut());
     let deferred_pongs = gateway.map_or(0, |gateway| std::mem::take(&mut gateway.deferred_pongs));
     for _ in 0..deferred_pongs {
         ctx.pong(slot);

@@ -19,10 +19,10 @@ pub(crate) fn read_operation(
     slot: ConnSlot,
     bytes: &[u8],
 ) -> Result<usize, Disconnect> {
-    let Some(client) = ctx.sessions().client(slot) else { return Ok(0) };
-    let is_inbound = client.kind == ConnectionKind::InboundGateway;
-    let is_greeted = is_inbound && client.phase == Phase::Greeted;
-    let has_joined = client.has_joined_gateway();
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(0) };
+    let is_inbound = session.kind == ConnectionKind::InboundGateway;
+    let is_greeted = is_inbound && session.phase == Phase::Unauthenticated;
+    let has_joined = session.has_joined_gateway();
     match Dialect::Gateway.parse(bytes) {
         Step::Incomplete => Ok(0),
         Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {
@@ -82,6 +82,6 @@ fn on_operation(
 /// Sorts gateways by RTT. The nearest cluster serves queue groups without a local member.
 fn sort_by_rtt(ctx: &mut impl GatewayContext) {
     let Parts { router, sessions, .. } = ctx.parts();
-    let rtt = |slot: &ConnSlot| sessions.client(*slot).map(|client| client.pings.rtt);
+    let rtt = |slot: &ConnSlot| sessions.get(*slot).map(|session| session.pings.rtt);
     router.gateways.sort_by_key(rtt);
 }

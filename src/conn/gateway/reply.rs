@@ -66,7 +66,7 @@ pub(crate) fn name_hash(name: &str) -> String {
 fn add_reply_path(ctx: &mut impl GatewayContext, account: AccountId, reply: &[u8]) {
     let Some((cluster, _)) = subject::way(reply) else { return };
     let is_match = |slot: &ConnSlot| {
-        let gateway = ctx.sessions().client(*slot).and_then(|client| client.state.gateway());
+        let gateway = ctx.sessions().get(*slot).and_then(|session| session.state.gateway());
         gateway.is_some_and(|gateway| gateway.hash.as_bytes() == cluster)
     };
     let Some(slot) = ctx.router().gateways.iter().copied().find(is_match) else { return };

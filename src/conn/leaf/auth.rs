@@ -43,14 +43,14 @@ pub(super) fn on_connect(
     (connect.no_responders, connect.protocol) = (false, 0);
     let headers = connect.headers && ctx.options().headers;
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
-    client.state.init_leaf().connect = introduction;
-    client.describe(&mut connect);
-    client.connect(&connect, headers, parts.now);
+    let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
+    session.state.init_leaf().connect = introduction;
+    session.describe(&mut connect);
+    session.connect(&connect, headers, parts.now);
     if let Some(link) = parts.links.at_mut(slot) {
         link.headers = headers;
     }
-    ctx.check_login(slot, connect)
+    ctx.authenticate(slot, connect)
 }
 
 /// Binds an identity to the listener's account, if one is configured.
@@ -70,15 +70,15 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
         return close_with_error(ctx, slot, reason, text);
     }
     close_duplicate(ctx, slot);
-    let Some(client) = ctx.sessions().client(slot) else { return };
-    let (account, permissions) = (client.account, client.permissions.clone());
+    let Some(session) = ctx.sessions().get(slot) else { return };
+    let (account, permissions) = (session.account, session.permissions.clone());
     let max = ctx.options().accounts.get(account).leafs_max;
     if max.is_some_and(|max| *ctx.leaf_count_mut(account) >= u64::from(max)) {
         return ctx.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
     }
     let (_, tables, parts) = ctx.split_leafs();
-    let client = parts.sessions.client_mut(slot);
-    let Some(leaf) = client.and_then(|client| client.state.leaf_mut()) else { return };
+    let session = parts.sessions.get_mut(slot);
+    let Some(leaf) = session.and_then(|session| session.state.leaf_mut()) else { return };
     let cluster = &*leaf.connect.cluster;
     leaf.cluster = if leaf.connect.is_hub {
         tables.origins.acquire_hub()
@@ -106,9 +106,9 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
 
 /// Validates the CONNECT of an authenticated leaf node.
 fn validate_connect(ctx: &impl LeafContext, slot: ConnSlot) -> Result<(), Rejection> {
-    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
-    let Some(Leaf { connect, .. }) = client.state.leaf() else { return Ok(()) };
-    if !ctx.options().accounts.get(client.account).streams.is_empty() {
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
+    let Some(Leaf { connect, .. }) = session.state.leaf() else { return Ok(()) };
+    if !ctx.options().accounts.get(session.account).streams.is_empty() {
         let text = "leaf nodes in an account that imports streams are not supported yet";
         return Err(Rejection { reason: CloseReason::AuthenticationFailure, text });
     }
@@ -145,23 +145,23 @@ fn validate_connect(ctx: &impl LeafContext, slot: ConnSlot) -> Result<(), Reject
 /// The required minimum version, if the leaf node is older.
 fn unmet_min_version(ctx: &impl LeafContext, slot: ConnSlot) -> Option<Version> {
     let min = ctx.options().leafnodes.as_ref()?.min_version?;
-    let leaf = ctx.sessions().client(slot)?.state.leaf()?;
+    let leaf = ctx.sessions().get(slot)?.state.leaf()?;
     (Version::parse(&leaf.connect.version) < Some(min)).then_some(min)
 }
 
 /// Closes the previous connection of a leaf node that has reconnected.
 fn close_duplicate(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let identity = |slot: ConnSlot| {
-        let client = ctx.sessions().client(slot)?;
-        let connect = &client.state.leaf()?.connect;
+        let session = ctx.sessions().get(slot)?;
+        let connect = &session.state.leaf()?.connect;
         let names = (&connect.name, &connect.cluster, &connect.remote_account);
-        Some((client.account, names))
+        Some((session.account, names))
     };
     let now = identity(slot);
     let earlier = ctx.leafs().joined().find(|other| identity(*other) == now);
     let Some(earlier) = earlier else { return };
-    if let Some(client) = ctx.sessions().client(slot) {
-        tracing::warn!("{} - Replacing connection from same server", ctx.label(client));
+    if let Some(session) = ctx.sessions().get(slot) {
+        tracing::warn!("{} - Replacing connection from same server", ctx.label(session));
     }
     let reason = CloseReason::DuplicateRemoteLeafNodeConnection;
     close_with_error(ctx, earlier, reason, reason.as_str());

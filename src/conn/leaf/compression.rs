@@ -15,7 +15,7 @@ use std::time::Duration;
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::conn::peer::compress;
-use crate::conn::{Client, Disconnect};
+use crate::conn::{Disconnect, Session};
 use crate::proto::hub_handshake::HubInfo;
 use crate::proto::leaf_handshake::LeafInfo;
 use crate::transport::{Compression, Level, Mode, UnsupportedMode, negotiate};
@@ -35,8 +35,8 @@ pub(super) fn negotiate_inbound(
         return Err(CloseReason::AuthenticationFailure.into());
     };
     let mode = negotiated_mode(ctx, slot, own.mode, &info)?;
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return Ok(()) };
-    let leaf = client.state.init_leaf();
+    let Some(session) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
+    let leaf = session.state.init_leaf();
     if leaf.compression.is_some() {
         return Err(CloseReason::AuthenticationFailure.into());
     }
@@ -65,9 +65,9 @@ fn negotiated_mode(
 /// Enables the compression that an inbound leaf node has just negotiated.
 pub(crate) fn start_compression(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return };
-    let rtt = parts.now - client.start;
-    let Some(leaf) = client.state.leaf_mut() else { return };
+    let Some(session) = parts.sessions.get_mut(slot) else { return };
+    let rtt = parts.now - session.start;
+    let Some(leaf) = session.state.leaf_mut() else { return };
     leaf.is_switching = false;
     if let Some(compression) = leaf.compression.clone() {
         compress(ctx, slot, &compression, rtt);
@@ -83,8 +83,8 @@ pub(super) fn negotiate_outbound(
     own: &Compression,
     info: &HubInfo,
 ) -> Result<Option<&'static str>, Disconnect> {
-    let known = |client: &Client| client.state.leaf()?.compression.as_ref().map(|it| it.mode);
-    if let Some(mode) = ctx.sessions().client(slot).and_then(known) {
+    let known = |session: &Session| session.state.leaf()?.compression.as_ref().map(|it| it.mode);
+    if let Some(mode) = ctx.sessions().get(slot).and_then(known) {
         return Ok(Some(mode.as_str()));
     }
     let preferred = if is_framed(ctx, slot) { Mode::Off } else { own.mode };
@@ -97,8 +97,8 @@ pub(super) fn negotiate_outbound(
         mode: if is_unsupported { Mode::NotSupported } else { mode },
         thresholds: own.thresholds.clone(),
     };
-    if let Some(client) = ctx.sessions_mut().client_mut(slot) {
-        client.state.init_leaf().compression = Some(compression.clone());
+    if let Some(session) = ctx.sessions_mut().get_mut(slot) {
+        session.state.init_leaf().compression = Some(compression.clone());
     }
     if !mode.compresses() {
         return Ok(Some(compression.mode.as_str()));
@@ -109,21 +109,21 @@ pub(super) fn negotiate_outbound(
 
 /// Whether the connection uses WebSocket, which has its own compression.
 pub(super) fn is_framed(ctx: &impl LeafContext, slot: ConnSlot) -> bool {
-    ctx.sessions().client(slot).is_some_and(Client::is_framed_leaf)
+    ctx.sessions().get(slot).is_some_and(Session::is_websocket_leaf)
 }
 
 /// Whether the hub is on this host and not behind a tunnel, so that S2 framing is pure overhead.
 fn is_same_host(ctx: &impl LeafContext, slot: ConnSlot, own: &Compression) -> bool {
-    ctx.sessions().client(slot).is_some_and(|client| {
-        let level = own.level(ctx.now() - client.start);
-        client.peer.ip().is_loopback() && level == Level::Uncompressed
+    ctx.sessions().get(slot).is_some_and(|session| {
+        let level = own.level(ctx.now() - session.start);
+        session.peer.ip().is_loopback() && level == Level::Uncompressed
     })
 }
 
 /// Sends the negotiated mode to the hub and enables compression.
 fn compress_to_hub(ctx: &mut impl LeafContext, slot: ConnSlot, compression: &Compression) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
-    let (client_id, rtt) = (client.cid, ctx.now() - client.start);
+    let Some(session) = ctx.sessions().get(slot) else { return };
+    let (client_id, rtt) = (session.cid, ctx.now() - session.start);
     let info = LeafInfo {
         server_id: ctx.options().server_id.to_string(),
         server_name: ctx.options().server_name.to_string(),
@@ -131,7 +131,7 @@ fn compress_to_hub(ctx: &mut impl LeafContext, slot: ConnSlot, compression: &Com
         compression: Some(compression.mode.as_str()),
         ..LeafInfo::default()
     };
-    ctx.write(slot, |out| info.encode(out));
+    ctx.send(slot, |out| info.encode(out));
     if let Some((link, pool)) = ctx.links_mut().with_pool(slot) {
         link.seal_before_upgrade(pool);
     }
@@ -141,9 +141,9 @@ fn compress_to_hub(ctx: &mut impl LeafContext, slot: ConnSlot, compression: &Com
 /// Adapts the compression level to the latest RTT.
 pub(super) fn adapt_compression(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client(slot) else { return };
-    let rtt = client.pings.rtt;
-    if let Some(compression) = client.state.leaf().and_then(|leaf| leaf.compression.as_ref())
+    let Some(session) = parts.sessions.get(slot) else { return };
+    let rtt = session.pings.rtt;
+    if let Some(compression) = session.state.leaf().and_then(|leaf| leaf.compression.as_ref())
         && rtt > Duration::ZERO
         && let Some(transport) = parts.links.at_mut(slot).and_then(|link| link.wire.transport_mut())
     {

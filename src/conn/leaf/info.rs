@@ -11,8 +11,8 @@ use super::context::LeafContext;
 
 /// Sends the first INFO to a leaf node.
 pub(crate) fn send_info(ctx: &mut impl LeafContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
-    let nonce = client.nonce.as_deref().map(ToOwned::to_owned);
+    let Some(session) = ctx.sessions().get(slot) else { return };
+    let nonce = session.nonce.as_deref().map(ToOwned::to_owned);
     let mode = ctx.options().leafnodes.as_ref().map(|rules| rules.compression.mode);
     let mode = if is_framed(ctx, slot) { Some(Mode::Off) } else { mode };
     let mode = mode.filter(|mode| *mode != Mode::NotSupported).map(Mode::as_str);
@@ -34,14 +34,14 @@ pub(super) fn write_info(
     complete: impl FnOnce(&mut LeafInfo),
 ) {
     let Some(rules) = &ctx.options().leafnodes else { return };
-    let Some(client) = ctx.sessions().client(slot) else { return };
-    let mut info = LeafInfo { client_id: client.cid, ..rules.info.clone() };
-    if let Some(limit) = client.limits.payload {
+    let Some(session) = ctx.sessions().get(slot) else { return };
+    let mut info = LeafInfo { client_id: session.cid, ..rules.info.clone() };
+    if let Some(limit) = session.limits.payload {
         // The leaf node can then drop an oversized message instead of losing its connection.
         info.max_payload = info.max_payload.min(limit);
     }
     complete(&mut info);
-    ctx.write(slot, |out| info.encode(out));
+    ctx.send(slot, |out| info.encode(out));
 }
 
 /// The INFO fields that carry a leaf node's account and permissions.

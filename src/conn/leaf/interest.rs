@@ -80,10 +80,10 @@ pub(super) fn on_interest(
     interest: &Interest<'_>,
 ) -> Result<(), Disconnect> {
     let parts = ctx.parts();
-    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
-    client.publisher.active_at = parts.now;
-    let account = client.account;
-    let Some(leaf) = client.state.leaf() else { return Ok(()) };
+    let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
+    session.publisher.active_at = parts.now;
+    let account = session.account;
+    let Some(leaf) = session.state.leaf() else { return Ok(()) };
     let (cluster, count) = (leaf.cluster, leaf.subscriptions);
     let Interest { add, subject, queue, .. } = *interest;
     let Ok(key) = InterestKey::new(account, subject, queue) else {
@@ -101,8 +101,8 @@ pub(super) fn on_interest(
     let before = ctx.router_mut().set_interest(Owner::Leaf(slot), key, weight);
     ctx.propagate_leaf_interest(cluster, key, weight.cast_signed() - before.cast_signed());
     touch_shards(ctx, slot, ctx.other_shards());
-    let client = ctx.sessions_mut().client_mut(slot);
-    if let Some(leaf) = client.and_then(|client| client.state.leaf_mut()) {
+    let session = ctx.sessions_mut().get_mut(slot);
+    if let Some(leaf) = session.and_then(|session| session.state.leaf_mut()) {
         note_interest(&mut leaf.subscriptions, before, weight);
     }
     Ok(())
@@ -111,7 +111,7 @@ pub(super) fn on_interest(
 /// Sends `-ERR` and returns true if the leaf node is at its subscription limit.
 fn enforce_subscription_limit(ctx: &mut impl LeafContext, slot: ConnSlot, count: u32) -> bool {
     let max = ctx.options().limits.max_subscriptions;
-    let own = ctx.sessions().client(slot).and_then(|client| client.limits.subscriptions);
+    let own = ctx.sessions().get(slot).and_then(|session| session.limits.subscriptions);
     let is_full = (max > 0 && count as usize >= max) || own.is_some_and(|max| count >= max);
     if is_full {
         ctx.log_subscription_limit(slot);
@@ -130,12 +130,12 @@ pub(crate) fn send_interest(
 ) {
     let (leafs, tables, parts) = ctx.split_leafs();
     for slot in &leafs.joined {
-        let Some(client) = parts.sessions.client(*slot) else { continue };
-        let Some(leaf) = client.state.leaf().filter(|_| client.account == key.account) else {
+        let Some(session) = parts.sessions.get(*slot) else { continue };
+        let Some(leaf) = session.state.leaf().filter(|_| session.account == key.account) else {
             continue;
         };
         let is_excluded = |from: u32| from == leaf.cluster || leaf.connect.isolate;
-        let permissions = client.permissions.as_deref();
+        let permissions = session.permissions.as_deref();
         if from.is_some_and(is_excluded) || !may_publish_to(leaf, permissions, &key) {
             continue;
         }
@@ -157,14 +157,14 @@ pub(crate) fn continue_sync(ctx: &mut impl LeafContext) {
     if !parts.links.is_live(sync.conn) {
         return;
     }
-    let Some(client) = parts.sessions.client(slot) else { return };
-    let Some(leaf) = client.state.leaf() else { return };
+    let Some(session) = parts.sessions.get(slot) else { return };
+    let Some(leaf) = session.state.leaf() else { return };
     let batch = sync.advance(&tables.total, SYNC_BATCH_SIZE);
     for (key, sum) in tables.total.range(batch.entries) {
         let weight = advertised_weight(tables, leaf, key, sum);
-        if key.account == client.account
+        if key.account == session.account
             && weight > 0
-            && may_publish_to(leaf, client.permissions.as_deref(), &key)
+            && may_publish_to(leaf, session.permissions.as_deref(), &key)
             && let Some((link, pool)) = parts.links.writer(slot)
         {
             parts.counters.interest_announced += 1;

@@ -43,7 +43,7 @@ pub(super) fn reject_loop(
     let name = ctx.options().accounts.name(account);
     let text = format!("Loop detected for leafnode account=\"{name}\". {LOOP_DELAY}");
     ctx.log_error(slot, &text);
-    ctx.write(slot, |out| encode::error_text(out, &text));
+    ctx.send(slot, |out| encode::error_text(out, &text));
     ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
     Err(Disconnect { reason: CloseReason::ProtocolViolation, error: None })
 }
@@ -53,7 +53,7 @@ pub(super) fn reject_loop(
 pub(super) fn is_dialled_by(ctx: &impl LeafContext, account: AccountId, hub: &str) -> bool {
     let is_first = *ctx.options().cluster_name < *hub;
     let stays = |leaf: &Leaf| leaf.connect.cluster == hub && (leaf.subscriptions > 0 || !is_first);
-    let leafs = ctx.leafs().joined().filter_map(|slot| ctx.sessions().client(slot));
-    let mut leafs = leafs.filter(|client| client.account == account);
-    !hub.is_empty() && leafs.any(|client| client.state.leaf().is_some_and(stays))
+    let leafs = ctx.leafs().joined().filter_map(|slot| ctx.sessions().get(slot));
+    let mut leafs = leafs.filter(|session| session.account == account);
+    !hub.is_empty() && leafs.any(|session| session.state.leaf().is_some_and(stays))
 }

@@ -18,7 +18,7 @@ use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::subject::Name;
 use crate::conn::peer::{Dialect, UNNAMED, lift_decompression_limit, new_outbound, start_tls};
-use crate::conn::{ConnectionKind, Disconnect, Introduction, Phase, Timer};
+use crate::conn::{ConnectionKind, Disconnect, HandshakeProgress, Phase, Timer};
 use crate::proto::encode;
 use crate::proto::hub_handshake::{HubConnect, HubInfo};
 use crate::proto::leaf_handshake::LeafConnect;
@@ -70,12 +70,12 @@ pub(crate) fn on_connected(
     if ctx.has_stopped(ListenerKind::Leafnodes) {
         return ctx.close_socket(socket);
     }
-    let (token, mut client) = new_outbound(ctx, socket, peer);
-    let (slot, cid) = (ConnSlot::of(token), client.cid);
+    let (token, mut session) = new_outbound(ctx, socket, peer);
+    let (slot, cid) = (ConnSlot::of(token), session.cid);
     ctx.count_connection();
-    (client.kind, client.account) = (ConnectionKind::OutboundLeaf, hub.account);
-    client.state.init_leaf().is_framed = hub.websocket.is_some();
-    ctx.sessions_mut().insert_client(slot, client);
+    (session.kind, session.account) = (ConnectionKind::OutboundLeaf, hub.account);
+    session.state.init_leaf().is_framed = hub.websocket.is_some();
+    ctx.sessions_mut().insert(slot, session);
     let account = ctx.options().accounts.name(hub.account);
     let kind = if hub.websocket.is_some() { "lid_ws" } else { "lid" };
     tracing::info!("{peer} - {kind}:{cid} - Leafnode connection created for account: {account} ");
@@ -92,21 +92,21 @@ pub(crate) fn on_connected(
         return ctx.close(slot, end);
     }
     if let Some(handshake) = websocket {
-        ctx.ask_for_upgrade(slot, &handshake, &key);
+        ctx.request_upgrade(slot, &handshake, &key);
     }
 }
 
 /// Closes the connection if the current handshake step has timed out.
 pub(crate) fn on_handshake_timeout(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let (leafs, _, parts) = ctx.split_leafs();
-    let phase = parts.sessions.client(slot).map(|client| client.phase);
+    let phase = parts.sessions.get(slot).map(|session| session.phase);
     let is_late = leafs.hub_mut(slot).is_some_and(|link| link.deadline <= parts.now);
     if matches!(phase, Some(Phase::Open(_))) || !is_late {
         return;
     }
     if phase == Some(Phase::Verifying) {
         let text = "Stale Leaf Node Connection - Closing";
-        ctx.write(slot, |out| encode::error_text(out, text));
+        ctx.send(slot, |out| encode::error_text(out, text));
     }
     ctx.close(slot, Disconnect { reason: CloseReason::StaleConnection, error: None });
 }
@@ -186,9 +186,9 @@ pub(super) fn on_hub_info(
         link.urls.truncate(URLS_MAX);
     }
     let is_changed = link.rules != (info.import.clone(), info.export.clone());
-    let phase = ctx.sessions().client(slot).map(|client| client.phase);
+    let phase = ctx.sessions().get(slot).map(|session| session.phase);
     match phase {
-        Some(Phase::Greeted) => send_connect(ctx, slot, &info, is_for_leafs),
+        Some(Phase::Unauthenticated) => send_connect(ctx, slot, &info, is_for_leafs),
         Some(Phase::Verifying) if info.connect_info => complete_handshake(ctx, slot, info),
         // The permissions changed: reconnect to resynchronize interest.
         Some(Phase::Open(_)) if info.connect_info && is_changed => {
@@ -223,7 +223,7 @@ fn send_connect(
         record_hub_info(ctx, slot, info);
         let sig = hub.key.as_ref().and_then(|key| key.sign(&info.nonce));
         let connect = HubConnect { sig, compress_mode, ..hub.connect.clone() };
-        ctx.write(slot, |out| connect.encode(out));
+        ctx.send(slot, |out| connect.encode(out));
         ctx.log_debug(slot, "Remote leafnode connect msg sent");
     }
     if let Some(link) = ctx.leafs_mut().hub_mut(slot) {
@@ -236,12 +236,12 @@ fn send_connect(
 /// Records the hub's name and starts waiting for its response to CONNECT.
 fn record_hub_info(ctx: &mut impl LeafContext, slot: ConnSlot, info: &HubInfo) {
     let isolate = ctx.leafs_mut().hub_mut(slot).is_some_and(|link| link.hub.is_isolated);
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
-    client.phase = Phase::Verifying;
-    client.about.get_or_insert_default().name = info.server_name.as_str().into();
+    let Some(session) = ctx.sessions_mut().get_mut(slot) else { return };
+    session.phase = Phase::Verifying;
+    session.metadata.get_or_insert_default().name = info.server_name.as_str().into();
     let (name, jetstream) = (info.server_name.clone(), info.jetstream);
     let connect = LeafConnect { name, isolate, jetstream, ..LeafConnect::default() };
-    client.state.init_leaf().connect = connect;
+    session.state.init_leaf().connect = connect;
 }
 
 /// Registers the connection after the hub has accepted CONNECT.
@@ -273,10 +273,10 @@ fn complete_handshake(
     } else {
         tables.origins.acquire_hub()
     };
-    let Some(client) = parts.sessions.client_mut(slot) else { return Ok(()) };
-    client.introduction = Introduction::Connected;
-    client.pings.first_scheduled = true;
-    let Some(leaf) = client.state.leaf_mut() else { return Ok(()) };
+    let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
+    session.handshake = HandshakeProgress::Connected;
+    session.pings.first_scheduled = true;
+    let Some(leaf) = session.state.leaf_mut() else { return Ok(()) };
     (leaf.cluster, leaf.has_joined) = (cluster, true);
     leaf.keeps_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
@@ -289,8 +289,8 @@ fn complete_handshake(
         (link.leaf, link.headers) = (rules, info.headers && parts.options.headers);
         link.supports_trace_only = info.proto >= MESSAGE_TRACES;
     }
-    if let Some(client) = ctx.sessions().client(slot) {
-        let (label, remote) = (ctx.label(client), &info.domain);
+    if let Some(session) = ctx.sessions().get(slot) {
+        let (label, remote) = (ctx.label(session), &info.domain);
         tracing::info!(
             "{label} - JetStream using domains: local \"{domain}\", remote \"{remote}\""
         );
@@ -303,8 +303,8 @@ fn complete_handshake(
 
 /// Closes a redundant connection between the same two accounts, which would duplicate messages.
 fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Disconnect> {
-    if let Some(client) = ctx.sessions().client(slot) {
-        let label = ctx.label(client);
+    if let Some(session) = ctx.sessions().get(slot) {
+        let label = ctx.label(session);
         tracing::info!("{label} - Another remote is connected there: this one is a reserve");
     }
     ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);

@@ -57,7 +57,7 @@ pub(super) fn authorize_interest(
         }
         return reject_loop(ctx, slot, account);
     }
-    let permissions = ctx.sessions().client(slot).and_then(|it| it.permissions.as_ref());
+    let permissions = ctx.sessions().get(slot).and_then(|it| it.permissions.as_ref());
     let is_allowed = subject::has_wildcard(subject)
         || permissions.is_none_or(|permissions| permissions.may_subscribe(subject, queue));
     if is_allowed || ctx.leafs().is_outbound(slot) {

@@ -33,10 +33,10 @@ pub(crate) fn on_message(
 ) -> Result<(), Disconnect> {
     let routed = frame.routed;
     ctx.count_in(slot, 1, routed.size.into());
-    let Some(client) = ctx.sessions().client(slot) else { return Ok(()) };
+    let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
     let policy = if ctx.leafs().is_outbound(slot) { Policy::HUB } else { Policy::LEAF };
     let origin = Origin::Leaf { slot, groups: routed.queues.raw() };
-    let Some(message) = frame.message(client.account, origin, policy) else {
+    let Some(message) = frame.message(session.account, origin, policy) else {
         ctx.refuse(slot, ErrorText::InvalidPublishSubject);
         return Ok(());
     };

@@ -20,11 +20,11 @@ pub(crate) fn read_operation(
     slot: ConnSlot,
     bytes: &[u8],
 ) -> Result<usize, Disconnect> {
-    let phase = ctx.sessions().client(slot).map(|client| client.phase);
+    let phase = ctx.sessions().get(slot).map(|session| session.phase);
     if ctx.leafs().is_outbound(slot) && !matches!(phase, Some(Phase::Open(_))) {
         return read_handshake_op(ctx, slot, bytes);
     }
-    let is_greeted = phase == Some(Phase::Greeted);
+    let is_greeted = phase == Some(Phase::Unauthenticated);
     match Dialect::Leaf.parse(bytes) {
         Step::Incomplete => Ok(0),
         Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {

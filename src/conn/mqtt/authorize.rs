@@ -42,7 +42,7 @@ pub(super) fn authorize_will(
 
 /// Checks a new or restored subscription against the client's limits and permissions.
 pub(super) fn authorize_filter(ctx: &mut impl MqttContext, slot: ConnSlot, filter: &str) -> bool {
-    if ctx.sessions().client(slot).is_none_or(|client| ctx.has_all_subscriptions(client)) {
+    if ctx.sessions().get(slot).is_none_or(|client| ctx.is_at_subscription_limit(client)) {
         ctx.log_subscription_limit(slot);
         return false;
     }
@@ -66,8 +66,8 @@ pub(super) fn retaining_user(
     slot: ConnSlot,
     subject: &str,
 ) -> Option<Box<str>> {
-    let client = ctx.sessions().client(slot)?;
-    let user = &client.about.as_ref()?.user;
+    let client = ctx.sessions().get(slot)?;
+    let user = &client.metadata.as_ref()?.user;
     let may = ctx.options().auth.user_may_publish(user, client.account, subject.as_bytes())?;
     (may && !user.contains(char::is_control)).then(|| user.clone())
 }

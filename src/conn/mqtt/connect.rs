@@ -59,7 +59,7 @@ pub(super) fn on_connect(
 ) -> Result<(), Disconnect> {
     let has_qos2_will = packet.will.is_some_and(|will| will.qos == Qos::ExactlyOnce);
     if has_qos2_will && ctx.options().mqtt.as_ref().is_some_and(|rules| rules.rejects_qos2) {
-        ctx.write(slot, |out| mqtt::connack(out, Connack::Will));
+        ctx.send(slot, |out| mqtt::connack(out, Connack::Will));
         return Err(protocol_violation(ctx, slot, "server does not accept QoS2 for Will messages"));
     }
     let id = match packet.client_id {
@@ -68,7 +68,7 @@ pub(super) fn on_connect(
     };
     let now = ctx.now();
     let (origin, mut connect) = (node_name(ctx).to_string(), credentials_of(packet));
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return Ok(()) };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return Ok(()) };
     client.state = ProtocolState::Mqtt(Box::new(Mqtt {
         hash: node_hash(&id).into(),
         record: Record { origin, id, is_clean: packet.is_clean, ..Record::default() },
@@ -78,7 +78,7 @@ pub(super) fn on_connect(
     }));
     client.describe(&mut connect);
     client.connect(&connect, true, now);
-    ctx.check_login(slot, connect)
+    ctx.authenticate(slot, connect)
 }
 
 /// A random identifier of the length of a NUID.
@@ -104,7 +104,7 @@ pub(crate) fn establish_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
         if ctx.state_mut().is_flapping(&key, now) {
             // Two devices with the same client id would otherwise evict each other in a tight loop.
             await_responses(ctx, slot, 1, Continuation::Restore);
-            return ctx.schedule(now + TAKEOVER_COOLDOWN, token, Timer::Contested);
+            return ctx.schedule(now + TAKEOVER_COOLDOWN, token, Timer::MqttFlapping);
         }
         ctx.state_mut().takeovers.push((now, key.clone()));
         replace_session(ctx, earlier);
@@ -167,8 +167,8 @@ pub(super) fn await_responses(
     remaining: u32,
     then: Continuation,
 ) {
-    if let Some(client) = ctx.sessions_mut().client_mut(slot) {
-        client.publisher.pause(PauseReason::Streams);
+    if let Some(client) = ctx.sessions_mut().get_mut(slot) {
+        client.publisher.pause(PauseReason::JetStream);
         if let Some(mqtt) = client.state.mqtt_mut() {
             mqtt.step = Some(PendingStep { remaining, then });
         }
@@ -208,7 +208,7 @@ pub(super) fn on_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16, 
     {
         return fail_step(ctx, slot, error);
     }
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     let account = client.account;
     let Some(mqtt) = client.state.mqtt_mut() else { return };
     let Some(step) = &mut mqtt.step else { return };
@@ -227,7 +227,7 @@ pub(super) fn on_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16, 
         Some(Continuation::Restore) => restore_session(ctx, slot, account, reply),
         Some(Continuation::Accept { is_known }) => accept(ctx, slot, is_known),
         Some(Continuation::Send(packet)) => {
-            ctx.write(slot, |out| out.extend_from_slice(&packet));
+            ctx.send(slot, |out| out.extend_from_slice(&packet));
             read_retained(ctx, slot);
         }
         None => {}
@@ -254,7 +254,7 @@ fn is_expected_error(ctx: &mut impl MqttContext, slot: ConnSlot, error: &Failure
 }
 
 fn fail_step(ctx: &mut impl MqttContext, slot: ConnSlot, error: &Failure) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let account = client.account;
     let step = client.state.mqtt().and_then(|mqtt| mqtt.step.as_ref());
     let makes_streams = step.is_some_and(|it| matches!(it.then, Continuation::Load { .. }));
@@ -320,23 +320,23 @@ fn accept(ctx: &mut impl MqttContext, slot: ConnSlot, is_known: bool) {
         link.mqtt = Some(offline.unwrap_or_default());
     }
     check_keep_alive(ctx, ctx.links().token(slot));
-    ctx.write(slot, |out| mqtt::connack(out, Connack::Accepted { is_known }));
+    ctx.send(slot, |out| mqtt::connack(out, Connack::Accepted { is_known }));
     restore_subscriptions(ctx, slot);
 }
 
 /// Pauses a connection that has a pending step or too many requests in flight.
 pub(super) fn pause_if_blocked(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     if client.state.mqtt().is_some_and(|mqtt| mqtt.is_blocked()) {
-        client.publisher.pause(PauseReason::Streams);
+        client.publisher.pause(PauseReason::JetStream);
     }
 }
 
 /// Resumes a connection that no longer has to wait for JetStream.
 pub(super) fn resume_if_unblocked(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let waits = client.state.mqtt().is_some_and(|mqtt| mqtt.is_blocked());
-    if !waits && client.publisher.pause_reason() == Some(&PauseReason::Streams) {
+    if !waits && client.publisher.pause_reason() == Some(&PauseReason::JetStream) {
         ctx.resume(slot);
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::subject::{Subject, SubjectBuf};
-use crate::conn::{Client, Context, Sender};
+use crate::conn::{Context, Sender, Session};
 use crate::proto::encode::Violation;
 use crate::routing::router::{InterestKey, Message};
 
@@ -41,16 +41,16 @@ pub(crate) trait MqttContext: Context {
 }
 
 /// The common and the MQTT state of a connection.
-pub(super) fn session_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<(&Client, &Mqtt)> {
-    let client = ctx.sessions().client(slot)?;
+pub(super) fn session_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<(&Session, &Mqtt)> {
+    let client = ctx.sessions().get(slot)?;
     Some((client, client.state.mqtt()?))
 }
 
 /// The MQTT state of a connection.
 pub(super) fn mqtt_mut(ctx: &mut impl MqttContext, slot: ConnSlot) -> Option<&mut Mqtt> {
-    ctx.sessions_mut().client_mut(slot)?.state.mqtt_mut()
+    ctx.sessions_mut().get_mut(slot)?.state.mqtt_mut()
 }
 
 pub(super) fn account_at(ctx: &impl MqttContext, slot: ConnSlot) -> Option<AccountId> {
-    ctx.sessions().client(slot).map(|client| client.account)
+    ctx.sessions().get(slot).map(|client| client.account)
 }

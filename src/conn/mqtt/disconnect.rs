@@ -12,7 +12,7 @@ use super::state::Disconnected;
 /// Detaches the session from a closing connection. A close can happen during a publish, so
 /// everything that publishes is left to [`finish_disconnects`].
 pub(crate) fn detach_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions_mut().client_mut(slot) else { return };
+    let Some(client) = ctx.sessions_mut().get_mut(slot) else { return };
     let (account, Some(mut mqtt)) = (client.account, client.state.take_mqtt()) else { return };
     let (key, token) = ((account, mqtt.hash.clone()), ctx.links().token(slot));
     let held_session = ctx.state().sessions.get(&key) == Some(&token);

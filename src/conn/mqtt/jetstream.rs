@@ -305,7 +305,7 @@ pub(crate) fn on_request_timeout(ctx: &mut impl MqttContext, token: Token) {
         *has_timer = false;
     } else if now - *waiting_since < timeout {
         let due = *waiting_since + timeout;
-        ctx.schedule(due, token, Timer::Streams);
+        ctx.schedule(due, token, Timer::MqttRequest);
     } else {
         fail(ctx, slot, "timeout: JetStream does not answer");
     }

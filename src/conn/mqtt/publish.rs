@@ -74,7 +74,7 @@ fn publish_packet(
         ctx.log_error(slot, "invalid subject in a stored MQTT message");
         return false;
     };
-    let Some(client) = ctx.sessions().client(slot) else { return false };
+    let Some(client) = ctx.sessions().get(slot) else { return false };
     let (account, origin) = (client.account, Origin::Client { slot, echo: client.options.echo });
     let mut body = std::mem::take(&mut ctx.state_mut().body);
     let header_len = write_message(&mut body, &qos_header(packet.qos), packet.payload);
@@ -184,7 +184,7 @@ fn staging_subject(
     slot: ConnSlot,
     packet: u16,
 ) -> Option<(AccountId, String)> {
-    let client = ctx.sessions().client(slot)?;
+    let client = ctx.sessions().get(slot)?;
     let id = &client.state.mqtt()?.record.id;
     Some((client.account, format!("$MQTT.qos2.in.{id}.{packet}")))
 }
@@ -204,7 +204,7 @@ fn flush_acks(ctx: &mut impl MqttContext, slot: ConnSlot) {
         && let Some(ack) = mqtt.pending_acks.front().copied().filter(|it| it.is_done)
     {
         mqtt.pending_acks.pop_front();
-        ctx.write(slot, |out| mqtt::acknowledge(out, ack.kind, ack.id));
+        ctx.send(slot, |out| mqtt::acknowledge(out, ack.kind, ack.id));
     }
 }
 
@@ -256,7 +256,7 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
     });
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     let (Some(ack), Some(_)) = (ack, &mqtt.record.releases) else {
-        return ctx.write(slot, |out| mqtt::acknowledge(out, Answer::Released, packet));
+        return ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Released, packet));
     };
     let subject = format!("$MQTT.out.pubrel.{}", mqtt.hash);
     let headers = [(RELEASE_HEADER, &*packet.to_string())];
@@ -270,7 +270,7 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
 pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     let Some(stored) = &reply.message else {
         // A retransmitted PUBREL: the message is already published.
-        return ctx.write(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
+        return ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
     };
     let block = stored.headers();
     let text =
@@ -298,7 +298,7 @@ fn complete_qos2(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
     let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
     let body = json!({ "filter": staged }).to_string();
     request_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", None, &body);
-    ctx.write(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
+    ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
 }
 
 /// The header that records the QoS of a publish.

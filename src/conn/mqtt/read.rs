@@ -7,7 +7,7 @@ use ring::Token;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{Client, Disconnect, Phase, Timer};
+use crate::conn::{Disconnect, Phase, Session, Timer};
 use crate::proto::mqtt::{self, Connack, Packet, Refusal, Step};
 
 use super::connect::{on_connect, pause_if_blocked};
@@ -30,7 +30,7 @@ pub(crate) fn read_packet(
 ) -> Result<usize, Disconnect> {
     // Another pause reason may have replaced the wait for JetStream.
     pause_if_blocked(ctx, slot);
-    let client = ctx.sessions().client(slot).filter(|client| !client.is_paused());
+    let client = ctx.sessions().get(slot).filter(|client| !client.is_paused());
     let Some(client) = client else { return Ok(0) };
     match mqtt::next(bytes, max_packet_len(ctx, client)) {
         Step::Incomplete => Ok(0),
@@ -47,10 +47,10 @@ pub(crate) fn read_packet(
 }
 
 /// The packet length limit, which depends on whether the client is authenticated.
-pub(crate) fn max_packet_len(ctx: &impl MqttContext, client: &Client) -> usize {
+pub(crate) fn max_packet_len(ctx: &impl MqttContext, client: &Session) -> usize {
     match client.phase {
         Phase::Open(_) => ctx.options().limits.max_payload as usize + TOPIC_MAX,
-        Phase::Greeted | Phase::Verifying | Phase::Judged => UNAUTHENTICATED_PACKET_MAX,
+        Phase::Unauthenticated | Phase::Verifying | Phase::Callout => UNAUTHENTICATED_PACKET_MAX,
     }
 }
 
@@ -61,7 +61,7 @@ pub(super) fn refuse_packet(
     refusal: Refusal,
 ) -> Disconnect {
     if let Some(answer) = refusal.answer() {
-        ctx.write(slot, |out| mqtt::connack(out, answer));
+        ctx.send(slot, |out| mqtt::connack(out, answer));
     }
     protocol_violation(ctx, slot, refusal)
 }
@@ -78,7 +78,7 @@ pub(super) fn protocol_violation(
 
 /// Whether CONNECT is still expected.
 fn awaits_connect(ctx: &impl MqttContext, slot: ConnSlot) -> bool {
-    ctx.sessions().client(slot).is_some_and(|client| client.phase == Phase::Greeted)
+    ctx.sessions().get(slot).is_some_and(|client| client.phase == Phase::Unauthenticated)
 }
 
 /// A graceful DISCONNECT discards the will.
@@ -112,7 +112,7 @@ fn on_packet(
         }
         Packet::Subscribe { id, filters } => on_subscribe_packet(ctx, slot, *id, *filters),
         Packet::Unsubscribe { id, filters } => on_unsubscribe_packet(ctx, slot, *id, *filters),
-        Packet::Ping => ctx.write(slot, mqtt::pong),
+        Packet::Ping => ctx.send(slot, mqtt::pong),
         Packet::Disconnect => {
             discard_will(ctx, slot);
             return Err(CloseReason::ClientClosed.into());
@@ -123,27 +123,27 @@ fn on_packet(
 
 /// Reports an authentication failure in CONNACK. Other errors just close the connection.
 pub(crate) fn reject_connect(ctx: &mut impl MqttContext, slot: ConnSlot, text: ErrorText) {
-    let is_connecting = ctx.sessions().client(slot).is_some_and(|client| !client.is_open());
+    let is_connecting = ctx.sessions().get(slot).is_some_and(|client| !client.is_open());
     let has_connected =
-        ctx.sessions().client(slot).is_some_and(|client| client.state.mqtt().is_some());
+        ctx.sessions().get(slot).is_some_and(|client| client.state.mqtt().is_some());
     if is_connecting && has_connected && text == ErrorText::AuthorizationViolation {
-        ctx.write(slot, |out| mqtt::connack(out, Connack::Refused));
+        ctx.send(slot, |out| mqtt::connack(out, Connack::Refused));
     }
 }
 
 /// Closes a connection that has been idle for 1.5 keep-alive periods, or rearms the timer.
 pub(crate) fn check_keep_alive(ctx: &mut impl MqttContext, token: Token) {
     let slot = ConnSlot::of(token);
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let Some(mqtt) = client.state.mqtt() else { return };
     let timeout = mqtt.keep_alive.mul_f64(1.5);
     if timeout.is_zero() {
         return;
     }
     // A paused connection is not read, so it cannot be considered idle.
-    let heard_at = if client.is_paused() { ctx.now() } else { client.publisher.heard_at };
-    if ctx.now() - heard_at >= timeout {
+    let last_read_at = if client.is_paused() { ctx.now() } else { client.publisher.last_read_at };
+    if ctx.now() - last_read_at >= timeout {
         return ctx.close(slot, CloseReason::ReadError.into());
     }
-    ctx.schedule(heard_at + timeout, token, Timer::KeepAlive);
+    ctx.schedule(last_read_at + timeout, token, Timer::MqttKeepAlive);
 }

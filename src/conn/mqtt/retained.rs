@@ -40,7 +40,7 @@ pub(super) fn scan_retained(ctx: &mut impl MqttContext, slot: ConnSlot, filter: 
 
 /// Requests the next retained message.
 pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let account = client.account;
     let Some(mqtt) = client.state.mqtt().filter(|mqtt| !mqtt.reads_retained) else { return };
     let Some(RetainedScan { subject, next, .. }) = mqtt.retained.front() else { return };
@@ -49,7 +49,7 @@ pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
         |link: &crate::routing::outbound::Link| link.is_slow(account, &ctx.router().marks);
     if ctx.links().at(slot).is_some_and(is_slow) {
         let token = ctx.links().token(slot);
-        return ctx.schedule(ctx.now() + BACKOFF, token, Timer::ReadRetained);
+        return ctx.schedule(ctx.now() + BACKOFF, token, Timer::MqttRetained);
     }
     let reply = begin_request(ctx, slot, Purpose::Retained, 0);
     if let Some(mqtt) = mqtt_mut(ctx, slot) {

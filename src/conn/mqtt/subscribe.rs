@@ -39,11 +39,11 @@ pub(super) fn on_subscribe_packet(
 
 /// Sends SUBACK or UNSUBACK, after persisting the session if necessary.
 fn finish_change(ctx: &mut impl MqttContext, slot: ConnSlot, requests: u32, packet: Vec<u8>) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let account = client.account;
     let is_transient = client.state.mqtt().is_some_and(|mqtt| mqtt.record.is_clean);
     if is_transient && requests == 0 {
-        ctx.write(slot, |out| out.extend_from_slice(&packet));
+        ctx.send(slot, |out| out.extend_from_slice(&packet));
         return read_retained(ctx, slot);
     }
     await_responses(ctx, slot, requests + 1, Continuation::Send(packet));
@@ -200,7 +200,7 @@ fn subscribe_pubrel(ctx: &mut impl MqttContext, slot: ConnSlot, account: Account
 
 /// Restores the subscriptions of a resumed session, authorizing each again.
 pub(super) fn restore_subscriptions(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().client(slot) else { return };
+    let Some(client) = ctx.sessions().get(slot) else { return };
     let account = client.account;
     let Some(mqtt) = client.state.mqtt() else { return };
     let record = mqtt.record.clone();

@@ -25,7 +25,7 @@ impl Dialect {
         if let Some(route) = sessions.route(slot) {
             return Some(Self::Route { names_accounts: route.names_accounts() });
         }
-        let kind = sessions.client(slot)?.kind;
+        let kind = sessions.get(slot)?.kind;
         if kind.is_gateway() { Some(Self::Gateway) } else { kind.is_leaf().then_some(Self::Leaf) }
     }
 
@@ -101,7 +101,7 @@ pub(crate) fn read_message<C: Context>(
     if dialect.is_traced() {
         ctx.trace_line(slot, line);
     }
-    ctx.check_end(slot, line_len + size, &rest[size..])?;
+    ctx.check_payload_end(slot, line_len + size, &rest[size..])?;
     publish(ctx, &Frame { routed, body, block: None })?;
     Ok(line_len + len)
 }
@@ -120,7 +120,7 @@ pub(crate) fn read_assembled<C: Context>(
     }
     let Step::Op { op: RouteOp::Message(routed), .. } = dialect.parse(line) else { return Ok(()) };
     let size = routed.size as usize;
-    ctx.check_end(slot, line.len() + size, &body[size..])?;
+    ctx.check_payload_end(slot, line.len() + size, &body[size..])?;
     publish(ctx, &Frame { routed: &routed, body, block: Some(body) })
 }
 

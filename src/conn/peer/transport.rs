@@ -7,7 +7,7 @@ use ring::{OwnedSocket, Token};
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{Client, Context, Disconnect};
+use crate::conn::{Context, Disconnect, Session};
 use crate::proto::encode;
 use crate::routing::outbound::{Link, Wire};
 use crate::transport::tls::{Tls, TlsConnector};
@@ -39,10 +39,10 @@ pub(crate) fn new_outbound(
     ctx: &mut impl PeerContext,
     socket: OwnedSocket,
     peer: SocketAddr,
-) -> (Token, Client) {
+) -> (Token, Session) {
     let now = ctx.now();
     let token = ctx.links_mut().insert(Link::new(socket, now, !peer.ip().is_loopback()));
-    (token, Client::new(ctx.next_connection_id(), peer, now))
+    (token, Session::new(ctx.next_connection_id(), peer, now))
 }
 
 /// Starts a TLS client handshake on the connection.
@@ -81,7 +81,7 @@ pub(crate) fn compress(
     let (level, mut plain) = (compression.level(rtt), Vec::new());
     let opened = transport.compress(level, UNTRUSTED_BYTES_MAX, waiting.as_slice(), &mut plain);
     transport.choose_level(compression, rtt);
-    publisher.input.keep(&plain);
+    publisher.input.append(&plain);
     parts.links.touch(slot);
     // The remainder of a single read never pauses the decoder.
     if !matches!(opened, Ok(Progress::Done)) {
@@ -103,6 +103,6 @@ pub(crate) fn reject(
     reason: CloseReason,
     text: &str,
 ) -> Disconnect {
-    ctx.write(slot, |out| encode::error_text(out, text));
+    ctx.send(slot, |out| encode::error_text(out, text));
     Disconnect { reason, error: None }
 }

@@ -107,7 +107,7 @@ pub(crate) fn on_command(ctx: &mut impl RouteContext, command: RouteCommand) {
         RouteCommand::Dial { dial, address, tls_name } => ctx.dial(dial, address, tls_name),
         RouteCommand::Send { token, bytes } => {
             if ctx.links().is_live(token) {
-                ctx.write(ConnSlot::of(token), |out| out.extend_from_slice(&bytes));
+                ctx.send(ConnSlot::of(token), |out| out.extend_from_slice(&bytes));
             }
         }
         RouteCommand::Compress { token, mode, thresholds } => {
@@ -144,7 +144,7 @@ pub(crate) fn on_command(ctx: &mut impl RouteContext, command: RouteCommand) {
         RouteCommand::Close { token, reason, error } => {
             if is_live_route(ctx, token) {
                 if let Some(text) = error {
-                    ctx.write(ConnSlot::of(token), |out| encode::error_text(out, &text));
+                    ctx.send(ConnSlot::of(token), |out| encode::error_text(out, &text));
                 }
                 ctx.close(ConnSlot::of(token), Disconnect { reason, error: None });
             }

@@ -62,7 +62,7 @@ pub(crate) trait RouteContext: PeerContext {
     fn stop_receiving(&mut self, slot: ConnSlot);
 
     /// Caches a control line for the repeated-publish fast path. `None` clears the cache.
-    fn remember_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>);
+    fn cache_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>);
 
     // Interest and barriers.
 

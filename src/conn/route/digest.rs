@@ -57,7 +57,7 @@ pub(crate) fn on_lost_route(ctx: &mut impl RouteContext, lost: Arc<LostRoute>) -
     if lost.until <= now {
         return false;
     }
-    ctx.schedule(lost.until, NO_CONNECTION, Timer::Retained);
+    ctx.schedule(lost.until, NO_CONNECTION, Timer::RetainedInterest);
     ctx.routes_mut().retained.insert(lost, now)
 }
 
@@ -126,7 +126,7 @@ pub(super) fn on_digest(
     let Some(same) = same else {
         let accounts = Arc::clone(&parts.options.accounts);
         let name = named.map(|_| accounts.wire_name(account));
-        ctx.write(slot, |out| encode_differs(out, name));
+        ctx.send(slot, |out| encode_differs(out, name));
         return Ok(());
     };
     for interest in same {

@@ -28,7 +28,7 @@ pub(super) fn on_interest(ctx: &mut impl RouteContext, slot: ConnSlot, interest:
     let key = match InterestKey::new(account, interest.subject, interest.queue) {
         Ok(key) => key,
         Err(SubjectError::Token) => {
-            return ctx.write(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
+            return ctx.send(slot, |out| encode::error(out, ErrorText::InvalidSubscription));
         }
         // The peer may have laxer limits, and an error would make it close the route.
         Err(_) => return,

@@ -55,7 +55,7 @@ fn send_pong(ctx: &mut impl RouteContext, slot: ConnSlot) -> Result<(), Disconne
     if route.pongs_unread > PONGS_UNREAD_MAX {
         return Err(CloseReason::SlowConsumerPendingBytes.into());
     }
-    ctx.reply(slot, encode::PONG);
+    ctx.send_static(slot, encode::PONG);
     Ok(())
 }
 
@@ -68,7 +68,7 @@ pub(crate) fn on_barrier_done(ctx: &mut impl RouteContext, slot: ConnSlot, from:
     let answered = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
     route.pongs.drain(..answered);
     for _ in 0..answered {
-        ctx.reply(slot, encode::PONG);
+        ctx.send_static(slot, encode::PONG);
     }
 }
 
@@ -93,7 +93,7 @@ pub(crate) fn send_ping(ctx: &mut impl RouteContext, slot: ConnSlot, round: Opti
     let parts = ctx.parts();
     if let Some(route) = parts.sessions.route_mut(slot) {
         route.pings.push_back(PingSent { at: parts.now, round, is_superseded: false });
-        ctx.reply(slot, encode::PING);
+        ctx.send_static(slot, encode::PING);
     }
 }
 
@@ -115,7 +115,7 @@ pub(crate) fn on_ping_timer(ctx: &mut impl RouteContext, token: Token) {
     }
     // A PING or PONG may be queued behind bulk data, so progress counts as liveness.
     let now = ctx.now();
-    let is_receiving = now - route.publisher.heard_at < interval;
+    let is_receiving = now - route.publisher.last_read_at < interval;
     let drains = ctx.links().at(slot).is_some_and(|link| link.drains(now, interval));
     let outstanding = route.pings_outstanding();
     if outstanding == 0 || !(is_receiving || drains) {

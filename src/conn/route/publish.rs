@@ -45,5 +45,5 @@ pub(super) fn cache_control_line(
     let account = account_of(ctx, slot, routed.account).filter(|account| {
         is_plain && Namespace::of(*account, routed.subject) != Namespace::Replication
     });
-    ctx.remember_line(slot, line, routed.size, account);
+    ctx.cache_line(slot, line, routed.size, account);
 }

@@ -26,7 +26,7 @@ const BUFFERED_INPUT_MAX: usize = 256 << 10;
 pub(crate) fn on_encoded_input(ctx: &mut impl RouteContext, slot: ConnSlot, wire: &[u8]) {
     let parts = ctx.parts();
     let Some(route) = parts.sessions.route_mut(slot) else { return };
-    route.publisher.heard_at = parts.now;
+    route.publisher.last_read_at = parts.now;
     if !route.undecoded {
         return decode_chunk(ctx, slot, wire);
     }
@@ -87,7 +87,7 @@ fn choose_level(ctx: &mut impl RouteContext, slot: ConnSlot, earlier: Duration) 
 /// Stops receiving from a route with too much buffered input.
 pub(crate) fn limit_buffered_input(ctx: &mut impl RouteContext, slot: ConnSlot) {
     let Some(route) = ctx.sessions().route(slot) else { return };
-    let waiting = if route.is_paused() { route.publisher.input.waiting() } else { 0 };
+    let waiting = if route.is_paused() { route.publisher.input.buffered() } else { 0 };
     let link = ctx.links().at(slot).filter(|_| route.undecoded);
     let transport = link.and_then(|link| link.wire.transport());
     if waiting + transport.map_or(0, Transport::buffered_bytes) > BUFFERED_INPUT_MAX {

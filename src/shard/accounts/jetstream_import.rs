@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use ring::{Time, Token};
 
-use super::request_info::Told;
-use super::responses::Question;
+use super::request_info::Disclosure;
+use super::responses::ImportedRequest;
 use crate::auth::account::imports::Answers;
 use crate::auth::permissions::Principal;
 use crate::base::api::{self, JsOp};
@@ -82,12 +82,12 @@ impl Engine {
             return Delivery::default();
         }
         if self.is_for_jetstream(message.account, message.subject) {
-            return self.ask_jetstream(slot, message);
+            return self.forward_to_jetstream(slot, message);
         }
-        self.ask_services(slot, wants_responders, message)
+        self.request_services(slot, wants_responders, message)
     }
 
-    fn ask_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
+    fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
         let subject = message.subject;
         self.note_step(message.traced, |it| it.asked(AccountId::SYSTEM, subject, subject));
         if message.traced.is_some_and(|it| it.is_probe) {
@@ -95,11 +95,11 @@ impl Engine {
         }
         let reply = message.reply.map(|reply| {
             // No 503 on eviction: JetStream may have responded in the account itself.
-            let asked = Question { client: None, ..Question::of(message, reply) };
-            self.expect_answer(AccountId::SYSTEM, Answers::default(), asked)
+            let asked = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
+            self.expect_response(AccountId::SYSTEM, Answers::default(), asked)
         });
         let (header_len, body) =
-            self.export_request(slot, message, Told::Client, headers::TRACE_DISABLED);
+            self.export_request(slot, message, Disclosure::Client, headers::TRACE_DISABLED);
         let imported = Message {
             account: AccountId::SYSTEM,
             reply: reply.as_deref(),
@@ -142,11 +142,11 @@ impl Engine {
             body: message.body.into(),
             tries: 1,
         };
-        self.put_off(deferred);
+        self.enqueue_deferred(deferred);
         true
     }
 
-    fn put_off(&mut self, deferred: Deferred) {
+    fn enqueue_deferred(&mut self, deferred: Deferred) {
         let (due, client) = (self.now + AGAIN_AFTER, deferred.client);
         *self.imports.counts.entry(deferred.account).or_default() += 1;
         self.imports.deferred.push_back((due, deferred));
@@ -182,7 +182,7 @@ impl Engine {
             }
             if deferred.tries < TRIES {
                 deferred.tries += 1;
-                self.put_off(deferred);
+                self.enqueue_deferred(deferred);
             } else {
                 self.counters.unrouted_msgs += 1;
                 self.send_no_responders(slot, *account, reply, subject);

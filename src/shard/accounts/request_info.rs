@@ -11,7 +11,7 @@ use crate::shard::Engine;
 
 /// How much a service is told.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Told {
+pub(crate) enum Disclosure {
     /// The client's account, and the one that it came by, if that is another one.
     Account {
         /// The last account that imported the service.
@@ -27,7 +27,7 @@ impl Engine {
         &self,
         slot: ConnSlot,
         message: &Message<'_>,
-        told: Told,
+        told: Disclosure,
     ) -> (u32, Vec<u8>) {
         let (header_len, info) = (message.header_len.unwrap_or(0), self.request_info(slot, told));
         headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
@@ -39,7 +39,7 @@ impl Engine {
         &self,
         slot: ConnSlot,
         message: &Message<'_>,
-        told: Told,
+        told: Disclosure,
         trace_dest: &[u8],
     ) -> (u32, Vec<u8>) {
         let (header_len, body) = self.with_request_info(slot, message, told);
@@ -49,26 +49,26 @@ impl Engine {
         (header_len, body)
     }
 
-    fn request_info(&self, slot: ConnSlot, told: Told) -> Vec<u8> {
-        let Some(client) = self.sessions.client(slot) else { return Vec::new() };
+    fn request_info(&self, slot: ConnSlot, told: Disclosure) -> Vec<u8> {
+        let Some(client) = self.sessions.get(slot) else { return Vec::new() };
         let accounts = &self.options.accounts;
         let acc = accounts.name(client.account);
         let rtt = u64::try_from(client.pings.rtt.as_nanos()).unwrap_or(u64::MAX);
-        if let Told::Account { by } = told {
+        if let Disclosure::Account { by } = told {
             let svc = if by == client.account { "" } else { accounts.name(by) };
             return serde_json::to_vec(&AccountInfo { acc, svc, rtt }).unwrap_or_default();
         }
-        let about = client.about.as_deref();
+        let metadata = client.metadata.as_deref();
         let said = |text: Option<&str>| text.unwrap_or_default().to_owned();
         let info = ClientInfo {
             start: format_time(client.start),
             host: host(client.peer),
             id: client.cid,
             acc,
-            user: said(about.map(|about| &*about.user)),
-            name: said(about.map(|about| &*about.name)),
-            lang: said(about.map(|about| &*about.lang)),
-            ver: said(about.map(|about| &*about.version)),
+            user: said(metadata.map(|metadata| &*metadata.user)),
+            name: said(metadata.map(|metadata| &*metadata.name)),
+            lang: said(metadata.map(|metadata| &*metadata.lang)),
+            ver: said(metadata.map(|metadata| &*metadata.version)),
             rtt,
             server: &self.options.server_name,
             cluster: &self.options.cluster_name,

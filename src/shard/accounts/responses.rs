@@ -35,7 +35,7 @@ type Name = [u8; 6];
 
 /// Requests whose answers have not come.
 #[derive(Default)]
-pub(crate) struct AwaitedAnswers {
+pub(crate) struct PendingResponses {
     /// This shard's part of the replies; none before the first request.
     shard: Option<Name>,
     /// Accounts in which this shard listens for answers.
@@ -57,7 +57,7 @@ struct Quota {
 struct Waiting {
     /// The account that answers.
     from: AccountId,
-    asked: Question,
+    asked: ImportedRequest,
     answers: Answers,
     due: Time,
     /// The client to notify if the request is evicted.
@@ -76,7 +76,7 @@ impl Waiting {
 
 /// A request as the client sent it.
 #[derive(Clone)]
-pub(crate) struct Question {
+pub(crate) struct ImportedRequest {
     pub(crate) account: AccountId,
     pub(crate) subject: SubjectBuf,
     pub(crate) reply: SubjectBuf,
@@ -84,7 +84,7 @@ pub(crate) struct Question {
     pub(crate) client: Option<ConnSlot>,
 }
 
-impl Question {
+impl ImportedRequest {
     /// A message that wants answers for `reply`.
     pub(crate) fn of(message: &Message<'_>, reply: &Subject) -> Self {
         let (account, subject) = (message.account, message.subject.into());
@@ -92,7 +92,7 @@ impl Question {
     }
 }
 
-impl AwaitedAnswers {
+impl PendingResponses {
     /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
     fn insert(&mut self, name: Name, request: Waiting, now: Time) -> Vec<Waiting> {
         self.remove(name);
@@ -130,7 +130,7 @@ impl AwaitedAnswers {
     }
 
     /// Takes out a request that has found no subscriber, by the reply subject that it was given.
-    pub(crate) fn give_up(&mut self, reply: &[u8]) -> Option<Question> {
+    pub(crate) fn give_up(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
         let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
         self.remove(*name).map(|waiting| waiting.asked)
     }
@@ -138,11 +138,11 @@ impl AwaitedAnswers {
 
 impl Engine {
     /// The reply subject in another account under which answers for a client come back.
-    pub(crate) fn expect_answer(
+    pub(crate) fn expect_response(
         &mut self,
         from: AccountId,
         answers: Answers,
-        asked: Question,
+        asked: ImportedRequest,
     ) -> SubjectBuf {
         let shard = match self.answers.shard {
             Some(shard) => shard,
@@ -170,7 +170,7 @@ impl Engine {
     }
 
     /// An answer has come: it goes where it was asked for.
-    pub(crate) fn pass_answer(&mut self, answer: &Delivered) {
+    pub(crate) fn forward_response(&mut self, answer: &Delivered) {
         let Some(name) = answer.subject.last_chunk::<6>() else { return };
         let Some(waiting) = self.answers.waiting.get_mut(name) else { return };
         if waiting.from != answer.account {
@@ -179,7 +179,7 @@ impl Engine {
         let is_late = waiting.due <= self.now;
         waiting.requester = None;
         waiting.due = self.now + waiting.answers.threshold;
-        let Question { account, reply, .. } = waiting.asked.clone();
+        let ImportedRequest { account, reply, .. } = waiting.asked.clone();
         if is_late || answer.body.is_empty() || !waiting.answers.are_many {
             self.answers.remove(*name);
         }
@@ -188,7 +188,7 @@ impl Engine {
         }
         // Such a reply is no client's. To follow it could take as many steps as requests wait.
         let back = answer.reply.as_deref().filter(|back| !back.starts_with(PREFIX));
-        let back = back.and_then(|back| self.reply_to_answer(answer, account, back));
+        let back = back.and_then(|back| self.reply_subject_for_response(answer, account, back));
         let body = [&answer.body[..], b"\r\n"].concat();
         self.publish_internal(&Message {
             account,
@@ -208,7 +208,7 @@ impl Engine {
     }
 
     /// The subject by which an account that got an answer can answer in its turn.
-    fn reply_to_answer(
+    fn reply_subject_for_response(
         &mut self,
         answer: &Delivered,
         asker: AccountId,
@@ -220,8 +220,8 @@ impl Engine {
             return Some(back.into());
         }
         let (account, subject) = (answer.account, SubjectBuf::new(&*answer.subject).ok()?);
-        let asked = Question { account, subject, reply: back.into(), client: None };
-        Some(self.expect_answer(asker, Answers::default(), asked))
+        let asked = ImportedRequest { account, subject, reply: back.into(), client: None };
+        Some(self.expect_response(asker, Answers::default(), asked))
     }
 
     fn random_name(&mut self) -> Name {
@@ -238,23 +238,27 @@ mod tests {
         *digits.as_bytes().first_chunk().unwrap()
     }
 
-    fn ask(answers: &mut AwaitedAnswers, number: usize, now: Time) {
+    fn ask(answers: &mut PendingResponses, number: usize, now: Time) {
         let (account, reply) = (AccountId::GLOBAL, Subject::from_static("a").into());
-        let asked =
-            Question { account, subject: Subject::from_static("a").into(), reply, client: None };
+        let asked = ImportedRequest {
+            account,
+            subject: Subject::from_static("a").into(),
+            reply,
+            client: None,
+        };
         let due = now + Answers::default().threshold;
         let waiting =
             Waiting { from: account, asked, answers: Answers::default(), due, requester: None };
         answers.insert(name(number), waiting, now);
     }
 
-    fn queued(answers: &AwaitedAnswers) -> usize {
+    fn queued(answers: &PendingResponses) -> usize {
         answers.quotas.values().map(|quota| quota.order.len()).sum()
     }
 
     #[test]
     fn the_oldest_requests_go_when_too_many_wait() {
-        let mut answers = AwaitedAnswers::default();
+        let mut answers = PendingResponses::default();
         (0..WAITING_MAX + 10).for_each(|number| ask(&mut answers, number, Time::ZERO));
         assert_eq!(answers.waiting.len(), WAITING_MAX);
         assert!(!answers.waiting.contains_key(&name(9)) && answers.waiting.contains_key(&name(10)));
@@ -264,7 +268,7 @@ mod tests {
 
     #[test]
     fn answered_requests_take_no_memory_behind_one_that_waits() {
-        let mut answers = AwaitedAnswers::default();
+        let mut answers = PendingResponses::default();
         ask(&mut answers, 0, Time::ZERO);
         for number in 1..5 * WAITING_MAX {
             ask(&mut answers, number, Time::ZERO);

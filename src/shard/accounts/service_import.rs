@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-use super::request_info::Told;
-use super::responses::Question;
+use super::request_info::Disclosure;
+use super::responses::ImportedRequest;
 use crate::auth::account::imports::{Answers, ServiceImport};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
@@ -28,7 +28,7 @@ struct Request<'a> {
 impl Engine {
     /// Takes a client's message to the services that its account imports under that subject.
     #[cold]
-    pub(crate) fn ask_services(
+    pub(crate) fn request_services(
         &mut self,
         slot: ConnSlot,
         wants_responders: bool,
@@ -59,7 +59,7 @@ impl Engine {
             && let Some(publisher) = self.sessions.publisher_mut(slot)
         {
             // The next message with this line must come here, too.
-            publisher.forget_last_publish();
+            publisher.invalidate_publish_cache();
         }
         self.backpressure.note_shards(all.shards);
         all
@@ -76,10 +76,10 @@ impl Engine {
         let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
         let dest = Subject::parse(dest.filter(|dest| subject::is_valid_literal(dest))?).ok()?;
         let answers = Answers { are_many: true, ..Answers::default() };
-        Some(self.expect_answer(
+        Some(self.expect_response(
             exporter,
             answers,
-            Question { client: None, ..Question::of(message, dest) },
+            ImportedRequest { client: None, ..ImportedRequest::of(message, dest) },
         ))
     }
 
@@ -96,12 +96,16 @@ impl Engine {
         if traced.is_none() && message.traced.is_some_and(|it| it.is_probe) {
             return Delivery::default();
         }
-        let told = if service.is_informed { Told::Client } else { Told::Account { by: importer } };
+        let told = if service.is_informed {
+            Disclosure::Client
+        } else {
+            Disclosure::Account { by: importer }
+        };
         let dest = self.trace_dest_in(exporter, message, traced);
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
         let (header_len, body) = self.export_request(slot, message, told, dest);
         let reply = message.reply.map(|reply| {
-            self.expect_answer(exporter, service.answers, Question::of(message, reply))
+            self.expect_response(exporter, service.answers, ImportedRequest::of(message, reply))
         });
         // A subscriber in the client's own account is one, too.
         let asks = wants_responders && !self.router.has_interest(message.account, message.subject);

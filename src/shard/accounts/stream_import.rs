@@ -34,7 +34,7 @@ impl Engine {
             account.index() < before.accounts.len()
                 && before.accounts.get(account).streams != accounts.get(account).streams
         };
-        let clients = self.sessions.clients().filter(|(_, client)| has_changed(client.account));
+        let clients = self.sessions.iter().filter(|(_, client)| has_changed(client.account));
         let clients: Vec<_> = clients.map(|(slot, client)| (slot, client.sids.ids())).collect();
         for (slot, ids) in clients {
             for of in ids {

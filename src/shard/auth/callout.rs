@@ -9,7 +9,7 @@ use crate::auth::callout::{Admission, Applicant, ApplicantTls};
 use crate::auth::{Identity, Login, Standing, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
-use crate::conn::{Claim, Client, Disconnect, PauseReason, Phase};
+use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
 use crate::shard::{Engine, ShardEvent};
 
 /// Requests of this shard that may be under way; further clients are refused.
@@ -39,13 +39,13 @@ pub struct CalloutOutcome {
 
 impl Engine {
     /// The account whose service has the last word about a client on which this is the verdict.
-    pub(crate) fn judge_of(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
+    pub(crate) fn callout_account(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
         auth.judge_of(&credentials, verdict)
     }
 
     /// Has the service asked about a client, which waits meanwhile.
-    pub(crate) fn call_out(
+    pub(crate) fn request_callout(
         &mut self,
         slot: ConnSlot,
         account: AccountId,
@@ -55,8 +55,8 @@ impl Engine {
         }
         let Some(applicant) = self.applicant(slot) else { return Ok(()) };
         let (shard, token) = (self.mail.shard, self.links.token(slot));
-        if let Some(client) = self.sessions.client_mut(slot) {
-            client.phase = Phase::Judged;
+        if let Some(client) = self.sessions.get_mut(slot) {
+            client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
         self.callouts += 1;
@@ -67,8 +67,8 @@ impl Engine {
 
     /// The client as the service is told of it.
     fn applicant(&self, slot: ConnSlot) -> Option<Applicant> {
-        let client = self.sessions.client(slot)?;
-        let about = client.about.as_deref().cloned().unwrap_or_default();
+        let client = self.sessions.get(slot)?;
+        let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;
         let mut login = client.login.as_deref().cloned().unwrap_or_default();
         if let Ok(Some(user)) = auth.certificate_user(&credentials) {
@@ -86,10 +86,10 @@ impl Engine {
             connection: client.connection_type(),
             login,
             nonce: client.nonce.clone(),
-            name: about.name,
-            lang: about.lang,
-            version: about.version,
-            protocol: u8::from(client.options.later_info),
+            name: metadata.name,
+            lang: metadata.lang,
+            version: metadata.version,
+            protocol: u8::from(client.options.async_info),
             tls,
         })
     }
@@ -99,11 +99,11 @@ impl Engine {
         let CalloutOutcome { token, admission } = outcome;
         self.callouts = self.callouts.saturating_sub(1);
         let slot = ConnSlot::of(token);
-        let is_waiting = |client: &Client| client.phase == Phase::Judged;
-        if !self.links.is_live(token) || !self.sessions.client(slot).is_some_and(is_waiting) {
+        let is_waiting = |client: &Session| client.phase == Phase::Callout;
+        if !self.links.is_live(token) || !self.sessions.get(slot).is_some_and(is_waiting) {
             return;
         }
-        match self.settle_callout(slot, admission) {
+        match self.apply_callout(slot, admission) {
             Ok(()) => self.resume(slot),
             Err(end) => self.close(slot, end),
         }
@@ -111,18 +111,18 @@ impl Engine {
 
     /// The standing of a client that the service has let in, after a reload: its JWT holds on, as long as there is
     /// its account.
-    pub(crate) fn recheck_callout(&self, client: &Client) -> Standing {
+    pub(crate) fn recheck_callout(&self, client: &Session) -> Standing {
         let delegation = self.options.auth_of(client).delegation();
         let has_place = delegation.is_some_and(|it| it.places.contains(&client.account));
         if has_place { Standing::Unchanged } else { Standing::Moved }
     }
 
-    fn settle_callout(
+    fn apply_callout(
         &mut self,
         slot: ConnSlot,
         admission: Option<(AccountId, Admission)>,
     ) -> Result<(), Disconnect> {
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         let Some((account, admission)) = admission else {
             client.show_claimed_user();
             return Err(CloseReason::AuthenticationFailure.into());
@@ -135,11 +135,11 @@ impl Engine {
             Some(delegation) => delegation.limit(account, permissions),
             None => permissions,
         };
-        client.is_by_service = true;
-        let about = client.about.get_or_insert_default();
-        about.claim = Some(Claim::User(user.clone()));
+        client.is_from_callout = true;
+        let metadata = client.metadata.get_or_insert_default();
+        metadata.claim = Some(Claim::User(user.clone()));
         // As the peer has it of users that it made itself.
-        about.issuer = self.options.accounts.name(account).into();
+        metadata.issuer = self.options.accounts.name(account).into();
         let user = Some(user);
         let identity = Identity { user, account, permissions, limits, expiry, issuer: None };
         self.accept_login(slot, identity)
@@ -147,17 +147,17 @@ impl Engine {
 
     /// Lets a client in as the user of a JWT. From now on it is like any other user of its account, also at a reload.
     fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         let Admission { user, jwt, .. } = admission;
         client.login = Some(Box::new(Login { jwt, ..Login::default() }));
         let auth = self.options.auth_of(client);
         let identity = match auth.check_signed(&client.credentials(None, self.now)) {
             Verdict::Accepted(identity) => identity,
-            refused => return self.log_in(slot, refused),
+            refused => return self.apply_verdict(slot, refused),
         };
-        let about = client.about.get_or_insert_default();
-        about.claim = Some(Claim::User(user.clone()));
-        about.issuer = identity.issuer.unwrap_or_default();
+        let metadata = client.metadata.get_or_insert_default();
+        metadata.claim = Some(Claim::User(user.clone()));
+        metadata.issuer = identity.issuer.unwrap_or_default();
         self.accept_login(slot, Identity { user: Some(user), issuer: None, ..identity })
     }
 }

@@ -10,15 +10,15 @@ use crate::shard::Engine;
 impl Engine {
     /// Closes the client when its rights end, if they do.
     pub(crate) fn await_expiry(&mut self, token: Token) {
-        let client = self.sessions.client_mut(ConnSlot::of(token));
-        if let Some(next) = client.and_then(|client| client.look_at_expiry_next(self.now)) {
+        let client = self.sessions.get_mut(ConnSlot::of(token));
+        if let Some(next) = client.and_then(|client| client.next_expiry_check(self.now)) {
             self.timers.schedule(next, token, Timer::Expiry);
         }
     }
 
-    pub(crate) fn expiry_due(&mut self, token: Token) {
+    pub(crate) fn on_expiry_timer(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        match self.sessions.client(slot).and_then(|client| client.expiry) {
+        match self.sessions.get(slot).and_then(|client| client.expiry) {
             Some(expiry) if expiry.at <= self.now => self.close(slot, expired(expiry.is_account)),
             Some(_) | None => self.await_expiry(token),
         }

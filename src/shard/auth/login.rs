@@ -7,7 +7,7 @@ use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict}
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{self, Client, ConnectionKind, Disconnect, PauseReason, Phase, Timer};
+use crate::conn::{self, ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
 use crate::proto::client::may_be_connect;
 use crate::proto::connect::Connect;
 use crate::proto::quote::Quoted;
@@ -15,17 +15,17 @@ use crate::shard::Engine;
 
 impl Engine {
     /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are valid.
-    pub(crate) fn check_client_login(
+    pub(crate) fn authenticate_client(
         &mut self,
         slot: ConnSlot,
         connect: Connect,
         refusal: Option<CloseReason>,
     ) -> Result<(), Disconnect> {
         self.store_login(slot, connect);
-        let verdict = self.authenticate(slot);
+        let verdict = self.check_credentials(slot);
         // As with the peer, only clients that may log in are told of it. Nothing is hashed for that.
         match (refusal, verdict) {
-            (Some(reason), verdict) if self.judge_of(slot, &verdict).is_some() => {
+            (Some(reason), verdict) if self.callout_account(slot, &verdict).is_some() => {
                 Err(reason.into())
             }
             (Some(reason), Verdict::Accepted(identity)) => {
@@ -33,24 +33,24 @@ impl Engine {
                 Err(reason.into())
             }
             (Some(reason), Verdict::Hash(_)) => Err(reason.into()),
-            (_, verdict) => self.log_in(slot, verdict),
+            (_, verdict) => self.apply_verdict(slot, verdict),
         }
     }
 
     /// Logs in an MQTT client, a leaf node or a gateway.
-    pub(crate) fn check_login(
+    pub(crate) fn authenticate(
         &mut self,
         slot: ConnSlot,
         connect: Connect,
     ) -> Result<(), Disconnect> {
         self.store_login(slot, connect);
-        self.log_in(slot, self.authenticate(slot))
+        self.apply_verdict(slot, self.check_credentials(slot))
     }
 
     /// Keeps the credentials of a CONNECT, which a reload checks again.
     fn store_login(&mut self, slot: ConnSlot, mut connect: Connect) {
         self.add_cookies(slot, &mut connect);
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         let auth = self.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
         // Clients with a JWT send it to every server.
@@ -59,23 +59,23 @@ impl Engine {
             self.budget.spend(work::SIGNATURE);
         }
         client.login = Login { user, pass, token, nkey, signature, jwt }.kept();
-        client.is_by_service = false;
+        client.is_from_callout = false;
     }
 
     /// The credentials of a connection, and the authenticator of its listener.
     pub(crate) fn credentials(&self, slot: ConnSlot) -> Option<(&Authenticator, Credentials<'_>)> {
-        let client = self.sessions.client(slot)?;
+        let client = self.sessions.get(slot)?;
         Some((self.options.auth_of(client), client.credentials(self.tls_session(slot), self.now)))
     }
 
     /// Checks the credentials of a connection.
-    fn authenticate(&self, slot: ConnSlot) -> Verdict {
+    fn check_credentials(&self, slot: ConnSlot) -> Verdict {
         let Some((auth, credentials)) = self.credentials(slot) else { return Verdict::Rejected };
         let verdict = auth.check(&credentials);
         if let (Verdict::Accepted(identity), Some(claimed)) = (&verdict, credentials.user)
             && auth.maps_certificate(&credentials)
             && identity.user.as_deref() != Some(claimed)
-            && let Some(client) = self.sessions.client(slot)
+            && let Some(client) = self.sessions.get(slot)
         {
             let (label, claimed) = (self.label(client), Quoted(claimed.as_bytes()));
             tracing::warn!(
@@ -94,16 +94,18 @@ impl Engine {
         bytes: &[u8],
     ) -> Result<bool, Disconnect> {
         self.reject_plaintext(slot)?;
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(false) };
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(false) };
         match (client.kind, client.phase) {
-            (ConnectionKind::Client | ConnectionKind::WebSocket, Phase::Greeted)
+            (ConnectionKind::Client | ConnectionKind::WebSocket, Phase::Unauthenticated)
                 if !may_be_connect(bytes) =>
             {
                 self.admit_anonymous(slot).map(|()| true)
             }
             // A hub sends its verdict in band.
-            (ConnectionKind::OutboundLeaf, _) | (_, Phase::Greeted | Phase::Open(_)) => Ok(true),
-            (_, Phase::Verifying | Phase::Judged) => {
+            (ConnectionKind::OutboundLeaf, _) | (_, Phase::Unauthenticated | Phase::Open(_)) => {
+                Ok(true)
+            }
+            (_, Phase::Verifying | Phase::Callout) => {
                 client.publisher.pause(PauseReason::Login);
                 Ok(false)
             }
@@ -113,9 +115,9 @@ impl Engine {
     /// Logs in a client that has sent no CONNECT, if its listener allows that.
     pub(crate) fn admit_anonymous(&mut self, slot: ConnSlot) -> Result<(), Disconnect> {
         let Some((auth, credentials)) = self.credentials(slot) else { return Ok(()) };
-        let verdict = self.authenticate(slot);
+        let verdict = self.check_credentials(slot);
         if auth.allows_implicit_login(credentials.connection)
-            && self.judge_of(slot, &verdict).is_none()
+            && self.callout_account(slot, &verdict).is_none()
             && let Verdict::Accepted(identity) = verdict
         {
             self.open_session(slot, identity);
@@ -124,11 +126,15 @@ impl Engine {
         Err(CloseReason::AuthenticationFailure.into())
     }
 
-    pub(crate) fn log_in(&mut self, slot: ConnSlot, verdict: Verdict) -> Result<(), Disconnect> {
-        if let Some(account) = self.judge_of(slot, &verdict) {
-            return self.call_out(slot, account);
+    pub(crate) fn apply_verdict(
+        &mut self,
+        slot: ConnSlot,
+        verdict: Verdict,
+    ) -> Result<(), Disconnect> {
+        if let Some(account) = self.callout_account(slot, &verdict) {
+            return self.request_callout(slot, account);
         }
-        let Some(client) = self.sessions.client_mut(slot) else { return Ok(()) };
+        let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         match verdict {
             Verdict::Accepted(identity) => self.accept_login(slot, identity)?,
             Verdict::Rejected => {
@@ -173,7 +179,7 @@ impl Engine {
         let identity = if is_leaf { conn::leaf::bind_account(self, identity) } else { identity };
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
-        if let Some(client) = self.sessions.client_mut(slot)
+        if let Some(client) = self.sessions.get_mut(slot)
             && client.state.mqtt().is_none()
             && !client.pings.first_scheduled
             && client.pings.sent_at == Time::ZERO
@@ -194,7 +200,7 @@ impl Engine {
     ) -> Result<(), Disconnect> {
         /// More would stall the shard, whereas a closed session is torn down over several turns.
         const SUBSCRIPTIONS_MAX: usize = 1024;
-        let client = self.sessions.client(slot).filter(|client| !client.has_rights_of(identity));
+        let client = self.sessions.get(slot).filter(|client| !client.has_rights_of(identity));
         let Some(client) = client else { return Ok(()) };
         if client.sids.len() > SUBSCRIPTIONS_MAX {
             return Err(CloseReason::MaxSubscriptionsExceeded.into());
@@ -209,10 +215,10 @@ impl Engine {
     /// Binds a session to an identity and starts to enforce its permissions and expiry.
     pub(crate) fn open_session(&mut self, slot: ConnSlot, identity: Identity) {
         // The guard knows which existing subscriptions need their deliveries filtered.
-        if !self.sessions.client(slot).is_some_and(|client| client.has_rights_of(&identity)) {
+        if !self.sessions.get(slot).is_some_and(|client| client.has_rights_of(&identity)) {
             self.set_permissions(slot, identity.permissions.clone());
         }
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         client.open(identity);
         self.await_expiry(self.links.token(slot));
     }
@@ -225,21 +231,21 @@ impl Engine {
         }
         let slot = ConnSlot::of(token);
         self.rechecks.note_outcome(slot);
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         if client.phase != Phase::Verifying {
             return;
         }
-        let verdict = match self.authenticate(slot) {
+        let verdict = match self.check_credentials(slot) {
             Verdict::Hash(now) if now.is_same(job) && is_right => {
                 Verdict::Accepted(now.into_identity())
             }
             Verdict::Hash(now) if now.is_same(job) => Verdict::Rejected,
             changed => changed,
         };
-        match self.log_in(slot, verdict) {
+        match self.apply_verdict(slot, verdict) {
             Err(end) => self.close(slot, end),
             Ok(()) => {
-                if self.sessions.client(slot).is_some_and(Client::is_open) {
+                if self.sessions.get(slot).is_some_and(Session::is_open) {
                     self.resume(slot);
                 }
             }

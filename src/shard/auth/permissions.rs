@@ -16,10 +16,10 @@ impl Engine {
         slot: ConnSlot,
         permissions: Option<Arc<Permissions>>,
     ) {
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.permissions.clone_from(&permissions);
             // Its last message was permitted by the old ones.
-            client.publisher.forget_last_publish();
+            client.publisher.invalidate_publish_cache();
         }
         let seed = self.seed;
         if let Some(link) = self.links.at_mut(slot) {
@@ -50,14 +50,14 @@ impl Engine {
         if verdict != Publishing::Allowed
             && let Some(publisher) = self.sessions.publisher_mut(slot)
         {
-            publisher.forget_last_publish();
+            publisher.invalidate_publish_cache();
         }
         verdict != Publishing::Denied
     }
 
     /// Ends the subscriptions that a client's new permissions do not allow, and tells it.
     pub(crate) fn recheck_subscriptions(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let account = client.account;
         for id in client.sids.ids() {
             let Some(subscription) = self.router.subscriptions.get(id.index()) else { continue };

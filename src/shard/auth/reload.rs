@@ -86,24 +86,24 @@ impl Engine {
             .map(|(slot, _)| slot)
             .collect();
         // If a connection limit was lowered, the newest clients are the ones to go.
-        open.sort_by_key(|slot| Reverse(self.sessions.client(*slot).map(|client| client.cid)));
+        open.sort_by_key(|slot| Reverse(self.sessions.get(*slot).map(|client| client.cid)));
         for slot in open {
-            if let Some(client) = self.sessions.client(slot)
+            if let Some(client) = self.sessions.get(slot)
                 && client.is_open()
                 && !self.leafs.is_outbound(slot)
                 && !client.kind.is_gateway()
             {
                 let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
-                let standing = if client.is_by_service {
+                let standing = if client.is_from_callout {
                     self.recheck_callout(client)
                 } else {
                     let mut credentials = client.credentials(self.tls_session(slot), self.now);
                     if before.maps_certificate(&credentials) {
-                        credentials.user = client.about.as_ref().map(|about| &*about.user);
+                        credentials.user = client.metadata.as_ref().map(|metadata| &*metadata.user);
                     }
                     now.recheck(before, &credentials, client.account)
                 };
-                self.settle_standing(slot, standing);
+                self.apply_recheck(slot, standing);
             }
         }
         if !self.rechecks.is_busy {
@@ -132,14 +132,14 @@ impl Engine {
             let Some(job) = self.rechecks.waiting.remove(&slot) else { continue };
             let standing =
                 if is_right { Standing::Stays(job.into_identity()) } else { Standing::Wrong };
-            self.settle_standing(slot, standing);
+            self.apply_recheck(slot, standing);
         }
         self.recheck_next();
     }
 
     /// Closes a client that exceeds a limit which its account has lowered.
     fn recheck_limits(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
             self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
         } else if self.options.accounts.get(client.account).seats.is_exceeded() {
@@ -147,7 +147,7 @@ impl Engine {
         }
     }
 
-    fn settle_standing(&mut self, slot: ConnSlot, standing: Standing) {
+    fn apply_recheck(&mut self, slot: ConnSlot, standing: Standing) {
         if !matches!(standing, Standing::Unchanged) {
             self.rechecks.forget(slot);
         }

@@ -17,13 +17,13 @@ impl ClientContext for Engine {
     }
 
     #[inline]
-    fn check_client_login(
+    fn authenticate_client(
         &mut self,
         slot: ConnSlot,
         connect: Connect,
         refusal: Option<CloseReason>,
     ) -> Result<(), Disconnect> {
-        Self::check_client_login(self, slot, connect, refusal)
+        Self::authenticate_client(self, slot, connect, refusal)
     }
 
     #[inline]
@@ -42,19 +42,13 @@ impl ClientContext for Engine {
     }
 
     #[inline]
-    fn refuse_line(&self, slot: ConnSlot, error: ParseError, bytes: &[u8]) -> Disconnect {
-        Self::refuse_line(self, slot, error, bytes)
+    fn reject_line(&self, slot: ConnSlot, error: ParseError, bytes: &[u8]) -> Disconnect {
+        Self::reject_line(self, slot, error, bytes)
     }
 
     #[inline]
-    fn remember_line(
-        &mut self,
-        slot: ConnSlot,
-        line: &[u8],
-        size: u32,
-        account: Option<AccountId>,
-    ) {
-        Self::remember_line(self, slot, line, size, account);
+    fn cache_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>) {
+        Self::cache_line(self, slot, line, size, account);
     }
 
     #[inline]

@@ -40,7 +40,7 @@ impl LeafContext for Engine {
 
     #[inline]
     fn leaf_count_mut(&mut self, account: AccountId) -> &mut u64 {
-        &mut self.tallies.of(account).leafs
+        &mut self.account_counters.of(account).leafs
     }
 
     #[inline]
@@ -65,8 +65,8 @@ impl LeafContext for Engine {
     }
 
     #[inline]
-    fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
-        Self::ask_for_upgrade(self, slot, wishes, key);
+    fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
+        Self::request_upgrade(self, slot, wishes, key);
     }
 
     #[inline]

@@ -15,7 +15,8 @@ use crate::base::close::ErrorText;
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::stats::Counters;
 use crate::conn::{
-    Client, Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, SessionTable, Timer,
+    Context, Disconnect, EngineOptions, Ingested, Label, Parts, Policy, Session, SessionTable,
+    Timer,
 };
 use crate::proto::client::PublishLimits;
 use crate::proto::connect::Connect;
@@ -97,8 +98,8 @@ impl Context for Engine {
     }
 
     #[inline]
-    fn check_login(&mut self, slot: ConnSlot, connect: Connect) -> Result<(), Disconnect> {
-        Self::check_login(self, slot, connect)
+    fn authenticate(&mut self, slot: ConnSlot, connect: Connect) -> Result<(), Disconnect> {
+        Self::authenticate(self, slot, connect)
     }
 
     #[inline]
@@ -133,8 +134,13 @@ impl Context for Engine {
     }
 
     #[inline]
-    fn check_end(&self, slot: ConnSlot, at: usize, behind: &[u8]) -> Result<(), Disconnect> {
-        Self::check_end(self, slot, at, behind)
+    fn check_payload_end(
+        &self,
+        slot: ConnSlot,
+        at: usize,
+        behind: &[u8],
+    ) -> Result<(), Disconnect> {
+        Self::check_payload_end(self, slot, at, behind)
     }
 
     #[inline]
@@ -143,8 +149,8 @@ impl Context for Engine {
     }
 
     #[inline]
-    fn has_all_subscriptions(&self, client: &Client) -> bool {
-        Self::has_all_subscriptions(self, client)
+    fn is_at_subscription_limit(&self, client: &Session) -> bool {
+        Self::is_at_subscription_limit(self, client)
     }
 
     #[inline]
@@ -163,13 +169,13 @@ impl Context for Engine {
     }
 
     #[inline]
-    fn write(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
-        Self::write(self, slot, write);
+    fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
+        Self::send(self, slot, write);
     }
 
     #[inline]
-    fn reply(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
-        Self::reply(self, slot, bytes);
+    fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
+        Self::send_static(self, slot, bytes);
     }
 
     #[inline]
@@ -223,7 +229,7 @@ impl Context for Engine {
     }
 
     #[inline]
-    fn label<'a>(&'a self, client: &'a Client) -> Label<'a> {
+    fn label<'a>(&'a self, client: &'a Session) -> Label<'a> {
         Self::label(self, client)
     }
 

@@ -8,7 +8,7 @@ use crate::conn::mqtt::{MqttContext, MqttState};
 use crate::proto::encode::Violation;
 use crate::routing::router::{InterestKey, Message};
 use crate::shard::Engine;
-use crate::shard::accounts::responses::Question;
+use crate::shard::accounts::responses::ImportedRequest;
 
 impl MqttContext for Engine {
     #[inline]
@@ -34,7 +34,11 @@ impl MqttContext for Engine {
 
     #[inline]
     fn import_system_reply(&mut self, request: &Message<'_>, reply: &Subject) -> SubjectBuf {
-        self.expect_answer(AccountId::SYSTEM, Answers::default(), Question::of(request, reply))
+        self.expect_response(
+            AccountId::SYSTEM,
+            Answers::default(),
+            ImportedRequest::of(request, reply),
+        )
     }
 
     #[inline]

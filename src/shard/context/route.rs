@@ -85,14 +85,8 @@ impl RouteContext for Engine {
     }
 
     #[inline]
-    fn remember_line(
-        &mut self,
-        slot: ConnSlot,
-        line: &[u8],
-        size: u32,
-        account: Option<AccountId>,
-    ) {
-        Self::remember_line(self, slot, line, size, account);
+    fn cache_line(&mut self, slot: ConnSlot, line: &[u8], size: u32, account: Option<AccountId>) {
+        Self::cache_line(self, slot, line, size, account);
     }
 
     #[inline]

@@ -5,7 +5,7 @@ use std::sync::atomic::AtomicUsize;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{self, Client, EngineOptions, Introduction, Publisher};
+use crate::conn::{self, EngineOptions, HandshakeProgress, Publisher, Session};
 use crate::routing::outbound::Closing;
 use crate::shard::{Engine, ShardCommand};
 
@@ -52,9 +52,9 @@ impl Engine {
         options.apply_to(&mut self.router);
         let before = std::mem::replace(&mut self.options, options);
         // Remembered lines were checked by options that hold no more.
-        self.sessions.publishers_mut().for_each(Publisher::forget_last_publish);
+        self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         conn::route::on_reload(self, &before.routes);
-        self.tell_jetstream_accounts();
+        self.update_jetstream_accounts();
         self.renew_shadows(&before);
         conn::leaf::refresh_imports(self);
         if recheck {
@@ -68,12 +68,12 @@ impl Engine {
 
     /// Clients that want to hear of changes do, and leaf nodes learn where else they can connect.
     fn announce_info(&mut self) {
-        let is_listening = |client: &Client| {
-            client.options.later_info && client.introduction == Introduction::Answered
+        let is_listening = |client: &Session| {
+            client.options.async_info && client.handshake == HandshakeProgress::Complete
         };
         let listening: Vec<ConnSlot> = (self.links.iter())
             .filter(|(_, link)| link.closing == Closing::No)
-            .filter(|(slot, _)| self.sessions.client(*slot).is_some_and(is_listening))
+            .filter(|(slot, _)| self.sessions.get(*slot).is_some_and(is_listening))
             .map(|(slot, _)| slot)
             .collect();
         for slot in listening {

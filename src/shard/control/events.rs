@@ -105,13 +105,13 @@ impl Engine {
 
     /// A client has logged in. Says whether its account may have one more.
     pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
-        let Some(client) = self.sessions.client_mut(slot) else { return true };
+        let Some(client) = self.sessions.get_mut(slot) else { return true };
         let account = client.account;
         if !self.options.accounts.get(account).seats.take() {
             return false;
         }
         client.is_counted = true;
-        self.tallies.of(account).clients += 1;
+        self.account_counters.of(account).clients += 1;
         self.note_account(account);
         if self.listening(account).connects {
             self.push_client_event(slot, ClientChange::Connected, None);
@@ -121,10 +121,10 @@ impl Engine {
 
     /// A client leaves its account, perhaps for another one.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         if std::mem::take(&mut client.is_counted) {
             let account = client.account;
-            self.tallies.of(account).clients -= 1;
+            self.account_counters.of(account).clients -= 1;
             self.options.accounts.get(account).seats.leave();
             self.note_account(account);
         }
@@ -132,7 +132,7 @@ impl Engine {
 
     /// A connection is being closed.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let (account, is_counted) = (client.account, client.is_counted);
         let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
         if refused && self.listening_to_refusals() {
@@ -157,7 +157,7 @@ impl Engine {
         change: ClientChange,
         reason: Option<CloseReason>,
     ) {
-        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.client(slot)) else {
+        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
             return;
         };
         if self.events.clients.len() == TOLD_A_TURN {
@@ -258,7 +258,7 @@ impl Engine {
 
     /// Does something with one client; says whether it is here.
     pub(crate) fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
-        let found = self.sessions.clients().find(|(_, client)| client.cid == cid);
+        let found = self.sessions.iter().find(|(_, client)| client.cid == cid);
         let Some((slot, _)) = found else { return false };
         match command {
             ClientCommand::Kick => self.close(slot, CloseReason::Kicked.into()),

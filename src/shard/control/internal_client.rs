@@ -94,9 +94,9 @@ impl Engine {
     }
 
     /// Sets aside the messages that the server itself will get when the turn ends: copies of this one.
-    pub(crate) fn hand_over_inbox(&mut self, message: &Message<'_>) {
+    pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
         let client = message.origin.client();
-        self.hand_to_jetstream(&message.origin);
+        self.enqueue_for_jetstream(&message.origin);
         if self.router.inbox.is_empty() {
             return;
         }
@@ -105,7 +105,7 @@ impl Engine {
             .extract_if(.., |one| conn::mqtt::is_response(one))
             .for_each(|it| self.mqtt.queue_response(it));
         for answer in inbox.extract_if(.., |one| one.subscription == responses::ANSWERS) {
-            self.pass_answer(&answer);
+            self.forward_response(&answer);
         }
         if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
             inbox.iter_mut().for_each(|delivered| delivered.requester = Some(requester.clone()));
@@ -115,8 +115,9 @@ impl Engine {
 
     /// A client, as those see it who answer its requests.
     pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
-        let client = self.sessions.client(slot)?;
-        let user = client.about.as_ref().map(|about| about.user.clone()).unwrap_or_default();
+        let client = self.sessions.get(slot)?;
+        let user =
+            client.metadata.as_ref().map(|metadata| metadata.user.clone()).unwrap_or_default();
         Some(Requester { cid: client.cid, user, permissions: client.permissions.clone() })
     }
 }

@@ -8,7 +8,7 @@ use ring::{OwnedSocket, Token};
 use crate::auth;
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::{self, Client, ConnectionKind, Timer};
+use crate::conn::{self, ConnectionKind, Session, Timer};
 use crate::routing::mailbox::{ListenerKind, ShardMessage};
 use crate::routing::outbound::{Link, ReceiveMode};
 use crate::shard::Engine;
@@ -113,23 +113,23 @@ impl Engine {
             let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
             (open, self.options.limits.max_connections)
         };
-        let mut client = Client::new(cid, peer, self.now);
+        let mut client = Session::new(cid, peer, self.now);
         client.kind = kind;
         let auth = self.options.auth_of(&client);
         client.nonce = (auth.wants_nonce() || is_leaf).then(|| auth::nonce(self.seed, cid));
-        self.sessions.insert_client(slot, client);
+        self.sessions.insert(slot, client);
         self.counters.total_connections += u64::from(kind != ConnectionKind::InboundGateway);
         if is_leaf {
             tracing::info!("{peer} - lid:{cid} - Leafnode connection created");
         } else if kind == ConnectionKind::InboundGateway {
             tracing::info!("{peer} - gid:{cid} - Processing inbound gateway connection");
-        } else if let Some(client) = self.sessions.client(slot) {
+        } else if let Some(client) = self.sessions.get(slot) {
             tracing::debug!("{} - Client connection created", self.label(client));
         }
         if self.options.takes_proxies && kind == ConnectionKind::Client {
             self.proxied.await_header(slot);
         }
-        if !self.speaks_second(kind) {
+        if !self.defers_info(kind) {
             self.send_info(slot);
         }
         if let Some(link) = self.links.at_mut(slot).filter(|_| self.options.tls_of(kind).is_some())
@@ -149,7 +149,7 @@ impl Engine {
 
     /// A client may speak from now on, and must log in where that is asked.
     pub(crate) fn begin_session(&mut self, token: Token) {
-        let Some(client) = self.sessions.client(ConnSlot::of(token)) else { return };
+        let Some(client) = self.sessions.get(ConnSlot::of(token)) else { return };
         let auth = self.options.auth_of(client);
         let needs_connect = auth.required()
             || !matches!(client.kind, ConnectionKind::Client | ConnectionKind::WebSocket);

@@ -67,13 +67,13 @@ impl Engine {
             }
             Ok(Found::Nothing) => Some(all),
             Ok(Found::Header(length, address)) => {
-                if let (Some(address), Some(client)) = (address, self.sessions.client_mut(slot)) {
+                if let (Some(address), Some(client)) = (address, self.sessions.get_mut(slot)) {
                     client.peer = address;
                 }
                 Some(all.split_off(length))
             }
             Err(why) => {
-                if let Some(client) = self.sessions.client(slot) {
+                if let Some(client) = self.sessions.get(slot) {
                     tracing::warn!(
                         "Error reading PROXY protocol header from {}: {why}",
                         client.peer

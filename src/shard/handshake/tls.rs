@@ -156,7 +156,7 @@ impl Engine {
     }
 
     /// Whether a newcomer hears nothing before TLS, or before it has kept silent for a while.
-    pub(crate) fn speaks_second(&self, kind: ConnectionKind) -> bool {
+    pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
         let tls = self.options.tls_of(kind);
         matches!(kind, ConnectionKind::WebSocket | ConnectionKind::Mqtt)
             || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
@@ -164,7 +164,7 @@ impl Engine {
 
     /// How the client in a slot speaks TLS, where it does.
     fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
-        let client = self.sessions.client(slot)?;
+        let client = self.sessions.get(slot)?;
         self.options.tls_of(client.kind).cloned()
     }
 
@@ -181,16 +181,16 @@ impl Engine {
         self.handshakes.entries.insert(slot, entry);
         self.timers.schedule(due, token, Timer::Handshake);
         if let HandshakeFirst::Within(delay) = tls.first {
-            self.timers.schedule(self.now + delay, token, Timer::Greeting);
+            self.timers.schedule(self.now + delay, token, Timer::TlsFirstFallback);
         }
         if !tls.is_optional {
-            self.refuse_if_too_fast(slot, &tls);
+            self.reject_if_rate_limited(slot, &tls);
         }
         true
     }
 
     /// Closes a client that came too soon after too many others.
-    fn refuse_if_too_fast(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
+    fn reject_if_rate_limited(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
         let is_refused = tls.rate > 0 && self.shared.handshakes.is_exceeded(self.now, tls.rate);
         if is_refused {
             // Relaxed: a number for the log.
@@ -205,13 +205,13 @@ impl Engine {
     }
 
     /// It is time to tell the number of clients that came too fast.
-    pub(crate) fn tell_throttled(&self) {
+    pub(crate) fn log_throttled(&self) {
         let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
         tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
     }
 
     /// A client that might have begun by itself has not: it may wait for INFO.
-    pub(crate) fn greeting_due(&mut self, token: Token) {
+    pub(crate) fn on_tls_first_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         if let Some(entry) = self.handshakes.entries.get_mut(&slot)
             && matches!(entry.stage, Stage::Awaited)
@@ -222,18 +222,18 @@ impl Engine {
     }
 
     /// A handshake has had its time. A silent client that may do without TLS is taken for a plain one.
-    pub(crate) fn client_handshake_due(&mut self, token: Token) {
+    pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(entry) = self.handshakes.entries.get(&slot) else { return };
         let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
         if matches!(entry.stage, Stage::Awaited) && entry.is_greeted && is_optional {
-            return self.go_on_plain(token);
+            return self.continue_plaintext(token);
         }
         self.log_debug(slot, "TLS handshake error: i/o timeout");
         self.close(slot, CloseReason::TlsHandshakeFailure.into());
     }
 
-    fn go_on_plain(&mut self, token: Token) {
+    fn continue_plaintext(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let entry = self.handshakes.entries.remove(&slot);
         if let Some(link) = self.links.at_mut(slot) {
@@ -252,7 +252,7 @@ impl Engine {
             return conn::route::on_encoded_input(self, slot, bytes);
         }
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else {
-            return self.received_sealed(token, bytes);
+            return self.received_encoded(token, bytes);
         };
         if let Some(link) = self.links.at_mut(slot) {
             link.receive_mode = ReceiveMode::HANDSHAKE;
@@ -262,7 +262,7 @@ impl Engine {
             Stage::Shaking { tls, waiting } => {
                 if let Some(tls) = tls.take() {
                     let patience = entry.due - self.now;
-                    return self.shake(HandshakeStep {
+                    return self.advance_handshake(HandshakeStep {
                         token,
                         tls,
                         wire: bytes.to_vec(),
@@ -283,30 +283,30 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(options) = self.tls_at(slot) else {
             // A reload has switched TLS off meanwhile.
-            self.go_on_plain(token);
+            self.continue_plaintext(token);
             return self.received(token, bytes);
         };
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
         let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
         if is_plain && options.is_optional && entry.is_greeted {
-            self.go_on_plain(token);
+            self.continue_plaintext(token);
             return self.received(token, bytes);
         }
         match Tls::accept(&options.acceptor) {
             Ok(tls) => {
                 entry.stage = Stage::Shaking { tls: None, waiting: Vec::new() };
                 let patience = entry.due - self.now;
-                if options.is_optional && self.refuse_if_too_fast(slot, &options) {
+                if options.is_optional && self.reject_if_rate_limited(slot, &options) {
                     return;
                 }
                 let (tls, wire) = (Box::new(tls), bytes.to_vec());
-                self.shake(HandshakeStep { token, tls, wire, patience });
+                self.advance_handshake(HandshakeStep { token, tls, wire, patience });
             }
             Err(error) => self.fail_handshake(slot, &error),
         }
     }
 
-    fn shake(&mut self, step: HandshakeStep) {
+    fn advance_handshake(&mut self, step: HandshakeStep) {
         match &self.handshakes.offload {
             Some(offload) => {
                 self.handshakes.steps_away += 1;
@@ -318,7 +318,7 @@ impl Engine {
 
     /// Whether other threads shake hands for this shard's clients.
     #[must_use]
-    pub const fn has_steps_away(&self) -> bool {
+    pub const fn has_offloaded_steps(&self) -> bool {
         self.handshakes.steps_away > 0
     }
 
@@ -354,7 +354,7 @@ impl Engine {
         let waiting = std::mem::take(waiting);
         if !tls.is_handshaking() {
             let is_greeted = entry.is_greeted;
-            return self.enter_by_tls(token, tls, is_greeted, (&plain, &waiting));
+            return self.finish_tls_handshake(token, tls, is_greeted, (&plain, &waiting));
         }
         if waiting.is_empty() {
             *place = Some(tls);
@@ -364,12 +364,12 @@ impl Engine {
             }
         } else {
             let patience = entry.due - self.now;
-            self.shake(HandshakeStep { token, tls, wire: waiting, patience });
+            self.advance_handshake(HandshakeStep { token, tls, wire: waiting, patience });
         }
     }
 
     /// The handshake is over: the session begins, with what the client has sent already.
-    fn enter_by_tls(
+    fn finish_tls_handshake(
         &mut self,
         token: Token,
         tls: Box<Tls>,
@@ -388,7 +388,7 @@ impl Engine {
             return self.cut(slot);
         }
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
@@ -403,7 +403,7 @@ impl Engine {
         self.links.touch(slot);
         self.take_opened(token, plain);
         if !waiting.is_empty() {
-            self.received_sealed(token, waiting);
+            self.received_encoded(token, waiting);
         }
         if has_ended {
             self.on_eof(slot);
@@ -419,7 +419,7 @@ impl Engine {
             return;
         }
         if self.upgrades.has(slot) {
-            self.received_request(token, plain);
+            self.received_upgrade_request(token, plain);
         } else {
             self.read(slot, plain);
         }
@@ -455,7 +455,7 @@ impl Engine {
     /// protocol. Those of hubs cannot be reloaded.
     fn pins_of<'a>(&self, slot: ConnSlot, options: &'a EngineOptions) -> [&'a [String]; 2] {
         let of = |kind| options.tls_of(kind).map_or(&[][..], |tls| &tls.pins);
-        match self.sessions.client(slot) {
+        match self.sessions.get(slot) {
             Some(client) if client.is_tunnelled() => {
                 [of(ConnectionKind::WebSocket), of(client.kind.native())]
             }
@@ -483,24 +483,24 @@ impl Engine {
     }
 
     /// Bytes of a client came in under TLS or in frames: opened, they take the same road as plain ones.
-    fn received_sealed(&mut self, token: Token, bytes: &[u8]) {
-        let mut progress = self.open_sealed(token, bytes);
+    fn received_encoded(&mut self, token: Token, bytes: &[u8]) {
+        let mut progress = self.decode_input(token, bytes);
         while progress == Progress::Paused && !self.sessions.is_paused(ConnSlot::of(token)) {
-            progress = self.open_sealed(token, &[]);
+            progress = self.decode_input(token, &[]);
         }
     }
 
     /// Opens the frames that had to wait until a client's other bytes were carried out.
-    pub(crate) fn open_kept(&mut self, slot: ConnSlot) {
+    pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
         let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
         if has_more && !self.sessions.is_route(slot) && self.links.is_open(slot) {
-            self.received_sealed(self.links.token(slot), &[]);
+            self.received_encoded(self.links.token(slot), &[]);
         }
     }
 
     /// Opens one step of a client's bytes and carries it out. Says whether there is more.
-    fn open_sealed(&mut self, token: Token, bytes: &[u8]) -> Progress {
+    fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
         let slot = ConnSlot::of(token);
         self.set_message_limits(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return Progress::Done };

@@ -53,7 +53,7 @@ impl Engine {
         self.timers.schedule(self.now + websocket.timeout, token, Timer::Upgrade);
     }
 
-    pub(crate) fn upgrade_due(&mut self, token: Token) {
+    pub(crate) fn on_upgrade_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         if self.upgrades.has(slot) {
             self.close(slot, CloseReason::ProtocolViolation.into());
@@ -61,10 +61,10 @@ impl Engine {
     }
 
     /// Bytes of a request came in.
-    pub(crate) fn received_request(&mut self, token: Token, bytes: &[u8]) {
+    pub(crate) fn received_upgrade_request(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
-            return self.received_answer(slot, &hub, &key, bytes);
+            return self.received_upgrade_response(slot, &hub, &key, bytes);
         }
         let Some(websocket) = self.options.websocket.clone() else { return };
         let Some(request) = self.upgrades.0.get_mut(&slot) else { return };
@@ -73,7 +73,7 @@ impl Engine {
             Outcome::Incomplete => {}
             Outcome::Refused(answer, why) => {
                 request.clear();
-                self.write(slot, |out| out.extend_from_slice(&answer));
+                self.send(slot, |out| out.extend_from_slice(&answer));
                 self.log_upgrade_error(slot, why);
             }
             Outcome::Broken(why) => {
@@ -83,9 +83,10 @@ impl Engine {
             Outcome::Upgraded(agreed, answer) => {
                 self.upgrades.forget(slot);
                 let (is_mqtt, is_leaf) = (agreed.is_mqtt, agreed.is_leaf);
-                if let Some(client) = self.sessions.client_mut(slot) {
+                if let Some(client) = self.sessions.get_mut(slot) {
                     if agreed.forwarded_for.is_some() {
-                        client.about.get_or_insert_default().forwarded_for = agreed.forwarded_for;
+                        client.metadata.get_or_insert_default().forwarded_for =
+                            agreed.forwarded_for;
                     }
                     if is_mqtt {
                         client.kind = ConnectionKind::MqttWebSocket;
@@ -118,27 +119,27 @@ impl Engine {
     /// Verifies the certificate of a tunnelled connection against the CAs and pins of its
     /// protocol's own listener, which may differ from those of the WebSocket listener.
     fn verify_tunnelled_certificate(&mut self, slot: ConnSlot) {
-        let client = self.sessions.client(slot).filter(|client| client.is_tunnelled());
+        let client = self.sessions.get(slot).filter(|client| client.is_tunnelled());
         let native = client.and_then(|client| self.options.tls_of(client.kind.native()));
         let Some((native, tls)) = native.zip(self.tls_session(slot)) else { return };
         let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
         self.budget.spend(work::SIGNATURE);
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.has_foreign_certificate = !is_trusted;
         }
     }
 
     /// A hub is asked to speak by WebSocket.
-    pub(crate) fn ask_for_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
+    pub(crate) fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire.add_layers();
         }
         self.upgrades.0.insert(slot, Vec::new());
-        self.write(slot, |out| out.extend_from_slice(&wishes.request(key)));
+        self.send(slot, |out| out.extend_from_slice(&wishes.request(key)));
     }
 
     /// Bytes of a hub's answer came in.
-    fn received_answer(
+    fn received_upgrade_response(
         &mut self,
         slot: ConnSlot,
         wishes: &ClientHandshake,
@@ -163,7 +164,7 @@ impl Engine {
         if let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut()) {
             transport.frame(frames);
         }
-        self.open_kept(slot);
+        self.decode_buffered(slot);
     }
 
     fn log_upgrade_error(&self, slot: ConnSlot, why: &str) {
@@ -172,7 +173,7 @@ impl Engine {
 
     /// A client that has logged in may send larger messages.
     pub(crate) fn set_message_limits(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let may_be_framed =
             matches!(client.kind, ConnectionKind::WebSocket | ConnectionKind::MqttWebSocket);
         if (may_be_framed || client.kind.is_leaf())

@@ -47,7 +47,7 @@ impl Engine {
             self.send_error(slot, error);
         }
         self.on_closing(slot, end);
-        self.withdraw(slot);
+        self.remove_session(slot);
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
         link.closing = Closing::Draining;
@@ -70,8 +70,8 @@ impl Engine {
     }
 
     /// Takes the client's session out, and its subscriptions.
-    fn withdraw(&mut self, slot: ConnSlot) {
-        let Some(mut client) = self.sessions.remove_client(slot) else {
+    fn remove_session(&mut self, slot: ConnSlot) {
+        let Some(mut client) = self.sessions.remove(slot) else {
             return conn::route::unregister(self, slot);
         };
         self.rechecks.forget(slot);
@@ -95,8 +95,8 @@ impl Engine {
         }
     }
 
-    pub(crate) fn remember_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
-        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.client(slot)) else {
+    pub(crate) fn record_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
+        let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
             return;
         };
         let label = self.label(client);
@@ -107,7 +107,7 @@ impl Engine {
             };
             tracing::info!("{label} - Leafnode connection closed: {reason}{remote}");
         } else if client.kind.is_gateway() {
-            let name = client.about.as_ref().map_or("", |about| &about.name);
+            let name = client.metadata.as_ref().map_or("", |metadata| &metadata.name);
             let remote = if name.is_empty() { "" } else { " - Remote: " };
             tracing::info!("{label} - Gateway connection closed: {reason}{remote}{name}");
             return;
@@ -174,7 +174,7 @@ impl Engine {
     /// Closes clients, as many as are `left` to close, and counts them down. Routes and gateways stay.
     pub(crate) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
         let is_client = |slot: ConnSlot| {
-            self.sessions.client(slot).is_some_and(|client| !client.kind.is_gateway())
+            self.sessions.get(slot).is_some_and(|client| !client.kind.is_gateway())
         };
         let open: Vec<ConnSlot> = self
             .links

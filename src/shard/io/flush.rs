@@ -79,7 +79,7 @@ impl Engine {
             self.settle_overflowed();
         }
         self.share_pending();
-        let is_awaited = self.backpressure.is_awaited() || self.latency.is_one_to_be_timed();
+        let is_awaited = self.backpressure.is_awaited() || self.latency.should_sample();
         self.sends.has_sequel |= self.sends.count > 0 && is_awaited;
     }
 
@@ -117,7 +117,7 @@ impl Engine {
             return self.advance_closing(slot, false);
         }
         if link.awaits_writable() {
-            return self.await_room(token);
+            return self.await_writable(token);
         }
         let has_room = std::mem::take(&mut link.send) == SendState::Writable;
         let is_rest = link.queue.has_partial_batch();
@@ -151,7 +151,7 @@ impl Engine {
     }
 
     /// The bytes that leave next are chosen when the socket has room for them.
-    fn await_room(&mut self, token: Token) {
+    fn await_writable(&mut self, token: Token) {
         let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
         link.batch_at = self.now;

@@ -10,7 +10,7 @@ use ring::Token;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{self, CARRIED_MAX, Disconnect, PartialPayload, ReadState, Waiting};
+use crate::conn::{self, DetachedInput, Disconnect, INLINE_MESSAGE_MAX, PartialPayload, ReadState};
 use crate::proto::client;
 use crate::proto::encode::{self, CRLF};
 use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
@@ -54,14 +54,15 @@ impl ReadMemory {
     /// Memory with room for a whole piece, for this many waiting bytes; `None` where they are few and no
     /// such memory is free.
     fn input(&mut self, len: usize) -> Option<Vec<u8>> {
-        let made = || (len > CARRIED_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
+        let made =
+            || (len > INLINE_MESSAGE_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
         self.inputs.pop().or_else(made)
     }
 }
 
 /// The connections that a turn's bytes came by.
 #[derive(Default)]
-pub(crate) struct Heard {
+pub(crate) struct InputSources {
     /// Clients under TLS.
     encrypted: bool,
     /// All others.
@@ -72,8 +73,8 @@ impl Engine {
     /// Whether this turn's bytes came from clients under TLS alone, for whom the ring does not poll: they have chosen
     /// safety before the last microseconds.
     #[must_use]
-    pub const fn has_heard_only_encrypted(&self) -> bool {
-        self.heard.encrypted && !self.heard.others
+    pub const fn received_only_tls(&self) -> bool {
+        self.input_sources.encrypted && !self.input_sources.others
     }
 
     /// Bytes came in over a connection.
@@ -92,19 +93,19 @@ impl Engine {
         }
         // Routes bring the messages of all kinds of clients.
         if is_encrypted && !self.sessions.is_route(slot) {
-            self.heard.encrypted = true;
+            self.input_sources.encrypted = true;
         } else {
-            self.heard.others = true;
+            self.input_sources.others = true;
         }
         if self.proxied.awaits(slot) {
             let Some(rest) = self.read_proxy_header(slot, bytes) else { return };
-            return self.received_behind_header(token, is_wrapped, &rest);
+            return self.received_after_header(token, is_wrapped, &rest);
         }
-        self.received_behind_header(token, is_wrapped, bytes);
+        self.received_after_header(token, is_wrapped, bytes);
     }
 
     /// Bytes came in that are the client's own.
-    fn received_behind_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
+    fn received_after_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
         }
@@ -120,7 +121,7 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         // An answer to a PING says that the client is there, which is what the next one asks again.
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
-            publisher.heard_at = self.now;
+            publisher.last_read_at = self.now;
         }
         if !publisher.is_paused() && self.budget.is_turn_over() {
             self.await_turn(slot);
@@ -130,9 +131,9 @@ impl Engine {
             return self.finish_read(slot, Ok(()));
         }
         self.begin_publisher();
-        let used = match self.sessions.publisher(slot).map_or(0, |it| it.input.waiting()) {
+        let used = match self.sessions.publisher(slot).map_or(0, |it| it.input.buffered()) {
             0 => self.read_ops(slot, bytes),
-            _ => self.read_cut(slot, bytes),
+            _ => self.read_continuation(slot, bytes),
         };
         let outcome = used.map(|used| self.keep_rest(slot, &bytes[used..]));
         self.finish_read(slot, outcome);
@@ -161,7 +162,7 @@ impl Engine {
 
     /// Completes the operation that the last read cut, from the front of `bytes`, and goes on behind it.
     /// Returns how many bytes were used.
-    fn read_cut(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
+    fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
         let mut waiting = publisher.input.take();
         let mut taken = 0;
@@ -197,11 +198,12 @@ impl Engine {
         let size = len - CRLF.len();
         if rest.len() > size {
             // The last byte is missing; what is there must be right already.
-            client::payload_end(&rest[size..])
-                .map_err(|error| self.refuse_end(slot, error, line.len() + size, &rest[size..]))?;
+            client::payload_end(&rest[size..]).map_err(|error| {
+                self.reject_payload_end(slot, error, line.len() + size, &rest[size..])
+            })?;
         }
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
-        if line.len() + len <= CARRIED_MAX {
+        if line.len() + len <= INLINE_MESSAGE_MAX {
             return Ok(0);
         }
         let mut body = self.links.pool.shared(len);
@@ -224,11 +226,12 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
         let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
         let used = bytes.len() - partial.take(bytes).len();
-        if !partial.is_whole() {
+        if !partial.is_complete() {
             // The last byte may be missing; what is there must be right already.
-            let (behind, at) = (partial.behind(), partial.line.len() + partial.len - CRLF.len());
-            let checked = client::payload_end(behind)
-                .map_err(|error| self.refuse_end(slot, error, at, behind));
+            let (terminator, at) =
+                (partial.terminator(), partial.line.len() + partial.len - CRLF.len());
+            let checked = client::payload_end(terminator)
+                .map_err(|error| self.reject_payload_end(slot, error, at, terminator));
             if let Some(publisher) = self.sessions.publisher_mut(slot) {
                 publisher.input.partial = Some(partial);
             }
@@ -269,22 +272,22 @@ impl Engine {
     pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
         match outcome {
             Err(end) => self.close(slot, end),
-            Ok(()) if self.sessions.is_behind(slot) => self.limit_waiting(slot),
+            Ok(()) if self.sessions.is_behind(slot) => self.limit_buffered_input(slot),
             Ok(()) => {}
         }
         self.settle_overflowed();
     }
 
     /// Stops receiving from a connection for which much waits already.
-    fn limit_waiting(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client(slot) else {
+    fn limit_buffered_input(&mut self, slot: ConnSlot) {
+        let Some(client) = self.sessions.get(slot) else {
             return conn::route::limit_buffered_input(self, slot);
         };
         if client.state.leaf().is_some_and(|leaf| leaf.is_switching) {
             conn::leaf::start_compression(self, slot);
             return;
         }
-        let (is_open, waiting) = (client.is_open(), client.publisher.input.waiting());
+        let (is_open, waiting) = (client.is_open(), client.publisher.input.buffered());
         if !is_open
             && waiting > 0
             && let Err(end) = self.reject_plaintext(slot)
@@ -309,13 +312,13 @@ impl Engine {
     fn keep(&mut self, slot: ConnSlot, bytes: &[u8]) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         let input = &mut publisher.input;
-        if !input.has_room(bytes.len())
-            && let Some(memory) = self.memory.input(input.waiting() + bytes.len())
+        if !input.has_capacity(bytes.len())
+            && let Some(memory) = self.memory.input(input.buffered() + bytes.len())
         {
             let small = input.move_to(memory);
             self.links.pool.recycle_block(small);
         }
-        input.keep(bytes);
+        input.append(bytes);
     }
 
     /// Keeps the bytes behind the last operation that was carried out.
@@ -326,12 +329,12 @@ impl Engine {
         if self.sessions.is_paused(slot) {
             self.keep(slot, rest);
         } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            publisher.input.keep(rest);
+            publisher.input.append(rest);
         }
     }
 
     /// Puts back bytes that were looked at, but for the first `used` of them.
-    fn put_back(&mut self, slot: ConnSlot, waiting: Waiting, used: usize) {
+    fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
             && self.memory.inputs.len() < SPARE_INPUTS

@@ -112,7 +112,7 @@ impl Engine {
     /// Receives more from a connection that has waited, or ends it if it has sent its last byte.
     pub(crate) fn receive_next(&mut self, slot: ConnSlot) {
         if !self.sessions.is_paused(slot) {
-            self.open_kept(slot);
+            self.decode_buffered(slot);
         }
         let Some(publisher) = self.sessions.publisher(slot) else { return };
         let has_ended = publisher.has_ended;

@@ -4,7 +4,7 @@ use crate::base::close::ErrorText;
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::base::limits;
 use crate::base::subject::Subject;
-use crate::conn::{self, Introduction, PauseReason, round_trip};
+use crate::conn::{self, HandshakeProgress, PauseReason, round_trip};
 use crate::proto::encode::{self, Violation};
 use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
@@ -18,14 +18,14 @@ impl Engine {
     /// servers where that is configured.
     pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
         if std::mem::take(&mut client.touched_cluster) {
             // Its own routes are one more shard to wait for.
             concerned = self.mail.others() | ShardSet::of(self.mail.shard);
             client.publisher.pause(PauseReason::Barrier(concerned));
             self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
-            self.ask_routes(BarrierWaiter { shard: self.mail.shard, token });
+            self.begin_cluster_barrier(BarrierWaiter { shard: self.mail.shard, token });
         } else if concerned.is_empty() {
             self.pong(slot);
         } else {
@@ -36,19 +36,19 @@ impl Engine {
 
     /// Answers a PING, before which everything has been done.
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
-        self.trace_answer(slot, "PONG");
-        self.reply(slot, encode::PONG);
-        let Some(client) = self.sessions.client_mut(slot) else { return };
-        if client.introduction == Introduction::Connected {
-            client.introduction = Introduction::Answered;
-            if client.options.later_info {
+        self.trace_control(slot, "PONG");
+        self.send_static(slot, encode::PONG);
+        let Some(client) = self.sessions.get_mut(slot) else { return };
+        if client.handshake == HandshakeProgress::Connected {
+            client.handshake = HandshakeProgress::Complete;
+            if client.options.async_info {
                 conn::client::send_account_info(self, slot);
             }
         }
     }
 
     pub(crate) fn on_pong(&mut self, slot: ConnSlot) {
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         client.pings.outstanding = 0;
         if client.pings.sent_at > ring::Time::ZERO {
             client.pings.rtt = round_trip(self.now - client.pings.sent_at);
@@ -57,21 +57,21 @@ impl Engine {
 
     /// Says `+OK` to a client that wants it.
     pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
-        if self.sessions.client(slot).is_some_and(|client| client.options.verbose) {
-            self.trace_answer(slot, "OK");
-            self.reply(slot, encode::OK);
+        if self.sessions.get(slot).is_some_and(|client| client.options.verbose) {
+            self.trace_control(slot, "OK");
+            self.send_static(slot, encode::OK);
         }
     }
 
     /// Sends a peer bytes of the program itself.
-    pub(crate) fn reply(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
+    pub(crate) fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
         if let Some((link, pool)) = self.links.writer(slot) {
             link.control_queue().push_static(pool, bytes);
         }
     }
 
     /// Sends a peer a short answer.
-    pub(crate) fn write(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
+    pub(crate) fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some((link, pool)) = self.links.writer(slot) {
             link.control_queue().write(pool, ANSWER_LEN, write);
         }
@@ -88,7 +88,7 @@ impl Engine {
         self.log_violation(slot, violation, sid);
         self.trace_violation(slot, violation);
         if !self.is_mqtt(slot) {
-            self.write(slot, |out| encode::violation(out, violation));
+            self.send(slot, |out| encode::violation(out, violation));
         }
     }
 

@@ -19,7 +19,7 @@ use crate::shard::Engine;
 
 /// A shard's part of JetStream.
 #[derive(Default)]
-pub(crate) struct Storing {
+pub(crate) struct JetStreamHost {
     /// They are not in their place while they handle messages.
     jetstream: Option<Box<JetStream>>,
     inbox: Inbox,
@@ -47,7 +47,7 @@ fn is_request(message: &Delivered) -> bool {
     message.subject.starts_with(b"$JS.API.")
 }
 
-impl Storing {
+impl JetStreamHost {
     /// When something of it is due.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.jetstream.as_ref()?.next_deadline()
@@ -84,11 +84,11 @@ impl Storing {
 impl Engine {
     /// Begins to answer requests for streams; this is the shard that has them.
     pub fn store(&mut self, jetstream: JetStream) {
-        self.storing.jetstream = Some(Box::new(jetstream));
+        self.jetstream_host.jetstream = Some(Box::new(jetstream));
         if let Some(options) = &self.options.jetstream {
-            self.storing.inbox = Inbox::new(options.inbox_limits);
+            self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
-        self.tell_jetstream_accounts();
+        self.update_jetstream_accounts();
         if self.options.jetstream.as_ref().is_none_or(|options| !options.is_grouped) {
             self.with_jetstream(|jetstream, engine| jetstream.serve(true, engine));
         }
@@ -96,13 +96,13 @@ impl Engine {
 
     /// An operation on a file is over.
     pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
-        if let Some(jetstream) = &mut self.storing.jetstream {
+        if let Some(jetstream) = &mut self.jetstream_host.jetstream {
             jetstream.complete(token, outcome);
         }
     }
 
     /// Tells which accounts there are.
-    pub(crate) fn tell_jetstream_accounts(&mut self) {
+    pub(crate) fn update_jetstream_accounts(&mut self) {
         let accounts = std::sync::Arc::clone(&self.options.accounts);
         let cluster = std::sync::Arc::clone(&self.options.cluster_name);
         self.with_jetstream(|jetstream, engine| {
@@ -112,7 +112,7 @@ impl Engine {
     }
 
     /// Queues the copies of one message that the router has made for JetStream.
-    pub(crate) fn hand_to_jetstream(&mut self, origin: &Origin<'_>) {
+    pub(crate) fn enqueue_for_jetstream(&mut self, origin: &Origin<'_>) {
         let is_shared = matches!(
             origin,
             Origin::Route { .. } | Origin::Gateway { .. } | Origin::Shard { routed: true, .. }
@@ -124,7 +124,7 @@ impl Engine {
         for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_LINE_END) {
             let account = message.account;
             message.requester.clone_from(&requester);
-            if self.storing.inbox.push(message, ingress) {
+            if self.jetstream_host.inbox.push(message, ingress) {
                 self.router.load.congested = Some(account);
             }
         }
@@ -132,7 +132,7 @@ impl Engine {
 
     /// Makes a publisher wait for the congested queue of `account`.
     pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
-        if self.storing.inbox.throttle(publisher, account) {
+        if self.jetstream_host.inbox.throttle(publisher, account) {
             self.notify_throttled(publisher, true);
         }
     }
@@ -147,9 +147,9 @@ impl Engine {
     }
 
     fn respond_to_rejected(&mut self, jetstream: &mut JetStream) {
-        for message in self.storing.inbox.take_rejected() {
-            if self.storing.quiet_until <= self.now {
-                self.storing.quiet_until = self.now + WARNING_INTERVAL;
+        for message in self.jetstream_host.inbox.take_rejected() {
+            if self.jetstream_host.quiet_until <= self.now {
+                self.jetstream_host.quiet_until = self.now + WARNING_INTERVAL;
                 tracing::warn!(
                     "JetStream is rejecting messages of account {}: its queue has reached \
                      max_buffered_msgs or max_buffered_size",
@@ -176,20 +176,20 @@ impl Engine {
 
     /// JetStream sends by way of the engine, so it stands beside it meanwhile.
     fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
-        if let Some(mut jetstream) = self.storing.jetstream.take() {
+        if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
             act(&mut jetstream, self);
-            self.storing.jetstream = Some(jetstream);
+            self.jetstream_host.jetstream = Some(jetstream);
         }
     }
 
     /// Stores and delivers what the turn has brought, and does what is due.
     pub(crate) fn run_jetstream(&mut self) {
-        let Some(mut jetstream) = self.storing.jetstream.take() else { return };
+        let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
         jetstream.begin_turn(self.now);
         if self.has_delivered() {
-            self.storing.steps_until = self.now + STEPS_FOR;
+            self.jetstream_host.steps_until = self.now + STEPS_FOR;
         }
-        while let Some(message) = self.storing.inbox.pop_replication() {
+        while let Some(message) = self.jetstream_host.inbox.pop_replication() {
             jetstream.handle(message, self);
         }
         self.respond_to_rejected(&mut jetstream);
@@ -197,27 +197,27 @@ impl Engine {
         // answers have cost as much as a turn may.
         let before = self.router.work;
         let (mut looked, mut budget) = (0, self.options.work_a_turn);
-        for _ in 0..self.storing.step(self.now).min(BACKLOG) {
-            let Some(message) = self.storing.inbox.pop(|it| jetstream.is_blocked(it)) else {
+        for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
+            let Some(message) = self.jetstream_host.inbox.pop(|it| jetstream.is_blocked(it)) else {
                 break;
             };
             jetstream.handle(message, self);
             looked += jetstream.take_visits();
-            if self.storing.inbox.len() > 2 * BACKLOG {
+            if self.jetstream_host.inbox.len() > 2 * BACKLOG {
                 budget += CATCH_UP_WORK;
             }
             if self.router.work.saturating_sub(before) + looked > budget {
                 break;
             }
         }
-        self.storing.inbox.end_quantum();
-        for publisher in self.storing.inbox.take_released() {
+        self.jetstream_host.inbox.end_quantum();
+        for publisher in self.jetstream_host.inbox.take_released() {
             self.notify_throttled(publisher, false);
         }
         jetstream.end_turn(self);
         jetstream.take_visits();
         jetstream.take_ops(self.now, &mut self.ops);
-        self.storing.jetstream = Some(jetstream);
+        self.jetstream_host.jetstream = Some(jetstream);
     }
 }
 
@@ -252,7 +252,7 @@ impl Outside for Engine {
         self.router.load.clear();
         let delivery = self.publish_internal(message);
         let fills_inbox =
-            self.router.load.congested.is_some_and(|it| self.storing.inbox.is_full(it));
+            self.router.load.congested.is_some_and(|it| self.jetstream_host.inbox.is_full(it));
         if delivery.has_no_recipient() {
             Sent::Nobody
         } else if fills_inbox || self.router.load.all_slow() {
@@ -294,13 +294,17 @@ mod tests {
                 inbox.push(message.clone(), Ingress::Local);
             }
         };
-        let mut storing = Storing::default();
-        fill(&mut storing.inbox, 1000);
-        assert_eq!(storing.step(now), 1000, "nobody waits");
-        storing.steps_until = now + STEPS_FOR;
-        assert_eq!(storing.step(now), STEP);
-        assert_eq!(storing.step(now + STEPS_FOR), 1000, "the others have gone");
-        fill(&mut storing.inbox, WAITING_MAX + 1);
-        assert_eq!(storing.step(now), WAITING_MAX + 1, "what publishers can feed has a bound");
+        let mut jetstream_host = JetStreamHost::default();
+        fill(&mut jetstream_host.inbox, 1000);
+        assert_eq!(jetstream_host.step(now), 1000, "nobody waits");
+        jetstream_host.steps_until = now + STEPS_FOR;
+        assert_eq!(jetstream_host.step(now), STEP);
+        assert_eq!(jetstream_host.step(now + STEPS_FOR), 1000, "the others have gone");
+        fill(&mut jetstream_host.inbox, WAITING_MAX + 1);
+        assert_eq!(
+            jetstream_host.step(now),
+            WAITING_MAX + 1,
+            "what publishers can feed has a bound"
+        );
     }
 }

@@ -123,7 +123,7 @@ impl Engine {
     }
 
     fn permissions_of(&self, sender: Sender) -> Option<&Permissions> {
-        self.sessions.client(sender.slot)?.permissions.as_deref()
+        self.sessions.get(sender.slot)?.permissions.as_deref()
     }
 
     /// Whether a subject is closed to this kind of connection.
@@ -132,7 +132,7 @@ impl Engine {
         if !policy.principal.may_address(account, subject) {
             return true;
         }
-        let Some(leaf) = self.sessions.client(slot).and_then(|it| it.state.leaf()) else {
+        let Some(leaf) = self.sessions.get(slot).and_then(|it| it.state.leaf()) else {
             // As in nats-server, system users may address its Raft groups.
             return subject::is_reserved(subject)
                 && !(account == AccountId::SYSTEM && subject::is_of_consensus(subject));

@@ -15,7 +15,7 @@ use ring::Token;
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::conn::route::RoutePhase;
-use crate::conn::{CARRIED_MAX, Disconnect, HeaderSupport};
+use crate::conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use crate::proto::encode::CRLF;
 use crate::proto::route::{self, RouteOp};
@@ -37,7 +37,7 @@ impl Engine {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Large ones have a block each. Where messages may be dropped, each is looked at by itself.
-        if !last.simple || last.size as usize > CARRIED_MAX || self.router.drop_for_slow {
+        if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
             return 0;
         }
         if !self.router.replies.is_empty() && self.router.has_way(last) {
@@ -87,7 +87,7 @@ impl Engine {
         account: AccountId,
         bytes: &'a [u8],
     ) -> Option<PublishTemplate<'a>> {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             let except = (!client.options.echo).then_some(slot);
             return match client::next(bytes, self.options.limits.max_control_line) {
                 client::Step::Op { op: ClientOp::Publish(publish), .. } => {
@@ -112,7 +112,7 @@ impl Engine {
     }
 
     pub(crate) fn publish_limits(&self, slot: ConnSlot) -> PublishLimits {
-        let client = self.sessions.client(slot);
+        let client = self.sessions.get(slot);
         let headers = client.is_some_and(|client| client.options.headers != HeaderSupport::No);
         let own = client.and_then(|client| client.limits.payload).unwrap_or(u32::MAX);
         PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
@@ -185,7 +185,7 @@ impl Engine {
             self.end_exhausted(id);
         }
         if !self.router.inbox.is_empty() {
-            self.hand_over_inbox(message);
+            self.dispatch_internal(message);
         }
         delivery
     }
@@ -208,7 +208,7 @@ impl Engine {
 
     /// A line end must stand behind a payload; the operation has had `at` bytes before.
     #[inline]
-    pub(crate) fn check_end(
+    pub(crate) fn check_payload_end(
         &self,
         slot: ConnSlot,
         at: usize,
@@ -217,20 +217,21 @@ impl Engine {
         match client::payload_end(behind) {
             Ok(true) => Ok(()),
             Ok(false) | Err(_) => {
-                Err(self.refuse_end(slot, ParseError::UnknownOperation, at, behind))
+                Err(self.reject_payload_end(slot, ParseError::UnknownOperation, at, behind))
             }
         }
     }
 
     /// Copies a body that is large into a block.
     fn share(&mut self, body: &[u8]) -> Option<Arc<Vec<u8>>> {
-        let mut block = (body.len() > CARRIED_MAX).then(|| self.links.pool.shared(body.len()))?;
+        let mut block =
+            (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.shared(body.len()))?;
         Arc::get_mut(&mut block)?.extend_from_slice(body);
         Some(block)
     }
 
     /// Keeps the control line of a message in an account; without one, the message is not a plain one.
-    pub(crate) fn remember_line(
+    pub(crate) fn cache_line(
         &mut self,
         slot: ConnSlot,
         line: &[u8],
@@ -240,7 +241,7 @@ impl Engine {
         let is_comparable = line.len() <= LINE_COMPARED_MAX && self.options.trace.is_none();
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         let Some(account) = account.filter(|_| is_comparable) else {
-            return publisher.forget_last_publish();
+            return publisher.invalidate_publish_cache();
         };
         let last = publisher.last_publish.get_or_insert_default();
         if !last.is(line) {
@@ -252,9 +253,9 @@ impl Engine {
     pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
         self.counters.in_msgs += messages;
         self.counters.in_bytes += bytes;
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.publisher.count_in(messages, bytes);
-            self.tallies.of(client.account).count_in(messages, bytes);
+            self.account_counters.of(client.account).count_in(messages, bytes);
         } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.count_in(messages, bytes);
         }
@@ -264,7 +265,7 @@ impl Engine {
     fn count_out(&mut self, account: AccountId, messages: u64, bytes: u64) {
         self.counters.out_msgs += messages;
         self.counters.out_bytes += bytes;
-        self.tallies.of(account).count_out(messages, bytes);
+        self.account_counters.of(account).count_out(messages, bytes);
     }
 
     /// Counts messages that other servers got, and the bytes of their headers and payloads.

@@ -10,11 +10,11 @@ impl Engine {
     /// The subject that a client's message gets instead of its own, if its account has a mapping for it.
     #[cold]
     pub(crate) fn map_subject(&mut self, slot: ConnSlot, subject: &[u8]) -> Option<SubjectBuf> {
-        let account = self.sessions.client(slot)?.account;
+        let account = self.sessions.get(slot)?.account;
         let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
         if let Some(publisher) = self.sessions.publisher_mut(slot) {
             // The next message with this line may get another subject.
-            publisher.forget_last_publish();
+            publisher.invalidate_publish_cache();
         }
         mapping.apply(subject, &self.options.cluster_name, &mut self.random).unwrap_or_else(
             |error| {

@@ -178,7 +178,7 @@ impl Engine {
             && let Some(index) = self.traces.open.iter().position(|it| it.account == account)
             && let Some(oldest) = self.traces.open.remove(index)
         {
-            self.tell_trace(oldest);
+            self.emit_trace(oldest);
         }
         self.traces.last = self.traces.last.wrapping_add(1).max(UNHEARD + 1);
         let number = self.traces.last;
@@ -203,7 +203,7 @@ impl Engine {
     /// Tells that a client's message is too large to go any further, if its headers have come.
     pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
         let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let sender = Sender { slot, account: client.account, policy: Policy::CLIENT };
         let request = TraceRequest { subject: publish.subject, headers, size: publish.size };
         if let TraceDecision::Publish(traced) = self.start_trace(sender, &request) {
@@ -262,7 +262,7 @@ impl Engine {
             let subscription = self.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let (Owner::Client(slot) | Owner::Import(slot)) = subscription.owner else { continue };
-            let Some(client) = self.sessions.client(slot) else { continue };
+            let Some(client) = self.sessions.get(slot) else { continue };
             let acc = self.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
                 steps.push(Step::Export { ts: self.now, acc: acc.clone(), to: text(subject) });
@@ -311,11 +311,11 @@ impl Engine {
         if self.traces.open[place].missing == 0
             && let Some(open) = self.traces.open.remove(place)
         {
-            self.tell_trace(open);
+            self.emit_trace(open);
         }
     }
 
-    fn tell_trace(&mut self, open: Open) {
+    fn emit_trace(&mut self, open: Open) {
         let Open { account, listener, mut steps, .. } = open;
         self.traces.counts.entry(account).and_modify(|count| *count -= 1);
         match listener {
@@ -352,7 +352,7 @@ impl Engine {
             let name = route.registration.as_ref().map(|it| it.remote_name.to_string());
             return Peer { kind: Peer::ROUTE, cid: route.rid, name: name.unwrap_or_default() };
         }
-        let Some(client) = self.sessions.client(slot) else {
+        let Some(client) = self.sessions.get(slot) else {
             return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
         };
         let kind = match client.state {
@@ -360,7 +360,8 @@ impl Engine {
             ProtocolState::Gateway(_) => Peer::GATEWAY,
             ProtocolState::None | ProtocolState::Mqtt(_) => Peer::CLIENT,
         };
-        let name = client.about.as_ref().map(|about| about.name.to_string()).unwrap_or_default();
+        let name =
+            client.metadata.as_ref().map(|metadata| metadata.name.to_string()).unwrap_or_default();
         Peer { kind, cid: client.cid, name }
     }
 }

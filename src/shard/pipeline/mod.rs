@@ -27,7 +27,7 @@ use crate::routing::router::{Delivery, Message, Origin};
 
 use self::authorize::Denial;
 use super::Engine;
-use super::accounts::request_info::Told;
+use super::accounts::request_info::Disclosure;
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
@@ -99,7 +99,7 @@ impl Engine {
                 Some(headers::without(message.body, message.header_len?, headers::REQUEST_INFO))
             }
             Trust::Leaf => {
-                let told = Told::Account { by: sender.account };
+                let told = Disclosure::Account { by: sender.account };
                 Some(self.with_request_info(sender.slot, message, told))
             }
             Trust::Hub | Trust::Peer => None,
@@ -128,7 +128,7 @@ impl Engine {
         } else {
             message
         };
-        let is_pedantic = self.sessions.client(slot).is_some_and(|it| it.options.pedantic);
+        let is_pedantic = self.sessions.get(slot).is_some_and(|it| it.options.pedantic);
         if is_pedantic && !subject::is_valid_literal(named) {
             self.refuse(slot, ErrorText::InvalidPublishSubject);
         }
@@ -149,7 +149,7 @@ impl Engine {
     fn reject(&mut self, sender: Sender, message: &Message<'_>, denial: Denial<'_>) -> Ingested {
         // A repeated control line skips the pipeline, so only authorized lines stay cached.
         if let Some(publisher) = self.sessions.publisher_mut(sender.slot) {
-            publisher.forget_last_publish();
+            publisher.invalidate_publish_cache();
         }
         let (Denial::Permission(violation) | Denial::Rule(violation)) = denial;
         self.note_violation(message.traced, violation);
@@ -194,9 +194,7 @@ impl Engine {
 
     /// Whether a client has opted in to status 503 for requests without a responder.
     pub(super) fn wants_no_responders(&self, slot: ConnSlot) -> bool {
-        self.sessions
-            .client(slot)
-            .is_some_and(|it| it.options.headers == HeaderSupport::NoResponders)
+        self.sessions.get(slot).is_some_and(|it| it.options.headers == HeaderSupport::NoResponders)
     }
 
     /// Delivers a message from a route or gateway.

@@ -219,7 +219,7 @@ impl Engine {
             let publisher = PublisherId { shard: self.mail.shard, token: self.links.token(slot) };
             self.throttle(publisher, account);
         }
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         // By a gateway come the messages of many publishers: they do not wait for a client of one of them.
         let waits_for_room = client.kind.is_gateway();
         let throttled = &self.backpressure.throttled;
@@ -277,7 +277,7 @@ impl Engine {
             | PauseReason::JetStreamBacklog
             | PauseReason::Login
             | PauseReason::Barrier(_)
-            | PauseReason::Streams
+            | PauseReason::JetStream
             | PauseReason::ControlPlane => (&[], false),
         };
         let low_bandwidth = |link: &Link| link.low_bandwidth().is_some();
@@ -288,7 +288,7 @@ impl Engine {
         if let Some(link) = self.links.at_mut(slot).filter(|_| goes_narrow) {
             link.receive_mode = ReceiveMode::LowBandwidth;
         }
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.publisher.pause(reason);
             client.stalls += 1;
         }
@@ -326,7 +326,7 @@ impl Engine {
     /// A publisher was looked at and still waits. Its recipients may have caught up meanwhile, and be slow
     /// again because of others: their next progress counts, too.
     fn await_progress_again(&mut self, publisher: Token) {
-        let client = self.sessions.client(ConnSlot::of(publisher));
+        let client = self.sessions.get(ConnSlot::of(publisher));
         if let Some(PauseReason::SlowRecipients { slow, .. } | PauseReason::FullRoutes(slow)) =
             client.and_then(|client| client.publisher.pause_reason())
         {
@@ -335,7 +335,7 @@ impl Engine {
     }
 
     fn may_resume(&self, publisher: Token) -> bool {
-        let Some(client) = self.sessions.client(ConnSlot::of(publisher)) else { return true };
+        let Some(client) = self.sessions.get(ConnSlot::of(publisher)) else { return true };
         match client.publisher.pause_reason() {
             Some(PauseReason::FullMemory) => !self.is_over_memory(),
             Some(PauseReason::JetStreamBacklog) => {
@@ -355,7 +355,7 @@ impl Engine {
             Some(
                 PauseReason::Login
                 | PauseReason::Barrier(_)
-                | PauseReason::Streams
+                | PauseReason::JetStream
                 | PauseReason::ControlPlane,
             ) => false,
             None => true,
@@ -445,7 +445,7 @@ impl Engine {
         if !self.links.is_live(publisher) {
             return;
         }
-        if let Some(client) = self.sessions.client_mut(ConnSlot::of(publisher)) {
+        if let Some(client) = self.sessions.get_mut(ConnSlot::of(publisher)) {
             if slow {
                 client.slow_shards.insert(from);
             } else {
@@ -458,7 +458,7 @@ impl Engine {
     /// Closes the recipients for which more bytes wait than may.
     pub(crate) fn settle_overflowed(&mut self) {
         while let Some(slot) = self.router.overflowed.pop() {
-            let client = self.sessions.client(slot).filter(|_| self.links.is_open(slot));
+            let client = self.sessions.get(slot).filter(|_| self.links.is_open(slot));
             if let Some(client) = client {
                 let (label, max) = (self.label(client), self.options.outbound.max_pending);
                 tracing::info!("{label} - Slow Consumer Detected: MaxPending of {max} Exceeded");
@@ -477,7 +477,7 @@ impl Engine {
     }
 
     /// Bytes of a connection must have left by now.
-    pub(crate) fn write_due(&mut self, token: Token) {
+    pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.get_mut(token) else { return };
         link.timed = false;
@@ -493,7 +493,7 @@ impl Engine {
             return self.timers.schedule(self.now + (deadline - waited), token, Timer::Write);
         }
         let (chunks, bytes) = (link.chunks(), link.pending_bytes());
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             tracing::info!(
                 "{} - Slow Consumer Detected: WriteDeadline of {deadline:?} exceeded with {chunks} \
                  chunks of {bytes} total bytes.",
@@ -505,7 +505,7 @@ impl Engine {
 
     /// Closes a connection that does not take what waits for it.
     fn close_slow(&mut self, slot: ConnSlot, reason: CloseReason) {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             match client.kind {
                 ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
                     self.counters.slow_consumers_leafs += 1
@@ -516,7 +516,7 @@ impl Engine {
                 _ => self.counters.slow_consumers_clients += 1,
             }
             if !client.kind.is_gateway() {
-                self.tallies.of(client.account).slow_consumers += 1;
+                self.account_counters.of(client.account).slow_consumers += 1;
             }
         } else {
             self.counters.slow_consumers_routes += 1;

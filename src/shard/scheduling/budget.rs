@@ -39,7 +39,7 @@ pub(crate) struct Budget {
     /// Messages that had been delivered when the turn began.
     delivered_before: u64,
     /// Long work was put off in the turn before.
-    has_given_way: bool,
+    has_yielded: bool,
 }
 
 /// Pieces that a turn brings without growing the list of them: as many as the ring has buffers for.
@@ -57,7 +57,7 @@ impl Budget {
             waiting: VecDeque::with_capacity(PIECES_USUAL),
             pieces: Vec::with_capacity(PIECES_USUAL),
             delivered_before: 0,
-            has_given_way: false,
+            has_yielded: false,
         }
     }
 
@@ -150,19 +150,19 @@ impl Engine {
 
     /// Whether bulk and streams are for the next turn, so that what small pieces have led to leaves at once. Never
     /// twice in a row.
-    pub(crate) fn gives_way(&mut self) -> bool {
+    pub(crate) fn should_yield(&mut self) -> bool {
         let has_bulk = !self.budget.is_empty() || !self.budget.pieces.is_empty();
-        let has_long_work = has_bulk || self.storing.has_messages();
-        let gives_way = has_long_work && !self.budget.has_given_way && self.has_delivered();
-        self.budget.has_given_way = gives_way;
-        if gives_way {
-            self.put_off_bulk();
+        let has_long_work = has_bulk || self.jetstream_host.has_messages();
+        let should_yield = has_long_work && !self.budget.has_yielded && self.has_delivered();
+        self.budget.has_yielded = should_yield;
+        if should_yield {
+            self.defer_bulk();
         }
-        gives_way
+        should_yield
     }
 
     /// Has the bulk of this turn wait in line. It is copied, because the ring wants its buffers back.
-    fn put_off_bulk(&mut self) {
+    fn defer_bulk(&mut self) {
         self.budget.left = 0;
         let mut pieces = std::mem::take(&mut self.budget.pieces);
         for (token, bytes) in pieces.drain(..) {
@@ -198,7 +198,7 @@ impl Engine {
             let len = bytes.len();
             drop(bytes);
             if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
-                self.fit_next_piece(ConnSlot::of(token), len);
+                self.size_next_receive(ConnSlot::of(token), len);
                 self.arm_unless_paused(ConnSlot::of(token));
             }
         }
@@ -208,10 +208,10 @@ impl Engine {
 
     /// A share was enough for a part of a piece: the next one is not longer than that. Or for all of it: the
     /// next one may be longer.
-    fn fit_next_piece(&mut self, slot: ConnSlot, len: usize) {
+    fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
         let awaits_turn = |it: &&Publisher| matches!(it.state, ReadState::AwaitsTurn);
         let publisher = self.sessions.publisher(slot).filter(awaits_turn);
-        let rest = publisher.map_or(0, |publisher| publisher.input.waiting());
+        let rest = publisher.map_or(0, |publisher| publisher.input.buffered());
         if let Some(link) = self.links.at_mut(slot) {
             link.receive_mode = link.receive_mode.adapted(len, rest);
         }

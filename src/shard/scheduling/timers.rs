@@ -64,9 +64,9 @@ impl Engine {
         self.timers.schedule(self.now + soonest + spread, token, Timer::FirstPing);
     }
 
-    pub(crate) fn ping_due(&mut self, token: Token, after_connect: bool) {
+    pub(crate) fn on_ping_timer(&mut self, token: Token, after_connect: bool) {
         let slot = ConnSlot::of(token);
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         let interval = self.options.ping_interval_of(client);
         let pings = &client.pings;
         let first = pings.sent_at == Time::ZERO;
@@ -75,7 +75,7 @@ impl Engine {
             return;
         }
         // A client that was heard of needs no PING, except for the first, which measures the round trip.
-        if !first && self.now - client.publisher.heard_at < interval {
+        if !first && self.now - client.publisher.last_read_at < interval {
             client.pings.outstanding = 0;
             return self.schedule_ping(token, interval);
         }
@@ -100,12 +100,12 @@ impl Engine {
         }
         client.pings.outstanding += 1;
         client.pings.sent_at = self.now;
-        self.trace_answer(slot, "PING");
-        self.reply(slot, encode::PING);
+        self.trace_control(slot, "PING");
+        self.send_static(slot, encode::PING);
         self.schedule_ping(token, interval);
     }
 
-    pub(crate) fn linger_due(&mut self, token: Token) {
+    pub(crate) fn on_linger_timeout(&mut self, token: Token) {
         if self.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
             self.cut(ConnSlot::of(token));
         }

@@ -57,7 +57,7 @@ impl Barriers {
 
 impl Engine {
     /// Notes that a client waits for the routes of this shard.
-    pub(crate) fn ask_routes(&mut self, waiter: BarrierWaiter) {
+    pub(crate) fn begin_cluster_barrier(&mut self, waiter: BarrierWaiter) {
         self.barriers.asking.push(waiter);
     }
 
@@ -112,7 +112,7 @@ impl Engine {
             return;
         }
         let slot = ConnSlot::of(token);
-        let Some(client) = self.sessions.client_mut(slot) else { return };
+        let Some(client) = self.sessions.get_mut(slot) else { return };
         if client.publisher.end_barrier(from) {
             self.pong(slot);
             self.resume(slot);
@@ -120,7 +120,7 @@ impl Engine {
     }
 
     /// A round has had its time.
-    pub(crate) fn barrier_due(&mut self, round: Token) {
+    pub(crate) fn on_barrier_timeout(&mut self, round: Token) {
         let slot = round.index as usize;
         let is_it = |waiting: &Round| waiting.life == round.generation;
         if !self.barriers.rounds.get(slot).is_some_and(is_it) {

@@ -1,14 +1,14 @@
 //! SUB and UNSUB, and subscriptions that end by themselves.
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
-use crate::conn::Client;
+use crate::conn::Session;
 use crate::routing::router::InterestKey;
 use crate::routing::sublist::{Owner, Subscription};
 use crate::shard::Engine;
 
 impl Engine {
     /// Whether a client has as many subscriptions as it may have.
-    pub(crate) fn has_all_subscriptions(&self, client: &Client) -> bool {
+    pub(crate) fn is_at_subscription_limit(&self, client: &Session) -> bool {
         let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
         let server = Some(self.options.limits.max_subscriptions).filter(|max| *max > 0);
         client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
@@ -16,7 +16,7 @@ impl Engine {
 
     /// A client's subscription of that name.
     pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
-        self.sessions.client(slot)?.sids.find(&self.router.subscriptions, sid)
+        self.sessions.get(slot)?.sids.find(&self.router.subscriptions, sid)
     }
 
     pub(crate) fn subscribe_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, sid: &[u8]) {
@@ -30,10 +30,10 @@ impl Engine {
             max: 0,
             delivered: 0,
         });
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.sids.insert(&self.router.subscriptions, id, self.seed);
         }
-        self.tallies.of(key.account).subscriptions += 1;
+        self.account_counters.of(key.account).subscriptions += 1;
         self.announce_client(slot, key, 1);
         if !self.options.accounts.get(key.account).streams.is_empty() {
             self.subscribe_shadows(slot, id);
@@ -43,13 +43,13 @@ impl Engine {
     /// Removes a client's subscription.
     pub(crate) fn end_subscription(&mut self, slot: ConnSlot, id: SubscriptionId) {
         let Some(subscription) = self.router.unsubscribe(id) else { return };
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             self.trace_ended(client, &subscription.sid);
         }
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.sids.remove(id, &subscription.sid);
         }
-        self.tallies.of(subscription.account).subscriptions -= 1;
+        self.account_counters.of(subscription.account).subscriptions -= 1;
         self.announce_client(slot, subscription.key(), -1);
         self.unsubscribe_shadows(id);
     }
@@ -65,7 +65,7 @@ impl Engine {
     /// A client wants more, or less, of something. Its next PONG waits until others know it.
     pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
         let shards = self.announce(key, change);
-        if let Some(client) = self.sessions.client_mut(slot) {
+        if let Some(client) = self.sessions.get_mut(slot) {
             client.touched_cluster = self.options.routes.barrier;
             client.publisher.touched_shards |= shards;
         }

@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::work;
 use crate::conn::route::Route;
-use crate::conn::{self, Client};
+use crate::conn::{self, Session};
 use crate::routing::sublist::{Owner, Subscription};
 use crate::shard::Engine;
 
@@ -29,7 +29,7 @@ struct Teardown {
 /// The session of a connection that has ended.
 pub(crate) enum EndedSession {
     /// A client's.
-    Client(Box<Client>),
+    Client(Box<Session>),
     /// Another server's.
     Route {
         /// Its session.
@@ -105,7 +105,7 @@ impl Engine {
                     }
                     debug_assert!(subscription.owner == Owner::Client(*slot));
                     self.trace_ended(client, &subscription.sid);
-                    self.tallies.of(subscription.account).subscriptions -= 1;
+                    self.account_counters.of(subscription.account).subscriptions -= 1;
                     self.announce(subscription.key(), -1);
                     self.unsubscribe_shadows(id);
                 }

@@ -9,11 +9,11 @@ use crate::base::report::AccountReport;
 
 /// One count of everything for each account that had clients, by the account's number.
 #[derive(Default)]
-pub(crate) struct Tallies {
+pub(crate) struct AccountCounters {
     accounts: Vec<AccountReport>,
 }
 
-impl Tallies {
+impl AccountCounters {
     /// Returns the counts of an account's clients.
     #[inline]
     pub(crate) fn of(&mut self, account: AccountId) -> &mut AccountReport {
@@ -50,13 +50,13 @@ mod tests {
 
     #[test]
     fn only_accounts_that_did_something_are_told() {
-        let mut tallies = Tallies::default();
-        tallies.of(AccountId(3)).in_msgs += 2;
-        tallies.of(AccountId(1)).clients += 1;
-        tallies.of(AccountId(2)).clients += 1;
-        tallies.of(AccountId(2)).clients -= 1;
+        let mut account_counters = AccountCounters::default();
+        account_counters.of(AccountId(3)).in_msgs += 2;
+        account_counters.of(AccountId(1)).clients += 1;
+        account_counters.of(AccountId(2)).clients += 1;
+        account_counters.of(AccountId(2)).clients -= 1;
         let one = AccountReport { clients: 1, ..AccountReport::blank(AccountId(1)) };
         let three = AccountReport { in_msgs: 2, ..AccountReport::blank(AccountId(3)) };
-        assert_eq!(tallies.reports(), [one, three]);
+        assert_eq!(account_counters.reports(), [one, three]);
     }
 }

@@ -62,7 +62,7 @@ impl Latencies {
     }
 
     /// Whether it is time to look when a send is over, which costs a call of the kernel more.
-    pub(crate) const fn is_one_to_be_timed(&self) -> bool {
+    pub(crate) const fn should_sample(&self) -> bool {
         self.untimed >= UNTIMED_MAX
     }
 
@@ -134,15 +134,15 @@ mod tests {
         let arrived_at = latencies.send();
         latencies.end_turn(at(1000), at(1200));
         for _ in 0..UNTIMED_MAX {
-            assert!(!latencies.is_one_to_be_timed());
+            assert!(!latencies.should_sample());
             latencies.sent_at_some_time();
         }
-        assert!(latencies.is_one_to_be_timed());
+        assert!(latencies.should_sample());
         latencies.sent(at(1300), at(200));
         assert_eq!(counted(&latencies)[0], ("delivery", 1, 1100), "it waited, and is no measure");
         latencies.begin_turn(at(1400));
         latencies.sent(at(1500), arrived_at);
-        assert!(!latencies.is_one_to_be_timed());
+        assert!(!latencies.should_sample());
         let all = 1 + UNTIMED_MAX;
         assert_eq!(counted(&latencies)[0], ("delivery", 1 + all, 1100 + all * 500));
     }

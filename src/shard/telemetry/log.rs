@@ -10,7 +10,7 @@ use ring::Time;
 
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
-use crate::conn::{About, Claim, Client, Disconnect, Label, member};
+use crate::conn::{Claim, ClientMetadata, Disconnect, Label, Session, member};
 use crate::proto::client::ParseError;
 use crate::proto::encode::Violation;
 use crate::proto::quote::{Plain, Quoted};
@@ -40,27 +40,27 @@ fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
 
 impl Engine {
     /// The beginning of lines about a client.
-    pub(crate) fn label<'a>(&'a self, client: &'a Client) -> Label<'a> {
+    pub(crate) fn label<'a>(&'a self, client: &'a Session) -> Label<'a> {
         Label { client, accounts: &self.options.accounts }
     }
 
     /// Logs what a client did wrong.
     pub(crate) fn log_error(&self, slot: ConnSlot, text: impl fmt::Display) {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             tracing::error!("{} - {text}", self.label(client));
         }
     }
 
     /// Logs an event in the life of a server.
     pub(crate) fn log_notice(&self, slot: ConnSlot, text: &str) {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             tracing::info!("{} - {text}", self.label(client));
         }
     }
 
     /// Logs something about a client that matters for finding faults only.
     pub(crate) fn log_debug(&self, slot: ConnSlot, text: impl fmt::Display) {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             tracing::debug!("{} - {text}", self.label(client));
         }
     }
@@ -73,15 +73,15 @@ impl Engine {
         {
             return;
         }
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let Some(error) = reason.error() else { return };
-        let about = client.about.as_deref();
+        let metadata = client.metadata.as_deref();
         if is_full && client.has_connected() {
             let account = self.options.accounts.label(client.account);
-            let who = about.and_then(member).map_or_else(String::new, |who| format!(" - {who}"));
+            let who = metadata.and_then(member).map_or_else(String::new, |who| format!(" - {who}"));
             self.log_error(slot, format_args!("{error} - Account:{account}{who}"));
         } else if reason == CloseReason::AuthenticationFailure {
-            self.log_error(slot, format_args!("authentication error{}", Who(about)));
+            self.log_error(slot, format_args!("authentication error{}", Who(metadata)));
         } else if is_full
             || reason == CloseReason::BadClientProtocolVersion
             || reason == CloseReason::NoRespondersRequiresHeaders
@@ -117,8 +117,8 @@ impl Engine {
             Violation::Removed { subject, queue, sid } => {
                 let queue =
                     queue.map_or_else(String::new, |q| format!(" using queue {}", Quoted(q)));
-                let about = self.sessions.client(slot).and_then(|client| client.about.as_ref());
-                let user = about.map_or("", |about| &about.user);
+                let metadata = self.sessions.get(slot).and_then(|client| client.metadata.as_ref());
+                let user = metadata.map_or("", |metadata| &metadata.user);
                 let (subject, sid, user) = (Quoted(subject), Quoted(sid), Quoted(user.as_bytes()));
                 tracing::info!(
                     "Removed sub {subject}{queue} (sid {sid}) for User {user} - not authorized"
@@ -136,7 +136,7 @@ impl Engine {
 
     /// A client's line, which `bytes` begin with, is refused.
     #[cold]
-    pub(crate) fn refuse_line(
+    pub(crate) fn reject_line(
         &self,
         slot: ConnSlot,
         error: ParseError,
@@ -155,7 +155,7 @@ impl Engine {
 
     /// Something else stands behind a payload than a line end; the operation has had `at` bytes before.
     #[cold]
-    pub(crate) fn refuse_end(
+    pub(crate) fn reject_payload_end(
         &self,
         slot: ConnSlot,
         error: ParseError,
@@ -168,11 +168,11 @@ impl Engine {
 }
 
 /// The identity that a client claims, behind a dash: ` - User "ann"`.
-struct Who<'a>(Option<&'a About>);
+struct Who<'a>(Option<&'a ClientMetadata>);
 
 impl fmt::Display for Who<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.0.and_then(|about| about.claim.as_ref()) {
+        match self.0.and_then(|metadata| metadata.claim.as_ref()) {
             Some(Claim::Nkey(key)) => write!(f, " - Nkey {}", Quoted(key.as_bytes())),
             Some(Claim::User(user)) => write!(f, " - User {}", Quoted(user.as_bytes())),
             Some(Claim::Jwt(key)) => write!(f, " - JWT User {}", Quoted(key.as_bytes())),

@@ -8,7 +8,7 @@ use crate::auth::callout;
 use crate::base::close::ErrorText;
 use crate::base::ids::ConnSlot;
 use crate::base::subject::{self, Name, Subject};
-use crate::conn::Client;
+use crate::conn::Session;
 use crate::proto::encode::{self, Violation};
 use crate::proto::quote::{Plain, Quoted};
 use crate::proto::{client, redact};
@@ -44,7 +44,7 @@ impl Engine {
         if self.options.trace.is_none() {
             return;
         }
-        let Some(client) = self.sessions.client(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return };
         let Some((verb, args)) = client::verb_and_args(bytes) else { return };
         let (name, plain) = (Plain(verb), Plain(args));
         match verb {
@@ -63,7 +63,7 @@ impl Engine {
         if self.options.trace.is_none() {
             return;
         }
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             self.trace_payload_of(&self.label(client), way, body, header_len);
         }
     }
@@ -91,7 +91,7 @@ impl Engine {
     }
 
     /// Logs an answer.
-    pub(crate) fn trace_answer(&self, slot: ConnSlot, answer: &str) {
+    pub(crate) fn trace_control(&self, slot: ConnSlot, answer: &str) {
         self.trace_at(slot, format_args!("{} [{answer}]", Way::Out));
     }
 
@@ -135,7 +135,7 @@ impl Engine {
     }
 
     /// Logs that a subscription has ended.
-    pub(crate) fn trace_ended(&self, client: &Client, sid: &[u8]) {
+    pub(crate) fn trace_ended(&self, client: &Session, sid: &[u8]) {
         self.trace(client, format_args!("<-> [DELSUB {}]", Plain(sid)));
     }
 
@@ -151,7 +151,7 @@ impl Engine {
             let subscription = self.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
             let Owner::Client(slot) = subscription.owner else { continue };
-            let Some(client) = self.sessions.client(slot) else { continue };
+            let Some(client) = self.sessions.get(slot) else { continue };
             let headers = self.links.at(slot).is_some_and(|link: &Link| link.headers);
             self.trace_delivery(client, message, &subscription.sid, headers);
         }
@@ -160,7 +160,7 @@ impl Engine {
     }
 
     /// Logs a delivery as its recipient gets it.
-    fn trace_delivery(&self, client: &Client, message: &Message<'_>, sid: &[u8], headers: bool) {
+    fn trace_delivery(&self, client: &Session, message: &Message<'_>, sid: &[u8], headers: bool) {
         let header_len = message.header_len.unwrap_or(0);
         let shown_len = if headers { header_len } else { 0 };
         let body = if headers { message.body } else { &message.body[header_len as usize..] };
@@ -181,12 +181,12 @@ impl Engine {
     }
 
     fn trace_at(&self, slot: ConnSlot, text: fmt::Arguments<'_>) {
-        if let Some(client) = self.sessions.client(slot) {
+        if let Some(client) = self.sessions.get(slot) {
             self.trace(client, text);
         }
     }
 
-    fn trace(&self, client: &Client, text: fmt::Arguments<'_>) {
+    fn trace(&self, client: &Session, text: fmt::Arguments<'_>) {
         if self.options.trace.is_some() {
             tracing::trace!("{} - {text}", self.label(client));
         }

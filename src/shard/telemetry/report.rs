@@ -7,7 +7,7 @@ use crate::base::report::{
 };
 use crate::base::stats::Counters;
 use crate::base::subject::Name;
-use crate::conn::{self, Client, ConnectionKind};
+use crate::conn::{self, ConnectionKind, Session};
 use crate::routing::outbound::Link;
 use crate::routing::sublist::{self, Owner, Subscription};
 use crate::shard::Engine;
@@ -19,7 +19,7 @@ impl Engine {
         ShardReport {
             shard: self.mail.shard,
             counters: self.counters_of_all(),
-            connections_open: (self.sessions.clients().count()
+            connections_open: (self.sessions.iter().count()
                 - self.leafs.len()
                 - conn::gateway::slots(self).len()) as u64,
             routes_open: self.routes.registered().len() as u64,
@@ -52,19 +52,22 @@ impl Engine {
                 },
             ),
             latency: if request.latency { self.latency.report() } else { Vec::new() },
-            accounts: if request.accounts { self.tallies.reports() } else { Vec::new() },
+            accounts: if request.accounts { self.account_counters.reports() } else { Vec::new() },
             account_sublists: if request.accounts {
                 self.router.account_stats().map(|stats| sublist_stats(&stats)).collect()
             } else {
                 Vec::new()
             },
-            jetstream: request.jetstream.as_ref().and_then(|asked| self.storing.report(asked)),
+            jetstream: request
+                .jetstream
+                .as_ref()
+                .and_then(|asked| self.jetstream_host.report(asked)),
         }
     }
 
     /// The counters; what clients do is counted by account.
     fn counters_of_all(&self) -> Counters {
-        let clients = self.tallies.sum();
+        let clients = self.account_counters.sum();
         Counters {
             in_client_msgs: clients.in_msgs,
             in_client_bytes: clients.in_bytes,
@@ -89,14 +92,14 @@ impl Engine {
 
     fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
         let slot = ConnSlot::at(slot);
-        let client = self.sessions.client(slot).filter(|client| !client.kind.is_gateway())?;
+        let client = self.sessions.get(slot).filter(|client| !client.kind.is_gateway())?;
         let link = self.links.at(slot)?;
         Some(self.connection(client, link))
     }
 
     /// The connections to servers of other clusters.
     fn gateway_reports(&self) -> Vec<GatewayReport> {
-        let gateways = self.sessions.clients().filter_map(|(slot, client)| {
+        let gateways = self.sessions.iter().filter_map(|(slot, client)| {
             let gateway = client.state.gateway().filter(|gateway| gateway.has_joined)?;
             let interest =
                 |(account, (plain, queues)): (&AccountId, &(u32, u32))| AccountInterest {
@@ -119,7 +122,7 @@ impl Engine {
     fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
         let subscription = self.router.subscriptions.get(id)?;
         let (Owner::Client(slot) | Owner::Leaf(slot)) = subscription.owner else { return None };
-        let cid = self.sessions.client(slot)?.cid;
+        let cid = self.sessions.get(slot)?.cid;
         Some(self.subscription_report(subscription, cid))
     }
 }
@@ -150,7 +153,7 @@ const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
 
 impl Engine {
     /// What is remembered of a closed connection's subscriptions.
-    pub(crate) fn closed_subscriptions(&self, client: &Client) -> Vec<SubscriptionReport> {
+    pub(crate) fn closed_subscriptions(&self, client: &Session) -> Vec<SubscriptionReport> {
         let subscriptions = &self.router.subscriptions;
         let report = |id: &SubscriptionId| {
             Some(self.subscription_report(subscriptions.get(id.index())?, client.cid))
@@ -175,10 +178,10 @@ impl Engine {
     }
 
     /// What is told of one connection.
-    pub(crate) fn connection(&self, client: &Client, link: &Link) -> ConnectionReport {
-        let about = client.about.as_deref();
-        let said = |field: fn(&crate::conn::About) -> &str| {
-            about.map_or_else(String::new, |about| field(about).to_owned())
+    pub(crate) fn connection(&self, client: &Session, link: &Link) -> ConnectionReport {
+        let metadata = client.metadata.as_deref();
+        let said = |field: fn(&crate::conn::ClientMetadata) -> &str| {
+            metadata.map_or_else(String::new, |metadata| field(metadata).to_owned())
         };
         ConnectionReport {
             cid: client.cid,
@@ -212,9 +215,9 @@ impl Engine {
                 None => slots(client.sids.len()),
             },
             compression: leaf_compression(client, link),
-            name: said(|about| &about.name),
-            lang: said(|about| &about.lang),
-            version: said(|about| &about.version),
+            name: said(|metadata| &metadata.name),
+            lang: said(|metadata| &metadata.lang),
+            version: said(|metadata| &metadata.version),
             client_type: match client.kind {
                 ConnectionKind::Client
                 | ConnectionKind::InboundLeaf
@@ -230,17 +233,17 @@ impl Engine {
                 .transport()
                 .and_then(|it| it.tls_layer())
                 .map(|tls| Box::new(tls.report())),
-            authorized_user: said(|about| &about.user),
+            authorized_user: said(|metadata| &metadata.user),
             account: self.options.accounts.name(client.account).to_owned(),
             account_display_name: self.options.accounts.title(client.account).to_owned(),
-            issuer: said(|about| &about.issuer),
+            issuer: said(|metadata| &metadata.issuer),
             closed_subscriptions: Vec::new(),
         }
     }
 }
 
 /// How a leaf node's connection is compressed now, in the words of `/leafz`.
-fn leaf_compression(client: &Client, link: &Link) -> &'static str {
+fn leaf_compression(client: &Session, link: &Link) -> &'static str {
     let agreed = client.state.leaf().and_then(|leaf| leaf.compression.as_ref());
     let level = link.wire.transport().and_then(Transport::level);
     let says = client.state.leaf().map_or("", |leaf| &leaf.connect.compress_mode);
