@@ -50,6 +50,8 @@ pub trait Outside {
     fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId;
     /// Ends a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
+    /// Discards the account's queued messages that carry `id`, so that the id can be reused.
+    fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
     /// Whether that subject has a subscriber; with a queue group, whether the group has a member.
     fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
     /// Whether a subscriber named just this subject, and no wildcard that matches it.
@@ -107,6 +109,8 @@ pub(crate) struct Core {
     pub(crate) shares: Shares,
     pub(crate) quotas: Quotas,
     pub(crate) unsynced: Unsynced,
+    /// Bytes of all state records appended so far; see [`Core::charge_state`].
+    pub(crate) state_bytes: u64,
     /// Streams that copy from others, by the numbers of their links.
     pub(crate) numbers: Slab<u32>,
     /// For texts on their way out, and for bodies that were read.
@@ -137,6 +141,8 @@ const VISITS_A_TURN: u64 = 20_000;
 pub(crate) const VISITS_A_REQUEST: u64 = 1_000_000;
 /// The cost of sending or removing a message, in subject visits.
 pub(crate) const MESSAGE_VISITS: usize = 4;
+/// Bytes of a state record that cost as much to encode as one subject visit.
+const STATE_BYTES_A_VISIT: u64 = 32;
 
 /// An answer that waits for the disk.
 struct Held {
@@ -179,6 +185,7 @@ impl Core {
             shares,
             quotas: Quotas::default(),
             unsynced: Unsynced::default(),
+            state_bytes: 0,
             numbers: Slab::new(),
             scratch: Vec::new(),
             body: Vec::new(),
@@ -225,9 +232,13 @@ impl Core {
             Some(journal) => {
                 journal
                     .append(RecordKind(kind as u8), |out| {
+                        let start = out.len();
                         let mut fields = Fields(out);
                         fields.number(stream.into());
                         write(&mut fields);
+                        let len = (out.len() - start) as u64;
+                        self.state_bytes += len;
+                        self.visited.set(self.visited.get() + len / STATE_BYTES_A_VISIT);
                     })
                     .at
             }

@@ -69,6 +69,8 @@ const CONSUMER_ID: u32 = FIRST_ID + 4;
 const DIRECT_ID: u32 = FIRST_ID + 5;
 /// Letters of other servers that have copies of the streams.
 const GROUP_ID: u32 = FIRST_ID + 6;
+/// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
+pub const DISCARDED_ID: u32 = FIRST_ID + 7;
 
 /// Reads of a mirror's origin that the mirror answers; the place of its stream is added.
 const READERS: u32 = FIRST_ID + 0x2000_0000;
@@ -225,7 +227,7 @@ impl JetStream {
         self.end_pulls(out, "409 Leadership Change");
         for (_, stream) in &mut self.streams {
             stream.unsubscribe(out);
-            stream.stop_following(&mut self.core, out);
+            stream.pause_sourcing(&mut self.core, out);
         }
         for account in &mut self.accounts {
             account.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
@@ -325,6 +327,7 @@ impl JetStream {
             self.core.journal.as_ref().is_some_and(crate::storage::Journal::has_loaded);
         self.core.ready.is_empty()
             && (self.core.expired.is_empty() || !self.is_serving)
+            && !(self.core.readers.has_ready() && self.is_serving)
             && !has_loaded
             && self.core.leaving.is_empty()
             && self.jobs.is_at_rest()
@@ -334,7 +337,9 @@ impl JetStream {
     /// Takes a message that came by one of JetStream's subscriptions; its body ends with a line end.
     pub fn handle(&mut self, message: Delivered, out: &mut dyn Outside) {
         let traced = message.traced;
+        let (account, state_bytes) = (message.account, self.core.state_bytes);
         self.handle_one(message, out);
+        self.core.charge_state(account, state_bytes);
         if let Some(traced) = traced {
             out.tell_way(traced.number, self.core.way.take());
         }
@@ -356,6 +361,7 @@ impl JetStream {
                 }
             }
             DOMAIN_ID => self.on_domain_request(message, out),
+            DISCARDED_ID => {}
             ACK_ID => self.on_ack(&message, out),
             FLOW_ID => self.on_flow_answer(&message, out),
             CONSUMER_ID | DIRECT_ID => self.on_request(&message, out),

@@ -61,6 +61,15 @@ impl Unsynced {
 }
 
 impl Core {
+    /// Charges an account for the state records appended since `state_bytes` was `before`. An empty
+    /// request can rewrite a megabyte of consumer state.
+    pub(crate) fn charge_state(&mut self, account: AccountId, before: u64) {
+        if let Some(journal) = self.journal.as_ref().filter(|_| self.state_bytes > before) {
+            let bytes = self.state_bytes - before;
+            self.unsynced.add(&mut self.quotas, account, journal.appended(), bytes);
+        }
+    }
+
     /// See [`JetStream::is_blocked`].
     pub(crate) fn is_blocked(&self, account: AccountId) -> bool {
         let Some(journal) = &self.journal else { return false };
@@ -115,5 +124,62 @@ impl JetStream {
             // detection recover these.
             _ => {}
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use ring::sim::{SimOptions, SimWorld};
+    use serde_json::json;
+
+    use super::*;
+    use crate::jetstream::store::crash_tests::Process;
+
+    fn start(sim: &SimWorld, consumer: &serde_json::Value) -> Process {
+        let mut process = Process::start(sim);
+        process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S","allow_direct":true}"#, 0);
+        let request = json!({"stream_name": "S", "config": consumer});
+        process.send("$JS.API.CONSUMER.CREATE.S.C", &request.to_string(), 0);
+        process
+    }
+
+    #[test]
+    fn state_that_a_small_request_rewrites_is_charged_to_its_account() {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = start(&sim, &json!({"metadata": {"k": "x".repeat(120_000)}}));
+        for _ in 0..140 {
+            process.jetstream.take_visits();
+            process.send("$JS.API.CONSUMER.PAUSE.S.C", "", 0);
+            assert!(process.jetstream.take_visits() > crate::work::bytes(120_000));
+        }
+        assert!(process.jetstream.is_blocked(AccountId::GLOBAL));
+    }
+
+    #[test]
+    fn reads_that_waited_for_the_disk_resume_over_several_turns() {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = start(&sim, &json!({}));
+        process.send("S", &"x".repeat(30_000), 0);
+        (0..1000).for_each(|_| process.send("$JS.API.DIRECT.GET.S.S", "", 0));
+        process.write_all(&sim);
+        process.end_turn();
+        assert!(process.jetstream.core.readers.has_ready() && !process.jetstream.is_at_rest());
+        (0..10).for_each(|_| process.end_turn());
+        assert!(!process.jetstream.core.readers.has_ready());
+    }
+
+    #[test]
+    fn consumer_state_is_written_in_proportion_to_deliveries() {
+        const MESSAGES: u64 = 10_000;
+        let sim = SimWorld::with(SimOptions::default());
+        let config = json!({"ack_policy": "explicit", "max_ack_pending": -1});
+        let mut process = start(&sim, &config);
+        for _ in 0..MESSAGES / 200 {
+            (0..200).for_each(|_| process.send("S", "", 0));
+            process.write_all(&sim);
+            process.send("$JS.API.CONSUMER.MSG.NEXT.S.C", "200", 0);
+        }
+        let per_delivery = process.jetstream.core.state_bytes / MESSAGES;
+        assert!((5..80).contains(&per_delivery), "{per_delivery} bytes");
     }
 }

@@ -1,7 +1,7 @@
 //! The JetStream API: exact subjects, administrative calls, request bounds and restrictions.
 
 use serde_json::{Value, json};
-use support::client::new_inbox;
+use support::client::{encode_pub, new_inbox};
 use support::{Broker, Client, Cluster, credentials, eventually};
 
 const ACCOUNTS: &str = r#"
@@ -117,6 +117,10 @@ fn only_the_system_account_administers_the_cluster() {
     }
     let elsewhere = json!({"name": "T", "placement": {"cluster": "elsewhere"}});
     assert_error(&tenant.js("STREAM.CREATE.T", elsewhere), 10005);
+    let tagged = json!({"name": "S", "placement": {"tags": ["eu"]}});
+    assert_error(&tenant.js("STREAM.CREATE.S", &tagged), 10005);
+    assert_error(&tenant.js("STREAM.UPDATE.S", &tagged), 10005);
+    assert_error(&tenant.js("STREAM.RESTORE.S", json!({"config": tagged})), 10005);
 }
 
 #[test]
@@ -225,4 +229,80 @@ fn unsupported_restrictions_in_the_configuration_are_rejected() {
         let config = format!("jetstream {{ store_dir: {{dir}}, {key}: {value} }}");
         assert!(Broker::try_new(&config).is_err_and(|output| output.contains(key)), "{key}");
     }
+}
+
+#[test]
+fn an_update_cannot_change_the_kind_of_a_consumer() {
+    let (_broker, mut client) = start(json!({}));
+    client.subscribe("d");
+    create_consumer(&mut client, &json!({"deliver_subject": "d"}));
+    for field in ["direct", "sourcing"] {
+        let config = json!({"deliver_subject": "d", field: true});
+        assert_error(&create_consumer(&mut client, &config), 10012);
+    }
+    client.js_ok("CONSUMER.DELETE.S.C", "");
+}
+
+#[test]
+fn a_queued_message_does_not_reach_the_stream_that_reuses_its_slot() {
+    let broker = Broker::with_config(
+        support::Kind::Ringmesh { shards: 1 },
+        r#"jetstream { store_dir: {dir} }
+        accounts {
+            A {
+                jetstream: enabled, users: [{ user: a, password: p }]
+                imports: [{ service: { account: B, subject: "$JS.API.>" }, to: "b.>" }]
+            }
+            B {
+                jetstream: enabled, users: [{ user: b, password: p }]
+                exports: [{ service: "$JS.API.>" }]
+            }
+        }"#,
+    );
+    let mut client = broker.login("a", "p");
+    client.subscribe("done");
+    for (owner, prefix) in [("b", "b"), ("a", "$JS.API")] {
+        client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+        // One write, so that all of it is queued before the stream is deleted. The publications
+        // outlast A's scheduling quantum.
+        let burst = [
+            encode_pub("$JS.API.STREAM.DELETE.S", "done", b""),
+            encode_pub(&format!("{prefix}.STREAM.CREATE.T"), "done", br#"{"name":"T"}"#),
+            b"PUB S 0\r\n\r\n".repeat(100),
+            encode_pub("$JS.API.INFO", "done", b""),
+        ];
+        client.send(burst.concat());
+        client.messages(3);
+        assert_eq!(broker.login(owner, "p").request("T", "").json()["seq"], 1, "{owner}");
+    }
+}
+
+#[test]
+fn a_step_down_keeps_the_durable_consumer_of_a_mirror() {
+    let cluster = Cluster::new(3, "jetstream { store_dir: {dir} }");
+    let mut client = cluster.client(0);
+    let origin = client.subscribe("far.>");
+    let mirror = json!({"name": "O", "external": {"api": "far"}});
+    let config = json!({"name": "M", "num_replicas": 3, "mirror": mirror}).to_string();
+    eventually("the mirror", || {
+        client.request("$JS.API.STREAM.CREATE.M", &config).text().contains("did_create")
+    });
+    // An origin with interest retention keeps the requested name, and makes the consumer durable.
+    let request = client.message_of(origin);
+    let response = json!({"name": request.json()["config"]["name"]});
+    client.publish(&request.reply.unwrap(), response.to_string());
+    client.js_ok("STREAM.LEADER.STEPDOWN.M", "");
+    assert_eq!(client.message_of(origin).subject, "far.CONSUMER.CREATE.O");
+}
+
+#[test]
+fn an_oversized_response_of_an_origin_is_not_retained() {
+    let (_broker, mut client) = start(json!({}));
+    let origin = client.subscribe("far.>");
+    let mirror = json!({"name": "O", "external": {"api": "far"}});
+    client.js_ok("STREAM.CREATE.M", json!({"name": "M", "mirror": mirror}));
+    let reply = client.message_of(origin).reply.unwrap();
+    let error = json!({"code": 500, "err_code": 1, "description": "x".repeat(100_000)});
+    client.publish(&reply, json!({"error": error}).to_string());
+    assert!(client.js_ok("STREAM.INFO.M", "")["mirror"]["error"].is_null());
 }

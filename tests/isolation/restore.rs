@@ -62,7 +62,9 @@ fn a_backup_beyond_a_limit_is_refused_and_leaves_nothing() {
     let mut client = broker.login("a", "p");
     let overflowing = format!(r#""delivered":{{"consumer_seq":{}}}"#, u64::MAX);
     let huge_record = [tar_header("msgs/1.blk", 100 << 20), (100_u32 << 20).to_le_bytes().into()];
+    let huge_group = format!(r#","deliver_group":"{}""#, "g".repeat(2 << 20));
     let cases = [
+        (archive(&[consumer("C", &huge_group, "")]), "configuration is too large"),
         (archive(&[message(1, 6000), message(2, 6000)]), "limits exceeded for account"),
         (archive(&[message(1, 7001)]), "message size exceeds"),
         (archive(&[message(u64::MAX, 1)]), "out of range"),
@@ -130,4 +132,26 @@ fn restore_and_snapshot_slots_are_per_account() {
     assert!(a.messages(140).iter().any(|response| response.json()["error"]["code"] == 429));
     assert_eq!(restore(&mut b, &stream, &archive(&[message(1, 1)]))["state"]["messages"], 1);
     b.js_ok("STREAM.SNAPSHOT.S", snapshot);
+}
+
+#[test]
+fn a_mirrored_work_queue_can_be_restored() {
+    let broker = Broker::new(&config("", "enabled"));
+    let sourcing =
+        r#","sourcing":true,"deliver_subject":"d","flow_control":true,"idle_heartbeat":1000000000"#;
+    let plain = archive(&[consumer("MIRROR", sourcing, ""), consumer("WORKER", "", "")]);
+    let response = restore(&mut broker.login("a", "p"), &json!({"retention": "workqueue"}), &plain);
+    assert_eq!(response["state"]["consumer_count"], 2, "{response}");
+}
+
+#[test]
+fn a_schedule_for_a_former_subject_can_be_restored() {
+    let broker = Broker::new(&config("", "enabled"));
+    let headers =
+        b"NATS/1.0\r\nNats-Schedule: @at 2200-01-01T00:00:00Z\r\nNats-Schedule-Target: old\r\n\r\n";
+    let header = vec![1, 2, 1, u8::try_from(headers.len()).unwrap(), 0, b'S'];
+    let (stream, plain) =
+        (json!({"allow_msg_schedules": true}), archive(&[header, headers.into()]));
+    let response = restore(&mut broker.login("a", "p"), &stream, &plain);
+    assert_eq!(response["state"]["messages"], 1, "{response}");
 }

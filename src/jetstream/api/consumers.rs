@@ -232,7 +232,7 @@ impl Stream {
         let index = OverlapIndex::new(&filters);
         let others = self.consumers.iter().map(|(_, it)| it);
         let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
-        for other in others {
+        for other in others.filter(|it| !it.config.feeds_stream()) {
             if filters.is_empty() {
                 return Err(WORKQUEUE_UNFILTERED);
             }

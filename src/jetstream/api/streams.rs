@@ -15,9 +15,9 @@ use crate::jetstream::error::{
 };
 use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::mirror::upstream::SourceInfo;
-use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
 use crate::jetstream::stream::filters::OverlapIndex;
+use crate::jetstream::stream::{STREAMS, Stream};
 use crate::jetstream::{JetStream, Outside};
 
 /// Names, and whole descriptions, on a page.
@@ -363,6 +363,7 @@ impl JetStream {
         self.accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.give_back_bytes(&mut self.core);
         stream.log_end(&mut self.core);
+        out.discard_queued(stream.account, STREAMS + stream.place);
         stream.unsubscribe(out);
         stream.stop_following(&mut self.core, out);
         for (_, consumer) in &stream.consumers {

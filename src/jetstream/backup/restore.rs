@@ -28,7 +28,7 @@ use crate::jetstream::jobs::{Job, Jobs, MESSAGE, PIECE, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::limits::Demand;
 use crate::jetstream::mirror::config::read_header;
-use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::quotas::{Permit, Resource, metadata_size};
 use crate::jetstream::stream::config::StreamConfig;
 use crate::jetstream::stream::headers::{Ttl, Wishes, ttl};
 use crate::jetstream::stream::index::{Body, Incoming, message_size};
@@ -110,6 +110,8 @@ const WAITING_MAX: usize = 16 << 20;
 const CHUNKS_MAX: usize = 1024;
 /// Limit of [`Restore::source_bytes`].
 const SOURCE_BYTES_MAX: usize = 256 << 10;
+/// The [`metadata_size`] of a consumer: more than an API request can define.
+const CONSUMER_CONFIG_MAX: usize = 2 << 20;
 /// Characters of an error description, which may quote the archive.
 const ERROR_MAX: usize = 1024;
 
@@ -501,6 +503,9 @@ impl Stream {
         }
         if !state.is_possible() {
             return Err(bad("invalid consumer state"));
+        }
+        if metadata_size(&config) > CONSUMER_CONFIG_MAX {
+            return Err(bad("its configuration is too large"));
         }
         let refused = |error: ApiError| bad(&error.description);
         // The checks of a configuration cover its name, and that `durable_name` agrees with it.

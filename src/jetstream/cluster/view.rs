@@ -237,8 +237,15 @@ impl JetStream {
         }
     }
 
-    /// Rejects placement in another cluster. As in nats-server, a standalone server ignores it.
+    /// Rejects placement by tags or in another cluster. As in nats-server, a standalone server
+    /// ignores placement.
     fn check_placement(&self, placement: &Placement) -> Result<(), ApiError> {
+        // Every present and future member stores every stream, whatever its tags.
+        if self.group.is_some() && !placement.tags.is_empty() {
+            let tags = placement.tags.join("', '");
+            let text = format!("no suitable peers for placement, tags not matched ['{tags}']");
+            return Err(ApiError::new(400, 10005, text));
+        }
         let is_here = placement.cluster.is_empty() || *placement.cluster == *self.core.view.cluster;
         if is_here || self.group.is_none() {
             return Ok(());
@@ -266,9 +273,6 @@ impl JetStream {
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
         let preferred = &wish.placement.preferred;
         let refused = |text: String| Err(ApiError::new(400, 10005, text));
-        if !wish.placement.tags.is_empty() {
-            return refused("choosing a leader by tags is not supported".into());
-        }
         if *preferred == *group.name {
             return refused(format!("preferred server {preferred:?} is already leader"));
         }

@@ -522,6 +522,10 @@ impl ConsumerConfig {
             "max waiting can not be updated"
         } else if self.mem_storage != before.mem_storage {
             "storage type can not be updated"
+        } else if self.direct != before.direct {
+            "direct can not be updated"
+        } else if self.sourcing != before.sourcing {
+            "sourcing can not be updated"
         } else {
             return Ok(());
         };

@@ -291,6 +291,11 @@ impl Consumer {
         }
     }
 
+    /// The number of sequences in its [`Progress`].
+    pub(crate) fn state_len(&self) -> usize {
+        self.listed.len() + self.pending.len() + self.deliveries.len() + self.exhausted.len()
+    }
+
     pub(crate) fn is_paused(&self, now: u64) -> bool {
         self.config.pause_until.0 > now
     }

@@ -35,6 +35,8 @@ const LAG_OF_READERS: u64 = 10;
 const TOO_NEW: [u16; 2] = [10185, 10025];
 /// The other stream is not the one that had that name before.
 const OTHER_IDENTITY: u16 = 10225;
+/// Bytes that are retained from an origin's response, which any subscriber can forge.
+const RETAINED_BYTES_MAX: usize = 1024;
 
 impl Stream {
     /// Begins to copy from the streams that the configuration names, and stops where it no longer does.
@@ -67,6 +69,16 @@ impl Stream {
     pub(crate) fn stop_following(&mut self, core: &mut Core, out: &mut dyn Outside) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
             self.leave(core, out, number, upstream);
+        }
+        self.read_for_origin(core, out, false);
+    }
+
+    /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
+    /// an origin with interest retention would drop the messages that are not copied yet.
+    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, out: &mut dyn Outside) {
+        for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
+            core.numbers.remove(number as usize);
+            upstream.stop(out);
         }
         self.read_for_origin(core, out, false);
     }
@@ -164,10 +176,6 @@ impl Stream {
             // The link's number was reused since the message was queued.
             return;
         }
-        if upstream.account != message.account {
-            // The number was reused while the message was queued.
-            return;
-        }
         let is_answer = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
             Phase::Asked if is_answer => return self.on_answer(core, out, number, &message),
@@ -205,7 +213,12 @@ impl Stream {
     ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         let (block, body) = message.body.split_at(message.header_len as usize);
-        let Ok(answer) = serde_json::from_slice::<CreateAnswer>(body) else {
+        let parsed = serde_json::from_slice::<CreateAnswer>(body).ok().filter(|it| {
+            let error_len = it.error.as_ref().map_or(0, |error| error.description.len());
+            let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+            it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
+        });
+        let Some(answer) = parsed else {
             // No server listens, or one that speaks another language.
             upstream.fail(core, out, None);
             return upstream.arm(core, self.place);

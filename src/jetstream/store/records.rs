@@ -705,7 +705,8 @@ impl Consumer {
             write(fields);
         });
         self.records.push(at);
-        if self.records.len() > CHANGES_MAX {
+        // Checkpointing a large state at a fixed interval would write a quadratic number of bytes.
+        if self.records.len() > CHANGES_MAX.max(self.state_len()) {
             self.log_state(core);
         }
     }

@@ -7,7 +7,7 @@
 //!
 //! Bound: the bytes of each account's waiting requests.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use super::index::{Messages, Stored};
 use crate::base::ids::AccountId;
@@ -37,6 +37,15 @@ pub(crate) struct Readers {
     waiting: BTreeMap<Position, Vec<Waiting>>,
     /// The same for records that are still being written.
     early: BTreeMap<Position, Vec<Waiting>>,
+    /// Readers whose records are available, and that did not fit into their turn.
+    ready: VecDeque<Waiting>,
+}
+
+impl Readers {
+    /// Whether a reader can resume without waiting for the disk.
+    pub(crate) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
+    }
 }
 
 struct Waiting {
@@ -75,6 +84,9 @@ pub(crate) enum Read {
 
 /// The least that a waiting request is charged, which also limits the disk reads in flight.
 const REQUEST_BYTES_MIN: usize = 4096;
+/// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
+/// bytes that reach a subscriber.
+const COPIED_BYTES_A_VISIT: usize = 512;
 
 impl Core {
     /// Reads a message for a client: `body` has its body then.
@@ -94,6 +106,7 @@ impl Core {
         (seq, stored): (u64, &Stored),
     ) -> Read {
         self.body.clear();
+        self.charge(stored.body_len as usize / COPIED_BYTES_A_VISIT);
         if stored.place.at == Position(0) {
             let Some(body) = messages.body(seq) else { return Read::Damaged };
             self.body.extend_from_slice(body);
@@ -124,7 +137,7 @@ impl Core {
             self.quotas.charge(account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
         let is_written = self.is_written(stored);
-        let Readers { waiting, early } = &mut self.readers;
+        let Readers { waiting, early, .. } = &mut self.readers;
         let records = if is_written { waiting } else { early };
         records.entry(stored.place.at).or_default().push(Waiting { reader, permit });
     }
@@ -139,7 +152,7 @@ impl JetStream {
     /// Lets readers go on whose messages are there.
     pub(crate) fn wake_readers(&mut self, out: &mut dyn Outside) {
         let Some(journal) = &mut self.core.journal else { return };
-        let mut ready = Vec::new();
+        let ready = &mut self.core.readers.ready;
         if !self.core.readers.early.is_empty() {
             let still_early = self.core.readers.early.split_off(&Position(journal.safe().0 + 1));
             let written = std::mem::replace(&mut self.core.readers.early, still_early);
@@ -152,7 +165,11 @@ impl JetStream {
             waiting.append(&mut later);
             ready.extend(rest.into_values().flatten());
         }
-        for Waiting { reader, permit } in ready {
+        // Readers have their own budget, so that they cannot starve deliveries.
+        let visited = self.core.visited.take();
+        while !self.core.is_turn_over()
+            && let Some(Waiting { reader, permit }) = self.core.readers.ready.pop_front()
+        {
             // The reader may have to wait again.
             drop(permit);
             match reader {
@@ -173,5 +190,6 @@ impl JetStream {
                 }
             }
         }
+        self.core.visited.set(visited);
     }
 }

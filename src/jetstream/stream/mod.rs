@@ -193,12 +193,7 @@ impl Stream {
     /// Undoes [`open`](Self::open) because the account has lost JetStream. The data is kept.
     pub(crate) fn suspend(&mut self, core: &mut Core, out: &mut dyn Outside) {
         self.unsubscribe(out);
-        self.read_for_origin(core, out, false);
-        // Durable consumers on the origins stay, so that sourcing can resume without a gap.
-        for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
-            core.numbers.remove(number as usize);
-            upstream.stop(out);
-        }
+        self.pause_sourcing(core, out);
         for (_, consumer) in &mut self.consumers {
             while !consumer.waiting.is_empty() {
                 consumer.end_pull(core, out, self.account, 0, "409 JetStream Not Enabled");

@@ -181,7 +181,9 @@ impl Stream {
         let config = &self.config;
         self.messages.charge(config.subjects.len());
         let is_ours = |name: &[u8]| {
-            config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
+            // A schedule in a backup may be older than the stream's current subjects.
+            !self.is_whole
+                || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
         let times = Pattern::of(wishes);
         let is_wanted = !matches!(times, Ok(None));

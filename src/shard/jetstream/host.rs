@@ -234,6 +234,10 @@ impl Outside for Engine {
         }
     }
 
+    fn discard_queued(&mut self, account: AccountId, id: u32) {
+        self.storing.inbox.discard(account, id);
+    }
+
     fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
         Principal::Delivery.may_address(account, subject)
             && self.router.has_interest_in(account, subject, queue)

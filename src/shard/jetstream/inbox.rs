@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ring::Token;
 
 use crate::base::ids::{AccountId, ShardId};
-use crate::jetstream::{InboxLimits, JetStream};
+use crate::jetstream::{DISCARDED_ID, InboxLimits, JetStream};
 use crate::routing::router::Delivered;
 
 /// More than one turn reads, so that publishers are not throttled while JetStream keeps up.
@@ -52,6 +52,8 @@ struct Queue {
     bytes: usize,
     /// Messages dequeued so far.
     served: u64,
+    /// By subscription id, the value of `served` up to which its messages are discarded.
+    discarded: BTreeMap<u32, u64>,
 }
 
 impl Queue {
@@ -146,17 +148,28 @@ impl Inbox {
             self.streak = 0;
         }
         let queue = &mut self.queues[self.active[0].index()];
-        let message = queue.messages.pop_front().expect("active accounts have messages");
+        let mut message = queue.messages.pop_front().expect("active accounts have messages");
         queue.bytes -= message.memory_size();
         queue.served += 1;
+        if queue.discarded.get(&message.subscription).is_some_and(|last| queue.served <= *last) {
+            message.subscription = DISCARDED_ID;
+        }
         self.len -= 1;
         self.streak += 1;
         if queue.messages.is_empty() {
             queue.messages.shrink_to(THROTTLE_AT.messages);
+            queue.discarded.clear();
             self.active.pop_front();
             self.streak = 0;
         }
         Some(message)
+    }
+
+    /// Marks the queued messages of a subscription as discarded, without scanning the queue.
+    pub(super) fn discard(&mut self, account: AccountId, subscription: u32) {
+        if let Some(queue) = self.queues.get_mut(account.index()) {
+            queue.discarded.insert(subscription, queue.served + queue.messages.len() as u64);
+        }
     }
 
     /// Moves the account that is being served behind the others.

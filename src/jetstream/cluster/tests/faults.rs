@@ -184,3 +184,26 @@ fn compaction_finishes_across_leader_changes_and_leaves_the_group_idle() {
     (1..=3).for_each(|number| cluster.reboot(number));
     assert!(cluster.check() > 1800);
 }
+
+#[test]
+fn a_step_down_in_the_middle_of_a_segment_does_not_stop_compaction() {
+    let mut cluster = Cluster::with_stream(4);
+    cluster.call("$JS.API.STREAM.CREATE.T", r#"{"name":"T","subjects":["t"]}"#);
+    cluster.churn(120);
+    // With an empty block cache, compacting a segment takes several turns.
+    cluster.reboot(3);
+    cluster.transfer_leadership(3);
+    cluster.ask("$JS.API.STREAM.DELETE.T", "");
+    let is_compacting = (0..1000).any(|_| {
+        cluster.run(Duration::from_millis(1));
+        cluster.servers[&3].jetstream.moving.is_some()
+    });
+    assert!(is_compacting && cluster.segments(3).len() > 24);
+    let server = cluster.servers.get_mut(&3).unwrap();
+    server.jetstream.follow(&mut server.world);
+    cluster.transfer_leadership(1);
+    cluster.run(SECONDS_5);
+    let files = cluster.segments(3).len();
+    assert!(files <= 12, "{files} files");
+    cluster.check();
+}
