@@ -1,7 +1,7 @@
 //! The publish path of clients and routes.
 //!
 //! ```text
-//!  PUB, HPUB ──▶ publish ──▶ publish_whole ────┐
+//!  PUB, HPUB ──▶ conn::client::on_publish ─────┐
 //!  RMSG ──▶ conn::route::on_message ───────────┴▶ ingest ─▶ deliver ─▶ Router::publish ─┬▶ queues
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```

@@ -180,7 +180,7 @@ impl Engine {
     /// What is told of one connection.
     pub(crate) fn connection(&self, client: &Session, link: &Link) -> ConnectionReport {
         let metadata = client.metadata.as_deref();
-        let said = |field: fn(&crate::conn::ClientMetadata) -> &str| {
+        let said = |field: fn(&conn::ClientMetadata) -> &str| {
             metadata.map_or_else(String::new, |metadata| field(metadata).to_owned())
         };
         ConnectionReport {
