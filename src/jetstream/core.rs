@@ -1,4 +1,4 @@
-//! State that all parts of JetStream share, and how they reach the world.
+//! State shared by all streams and consumers, and the message bus that connects them to the shard.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -32,31 +32,30 @@ use crate::storage::{Journal, Position, RecordKind};
 /// A second in nanoseconds, the unit of all times here.
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
-/// The fate of a message that was sent.
+/// The outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sent {
-    /// No subscriber wants it.
+    /// No subscription matched.
     Nobody,
-    /// It is on its way.
+    /// Queued for at least one subscriber.
     Taken,
-    /// It is on its way to a subscriber that does not keep up.
+    /// Queued, but a subscriber is falling behind.
     Slow,
 }
 
-/// The shard as JetStream sees it: who wants what, and a way to publish.
+/// JetStream's interface to its shard: subscriptions, interest queries and publishing.
 pub trait Outside {
-    /// Subscribes; messages come back with `id`. Returns the subscription for
-    /// [`unsubscribe`](Self::unsubscribe).
+    /// Subscribes to `want`. Matching messages are delivered tagged with `id`.
     fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId;
-    /// Ends a subscription.
+    /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
     /// Discards the account's queued messages that carry `id`, so that the id can be reused.
     fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
-    /// Whether that subject has a subscriber; with a queue group, whether the group has a member.
+    /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
     fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
-    /// Whether a subscriber named just this subject, and no wildcard that matches it.
+    /// Whether `subject` has a literal subscription. Wildcard matches do not count.
     fn is_named(&self, account: AccountId, subject: &[u8]) -> bool;
-    /// A number that changes with an account's subscriptions.
+    /// A counter that changes whenever the account's subscriptions do.
     fn generation(&self, account: AccountId) -> u64;
     /// The server's `max_payload`, in bytes.
     fn max_payload(&self) -> u32 {
@@ -64,11 +63,11 @@ pub trait Outside {
     }
     /// Publishes a message.
     fn publish(&mut self, message: &Message<'_>) -> Sent;
-    /// Tells what has become of a message whose way is told, if it was for a stream.
+    /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.
     fn tell_way(&mut self, trace: u32, step: Option<Step>);
 }
 
-/// The owner of a timer. A life tells those apart that have the same place.
+/// The owner of a timer. The id detects reuse of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Due {
     Stream {
@@ -80,7 +79,7 @@ pub(crate) enum Due {
         consumer: u32,
         life: u32,
     },
-    /// The link of a stream to another one, by its number.
+    /// A mirror or source link.
     Upstream {
         stream: u32,
         number: u32,
@@ -88,7 +87,7 @@ pub(crate) enum Due {
     Job(Job),
 }
 
-/// See the module's documentation.
+/// The clock, timers, journal and accounting that streams and consumers share.
 pub(crate) struct Core {
     pub(crate) options: Arc<JetStreamOptions>,
     /// The wall clock, in nanoseconds.
@@ -97,45 +96,46 @@ pub(crate) struct Core {
     pub(crate) timers: Wheel<Due>,
     /// Expired timers that did not fit into their turn.
     pub(crate) expired: VecDeque<Due>,
-    /// Consumers that may have something to deliver, each once.
+    /// Stream and consumer slots that may have messages to deliver, without duplicates.
     pub(crate) ready: Vec<(u32, u32)>,
-    /// Push consumers without a recipient.
+    /// Push consumers whose deliver subject has no interest.
     pub(crate) asleep: Vec<(u32, u32)>,
-    /// All accounts, and what they use of each other.
+    /// All accounts, with their imports and exports.
     pub(crate) accounts: Arc<Accounts>,
-    /// The servers that have copies.
+    /// Cluster membership, as reported to clients.
     pub(crate) view: View,
-    /// Bytes that are stored, and that accounts may store.
+    /// Storage usage and limits.
     pub(crate) shares: Shares,
     pub(crate) quotas: Quotas,
     pub(crate) unsynced: Unsynced,
     /// Bytes of all state records appended so far; see [`Core::charge_state`].
     pub(crate) state_bytes: u64,
-    /// Streams that copy from others, by the numbers of their links.
+    /// The stream that owns each mirror or source link, by link number.
     pub(crate) numbers: Slab<u32>,
-    /// For texts on their way out, and for bodies that were read.
+    /// Reusable buffers for outgoing messages and for the last body read.
     pub(crate) scratch: Vec<u8>,
     pub(crate) body: Vec<u8>,
-    /// Where streams in files are written down; none while they are read, and where there are none.
+    /// `None` during recovery.
     pub(crate) journal: Option<Journal>,
-    /// The end of the records that were written before the message that is handled.
+    /// The journal position before the current message. Its response is held if the journal has
+    /// advanced since. Set it to 0 to also wait for earlier records.
     pub(crate) mark: Position,
-    /// Answers to what may still come to nothing, in its order.
+    /// Responses whose records are not committed yet, in journal order.
     held: VecDeque<Held>,
-    /// Readers that wait for the disk.
+    /// Readers blocked on disk I/O.
     pub(crate) readers: Readers,
-    /// Messages that have gone all at once. The rest of the work on them is for later turns.
+    /// Indexes of purged and deleted streams, freed incrementally over later turns.
     pub(crate) leaving: Vec<Messages>,
-    /// Streams whose first message is another one since that was written down.
+    /// Streams whose first sequence has advanced since it was last persisted.
     pub(crate) shorter: Vec<u32>,
-    /// Subjects that were looked at for filters, since they were counted last.
+    /// Work charged to the current turn, in subject visits.
     pub(crate) visited: Rc<Cell<u64>>,
-    /// The outcome of the message at hand, if its way is told.
+    /// The trace event of the current message, if it is traced.
     pub(crate) way: Option<Step>,
     lives: u32,
 }
 
-/// Subjects that are looked at for consumers in a turn.
+/// The work budget of one event loop turn, in subject visits.
 const VISITS_A_TURN: u64 = 20_000;
 /// Subject visits after which a request that searches once per message starts no further search.
 pub(crate) const VISITS_A_REQUEST: u64 = 1_000_000;
@@ -144,7 +144,7 @@ pub(crate) const MESSAGE_VISITS: usize = 4;
 /// Bytes of a state record that cost as much to encode as one subject visit.
 const STATE_BYTES_A_VISIT: u64 = 32;
 
-/// An answer that waits for the disk.
+/// A response held until the journal is committed up to `until`.
 struct Held {
     until: Position,
     principal: Principal,
@@ -155,17 +155,18 @@ struct Held {
     _permit: Permit,
 }
 
-/// Digits and letters, in the order in which nats-server names servers by them.
+/// The base-62 alphabet of nats-server's name hashes.
 pub(crate) const CHARACTERS: &[u8; 62] =
     b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 impl Core {
-    /// Whether consumers have had their share of the turn.
+    /// Whether the turn's work budget is exhausted.
     pub(crate) fn is_turn_over(&self) -> bool {
         self.visited.get() > VISITS_A_TURN
     }
 
-    /// Charges work to the current turn. The unit is one subject visit, [`crate::base::work::SUBJECT`].
+    /// Charges work to the current turn. The unit is one subject visit,
+    /// [`crate::base::work::SUBJECT`].
     pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
@@ -201,7 +202,7 @@ impl Core {
         }
     }
 
-    /// Takes over the journal and the numbers of the state before.
+    /// Inherits the journal, accounts and id counter of the state that this one replaces.
     pub(crate) fn go_on_after(&mut self, before: Self) {
         let Self { accounts, journal, leaving, lives, now, view, .. } = before;
         self.shares.set_limits(&accounts);
@@ -209,18 +210,18 @@ impl Core {
         (self.lives, self.now, self.view) = (lives, now, view);
     }
 
-    /// A number that no other stream or consumer had.
+    /// Allocates a unique stream or consumer id.
     pub(crate) fn next_life(&mut self) -> u32 {
         self.lives = self.lives.wrapping_add(1);
         self.lives
     }
 
-    /// A number that a stream or consumer has had before a restart.
+    /// Reserves an id found during replay.
     pub(crate) fn note_life(&mut self, life: u32) {
         self.lives = self.lives.max(life);
     }
 
-    /// Writes down something of a stream in files. Returns where; 0 for nowhere.
+    /// Appends a record for the stream with id `stream`. Returns position 0 if there is no journal.
     pub(crate) fn log(
         &mut self,
         kind: Kind,
@@ -245,7 +246,7 @@ impl Core {
         }
     }
 
-    /// Writes down that something ends whose oldest record is at `since`.
+    /// Appends a tombstone for an object whose oldest record is at `since`.
     pub(crate) fn log_end_of(
         &mut self,
         kind: Kind,
@@ -263,14 +264,14 @@ impl Core {
         }
     }
 
-    /// Notes that the record at a position is of no use any more.
+    /// Marks the record at `at` as obsolete. Position 0 is ignored.
     pub(crate) fn forget(&mut self, at: Position) {
         if let Some(journal) = self.journal.as_mut().filter(|_| at > Position(0)) {
             journal.forget(at);
         }
     }
 
-    /// Forgets some of the messages that have gone.
+    /// Frees a bounded number of purged messages.
     pub(crate) fn forget_leaving(&mut self) {
         let Self { leaving, journal, .. } = self;
         let Some(messages) = leaving.last_mut() else { return };
@@ -284,12 +285,12 @@ impl Core {
         }
     }
 
-    /// Begins to handle a message: answers to it wait for what it leads to.
+    /// Starts handling a message. Its responses wait for the records that it appends.
     pub(crate) fn begin_message(&mut self) {
         self.mark = self.journal.as_ref().map_or(Position(0), Journal::appended);
     }
 
-    /// Answers the message that is handled, as soon as what it led to is on disk.
+    /// Responds to the current message once its effects are durable.
     pub(crate) fn reply(
         &mut self,
         out: &mut dyn Outside,
@@ -300,7 +301,7 @@ impl Core {
         self.reply_with_headers(out, (account, subject), 0, body);
     }
 
-    /// The same for an answer that begins with headers.
+    /// Like [`reply`](Self::reply), for a body that starts with `header_len` bytes of headers.
     pub(crate) fn reply_with_headers(
         &mut self,
         out: &mut dyn Outside,
@@ -341,7 +342,7 @@ impl Core {
         publish(out, to, None, header_len, body);
     }
 
-    /// Sends the answers that waited for the disk and need not any more.
+    /// Sends the held responses whose records are now committed.
     pub(crate) fn release_replies(&mut self, out: &mut dyn Outside) {
         let Some(safe) = self.journal.as_ref().map(Journal::safe) else { return };
         while self.held.front().is_some_and(|held| held.until <= safe)
@@ -352,13 +353,13 @@ impl Core {
         }
     }
 
-    /// Characters that tell things apart.
+    /// A random base-62 identifier.
     pub(crate) fn random_name(&mut self, len: usize) -> String {
         let random = &mut self.random;
         (0..len).map(|_| char::from(CHARACTERS[random.usize(..CHARACTERS.len())])).collect()
     }
 
-    /// Has `due` looked at, unless it will be before: `armed` is when.
+    /// Schedules a timer for `at`, unless `armed` shows that an earlier one is pending.
     pub(crate) fn arm(&mut self, armed: &mut u64, at: u64, due: Due) {
         if at != u64::MAX && (*armed == 0 || at < *armed) {
             *armed = at.max(1);
@@ -366,7 +367,7 @@ impl Core {
         }
     }
 
-    /// Sends a message without headers; the body ends with a line end.
+    /// Sends a message without headers immediately. `body` must end with CR LF.
     pub(crate) fn send(
         &self,
         out: &mut dyn Outside,
@@ -383,7 +384,7 @@ impl Core {
         publish(out, to, None, 0, body);
     }
 
-    /// Sends a status: a first line without `NATS/1.0 `, and further headers.
+    /// Sends a status message. `status` follows `NATS/1.0 `; `headers` holds complete lines.
     pub(crate) fn send_status(
         &mut self,
         out: &mut dyn Outside,
@@ -413,7 +414,8 @@ impl Core {
         publish(out, Destination::response(account, subject), reply, len, &self.scratch)
     }
 
-    /// Tells who listens that something has happened; `kind` is the type behind `advisory.v1.`.
+    /// Publishes an advisory under `$JS.EVENT.` if there is interest. `kind` is the schema name
+    /// after `io.nats.jetstream.`.
     pub(crate) fn advise(
         &mut self,
         out: &mut dyn Outside,

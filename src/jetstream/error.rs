@@ -1,10 +1,10 @@
-//! Refusals, by the numbers and words that clients know.
+//! JetStream API errors, with the codes and descriptions of nats-server.
 
 use std::borrow::Cow;
 
 use serde::{Deserialize, Serialize};
 
-/// Why a request or a message is refused. Clients decide by `err_code`; `code` is of HTTP's kind.
+/// An error response. Clients match on `err_code`; `code` is an HTTP-style status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ApiError {
@@ -14,32 +14,32 @@ pub(crate) struct ApiError {
 }
 
 impl ApiError {
-    /// An error with a text that holds something of the request.
+    /// An error with a description built at run time.
     pub(crate) fn new(code: u16, err_code: u16, text: impl Into<String>) -> Self {
         Self { code, err_code, description: Cow::Owned(text.into()) }
     }
 
-    /// The configuration of a stream is not valid.
+    /// Invalid stream configuration.
     pub(crate) fn config(text: impl Into<String>) -> Self {
         Self::new(500, 10052, text)
     }
 
-    /// A consumer cannot be made or changed like this.
+    /// Consumer creation or update failed.
     pub(crate) fn consumer(text: impl Into<String>) -> Self {
         Self::new(500, 10012, text)
     }
 
-    /// A consumer's place to begin does not fit its policy.
+    /// The start options contradict the deliver policy.
     pub(crate) fn policy(text: impl Into<String>) -> Self {
         Self::new(400, 10094, text)
     }
 
-    /// A body cannot be read.
+    /// The request body is not valid JSON.
     pub(crate) fn json(text: &str) -> Self {
         Self::new(400, 10025, format!("invalid JSON: {text}"))
     }
 
-    /// The storage refuses a message.
+    /// The store rejected a message.
     pub(crate) fn store(text: &'static str) -> Self {
         fixed(503, 10077, text)
     }

@@ -1,6 +1,7 @@
-//! Long work, so that no client waits for that of others: backups and their return in pieces, and lists of subjects one by one.
+//! Background jobs: snapshots, restores and subject listings, run in steps so that they do not
+//! delay other clients.
 //!
-//! Bound: a turn does one piece of one job and makes one list, and each account has a quota of both.
+//! Each turn runs one step of one job and serves one listing. Both have per-account quotas.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,32 +15,32 @@ use super::{JetStream, RESTORES, SNAPSHOTS};
 use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
 
-/// See the module's documentation.
+/// The jobs in progress and their run queue.
 #[derive(Default)]
 pub(crate) struct Jobs {
     pub(crate) snapshots: Slab<Snapshot>,
     pub(crate) restores: Slab<Restore>,
-    /// Jobs that can go on, each once, the longest wait first.
+    /// Runnable jobs in FIFO order, without duplicates.
     ready: VecDeque<Job>,
-    /// Requests for lists of a stream's subjects, of which there may be very many.
+    /// Deferred `STREAM.INFO` requests with a `subjects_filter`.
     listings: BTreeMap<AccountId, VecDeque<(Delivered, Permit)>>,
     /// The keys of `listings`, in round-robin order.
     listing_order: VecDeque<AccountId>,
 }
 
-/// A job, by its place.
+/// Identifies a job by its slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Job {
     Snapshot(u32),
     Restore(u32),
 }
 
-/// The result of a piece of work.
+/// The result of running one step of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// There is more to do at once.
+    /// Still runnable.
     More,
-    /// Something must come first, or a time.
+    /// Blocked until it is woken or this deadline passes.
     Waits(u64),
     Over,
 }
@@ -47,20 +48,20 @@ pub(crate) enum Step {
 /// The least that a deferred listing is charged. Those beyond the quota are served from the inbox,
 /// which slows their account down.
 const LISTING_BYTES_MIN: usize = 1024;
-/// The work of one piece, in bytes of messages.
+/// The work budget of one step, in message bytes.
 pub(crate) const PIECE: usize = 256 << 10;
-/// The work for a message beside its bytes.
+/// The fixed cost of a message, in bytes.
 pub(crate) const MESSAGE: usize = 256;
 
 impl Jobs {
-    /// Lets a job go on.
+    /// Makes a job runnable.
     pub(crate) fn wake(&mut self, job: Job) {
         if !self.ready.contains(&job) {
             self.ready.push_back(job);
         }
     }
 
-    /// Sets a request aside if it is for a list of subjects; gives back all others.
+    /// Defers a subject listing. Returns the request if it should be handled now.
     pub(crate) fn set_aside(
         &mut self,
         quotas: &mut Quotas,
@@ -95,7 +96,7 @@ impl Jobs {
         Some(request)
     }
 
-    /// When a job will be looked at, where it waits.
+    /// The deadline of the job's pending timer.
     fn armed(&mut self, job: Job) -> Option<&mut u64> {
         match job {
             Job::Snapshot(slot) => Some(&mut self.snapshots.get_mut(slot as usize)?.armed),
@@ -103,7 +104,7 @@ impl Jobs {
         }
     }
 
-    /// The time has come for which a job has waited.
+    /// Handles the expiry of a job's timer.
     pub(crate) fn on_due(&mut self, job: Job) {
         if let Some(armed) = self.armed(job) {
             *armed = 0;
@@ -111,7 +112,7 @@ impl Jobs {
         }
     }
 
-    /// Ends all of them: their clients begin anew, at another server.
+    /// Aborts all jobs. Their clients have to retry with the new leader.
     pub(crate) fn abandon(self, out: &mut dyn Outside) {
         let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
         let restores = self.restores.iter().map(|(_, job)| job.subscription);
@@ -124,7 +125,7 @@ impl Jobs {
 }
 
 impl JetStream {
-    /// Makes the list and does a piece of the job that have waited longest.
+    /// Serves the next listing and runs one step of the next job.
     pub(crate) fn work_on_jobs(&mut self, out: &mut dyn Outside) {
         // Each has its own budget, so that neither starves the other or the deliveries.
         let visited = self.core.visited.take();
@@ -154,7 +155,7 @@ impl JetStream {
         }
     }
 
-    /// Takes a message for a job: that a piece of a backup has arrived, or a piece itself.
+    /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
     pub(crate) fn on_job_message(&mut self, message: Delivered, out: &mut dyn Outside) {
         if message.subscription >= RESTORES {
             self.on_piece(message.subscription - RESTORES, message, out);

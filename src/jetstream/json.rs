@@ -1,7 +1,7 @@
-//! JSON as clients of JetStream write and read it.
+//! JSON encoding and decoding for the JetStream API.
 //!
-//! Requests are read as tolerantly as the peer reads them: `null` says nothing, names of fields may be
-//! written in any case, and an unknown field is an error that names it.
+//! Decoding follows nats-server: `null` is treated as absent, field names are case-insensitive, and
+//! unknown fields are rejected by name.
 
 use jiff::Timestamp;
 use serde::de::{DeserializeOwned, Error as _};
@@ -17,7 +17,7 @@ pub(crate) const LIST_MAX: usize = 4096;
 /// Bytes of any string in a request, except metadata, which is bounded as a whole.
 const STRING_MAX: usize = 16 << 10;
 
-/// Reads a body that must be there.
+/// Decodes a required body.
 pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     if body.trim_ascii().is_empty() {
         return Err(BAD_REQUEST);
@@ -25,7 +25,7 @@ pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     from_value(parse(body)?)
 }
 
-/// Reads a body that may be left out: what does not begin like JSON is none.
+/// Decodes an optional body. Anything but an object or array yields the default.
 pub(crate) fn read_if_any<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
     if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) { read(body) } else { Ok(T::default()) }
 }
@@ -77,17 +77,17 @@ fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
     }
 }
 
-/// Reads what was parsed.
+/// Deserializes a parsed body.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
     serde_json::from_value(value).map_err(|error| ApiError::json(&in_words_of_peer(&error)))
 }
 
-/// Whether a body that must be empty is: an empty object counts as one.
+/// Whether a body is empty, counting `{}`, `[]` and `null`.
 pub(crate) fn is_empty(body: &[u8]) -> bool {
     matches!(body.trim_ascii(), b"" | b"{}" | b"[]" | b"null")
 }
 
-/// Appends a value as JSON; three characters are escaped as always in answers of the peer.
+/// Appends `value` as JSON, escaping `<`, `>` and `&` as nats-server does.
 pub(crate) fn write(out: &mut Vec<u8>, value: &impl Serialize) {
     let from = out.len();
     if serde_json::to_writer(&mut *out, value).is_err() {
@@ -114,13 +114,12 @@ pub(crate) fn encoded_len(value: &impl Serialize) -> usize {
     out.len()
 }
 
-/// Whether a field says nothing, and is left out.
+/// The `skip_serializing_if` equivalent of Go's `omitempty`.
 pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// Takes out what is `null`, and writes names of fields in small letters. Names in `metadata` are the
-/// user's own.
+/// Removes `null` fields and lowercases field names, except for the user's keys in `metadata`.
 fn tidy(value: &mut Value) {
     match value {
         Value::Object(map) => {
@@ -150,7 +149,7 @@ fn in_words_of_peer(error: &serde_json::Error) -> String {
     format!("json: {text}")
 }
 
-/// A time of the wall clock in nanoseconds; 0 is no time, which is written as the year 1.
+/// Nanoseconds since the Unix epoch. 0 is unset and serializes as Go's zero time.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Stamp(pub(super) u64);
 
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_are_read_as_the_peer_reads_them() {
+    fn requests_are_decoded_like_nats_server() {
         check("{}", Ok(Request::default()));
         let named = || Request { name: "A".into(), ..Request::default() };
         check(r#"{"Name":"A","seq":null}"#, Ok(named()));
@@ -222,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_are_escaped_as_those_of_the_peer() {
+    fn responses_escape_html_characters() {
         let mut out = Vec::new();
         write(&mut out, &("a.>", Stamp(0), Stamp(1_500_000_000)));
         let expected = r#"["a.\u003e","0001-01-01T00:00:00Z","1970-01-01T00:00:01.5Z"]"#;

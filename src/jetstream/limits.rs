@@ -18,11 +18,11 @@ use crate::auth::account::{Accounts, StorageLimits, Tiers};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 
-/// The bytes that are stored, by memory and by files, and how they are shared.
+/// Stored bytes by storage type, for the server and for each account.
 #[derive(Debug, Default)]
 pub(crate) struct Shares {
     used: [u64; 2],
-    /// By the accounts' numbers.
+    /// Indexed by account id.
     accounts: Vec<Share>,
     /// The server's limits of each consumer.
     consumers: ConsumerLimits,
@@ -33,13 +33,13 @@ struct Share {
     /// The account may not use JetStream. Its streams are kept, but suspended.
     is_disabled: bool,
     limits: StorageLimits,
-    /// Limits by the number of copies; where there are some, they hold instead.
+    /// Limits by replica count. If any exist, they replace `limits`.
     tiers: Tiers,
-    /// By the number of copies that streams have.
+    /// Indexed by replica count and storage type.
     used: [[u64; 2]; COPIES_MAX + 1],
 }
 
-/// Copies that a stream may have.
+/// The maximum `num_replicas`.
 const COPIES_MAX: usize = 5;
 
 fn copies(stream: &StreamConfig) -> usize {
@@ -57,7 +57,7 @@ impl Shares {
         Self { consumers, ..Self::default() }
     }
 
-    /// Learns what accounts may have.
+    /// Loads the accounts' configured limits.
     pub(crate) fn set_limits(&mut self, accounts: &Accounts) {
         for (id, account) in accounts.iter() {
             let share = self.of(id);
@@ -78,17 +78,17 @@ impl Shares {
         &mut self.accounts[place]
     }
 
-    /// The limits for all streams together.
+    /// The account's untiered limits.
     pub(crate) fn limits(&self, account: AccountId) -> StorageLimits {
         self.accounts.get(account.index()).map_or(StorageLimits::NONE, |share| share.limits)
     }
 
-    /// The limits by the number of copies, if the account has such.
+    /// The account's tiered limits, if it has any.
     pub(crate) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
         self.accounts.get(account.index()).map(|share| &share.tiers).filter(|it| !it.is_empty())
     }
 
-    /// The limits for streams like this one.
+    /// The limits that apply to a stream with this configuration.
     pub(crate) fn limits_of(
         &self,
         account: AccountId,
@@ -100,12 +100,12 @@ impl Shares {
         }
     }
 
-    /// Bytes that all accounts have.
+    /// Bytes stored by all accounts.
     pub(crate) const fn used(&self, storage: Storage) -> u64 {
         self.used[storage as usize]
     }
 
-    /// Bytes that an account has.
+    /// Bytes stored by one account.
     pub(crate) fn used_by(&self, account: AccountId, storage: Storage) -> u64 {
         self.accounts.get(account.index()).map_or(0, |share| share.used(storage))
     }
@@ -120,8 +120,8 @@ impl Shares {
         self.of(account).used[copies(stream)][stream.storage as usize] -= bytes;
     }
 
-    /// Has a consumer that does not say how many acknowledgements it waits for, or how many messages a request may
-    /// ask for, keep to the limits of its account and of the server, and refuses one that wants more.
+    /// Defaults `max_ack_pending` and `max_batch` from the account and server limits, and rejects
+    /// values above them.
     pub(crate) fn limit_consumer(
         &self,
         account: AccountId,
@@ -157,7 +157,7 @@ impl Shares {
         }
     }
 
-    /// Refuses a message for which the account has no bytes left.
+    /// Checks that `more` bytes fit the account's storage limit.
     fn check(&self, account: AccountId, stream: &StreamConfig, more: u64) -> Result<(), ApiError> {
         let Some(share) = self.accounts.get(account.index()) else { return Ok(()) };
         if share.is_disabled {
@@ -274,7 +274,7 @@ impl Stream {
 }
 
 impl JetStream {
-    /// Refuses a stream that is new, or changes, beyond its account's share.
+    /// Checks a new or updated stream against its account's limits.
     pub(crate) fn check_share(
         &self,
         account: AccountId,
@@ -311,7 +311,7 @@ impl JetStream {
         }
         let same = others.filter(|it| it.config.storage == config.storage);
         let sum: u64 = same.map(|it| it.config.reserved()).fold(0, u64::saturating_add);
-        // A stream without a limit wants something, too.
+        // An unlimited stream needs at least one unreserved byte.
         let wanted = sum.saturating_add(config.reserved().max(1));
         let most = u64::try_from(bytes_max(&limits, config.storage));
         if most.is_ok_and(|most| wanted > most) { Err(full) } else { Ok(()) }
@@ -323,7 +323,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_account_stores_no_more_than_its_share() {
+    fn an_account_cannot_exceed_its_storage_limit() {
         let mut accounts = Accounts::default();
         let (a, b) = (accounts.add("A", true), accounts.add("B", true));
         let limits = StorageLimits { max_memory: 10, ..StorageLimits::NONE };
@@ -331,7 +331,7 @@ mod tests {
         let memory = StreamConfig { storage: Storage::Memory, ..StreamConfig::default() };
         let file = StreamConfig { storage: Storage::File, ..StreamConfig::default() };
         let mut shares = Shares::default();
-        // Streams are read from the journal before accounts are told.
+        // Recovery charges streams before the account limits are known.
         shares.add(a, &memory, 8);
         shares.set_limits(&accounts);
         assert_eq!(shares.check(a, &memory, 2), Ok(()));

@@ -1,15 +1,14 @@
-//! JetStream: streams, the consumers that read them, and the requests that make both.
+//! JetStream: streams, consumers and the `$JS.API` request handlers.
 //!
-//! Sans-io, like the engine that it lives in: messages come in by [`JetStream::handle`], time by
-//! [`JetStream::begin_turn`], and what follows goes [outside](Outside) as ordinary messages and
-//! subscriptions. The streams of a server live on its first shard; others reach them by interest.
+//! The module is sans-I/O. Messages enter through [`JetStream::handle`] and time through
+//! [`JetStream::begin_turn`]; output goes to the [`Outside`] as ordinary messages and
+//! subscriptions. All streams live on the first shard, which the others reach through interest.
 //!
-//! The steps: `api` answers requests, `publish` stores messages, `deliver` sends them to consumers'
-//! recipients, `acks` hears what became of them. Bodies of streams in files are in the journal alone: `bodies` reads them
-//! again, and `moving` keeps the journal short.
+//! `api` handles requests, `stream::publish` stores messages, `consumer::deliver` delivers them and
+//! `consumer::acks` handles acknowledgements. `store` persists state in the journal and `cluster`
+//! replicates it.
 //!
-//! Bounds: an account's streams and consumers, requests that wait at a consumer, the bytes of all
-//! messages, and how much a turn delivers.
+//! `limits` and `quotas` bound what an account can allocate. The work per turn is bounded too.
 
 mod api;
 mod backup;
@@ -53,35 +52,35 @@ use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::work;
 use crate::routing::router::{Delivered, WITH_LINE_END};
 
-/// The numbers of JetStream's subscriptions begin here.
+/// The lowest id of JetStream's internal subscriptions.
 pub const FIRST_ID: u32 = WITH_LINE_END;
-/// Requests that make, change, show and remove.
+/// API requests.
 const API_ID: u32 = FIRST_ID;
-/// The same by the name of the domain.
+/// API requests with a domain prefix.
 const DOMAIN_ID: u32 = FIRST_ID + 1;
 /// Acknowledgements.
 const ACK_ID: u32 = FIRST_ID + 2;
-/// Answers to flow control.
+/// Flow control responses.
 const FLOW_ID: u32 = FIRST_ID + 3;
-/// Requests to one consumer: messages, and to begin again.
+/// Pull and reset requests to one consumer.
 const CONSUMER_ID: u32 = FIRST_ID + 4;
-/// Direct reads of one stream.
+/// Direct gets on one stream.
 const DIRECT_ID: u32 = FIRST_ID + 5;
-/// Letters of other servers that have copies of the streams.
+/// Replication messages from other servers.
 const GROUP_ID: u32 = FIRST_ID + 6;
 /// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
 pub const DISCARDED_ID: u32 = FIRST_ID + 7;
 
-/// Reads of a mirror's origin that the mirror answers; the place of its stream is added.
+/// Direct gets that a mirror serves for its origin; offset by the stream's slot.
 const READERS: u32 = FIRST_ID + 0x2000_0000;
-/// Answers to backups, and pieces of backups; the place of the job is added.
+/// Snapshot acknowledgements and restore chunks; offset by the job's slot.
 const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
 const RESTORES: u32 = FIRST_ID + 0x1800_0000;
-/// Messages of other streams for those that copy them; the number of the link is added.
+/// Deliveries to mirrors and sources; offset by the link number.
 const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
 
-/// Each account's interest under `$JS.API.`. It is coarser than [`crate::base::api::ENDPOINTS`], which
-/// decides what is served, to keep the number of subscriptions per account low.
+/// Each account's interest under `$JS.API.`. It is coarser than [`crate::base::api::ENDPOINTS`],
+/// which decides what is served, to keep the number of subscriptions per account low.
 const REQUESTS: &[&str] = &[
     "*",
     "STREAM.>",
@@ -97,41 +96,40 @@ const REQUESTS: &[&str] = &[
     "CONSUMER.PEER.>",
 ];
 
-/// The part of JetStream that belongs to an account.
+/// Per-account JetStream state.
 #[derive(Default)]
 struct Account {
     name: Box<str>,
-    /// Its clients may use it.
     is_enabled: bool,
-    /// It has no streams and asks for those of another account, which alone answers it.
+    /// It imports another account's JetStream API, so requests must not also be handled here.
     asks_another: bool,
-    /// Its requests are listened to by these.
+    /// Subscriptions to its API, acknowledgement and flow control subjects.
     subscriptions: Vec<SubscriptionId>,
-    /// Places of the streams, by name.
+    /// Stream slots by name.
     streams: BTreeMap<Box<str>, u32>,
     requests: u64,
     refusals: u64,
 }
 
-/// See the module's documentation.
+/// All streams and consumers of a server.
 pub struct JetStream {
     core: Core,
     streams: Slab<Stream>,
-    /// By the accounts' numbers.
+    /// Indexed by account id.
     accounts: Vec<Account>,
     jobs: Jobs,
-    /// A segment of the journal whose records move.
+    /// The segment compaction in progress.
     moving: Option<Moving>,
     due: Vec<Due>,
-    /// Clients are answered; if not, another member of the cluster does so.
+    /// Whether this server handles client requests. Followers do not.
     is_serving: bool,
-    /// The servers with copies of the streams, where there are others.
+    /// The Raft group, if clustered.
     group: Option<Box<Group>>,
-    /// Another server decides, and its changes are taken over.
+    /// Set on a follower, which applies the leader's records.
     replay: Option<Replay>,
-    /// Where the journal is.
+    /// The journal's location.
     home: Option<std::rc::Rc<Home>>,
-    /// The state of the accounts' interest when sleeping consumers were looked at.
+    /// The interest generation when unbound push consumers were last checked.
     generation: u64,
     /// When a follower next expires the message ids of idle streams.
     id_sweep_at: u64,
@@ -155,7 +153,7 @@ impl JetStream {
         }
     }
 
-    /// Learns which accounts there are, and listens to their requests.
+    /// Applies a new set of accounts and subscribes to their requests.
     pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, out: &mut dyn Outside) {
         self.core.accounts = Arc::clone(accounts);
         self.accounts.resize_with(accounts.len(), Account::default);
@@ -185,7 +183,7 @@ impl JetStream {
         }
     }
 
-    /// Serves streams whose accounts have come after them.
+    /// Attaches recovered streams to accounts that were unknown at recovery.
     fn adopt(&mut self, out: &mut dyn Outside) {
         let Self { core, streams, accounts, .. } = self;
         for (_, stream) in streams.iter_mut().filter(|(_, stream)| !stream.is_served()) {
@@ -207,7 +205,7 @@ impl JetStream {
         }
     }
 
-    /// Answers clients from now on, or leaves them to another server. The accounts are known.
+    /// Starts or stops serving clients. Call [`set_accounts`](Self::set_accounts) first.
     pub fn serve(&mut self, serves: bool, out: &mut dyn Outside) {
         if std::mem::replace(&mut self.is_serving, serves) == serves {
             return;
@@ -222,7 +220,7 @@ impl JetStream {
         }
     }
 
-    /// Listens to nothing any more. Streams stay as they are.
+    /// Removes all client-facing subscriptions. The streams are kept.
     fn retire(&mut self, out: &mut dyn Outside) {
         self.end_pulls(out, "409 Leadership Change");
         for (_, stream) in &mut self.streams {
@@ -234,14 +232,14 @@ impl JetStream {
         }
     }
 
-    /// The operations on files that this turn asks for.
+    /// Appends the file operations to submit in this turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         if let Some(journal) = &mut self.core.journal {
             journal.take_ops(now, ops);
         }
     }
 
-    /// An operation on a file is over.
+    /// Handles a completed file operation.
     pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
         if let Some(journal) = &mut self.core.journal {
             journal.complete(token, outcome);
@@ -249,7 +247,8 @@ impl JetStream {
         }
     }
 
-    /// Tells clients that wait for messages that the server ends, so that they need not wait for a heartbeat.
+    /// Fails pending pull requests at shutdown, so that clients need not wait for a missed
+    /// heartbeat, and transfers leadership.
     pub fn dismiss_pulls(&mut self, out: &mut dyn Outside) {
         self.end_pulls(out, "409 Server Shutdown");
         if let Some(group) = &mut self.group {
@@ -268,13 +267,13 @@ impl JetStream {
         }
     }
 
-    /// Whether all that was written down is on disk.
+    /// Whether every appended record has been synced.
     #[must_use]
     pub fn is_durable(&self) -> bool {
         self.core.journal.as_ref().is_none_or(|journal| journal.durable() == journal.appended())
     }
 
-    /// Listens to the requests of accounts that are not heard yet.
+    /// Subscribes for the accounts that have no subscriptions yet.
     fn listen(&mut self, out: &mut dyn Outside) {
         let Self { core, accounts, .. } = self;
         for (number, ours) in (0..).zip(accounts) {
@@ -300,29 +299,29 @@ impl JetStream {
         }
     }
 
-    /// A turn begins.
+    /// Updates the clock and resets the work budget.
     pub fn begin_turn(&mut self, now: Time) {
         self.core.now = now.nanos();
         self.core.visited.set(0);
     }
 
-    /// Returns the work since the last call that no recipient shows: subjects that were looked at.
+    /// Returns and resets the work charged since the last call, in [`work`] units.
     pub fn take_visits(&mut self) -> u64 {
         self.core.visited.take() * work::SUBJECT
     }
 
-    /// When something is due next.
+    /// The earliest timer deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
         let deadlines = [self.core.timers.next_deadline(), self.group_deadline()];
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether nothing is left to deliver at once.
+    /// Whether the event loop may sleep.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
         let moves = self.is_compaction_ready();
-        // Records that are on no disk any more are known at once, and no operation ends for them.
+        // A read of a lost record completes without I/O, so nothing would wake the loop.
         let has_loaded =
             self.core.journal.as_ref().is_some_and(crate::storage::Journal::has_loaded);
         self.core.ready.is_empty()
@@ -334,7 +333,7 @@ impl JetStream {
             && !moves
     }
 
-    /// Takes a message that came by one of JetStream's subscriptions; its body ends with a line end.
+    /// Handles a message from one of JetStream's subscriptions. Its body ends with CR LF.
     pub fn handle(&mut self, message: Delivered, out: &mut dyn Outside) {
         let traced = message.traced;
         let (account, state_bytes) = (message.account, self.core.state_bytes);
@@ -350,7 +349,7 @@ impl JetStream {
             return self.on_letter(message);
         }
         if self.group.is_some() && !self.is_serving {
-            // It came before another server began to decide.
+            // It was queued before this server lost leadership.
             return;
         }
         self.core.begin_message();
@@ -387,13 +386,13 @@ impl JetStream {
         self.close_entry(cluster::ENTRY_BYTES, out);
     }
 
-    /// Does what is due, and delivers what this turn has brought.
+    /// Runs replication, timers, deliveries and compaction.
     pub fn end_turn(&mut self, out: &mut dyn Outside) {
         self.run_group(out);
         if self.group.is_none() || self.is_serving {
             self.decide(out);
         } else {
-            // One that hands the lead over decides nothing more, and tells what it has decided.
+            // A leader that is stepping down still responds to the requests that it accepted.
             self.core.release_replies(out);
             self.sweep_ids();
         }
@@ -415,14 +414,14 @@ impl JetStream {
         }
     }
 
-    /// Does what follows from this turn's messages and from time.
+    /// The part of a turn that only a leader or a standalone server runs.
     fn decide(&mut self, out: &mut dyn Outside) {
         self.core.release_replies(out);
         self.wake_readers(out);
         self.expire(out);
         self.wake_sleepers(out);
         self.work_on_jobs(out);
-        // Consumers that become ready meanwhile are served in the next turn, as are those for which this one is too short.
+        // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
         let mut ready = std::mem::take(&mut self.core.ready).into_iter();
         while !self.core.is_turn_over()
             && let Some((stream, consumer)) = ready.next()
@@ -488,7 +487,7 @@ impl JetStream {
         }
     }
 
-    /// Looks whether recipients have come for push consumers that had none.
+    /// Resumes push consumers whose deliver subject has gained interest.
     fn wake_sleepers(&mut self, out: &mut dyn Outside) {
         if self.core.asleep.is_empty() {
             return;
@@ -540,7 +539,7 @@ impl JetStream {
         self.accounts.get(account.index()).filter(|it| it.is_enabled)?.streams.get(name).copied()
     }
 
-    /// Removes a consumer: requests that wait at it end, and messages that only it needed go.
+    /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
     fn remove_consumer(&mut self, place: u32, slot: u32, out: &mut dyn Outside) {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[place as usize];

@@ -1,15 +1,15 @@
-//! Resources that JetStream may use.
+//! JetStream configuration.
 
 use std::path::PathBuf;
 
 use crate::storage::Encryption;
 
-/// The most that any consumer may ask for; 0 for no limit.
+/// Server-wide limits on consumer configurations; 0 means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerLimits {
-    /// Messages that wait for their acknowledgements.
+    /// Unacknowledged messages per consumer.
     pub max_ack_pending: i64,
-    /// Messages in answer to one request.
+    /// Messages per pull request.
     pub max_request_batch: i64,
 }
 
@@ -36,27 +36,27 @@ impl Default for InboxLimits {
     }
 }
 
-/// Limits of this server, and of each account.
+/// The `jetstream` configuration block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JetStreamOptions {
-    /// Bytes of messages in memory.
+    /// Total bytes of memory streams.
     pub max_memory: u64,
-    /// Bytes of messages in files.
+    /// Total bytes of file streams.
     pub max_storage: u64,
     /// Limits of what may wait to be processed.
     pub inbox_limits: InboxLimits,
-    /// Where files lie.
+    /// The storage directory.
     pub store_dir: PathBuf,
-    /// The name of this island of streams; empty for none.
+    /// The JetStream domain; empty if there is none.
     pub domain: String,
     /// The cluster has members of another domain, so API requests must carry the domain prefix.
     pub is_clustered: bool,
-    /// Limits of what consumers may ask for.
+    /// Limits on consumer configurations.
     pub consumer_limits: ConsumerLimits,
-    /// Servers of the cluster have copies of the same streams, and one of them leads.
+    /// Streams are replicated across the cluster by a Raft group.
     pub is_grouped: bool,
-    /// The server's name, which answers show as the leader.
+    /// The name reported as `leader` in responses.
     pub server_name: String,
-    /// How files are encrypted.
+    /// Encryption at rest.
     pub encryption: Option<Encryption>,
 }

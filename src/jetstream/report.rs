@@ -1,4 +1,4 @@
-//! Reports on streams for monitoring.
+//! The JetStream report behind `/jsz`.
 
 use serde_json::{Value, json};
 
@@ -10,7 +10,7 @@ use crate::base::ids::AccountId;
 use crate::base::report::{JetStreamReport, JetStreamRequest};
 
 impl JetStream {
-    /// Adds the streams up, and tells as much of them as is asked for.
+    /// Returns the totals, and the details that `request` selects.
     #[must_use]
     pub fn report(&self, request: &JetStreamRequest) -> JetStreamReport {
         let streams = || self.streams.iter().map(|(_, stream)| stream);
@@ -33,7 +33,7 @@ impl JetStream {
             bytes: streams().map(|stream| stream.messages.bytes).sum(),
             level: LEVEL,
             max_memory: options.max_memory,
-            // Tools read it with a sign.
+            // Clients decode it as a signed integer.
             max_storage: options.max_storage.min(i64::MAX.unsigned_abs()),
             store_dir: options.store_dir.display().to_string(),
             domain: options.domain.clone(),
@@ -55,7 +55,7 @@ impl JetStream {
     fn detail(&self, number: usize, account: &Account, request: &JetStreamRequest) -> Value {
         let id = AccountId(u16::try_from(number).unwrap_or(u16::MAX));
         let shares = &self.core.shares;
-        // The peer tells no limit as the largest number.
+        // nats-server reports an unlimited -1 as `u64::MAX`.
         let limits = shares.limits(id);
         let mut detail = json!({
             "name": &*account.name,

@@ -1,6 +1,6 @@
-//! The newest entries of the log, in memory: what members that are a little behind are sent.
+//! The in-memory tail of the Raft log, from which lagging followers catch up.
 //!
-//! Bound: bytes of entries that all of the group may have; those that are not applied stay.
+//! Applied entries are evicted beyond a size limit. Unapplied ones are always kept.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -8,17 +8,17 @@ use std::collections::VecDeque;
 use raft::eraftpb::{ConfState, Entry, EntryType, HardState, Snapshot};
 use raft::{Error, GetEntriesContext, RaftState, Storage, StorageError};
 
-/// Bytes of entries that are kept for members that are behind.
+/// The size above which applied entries are evicted.
 const BYTES_MAX: usize = 16 << 20;
-/// An entry's own size in memory.
+/// The fixed memory overhead of an entry.
 const ENTRY_BYTES: usize = size_of::<Entry>();
 
-/// See the module's documentation.
+/// The [`Storage`] implementation for the `raft` library.
 #[derive(Debug, Default)]
 pub(super) struct Log {
     pub(super) state: HardState,
     pub(super) members: ConfState,
-    /// Index and term of the entry before the first that is here.
+    /// The index and term of the entry preceding `entries`.
     before: (u64, u64),
     entries: VecDeque<Entry>,
     bytes: usize,
@@ -26,14 +26,14 @@ pub(super) struct Log {
     applied: u64,
     /// Indexes of the membership changes above `applied`, ascending.
     pub(super) pending_changes: Vec<u64>,
-    /// A member that needs entries which are not here any more.
+    /// A follower that needs a snapshot.
     pub(super) behind: Cell<Option<u64>>,
-    /// A member that was given everything up to this index and term by another way.
+    /// The follower that last received a snapshot, with its index and term.
     pub(super) supplied: Option<(u64, (u64, u64))>,
 }
 
 impl Log {
-    /// A log that begins behind an entry.
+    /// An empty log that starts after the entry `before`.
     pub(super) fn new(state: HardState, members: ConfState, before: (u64, u64)) -> Self {
         Self { state, members, before, ..Self::default() }
     }
@@ -53,7 +53,7 @@ impl Log {
         self.entries.get(place)
     }
 
-    /// Adds entries. They replace those with the same index, and all behind them.
+    /// Appends entries, truncating any conflicting suffix.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         while self.entries.back().is_some_and(|last| last.index >= first.index)
@@ -124,7 +124,7 @@ impl Storage for Log {
     }
 
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
-        // One that was supplied long ago may lack entries again.
+        // The log may have been compacted past an old snapshot.
         let is_enough =
             |(member, (index, _)): &(u64, (u64, u64))| *member == to && *index >= self.before.0;
         let Some((_, (index, term))) = self.supplied.filter(is_enough) else {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn old_entries_go_once_they_are_applied() {
+    fn only_applied_entries_are_evicted() {
         let mut log = Log::new(HardState::default(), ConfState::default(), (4, 1));
         let half = BYTES_MAX / 2;
         log.append(&[entry(5, 2, half), entry(6, 2, half), entry(7, 2, half)]);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_take_the_place_of_others() {
+    fn append_truncates_conflicting_entries() {
         let mut log = Log::new(HardState::default(), ConfState::default(), (0, 0));
         log.append(&[entry(1, 1, 9), entry(2, 1, 9), entry(3, 1, 9)]);
         log.append(&[entry(2, 2, 0)]);
@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn a_member_that_is_far_behind_is_noted_until_it_was_supplied() {
+    fn a_lagging_follower_is_reported_until_it_has_a_snapshot() {
         let mut log = Log::new(HardState::default(), ConfState::default(), (9, 2));
         assert!(log.snapshot(0, 3).is_err());
         assert_eq!(log.behind.take(), Some(3));

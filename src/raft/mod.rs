@@ -1,15 +1,14 @@
-//! A member of the group that has copies of the same changes: who leads, and which changes are safe.
+//! Leader election and log replication for one Raft group, built on the `raft` library.
 //!
-//! Raft as the library `raft` does it, for one log. Sans-io like the engine: messages of others go in by
-//! [`step`](Member::step), time by [`tick`](Member::tick), and [`take`](Member::take) gives out what follows. The caller
-//! writes entries to disk, says so by [`persisted`](Member::persisted), and carries letters to their members.
+//! The module is sans-I/O. Messages enter through [`step`](Member::step) and time through
+//! [`tick`](Member::tick). The caller collects output with [`take`](Member::take), sends the
+//! messages, persists the entries and then calls [`persisted`](Member::persisted).
 //!
-//! A member may have *applied* entries that are not committed, and must take them back when another leader's take their
-//! place. So all entries that it gives out must be applied at once, and [`committed`](Member::committed) tells which
-//! of them stay.
+//! Unlike in textbook Raft, the caller applies entries *before* they commit, and rolls them back if
+//! a new leader overwrites them. [`committed`](Member::committed) gives the final prefix.
 //!
-//! Invariants: the library panics where a message contradicts what was committed, so such messages are refused
-//! before. Time between elections comes from a seed, and runs repeat.
+//! Messages that would make the library panic are rejected first. Election timeouts are drawn from
+//! a seed, so simulations are deterministic.
 
 mod log;
 #[cfg(test)]
@@ -28,132 +27,132 @@ use raft::{Config, RawNode, SnapshotStatus, StateRole};
 use crate::base::fields::{Fields, Reader};
 use log::Log;
 
-/// Time goes on by ticks of this length.
+/// The interval between calls to [`Member::tick`].
 pub const TICK: std::time::Duration = std::time::Duration::from_millis(100);
-/// Without word of a leader for one to two times as many ticks, others stand for election.
+/// The election timeout is random, between one and two times this many ticks.
 const ELECTION_TICKS: usize = 10;
 const HEARTBEAT_TICKS: usize = 3;
-/// Bytes of entries in a message, but for one entry.
+/// The limit on entry bytes per message. A single entry may exceed it.
 const MESSAGE_BYTES: u64 = 1 << 20;
-/// Messages that may be on their way to a member.
+/// The limit on append messages in flight per follower.
 const MESSAGES_MAX: usize = 64;
 
 /// The highest valid term or log index. It keeps arithmetic on untrusted values from overflowing.
 pub const INDEX_MAX: u64 = 1 << 62;
 
-/// A server of the group.
+/// A member of the group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
+    /// The server name.
     pub name: Box<str>,
-    /// It counts when changes are committed and a leader is elected.
+    /// Whether it is a voter rather than a learner.
     pub votes: bool,
 }
 
-/// The servers of the group, by their numbers.
+/// The membership, by member id.
 pub type Peers = BTreeMap<u64, Peer>;
 
-/// A promise that must be on disk before a member acts on it: whom it has elected in which term.
+/// Raft's `currentTerm` and `votedFor`, which must be durable before the member acts on them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
-    /// The newest term that it knows.
+    /// The current term.
     pub term: u64,
-    /// The member that got its vote there; 0 for none.
+    /// The candidate voted for in that term; 0 for none.
     pub member: u64,
 }
 
 /// One entry of the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LogEntry {
-    /// Its number, from 1 on.
+    /// The log index, starting at 1.
     pub index: u64,
-    /// The term of the leader that made it.
+    /// The term in which it was proposed.
     pub term: u64,
-    /// The change of the group that it stands for; empty for none.
+    /// An encoded membership change; empty for a normal entry.
     pub change: Bytes,
-    /// Everything else.
+    /// The payload of a normal entry.
     pub data: Bytes,
 }
 
-/// A member's state as it was written down.
+/// The persisted state that a member starts from.
 #[derive(Clone, Debug, Default)]
 pub struct Written {
-    /// Its number.
+    /// The member id.
     pub id: u64,
-    /// Its last promise.
+    /// The term and vote.
     pub vote: Vote,
-    /// All entries up to this one are committed.
+    /// The commit index.
     pub commit: u64,
     /// Index and term of the entry before the first of `entries`.
     pub before: (u64, u64),
-    /// The newest entries: all that may not be committed.
+    /// The log tail, including all uncommitted entries.
     pub entries: Vec<LogEntry>,
-    /// The group.
+    /// The membership.
     pub peers: Peers,
 }
 
 /// A message to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Letter {
-    /// The member's number.
+    /// The recipient's id.
     pub to: u64,
-    /// Its text.
+    /// The encoded message.
     pub body: Vec<u8>,
 }
 
-/// Everything that follows from messages and time.
+/// A batch of state to persist and messages to send.
 #[derive(Debug, Default)]
 pub struct Work {
     /// Its number, for [`Member::persisted`].
     pub number: u64,
-    /// Entries to apply and to write down. They take the place of those with the same indexes.
+    /// Entries to apply and persist. They overwrite existing ones with the same indexes.
     pub entries: Vec<LogEntry>,
-    /// A promise to write down.
+    /// A changed term or vote to persist.
     pub vote: Option<Vote>,
-    /// Letters that leave at once.
+    /// Messages to send immediately.
     pub letters: Vec<Letter>,
-    /// Letters that leave when all of this is on disk.
+    /// Messages to send once this batch is durable.
     pub later: Vec<Letter>,
 }
 
 impl Work {
-    /// Whether something must be on disk before the rest may go on.
+    /// Whether the batch has anything to persist.
     #[must_use]
     pub const fn is_written(&self) -> bool {
         !self.entries.is_empty() || self.vote.is_some()
     }
 }
 
-/// See the module's documentation.
+/// The local Raft node.
 pub struct Member {
     node: RawNode<Log>,
     peers: Peers,
-    /// A change of the group that becomes an entry when the next work is taken. Before, the caller would not know of it, and
-    /// take the next entry that it proposes for another one.
+    /// A membership change, proposed only when the next batch is taken. Proposing it earlier would
+    /// shift the index that the caller expects for its own next entry.
     change: Option<(Vec<u8>, ConfChange)>,
     luck: fastrand::Rng,
-    /// The newest work that is not on disk yet; 0 for none.
+    /// The number of the latest batch that is not durable yet.
     written: u64,
-    /// The state for which the time until an election was drawn.
+    /// The term and role for which the election timeout was drawn.
     drawn_for: (u64, StateRole),
 }
 
-/// Why a message of another member is not taken.
+/// Why a Raft message was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refused {
-    /// It makes no sense.
+    /// It is malformed or violates the protocol.
     Damaged(String),
-    /// This member lacks entries that the letter takes for granted, and must ask for them.
+    /// It refers to a snapshot that this member has not received.
     Behind,
-    /// It has less than it once had, and may not vote before it has that again.
+    /// This member has lost acknowledged entries, and must not vote until it has caught up.
     Lost,
 }
 
 impl Member {
-    /// A member as it was written down.
+    /// Restores a member from its persisted state.
     ///
     /// # Errors
-    /// When the parts contradict each other.
+    /// If the state is inconsistent.
     pub fn new(written: Written, seed: u64) -> Result<Self, String> {
         let last_term = validate::stored_state(&written)?;
         let Written { id, mut vote, commit, before, entries, peers } = written;
@@ -189,13 +188,13 @@ impl Member {
         let mut member = Self { node, peers, change: None, luck, written: 0, drawn_for };
         member.draw_timeout();
         if member.is_sole_voter() {
-            // No other member has to be waited for.
+            // A sole voter need not wait for the election timeout.
             let _ = member.node.campaign();
         }
         Ok(member)
     }
 
-    /// Time has gone on by a [`TICK`].
+    /// Advances time by one [`TICK`].
     pub fn tick(&mut self) {
         if !self.is_leader() && self.is_sole_voter() && !self.is_persisted() {
             return;
@@ -204,10 +203,10 @@ impl Member {
         self.draw_timeout();
     }
 
-    /// Takes a letter of another member.
+    /// Processes a message from another member.
     ///
     /// # Errors
-    /// Why it was not taken.
+    /// If the message is invalid, or shows that this member needs a snapshot.
     pub fn step(&mut self, letter: &[u8]) -> Result<(), Refused> {
         let message = wire::decode(letter).map_err(Refused::Damaged)?;
         validate::message(&self.node.raft, &message)?;
@@ -221,7 +220,7 @@ impl Member {
         if may_win_election && !self.is_persisted() {
             return Ok(());
         }
-        // An error tells of a message that came too late.
+        // An error only means that the message is stale.
         let _ = self.node.step(message);
         self.draw_timeout();
         Ok(())
@@ -237,20 +236,21 @@ impl Member {
         self.written == 0 && log.persisted == log.last_index()
     }
 
-    /// Appends an entry, where this member leads. Returns its index and term.
+    /// Proposes an entry on the leader. Returns its index and term.
     pub fn propose(&mut self, data: Vec<u8>) -> Option<(u64, u64)> {
         self.node.propose(Vec::new(), data).ok()?;
         Some(self.last())
     }
 
-    /// Has a server join the group, or vote from now on. One change at a time is possible.
+    /// Proposes adding a member or promoting a learner. Returns false on a follower, or while
+    /// another change is pending.
     pub fn add(&mut self, id: u64, peer: &Peer) -> bool {
         let kind =
             if peer.votes { ConfChangeType::AddNode } else { ConfChangeType::AddLearnerNode };
         self.change(kind, id, &peer.name)
     }
 
-    /// Has a server leave the group for good.
+    /// Proposes removing a member, under the same conditions as [`add`](Self::add).
     pub fn remove(&mut self, id: u64) -> bool {
         self.change(ConfChangeType::RemoveNode, id, "")
     }
@@ -266,17 +266,17 @@ impl Member {
         true
     }
 
-    /// Hands the lead to another member, which has to catch up before.
+    /// Transfers leadership to `to` once it has caught up.
     pub fn hand_over(&mut self, to: u64) {
         if self.is_leader() {
             self.node.transfer_leader(to);
         }
     }
 
-    /// The work that follows from everything since the last call, if there is any.
+    /// Takes the output produced since the last call, if any.
     pub fn take(&mut self) -> Option<Work> {
         if let Some((text, change)) = self.change.take() {
-            // If another member leads meanwhile, the change comes to nothing like any other one.
+            // If leadership was lost meanwhile, the proposal is dropped.
             let _ = self.node.propose_conf_change(text, change);
         }
         if !self.node.has_ready() {
@@ -310,7 +310,7 @@ impl Member {
         if work.is_written() {
             self.written = work.number;
         } else if self.written == 0 {
-            // The library would take everything before for written, too.
+            // Only with no write pending, since this also marks all earlier batches as persisted.
             self.node.on_persist_ready(work.number);
         }
         Some(work)
@@ -318,7 +318,8 @@ impl Member {
 
     fn post(&mut self, message: &raft::eraftpb::Message, to: &mut Vec<Letter>) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
-            // It tells only that everything is there. If it gets lost, the next heartbeat leads to another one.
+            // The data was transferred out of band. If this message is lost, the next heartbeat
+            // triggers another.
             self.node.report_snapshot(message.to, SnapshotStatus::Finish);
         }
         to.extend(wire::encode(message).map(|body| Letter { to: message.to, body }));
@@ -354,7 +355,7 @@ impl Member {
         }
     }
 
-    /// Everything up to the work of this number is on disk.
+    /// Reports that all batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) {
         if number == self.written {
             self.written = 0;
@@ -362,36 +363,35 @@ impl Member {
         self.node.on_persist_ready(number);
     }
 
-    /// A member that lacks entries which are not here any more, if there is one: it must be given everything that the
-    /// entries led to.
+    /// Takes the id of a follower that needs a snapshot.
     pub fn take_behind(&mut self) -> Option<u64> {
         self.node.store().behind.take()
     }
 
-    /// A member was given everything up to this entry.
+    /// Reports that a follower has received a snapshot up to this index and term.
     pub fn note_supplied(&mut self, id: u64, entry: (u64, u64)) {
         self.node.mut_store().supplied = Some((id, entry));
     }
 
-    /// Whether this member leads.
+    /// Whether this member is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.node.raft.state == StateRole::Leader
     }
 
-    /// Whether it may decide something now: it leads, and does not hand the lead over.
+    /// Whether it accepts proposals: it is the leader and is not transferring leadership.
     #[must_use]
     pub fn leads(&self) -> bool {
         self.is_leader() && self.node.raft.lead_transferee.is_none()
     }
 
-    /// The number of the member that leads; 0 for none.
+    /// The leader's id; 0 if it is unknown.
     #[must_use]
     pub const fn leader(&self) -> u64 {
         self.node.raft.r.leader_id
     }
 
-    /// The newest term.
+    /// The current term.
     #[must_use]
     pub const fn term(&self) -> u64 {
         self.node.raft.r.term
@@ -404,7 +404,7 @@ impl Member {
         (log.last_index(), log.last_term())
     }
 
-    /// Whether the log has an entry of this index and term that may not be committed yet.
+    /// Whether the log has an uncommitted entry with this index and term.
     #[must_use]
     pub fn has_early(&self, (index, term): (u64, u64)) -> bool {
         index > self.committed() && self.node.raft.raft_log.match_term(index, term)
@@ -419,13 +419,13 @@ impl Member {
         log.pending_changes.first().map_or(commit, |change| commit.min(change - 1))
     }
 
-    /// The group.
+    /// The current membership.
     #[must_use]
     pub const fn peers(&self) -> &Peers {
         &self.peers
     }
 
-    /// How many entries a member lacks, and whether it was heard of lately, where this one leads.
+    /// On the leader: a follower's lag in entries, and whether it was recently active.
     #[must_use]
     pub fn lag(&self, id: u64) -> Option<(u64, bool)> {
         let progress = self.node.raft.prs().get(id).filter(|_| self.is_leader())?;

@@ -1,10 +1,10 @@
-//! Members on a network that loses, delays and cuts, with disks that forget what was not written.
+//! Raft under message loss, partitions and crashes that discard unsynced writes.
 
 use std::collections::BTreeMap;
 
 use super::*;
 
-/// A server: its member, its disk, and the work that is on the way there.
+/// A member with its disk and its writes in flight.
 struct Server {
     member: Option<Member>,
     disk: Written,
@@ -17,7 +17,7 @@ struct Cluster {
     servers: BTreeMap<u64, Server>,
     letters: Vec<Letter>,
     luck: fastrand::Rng,
-    /// Data of committed entries, by index: no member may see another one there.
+    /// Committed payloads by index, on which all members must agree.
     committed: BTreeMap<u64, Bytes>,
 }
 
@@ -42,7 +42,7 @@ impl Cluster {
         Self { servers: servers.collect(), letters: Vec::new(), luck, committed: BTreeMap::new() }
     }
 
-    /// Every member does what follows; some writes reach the disk.
+    /// Processes every member's output and completes a random number of writes.
     fn work(&mut self) {
         for server in self.servers.values_mut() {
             let Some(member) = &mut server.member else { continue };
@@ -52,7 +52,7 @@ impl Cluster {
                 if work.is_written() {
                     server.writing.push(work);
                 } else {
-                    // These wait for everything before.
+                    // They must wait for all earlier writes.
                     match server.writing.last_mut() {
                         Some(before) => before.later.append(&mut work.later),
                         None => self.letters.append(&mut work.later),
@@ -74,7 +74,7 @@ impl Cluster {
         }
     }
 
-    /// Letters arrive, unless they are lost: `loss` of a hundred, and all of a server that is cut off.
+    /// Delivers messages, dropping `loss` percent and all to or from the partitioned member `cut`.
     fn deliver(&mut self, loss: u32, cut: u64) {
         for Letter { to, body } in std::mem::take(&mut self.letters) {
             let from = wire::decode(&body).unwrap().from;
@@ -125,7 +125,7 @@ fn apply(entries: &mut Vec<LogEntry>, work: &Work) {
 }
 
 #[test]
-fn a_member_alone_leads_at_once() {
+fn a_sole_voter_becomes_leader_immediately() {
     let mut cluster = Cluster::new(1, &[7]);
     cluster.run(1);
     let member = cluster.leader().expect("a leader");
@@ -136,7 +136,7 @@ fn a_member_alone_leads_at_once() {
 }
 
 #[test]
-fn committed_entries_stay_whatever_the_network_and_the_disks_do() {
+fn committed_entries_survive_network_and_disk_faults() {
     let seeds: usize = std::env::var("REPLICA_SEEDS").map_or(60, |seeds| seeds.parse().unwrap());
     let mut committed = 0;
     for seed in 0..seeds {
@@ -168,7 +168,7 @@ fn committed_entries_stay_whatever_the_network_and_the_disks_do() {
 }
 
 #[test]
-fn a_server_joins_votes_and_leaves() {
+fn a_learner_is_added_promoted_and_removed() {
     let mut cluster = Cluster::new(5, &[1]);
     cluster.run(1);
     let newcomer = Written { id: 2, before: (1, 1), commit: 1, ..Written::default() };
@@ -193,7 +193,7 @@ fn a_server_joins_votes_and_leaves() {
 }
 
 #[test]
-fn a_change_of_the_group_goes_before_no_entry_that_was_proposed_later() {
+fn a_membership_change_does_not_shift_the_next_proposal() {
     let mut cluster = Cluster::new(5, &[1]);
     cluster.run(1);
     let member = cluster.leader().unwrap();
@@ -207,7 +207,7 @@ fn a_change_of_the_group_goes_before_no_entry_that_was_proposed_later() {
 }
 
 #[test]
-fn a_letter_that_contradicts_what_is_known_is_refused() {
+fn contradictory_messages_are_rejected() {
     let mut cluster = Cluster::new(3, &[1, 2]);
     cluster.run(40);
     let mut heartbeat = raft::eraftpb::Message::default();

@@ -1,13 +1,13 @@
-//! Messages of members to each other, in a form of our own.
+//! The wire format of Raft messages.
 //!
-//! The library's own form is protobuf, whose reader can be sent into endless recursion (RUSTSEC-2024-0437). This one has
-//! nothing that nests.
+//! It is flat, and replaces the library's protobuf encoding, whose decoder has unbounded recursion
+//! (RUSTSEC-2024-0437).
 
 use raft::eraftpb::{ConfState, Entry, EntryType, Message, MessageType, Snapshot};
 
 use crate::base::fields::{Fields, Reader};
 
-/// The kinds that travel between members, by their numbers here. All others stay within a member.
+/// The message types sent between members, indexed by wire code.
 const KINDS: [MessageType; 11] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -22,7 +22,7 @@ const KINDS: [MessageType; 11] = [
     MessageType::MsgRequestPreVoteResponse,
 ];
 
-/// The message in its form for the wire; nothing for one that no member sends.
+/// Encodes a message; `None` for a local message type.
 pub(super) fn encode(message: &Message) -> Option<Vec<u8>> {
     let kind = KINDS.iter().position(|kind| *kind == message.get_msg_type())?;
     let bytes: usize = message.get_entries().iter().map(|it| 64 + it.data.len()).sum();
@@ -44,10 +44,10 @@ pub(super) fn encode(message: &Message) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The message that these bytes stand for.
+/// Decodes a message.
 ///
 /// # Errors
-/// The reason why they stand for none.
+/// If it is truncated or malformed.
 pub(super) fn decode(bytes: &[u8]) -> Result<Message, String> {
     let mut fields = Reader(bytes);
     let kind = usize::try_from(fields.number()?).ok().and_then(|kind| KINDS.get(kind));
@@ -82,7 +82,7 @@ pub(super) fn decode(bytes: &[u8]) -> Result<Message, String> {
     Ok(message)
 }
 
-/// Appends who votes and who learns.
+/// Appends the voter and learner ids.
 pub(super) fn members(fields: &mut Fields<'_>, members: &ConfState) {
     for ids in [members.get_voters(), members.get_learners()] {
         fields.number(ids.len() as u64);
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn messages_round_trip() {
         let mut heartbeat = Message::default();
         heartbeat.set_msg_type(MessageType::MsgHeartbeat);
         let mut state = Message::default();
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn no_cut_and_no_damaged_byte_leads_to_more_than_an_error() {
+    fn truncated_or_corrupt_messages_do_not_panic() {
         let bytes = encode(&append()).unwrap();
         for at in 0..bytes.len() {
             assert!(decode(&bytes[..at]).is_err(), "{at}");

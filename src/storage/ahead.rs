@@ -1,6 +1,6 @@
-//! Whole segments at a start: each is read and checked while the one before it is looked at.
+//! Segment prefetch for recovery: the next segment is read and checksummed during replay.
 //!
-//! Bound: two segments in memory, but where those that are looked at overlap.
+//! Two segments are in memory at a time, unless their block ranges overlap.
 
 use std::collections::VecDeque;
 use std::sync::mpsc::{Receiver, Sender, channel, sync_channel};
@@ -11,22 +11,22 @@ use ring::{Errno, File, FileOp, FileOutcome};
 
 use super::block::{self, Head};
 
-/// The bytes of a segment, and where undamaged blocks begin in them, with their heads and checksums.
+/// A segment's bytes, and the offset, header and checksum of each valid block.
 pub(super) struct Content {
     pub(super) bytes: Pages,
     pub(super) blocks: Vec<(usize, Head, u32)>,
 }
 
-/// Segments in the order in which they are wanted.
+/// Yields segments in the requested order.
 pub(super) enum Ahead<'a> {
-    /// They are read when they are taken.
+    /// Reads on demand.
     Here { disk: &'a dyn Disk, wanted: VecDeque<(File, u64)>, spare: Vec<Pages> },
-    /// Another thread reads them, and takes memory back for further ones.
+    /// Reads on a background thread, which reuses returned buffers.
     Beside { contents: Receiver<Result<Content, Errno>>, spare: Sender<Pages> },
 }
 
 impl<'a> Ahead<'a> {
-    /// Begins to read files of these sizes.
+    /// Starts reading the given files, each with its size.
     pub(super) fn new(disk: &'a dyn Disk, wanted: VecDeque<(File, u64)>) -> Self {
         if wanted.len() > 1
             && let Some(beside) = disk.beside()
@@ -37,7 +37,7 @@ impl<'a> Ahead<'a> {
         Self::Here { disk, wanted, spare: Vec::new() }
     }
 
-    /// The next segment. There are as many as were wanted.
+    /// Returns the next segment. Call it once per requested file.
     pub(super) fn take(&mut self) -> Result<Content, Errno> {
         match self {
             Self::Here { disk, wanted, spare } => {
@@ -48,11 +48,11 @@ impl<'a> Ahead<'a> {
         }
     }
 
-    /// Gives memory back.
+    /// Returns a buffer for reuse.
     pub(super) fn give_back(&mut self, bytes: Pages) {
         match self {
             Self::Here { spare, .. } => spare.push(bytes),
-            // The reader may have read all.
+            // The thread may have finished.
             Self::Beside { spare, .. } => drop(spare.send(bytes)),
         }
     }
@@ -60,7 +60,7 @@ impl<'a> Ahead<'a> {
 
 fn start<'a>(disk: Box<dyn Disk + Send>, wanted: VecDeque<(File, u64)>) -> Option<Ahead<'a>> {
     let (spare, given_back) = channel::<Pages>();
-    // One that was read is handed over directly, so that no third one is in memory.
+    // A rendezvous channel keeps a third segment out of memory.
     let (finish, contents) = sync_channel(0);
     let work = move || {
         for next in wanted {
@@ -74,9 +74,9 @@ fn start<'a>(disk: Box<dyn Disk + Send>, wanted: VecDeque<(File, u64)>) -> Optio
     Some(Ahead::Beside { contents, spare })
 }
 
-/// Reads a whole file into memory that was used before, or is new, and looks for blocks in it.
+/// Reads a whole segment into `bytes` and finds its blocks.
 fn read(disk: &dyn Disk, (file, size): (File, u64), mut bytes: Pages) -> Result<Content, Errno> {
-    // A file that was only half made may end within a page.
+    // A partly created file may end within a page.
     bytes.grow(usize::try_from(size).unwrap_or(usize::MAX).next_multiple_of(PAGE));
     match disk.run(FileOp::Read { file, at: 0, bytes }) {
         FileOutcome::Read { bytes, result: Ok(()) } => {
@@ -87,7 +87,7 @@ fn read(disk: &dyn Disk, (file, size): (File, u64), mut bytes: Pages) -> Result<
     }
 }
 
-/// All undamaged blocks of a segment: their offsets, heads and checksums.
+/// The offset, header and checksum of each valid block.
 pub(super) fn blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, Head, u32)> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -129,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn another_thread_reads_the_same_in_the_same_order_and_tells_of_errors() {
+    fn background_and_inline_reads_agree_including_errors() {
         let home = tempfile::tempdir().unwrap();
         let open = |number: u64| {
             let path = home.path().join(number.to_string());

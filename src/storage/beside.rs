@@ -1,6 +1,6 @@
-//! A journal that another thread reads, while its owner goes on with other work.
+//! Rollback and replay of a journal on a background thread, so that the shard keeps running.
 //!
-//! Bound: some batches of records in memory.
+//! A bounded channel limits the records in memory.
 
 use std::sync::mpsc::{Receiver, channel, sync_channel};
 use std::thread;
@@ -10,38 +10,38 @@ use ring::file::Disk;
 use super::{Journal, JournalError, JournalOptions, Lost, Place, Position, RecordKind, Recovered};
 use super::{Visit, recover};
 
-/// Something that a journal holds, in order; the journal itself is the last.
+/// The output of a replay, in journal order.
 pub enum Found {
-    /// Records that follow one another.
+    /// A batch of records.
     Records(Records),
-    /// Records that were acknowledged are lost here.
+    /// A gap in the durable records.
     Lost(Lost),
-    /// There is no more.
+    /// The replay is complete, and the journal is open again.
     End(Box<(Journal, Recovered)>),
-    /// Files cannot be read or made.
+    /// The replay failed.
     Failed(JournalError),
 }
 
-/// Some records, one behind the other.
+/// A batch of consecutive records.
 #[derive(Default)]
 pub struct Records {
-    /// Where and what they are, and where their bodies end.
+    /// Each record's location, kind and end offset in `bodies`.
     heads: Vec<(Place, RecordKind, usize)>,
     bodies: Vec<u8>,
 }
 
-/// Records of a batch.
+/// Records per batch.
 const RECORDS_MAX: usize = 512;
 /// Bytes after which a batch ends.
 const BYTES_MAX: usize = 256 << 10;
-/// Batches that wait to be taken.
+/// The channel capacity, in batches.
 const AHEAD: usize = 16;
 
 impl Records {
-    /// Gives the records out.
+    /// Passes each record to `visit`.
     ///
     /// # Errors
-    /// Why one of them cannot be taken.
+    /// The visitor's first error.
     pub fn visit(&self, visit: &mut dyn Visit) -> Result<(), String> {
         let mut from = 0;
         for (place, kind, until) in &self.heads {
@@ -52,7 +52,7 @@ impl Records {
     }
 }
 
-/// Sends what it visits. `send` says whether the owner is still there.
+/// A visitor that forwards batches. `send` returns false once the receiver is dropped.
 struct Sender<F> {
     records: Records,
     send: F,
@@ -84,7 +84,8 @@ impl<F: FnMut(Found) -> bool> Visit for Sender<F> {
 }
 
 impl Journal {
-    /// [Takes records back](Self::take_back), and gives out all others. Another thread does that, where the disk allows it.
+    /// Rolls back the records after `after`, except `but`, and replays the rest. This runs on a
+    /// background thread if the disk supports it.
     #[must_use]
     pub fn read_again(
         self,
@@ -100,7 +101,7 @@ impl Journal {
             };
             if let Err(error) = thread::Builder::new().name("journal".to_owned()).spawn(work) {
                 let why = JournalError::new("a thread".as_ref(), "it cannot be started", error);
-                // There is room: nothing was sent before.
+                // The channel is empty, so this cannot block.
                 drop(failed.send(Found::Failed(why)));
             }
             return found;
@@ -136,7 +137,7 @@ mod tests {
 
     use super::*;
 
-    /// Has the disk do all that the journal asks for.
+    /// Runs the journal's I/O until it is idle.
     fn settle(journal: &mut Journal) {
         while journal.durable() < journal.appended() || !journal.is_idle() {
             let mut ops = Vec::new();
@@ -162,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn records_are_given_out_again_in_order_but_for_those_taken_back() {
+    fn replay_yields_records_in_order_without_those_rolled_back() {
         let home = tempfile::tempdir().unwrap();
         let mut options = JournalOptions::new(home.path().join("journal"), 1);
         options.segment_bytes = 1 << 20;

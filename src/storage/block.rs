@@ -1,4 +1,4 @@
-//! The form of the journal on disk: blocks of records.
+//! The on-disk format of the journal.
 //!
 //! ```text
 //! block   = head (64 bytes) + records, padded with zeros to whole pages
@@ -6,59 +6,59 @@
 //! record  = length | kind | index | body
 //! ```
 //!
-//! Numbers are little-endian. Zeros have no magic, and blocks of a segment's former life have lower numbers. `before` is
-//! the checksum of the block before, which chains them.
+//! Integers are little-endian. Unused space has no magic number, and stale blocks in a recycled
+//! segment have lower numbers. `before` chains each block to its predecessor's checksum.
 
 use super::{Position, RecordKind};
 
-/// Bytes of a block's head.
+/// The size of a block header.
 pub(super) const HEAD: usize = 64;
-/// Bytes of a record's head.
+/// The size of a record header.
 pub(super) const RECORD_HEAD: usize = INDEX + 8;
-/// Where a record's index stands: behind its length and its kind.
+/// The offset of the index in a record header.
 const INDEX: usize = 5;
-/// The last byte is the version of the form.
+/// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"RINGJRN\x03";
-/// Where the checksum stands: behind all that it covers of the head.
+/// The offset of the checksum, which is the last header field.
 const CHECKSUM: usize = 60;
 
-/// A block's head.
+/// A block header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Head {
-    /// Which journal it belongs to.
+    /// The journal's id.
     pub(super) journal: u64,
-    /// Ascends from block to block, by more than one after a restart.
+    /// Strictly increasing. Numbers are skipped after a restart.
     pub(super) number: u64,
-    /// The place before its first record.
+    /// The position before its first record.
     pub(super) first: Position,
-    /// All blocks up to this number were durable when it was formed.
+    /// The highest block number that was durable when this block was sealed.
     pub(super) durable: u64,
-    /// Bytes of the head and the records.
+    /// The length of header and records, without padding.
     pub(super) length: u32,
-    /// The checksum of the block before.
+    /// The previous block's checksum.
     pub(super) before: u32,
-    /// How many records it has.
+    /// The record count.
     pub(super) records: u32,
-    /// How often the journal had been opened.
+    /// The epoch, incremented each time the journal is opened.
     pub(super) run: u32,
-    /// How the records are encrypted; 0 for not at all.
+    /// The encryption algorithm; 0 for plaintext.
     pub(super) cipher: u32,
 }
 
 impl Head {
-    /// The place of its last record.
+    /// The position of its last record.
     pub(super) const fn last(&self) -> Position {
         Position(self.first.0 + self.records as u64)
     }
 }
 
-/// Whether another version of the form begins here, which cannot be read.
+/// Whether `bytes` starts with a block of an unsupported format version.
 pub(super) fn is_foreign(bytes: &[u8]) -> bool {
     let (name, _) = MAGIC.split_at(7);
     bytes.starts_with(name) && !bytes.starts_with(&MAGIC)
 }
 
-/// Writes the head into the first bytes of a block whose records are there, and returns its checksum.
+/// Fills in the header of a complete block and returns its checksum.
 pub(super) fn seal(block: &mut [u8], head: &Head) -> u32 {
     let mut at = 0;
     let mut put = |bytes: &[u8]| {
@@ -80,7 +80,7 @@ pub(super) fn seal(block: &mut [u8], head: &Head) -> u32 {
     checksum
 }
 
-/// The block at the beginning of `bytes`, if a whole and undamaged one is there: its head, its checksum, all of it.
+/// Returns the header, checksum and bytes of the leading block, unless it is torn or corrupt.
 pub(super) fn parse(bytes: &[u8]) -> Option<(Head, u32, &[u8])> {
     if bytes.len() < HEAD || bytes[..8] != MAGIC {
         return None;
@@ -101,7 +101,7 @@ pub(super) fn parse(bytes: &[u8]) -> Option<(Head, u32, &[u8])> {
     (checksum_of(block) == checksum).then_some((head, checksum, block))
 }
 
-/// The length that the head at the beginning of `bytes` tells, which may be damaged; 0 without a head.
+/// The unverified length field of the leading block; 0 if there is no header.
 pub(super) fn length(bytes: &[u8]) -> usize {
     if bytes.len() < HEAD || bytes[..8] != MAGIC { 0 } else { u32_at(bytes, 40) as usize }
 }
@@ -128,7 +128,7 @@ pub(super) fn append(
     head[INDEX..].copy_from_slice(&index.to_le_bytes());
 }
 
-/// The records of a block, in order, with the offsets at which they begin. `None` stands for a record that does not fit.
+/// Iterates over a block's records and their offsets. Yields `None` for a truncated record.
 pub(super) fn records(block: &[u8]) -> impl Iterator<Item = Option<(u32, RecordKind, &[u8])>> {
     let mut at = HEAD;
     std::iter::from_fn(move || {
@@ -142,7 +142,7 @@ pub(super) fn records(block: &[u8]) -> impl Iterator<Item = Option<(u32, RecordK
     })
 }
 
-/// The number and the body of the record that begins at an offset.
+/// The index and body of the record at `offset`.
 pub(super) fn record_at(block: &[u8], offset: usize) -> Option<(u64, &[u8])> {
     let bytes = block.get(offset..)?;
     let (_, body) = split_record(bytes)?;
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_as_it_was_written() {
+    fn a_block_round_trips() {
         let (mut block, head) = block();
         block.extend([0; 100]);
         let (parsed, _, bytes) = parse(&block).expect("a block");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_of_another_version_is_told_from_zeros() {
+    fn another_format_version_is_distinguished_from_zeros() {
         let (mut block, _) = block();
         assert!(!is_foreign(&block) && !is_foreign(&[0; HEAD]));
         block[7] -= 1;
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn no_damaged_byte_and_no_missing_end_goes_unnoticed() {
+    fn corruption_and_truncation_are_detected() {
         let (block, _) = block();
         for at in 0..block.len() {
             let mut damaged = block.clone();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_longer_than_its_block_is_none() {
+    fn a_record_that_overruns_its_block_is_rejected() {
         let mut bytes = vec![0; HEAD + RECORD_HEAD];
         bytes[HEAD] = 1;
         assert_eq!(records(&bytes).collect::<Vec<_>>(), [None]);

@@ -1,23 +1,23 @@
-//! Blocks that are in memory: those that were written last, and those that were read again.
+//! The block cache, with second-chance eviction.
 //!
-//! Bound: the bytes of the blocks that are on disk. Those that are not yet there are few, and cannot be read elsewhere.
+//! Blocks that are not durable yet are pinned, since they cannot be read from disk.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::Position;
 
-/// Bytes beyond which the oldest blocks go.
+/// The capacity, in bytes.
 const BYTES_MAX: usize = 32 << 20;
 
-/// Memory that is kept for other blocks.
+/// Evicted buffers kept for reuse.
 const SPARE_MAX: usize = 3;
 
-/// See the module's documentation.
+/// Recently written and read blocks, decrypted.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
-    /// By the place before their first record.
+    /// Keyed by the position before their first record.
     blocks: BTreeMap<Position, Cached>,
-    /// In the order in which they came.
+    /// The eviction queue.
     order: VecDeque<Position>,
     bytes: usize,
 }
@@ -25,14 +25,14 @@ pub(super) struct Cache {
 #[derive(Debug)]
 struct Cached {
     last: Position,
-    /// None for a block that is damaged on disk.
+    /// `None` if the block is corrupt.
     bytes: Option<Vec<u8>>,
-    /// A reader has asked for it since it was looked at last.
+    /// The reference bit.
     is_used: bool,
 }
 
 impl Cache {
-    /// Takes a block, or notes that the one that should be there is damaged.
+    /// Inserts a block, or `None` to mark it as corrupt.
     pub(super) fn insert(&mut self, after: Position, last: Position, bytes: Option<Vec<u8>>) {
         self.bytes += bytes.as_ref().map_or(0, Vec::capacity);
         let before = self.blocks.insert(after, Cached { last, bytes, is_used: false });
@@ -42,15 +42,14 @@ impl Cache {
         }
     }
 
-    /// The last record of the block with a record, and the block's bytes unless it is damaged.
+    /// Finds the block containing `at`. Returns its last position and, unless corrupt, its bytes.
     pub(super) fn find(&mut self, at: Position) -> Option<(Position, Option<&[u8]>)> {
         let (_, cached) = self.blocks.range_mut(..at).next_back()?;
         cached.is_used = true;
         (at <= cached.last).then_some((cached.last, cached.bytes.as_deref()))
     }
 
-    /// Lets old blocks go that are on disk. Those that are in use have a second turn.
-    /// Their memory goes to `spare`, if that is short.
+    /// Evicts durable blocks down to the capacity, recycling some buffers into `spare`.
     pub(super) fn trim(&mut self, durable: Position, spare: &mut Vec<Vec<u8>>) {
         while self.bytes > BYTES_MAX
             && let Some(after) = self.order.pop_front()
@@ -76,7 +75,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_blocks_go_unless_they_are_used_or_not_on_disk() {
+    fn eviction_spares_referenced_and_unsynced_blocks() {
         let mut cache = Cache::default();
         let block = || Some(vec![0; BYTES_MAX / 4]);
         for after in 0..6 {

@@ -1,12 +1,12 @@
-//! Encryption of blocks on disk.
+//! Encryption at rest.
 //!
 //! ```text
 //! block = head | records, encrypted | tag (16 bytes) | salt (16 bytes)
 //! ```
 //!
-//! Each run of the journal encrypts with a key of its own, which is made of the configured one and a random salt. So the
-//! number of a block can be its nonce: no key encrypts two blocks with the same number. The checksum in the head covers the
-//! encrypted bytes, so damage is told from a wrong key.
+//! Each time the journal is opened it derives a new key from the configured key and a random salt.
+//! Block numbers are unique per key and serve as nonces. The checksum covers the ciphertext, which
+//! distinguishes corruption from a wrong key.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,7 +18,7 @@ use ring_crypto::rand::{SecureRandom, SystemRandom};
 
 use super::block::{HEAD, Head};
 
-/// How blocks are encrypted. The numbers stand in their heads.
+/// The AEAD algorithm. The discriminant is stored in block headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[repr(u32)]
 pub enum Algorithm {
@@ -58,7 +58,7 @@ pub struct Encryption {
     pub algorithm: Algorithm,
     /// The key of new blocks.
     pub key: Box<str>,
-    /// The key of blocks that were written before it was changed.
+    /// The previous key, during key rotation.
     pub previous: Option<Box<str>>,
 }
 
@@ -71,14 +71,14 @@ impl fmt::Debug for Encryption {
 type Salt = [u8; 16];
 const TAG: usize = 16;
 const SALT: usize = size_of::<Salt>();
-/// Keys of earlier runs that are remembered.
+/// The capacity of the derived key cache.
 const REMEMBERED_MAX: usize = 64;
 
-/// See the module's documentation.
+/// Encrypts and decrypts blocks. Without a key it passes them through.
 #[derive(Debug, Default)]
 pub(super) struct Cipher {
     own: Option<Own>,
-    /// Keys of runs whose blocks were read.
+    /// Derived keys of recently read epochs.
     remembered: Vec<Remembered>,
 }
 
@@ -96,16 +96,16 @@ struct Remembered {
     is_current: bool,
 }
 
-/// The records of a block that was read.
+/// A decrypted block.
 pub(super) struct Opened<'a> {
-    /// Room for a head, and the records.
+    /// The header and the plaintext records.
     pub(super) bytes: Cow<'a, [u8]>,
-    /// It should be written anew, with the key of today.
+    /// It should be rewritten with the current key and algorithm.
     pub(super) is_outdated: bool,
 }
 
 impl Cipher {
-    /// The cipher of a run that begins.
+    /// Derives the key for a new epoch.
     pub(super) fn new(encryption: Option<&Encryption>) -> Result<Self, &'static str> {
         let Some(encryption) = encryption else { return Ok(Self::default()) };
         let mut salt = Salt::default();
@@ -115,17 +115,17 @@ impl Cipher {
         Ok(Self { own: Some(own), remembered: Vec::new() })
     }
 
-    /// Bytes that a block is longer on disk.
+    /// The bytes that encryption adds to a block.
     pub(super) const fn overhead(&self) -> usize {
         if self.own.is_some() { TAG + SALT } else { 0 }
     }
 
-    /// The number of the algorithm, for heads of blocks; 0 for none.
+    /// The `cipher` field of new blocks; 0 for plaintext.
     pub(super) fn number(&self) -> u32 {
         self.own.as_ref().map_or(0, |own| own.encryption.algorithm as u32)
     }
 
-    /// Encrypts the records of a block, which begin behind its head.
+    /// Encrypts a block's records in place and appends the tag and the salt.
     pub(super) fn seal(&self, number: u64, block: &mut Pages) -> Result<(), &'static str> {
         let Some(own) = &self.own else { return Ok(()) };
         let sealed =
@@ -188,7 +188,7 @@ impl Cipher {
     }
 }
 
-/// The key of a run.
+/// Derives an epoch's key with HKDF-SHA256.
 fn derive(secret: &str, salt: Salt, algorithm: Algorithm) -> Result<LessSafeKey, &'static str> {
     let secret = hkdf::Salt::new(hkdf::HKDF_SHA256, &salt).extract(secret.as_bytes());
     let key = secret.expand(&[b"ringmesh journal"], algorithm.implementation());
@@ -212,7 +212,7 @@ mod tests {
         Cipher::new(Some(&Encryption { algorithm, key: key.into(), previous })).unwrap()
     }
 
-    /// A block with one record as it is on disk, and its head.
+    /// An encrypted block with one record, and its header.
     fn sealed(cipher: &Cipher, number: u64) -> (Pages, Head) {
         let mut bytes = vec![0; HEAD];
         block::append(&mut bytes, RecordKind(1), 1, |out| out.extend_from_slice(b"secret"));
@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_is_read_with_its_key_alone() {
+    fn decryption_requires_the_right_key() {
         for algorithm in [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm] {
             let mut one = cipher(algorithm, "one", None);
             let (block, head) = sealed(&one, 7);
@@ -246,14 +246,14 @@ mod tests {
     }
 
     #[test]
-    fn no_two_runs_write_the_same_bytes() {
+    fn each_epoch_produces_different_ciphertext() {
         let runs = [0, 1].map(|_| cipher(Algorithm::Aes256Gcm, "one", None));
         assert_ne!(sealed(&runs[0], 7).0[HEAD..], sealed(&runs[1], 7).0[HEAD..]);
         assert_ne!(sealed(&runs[0], 7).0[HEAD..], sealed(&runs[0], 8).0[HEAD..]);
     }
 
     #[test]
-    fn blocks_that_are_not_encrypted_yet_are_read_and_outdated() {
+    fn plaintext_blocks_are_readable_and_marked_outdated() {
         let (block, head) = sealed(&Cipher::default(), 7);
         assert!(!Cipher::default().open(&head, &block).unwrap().is_outdated);
         assert!(cipher(Algorithm::Aes256Gcm, "one", None).open(&head, &block).unwrap().is_outdated);

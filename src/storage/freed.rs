@@ -1,7 +1,7 @@
-//! The records of segments that were freed, as ranges of places.
+//! The set of freed record positions.
 //!
-//! Neighbours are one range, so that there are no more ranges than segments. The set is kept in a small file, which is
-//! replaced before a segment is used again: so a start gives out none of these records, and misses none.
+//! It is persisted in a small file, which is replaced before a segment is recycled. Recovery
+//! therefore neither replays these records nor reports them as lost. Adjacent ranges are merged.
 
 use std::collections::BTreeMap;
 
@@ -11,17 +11,17 @@ const MAGIC: [u8; 8] = *b"RINGFGT\x01";
 /// Magic, journal and number of ranges.
 const HEAD: usize = 24;
 
-/// See the module's documentation.
+/// A set of positions, stored as ranges.
 ///
 /// Invariant: ranges neither touch nor overlap, and none is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Freed {
-    /// The first place of a range, and the last.
+    /// Inclusive ranges, from first position to last.
     ranges: BTreeMap<u64, u64>,
 }
 
 impl Freed {
-    /// Adds the records after `after`, up to `last`. Some may be in the set: after a failed write there are two copies.
+    /// Adds `(after, last]`. It may overlap the set, since a retried write duplicates blocks.
     pub(super) fn insert(&mut self, after: Position, last: Position) {
         if last <= after {
             return;
@@ -62,7 +62,7 @@ impl Freed {
         (*last >= at).then_some((*first, *last))
     }
 
-    /// The file's content: the set twice, each with a checksum, so that one damaged byte loses nothing.
+    /// Encodes two checksummed copies, so that the file survives corruption of either.
     pub(super) fn encode(&self, journal: u64) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(2 * (HEAD + 16 * self.ranges.len() + 4));
         bytes.extend_from_slice(&MAGIC);
@@ -77,7 +77,7 @@ impl Freed {
         bytes
     }
 
-    /// The journal and its set; `None` when both copies are damaged.
+    /// Decodes the journal id and the set; `None` if both copies are corrupt.
     pub(super) fn decode(bytes: &[u8]) -> Option<(u64, Self)> {
         let (one, other) = bytes.split_at(bytes.len() / 2);
         decode_copy(one).or_else(|| decode_copy(other))
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_become_one_range_in_whatever_order_they_come() {
+    fn adjacent_ranges_merge_in_any_order() {
         let [a, b, c, d] = [(0, 2), (2, 3), (4, 5), (5, 6)];
         for spans in [[a, b, c, d], [d, c, b, a], [b, d, a, c], [c, a, d, b]] {
             let set = of(&spans);
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn one_damaged_byte_loses_nothing() {
+    fn the_file_survives_one_corrupt_byte() {
         let set = of(&[(0, 2), (8, 9), (999, 1000)]);
         let bytes = set.encode(7);
         for at in 0..bytes.len() {

@@ -1,16 +1,17 @@
-//! The journal of a shard: every record that is acknowledged is on disk, in order.
+//! The journal: a segmented, append-only log with group commit.
 //!
-//! Sans-io like the engine: [`Journal::take_ops`] gives out the operations of a turn, and [`Journal::complete`] takes their
-//! results. All that a turn appended leaves as one block in one durable write, if fewer than two are under way; else it
-//! waits for the next turn. So a lone publisher never waits for others, a thousand share a flush, and there is no timer.
+//! It is sans-I/O: [`Journal::take_ops`] yields file operations and [`Journal::complete`] takes
+//! their results. The records of one turn form one block, written and fsynced as soon as fewer than
+//! two writes are in flight. A lone publisher never waits for a timer, and concurrent publishers
+//! share an fsync.
 //!
-//! A record can be [read](Journal::read) again at any time: the newest and those that were read lately from memory, others
-//! once the disk has brought them.
+//! Records are [read](Journal::read) through a block cache; a miss starts an asynchronous read.
 //!
-//! Invariants: records are durable in the order in which they were appended; a block leaves only when all blocks but the
-//! one before it are durable, so that after a crash at most two blocks at the end are torn. A start gives out every record
-//! of a segment that was not freed, also those that are of no use any more. So a record that ends an older one must stay as
-//! long as that one: see [`RecordKind::ENDS`].
+//! Invariants:
+//! - Records become durable in append order.
+//! - At most two blocks are in flight, so a crash tears at most the last two.
+//! - Recovery replays every record of every segment that was not freed, including obsolete ones. A
+//!   tombstone must therefore outlive the record that it deletes; see [`RecordKind::ENDS`].
 
 mod ahead;
 mod beside;
@@ -44,44 +45,44 @@ pub use recover::{JournalError, Lost, Recovered, Visit, recover};
 pub use segments::Span;
 use segments::{AGAIN_AFTER, FREE, MAKE, READ, Reclaimable, RecordSize, Segments, WRITE, Written};
 
-/// Indexes of tokens below this one are the journal's.
+/// Token indexes below this are reserved for the journal.
 pub const TOKENS: u32 = 16;
 
-/// Writes under way at the same time.
+/// The limit on writes in flight.
 const WRITES_MAX: usize = 2;
-/// A block that is at least this long takes no further record.
+/// The size at which a block is closed.
 const BLOCK_BYTES: usize = 1 << 20;
-/// An entry beyond this many bytes is spread over several blocks: it has no room in one.
+/// A Raft entry larger than this is split across blocks.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
-/// Bytes that may wait for the disk before messages are refused.
+/// The write buffer size above which messages are rejected.
 const WAITING_MAX: usize = 64 << 20;
-/// Writes that fail one after the other, each in a segment of its own, before the disk is given up.
+/// Consecutive write failures, each retried in a new segment, before the journal fails for good.
 const FAILURES_MAX: u32 = 3;
 
-/// The file that tells which records went with their segments.
+/// The name of the file that lists the freed records.
 const FREED: &str = "freed";
 
-/// A place in a shard's journal: the number of records ever appended.
+/// A log sequence number. The first record has position 1.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(pub u64);
 
-/// Where a record lies: what it takes to read it again.
+/// The location of a record, for [`Journal::read`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Place {
-    /// Its number.
+    /// Its position.
     pub at: Position,
-    /// Where it begins in its block, in bytes.
+    /// Its byte offset within its block.
     pub offset: u32,
 }
 
-/// The meaning of a record; the numbers are the caller's. Records from [`ENDS`](Self::ENDS) on end older ones.
+/// A caller-defined record type. Kinds from [`ENDS`](Self::ENDS) upwards are tombstones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordKind(pub u8);
 
 impl RecordKind {
-    /// The first kind of records that end older ones, which are [forgotten](Journal::forget) with them. A start gives both
-    /// out, until the segment of the older one is free. While [`holds`](Journal::holds) says that it is not, such a record
-    /// must be appended again when its own segment [moves](Journal::next_sparse).
+    /// The lowest tombstone kind. Tombstones count as obsolete from the start, but
+    /// [compaction](Journal::next_sparse) must copy one forward as long as the journal
+    /// [holds](Journal::holds) the record that it deletes.
     pub const ENDS: u8 = 128;
 
     const fn ends_others(self) -> bool {
@@ -89,25 +90,25 @@ impl RecordKind {
     }
 }
 
-/// Where a journal is and how it writes.
+/// Journal configuration.
 #[derive(Clone, Debug)]
 pub struct JournalOptions {
-    /// A directory of its own; it is made when it is missing.
+    /// A dedicated directory, created if it is missing.
     pub directory: PathBuf,
-    /// Bytes of a segment, a multiple of a page. A record may have half of it.
+    /// The segment size, a multiple of the page size. A record may take up to half of it.
     pub segment_bytes: u64,
-    /// How segments are written; where the file system refuses [`Access::Direct`], they go through the cache.
+    /// The I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub access: Access,
     /// How a write becomes durable.
     pub durable: Durable,
-    /// A random number, by which a new journal knows its own blocks.
+    /// A random number that becomes the id of a new journal.
     pub seed: u64,
-    /// The keys by which blocks are encrypted, if they are.
+    /// Encryption at rest.
     pub encryption: Option<Encryption>,
 }
 
 impl JournalOptions {
-    /// The usual ones.
+    /// The defaults: 16 MiB segments, buffered I/O with fsync, no encryption.
     #[must_use]
     pub const fn new(directory: PathBuf, seed: u64) -> Self {
         let (access, durable) = (Access::Cached, Durable::Flushed);
@@ -116,16 +117,16 @@ impl JournalOptions {
     }
 }
 
-/// Why a record is not taken.
+/// Why the journal cannot accept a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The disk is full: reading goes on, and so do records that free room.
+    /// The disk is full. Reads and tombstones still work.
     Full,
-    /// A record may not be as long as this.
+    /// The record exceeds half a segment.
     TooLong,
-    /// Too much waits for the disk.
+    /// The write buffer is full.
     Busy,
-    /// The disk fails again and again.
+    /// The journal has failed after repeated write errors.
     Broken(Errno),
 }
 
@@ -140,30 +141,30 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// See the module's documentation.
+/// An open journal, as returned by [`recover`].
 #[derive(Debug)]
 pub struct Journal {
     id: u64,
-    /// How often it has been opened.
+    /// The epoch, incremented each time the journal is opened.
     run: u32,
     durability: Durable,
     segments: Segments,
-    /// Records that are in no block yet, in the form of blocks without heads; the last one is open.
+    /// The write buffer: unsealed blocks, of which the last accepts appends.
     waiting: VecDeque<Waiting>,
     waiting_bytes: usize,
-    /// The open block takes records also when it is full.
+    /// Keeps the open block open beyond [`BLOCK_BYTES`].
     keeps_together: bool,
     under_way: VecDeque<Block>,
     appended: Position,
     durable: Position,
-    /// The number of the last durable block, the number of the next one, and the checksum of the last one.
+    /// The last durable block number, the next block number, and the last sealed block's checksum.
     durable_block: u64,
     next_block: u64,
     checksum: u32,
-    /// Writes that failed since one succeeded.
+    /// Consecutive write failures.
     failures: u32,
     broken: Option<Errno>,
-    /// A segment was filled or freed since one was looked for whose records should move.
+    /// Segment usage has changed since the last search for a compaction candidate.
     may_be_sparse: bool,
     /// Compaction is so far behind that it no longer yields to other writes.
     has_compaction_backlog: bool,
@@ -171,78 +172,79 @@ pub struct Journal {
     corrupt: Option<Position>,
     /// The last record that [`discard_all`](Self::discard_all) dropped.
     discarded: Option<Position>,
-    /// Records that are of no use any more, and not on disk yet.
+    /// Records that became obsolete before they were durable.
     forgotten_early: Vec<Position>,
-    /// The part of a group of servers that have copies of the same changes.
+    /// Set if the journal is replicated.
     group: Option<Grouped>,
     freed: Freed,
     freeing: Freeing,
-    /// When it may be tried again on a full disk.
+    /// When to retry persisting the freed set on a full disk.
     free_again_at: Time,
-    /// The blocks that are read again, and the memory in which they are.
+    /// Pending and in-flight reads.
     reading: Reading,
     cache: Cache,
     cipher: Cipher,
     now: Time,
-    /// Memory for blocks.
+    /// Reusable block buffers.
     spare: Vec<Pages>,
     spare_waiting: Vec<Vec<u8>>,
 }
 
-/// How far it is known on disk which segments are free.
+/// The state machine that persists the freed set before segments are recycled.
 #[derive(Debug, Default)]
 enum Freeing {
-    /// No segment can go.
+    /// No segment is reclaimable.
     #[default]
     Idle,
-    /// A segment may go.
+    /// A segment may be reclaimable.
     Due,
-    /// The set is written when all records up to this place are durable: one of them may replace one that goes.
+    /// The encoded set waits until this position is durable, since records up to it may supersede
+    /// freed ones.
     Waiting(Position, Vec<u8>),
-    /// It is being written.
+    /// The write is in flight.
     Writing,
-    /// It is on disk: its segments are free.
+    /// The set is durable, so its segments can be recycled.
     Written,
-    /// There was no room for it.
+    /// The write failed because the disk is full.
     Full,
 }
 
-/// A journal whose records may be taken back until most servers of a group have them.
+/// The state of a replicated journal, whose records can be rolled back until a quorum has them.
 #[derive(Debug, Default)]
 struct Grouped {
-    /// Every record up to here stays.
+    /// The commit position.
     committed: Position,
-    /// Records that are of no use once the first of the two stays.
+    /// Pairs of a position and a record that becomes obsolete once that position commits.
     undecided: VecDeque<(Position, Position)>,
-    /// Copies of the records since the last entry, for the other servers.
+    /// The records captured for the next Raft entry.
     copies: Vec<u8>,
-    /// Records are copied.
+    /// Whether appends are captured.
     copies_all: bool,
-    /// The bytes of the entry that has begun, if one has: its records stay in one block.
+    /// The size of the open Raft entry, whose records stay in one block.
     entry: Option<usize>,
 }
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// The place before its first record.
+    /// The position before its first record.
     after: Position,
-    /// Room for a head, and records.
+    /// Space for the header, followed by the records.
     bytes: Vec<u8>,
     records: u32,
     has_ends: bool,
 }
 
-/// A block that is not durable, or has one before it that is not.
+/// A block in flight, or written but preceded by one in flight.
 #[derive(Debug)]
 struct Block {
     number: u64,
     after: Position,
     last: Position,
-    /// Its bytes, not padded.
+    /// Its length without padding.
     length: u64,
     sizes: Vec<RecordSize>,
     has_ends: bool,
-    /// Where it goes.
+    /// Its file and offset.
     place: (ring::File, u64),
     state: State,
 }
@@ -251,14 +253,15 @@ struct Block {
 enum State {
     Writing,
     Written(Pages),
-    /// It is written once more, elsewhere.
+    /// To be retried in another segment.
     Failed(Pages),
 }
 
 impl Journal {
-    /// Appends a record that `write` encodes; it is durable once [`durable`](Self::durable) has reached its number.
+    /// Appends a record that `write` encodes. It is durable once [`durable`](Self::durable) reaches
+    /// its position.
     ///
-    /// It is taken even when [`accepts`](Self::accepts) would refuse: records that free room must always go through.
+    /// This ignores [`accepts`](Self::accepts), because deletions must work on a full disk.
     pub fn append(&mut self, kind: RecordKind, write: impl FnOnce(&mut Vec<u8>)) -> Place {
         self.appended.0 += 1;
         let at = self.appended;
@@ -266,7 +269,7 @@ impl Journal {
             self.forgotten_early.push(at);
         }
         if self.broken.is_some() {
-            // It would wait for ever.
+            // It could never be written.
             return Place { at, offset: 0 };
         }
         if self.waiting_bytes > 2 * WAITING_MAX && self.segments.failed.is_some() {
@@ -348,44 +351,44 @@ impl Journal {
         self.freed.contains(at) || Some(at) <= self.discarded
     }
 
-    /// Has the following records stay in one block until it is called again: after a crash all of them are there, or none.
-    /// Together they may be as long as one may be.
+    /// While set, appends go to one block and are atomic across a crash. Together they must respect
+    /// the size limit of a single record.
     pub const fn keep_together(&mut self, keeps: bool) {
         self.keeps_together = keeps;
     }
 
-    /// Begins to be the journal of a server of a group, whose records up to a place stay. If it is one, nothing changes.
+    /// Switches to replicated mode with the given commit position, unless already in it.
     pub fn join_group(&mut self, committed: Position) {
         self.group.get_or_insert_with(|| Grouped { committed, ..Grouped::default() });
     }
 
-    /// Has records copied for the other servers from now on, or no longer.
+    /// Starts or stops capturing appended records for replication.
     pub fn copy_records(&mut self, copies_all: bool) {
         if let Some(group) = &mut self.group {
             group.copies_all = copies_all;
         }
     }
 
-    /// Bytes that were copied since the last entry.
+    /// The bytes captured since the last Raft entry.
     #[must_use]
     pub fn copied(&self) -> usize {
         self.group.as_ref().map_or(0, |group| group.copies.len())
     }
 
-    /// The records since the last entry: for each the number of its kind, and its body.
+    /// Takes the captured records, each encoded as its kind and body.
     pub fn take_copies(&mut self) -> Vec<u8> {
         self.group.as_mut().map(|group| std::mem::take(&mut group.copies)).unwrap_or_default()
     }
 
-    /// The following records are those of an entry. While records are copied, this goes without saying.
+    /// Opens a Raft entry. This is implicit while records are captured.
     pub const fn begin_entry(&mut self) {
         if let Some(group) = &mut self.group {
             group.entry = Some(0);
         }
     }
 
-    /// Appends the record that ends an entry. After a crash all of the entry is there, or nothing, unless it has more than
-    /// [`ENTRY_BYTES_MAX`].
+    /// Appends the record that closes a Raft entry. Entries up to [`ENTRY_BYTES_MAX`] are atomic
+    /// across a crash.
     pub fn end_entry(&mut self, kind: RecordKind, write: impl FnOnce(&mut Vec<u8>)) -> Place {
         let copies_all = self.group.as_mut().is_some_and(|it| std::mem::take(&mut it.copies_all));
         let place = self.append(kind, write);
@@ -395,7 +398,7 @@ impl Journal {
         place
     }
 
-    /// Every record up to here stays, whatever happens to the group.
+    /// Advances the commit position.
     pub fn note_committed(&mut self, at: Position) {
         let Some(group) = self.group.as_mut().filter(|group| group.committed < at) else { return };
         group.committed = at;
@@ -404,28 +407,28 @@ impl Journal {
         useless.into_iter().for_each(|at| self.forget_for_good(at));
     }
 
-    /// Every record up to here stays: it is on disk, or on those of most servers of the group.
+    /// The commit position: durable on a quorum if replicated, otherwise durable locally.
     #[must_use]
     pub fn safe(&self) -> Position {
         self.group.as_ref().map_or(self.durable, |group| group.committed)
     }
 
-    /// Every record up to here is on disk.
+    /// The last position that is durable locally.
     #[must_use]
     pub const fn durable(&self) -> Position {
         self.durable
     }
 
-    /// The place of the last record, on disk or not.
+    /// The last position appended.
     #[must_use]
     pub const fn appended(&self) -> Position {
         self.appended
     }
 
-    /// Whether a record that needs lasting room, with a body of this length, may be appended.
+    /// Checks whether new data with a body of this length may be appended.
     ///
     /// # Errors
-    /// Why not.
+    /// If the record is too long, the disk or the write buffer is full, or the journal has failed.
     pub fn accepts(&self, body: usize) -> Result<(), Refusal> {
         if let Some(error) = self.broken {
             return Err(Refusal::Broken(error));
@@ -434,7 +437,7 @@ impl Journal {
         if length > self.segments.bytes / 2 {
             return Err(Refusal::TooLong);
         }
-        // A whole segment is left for records that free room.
+        // One segment is reserved for tombstones.
         let needed = self.waiting_bytes as u64 + length + self.segments.bytes;
         if self.segments.failed.is_some() && self.segments.room() < needed {
             return Err(Refusal::Full);
@@ -442,9 +445,9 @@ impl Journal {
         if self.waiting_bytes + body > WAITING_MAX { Err(Refusal::Busy) } else { Ok(()) }
     }
 
-    /// The record at this place is of no use any more. A segment in which none is left is used again.
+    /// Marks a record as obsolete. A segment without live records is recycled.
     ///
-    /// After a crash it is there once more, with all that followed it, unless its segment was used again.
+    /// The mark is not persisted: recovery replays the record until its segment is freed.
     pub fn forget(&mut self, at: Position) {
         match &mut self.group {
             Some(group) if group.committed < self.appended => {
@@ -465,14 +468,14 @@ impl Journal {
         }
     }
 
-    /// Has segments freed that can go. Where others are on their way, they are looked for after those.
+    /// Schedules a search for reclaimable segments. A round in progress ends with one anyway.
     fn look_for_free_segments(&mut self) {
         if matches!(self.freeing, Freeing::Idle) {
             self.freeing = Freeing::Due;
         }
     }
 
-    /// Whether no operation on a file is under way.
+    /// Whether no file operation is buffered or in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.under_way.is_empty()
@@ -482,11 +485,11 @@ impl Journal {
             && !matches!(self.freeing, Freeing::Writing)
     }
 
-    /// Ends the journal, which is [idle](Self::is_idle), and takes back all records behind `after` but one: a start gives
-    /// them out no more.
+    /// Closes an [idle](Self::is_idle) journal and rolls back the records after `after`, except
+    /// `but`.
     ///
     /// # Errors
-    /// When that cannot be written down.
+    /// If the freed set cannot be read or persisted.
     fn take_back(
         self,
         disk: &dyn Disk,
@@ -510,25 +513,25 @@ impl Journal {
         }
     }
 
-    /// Whether a start would give out the record at this place.
+    /// Whether recovery would replay the record at `at`.
     #[must_use]
     pub fn holds(&self, at: Position) -> bool {
         at > self.durable || self.segments.holds(at)
     }
 
-    /// Whether no record behind this place has gone.
+    /// Whether no record after `at` has been freed.
     #[must_use]
     pub fn has_all_since(&self, at: Position) -> bool {
         !self.freed.touches(at, self.appended)
     }
 
-    /// Whether a start would give out any of these records.
+    /// Whether recovery would replay any record of `span`.
     #[must_use]
     pub fn holds_any(&self, span: Span) -> bool {
         span.last > self.durable || self.segments.holds_any(span)
     }
 
-    /// Whether the disk has time for records that may wait.
+    /// Whether the write buffer has capacity for background writes.
     #[must_use]
     pub const fn has_time(&self) -> bool {
         let limit = if self.has_compaction_backlog { WAITING_MAX / 2 } else { BLOCK_BYTES / 4 };
@@ -541,8 +544,8 @@ impl Journal {
         self.may_be_sparse && matches!(self.freeing, Freeing::Idle)
     }
 
-    /// Chooses a segment that would be better without the few records in it that are needed. Those have to be
-    /// appended again, and then [`moved`](Self::moved) frees it. One segment moves at a time.
+    /// Selects a segment to compact, one at a time. The caller appends its live records again and
+    /// then calls [`moved`](Self::moved).
     pub fn next_sparse(&mut self) -> Option<Span> {
         if !matches!(self.freeing, Freeing::Idle) || !std::mem::take(&mut self.may_be_sparse) {
             return None;
@@ -551,14 +554,14 @@ impl Journal {
         self.segments.sparse(|file| under_way.iter().any(|block| block.place.0 == file))
     }
 
-    /// Every record of a span that is needed has been appended again.
+    /// Completes a compaction: all live records of `span` have been appended again.
     pub fn moved(&mut self, span: Span) {
         self.segments.moved(span);
         self.look_for_free_segments();
         self.may_be_sparse = true;
     }
 
-    /// At the end of a turn: the operations to start.
+    /// Appends the file operations to submit. Call it at the end of each turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         self.now = now;
         self.cache.trim(self.durable, &mut self.spare_waiting);
@@ -571,7 +574,7 @@ impl Journal {
         }
     }
 
-    /// An operation that [`take_ops`](Self::take_ops) gave out is over.
+    /// Handles the completion of an operation from [`take_ops`](Self::take_ops).
     pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
         match (token.index, outcome) {
             (WRITE, FileOutcome::Written { bytes, result }) => {
@@ -586,7 +589,7 @@ impl Journal {
                 self.freeing = match result {
                     Ok(()) => Freeing::Written,
                     Err(Errno::NO_SPACE) => Freeing::Full,
-                    // It is tried again with the next segment.
+                    // Retried when the next segment becomes reclaimable.
                     Err(_) => Freeing::Idle,
                 };
             }
@@ -600,7 +603,7 @@ impl Journal {
         }
     }
 
-    /// Goes on with freeing segments: first it must be on disk that their records are gone.
+    /// Advances the [`Freeing`] state machine.
     fn free_segments(&mut self, ops: &mut Vec<(Token, Op)>) {
         let (under_way, reading) = (&self.under_way, &self.reading);
         let is_used = |file| {
@@ -613,7 +616,7 @@ impl Journal {
             self.freeing = Freeing::Due;
         }
         if matches!(self.freeing, Freeing::Full) && self.now >= self.free_again_at {
-            // One segment is given for all that will be free.
+            // Delete a spare segment to make space for the file.
             self.segments.give_room(ops);
             self.free_again_at = self.now + AGAIN_AFTER;
             self.freeing = Freeing::Due;
@@ -640,7 +643,7 @@ impl Journal {
         self.under_way.len() < WRITES_MAX && !self.under_way.iter().any(has_failed)
     }
 
-    /// Starts the write of the next block, if there is one and a place for it.
+    /// Seals and submits the next block, if there is one and a segment has space.
     fn write_next(&mut self, ops: &mut Vec<(Token, Op)>) -> Option<()> {
         let next = self.waiting.front()?;
         let length = next.bytes.len() + self.cipher.overhead();
@@ -699,8 +702,7 @@ impl Journal {
         Some(())
     }
 
-    /// Keeps a block for those who read the newest records. A short one is copied, so that it takes no more memory than it
-    /// needs.
+    /// Caches a written block. A small one is copied, so that it does not pin a large buffer.
     fn keep(&mut self, after: Position, last: Position, mut bytes: Vec<u8>) {
         if bytes.len() >= bytes.capacity() / 2 {
             return self.cache.insert(after, last, Some(bytes));
@@ -732,7 +734,7 @@ impl Journal {
         }
     }
 
-    /// A block is on disk, and so are all before it.
+    /// Advances the durable position past `block`, whose predecessors are all durable.
     fn note_durable(&mut self, block: Block) {
         let Block { number, after, last, length, sizes, has_ends, place: (file, at), state } =
             block;
@@ -756,7 +758,7 @@ impl Journal {
         }
     }
 
-    /// No record is written any more.
+    /// Fails the journal permanently.
     fn give_up(&mut self, error: Errno) {
         tracing::error!("The journal is given up, nothing more is stored: {error}");
         self.broken = Some(error);
@@ -764,7 +766,8 @@ impl Journal {
         self.waiting_bytes = 0;
     }
 
-    /// After a failed write, and when nothing else is under way, everything that is not durable goes to the next segment.
+    /// After a failed write, once nothing is in flight, retries all unsynced blocks in a new
+    /// segment.
     fn write_again(&mut self, ops: &mut Vec<(Token, Op)>) {
         let has_failed = |block: &Block| matches!(block.state, State::Failed(_));
         let is_writing = |block: &Block| matches!(block.state, State::Writing);

@@ -1,8 +1,8 @@
-//! Records that are read again: from memory, or once the disk has brought their blocks.
+//! The read path: records come from the write buffer, the block cache or the disk.
 //!
-//! A read takes the blocks that follow, too, since readers mostly go on.
+//! Disk reads include the following blocks, since most access is sequential.
 //!
-//! Bounds: reads under way, and the bytes of each beyond one block.
+//! Both the number of reads in flight and the read-ahead are bounded.
 
 use std::collections::BTreeSet;
 
@@ -14,23 +14,23 @@ use super::cipher::Cipher;
 use super::segments::{BlockStart, Located, READ, Segments, Span};
 use super::{Journal, Place, Position, RecordKind, block};
 
-/// Reads under way at the same time.
+/// The limit on reads in flight.
 const READS_MAX: usize = 16;
-/// How often a block is read before it is taken for damaged.
+/// Read attempts before a block is considered corrupt.
 const TRIES_MAX: u8 = 4;
-/// Buffers that are kept for further reads.
+/// Read buffers kept for reuse.
 const SPARE_MAX: usize = 2;
-/// Bytes of a read, unless one block is longer.
+/// The read size, unless a single block is larger.
 const READ_BYTES: usize = 512 << 10;
 
-/// A record that was asked for.
+/// The result of [`Journal::read`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetched<'a> {
-    /// Its body.
+    /// The record's body.
     Here(&'a [u8]),
-    /// The disk has to be waited for: [`Journal::take_loaded`] tells when it may be asked for again.
+    /// A cache miss. Retry once [`Journal::take_loaded`] reports the position.
     Later,
-    /// The disk does not have it any more.
+    /// The record is corrupt or was freed.
     Damaged,
 }
 
@@ -38,14 +38,14 @@ pub enum Fetched<'a> {
 #[derive(Debug)]
 pub struct Block {
     after: Position,
-    /// The place of its last record.
+    /// The position of its last record.
     pub last: Position,
-    /// Empty when it is damaged.
+    /// Empty if the block is corrupt.
     bytes: Box<[u8]>,
 }
 
 impl Block {
-    /// Its records, in order, from one on. The first number is 0.
+    /// Iterates over its records, skipping the first `from`.
     pub fn records(&self, from: usize) -> impl Iterator<Item = (Position, RecordKind, &[u8])> {
         let numbers = (self.after.0 + 1..).map(Position);
         let records = block::records(&self.bytes).map_while(|record| record);
@@ -53,19 +53,19 @@ impl Block {
     }
 }
 
-/// Reads of blocks.
+/// The queue of disk reads.
 #[derive(Debug, Default)]
 pub(super) struct Reading {
-    /// Records whose blocks are not in memory.
+    /// Records that missed the cache.
     wanted: BTreeSet<Position>,
     under_way: Vec<Load>,
-    /// Reads that have failed, and are tried once more.
+    /// Failed reads to retry.
     again: Vec<Load>,
     /// The number of the next read.
     next: u32,
-    /// Records that are in memory now, or known to be damaged.
+    /// Completed reads, successful or not.
     loaded: Vec<Span>,
-    /// Memory to read into.
+    /// Reusable buffers.
     spare: Vec<Pages>,
 }
 
@@ -73,12 +73,12 @@ pub(super) struct Reading {
 struct Load {
     number: u32,
     located: Located,
-    /// How often it has been tried.
+    /// Attempts so far.
     tries: u8,
 }
 
 impl Journal {
-    /// The body of a record.
+    /// Reads a record's body, scheduling a disk read on a cache miss.
     pub fn read(&mut self, place: Place) -> Fetched<'_> {
         let Place { at, offset } = place;
         let newest = self.waiting.partition_point(|block| block.after < at).checked_sub(1);
@@ -99,7 +99,7 @@ impl Journal {
         }
     }
 
-    /// The block whose first record follows `after`, if it is in memory; else it will be.
+    /// The block that starts after `after`. On a cache miss, schedules a read and returns `None`.
     pub fn read_block(&mut self, after: Position) -> Option<Block> {
         let first = Position(after.0 + 1);
         let Some((last, bytes)) = self.cache.find(first) else {
@@ -126,19 +126,19 @@ impl Journal {
         }
     }
 
-    /// The place before the first block on disk with records behind `after`.
+    /// The position before the first durable block that has records after `after`.
     #[must_use]
     pub fn next_block(&self, after: Position) -> Option<Position> {
         self.segments.next_block(after)
     }
 
-    /// Whether [`take_loaded`](Self::take_loaded) has something to tell.
+    /// Whether [`take_loaded`](Self::take_loaded) would return anything.
     #[must_use]
     pub fn has_loaded(&self) -> bool {
         !self.reading.loaded.is_empty()
     }
 
-    /// Records whose blocks have come from the disk since the last call.
+    /// The spans whose reads have completed since the last call.
     pub fn take_loaded(&mut self) -> Vec<Span> {
         std::mem::take(&mut self.reading.loaded)
     }
@@ -154,7 +154,7 @@ impl Reading {
         self.under_way.is_empty() && self.again.is_empty()
     }
 
-    /// Starts to read what is wanted.
+    /// Submits retries and queued reads.
     pub(super) fn take_ops(
         &mut self,
         segments: &Segments,
@@ -172,7 +172,7 @@ impl Reading {
                 continue;
             }
             let Some(located) = segments.locate(at, READ_BYTES as u64) else {
-                // Its block was lost, or it is not needed any more, and so are those up to the next block.
+                // Everything up to the next block was lost or freed.
                 let after = Position(at.0 - 1);
                 let last = segments.next_block(at).map_or(at, |next| next.max(at));
                 cache.insert(after, last, None);

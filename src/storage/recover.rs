@@ -1,8 +1,8 @@
-//! Reading a journal at start: all records in order, and an account of any that are lost.
+//! Crash recovery: replays the journal in order and reports lost records.
 //!
-//! The journal ends where the chain of its blocks does. Up to two blocks may be torn there, none of them acknowledged. A later
-//! block tells which ones were durable when it was formed: if the chain breaks before one of those, records are lost, and
-//! the chain goes on behind the gap.
+//! The journal ends where its checksum chain ends. Up to two unacknowledged blocks may be torn
+//! there. Each block records which predecessors were durable, so a break before one of those is
+//! corruption rather than a torn tail: the gap is reported and replay continues after it.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -39,42 +39,42 @@ impl fmt::Display for JournalError {
 
 impl std::error::Error for JournalError {}
 
-/// Records that were durable once and cannot be read any more: those after `after`, up to `up_to`.
+/// A range of once durable records that can no longer be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lost {
-    /// The place before the first one.
+    /// The exclusive start.
     pub after: Position,
-    /// The place of the last one.
+    /// The inclusive end.
     pub up_to: Position,
 }
 
-/// The findings at start.
+/// The summary of a recovery.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recovered {
-    /// How many records were given out.
+    /// The number of records replayed.
     pub records: u64,
-    /// Gaps, in order. A gap is told before the records behind it are given out.
+    /// The gaps, in order.
     pub lost: Vec<Lost>,
-    /// How segments are written.
+    /// The I/O mode in effect.
     pub access: Access,
 }
 
-/// Takes what a journal holds, in order.
+/// Receives records and gaps in journal order.
 pub trait Visit {
-    /// A record, which may be of no use any more.
+    /// Replays a record, which may be obsolete.
     ///
     /// # Errors
-    /// Why it cannot be taken, which ends the recovery.
+    /// A description of why the record is invalid. It aborts recovery.
     fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String>;
 
-    /// Records that were acknowledged are lost here.
+    /// Reports a gap, before the records that follow it.
     fn lost(&mut self, lost: Lost);
 }
 
-/// Reads the journal of a directory, or makes one, and gives out all records of segments that were not freed.
+/// Opens or creates a journal and replays all records that were not freed.
 ///
 /// # Errors
-/// When files cannot be read or made, or `visit` refuses a record. Damage is no error: it is reported as lost.
+/// If I/O fails, the format or key is wrong, or `visit` rejects a record. Checksum failures are reported as [`Lost`] instead.
 pub fn recover(
     disk: &dyn Disk,
     options: &JournalOptions,
@@ -101,7 +101,7 @@ pub fn recover(
         found[number].segment.add(&block);
     }
     let last = tail.as_ref().map_or(Position(0), |tail| tail.last).max(freed.end());
-    // Where newer records were freed, the journal goes on in another segment.
+    // Start a new segment if later records were freed or the key has changed.
     let is_outdated = |tail: &&Tail| found[tail.segment].segment.is_outdated;
     let goes_on = tail.as_ref().filter(|tail| tail.last == last && !is_outdated(tail));
     // Segments are preallocated, so a short one was truncated. No later block reveals that loss.
@@ -125,7 +125,7 @@ pub fn recover(
         appended: last,
         durable: last,
         durable_block: tail.as_ref().map_or(0, |tail| tail.number),
-        // Torn blocks may be left behind the tail: their numbers are not used again.
+        // Skip the numbers of torn blocks that may follow the tail.
         next_block: highest + 3,
         checksum: tail.as_ref().map_or(0, |tail| tail.checksum),
         failures: 0,
@@ -149,7 +149,7 @@ pub fn recover(
     Ok((journal, recovered))
 }
 
-/// The records that went with their segments.
+/// Loads the freed set. A missing file means an empty set.
 pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Freed, JournalError> {
     let path = options.directory.join(FREED);
     let open = FileOp::Open { path: path.clone(), access: Access::Cached };
@@ -177,28 +177,28 @@ pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Fr
     set.ok_or_else(|| JournalError::new(&path, "it is damaged", damaged))
 }
 
-/// A segment as it is found.
+/// A segment file found during recovery.
 struct Found {
-    /// With the blocks that are part of the chain.
+    /// Lists only the blocks that belong to the chain.
     segment: Segment,
     size: u64,
     /// The first block that was not freed.
     first: Option<Head>,
-    /// The journal that has written in it.
+    /// The journal id in its blocks.
     journal: Option<u64>,
 }
 
-/// An undamaged block, and where it is.
+/// A block with a valid checksum, and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Candidate {
     head: Head,
     checksum: u32,
-    /// The number of its segment among those that were found.
+    /// The index of its segment.
     segment: usize,
     at: usize,
 }
 
-/// Orders blocks by their numbers, the lowest last, as a heap wants it.
+/// Reversed, so that `BinaryHeap` yields the lowest block number first.
 impl Ord for Candidate {
     fn cmp(&self, other: &Self) -> Ordering {
         let key = |it: &Self| (it.head.number, it.segment, it.at);
@@ -212,15 +212,15 @@ impl PartialOrd for Candidate {
     }
 }
 
-/// The blocks of all segments in the order of their numbers. After a failed write neighbours overlap, so that a segment is
-/// read as soon as its first block may be the next one.
+/// Merges the blocks of all segments by number. Segments overlap after a retried write, so each is
+/// loaded as soon as its first block could be next.
 struct Blocks<'a> {
     contents: Ahead<'a>,
     segments: Peekable<std::iter::Enumerate<std::slice::Iter<'a, Found>>>,
     ahead: BinaryHeap<Candidate>,
-    /// The segment of the block that was given out last.
+    /// The segment of the previous block.
     segment: usize,
-    /// The bytes of segments with blocks ahead, and how many those are.
+    /// The loaded segments, each with its number of remaining blocks.
     bytes: BTreeMap<usize, (Pages, usize)>,
 }
 
@@ -257,8 +257,8 @@ impl<'a> Blocks<'a> {
         }
         let Some(mut next) = self.ahead.pop() else { return Ok(None) };
         self.note_used(next.segment);
-        // Of several copies the one counts that follows on the block before, so that segments hold all records of a span;
-        // else the last one, which was written without an error.
+        // Among duplicates, prefer the previous block's segment, which keeps spans contiguous.
+        // Otherwise take the last copy, whose write succeeded.
         let before = self.segment;
         let rank = |it: &Candidate| (it.segment == before, it.segment, it.at);
         while let Some(copy) = self.ahead.peek().copied()
@@ -298,7 +298,7 @@ struct Files<'a> {
     disk: &'a dyn Disk,
     options: &'a JournalOptions,
     access: Access,
-    /// Greater than the number in each name.
+    /// The next unused file number.
     next: u64,
 }
 
@@ -323,7 +323,7 @@ impl Files<'_> {
         Ok(found)
     }
 
-    /// Opens or makes a file, past the cache if that is possible.
+    /// Opens or creates a file, falling back from direct to buffered I/O.
     fn opened(
         &mut self,
         op: impl Fn(Access) -> FileOp,
@@ -346,7 +346,7 @@ impl Files<'_> {
     /// Reads the first bytes of a segment.
     fn read(&self, it: &Found, length: usize, into: &mut Pages) -> Result<(), JournalError> {
         let mut bytes = std::mem::take(into);
-        // A file that was only half made may end within a page.
+        // A partly created file may end within a page.
         bytes.grow(length.next_multiple_of(PAGE));
         match self.disk.run(FileOp::Read { file: it.segment.file, at: 0, bytes }) {
             FileOutcome::Read { bytes, result: Ok(()) } => {
@@ -360,8 +360,8 @@ impl Files<'_> {
         }
     }
 
-    /// Finds the first block that was not freed. Remains of what was freed may be before it, where a write has failed,
-    /// and blocks that were written twice for that. `bytes` is memory to read into.
+    /// Finds the first block that was not freed. After a failed write, stale or duplicate blocks
+    /// may precede it. `bytes` is a scratch buffer.
     fn find_first_block(
         &self,
         it: &mut Found,
@@ -375,14 +375,14 @@ impl Files<'_> {
         }
         let whole = usize::try_from(it.size).unwrap_or(usize::MAX);
         let cipher = self.options.encryption.as_ref().map_or(0, |it| it.algorithm as u32);
-        // Mostly the first block is enough.
+        // The first block usually suffices.
         for length in [block::length(bytes).min(whole), whole] {
             self.read(it, length, bytes)?;
             let is_freed = |head: &Head| freed.covers(head.first, head.last());
             let begins_whole = block::parse(bytes).is_some();
             for (before, (_, head, _)) in blocks(bytes).enumerate() {
                 it.journal = Some(head.journal);
-                // Also what was freed must not stay readable.
+                // Freed data must not remain readable either.
                 it.segment.is_outdated |= cipher != 0 && head.cipher != cipher;
                 if !is_freed(&head) {
                     it.first = Some(head);
@@ -396,7 +396,7 @@ impl Files<'_> {
         Ok(())
     }
 
-    /// Gives each segment its place: the journal goes on behind the tail.
+    /// Sorts the segments into current, full and spare. Writing resumes after `tail`.
     fn arrange(
         mut self,
         found: Vec<Found>,
@@ -405,14 +405,14 @@ impl Files<'_> {
     ) -> Result<Segments, JournalError> {
         let (mut full, mut ready, mut current) = (VecDeque::new(), Vec::new(), None);
         for (number, it) in found.into_iter().enumerate() {
-            // One that was only half made, or made by a version with other sizes.
+            // Partly created, or created with another segment size.
             let is_bad = it.size != self.options.segment_bytes;
             let is_current = tail.is_some_and(|tail| tail.segment == number);
             let is_needed = !freed.covers(it.segment.after, it.segment.last);
             let mut segment = it.segment;
             segment.is_bad = is_bad;
             if is_needed || is_current {
-                // Records may have been read from the cache alone, and may not be lost once they are served.
+                // The records may only be in the page cache. Fsync them before they are served.
                 let flushed = self.disk.run(FileOp::Flush { file: segment.file });
                 if let Some(error) = flushed.error() {
                     return Err(JournalError::new(&segment.path, "it cannot be flushed", error));
@@ -429,7 +429,7 @@ impl Files<'_> {
                 ready.push(Segment::new(segment.path, segment.file));
             }
         }
-        // After a failed write the last block may stand before others.
+        // After a retried write the tail need not have the highest offset.
         let ends = current.iter().flat_map(|segment| segment.blocks.iter().map(|block| block.end));
         let at = ends.max().unwrap_or(0);
         let current = current.or_else(|| ready.pop()).map_or_else(|| self.make(), Ok)?;
@@ -473,18 +473,18 @@ struct Tail {
     segment: usize,
 }
 
-/// Blocks in their order, and what they prove of each other.
+/// Verifies the checksum chain and replays the blocks that belong to it.
 struct Chain<'a> {
     freed: &'a Freed,
     visit: &'a mut dyn Visit,
     tail: Option<Tail>,
-    /// Blocks behind a gap, which may be the remains of a torn end.
+    /// Blocks after a gap, which may be part of a torn tail.
     doubtful: Vec<(Candidate, Vec<u8>)>,
     highest: u64,
     run: u32,
-    /// The blocks, with the numbers of their segments.
+    /// The accepted blocks, with their segment indexes.
     written: Vec<(usize, Written)>,
-    /// Records in them that were freed in another segment.
+    /// Their records that are in the freed set.
     gone: Vec<Position>,
     lost: Vec<Lost>,
     records: u64,
@@ -508,12 +508,12 @@ impl<'a> Chain<'a> {
         }
     }
 
-    /// Takes an undamaged block, unless it is one of a former life or of a torn end.
+    /// Replays a valid block, unless it is stale or may belong to a torn tail.
     fn offer(&mut self, candidate: &Candidate, block: &[u8]) -> Result<(), String> {
         let head = candidate.head;
         self.highest = self.highest.max(head.number);
         self.run = self.run.max(head.run);
-        // The first block of all follows on nothing, and has zeros for it.
+        // The very first block has a predecessor checksum of 0.
         let (number, before) = self.tail.as_ref().map_or((0, 0), |it| (it.number, it.checksum));
         if head.number <= number || self.freed.covers(head.first, head.last()) {
             return Ok(());
@@ -527,7 +527,7 @@ impl<'a> Chain<'a> {
             self.doubtful.push((*candidate, block.to_vec()));
             return Ok(());
         }
-        // A block before the gap's other end was durable: so were those in between that belong to the same run.
+        // The gap had been durable, so it is not a torn tail. Replay the held blocks of this epoch.
         for (it, block) in std::mem::take(&mut self.doubtful) {
             if it.head.run == head.run && it.head.number < head.number {
                 self.take(&it, &block)?;

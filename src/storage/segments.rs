@@ -1,9 +1,10 @@
-//! The files of a journal: which one is written, which are full, and which are ready.
+//! Segment files: allocation, rotation, recycling and the choice of what to compact.
 //!
-//! A segment is filled with zeros once, when it is made, and used again when none of its records is needed: so a write
-//! changes no metadata. Under a load that fills segments quickly their room is only reserved. Some are always ready, so that a full disk shows before anything fails.
+//! A segment is zero-filled at creation and recycled once it has no live records, so that an fsync
+//! need not update file metadata. Under heavy load segments are only preallocated. Spare segments
+//! reveal a full disk before a write fails.
 //!
-//! Where most records of many segments are of no use, those that are needed move to the end of the journal.
+//! When obsolete records dominate, compaction copies live ones to the end of the journal.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -15,51 +16,50 @@ use ring::{Errno, File, FileOp, Op, Time, Token};
 use super::Position;
 use super::freed::Freed;
 
-/// Tokens of the journal's operations have these indexes.
+/// Token indexes of the journal's operations.
 pub(super) const WRITE: u32 = 0;
 pub(super) const MAKE: u32 = 1;
-/// The end of these changes nothing.
+/// Closes and removals, whose results are ignored.
 pub(super) const TIDY: u32 = 2;
 pub(super) const FREE: u32 = 3;
 pub(super) const READ: u32 = 4;
 
-/// Segments that should be ready beside the one that is written.
+/// The target number of spare segments.
 const READY: usize = 2;
-/// While the disk is full, this last one is not written: its room may be needed to free others.
+/// Spare segments held back on a full disk, to make space for the freed set.
 const KEPT: usize = 1;
-/// Freed segments beyond this are removed.
+/// Spare segments beyond this are deleted.
 const READY_MAX: usize = 3;
-/// Records move when more than this many segments would be free, and more than half of all.
+/// Compaction starts when obsolete data exceeds both this many segments and half of the total.
 const SPARSE_MIN: u64 = 4;
-/// Segments whose spans may have a place in common.
+/// The maximum number of segments whose spans overlap.
 const OVERLAPPING_MAX: usize = 4;
-/// Segments that are needed faster than this are not filled with zeros: that would take half of what the disk can do, and
-/// the blocks that come as fast are so long that changed metadata costs little.
+/// Segments that fill faster than this are not zero-filled. That would halve the disk's throughput,
+/// and large blocks amortize the metadata updates.
 const FAST: Duration = Duration::from_secs(2);
-/// A disk without room is asked again after this time.
+/// The retry interval on a full disk.
 pub(super) const AGAIN_AFTER: Duration = Duration::from_secs(1);
 
-/// One file, and what is known of its records that are on disk.
+/// A segment file and the index of its durable records.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,
     pub(super) file: File,
-    /// The place before the first record.
+    /// The position before its first record.
     pub(super) after: Position,
     /// The last record.
     pub(super) last: Position,
-    /// Where its blocks begin, in order.
+    /// Its blocks, in order.
     pub(super) blocks: Vec<BlockStart>,
     /// The size of each record, in order; zero once the record is obsolete.
     sizes: Vec<RecordSize>,
     /// The sum of `sizes`.
     live_bytes: u64,
-    /// It may have records that end older ones.
+    /// It may contain tombstones.
     pub(super) has_ends: bool,
-    /// It has blocks of another key, or such that are not encrypted while others are. Its records move, and it is not
-    /// used again.
+    /// It has blocks that are not encrypted with the current key, so it is compacted and deleted.
     pub(super) is_outdated: bool,
-    /// A write failed; it is not used again.
+    /// It is deleted instead of recycled, because a write failed or its size is wrong.
     pub(super) is_bad: bool,
     pub(super) fate: Fate,
 }
@@ -101,34 +101,34 @@ pub(super) enum Reclaimable {
     Entirely,
 }
 
-/// Where a block begins, and which records it has.
+/// A block's file offsets and record range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BlockStart {
-    /// The place before its first record.
+    /// The position before its first record.
     pub(super) after: Position,
     pub(super) last: Position,
     pub(super) at: u64,
-    /// Where its last page ends.
+    /// The end offset, including padding.
     pub(super) end: u64,
     /// The index of its first record in the segment's `sizes`.
     first_record: usize,
 }
 
-/// The fate of a segment.
+/// The lifecycle of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Fate {
-    /// Some of its records are needed.
+    /// In use.
     Stays,
-    /// The records that are needed are being appended again.
+    /// Its live records are being copied forward.
     Moves,
-    /// They have been.
+    /// All live records have been copied.
     Moved,
-    /// It is free as soon as that is known on disk.
+    /// It is recycled once the freed set is durable.
     Going,
 }
 
 impl Segment {
-    /// One without records.
+    /// An empty segment.
     pub(super) const fn new(path: PathBuf, file: File) -> Self {
         Self {
             path,
@@ -145,22 +145,22 @@ impl Segment {
         }
     }
 
-    /// Makes it one without records again, whose first one will follow `after`.
+    /// Resets it to an empty segment whose first record will follow `after`.
     fn begin(&mut self, after: Position) {
         let (path, file) = (std::mem::take(&mut self.path), self.file);
         *self = Self { after, last: after, ..Self::new(path, file) };
     }
 
-    /// A write has failed: no block comes any more, and it is not used again.
+    /// Retires the segment after a failed write.
     pub(super) fn give_up(&mut self, durable: Position) {
         self.is_bad = true;
         if self.blocks.is_empty() {
-            // Segments stay in the order of their first records.
+            // Keep the segments sorted by position.
             (self.after, self.last) = (durable, durable);
         }
     }
 
-    /// A block is on disk.
+    /// Indexes a durable block.
     pub(super) fn add(&mut self, block: &Written) {
         if self.blocks.is_empty() {
             self.after = block.after;
@@ -189,24 +189,24 @@ impl Segment {
         self.live_bytes == 0
     }
 
-    /// The number of the block that has a record.
+    /// The index of the block containing `at`.
     fn block_with(&self, at: Position) -> Option<usize> {
         let block = self.blocks.partition_point(|block| block.after < at).checked_sub(1)?;
         (at <= self.blocks[block].last).then_some(block)
     }
 }
 
-/// A block that is on disk.
+/// A durable block.
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) after: Position,
     pub(super) last: Position,
     pub(super) at: u64,
-    /// Bytes of the block, not padded.
+    /// Its length without padding.
     pub(super) bytes: u64,
     pub(super) sizes: Vec<RecordSize>,
     pub(super) has_ends: bool,
-    /// It is not encrypted as new ones are.
+    /// It is not encrypted with the current key.
     pub(super) is_outdated: bool,
 }
 
@@ -215,28 +215,28 @@ pub(super) struct Segments {
     pub(super) directory: PathBuf,
     pub(super) bytes: u64,
     pub(super) access: Access,
-    /// The one that is written.
+    /// The active segment.
     pub(super) current: Segment,
-    /// Where its next block goes.
+    /// The write offset in the active segment.
     pub(super) at: u64,
     /// Oldest first.
     pub(super) full: VecDeque<Segment>,
     pub(super) ready: Vec<Segment>,
-    /// The number in the name of the next one.
+    /// The next file number.
     pub(super) next: u64,
-    /// The path of the one that is being made.
+    /// The segment being created.
     pub(super) making: Option<PathBuf>,
-    /// The last one was filled since this was looked at, and when that was.
+    /// Whether a rotation happened since the last check, and the time of the previous one.
     pub(super) has_turned: bool,
     pub(super) turned_at: Time,
-    /// It was filled soon after the one before.
+    /// The last segment filled within [`FAST`].
     pub(super) is_fast: bool,
-    /// When the last one could not be made, and why.
+    /// The time and error of the last creation, if it failed.
     pub(super) failed: Option<(Time, Errno)>,
 }
 
 impl Segments {
-    /// A place for a block of `length` bytes whose records follow `after`; none while no segment is ready.
+    /// Allocates `length` bytes for a block, rotating if needed. `None` if no segment is spare.
     pub(super) fn place(&mut self, length: u64, after: Position) -> Option<(File, u64)> {
         if self.at + length > self.bytes {
             self.turn_over(after)?;
@@ -249,7 +249,7 @@ impl Segments {
         Some((self.current.file, at))
     }
 
-    /// Goes on with the next segment, if one is ready.
+    /// Rotates to a spare segment, if there is one.
     pub(super) fn turn_over(&mut self, after: Position) -> Option<()> {
         if self.failed.is_some() && self.ready.len() <= KEPT {
             return None;
@@ -264,26 +264,26 @@ impl Segments {
         Some(())
     }
 
-    /// All of its files.
+    /// All open files.
     pub(super) fn files(&self) -> impl Iterator<Item = File> {
         let all = self.full.iter().chain([&self.current]).chain(&self.ready);
         all.map(|segment| segment.file)
     }
 
-    /// The segment of a file, which is one of the newest.
+    /// Finds a segment by file, newest first.
     pub(super) fn of_file(&mut self, file: File) -> Option<&mut Segment> {
         let newest = std::iter::once(&mut self.current).chain(self.full.iter_mut().rev());
         newest.into_iter().find(|segment| segment.file == file)
     }
 
-    /// The number of the full segment that has a record. After a failed write the spans of neighbours may overlap.
+    /// The index of the full segment containing `at`. Spans may overlap after a retried write.
     fn find_full(&self, at: Position) -> Option<usize> {
         let end = self.full.partition_point(|segment| segment.after < at);
         let near = end.saturating_sub(OVERLAPPING_MAX)..end;
         near.rev().find(|number| self.full[*number].block_with(at).is_some())
     }
 
-    /// The segment that has a record on disk.
+    /// The segment containing the durable record `at`.
     fn find(&self, at: Position) -> Option<&Segment> {
         if self.current.block_with(at).is_some() {
             return Some(&self.current);
@@ -291,7 +291,7 @@ impl Segments {
         self.find_full(at).map(|number| &self.full[number])
     }
 
-    /// The place before the first block with records behind `after`.
+    /// The position before the first block that has records after `after`.
     pub(super) fn next_block(&self, after: Position) -> Option<Position> {
         let all = self.full.iter().chain([&self.current]).filter(|it| it.last > after);
         let next = |segment: &Segment| {
@@ -301,12 +301,12 @@ impl Segments {
         all.filter_map(next).min()
     }
 
-    /// Whether a record is in a segment that stays.
+    /// Whether the record is in a segment that is not being compacted or freed.
     pub(super) fn holds(&self, at: Position) -> bool {
         self.find(at).is_some_and(|segment| segment.fate == Fate::Stays)
     }
 
-    /// Whether any record of a span is in a segment that stays.
+    /// Like [`holds`](Self::holds), for any record of `span`.
     pub(super) fn holds_any(&self, span: Span) -> bool {
         let all = self.full.iter().chain([&self.current]);
         let mut staying = all.filter(|segment| segment.fate == Fate::Stays);
@@ -340,7 +340,7 @@ impl Segments {
         self.full.len() as u64 * self.bytes > live + 2 * live.max(SPARSE_MIN * self.bytes)
     }
 
-    /// The file and the bytes from the block with a record on, up to `most` bytes, but at least that block.
+    /// Plans a read of the block containing `at`, plus following blocks up to `most` bytes.
     pub(super) fn locate(&self, at: Position, most: u64) -> Option<Located> {
         let segment = self.find(at)?;
         let mut blocks = segment.blocks[segment.block_with(at)?..].iter();
@@ -357,22 +357,22 @@ impl Segments {
         Some(located)
     }
 
-    /// Bytes that can be written while no new segment can be made.
+    /// The bytes that can be written without creating a segment.
     pub(super) fn room(&self) -> u64 {
         self.bytes - self.at + self.bytes * self.ready.len().saturating_sub(KEPT) as u64
     }
 
-    /// Gives a ready segment up for the room that it takes, if there is one.
+    /// Deletes a spare segment to free disk space.
     pub(super) fn give_room(&mut self, ops: &mut Vec<(Token, Op)>) {
         if let Some(segment) = self.ready.pop() {
             remove(segment, ops);
         }
     }
 
-    /// Chooses a segment whose few records that are needed should move, if much room would come of that, or none is.
+    /// Selects the segment with the fewest live bytes, if compaction is worthwhile.
     pub(super) fn sparse(&mut self, is_used: impl Fn(File) -> bool) -> Option<Span> {
         if self.full.iter().any(|segment| segment.fate != Fate::Stays) {
-            // Records that end others may rely on its being gone.
+            // Dropping a tombstone is safe only once the previous segment is really gone.
             return None;
         }
         let stays = |segment: &&Segment| segment.fate == Fate::Stays && !is_used(segment.file);
@@ -380,9 +380,9 @@ impl Segments {
         let useful: u64 = staying.clone().map(|segment| segment.live_bytes).sum();
         let all = staying.clone().count() as u64 * self.bytes;
         let is_worth = all - useful.min(all) > (SPARSE_MIN * self.bytes).max(all / 2);
-        // Those that are moved need room themselves.
+        // The copies need space too.
         let has_room = self.failed.is_none() || self.room() > self.bytes;
-        // Those with another key come first.
+        // Key rotation has priority.
         let rank = |segment: &&Segment| (!segment.is_outdated, segment.live_bytes);
         let sparsest = staying.min_by_key(rank)?;
         let span = Span { after: sparsest.after, last: sparsest.last };
@@ -394,7 +394,7 @@ impl Segments {
         Some(span)
     }
 
-    /// All records of a span that are needed have been appended again.
+    /// Marks the segment of `span` as compacted.
     pub(super) fn moved(&mut self, span: Span) {
         let is_it =
             |segment: &&mut Segment| segment.after == span.after && segment.last == span.last;
@@ -403,8 +403,8 @@ impl Segments {
         }
     }
 
-    /// Decides which segments go, but for those that are in use, and adds their records to `freed`. Says whether
-    /// there are any.
+    /// Marks reclaimable segments without I/O in flight and adds their records to `freed`. Returns
+    /// whether any segment is marked.
     pub(super) fn mark(&mut self, freed: &mut Freed, is_used: impl Fn(File) -> bool) -> bool {
         for segment in &mut self.full {
             let is_useless = segment.is_useless() && !segment.has_ends;
@@ -417,8 +417,7 @@ impl Segments {
         self.full.iter().any(|segment| segment.fate == Fate::Going)
     }
 
-    /// The segments that were marked are used again, but for those that are read just now: a reader may have asked for a
-    /// record that has become useless.
+    /// Recycles or deletes the marked segments, except those with a read in flight.
     pub(super) fn free_marked(
         &mut self,
         ops: &mut Vec<(Token, Op)>,
@@ -442,14 +441,14 @@ impl Segments {
         }
     }
 
-    /// Has a segment made, when too few are ready.
+    /// Creates a segment if there are too few spares.
     pub(super) fn replenish(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         if std::mem::take(&mut self.has_turned) {
             self.is_fast = now < self.turned_at + FAST;
             self.turned_at = now;
         }
         let is_too_early = self.failed.is_some_and(|(at, _)| now < at + AGAIN_AFTER);
-        // A journal that is not used takes no more room than it must.
+        // An unused journal needs no spares.
         let is_unused = self.at == 0 && self.full.is_empty();
         if is_unused || self.ready.len() >= READY || self.making.is_some() || is_too_early {
             return;
@@ -463,7 +462,7 @@ impl Segments {
         ops.push((Token::new(MAKE, 0), Op::File(make)));
     }
 
-    /// A segment was made, or could not be.
+    /// Handles the result of creating a segment.
     pub(super) fn made(&mut self, now: Time, result: Result<(File, u64), Errno>) {
         let Some(path) = self.making.take() else { return };
         self.failed = result.err().map(|error| (now, error));
@@ -473,24 +472,24 @@ impl Segments {
     }
 }
 
-/// Records that follow a place, up to another one.
+/// A range of positions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
-    /// The place before the first one.
+    /// The exclusive start.
     pub after: Position,
-    /// The last one.
+    /// The inclusive end.
     pub last: Position,
 }
 
 impl Span {
-    /// Whether a record is one of them.
+    /// Whether `at` is in the range.
     #[must_use]
     pub fn contains(&self, at: Position) -> bool {
         at > self.after && at <= self.last
     }
 }
 
-/// Blocks that lie one behind the other.
+/// Consecutive blocks of one segment.
 #[derive(Debug)]
 pub(super) struct Located {
     pub(super) file: File,
@@ -504,12 +503,12 @@ fn remove(segment: Segment, ops: &mut Vec<(Token, Op)>) {
     ops.push((token, Op::File(FileOp::Remove { path: segment.path })));
 }
 
-/// The name of a segment. It says nothing of the order, in which segments change places.
+/// A segment's file name. Segments are recycled, so names do not reflect journal order.
 pub(super) fn name(number: u64) -> String {
     format!("{number:08}.journal")
 }
 
-/// The number in a segment's name; other files are none.
+/// Parses a segment's file name; `None` for other files.
 pub(super) fn number_of(name: &str) -> Option<u64> {
     name.strip_suffix(".journal")?.parse().ok()
 }

@@ -1,4 +1,4 @@
-//! A journal on a simulated disk: what is acknowledged, what a crash leaves, what damage shows.
+//! Durability, crash recovery and corruption tests on a simulated disk.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use super::*;
 const KIND: RecordKind = RecordKind(3);
 const SEGMENT: u64 = 64 << 10;
 
-/// The records that a recovery gave out.
+/// The records replayed by recovery.
 #[derive(Default)]
 struct Seen {
     records: Vec<(u64, Vec<u8>)>,
@@ -72,7 +72,7 @@ impl Process {
         self.journal.append(KIND, |into| into.extend_from_slice(body)).at
     }
 
-    /// Turns until all records are on disk.
+    /// Runs until all records are durable.
     fn settle(&mut self) {
         for _ in 0..10_000 {
             if self.journal.durable() == self.journal.appended() {
@@ -89,7 +89,7 @@ fn index(place: u64) -> usize {
     usize::try_from(place).expect("an index")
 }
 
-/// A body that tells which record it is.
+/// A body that encodes its record number.
 fn body(number: u64, length: usize) -> Vec<u8> {
     let mut body = number.to_le_bytes().to_vec();
     body.resize(length.max(8), number.to_le_bytes()[0]);
@@ -104,7 +104,7 @@ fn files(process: &Process) -> Vec<PathBuf> {
 }
 
 #[test]
-fn records_are_there_again_after_a_restart_and_new_ones_follow() {
+fn records_survive_a_restart_and_appends_continue() {
     let world = SimWorld::new(1);
     let mut expected = Vec::new();
     for start in 0..5 {
@@ -161,7 +161,7 @@ fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
 }
 
 #[test]
-fn freed_segments_are_used_again_and_only_later_records_come_back() {
+fn freed_segments_are_recycled_and_not_replayed() {
     let world = SimWorld::new(2);
     let (mut process, _) = Process::start(&world);
     for number in 1..=2000 {
@@ -180,7 +180,7 @@ fn freed_segments_are_used_again_and_only_later_records_come_back() {
 }
 
 #[test]
-fn a_damaged_middle_is_reported_and_the_rest_is_there() {
+fn corruption_is_reported_and_later_records_are_recovered() {
     let world = SimWorld::new(3);
     let (mut process, _) = Process::start(&world);
     for number in 1..=10 {
@@ -199,7 +199,7 @@ fn a_damaged_middle_is_reported_and_the_rest_is_there() {
 }
 
 #[test]
-fn a_full_disk_refuses_messages_keeps_room_for_other_records_and_recovers() {
+fn a_full_disk_rejects_messages_keeps_a_reserve_and_recovers() {
     let world = SimWorld::new(4);
     let (mut process, _) = Process::start(&world);
     process.ring.disk().set_free_space(Some(5 * SEGMENT));
@@ -210,7 +210,7 @@ fn a_full_disk_refuses_messages_keeps_room_for_other_records_and_recovers() {
         process.settle();
     }
     assert_eq!(process.journal.accepts(1000), Err(Refusal::Full));
-    // Some records that free room still go through.
+    // The reserve for tombstones still accepts records.
     for _ in 0..5 {
         process.append(b"delete");
         process.settle();
@@ -223,7 +223,7 @@ fn a_full_disk_refuses_messages_keeps_room_for_other_records_and_recovers() {
 }
 
 #[test]
-fn a_disk_that_was_full_at_a_restart_has_room_once_its_records_are_forgotten() {
+fn releasing_records_frees_a_disk_that_was_full_at_restart() {
     let world = SimWorld::new(4);
     let (mut process, _) = Process::start(&world);
     process.ring.disk().set_free_space(Some(5 * SEGMENT));
@@ -243,7 +243,7 @@ fn a_disk_that_was_full_at_a_restart_has_room_once_its_records_are_forgotten() {
 }
 
 #[test]
-fn records_of_a_failed_write_are_written_elsewhere_and_a_dead_disk_is_given_up() {
+fn failed_writes_are_retried_in_a_new_segment_until_the_journal_fails() {
     let world = SimWorld::new(5);
     let (mut process, _) = Process::start(&world);
     process.append(b"first");
@@ -271,17 +271,17 @@ fn records_of_a_failed_write_are_written_elsewhere_and_a_dead_disk_is_given_up()
     assert_eq!(process.journal.durable(), Position(3));
 }
 
-/// Seeds that have shown rare faults: a file that was closed while it was read, and a block that took the place of another
-/// one after a failed write and a restart.
+/// Regression seeds: a file closed during a read, and a block overwritten after a failed write and
+/// a restart.
 const FOUND_FAULTS: [u64; 2] = [2654, 2231];
 
-/// How many seeds the simulation below plays; `JOURNAL_SEEDS=5000` asks for more.
+/// The number of seeds; override with `JOURNAL_SEEDS`.
 fn seeds() -> u64 {
     std::env::var("JOURNAL_SEEDS").map_or(60, |seeds| seeds.parse().expect("a number of seeds"))
 }
 
 #[test]
-fn nothing_acknowledged_is_lost_or_there_twice_whenever_it_crashes() {
+fn no_acknowledged_record_is_lost_or_duplicated_by_a_crash() {
     for seed in FOUND_FAULTS.into_iter().chain(0..seeds()) {
         let context = Context(seed);
         live_and_die(seed);
@@ -289,7 +289,7 @@ fn nothing_acknowledged_is_lost_or_there_twice_whenever_it_crashes() {
     }
 }
 
-/// Says which seed it was when a test fails.
+/// Prints the seed when a test fails.
 struct Context(u64);
 
 impl Drop for Context {
@@ -301,7 +301,7 @@ impl Drop for Context {
     }
 }
 
-/// A record as the simulation knows it.
+/// The model of a record.
 #[derive(Debug)]
 struct Known {
     body: Vec<u8>,
@@ -309,7 +309,7 @@ struct Known {
     is_useful: bool,
 }
 
-/// A journal that is killed, or loses its power, at any moment, many times.
+/// Repeatedly kills the process or cuts its power at random points.
 fn live_and_die(seed: u64) {
     let mut luck = Rng::new(seed).fork("journal");
     let latency_max = Duration::from_micros(luck.below_u64(3000));
@@ -318,7 +318,7 @@ fn live_and_die(seed: u64) {
     let disk = DiskFaults { latency_max, error, ..DiskFaults::NONE };
     let faults = Faults { disk, ..Faults::NONE };
     let world = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
-    // All records by their places.
+    // All records, indexed by position.
     let mut written = Vec::<Known>::new();
     let mut durable = 0;
     for _ in 0..12 {
@@ -331,7 +331,7 @@ fn live_and_die(seed: u64) {
         let places: BTreeMap<_, _> = seen.places.iter().map(|place| (place.at.0, *place)).collect();
         let found: BTreeMap<_, _> = seen.records.into_iter().collect();
         for (at, known) in (1..).zip(&mut written) {
-            // A record that was forgotten may be there or not.
+            // An obsolete record may or may not be replayed.
             assert!(!known.is_useful || found.get(&at) == Some(&known.body), "record {at}");
             known.place = places.get(&at).copied().unwrap_or_default();
         }
@@ -347,7 +347,7 @@ fn live_and_die(seed: u64) {
     }
 }
 
-/// A turn in which records come, go, move and are read.
+/// One turn of random appends, releases, compaction and reads.
 fn live(process: &mut Process, luck: &mut Rng, written: &mut Vec<Known>, forgets: bool) {
     for _ in 0..luck.below(4) {
         let longest = if luck.happens(500) { 20_000 } else { 300 };
@@ -392,7 +392,7 @@ fn append(process: &mut Process, written: &mut Vec<Known>, body: Vec<u8>) {
 }
 
 #[test]
-fn old_records_are_read_from_disk_and_damage_is_told() {
+fn reads_fall_back_to_disk_and_report_corruption() {
     let world = SimWorld::new(6);
     let (mut process, _) = Process::start(&world);
     for number in 1..=300 {
@@ -420,7 +420,7 @@ fn old_records_are_read_from_disk_and_damage_is_told() {
 }
 
 #[test]
-fn segments_with_few_useful_records_become_free_when_those_have_moved() {
+fn compaction_frees_sparse_segments() {
     let world = SimWorld::new(7);
     let (mut process, _) = Process::start(&world);
     let mut written = Vec::new();

@@ -1,4 +1,4 @@
-//! Requests to one consumer: for messages, and to begin again.
+//! Requests addressed to one consumer: pull (`MSG.NEXT`) and `RESET`.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,7 +24,7 @@ struct ResetRequest {
 }
 
 impl JetStream {
-    /// A request to `$JS.API.CONSUMER.MSG.NEXT.` or `$JS.API.CONSUMER.RESET.`, with both names behind it.
+    /// Handles `$JS.API.CONSUMER.MSG.NEXT.<stream>.<consumer>` and the matching `RESET` subject.
     pub(crate) fn on_consumer_request(
         &mut self,
         op: JsOp,
@@ -51,7 +51,7 @@ impl JetStream {
         self.core.send_status(out, (request.account, reply), refused, "");
     }
 
-    /// A request that names the domain is one without.
+    /// Strips the domain prefix and dispatches the request.
     pub(crate) fn on_domain_request(&mut self, mut request: Delivered, out: &mut dyn Outside) {
         let prefix = format!("$JS.{}.API.", self.core.options.domain);
         let Some(rest) = request.subject.strip_prefix(prefix.as_bytes()) else { return };
@@ -73,7 +73,7 @@ impl JetStream {
 }
 
 impl Stream {
-    /// Takes a request for messages.
+    /// Validates and queues a pull request.
     pub(crate) fn pull(
         &mut self,
         core: &mut Core,
@@ -91,7 +91,7 @@ impl Stream {
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
                 match consumer.check_pull(core, &request) {
-                    // The client would take it for a sign of life.
+                    // The client would mistake the status for a heartbeat.
                     Err(text) if text == EXCEEDED_WAITING && has_heartbeat => return,
                     checked => checked.map(|()| request),
                 }
@@ -116,7 +116,7 @@ impl Stream {
                 }
                 consumer.waiting.push_back(pull);
                 if consumer.config.priority_policy == PriorityPolicy::Prioritized {
-                    // A request that goes first may come in the same turn.
+                    // A request with a higher priority may arrive in the same turn.
                     consumer.wake(core, self.place, slot as usize);
                 } else {
                     self.serve(slot, core, out);
@@ -175,7 +175,7 @@ const WAITING_MAX: usize = 65_536;
 const EXCEEDED_WAITING: &str = "409 Exceeded MaxWaiting";
 
 impl Consumer {
-    /// Why a request is refused, if it is: the first line of the answer.
+    /// Validates a pull request. The error is the status line to respond with.
     fn check_pull(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
         let config = &self.config;
         if config.max_batch > 0 && request.batch > config.max_batch {
@@ -245,7 +245,7 @@ impl Consumer {
         }
     }
 
-    /// Reads a request to begin again: the sequence, or 0 for its floor.
+    /// Validates a reset request. Returns the target sequence, or 0 for the ack floor.
     fn check_reset(&self, request: &Delivered) -> Result<u64, ApiError> {
         let refused = |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
         let (block, body) = request.body.split_at(request.header_len as usize);

@@ -1,4 +1,4 @@
-//! Making, changing, showing and removing consumers.
+//! The consumer API: create, update, info, list, pause, unpin and delete.
 
 use serde::{Deserialize, Serialize};
 
@@ -58,7 +58,7 @@ struct GroupInfo<'a> {
     pinned_ts: Stamp,
 }
 
-/// A consumer was made or removed.
+/// The advisory for a created or deleted consumer.
 #[derive(Serialize)]
 pub(crate) struct ConsumerNews<'a> {
     pub(crate) stream: &'a str,
@@ -78,7 +78,7 @@ struct PauseNews<'a> {
     pause_remaining: u64,
 }
 
-/// The action that a request allows where a consumer is, or is not, already there.
+/// Whether a request may create a consumer, update one, or both.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Action {
@@ -146,7 +146,7 @@ impl Consumer {
         }
     }
 
-    /// Lets the consumer deliver, since a subscriber listens.
+    /// Resumes a push consumer whose deliver subject has interest.
     pub(crate) fn wake_up(&mut self, core: &mut Core, stream: u32) {
         if let Some(push) = &mut self.push {
             push.is_awake = true;
@@ -156,7 +156,7 @@ impl Consumer {
     }
 }
 
-/// Brings the names of a request's subject and of its body together.
+/// Reconciles the names and the filter in the request subject with those in the body.
 fn name_consumer(
     request: &Request<'_>,
     body: CreateRequest,
@@ -199,7 +199,7 @@ fn name_consumer(
 }
 
 impl Stream {
-    /// The description of a consumer for clients.
+    /// The body of a `CONSUMER.INFO` response.
     pub(crate) fn consumer_info<'a>(
         &'a self,
         core: &'a Core,
@@ -209,7 +209,7 @@ impl Stream {
         let consumer = &self.consumers[slot as usize];
         let is_bound = consumer.has_recipient(out, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
-        // Clients wait for their own requests to go from this number after they have left.
+        // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
         info.num_waiting = waiting.filter(|pull| pull.is_wanted(out, self.account)).count();
@@ -217,7 +217,7 @@ impl Stream {
         info
     }
 
-    /// Refuses a consumer that would share a queue's messages with another one.
+    /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
     fn check_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
         if self.config.retention != Retention::WorkQueue || config.direct || config.feeds_stream() {
             return Ok(());
@@ -247,7 +247,7 @@ impl Stream {
         Ok(())
     }
 
-    /// The names and places of the consumers that clients may know.
+    /// The names and slots of all consumers except direct ones, which are hidden.
     fn shown_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
         self.messages.charge(self.names.len());
         let names = self.names.iter().map(|(name, slot)| (&**name, *slot));
@@ -294,7 +294,7 @@ impl Stream {
         slot
     }
 
-    /// Listens to requests for a consumer, or looks for its recipient.
+    /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
     pub(crate) fn open_consumer(&mut self, core: &mut Core, out: &mut dyn Outside, slot: u32) {
         let consumer = &mut self.consumers[slot as usize];
         let is_asked = !core.options.is_clustered && !consumer.config.direct;
@@ -337,13 +337,13 @@ impl JetStream {
         if let Some(slot) = known
             && config.inactive_threshold == 0
         {
-            // An ephemeral consumer that becomes a durable one goes on to end when no client uses it.
+            // An ephemeral consumer that becomes durable keeps its inactivity threshold.
             config.inactive_threshold = stream.consumers[slot as usize].config.inactive_threshold;
         }
         let slot = match known {
             Some(slot) => {
                 let consumer = &stream.consumers[slot as usize];
-                // A default that was filled in counts as a difference where a new consumer is wanted.
+                // For action `create`, a defaulted threshold counts as a different configuration.
                 let is_new = action == Action::Create
                     && asked == 0
                     && consumer.config.inactive_threshold > 0;
@@ -411,7 +411,7 @@ impl JetStream {
         }
         consumer.configure(config, &stream.messages);
         if consumer.config.sourcing {
-            // Messages that the other stream has not confirmed come again.
+            // Redeliver what the sourcing stream has not acknowledged.
             consumer.reset(0, &stream.messages);
         }
         if moves && consumer.has_recipient(out, account) {
@@ -422,7 +422,7 @@ impl JetStream {
         Ok(())
     }
 
-    /// The places of the stream and the consumer that a request names.
+    /// The slots of the stream and the consumer named in the subject.
     pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
         let place = self.stream_of(request)?;
         let names = &self.streams[place as usize].names;

@@ -1,4 +1,4 @@
-//! Reading and deleting single messages: by requests, and directly.
+//! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -20,7 +20,7 @@ use crate::jetstream::stream::index::Stored;
 use crate::jetstream::stream::publish::{extend_headers, line, origin_lines};
 use crate::jetstream::{JetStream, READERS};
 
-/// Which messages are wanted.
+/// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 struct GetRequest {
@@ -45,13 +45,13 @@ impl GetRequest {
             && self.up_to_time == Stamp::default()
     }
 
-    /// Whether it names a message to begin with.
+    /// Whether it selects a first message.
     fn has_begin(&self) -> bool {
         let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
         self.seq > 0 || by_subject || self.start_time != Stamp::default()
     }
 
-    /// Whether what is asked for goes together.
+    /// Whether its selectors can be combined.
     fn is_possible(&self) -> bool {
         let by_last = !self.last_by_subj.is_empty();
         let by_time = self.start_time != Stamp::default();
@@ -85,32 +85,32 @@ struct FoundMessage<'a> {
     time: Stamp,
 }
 
-/// The messages that are left of a direct read.
+/// A direct get in progress.
 pub(crate) struct Reading {
     to: (AccountId, Box<[u8]>),
-    /// The place and the number of the stream.
+    /// The stream's slot and id.
     stream: (u32, u32),
     seqs: VecDeque<u64>,
     no_headers: bool,
-    /// Numbers that a read of several messages tells.
+    /// Set for a batched get.
     batch: Option<Batch>,
 }
 
 #[derive(Clone, Copy)]
 struct Batch {
-    /// Messages beyond this read.
+    /// Matching messages beyond this batch.
     left: u64,
-    /// The last message that was sent.
+    /// The last sequence sent.
     before: u64,
-    /// Messages behind this one were not looked at.
+    /// The upper bound of a `multi_last` request.
     up_to: Option<u64>,
 }
 
-/// Messages of one direct read, and subjects of one that asks for the last of each.
+/// The default batch size, and the limit on subjects matched by `multi_last`.
 const RESULTS_MAX: usize = 1024;
-/// Messages of one direct read, whatever its `batch`.
+/// The maximum batch size.
 const BATCH_MAX: usize = 32_768;
-/// Bytes of one direct read, unless it says otherwise.
+/// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 16 << 20;
 
 impl Stream {
@@ -131,7 +131,7 @@ impl Stream {
         Some((from, messages.get(from)?))
     }
 
-    /// Finds the messages of a direct read, or says why there are none.
+    /// Selects the messages of a direct get. The error is a status line.
     fn find_all(&self, to: (AccountId, &[u8]), wish: &GetRequest) -> Result<Reading, &'static str> {
         let (seqs, batch) = if !wish.multi_last.is_empty() {
             self.find_last(wish)?
@@ -215,7 +215,7 @@ impl Stream {
         Ok((found, Some(Batch { left, before: 0, up_to: Some(up_to) })))
     }
 
-    /// Sends a message with where it lies.
+    /// Sends one message with its stream metadata headers.
     fn send_found(&self, out: &mut dyn Outside, seq: u64, found: Found<'_>, reading: &Reading) {
         let (stored, (account, reply)) = (found.stored, &reading.to);
         let mut body = Vec::with_capacity(found.body.len() + 256);
@@ -247,7 +247,7 @@ impl Reading {
         size_of::<Self>() + self.to.1.len() + self.seqs.capacity() * size_of::<u64>()
     }
 
-    /// Says that these were all messages of several.
+    /// Sends the end-of-batch status.
     fn end(&self, core: &mut Core, out: &mut dyn Outside) {
         let Some(Batch { left, before, up_to }) = self.batch else { return };
         let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {before}\r\n");
@@ -258,7 +258,7 @@ impl Reading {
     }
 }
 
-/// The bytes of a message that count towards those of a read.
+/// The size of a message as counted against `max_bytes`.
 fn counted(stored: &Stored) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
@@ -270,7 +270,7 @@ fn limits(wish: &GetRequest) -> (usize, usize) {
 }
 
 impl JetStream {
-    /// Sends messages of a direct read until one is missing in memory.
+    /// Continues a direct get until it completes or blocks on a disk read.
     pub(crate) fn go_on_reading(&mut self, mut reading: Box<Reading>, out: &mut dyn Outside) {
         let Self { core, streams, .. } = self;
         let (place, life) = reading.stream;
@@ -308,7 +308,7 @@ impl JetStream {
         reading.end(core, out);
     }
 
-    /// The message that a request asks for, if the disk has to bring it first.
+    /// The requested message, if it must first be read from disk.
     pub(crate) fn missing_message(&mut self, request: &Request<'_>) -> Option<Stored> {
         let wish: GetRequest = json::read(request.body).ok()?;
         let stream = &self.streams[self.stream_of(request).ok()? as usize];
@@ -385,7 +385,8 @@ impl JetStream {
         })
     }
 
-    /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's reads.
+    /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's
+    /// reads.
     pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn Outside) {
         let Some(reply) = &request.message.reply else { return };
         let Some(stream) = self.direct_get_target(request) else { return };

@@ -1,4 +1,4 @@
-//! Requests below `$JS.API.`: who is asked, and the form of answers.
+//! Dispatch of `$JS.API.` requests, and response encoding.
 
 pub(super) mod consumer_requests;
 pub(super) mod consumers;
@@ -27,12 +27,12 @@ const JSON_BYTES_A_VISIT: usize = 2;
 /// A page ends with the entry that reaches this size.
 const PAGE_BYTES: usize = 4 << 20;
 
-/// A request that was taken apart.
+/// A parsed API request.
 pub(crate) struct Request<'a> {
     pub(crate) message: &'a Delivered,
     pub(crate) call: Call<'a>,
     pub(crate) body: &'a [u8],
-    /// Tells the stream from others of its name, where the answer must say so.
+    /// The `Nats-Stream-Identity` to return, if the handler sets one.
     pub(crate) identity: RefCell<String>,
 }
 
@@ -42,7 +42,7 @@ impl Request<'_> {
         self.call.names[0].unwrap_or_default()
     }
 
-    /// The client that asks, as far as it is known.
+    /// The requesting client, for advisories.
     pub(crate) fn client(&self) -> Client {
         let asker = self.message.requester.clone().unwrap_or_default();
         Client { id: asker.cid, user: asker.user, kind: "Client" }
@@ -54,10 +54,10 @@ impl Request<'_> {
     }
 }
 
-/// An answer to a request, but for its type.
+/// A JSON response without its `type` field, or an error.
 pub(crate) type Answer = Result<Vec<u8>, ApiError>;
 
-/// Writes what an answer says.
+/// Serializes a successful response.
 pub(crate) fn answer(value: &impl Serialize) -> Answer {
     let mut out = Vec::new();
     json::write(&mut out, value);
@@ -73,7 +73,7 @@ pub(crate) fn success() -> Answer {
     answer(&Success { success: true })
 }
 
-/// Where a page of a list begins, and of which subject its members are.
+/// The offset and subject filter of a list request.
 #[derive(Debug, Default, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct PageRequest {
@@ -81,7 +81,7 @@ pub(crate) struct PageRequest {
     pub(crate) subject: String,
 }
 
-/// Part of a list.
+/// The paging fields of a list response.
 #[derive(Serialize)]
 pub(crate) struct Page {
     pub(crate) total: usize,
@@ -94,7 +94,7 @@ impl Page {
         Self { total, offset: usize::try_from(offset).unwrap_or(0).min(total), limit }
     }
 
-    /// Returns the part of a list that is on the page.
+    /// Returns the entries of `list` that belong to this page.
     pub(crate) fn of<T>(&self, mut list: Vec<T>) -> Vec<T> {
         list.drain(..self.offset.min(list.len()));
         list.truncate(self.limit);
@@ -121,7 +121,7 @@ impl Page {
     }
 }
 
-/// The headers of an answer that tell which stream it is about.
+/// A header block with `Nats-Stream-Identity`.
 pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
     format!("NATS/1.0\r\nNats-Stream-Identity: {identity}\r\n\r\n").into_bytes()
 }
@@ -176,7 +176,7 @@ impl JetStream {
         self.audit(request, &response[..response.len() - 2], out);
     }
 
-    /// Refuses who may not ask, or asks for more than there is.
+    /// Checks that the account has JetStream and that the required API level is supported.
     fn admit(&self, request: &Request<'_>) -> Result<(), ApiError> {
         let account = self.accounts.get(request.message.account.index());
         if !account.is_some_and(|account| account.is_enabled) {
@@ -232,7 +232,7 @@ impl JetStream {
         self.core.reply_with_headers(out, (message.account, reply), header_len, &text);
     }
 
-    /// Tells who listens what was asked and answered.
+    /// Publishes the API audit advisory.
     fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn Outside) {
         let message = request.message;
         if !out.is_wanted(message.account, b"$JS.EVENT.ADVISORY.API", None) {
@@ -268,7 +268,7 @@ impl JetStream {
         })
     }
 
-    /// Bytes and consumers of some streams of an account.
+    /// The usage of those streams of `account` that satisfy the predicate.
     fn usage(
         &self,
         account: AccountId,
@@ -291,13 +291,13 @@ impl JetStream {
     }
 }
 
-/// Whether headers ask for no higher level of the interface than this one.
+/// Whether `Nats-Required-Api-Level` is absent or at most `ours`.
 pub(crate) fn has_level(block: &[u8], ours: u64) -> bool {
     let level = headers::value(block, b"Nats-Required-Api-Level");
     level.is_none_or(|text| number(text).is_some_and(|level| level <= ours))
 }
 
-/// Writes an answer with its type in front, and a line end.
+/// Encodes a response with its `type` field and a trailing CR LF.
 pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
     let mut text = Vec::with_capacity(512);
     text.extend_from_slice(b"{\"type\":\"io.nats.jetstream.api.v1.");
@@ -320,7 +320,7 @@ pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
     text
 }
 
-/// Returns the fields that stand behind a refusal, since they are never left out.
+/// The zero-valued fields that nats-server includes in an error response.
 fn fields_of_refusal(kind: &str) -> &'static str {
     match kind {
         "stream_purge" => r#","purged":0"#,
@@ -404,7 +404,7 @@ struct Audit<'a> {
     response: &'a str,
 }
 
-/// The client of a request, for those who follow what happens.
+/// The `client` field of advisories.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct Client {
     #[serde(skip_serializing_if = "is_default")]
@@ -418,7 +418,7 @@ pub(crate) struct Client {
 struct AccountInfo<'a> {
     #[serde(flatten)]
     all: Usage,
-    /// The same by the number of copies of streams, if there are limits by it.
+    /// Usage by replica count, if the account has tiered limits.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     tiers: BTreeMap<String, Usage>,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -426,7 +426,7 @@ struct AccountInfo<'a> {
     api: ApiStats,
 }
 
-/// Bytes, streams and consumers, and how many there may be.
+/// The usage and limits of an account or tier.
 #[derive(Serialize)]
 struct Usage {
     memory: u64,

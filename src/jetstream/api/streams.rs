@@ -1,4 +1,4 @@
-//! Making, changing, showing and removing streams.
+//! The stream API: create, update, info, list, purge and delete.
 
 use std::rc::Rc;
 
@@ -20,13 +20,13 @@ use crate::jetstream::stream::filters::OverlapIndex;
 use crate::jetstream::stream::{STREAMS, Stream};
 use crate::jetstream::{JetStream, Outside};
 
-/// Names, and whole descriptions, on a page.
+/// Page sizes of list responses.
 pub(crate) const NAMES_A_PAGE: usize = 1024;
 pub(crate) const INFOS_A_PAGE: usize = 256;
 const SUBJECTS_A_PAGE: usize = 100_000;
 /// Sequences listed for `deleted_details`; `num_deleted` is always exact.
 const DELETED_MAX: usize = 100_000;
-/// Streams of an account; each takes some kilobytes.
+/// The hard limit on streams per account; each takes a few kilobytes.
 const STREAMS_MAX_COUNT: usize = 100_000;
 
 #[derive(Serialize)]
@@ -39,7 +39,7 @@ pub(crate) struct StreamState {
     last_ts: Stamp,
     #[serde(skip_serializing_if = "is_default")]
     num_subjects: usize,
-    /// With the number of each one's messages.
+    /// Message counts by subject.
     #[serde(skip_serializing_if = "is_default", serialize_with = "by_subject")]
     subjects: Vec<(Rc<[u8]>, usize)>,
     #[serde(skip_serializing_if = "is_default")]
@@ -156,7 +156,7 @@ impl Stream {
         }
     }
 
-    /// Refuses a change after which the stream would have consumers beyond its new limits for them.
+    /// Rejects new consumer limits that existing consumers would violate.
     fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
         let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
         let is_changed = |old: i64, new: i64| new > 0 && new != old;
@@ -191,7 +191,7 @@ impl Stream {
     }
 }
 
-/// Reads a configuration, and whether it must be taken at its word.
+/// Decodes a stream configuration and the `pedantic` flag.
 fn read_config(request: &Request<'_>) -> Result<(StreamConfig, bool), ApiError> {
     if request.body.trim_ascii().is_empty() {
         return Err(STREAM_NAME_MISMATCH);
@@ -201,13 +201,13 @@ fn read_config(request: &Request<'_>) -> Result<(StreamConfig, bool), ApiError> 
     Ok((json::from_value(value)?, pedantic.is_some_and(|value| value == true)))
 }
 
-/// A request names the stream twice.
+/// Checks that the subject and the body name the same stream.
 fn check_name(request: &Request<'_>, config: &StreamConfig) -> Result<(), ApiError> {
     if config.name == request.stream() { Ok(()) } else { Err(STREAM_NAME_MISMATCH) }
 }
 
 impl JetStream {
-    /// The place of the stream that a request names.
+    /// The slot of the stream named in the subject.
     pub(crate) fn stream_of(&self, request: &Request<'_>) -> Result<u32, ApiError> {
         self.find(request.message.account, request.stream()).ok_or(STREAM_NOT_FOUND)
     }
@@ -243,7 +243,7 @@ impl JetStream {
         answer(&StreamInfo { did_create: true, ..stream.info(&self.core) })
     }
 
-    /// Adds a stream that no client sees yet.
+    /// Inserts a stream without making it visible to clients.
     pub(crate) fn insert_stream(
         &mut self,
         account: AccountId,
@@ -259,7 +259,7 @@ impl JetStream {
         Ok(place)
     }
 
-    /// The answer that describes a stream that was made.
+    /// The stream's info as a response.
     pub(crate) fn describe_stream(&self, place: u32) -> Answer {
         answer(&self.streams[place as usize].info(&self.core))
     }
@@ -272,8 +272,8 @@ impl JetStream {
         Some(config)
     }
 
-    /// Refuses subjects that are taken, and bytes that are not there. `before` are bytes that the stream
-    /// has already.
+    /// Checks account limits, subject overlap and the storage reservation. `before` is the number
+    /// of bytes that the stream has already reserved.
     pub(crate) fn check_place(
         &self,
         account: AccountId,
@@ -317,7 +317,7 @@ impl JetStream {
         let place = self.stream_of(request)?;
         self.check_replicas(account, &config)?;
         let stream = &self.streams[place as usize];
-        // A mirror may become a stream of its own.
+        // Removing `mirror` is allowed: it promotes the mirror to an ordinary stream.
         if config.mirror.is_some() && config.mirror != stream.config.mirror {
             return Err(MIRROR_CHANGED);
         }
@@ -328,7 +328,7 @@ impl JetStream {
         let stream = &mut self.streams[place as usize];
         let is_heard_elsewhere = stream.config.subjects != config.subjects
             || stream.config.allow_direct != config.allow_direct;
-        // Another number of copies may have limits of its own.
+        // A different replica count may move the stream to another tier.
         stream.give_back_bytes(&mut self.core);
         stream.configure(&self.core, config);
         self.core.shares.add(stream.account, &stream.config, stream.messages.bytes);
@@ -374,7 +374,7 @@ impl JetStream {
         }
     }
 
-    /// An account's streams, by name, that have a subject in common with a filter.
+    /// The account's streams whose subjects overlap `filter`, sorted by name.
     fn streams_with<'a>(
         &'a self,
         account: AccountId,
@@ -425,7 +425,7 @@ impl JetStream {
         answer(&List { page, streams })
     }
 
-    /// The stream and its mirrors, where members of a cluster share the streams.
+    /// The stream and its mirrors. Only reported in a cluster.
     fn alternates(&self, account: AccountId, name: &str) -> Vec<Alternate<'_>> {
         if !self.core.options.is_grouped {
             return Vec::new();

@@ -1,7 +1,7 @@
-//! The form of streams in backups, as nats-server 2.15 and later write it: entries behind each other, compressed.
+//! The backup format of nats-server 2.15 and later: an S2-compressed sequence of entries.
 //!
-//! An entry has a name, a time, a sequence, headers and a payload. First stands the state of the stream, then its
-//! consumers, then the messages; an empty entry ends them.
+//! An entry has a name, timestamp, sequence, headers and payload. The stream state comes first,
+//! then the consumers, the messages, and an empty terminator.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,16 @@ use serde::{Deserialize, Serialize};
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::consumer::{Place, Progress};
 
-/// One part of a stream in a backup.
+/// A decoded archive entry.
 #[derive(Debug, PartialEq)]
 pub(crate) enum Part {
-    /// Sequences of the whole stream.
+    /// The stream state.
     State(StoredState),
     Consumer(Box<StoredConsumer>),
     Message(StoredMessage),
-    /// A message that was removed later.
+    /// A tombstone for this sequence.
     Removed(u64),
-    /// When the stream was made, and its name.
+    /// The stream's name and creation time.
     Made {
         name: String,
         created: u64,
@@ -27,7 +27,7 @@ pub(crate) enum Part {
     End,
 }
 
-/// The sequences of a stream.
+/// The stream state in a backup.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct StoredState {
@@ -39,7 +39,7 @@ pub(crate) struct StoredState {
 }
 
 impl StoredState {
-    /// Whether the numbers can be those of a stream.
+    /// Whether the sequences and the message count are consistent.
     pub(crate) const fn is_possible(&self) -> bool {
         if self.last_seq >= SEQUENCE_MAX {
             return false;
@@ -62,24 +62,24 @@ pub(crate) struct StoredConsumer {
     pub(crate) state: ConsumerState,
 }
 
-/// A message as it lies in a backup.
+/// A message in a backup.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct StoredMessage {
     pub(crate) seq: u64,
     pub(crate) time: u64,
     pub(crate) subject: Vec<u8>,
     pub(crate) header_len: u32,
-    /// Headers, payload, and a line end.
+    /// Headers, payload and CR LF.
     pub(crate) body: Vec<u8>,
 }
 
-/// How far a consumer is.
+/// A consumer's delivery state in a backup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerState {
     pub(crate) delivered: Place,
     pub(crate) ack_floor: Place,
-    /// By sequences of the stream.
+    /// Keyed by stream sequence.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending: BTreeMap<u64, PendingState>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -103,7 +103,7 @@ impl ConsumerState {
     }
 }
 
-/// A delivery that waits for its acknowledgement.
+/// An unacknowledged delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(crate) struct PendingState {
@@ -116,7 +116,7 @@ impl From<Progress> for ConsumerState {
         let pending = progress.pending.into_iter();
         let pending =
             pending.map(|(seq, sequence, timestamp)| (seq, PendingState { sequence, timestamp }));
-        // The peer counts deliveries after the first.
+        // nats-server does not count the first delivery.
         let redelivered = progress.deliveries.into_iter().map(|(seq, count)| (seq, count - 1));
         Self {
             delivered: progress.delivered,
@@ -164,7 +164,7 @@ pub(crate) const NAME_MAX: usize = 64 << 10;
 pub(crate) const SEQUENCE_MAX: u64 = u64::MAX / 2;
 pub(crate) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_payload";
 
-/// Writes the beginning of an archive.
+/// Writes the magic number and the stream state.
 pub(crate) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
     out.extend_from_slice(MAGIC);
     let state = serde_json::to_vec(state).unwrap_or_default();
@@ -182,14 +182,14 @@ pub(crate) fn write_consumer(
     write_entry(out, (format!("{CONSUMERS}{name}").as_bytes(), now, 0), b"", &body);
 }
 
-/// Writes an entry with a name, a time and a sequence.
+/// Appends one entry.
 pub(crate) fn write_entry(
     out: &mut Vec<u8>,
     (name, time, seq): (&[u8], u64, u64),
     headers: &[u8],
     payload: &[u8],
 ) {
-    // A signed number, of which the sign stands last.
+    // The timestamp is zigzag-encoded.
     let numbers = [name.len() as u64, time << 1, seq, headers.len() as u64, payload.len() as u64];
     numbers.into_iter().for_each(|number| write_number(out, number));
     for part in [name, headers, payload] {
@@ -197,7 +197,7 @@ pub(crate) fn write_entry(
     }
 }
 
-/// Writes the end of an archive.
+/// Writes the terminator.
 pub(crate) fn end(out: &mut Vec<u8>) {
     write_entry(out, (b"", 0, 0), b"", b"");
 }
@@ -210,7 +210,7 @@ fn write_number(out: &mut Vec<u8>, mut number: u64) {
     out.push(number.to_le_bytes()[0]);
 }
 
-/// Reads a number of seven bits a byte; `None` while it is incomplete.
+/// Reads a varint; `None` if it is incomplete.
 pub(crate) fn read_number(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
     let mut number = 0_u64;
     for (place, byte) in bytes.iter().take(10).enumerate() {
@@ -290,7 +290,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_archive_is_read_as_it_was_written() {
+    fn an_archive_round_trips() {
         let state =
             StoredState { messages: 1, bytes: 5, first_seq: 3, last_seq: 9, consumer_count: 1 };
         let config = ConsumerConfig { durable_name: "C".into(), ..ConsumerConfig::default() };
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn sequences_that_cannot_be_are_refused() {
+    fn inconsistent_stream_states_are_rejected() {
         let check = |messages, first_seq, last_seq, expected| {
             let state = StoredState { messages, first_seq, last_seq, ..StoredState::default() };
             assert_eq!(state.is_possible(), expected, "{state:?}");

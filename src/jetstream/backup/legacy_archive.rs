@@ -1,7 +1,7 @@
-//! Archives of streams as nats-server wrote them up to 2.14: a `tar` file with the files of its own storage.
+//! The backup format of nats-server up to 2.14: a tar archive of its file store.
 //!
-//! Files come in this order: the configuration, blocks of messages, and three files for each consumer. Checksums
-//! inside of them are not looked at, as the compression around them has its own.
+//! The configuration comes first, then the message blocks, then three files per consumer. Their
+//! checksums are not verified, because the S2 framing has its own.
 
 use serde::Deserialize;
 
@@ -14,17 +14,17 @@ use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::core::SECOND;
 use crate::jetstream::json::Stamp;
 
-/// Reads such an archive, piece by piece.
+/// An incremental parser.
 #[derive(Default)]
 pub(crate) struct OldArchive {
-    /// The file that is read.
+    /// The current file.
     file: File,
-    /// Bytes of it that are still to come, and of the padding behind it.
+    /// The remaining bytes of its content and padding.
     left: u64,
     padding: u64,
-    /// The name of the next file, where it is too long for its own header.
+    /// The next file's name, from a PAX header.
     long_name: Option<String>,
-    /// The consumer whose progress comes next.
+    /// The creation time and configuration of the consumer whose state follows.
     consumer: Option<(u64, ConsumerConfig)>,
     is_over: bool,
 }
@@ -33,18 +33,18 @@ pub(crate) struct OldArchive {
 enum File {
     #[default]
     None,
-    /// Attributes of the next file.
+    /// A PAX extended header.
     Attributes,
     Stream,
     Messages,
     Consumer,
     Progress(String),
-    /// The peer's note that the backup failed.
+    /// `errors.txt`, which nats-server adds to a failed backup.
     Errors,
     Other,
 }
 
-/// The part of a configuration that is not the configuration itself.
+/// The fields that `meta.inf` adds to a configuration.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Made {
@@ -54,17 +54,16 @@ struct Made {
 }
 
 const BLOCK: usize = 512;
-/// Files that are read as a whole.
+/// The size limit of files that are buffered whole.
 const FILE_MAX: u64 = 2 << 20;
-/// A record without a subject, headers and a payload.
+/// The size of an empty message record.
 const RECORD_MIN: usize = 30;
 const HAS_HEADERS: u32 = 1 << 31;
 const ERASED: u64 = 1 << 63;
 const REMOVED: u64 = 1 << 62;
 
 impl OldArchive {
-    /// Reads the next part, and how many bytes were used up; `None` for a part that says nothing. Nothing
-    /// was used up where more must come.
+    /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
     pub(crate) fn read(
         &mut self,
         bytes: &[u8],
@@ -164,7 +163,7 @@ impl OldArchive {
         Ok((part, len))
     }
 
-    /// Reads a message, or that one was removed.
+    /// Reads a message or a tombstone.
     fn read_record(
         &mut self,
         bytes: &[u8],
@@ -229,14 +228,14 @@ impl File {
     }
 }
 
-/// The path among a file's attributes: lines of a length, a name, and a value.
+/// Extracts `path` from PAX records of the form `<length> <key>=<value>`.
 fn path_of(attributes: &[u8]) -> Option<String> {
     let text = String::from_utf8_lossy(attributes);
     let mut lines = text.lines().filter_map(|line| line.split_once(' ')?.1.split_once('='));
     lines.find(|(name, _)| *name == "path").map(|(_, path)| path.to_owned())
 }
 
-/// Reads how far a consumer was.
+/// Decodes a consumer's `o.dat`.
 fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     let short = || "a consumer's progress cannot be read".to_owned();
     let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
@@ -249,7 +248,7 @@ fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     };
     let count = number()?;
     if count > 0 {
-        // A signed number, of which the sign stands last.
+        // Zigzag decoding of a non-negative value.
         let signed = |number: u64| number >> 1;
         let base = signed(number()?);
         for _ in 0..count {

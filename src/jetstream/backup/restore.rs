@@ -1,7 +1,7 @@
-//! Streams that are made of backups, which a client sends piece by piece.
+//! Stream restore from a backup that a client uploads in chunks.
 //!
-//! Until all of it has come the stream is hidden. A stream whose backup breaks off is removed again, also after a
-//! restart in between.
+//! The stream is hidden until the restore completes. It is deleted if the restore fails or the
+//! server restarts.
 //!
 //! A backup is untrusted input: its messages and consumers pass the same limits as new ones. Each
 //! turn does a bounded amount of work, and unacknowledged chunks are limited in number and size.
@@ -37,7 +37,7 @@ use crate::jetstream::stream::{NEVER, Stream};
 use crate::routing::router::Delivered;
 use crate::storage::{Place, Position};
 
-/// A stream on its way back.
+/// A restore in progress.
 pub(crate) struct Restore {
     _permit: Permit,
     /// Covers the consumers' pending deliveries until they are checked against the messages.
@@ -51,7 +51,7 @@ pub(crate) struct Restore {
     /// Consumers that were reconciled with the messages after the end of the archive.
     reconciled: usize,
     account: AccountId,
-    /// The stream's place.
+    /// The stream's slot.
     stream: u32,
     client: Client,
     pub(crate) subscription: Option<SubscriptionId>,
@@ -59,7 +59,7 @@ pub(crate) struct Restore {
     unpacker: Unpacker,
     /// The message to store next, as soon as the disk accepts it.
     kept: Option<StoredMessage>,
-    /// Where to say that a piece was read.
+    /// The reply subjects of unacknowledged chunks.
     replies: Vec<Box<[u8]>>,
     /// The client has sent everything.
     is_sent: bool,
@@ -78,14 +78,14 @@ struct RestoreRequest {
     state: StoredState,
 }
 
-/// The reason why a backup is not read any further.
+/// Why a restore step stopped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Pause {
-    /// Others have their turn.
+    /// The work budget is exhausted.
     Turn,
     /// The disk is busy.
     Disk,
-    /// All that came was read.
+    /// More input is needed.
     Input,
 }
 
@@ -102,9 +102,9 @@ struct Begun<'a> {
 
 /// How long a client may take for the next piece.
 const PATIENCE: u64 = 5 * SECOND;
-/// How soon a disk that is busy is asked again.
+/// The retry interval while the journal is busy.
 const REST: u64 = SECOND / 200;
-/// Bytes that may wait to be read.
+/// The limit on buffered compressed bytes.
 const WAITING_MAX: usize = 16 << 20;
 /// Chunks that may wait for their responses.
 const CHUNKS_MAX: usize = 1024;
@@ -150,7 +150,7 @@ impl JetStream {
         self.begin_restore(request.client(), stream, state, permit, out)
     }
 
-    /// Refuses a name that a stream has, also one that is on its way back.
+    /// Rejects a name that is used by a stream or by a restore in progress.
     pub(crate) fn check_name(
         &self,
         account: AccountId,
@@ -230,7 +230,7 @@ impl JetStream {
         self.end_restore(slot, Err(TOO_MANY_REQUESTS), out);
     }
 
-    /// Takes a piece of a backup; an empty one says that there are no more.
+    /// Handles a chunk. An empty one ends the upload.
     pub(crate) fn on_piece(&mut self, slot: u32, message: Delivered, out: &mut dyn Outside) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
         let piece = &message.body[message.header_len as usize..message.body.len() - 2];
@@ -283,7 +283,7 @@ impl JetStream {
         Step::Over
     }
 
-    /// Lets clients see the stream, or removes it.
+    /// Makes the stream visible on success, or deletes it on failure.
     fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn Outside) {
         let mut restore = self.jobs.restores.remove(slot as usize);
         if let Some(id) = restore.subscription {
@@ -307,7 +307,7 @@ impl JetStream {
             self.core.send(out, account, &reply, b"\r\n");
         }
         if let Some(reply) = last {
-            // All of the stream must be on disk.
+            // The whole stream must be durable first.
             self.core.mark = Position(0);
             self.core.reply(out, account, &reply, &write_answer("stream_create", &answer));
         }
@@ -337,7 +337,7 @@ impl JetStream {
 }
 
 impl Restore {
-    /// Reads on, as far as what has come and a turn's work allow.
+    /// Applies buffered entries within one step's budget.
     fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
         if core.shares.is_disabled(self.account) {
             return Err(NOT_ENABLED);
@@ -431,7 +431,7 @@ impl Stream {
         message_size(self.config.storage, subject.len(), *header_len as usize, body.len() - 2)
     }
 
-    /// Stores a message under the sequence and the time that it had.
+    /// Stores a message with its original sequence and timestamp.
     fn put_back(
         &mut self,
         core: &mut Core,
@@ -440,7 +440,7 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let bytes = self.size_of(&message);
         let StoredMessage { seq, time, subject, header_len, body } = message;
-        // Publishers may name many subjects by a wildcard, which is stored like any other.
+        // A stored subject may contain wildcards.
         Subject::parse(&subject)
             .map_err(|error| failed(format!("subject of message {seq} {error}")))?;
         if seq <= self.messages.last_seq {

@@ -1,8 +1,8 @@
-//! Backups of streams: sent in chunks to a client, which says when it has one.
+//! Stream snapshots: backups sent to a client in acknowledged chunks.
 //!
-//! Messages that come while a backup is made are not in it, and those that go are left out.
+//! A snapshot omits messages that are added after it starts, or removed before it reaches them.
 //!
-//! Bound: the client's window of chunks without an answer.
+//! The client's window bounds the unacknowledged chunks.
 
 use std::rc::Rc;
 
@@ -27,24 +27,24 @@ use crate::routing::router::Delivered;
 use crate::transport::Level;
 use crate::transport::s2::Encoder;
 
-/// A backup that is under way.
+/// A snapshot in progress.
 pub(crate) struct Snapshot {
     _permit: Permit,
     /// Covers `consumers`.
     memory: Permit,
     slot: u32,
     account: AccountId,
-    /// The place and the life of the stream.
+    /// The stream's slot and id.
     stream: (u32, u32),
     name: String,
     client: Client,
-    /// Where chunks go.
+    /// The deliver subject.
     deliver: Box<[u8]>,
-    /// The beginning of the subjects of answers.
+    /// The prefix of the chunks' reply subjects.
     answers: String,
     pub(crate) subscription: Option<SubscriptionId>,
     chunk: usize,
-    /// Chunks that may be sent before an answer comes.
+    /// The remaining window, in chunks.
     room: usize,
     sent: u64,
     consumers: Vec<(Rc<str>, ConsumerConfig, ConsumerState)>,
@@ -53,14 +53,14 @@ pub(crate) struct Snapshot {
     last: u64,
     is_written: bool,
     fails_on_corruption: bool,
-    /// The disk has not brought the next message yet.
+    /// It is blocked on a disk read.
     waits: bool,
     encoder: Encoder,
     plain: Vec<u8>,
     /// Compressed bytes that were not sent yet.
     sealed: Vec<u8>,
     started: u64,
-    /// When something was sent or answered last.
+    /// When a chunk was last sent or acknowledged.
     heard: u64,
     pub(crate) armed: u64,
 }
@@ -89,7 +89,7 @@ struct Begun<'a> {
     client: &'a Client,
 }
 
-/// A backup was made, or a stream was made of one.
+/// The advisory for a completed snapshot or restore.
 #[derive(Serialize)]
 pub(crate) struct Completed<'a> {
     pub(crate) stream: &'a str,
@@ -102,12 +102,12 @@ pub(crate) struct Completed<'a> {
     pub(crate) error: &'a str,
 }
 
-/// How long a client may take to listen, and to answer.
+/// How long a client may take to subscribe, and to acknowledge a chunk.
 const INTEREST_PATIENCE: u64 = 2 * SECOND;
 const ANSWER_PATIENCE: u64 = 5 * SECOND;
-/// How soon a missing client is looked for again.
+/// The polling interval while the deliver subject has no interest.
 const LOOK_AGAIN: u64 = SECOND / 20;
-/// How long a backup rests whose client does not keep up.
+/// The backoff after sending to a slow subscriber.
 const REST: u64 = SECOND / 500;
 const CHUNK_USUAL: i64 = 128 << 10;
 const WINDOW_USUAL: i64 = 8 << 20;
@@ -126,7 +126,8 @@ impl JetStream {
         if !subject::is_valid_literal(wish.deliver_subject.as_bytes()) {
             return Err(DELIVER_NOT_VALID);
         }
-        // The copy of the consumers may overdraw its quota, so that any one stream can be backed up.
+        // The copy of the consumers may overdraw its quota, so that any one stream can be backed
+        // up.
         let allows = |resource| self.core.quotas.allows(request.message.account, resource, 1);
         if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
             return Err(TOO_MANY_REQUESTS);
@@ -145,7 +146,7 @@ impl JetStream {
         answer(&SnapshotAnswer { config: &stream.config, state: stream.state() })
     }
 
-    /// The client has a chunk.
+    /// Handles the acknowledgement of a chunk.
     pub(crate) fn on_piece_taken(&mut self, slot: u32, message: &Delivered) {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return };
         if message.subject.starts_with(snapshot.answers.as_bytes()) {
@@ -244,14 +245,14 @@ impl Snapshot {
         }
     }
 
-    /// Reads and sends some of the stream.
+    /// Encodes and sends the next chunks. The error is a status line.
     fn step(
         &mut self,
         core: &mut Core,
         out: &mut dyn Outside,
         stream: &Stream,
     ) -> Result<Step, &'static str> {
-        // Clients have a wildcard for all their inboxes: it matches before the one for chunks is there.
+        // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
         if !out.is_named(self.account, &self.deliver) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_PATIENCE;
             let next = core.now + LOOK_AGAIN;
@@ -337,7 +338,7 @@ impl Snapshot {
         Ok(())
     }
 
-    /// Says that there is no more, and why if not all is there.
+    /// Sends the final status and publishes the advisory.
     fn end(self, core: &mut Core, out: &mut dyn Outside, status: &str) {
         if let Some(id) = self.subscription {
             out.unsubscribe(id);
@@ -362,7 +363,7 @@ impl Snapshot {
 }
 
 impl Stream {
-    /// The consumers as they are now, without those of other streams.
+    /// Copies the state of all consumers except direct ones.
     fn stored_consumers(&self) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
         let consumers = self.consumers.iter().map(|(_, consumer)| consumer);
         let known = consumers.filter(|consumer| !consumer.config.direct);

@@ -1,4 +1,4 @@
-//! A backup that comes in pieces, cut anywhere, to the parts of a stream.
+//! Incremental decompression and parsing of a backup in either format.
 //!
 //! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
@@ -7,13 +7,13 @@ use super::archive::{MAGIC, Part, read_entry};
 use super::legacy_archive::OldArchive;
 use crate::transport::s2::{Decoder, Progress};
 
-/// See the module's documentation.
+/// Turns arbitrarily split chunks into archive entries.
 pub(crate) struct Unpacker {
     decoder: Decoder,
-    /// The decoder has more, without new bytes.
+    /// The decoder can produce more output without new input.
     is_paused: bool,
     plain: Vec<u8>,
-    /// Bytes of `plain` that were used.
+    /// Bytes of `plain` already consumed.
     used: usize,
     form: Form,
     /// The longest message, in bytes of headers and payload.
@@ -34,7 +34,7 @@ enum Form {
     Old(Box<OldArchive>),
 }
 
-/// Used bytes that are kept before the others are moved.
+/// Consumed bytes after which the buffer is compacted.
 const MOVED_MIN: usize = 1 << 20;
 
 impl Unpacker {
@@ -50,12 +50,12 @@ impl Unpacker {
         }
     }
 
-    /// Bytes that have come and were not decompressed.
+    /// Compressed bytes buffered.
     pub(crate) const fn waiting(&self) -> usize {
         self.decoder.buffered_bytes()
     }
 
-    /// Takes more of the backup.
+    /// Buffers a chunk.
     pub(crate) fn feed(&mut self, bytes: &[u8]) {
         self.decoder.keep(bytes);
         self.is_paused = true;
@@ -123,7 +123,7 @@ mod tests {
     use crate::transport::s2::Encoder;
 
     #[test]
-    fn a_backup_may_be_cut_anywhere() {
+    fn chunk_boundaries_do_not_matter() {
         let mut plain = Vec::new();
         archive::begin(&mut plain, 1, &StoredState::default());
         for seq in 1..200 {

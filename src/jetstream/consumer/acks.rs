@@ -1,4 +1,4 @@
-//! Answers of recipients to their messages: settled, again, later, never, and more.
+//! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
 
 use super::Consumer;
 use super::config::AckPolicy;
@@ -9,7 +9,7 @@ use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::headers::duration;
 use crate::routing::router::Delivered;
 
-/// The places that an acknowledgement's subject names.
+/// The fields of an acknowledgement subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AckSubject<'a> {
     pub(crate) stream: &'a str,
@@ -20,7 +20,7 @@ pub(crate) struct AckSubject<'a> {
 }
 
 impl<'a> AckSubject<'a> {
-    /// Reads `$JS.ACK.` with both names and five numbers behind it.
+    /// Parses `$JS.ACK.<stream>.<consumer>.<deliveries>.<sseq>.<cseq>.<time>.<pending>`.
     pub(crate) fn parse(subject: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(subject).ok()?.strip_prefix("$JS.ACK.")?;
         let mut tokens = text.split('.');
@@ -38,17 +38,17 @@ impl<'a> AckSubject<'a> {
     }
 }
 
-/// The action to take on a message.
+/// The payload of an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Verdict<'a> {
     Done,
-    /// Done, and the rest asks for more.
+    /// `+NXT`: an ACK followed by a pull request.
     DoneAndNext(&'a [u8]),
-    /// To be delivered again after this many nanoseconds.
+    /// `-NAK`: redeliver after this many nanoseconds.
     Again(u64),
-    /// Work goes on.
+    /// `+WPI`: restart the ack wait.
     InProgress,
-    /// Never to be delivered again, for this reason.
+    /// `+TERM`: never redeliver, with an optional reason.
     Never(&'a [u8]),
     Nothing,
 }
@@ -73,7 +73,7 @@ impl<'a> Verdict<'a> {
     }
 }
 
-/// How long a message is to wait: `{"delay":nanoseconds}` or a duration.
+/// Parses a NAK delay: `{"delay":nanoseconds}` or a duration.
 fn delay(text: &[u8]) -> u64 {
     #[derive(serde::Deserialize)]
     struct Delay {
@@ -86,7 +86,7 @@ fn delay(text: &[u8]) -> u64 {
 }
 
 impl Stream {
-    /// Does what a recipient says of a message.
+    /// Applies an acknowledgement, and confirms it if it has a reply subject.
     pub(crate) fn on_ack(
         &mut self,
         core: &mut Core,
@@ -153,7 +153,7 @@ impl Stream {
         }
     }
 
-    /// Says that no consumer listens to an acknowledgement, so that a client that wants an answer need not wait.
+    /// Sends "no responders", so that a synchronous ack need not time out.
     fn say_unheard(&self, core: &mut Core, out: &mut dyn Outside, message: &Delivered) {
         let Some(reply) = &message.reply else { return };
         let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
@@ -191,7 +191,7 @@ impl Consumer {
         core.advise(out, account, (&subject, &format!("advisory.v1.{kind}")), &news);
     }
 
-    /// Tells how long some acknowledgements took.
+    /// Publishes the ack latency metric at the configured `sample_freq`.
     fn sample(
         &self,
         core: &mut Core,
@@ -225,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_acknowledgement_names_its_message() {
+    fn ack_subjects_are_parsed() {
         let ack = AckSubject::parse(b"$JS.ACK.S.C.2.7.9.17.0").unwrap();
         assert_eq!((ack.stream, ack.consumer, ack.stream_seq), ("S", "C", 7));
         for wrong in ["$JS.ACK.S.C.2.7.9.17", "$JS.ACK.S.C.x.7.9.17.0", "$JS.ACX", ""] {
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn recipients_say_what_becomes_of_a_message() {
+    fn ack_payloads_are_parsed() {
         assert_eq!(Verdict::of(b""), Verdict::Done);
         assert_eq!(Verdict::of(b"-NAK {\"delay\":5}"), Verdict::Again(5));
         assert_eq!(Verdict::of(b"-NAK 5s"), Verdict::Again(5_000_000_000));

@@ -1,4 +1,4 @@
-//! The configuration of a consumer: fields, defaults, and what may stand together.
+//! Consumer configuration: fields, defaults and validation.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +22,7 @@ use crate::jetstream::stream::config::{
 };
 use crate::jetstream::stream::filters::{OverlapIndex, check_scans};
 
-/// With which message a consumer begins.
+/// Where in the stream a consumer starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum DeliverPolicy {
@@ -35,7 +35,7 @@ pub(crate) enum DeliverPolicy {
     LastPerSubject,
 }
 
-/// The messages that an acknowledgement settles.
+/// How messages are acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum AckPolicy {
@@ -54,7 +54,7 @@ pub(crate) enum ReplayPolicy {
     Original,
 }
 
-/// The clients of a priority group that are served.
+/// How a priority group selects among pull requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PriorityPolicy {
@@ -66,7 +66,7 @@ pub(crate) enum PriorityPolicy {
     Prioritized,
 }
 
-/// See the module's documentation.
+/// A consumer's configuration in its API form. Durations are in nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are those of the protocol")]
@@ -152,7 +152,7 @@ const SAMPLE_FREQ_MAX: usize = 64;
 const METADATA_BYTES_MAX: usize = 128 << 10;
 
 impl ConsumerConfig {
-    /// Whether messages are sent to a subject of the consumer's, without being asked for.
+    /// Whether this is a push consumer.
     pub(crate) fn is_push(&self) -> bool {
         !self.deliver_subject.is_empty()
     }
@@ -171,7 +171,7 @@ impl ConsumerConfig {
         filters
     }
 
-    /// Fills in the defaults and refuses what does not fit together, or does not fit the stream.
+    /// Applies defaults and validates the configuration against its stream.
     pub(crate) fn check(mut self, stream: &StreamConfig, pedantic: bool) -> Result<Self, ApiError> {
         // A configuration from a backup has not passed the request parser.
         check_len("filter_subjects", self.filter_subjects.len(), LIST_MAX)?;
@@ -265,7 +265,7 @@ impl ConsumerConfig {
         Ok(())
     }
 
-    /// Answers to flow control are acknowledgements: without them there is none, and no redelivery.
+    /// With this policy flow control responses act as acknowledgements, and nothing is redelivered.
     fn check_flow_acks(&mut self, pedantic: bool) -> Result<(), ApiError> {
         if !pedantic {
             self.flow_control = true;
@@ -498,7 +498,7 @@ impl ConsumerConfig {
         Ok(())
     }
 
-    /// Refuses what may not change in a consumer that is there.
+    /// Rejects changes to immutable fields.
     pub(crate) fn check_update(&self, before: &Self) -> Result<(), ApiError> {
         let text = if self.deliver_policy != before.deliver_policy {
             "deliver policy can not be updated"
@@ -532,7 +532,7 @@ impl ConsumerConfig {
         Err(ApiError::consumer(text))
     }
 
-    /// Returns the configuration that clients are shown: with what this server is.
+    /// The configuration as reported to clients, with the server's version metadata.
     pub(crate) fn shown(&self) -> Self {
         let mut shown = self.clone();
         crate::jetstream::stream::config::add_dynamic(&mut shown.metadata);

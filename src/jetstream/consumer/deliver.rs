@@ -1,7 +1,7 @@
-//! Messages on their way from a stream to a consumer's recipients, and what happens if no client takes them.
+//! Message delivery for push and pull consumers, and consumer timers.
 //!
-//! Bounds: a consumer delivers a limited number of messages at once and goes on in the next turn; it rests
-//! while its recipient does not keep up.
+//! A consumer delivers a bounded number of messages per turn, and backs off while its subscriber is
+//! slow.
 
 use serde::Serialize;
 
@@ -16,12 +16,12 @@ use crate::jetstream::stream::bodies::{Found, Read, Reader};
 use crate::jetstream::stream::index::Stored;
 use crate::jetstream::stream::publish::{extend_headers, line};
 
-/// Messages that a consumer delivers before others have their turn.
+/// Messages that a consumer delivers before yielding.
 const SERVED_A_TURN: usize = 256;
-/// How long a consumer rests whose recipient does not keep up.
+/// The backoff after delivering to a slow subscriber, in nanoseconds.
 const REST: u64 = 2_000_000;
 
-/// The outcome of a delivery.
+/// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Went {
     /// There may be more.
@@ -30,16 +30,16 @@ enum Went {
     Nowhere,
 }
 
-/// A message that is delivered next.
+/// The next message to deliver.
 struct Next {
-    /// The place of the request that gets it, unless the consumer pushes.
+    /// The index of the pull request that receives it; `None` for a push consumer.
     taker: Option<usize>,
     seq: u64,
     deliveries: u32,
     stored: Stored,
 }
 
-/// Something that happened to a message at a consumer.
+/// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
 #[derive(Serialize)]
 pub(crate) struct MessageNews<'a> {
     pub(crate) stream: &'a str,
@@ -54,7 +54,7 @@ pub(crate) struct MessageNews<'a> {
     pub(crate) reason: &'a str,
 }
 
-/// A client was made the one that gets all messages, or no longer is.
+/// The body of pinned and unpinned advisories.
 #[derive(Serialize)]
 pub(crate) struct PinNews<'a> {
     pub(crate) stream: &'a str,
@@ -67,7 +67,7 @@ pub(crate) struct PinNews<'a> {
 }
 
 impl Stream {
-    /// Delivers what a consumer's recipients may have now.
+    /// Delivers a consumer's available messages, within the turn's budget.
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, out: &mut dyn Outside) {
         let place = self.place;
         let Some(consumer) = self.consumers.get_mut(slot as usize) else { return };
@@ -96,7 +96,7 @@ impl Stream {
         consumer.arm(core, place);
     }
 
-    /// Finds what a consumer delivers next, and reads it; `core.body` has its body then.
+    /// Selects the next message and reads its body into `core.body`.
     fn find_next(
         &mut self,
         slot: u32,
@@ -109,7 +109,7 @@ impl Stream {
             Some(_) => None,
             None => Some(consumer.next_taker().ok_or(Went::Nowhere)?),
         };
-        // Timers come due up to a millisecond late, and by then the client has stopped listening for this request.
+        // Timers fire up to a millisecond late, when the client has already abandoned the request.
         if let Some(taker) = taker
             && consumer.waiting[taker].is_over(core.now)
         {
@@ -132,7 +132,8 @@ impl Stream {
         match core.read_body(&self.messages, (seq, &stored)) {
             Read::Here => Ok(Next { taker, seq, deliveries, stored }),
             Read::Later => {
-                // It may be looked at again meanwhile.
+                // Register only once, although the consumer may run again before the read
+                // completes.
                 if std::mem::replace(&mut consumer.waits_for, stored.place.at) != stored.place.at {
                     core.wait_for(&stored, Reader::Consumer(self.place, slot));
                 }
@@ -210,7 +211,7 @@ impl Stream {
     }
 }
 
-/// The bytes of a message's headers with the one that tells how long its payload is.
+/// The size of a headers-only delivery, including `Nats-Msg-Size`.
 fn headers_size(stored: &Stored) -> usize {
     const EMPTY: usize = "NATS/1.0\r\n\r\n".len();
     const LINE: usize = "Nats-Msg-Size: 0\r\n".len();
@@ -220,7 +221,8 @@ fn headers_size(stored: &Stored) -> usize {
 }
 
 impl Consumer {
-    /// The subjects that a message goes out with, in memory of `core`, and the bytes that it counts for.
+    /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
+    /// back. Also returns the delivery's size for byte limits.
     fn address(
         &self,
         core: &mut Core,
@@ -241,7 +243,7 @@ impl Consumer {
         (reply, size)
     }
 
-    /// Sends a message as the consumer wants it.
+    /// Publishes a delivery, applying `headers_only` and the pin id.
     fn send(
         &self,
         out: &mut dyn Outside,
@@ -271,7 +273,7 @@ impl Consumer {
         publish(out, dest, Some(reply), header_len, &body)
     }
 
-    /// A request has had a message: it goes behind the others, or is over.
+    /// Charges a delivery to a pull request, then completes or requeues it.
     fn note_taken(
         &mut self,
         core: &mut Core,
@@ -298,7 +300,7 @@ impl Consumer {
         }
     }
 
-    /// Ends a request with a status, and says what it did not get.
+    /// Ends a pull request with a status and its remaining message and byte counts.
     pub(crate) fn end_pull(
         &mut self,
         core: &mut Core,
@@ -312,7 +314,7 @@ impl Consumer {
         }
     }
 
-    /// Ends requests that wait for nothing that is not there.
+    /// Ends `no_wait` requests if no message is available.
     fn end_impatient(&mut self, core: &mut Core, out: &mut dyn Outside, account: AccountId) {
         if self.available() > 0 || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
@@ -325,7 +327,7 @@ impl Consumer {
         });
     }
 
-    /// A message found no recipient: the request is over, or the consumer sleeps.
+    /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
     fn lose_recipient(&mut self, core: &mut Core, stream: u32, taker: Option<usize>) -> Went {
         match taker {
             Some(taker) => {
@@ -339,7 +341,7 @@ impl Consumer {
         }
     }
 
-    /// Lets the consumer sleep until a subscriber listens, since none does any more.
+    /// Suspends a push consumer until its deliver subject has interest again.
     pub(crate) fn fall_asleep(&mut self, core: &mut Core, stream: u32) {
         if let Some(push) = &mut self.push {
             push.is_awake = false;
@@ -348,7 +350,7 @@ impl Consumer {
         }
     }
 
-    /// The pin under which a request's messages go, where the group has one: the first to ask gets it.
+    /// The pin id for a delivery. If the group is not pinned yet, pins it to this request.
     fn pin_for(
         &mut self,
         taker: usize,
@@ -374,7 +376,7 @@ impl Consumer {
         Some(id)
     }
 
-    /// Ends the pin of a group.
+    /// Unpins a priority group and publishes the advisory.
     pub(crate) fn unpin(
         &mut self,
         core: &mut Core,
@@ -414,7 +416,7 @@ impl Consumer {
         core.advise(out, account, (&subject, "advisory.v1.max_deliver"), &news);
     }
 
-    /// Sees to it that the consumer is looked at when something is due.
+    /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
         let mut at = self.next_due().unwrap_or(u64::MAX).min(self.next_beat());
         core.charge(self.waiting.len() / 8);
@@ -435,7 +437,7 @@ impl Consumer {
         core.arm(&mut self.armed, at, due);
     }
 
-    /// The time at which the consumer will be removed unless it is used before.
+    /// When the inactivity threshold expires.
     fn idle_end(&self, now: u64) -> u64 {
         let threshold = self.config.inactive_threshold.unsigned_abs();
         let is_used = match &self.push {
@@ -445,17 +447,17 @@ impl Consumer {
         if threshold == 0 {
             u64::MAX
         } else if is_used {
-            // A client may go away without a word.
+            // Check periodically, because loss of interest is not signalled.
             now.saturating_add(threshold)
         } else {
-            // A client that asks for messages may still work on those that it has.
+            // A pull client may still be processing its unacknowledged messages.
             let is_open = self.push.is_none() && !self.pending.is_empty();
             let last = if is_open { self.last_ack_deadline() } else { 0 };
             self.active_at.max(last).saturating_add(threshold)
         }
     }
 
-    /// Handles a timer that is due. Returns whether the consumer must be removed.
+    /// Handles the consumer's timer. Returns whether it is inactive and must be deleted.
     pub(crate) fn on_due(
         &mut self,
         core: &mut Core,
@@ -483,14 +485,13 @@ impl Consumer {
         self.idle_end(core.now) <= core.now
     }
 
-    /// Ends requests whose time is over, or whose client has gone, and says to the others that the consumer
-    /// is alive.
+    /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
     fn expire_pulls(&mut self, core: &mut Core, out: &mut dyn Outside, account: AccountId) {
         core.charge(self.waiting.len() * MESSAGE_VISITS);
         let last = self.last_lines();
         let active_at = &mut self.active_at;
-        // Requests that wait for acknowledgements, and for nothing else, end as soon as any request has a timer due:
-        // clients of the peer count on that.
+        // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
+        // by `max_ack_pending`. Clients rely on this.
         let is_due = self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
             let to = (account, &*pull.reply);

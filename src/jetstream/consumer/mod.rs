@@ -1,8 +1,7 @@
-//! One consumer: where it is in its stream, what is not acknowledged, and who asks for messages.
+//! Consumer state: the stream cursor, unacknowledged messages and waiting pull requests.
 //!
-//! Invariants: a message that waits for its acknowledgement stands in `pending` and, with its deadline,
-//! in `due`, unless it waits in `again` for its next delivery. `num_pending` is how many messages the
-//! consumer wants and has never had.
+//! Invariants: an unacknowledged message is in `pending`, and either in `due` with its ack deadline
+//! or in `again`. `num_pending` counts the matching messages that were never delivered.
 
 pub(super) mod acks;
 pub(super) mod config;
@@ -29,7 +28,7 @@ use pacing::Pace;
 use pull::{Pin, Pull};
 use push::Push;
 
-/// A place in a stream, and the number of the delivery that led there.
+/// A stream sequence and the corresponding consumer sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Place {
@@ -39,20 +38,20 @@ pub(crate) struct Place {
     pub(crate) last_active: Stamp,
 }
 
-/// A message that was delivered and is not settled.
+/// A delivered message that is not acknowledged yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Pending {
-    /// The number of its first delivery.
+    /// The consumer sequence of its first delivery.
     pub(crate) consumer_seq: u64,
-    /// When it was delivered last.
+    /// The time of its latest delivery.
     pub(crate) delivered: u64,
-    /// When it is delivered again; 0 while it waits for that.
+    /// The ack deadline; 0 while it is queued for redelivery.
     due: u64,
 }
 
-/// See the module's documentation.
+/// A push or pull consumer.
 pub(crate) struct Consumer {
-    /// Its place in its stream's table.
+    /// Its slot in the stream's consumer table.
     pub(crate) slot: u32,
     pub(crate) life: u32,
     pub(crate) name: Rc<str>,
@@ -60,54 +59,54 @@ pub(crate) struct Consumer {
     pub(crate) created: u64,
     /// Subject filters, sorted; empty if it receives everything.
     pub(crate) filters: Vec<Box<[u8]>>,
-    /// The sequence from which on messages are new to it.
+    /// The lowest stream sequence that has not been considered for delivery.
     pub(crate) next: u64,
-    /// Messages before that sequence which it will get first: the last of each subject.
+    /// For `last_per_subject`: sequences below `next` that are delivered first.
     listed: VecDeque<u64>,
     pub(crate) delivered: Place,
     pub(crate) ack_floor: Place,
     pub(crate) pending: BTreeMap<u64, Pending>,
     due: BTreeSet<(u64, u64)>,
     again: BTreeSet<u64>,
-    /// How often messages were delivered that were so more than once.
+    /// Delivery counts of redelivered messages.
     pub(crate) deliveries: BTreeMap<u64, u32>,
-    /// Messages that were delivered as often as may be, and never settled.
+    /// Unacknowledged messages that reached `max_deliver`.
     exhausted: BTreeSet<u64>,
     pub(crate) num_pending: u64,
-    /// Requests that wait for messages.
+    /// Waiting pull requests.
     pub(crate) waiting: VecDeque<Pull>,
     pub(crate) pins: Vec<Pin>,
     pub(crate) push: Option<Box<Push>>,
-    /// `$JS.ACK.`, both names, and a dot.
+    /// `$JS.ACK.<stream>.<consumer>.`
     pub(crate) ack_head: Box<[u8]>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
-    /// The number of its stream, if what happens to it is written down.
+    /// The id of its stream, if the consumer is persisted.
     pub(crate) kept_in: Option<u32>,
-    /// Where its state is written down, and what has changed since.
+    /// Its latest state record and the updates that follow it.
     pub(crate) records: Vec<Position>,
-    /// The oldest record of it.
+    /// Its oldest record.
     pub(crate) since: Position,
     pub(crate) armed: u64,
     pub(crate) is_ready: bool,
-    /// The record of the message that the disk has to bring, or to take, before the next delivery.
+    /// The record that must be read or committed before the next delivery.
     pub(crate) waits_for: Position,
-    /// When it was used last.
+    /// The time of its last activity.
     pub(crate) active_at: u64,
-    /// Nothing is delivered before: its recipient does not keep up, or it must not go faster.
+    /// Delivery is delayed until then, by a slow subscriber or by pacing.
     pub(crate) slow_until: u64,
     pub(crate) pace: Pace,
     /// Covers its definition.
     pub(crate) permit: Permit,
 }
 
-/// Where a consumer is, as it is written down.
+/// The persisted delivery state of a consumer.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Progress {
     pub(crate) next: u64,
     pub(crate) listed: Vec<u64>,
     pub(crate) delivered: Place,
     pub(crate) ack_floor: Place,
-    /// Sequences with the numbers of their first deliveries, and the times of the last.
+    /// Stream sequence, first consumer sequence and latest delivery time.
     pub(crate) pending: Vec<(u64, u64, u64)>,
     pub(crate) deliveries: Vec<(u64, u32)>,
     pub(crate) exhausted: Vec<u64>,
@@ -116,11 +115,11 @@ pub(crate) struct Progress {
 /// The choice of what to deliver next.
 #[derive(Debug)]
 pub(crate) enum Pick {
-    /// A message, and how often it will have been delivered.
+    /// A message, with a delivery count that includes this delivery.
     Message { seq: u64, deliveries: u32, stored: Stored },
-    /// This one was delivered as often as may be.
+    /// A message that has reached `max_deliver`.
     Exhausted { seq: u64, deliveries: u32 },
-    /// Nothing, or nothing now.
+    /// Nothing can be delivered now.
     Nothing,
 }
 
@@ -170,7 +169,7 @@ impl Consumer {
         consumer
     }
 
-    /// Goes to where its policy says.
+    /// Positions the cursor according to the deliver policy.
     fn begin(&mut self, messages: &Messages) {
         let first = messages.first_seq().max(1);
         let last = messages.last_seq;
@@ -204,12 +203,12 @@ impl Consumer {
         self.count_pending(messages);
     }
 
-    /// Counts anew what it wants and has not had.
+    /// Recomputes `num_pending`.
     pub(crate) fn count_pending(&mut self, messages: &Messages) {
         self.num_pending = self.listed.len() as u64 + messages.count_from(self.next, &self.filters);
     }
 
-    /// Where it is, to be written down.
+    /// The delivery state to persist.
     pub(crate) fn progress(&self) -> Progress {
         let pending = self.pending.iter();
         Progress {
@@ -223,7 +222,7 @@ impl Consumer {
         }
     }
 
-    /// Goes to where it was when that was written down.
+    /// Restores persisted delivery state.
     pub(crate) fn restore(&mut self, progress: Progress) {
         self.next = progress.next;
         self.listed = progress.listed.into();
@@ -242,11 +241,11 @@ impl Consumer {
         }
     }
 
-    /// Takes over a configuration that was checked.
+    /// Applies a validated configuration.
     pub(crate) fn configure(&mut self, config: ConsumerConfig, messages: &Messages) {
         let filters = config.filters();
         if config.rate_limit_bps != self.config.rate_limit_bps {
-            // The pause that is left belongs to the rate before.
+            // The remaining delay was computed for the old rate.
             (self.pace, self.slow_until) = (Pace::default(), 0);
         }
         if *self.config != config {
@@ -259,7 +258,7 @@ impl Consumer {
         }
     }
 
-    /// Begins again behind its floor, or at a sequence. Returns where.
+    /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence.
     pub(crate) fn reset(&mut self, seq: u64, messages: &Messages) -> u64 {
         self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         self.listed.clear();
@@ -278,12 +277,12 @@ impl Consumer {
         self.filters.is_empty() || any_matches(&self.filters, subject)
     }
 
-    /// Whether a client would take a message now.
+    /// Whether a pull request is waiting or a push subscriber is bound.
     pub(crate) fn has_takers(&self) -> bool {
         !self.waiting.is_empty() || self.push.as_ref().is_some_and(|push| push.is_awake)
     }
 
-    /// Lets the consumer be served when this turn's messages are stored.
+    /// Schedules delivery for the end of this turn.
     pub(crate) fn wake(&mut self, core: &mut Core, stream: u32, slot: usize) {
         if !self.is_ready {
             self.is_ready = true;
@@ -300,7 +299,7 @@ impl Consumer {
         self.config.pause_until.0 > now
     }
 
-    /// Whether its stream has to keep a message for it.
+    /// Whether interest or work queue retention must keep the message for this consumer.
     pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
         let is_open = seq >= self.next
             || self.pending.contains_key(&seq)
@@ -309,7 +308,8 @@ impl Consumer {
         is_open && self.wants(subject)
     }
 
-    /// The stream has lost a message that the consumer wants. Says whether there may be room for others.
+    /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
+    /// case delivery may resume.
     pub(crate) fn forget(&mut self, seq: u64) -> bool {
         if let Ok(place) = self.listed.binary_search(&seq) {
             self.listed.remove(place);
@@ -323,7 +323,7 @@ impl Consumer {
         self.settle(seq)
     }
 
-    /// The stream has lost all its messages.
+    /// Handles a purge of the whole stream.
     pub(crate) fn forget_all(&mut self) {
         let open: Vec<u64> = self.pending.keys().chain(&self.exhausted).copied().collect();
         for seq in open {
@@ -333,7 +333,7 @@ impl Consumer {
         self.num_pending = 0;
     }
 
-    /// Goes on behind a message that is damaged on disk.
+    /// Skips a corrupt message.
     pub(crate) fn skip(&mut self, seq: u64) {
         let is_new = seq >= self.next;
         self.forget(seq);
@@ -342,7 +342,7 @@ impl Consumer {
         }
     }
 
-    /// Ends the work on messages that have gone, where a start finds no more of them than that they were delivered.
+    /// Drops the state of messages that are no longer in the stream, after recovery or a restore.
     pub(crate) fn forget_missing(&mut self, messages: &Messages) {
         let open = self.pending.keys().chain(&self.exhausted).copied();
         let gone: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
@@ -352,7 +352,7 @@ impl Consumer {
         self.listed.retain(|seq| messages.contains(*seq));
     }
 
-    /// Picks what to deliver next: messages that come again go first.
+    /// Selects the next message. Redeliveries have priority.
     pub(crate) fn pick(&mut self, messages: &Messages) -> Pick {
         while let Some(seq) = self.again.first().copied() {
             let Some(stored) = messages.get(seq) else {
@@ -368,7 +368,7 @@ impl Consumer {
             return Pick::Message { seq, deliveries: before.saturating_add(1), stored };
         }
         if self.num_pending == 0 && self.next <= messages.last_seq {
-            // Nothing up to the end is for it.
+            // No remaining message matches.
             self.next = messages.last_seq + 1;
             self.delivered.stream_seq = messages.last_seq;
         }
@@ -385,14 +385,14 @@ impl Consumer {
         }
     }
 
-    /// A message will not be delivered again; it may still be acknowledged.
+    /// Stops redelivering a message. It can still be acknowledged.
     fn exhaust(&mut self, seq: u64) {
         self.pending.remove(&seq);
         self.again.remove(&seq);
         self.exhausted.insert(seq);
     }
 
-    /// Notes that messages up to one were delivered, `consumer_seq` of them by now, and none of them will come again.
+    /// Advances both the cursor and the ack floor, when replaying a consumer without acks.
     pub(crate) fn note_passed(&mut self, seq: u64, consumer_seq: u64, now: u64) {
         while self.listed.front().is_some_and(|listed| *listed <= seq) {
             self.listed.pop_front();
@@ -402,7 +402,7 @@ impl Consumer {
         self.ack_floor = self.delivered;
     }
 
-    /// Notes that a message that was picked is on its way.
+    /// Records a delivery and starts its ack wait.
     pub(crate) fn note_delivered(&mut self, seq: u64, deliveries: u32, now: u64) {
         self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
         self.delivered.last_active = Stamp(now);
@@ -440,7 +440,7 @@ impl Consumer {
         wait.unsigned_abs()
     }
 
-    /// Ends the work on a message. Returns whether it was waited for.
+    /// Marks a message as acknowledged. Returns whether it was outstanding.
     pub(crate) fn settle(&mut self, seq: u64) -> bool {
         self.deliveries.remove(&seq);
         let was_exhausted = self.exhausted.remove(&seq);
@@ -459,13 +459,13 @@ impl Consumer {
         true
     }
 
-    /// Whether as many messages wait for their acknowledgements as may.
+    /// Whether `max_ack_pending` is reached.
     pub(crate) fn is_full(&self) -> bool {
         usize::try_from(self.config.max_ack_pending)
             .is_ok_and(|most| most > 0 && self.pending.len() >= most)
     }
 
-    /// Settles all that was delivered up to a message; returns what was.
+    /// Acknowledges all pending messages up to `seq`, and returns their sequences.
     pub(crate) fn settle_up_to(&mut self, seq: u64) -> Vec<u64> {
         let open: Vec<u64> = self.pending.range(..=seq).map(|(seq, _)| *seq).collect();
         for seq in &open {
@@ -474,7 +474,7 @@ impl Consumer {
         open
     }
 
-    /// Has a message delivered again, after `delay`.
+    /// Schedules a redelivery after `delay` nanoseconds.
     pub(crate) fn postpone(&mut self, seq: u64, now: u64, delay: u64) {
         let Some(pending) = self.pending.get_mut(&seq) else { return };
         self.due.remove(&(pending.due, seq));
@@ -488,13 +488,13 @@ impl Consumer {
         }
     }
 
-    /// Work on a message goes on: its acknowledgement may take as long as at first.
+    /// Restarts a message's ack wait.
     pub(crate) fn extend(&mut self, seq: u64, now: u64) {
         let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
         self.postpone(seq, now, self.wait_for_ack(deliveries).max(1));
     }
 
-    /// Messages whose acknowledgement has not come in time are delivered again.
+    /// Queues the messages whose ack wait has expired for redelivery.
     pub(crate) fn expire_acks(&mut self, now: u64) {
         while let Some((at, seq)) = self.due.first().copied()
             && at <= now
@@ -507,22 +507,22 @@ impl Consumer {
         }
     }
 
-    /// When the next acknowledgement is overdue.
+    /// The earliest ack deadline.
     pub(crate) fn next_due(&self) -> Option<u64> {
         self.due.first().map(|(at, _)| *at)
     }
 
-    /// When the last acknowledgement is overdue.
+    /// The latest ack deadline, or 0.
     pub(crate) fn last_ack_deadline(&self) -> u64 {
         self.due.last().map_or(0, |(at, _)| *at)
     }
 
-    /// Whether messages are there that could be delivered now or later.
+    /// The number of undelivered messages plus queued redeliveries.
     pub(crate) fn available(&self) -> u64 {
         self.num_pending + self.again.len() as u64
     }
 
-    /// Writes the subject by which a message is acknowledged, and behind an `@` its own.
+    /// Appends the acknowledgement subject of the next delivery.
     pub(crate) fn write_ack_subject(
         &self,
         out: &mut Vec<u8>,

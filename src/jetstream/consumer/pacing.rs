@@ -1,26 +1,26 @@
-//! Consumers that deliver slower than they could: at a rate, or in the rhythm in which messages were stored.
+//! Delivery pacing for `rate_limit_bps` and the `original` replay policy.
 
 use super::Consumer;
 use super::config::ReplayPolicy;
 
-/// The conditions of the next delivery.
+/// Pacing state.
 #[derive(Debug, Default)]
 pub(crate) struct Pace {
-    /// When the bytes so far have taken their time.
+    /// When the rate limit allows the next delivery.
     until: u64,
-    /// When the last message was stored, and when it was delivered.
+    /// The timestamp and the delivery time of the previous message.
     last: Option<(u64, u64)>,
 }
 
 const SECOND: u128 = 1_000_000_000;
-/// A consumer that had nothing to deliver may go that much faster afterwards.
+/// The burst allowance of an idle consumer, in nanoseconds.
 const CREDIT: u64 = 10_000_000;
 
 impl Consumer {
-    /// When a message may be delivered that was stored at `time`, if not now.
+    /// The earliest delivery time of a message stored at `time`, or `None` if it is due.
     pub(crate) fn is_early(&self, now: u64, time: u64) -> Option<u64> {
         let mut at = if self.config.rate_limit_bps > 0 { self.pace.until } else { 0 };
-        // Messages that came after the consumer are delivered as they come.
+        // Messages stored after the consumer was created are not delayed.
         if self.config.replay_policy == ReplayPolicy::Original
             && time <= self.created
             && let Some((stored, sent)) = self.pace.last
@@ -30,7 +30,7 @@ impl Consumer {
         (at > now).then_some(at)
     }
 
-    /// A message that was stored at `time` was delivered.
+    /// Records the delivery of a message stored at `time`.
     pub(crate) fn note_pace(&mut self, now: u64, time: u64, bytes: u64) {
         if self.config.replay_policy == ReplayPolicy::Original {
             self.pace.last = Some((time, now));

@@ -1,4 +1,4 @@
-//! Requests for messages, and who of them is served first.
+//! Pull requests and priority groups.
 
 use serde::Deserialize;
 
@@ -14,7 +14,7 @@ const NAME_MAX: usize = 64;
 /// The shortest heartbeat interval, in nanoseconds, so that an idle pull cannot keep a shard busy.
 const HEARTBEAT_MIN: u64 = 10_000_000;
 
-/// The fields of a request for messages. Unknown fields are ignored.
+/// The body of a pull request. Unknown fields are ignored.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct PullRequest {
@@ -31,7 +31,7 @@ pub(crate) struct PullRequest {
 }
 
 impl PullRequest {
-    /// Reads a request: a number of messages, or JSON; anything else asks for one.
+    /// Parses JSON or a plain batch size. Anything else requests one message.
     pub(crate) fn parse(body: &[u8]) -> Result<Self, String> {
         let text = body.trim_ascii();
         if text.starts_with(b"{") {
@@ -50,25 +50,25 @@ impl PullRequest {
     }
 }
 
-/// A request that waits for messages.
+/// A waiting pull request.
 #[derive(Debug)]
 pub(crate) struct Pull {
     pub(crate) reply: Box<[u8]>,
-    /// Messages that it is still to get.
+    /// Messages remaining in the batch.
     pub(crate) left: u64,
-    /// It did not say how many, which is one.
+    /// The request had no batch size, which means one message.
     is_vague: bool,
     pub(crate) sent: u64,
-    /// Bytes that it may still get; none for any number.
+    /// What remains of `max_bytes`, if set.
     pub(crate) bytes_left: Option<u64>,
-    /// When it ends; 0 for never.
+    /// When it expires, if ever.
     pub(crate) expires: u64,
-    /// It ends as soon as nothing is there, once it has had a message.
+    /// After its first message, it ends as soon as no more are available.
     pub(crate) no_wait: bool,
-    /// It does not even wait for the first one.
+    /// It does not wait for a first message either.
     pub(crate) at_once: bool,
     pub(crate) heartbeat: u64,
-    /// When something was sent to it last.
+    /// When it last received a message or heartbeat.
     pub(crate) heard: u64,
     pub(crate) group: Box<str>,
     pub(crate) min_pending: u64,
@@ -111,7 +111,7 @@ impl Pull {
         size_of::<Self>() + self.reply.len() + self.group.len() + self.id.len()
     }
 
-    /// The time at which the request must be looked at again.
+    /// The time of its expiry or next heartbeat.
     pub(crate) fn deadline(&self) -> u64 {
         let end = if self.expires > 0 { self.expires } else { u64::MAX };
         let beat =
@@ -123,17 +123,17 @@ impl Pull {
         self.expires > 0 && self.expires <= now
     }
 
-    /// Whether it is to end as soon as nothing is there for it.
+    /// Whether it ends when no message is available.
     pub(crate) const fn is_impatient(&self) -> bool {
         self.at_once || (self.no_wait && self.sent > 0)
     }
 
-    /// Whether its client still listens.
+    /// Whether its reply subject still has interest.
     pub(crate) fn is_wanted(&self, out: &mut dyn Outside, account: AccountId) -> bool {
         out.is_wanted(account, &self.reply, None)
     }
 
-    /// The headers that say what it asked for and did not get.
+    /// The `Nats-Pending-*` headers for the unfulfilled part of the request.
     pub(crate) fn rest(&self) -> String {
         let bytes = self.bytes_left.unwrap_or(0);
         let left = if self.is_vague { 0 } else { self.left };
@@ -141,18 +141,18 @@ impl Pull {
     }
 }
 
-/// The client that gets all messages of a group.
+/// The client that a priority group is pinned to.
 #[derive(Debug)]
 pub(crate) struct Pin {
     pub(crate) group: Box<str>,
     pub(crate) id: Box<str>,
     pub(crate) since: u64,
-    /// It ends then unless the client asks again.
+    /// When the pin expires, unless the client pulls again.
     pub(crate) until: u64,
 }
 
 impl Consumer {
-    /// The place of the request that gets the next message.
+    /// The index of the pull request to serve next.
     pub(crate) fn next_taker(&self) -> Option<usize> {
         let open = self.waiting.iter().enumerate();
         match self.config.priority_policy {
@@ -170,7 +170,7 @@ impl Consumer {
                 open.min_by_key(|(place, pull)| (pull.priority, *place)).map(|(place, _)| place)
             }
             PriorityPolicy::PinnedClient => {
-                // One that names a pin which has ended is refused when its turn comes.
+                // A request with a stale pin id is selected so that it gets rejected.
                 let is_next =
                     |pull: &Pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none();
                 open.into_iter().find(|(_, pull)| is_next(pull)).map(|(place, _)| place)
@@ -178,13 +178,13 @@ impl Consumer {
         }
     }
 
-    /// Whether a request names a pin that its group no longer has.
+    /// Whether the request carries a stale pin id.
     pub(crate) fn has_lost_pin(&self, taker: usize) -> bool {
         let pull = &self.waiting[taker];
         !pull.id.is_empty() && self.pin_of(&pull.group).is_none_or(|pin| pin.id != pull.id)
     }
 
-    /// Whether a request would get its group's pin together with a message.
+    /// Whether delivering to the request would pin its group.
     pub(crate) fn is_pinned_next(&self, taker: usize) -> bool {
         self.config.priority_policy == PriorityPolicy::PinnedClient
             && self.pin_of(&self.waiting[taker].group).is_none()
@@ -194,7 +194,7 @@ impl Consumer {
         self.pins.iter().find(|pin| *pin.group == *group)
     }
 
-    /// Lets the others go first after a request has had a message.
+    /// Moves a request to the back of the queue, for round-robin delivery.
     pub(crate) fn rotate(&mut self, place: usize) {
         if self.config.priority_policy != PriorityPolicy::Prioritized
             && let Some(pull) = self.waiting.remove(place)
@@ -209,7 +209,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_a_number_or_json_and_anything_else_asks_for_one() {
+    fn pull_requests_are_json_or_a_batch_size_that_defaults_to_one() {
         let batch = |body: &str| PullRequest::parse(body.as_bytes()).map(|request| request.batch);
         assert_eq!(batch(""), Ok(1));
         assert_eq!(batch("5"), Ok(5));

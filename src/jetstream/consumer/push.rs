@@ -1,22 +1,22 @@
-//! Sending to a subject of the consumer's: whether a subscriber is there, heartbeats and flow control.
+//! Push consumers: interest, idle heartbeats and flow control.
 
 use super::Consumer;
 use super::config::AckPolicy;
 use crate::base::ids::AccountId;
 use crate::jetstream::core::{Core, Outside};
 
-/// The state of a push consumer's recipient, as far as the consumer knows it.
+/// Delivery state specific to push consumers.
 #[derive(Debug)]
 pub(crate) struct Push {
-    /// Whether a recipient is there.
+    /// Whether the deliver subject has interest.
     pub(crate) is_awake: bool,
-    /// When something was sent last.
+    /// When the last message or heartbeat was sent.
     pub(crate) heard: u64,
-    /// Bytes that may be sent without an answer.
+    /// The flow control window, in bytes.
     window: u64,
-    /// Bytes that were.
+    /// Bytes sent and not yet confirmed.
     open: u64,
-    /// The question that waits for its answer, and the bytes that it answers for.
+    /// The reply subject of the outstanding flow control request, and the bytes it covers.
     asked: Option<(Box<[u8]>, u64)>,
 }
 
@@ -30,21 +30,21 @@ impl Default for Push {
 }
 
 impl Push {
-    /// Whether nothing may be sent before an answer comes.
+    /// Whether the flow control window is exhausted.
     pub(crate) fn is_stalled(&self) -> bool {
         self.open >= self.window
     }
 }
 
 impl Consumer {
-    /// Whether a subscriber listens to the subject that messages are sent to.
+    /// Whether this is a push consumer with interest in its deliver subject.
     pub(crate) fn has_recipient(&self, out: &mut dyn Outside, account: AccountId) -> bool {
         let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
         let subject = self.config.deliver_subject.as_bytes();
         self.push.is_some() && out.is_wanted(account, subject, group)
     }
 
-    /// Counts what was sent, and asks for an answer when half of what may be open is.
+    /// Accounts for a delivery, and requests flow control once half the window is used.
     pub(crate) fn note_sent(
         &mut self,
         core: &mut Core,
@@ -65,7 +65,7 @@ impl Consumer {
         }
     }
 
-    /// Asks the recipient how far it is, unless it was asked before.
+    /// Sends a flow control request, unless one is outstanding.
     fn ask_recipient(
         &mut self,
         core: &mut Core,
@@ -80,7 +80,7 @@ impl Consumer {
         core.send_status_with_reply(out, to, "100 FlowControl Request", "");
     }
 
-    /// The recipient has read up to a question. Says whether it was the one that is open.
+    /// Handles a flow control response. Returns whether it matches the outstanding request.
     pub(crate) fn on_flow_answer(&mut self, subject: &[u8]) -> bool {
         let Some(push) = &mut self.push else { return false };
         let Some((_, bytes)) = push.asked.take_if(|(asked, _)| **asked == *subject) else {
@@ -91,7 +91,7 @@ impl Consumer {
         true
     }
 
-    /// Says that the consumer is alive, when nothing else did for the interval of heartbeats.
+    /// Sends an idle heartbeat if one is due.
     pub(crate) fn beat(
         &mut self,
         core: &mut Core,
@@ -116,7 +116,7 @@ impl Consumer {
         }
     }
 
-    /// The headers that say where the consumer is.
+    /// The `Nats-Last-Consumer` and `Nats-Last-Stream` headers.
     pub(crate) fn last_lines(&self) -> String {
         let place = self.delivered;
         format!(

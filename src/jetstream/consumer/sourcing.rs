@@ -1,8 +1,8 @@
-//! Consumers by which other streams copy this one, for mirrors and sources.
+//! The consumers that mirrors and sources create on their origin stream.
 //!
-//! Most live as long as the other stream listens, and no client sees them. Where messages leave the stream once
-//! they are acknowledged, the consumer is kept: answers to its flow control are its acknowledgements, so that
-//! nothing goes before the other stream has it.
+//! With limits retention they are ephemeral and hidden from clients. With interest or work queue
+//! retention they are durable and acknowledge through flow control, so that no message is removed
+//! before the other stream has stored it.
 
 use super::config::{AckPolicy, ConsumerConfig};
 use crate::jetstream::JetStream;
@@ -18,7 +18,7 @@ use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 impl JetStream {
-    /// Makes of a request for such a consumer what fits the stream; leaves others alone.
+    /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
     pub(crate) fn prepare_feed(
         &mut self,
         request: &Request<'_>,
@@ -41,7 +41,7 @@ impl JetStream {
             return Ok(());
         }
         if stream.config.retention == Retention::Limits {
-            // Each try asks for the same name.
+            // Retries reuse the name, so make it unique.
             config.name = format!("{}-{}", config.name, self.core.random_name(8));
             return Ok(());
         }
@@ -50,7 +50,7 @@ impl JetStream {
         config.ack_policy = AckPolicy::FlowControl;
         (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
         if let Some(slot) = stream.names.get(&*config.name) {
-            // It goes on where it was.
+            // Resume the existing consumer, whose start options are immutable.
             let before = &stream.consumers[*slot as usize].config;
             config.deliver_policy = before.deliver_policy;
             config.opt_start_seq = before.opt_start_seq;
@@ -61,12 +61,12 @@ impl JetStream {
 }
 
 impl Stream {
-    /// The text that tells the stream from a later one of its name.
+    /// A hash that distinguishes this stream from a recreated one of the same name.
     pub(crate) fn identity(&self) -> String {
         hash(&Stamp(self.created).to_string())
     }
 
-    /// Takes the answer to a consumer's flow control.
+    /// Handles a flow control response, which may also acknowledge messages.
     pub(crate) fn on_flow_answer(
         &mut self,
         core: &mut Core,

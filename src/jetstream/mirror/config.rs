@@ -1,4 +1,4 @@
-//! Which other streams' messages a stream wants: the origin of a mirror, or sources.
+//! Mirror and source configuration, and the progress of each source.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -20,7 +20,7 @@ use crate::jetstream::stream::config::{
 use crate::jetstream::stream::filters::{Budget, check_scans};
 use crate::storage::{Position, Span};
 
-/// Another stream whose messages come here.
+/// The configuration of a mirror or a source.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Source {
@@ -39,17 +39,17 @@ pub(crate) struct Source {
     pub(crate) consumer: Option<SourceConsumer>,
 }
 
-/// The way to a stream of another account or domain.
+/// Subject prefixes for an origin in another account or domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct External {
-    /// The beginning of its requests, in place of `$JS.API`.
+    /// Replaces `$JS.API` in requests.
     pub(crate) api: String,
-    /// The beginning of the subjects to which it delivers.
+    /// The prefix of the deliver subject.
     pub(crate) deliver: String,
 }
 
-/// A consumer that the user has made for a source.
+/// A user-managed consumer to source from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct SourceConsumer {
@@ -72,7 +72,7 @@ impl SourceConsumer {
 /// Finds the configuration of another stream of the account.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a StreamConfig>;
 
-/// Sources of a stream, and transforms of a source: each costs a comparison with all others.
+/// Limits on sources per stream and transforms per source, whose validation is quadratic.
 const SOURCES_MAX: usize = 1000;
 const TRANSFORMS_MAX: usize = 100;
 const API: &str = "$JS.API";
@@ -91,8 +91,8 @@ impl Source {
         Ok(())
     }
 
-    /// The name, the filters and the destinations, which tell a source from others of its stream. Stored messages
-    /// name them.
+    /// Identifies the source within its stream by name, filters and destinations. It is stored in
+    /// the `Nats-Stream-Source` header.
     pub(crate) fn key(&self) -> String {
         let mut name = self.name.clone();
         if let Some(external) = &self.external {
@@ -112,7 +112,7 @@ impl Source {
         format!("{name} {} {}", all(|it| &it.src), all(|it| &it.dest))
     }
 
-    /// The filters for the subjects that it wants; none for all.
+    /// The subject filters; empty for all subjects.
     pub(crate) fn filters(&self) -> Vec<String> {
         if self.filter_subject.is_empty() {
             self.subject_transforms.iter().map(|rule| rule.src.clone()).collect()
@@ -121,7 +121,7 @@ impl Source {
         }
     }
 
-    /// The rules for its subjects. A rule without a destination only selects.
+    /// The subject transforms. An entry without a destination only filters.
     pub(crate) fn rules(&self) -> Vec<Transform> {
         let rules = self.subject_transforms.iter().filter(|rule| !rule.dest.is_empty());
         rules.filter_map(|rule| Transform::new(&rule.src, &rule.dest).ok()).collect()
@@ -168,7 +168,7 @@ impl Source {
 }
 
 impl StreamConfig {
-    /// Refuses an origin or sources that do not fit; `find` knows the account's other streams.
+    /// Validates the mirror and the sources. `find` looks up the account's other streams.
     pub(crate) fn check_sources(
         &mut self,
         pedantic: bool,
@@ -270,7 +270,7 @@ impl StreamConfig {
         self.mirror.iter().chain(&self.sources)
     }
 
-    /// Looks at the subjects by which other accounts and domains are reached.
+    /// Validates the external API and deliver prefixes.
     fn check_prefixes(&self, find: Lookup<'_>) -> Result<(), ApiError> {
         let budget = Budget::new();
         for External { deliver, .. } in self.origins().filter_map(|it| it.external.as_ref()) {
@@ -309,7 +309,7 @@ impl StreamConfig {
         Ok(())
     }
 
-    /// Whether messages of the stream would come back to it. Each stream is looked at once.
+    /// Detects sourcing cycles with a breadth-first search.
     fn is_in_circle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
         let budget = Budget::new();
         let mut ahead = VecDeque::from([self]);
@@ -345,7 +345,7 @@ impl StreamConfig {
     }
 }
 
-/// Eight characters that stand for a text in names, the same on every server.
+/// A deterministic eight-character hash for use in names.
 pub(crate) fn hash(text: &str) -> String {
     let digest = Sha256::digest(text.as_bytes());
     digest[..8].iter().map(|byte| char::from(DIGITS[usize::from(*byte) % DIGITS.len()])).collect()
@@ -353,24 +353,24 @@ pub(crate) fn hash(text: &str) -> String {
 
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// How far a stream has got with its sources, as its own messages tell.
+/// The progress of each source, derived from the stream's own messages where possible.
 #[derive(Debug, Default)]
 pub(crate) struct Progresses {
     by_key: BTreeMap<Box<str>, SourceProgress>,
-    /// The sources whose last message a sequence holds.
+    /// Source keys, by the local sequence of their latest message.
     told_by: BTreeMap<u64, Box<str>>,
 }
 
-/// How far a stream has got with one source.
+/// The progress of one source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SourceProgress {
-    /// The last sequence of the source that is here.
+    /// The last origin sequence processed.
     pub(crate) seq: u64,
-    /// Tells the source from another stream of its name.
+    /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
-    /// The message that tells it; 0 for none.
+    /// The local sequence of the message whose header records this progress; 0 for none.
     pub(crate) told_by: u64,
-    /// Where it is written down, unless a message tells it.
+    /// Its own journal record, if no message records it.
     pub(crate) at: Position,
 }
 
@@ -379,7 +379,7 @@ impl Progresses {
         self.by_key.get(key)
     }
 
-    /// Notes how far a source is. Returns where that was written down before.
+    /// Updates a source's progress. Returns the position of the superseded record.
     pub(crate) fn note(&mut self, key: &str, progress: SourceProgress) -> Position {
         let told_by = progress.told_by;
         let before = match self.by_key.get_mut(key) {
@@ -396,20 +396,20 @@ impl Progresses {
         before.at
     }
 
-    /// A message has gone. Returns the source of which only it told how far it is.
+    /// Handles a message's removal. Returns the progress that now needs its own record, if any.
     pub(crate) fn forget(&mut self, seq: u64) -> Option<(Box<str>, SourceProgress)> {
         let key = self.told_by.remove(&seq)?;
         let progress = SourceProgress { told_by: 0, ..self.by_key.get(&key)?.clone() };
         Some((key, progress))
     }
 
-    /// All messages have gone. Returns the sources of which only a message told how far they are.
+    /// Handles a purge. Returns all progress that now needs its own record.
     pub(crate) fn forget_all(&mut self) -> Vec<(Box<str>, SourceProgress)> {
         let seqs: Vec<u64> = self.told_by.keys().copied().collect();
         seqs.into_iter().filter_map(|seq| self.forget(seq)).collect()
     }
 
-    /// Progress that is written down in a span.
+    /// The progress whose records are in `span`.
     pub(crate) fn written_in(&self, span: Span) -> Vec<(Box<str>, SourceProgress)> {
         let is_there =
             |progress: &SourceProgress| progress.at > span.after && progress.at <= span.last;
@@ -417,13 +417,13 @@ impl Progresses {
         all.map(|(key, progress)| (key.clone(), progress.clone())).collect()
     }
 
-    /// Where all of it is written down.
+    /// The positions of all progress records.
     pub(crate) fn records(&self) -> impl Iterator<Item = Position> {
         self.by_key.values().map(|progress| progress.at)
     }
 }
 
-/// Reads the header of a copied message: the source's key, and how far it was.
+/// Parses `Nats-Stream-Source` into the source's key and progress.
 pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     let text = std::str::from_utf8(value).ok()?.trim_end();
     let mut fields = text.split(' ');
@@ -434,7 +434,7 @@ pub(crate) fn read_header(value: &[u8]) -> Option<(String, SourceProgress)> {
     Some((key, SourceProgress { seq, identity, ..SourceProgress::default() }))
 }
 
-/// Writes that header: `subject` is the one that the message had in its stream.
+/// Formats `Nats-Stream-Source`. `subject` is the subject in the origin stream.
 pub(crate) fn write_header(key: &str, seq: u64, subject: &str, identity: &str) -> String {
     let (name, rest) = key.split_once(' ').unwrap_or((key, "> >"));
     let value = format!("{name} {seq} {rest} {subject} {identity}");
@@ -450,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copied_message_tells_where_it_came_from() {
+    fn the_source_header_round_trips() {
         let source: Source =
             serde_json::from_str(r#"{"name":"ORG","filter_subject":"a.*"}"#).unwrap();
         assert_eq!(source.key(), "ORG a.* >");
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn the_progress_of_a_source_outlives_the_message_that_told_it() {
+    fn source_progress_survives_removal_of_its_message() {
         let mut all = Progresses::default();
         let progress = |seq, told_by| SourceProgress { seq, told_by, ..SourceProgress::default() };
         all.note("A > >", progress(1, 10));
@@ -477,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_that_feed_each_other_are_found() {
+    fn sourcing_cycles_are_detected() {
         let others = [
             stream(r#"{"name":"B","sources":[{"name":"C"}]}"#),
             stream(r#"{"name":"C","mirror":{"name":"A"}}"#),

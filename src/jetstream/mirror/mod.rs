@@ -1,10 +1,11 @@
-//! A stream that copies the messages of others: a mirror of one, or one with sources.
+//! Mirrors and sources: streams that copy messages from other streams.
 //!
-//! The numbers of deliveries tell whether one was missed; then the stream asks again for what follows its last
-//! message. A mirror keeps the sequences and times of its origin. Sources have theirs in a header, which tells
-//! after a restart where to go on.
+//! A gap in the consumer sequence reveals a lost delivery; the stream then recreates the consumer
+//! after its last message. A mirror preserves the origin's sequences and timestamps. A source
+//! records them in a header, from which it resumes after a restart.
 //!
-//! Bounds: flow control limits what is under way; requests are repeated after growing pauses.
+//! Flow control bounds the data in flight, and failed requests are retried with exponential
+//! backoff.
 
 pub(super) mod config;
 pub(super) mod upstream;
@@ -25,22 +26,21 @@ use crate::storage::Position;
 use config::{Source, SourceProgress, hash, write_header};
 use upstream::{CreateAnswer, Delivery, News, Phase, Upstream};
 
-/// An answer that has not come then will not come.
+/// The timeout of a consumer create request.
 const PATIENCE: u64 = 5 * SECOND;
-/// Silence after which a consumer is taken for lost. It says something every second.
+/// The consumer is considered lost after five missed heartbeats.
 const SILENCE: u64 = 5 * SECOND;
-/// A mirror answers for its origin where it has all but this many messages.
+/// A mirror starts serving direct gets once its lag is below this many messages.
 const LAG_OF_READERS: u64 = 10;
-/// Errors that mean that the other server does not know what it was asked for.
+/// Error codes which indicate that the origin's server lacks the requested API level.
 const TOO_NEW: [u16; 2] = [10185, 10025];
-/// The other stream is not the one that had that name before.
+/// The error code for an origin that was recreated.
 const OTHER_IDENTITY: u16 = 10225;
 /// Bytes that are retained from an origin's response, which any subscriber can forge.
 const RETAINED_BYTES_MAX: usize = 1024;
 
 impl Stream {
-    /// Begins to copy from the streams that the configuration names, and stops where it no longer does.
-    /// `account` is the name of the stream's account.
+    /// Reconciles the upstream links with the configuration. `account` is the account's name.
     pub(crate) fn follow(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
         let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
         let sources = self.config.sources.iter().map(|source| (false, source.clone()));
@@ -65,7 +65,7 @@ impl Stream {
         }
     }
 
-    /// Stops to copy: the stream is deleted.
+    /// Closes all upstream links and deletes their durable consumers.
     pub(crate) fn stop_following(&mut self, core: &mut Core, out: &mut dyn Outside) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
             self.leave(core, out, number, upstream);
@@ -95,7 +95,7 @@ impl Stream {
         }
     }
 
-    /// The name of a source's consumer is the same after a restart, so that one that is kept is found again.
+    /// The name is deterministic, so that a durable consumer is resumed after a restart.
     fn name_consumer(
         &self,
         core: &Core,
@@ -117,7 +117,7 @@ impl Stream {
         format!("JS_SRC_{}", hash(&id))
     }
 
-    /// Asks for a consumer of the other stream that delivers what is missing here.
+    /// Requests a consumer on the origin that starts after the last message received.
     fn ask(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
         let (own, last_seq) = (self.account, self.messages.last_seq);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
@@ -141,13 +141,13 @@ impl Stream {
         let reply = upstream.inbox.as_bytes();
         let dest = Destination::new(Principal::Source, account, &to);
         if publish(out, dest, Some(reply), header_len, &body) == Sent::Nobody {
-            // A server that has just started may not know its neighbours yet.
+            // Routes may not be connected yet just after startup.
             upstream.fail(core, out, None);
         }
         upstream.arm(core, self.place);
     }
 
-    /// Looks whether an answer or messages have been missing for too long.
+    /// Handles a link's timer: retry, request timeout or missed heartbeats.
     pub(crate) fn on_upstream_due(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         upstream.armed = 0;
@@ -163,7 +163,7 @@ impl Stream {
         upstream.arm(core, self.place);
     }
 
-    /// Takes what came from another stream's server: the answer to a request, or something of the consumer.
+    /// Handles a message on a link: the create response, a delivery or a control message.
     pub(crate) fn on_upstream(
         &mut self,
         core: &mut Core,
@@ -219,7 +219,7 @@ impl Stream {
             it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
         });
         let Some(answer) = parsed else {
-            // No server listens, or one that speaks another language.
+            // No responders, or a malformed response.
             upstream.fail(core, out, None);
             return upstream.arm(core, self.place);
         };
@@ -257,14 +257,14 @@ impl Stream {
         early.for_each(|message| self.on_upstream(core, out, number, message));
     }
 
-    /// Tells a consumer how far the stream is; the other stream may delete what was acknowledged so.
+    /// Responds to flow control. The origin may delete the messages that this acknowledges.
     fn tell_progress(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32, to: &[u8]) {
         let Some(upstream) = self.upstreams.get(&number) else { return };
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
             upstream.consumer_seq, upstream.seq
         );
-        // All that came before must be on disk.
+        // Everything acknowledged must be durable first.
         core.mark = Position(0);
         let header_len = u32::try_from(block.len()).unwrap_or(0);
         // The sender chose the reply subject, so it gets no access to the consumer API.
@@ -275,7 +275,7 @@ impl Stream {
         core.send_when_durable(out, dest, header_len, body.as_bytes());
     }
 
-    /// Stores a message of another stream.
+    /// Stores a message delivered by the origin.
     fn copy(
         &mut self,
         core: &mut Core,
@@ -323,7 +323,7 @@ impl Stream {
     }
 }
 
-/// Copies headers, without those that were meant for the other stream, and with `source`.
+/// Copies headers, except expectations and batch headers, and sets `Nats-Stream-Source`.
 fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
     let from = out.len();
     let is_left_out = |line: &[u8]| {
@@ -345,7 +345,7 @@ fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
         super::stream::publish::line(out, "Nats-Stream-Source", source);
         lines += 2;
     }
-    // The first line alone says nothing.
+    // Drop a block that has only the version line.
     if lines < 2 {
         out.truncate(from);
         return 0;
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_for_the_other_stream_stay_behind() {
+    fn origin_specific_headers_are_stripped() {
         check("", None, "");
         check("", Some("S 1 > > a"), "NATS/1.0\r\nNats-Stream-Source: S 1 > > a\r\n\r\n");
         check("NATS/1.0\r\nNats-Expected-Stream: S\r\n\r\n", None, "");
@@ -388,13 +388,13 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_no_server_has_yet_is_soon_asked_for_again() {
+    fn a_missing_origin_is_retried_with_backoff() {
         let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
         let mut process = Process::start(&sim);
         let mirror = r#"{"name":"M","mirror":{"name":"S","external":{"api":"$JS.absent.API"}}}"#;
         process.send("$JS.API.STREAM.CREATE.M", mirror, 0);
         assert_eq!(process.unheard(), 1);
-        // Pauses of a quarter, a half and a whole second.
+        // Backoffs of 250 ms, 500 ms and 1 s.
         for _ in 0..20 {
             sim.advance(Duration::from_millis(100));
             process.end_turn();

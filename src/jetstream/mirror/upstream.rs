@@ -1,7 +1,7 @@
-//! The link to another stream from which messages are copied: the origin of a mirror, or a source.
+//! The link from a mirror or source to its origin stream.
 //!
-//! It speaks to the other stream as a client would, by a push consumer, so that it does not matter which server or
-//! account has that. `following` decides when.
+//! It uses an ordinary push consumer, so the origin may be on any server and in any account. The
+//! parent module drives the state machine.
 
 use serde::{Deserialize, Serialize};
 
@@ -21,60 +21,59 @@ use crate::jetstream::stream::publish::line;
 use crate::proto::headers;
 use crate::routing::router::Delivered;
 
-/// See the module's documentation.
+/// The state of one link.
 pub(crate) struct Upstream {
-    /// Tells its subscriptions from others.
+    /// Identifies its subscriptions and timer.
     number: u32,
     pub(crate) is_mirror: bool,
     pub(crate) source: Source,
     /// See [`Source::key`].
     pub(crate) key: String,
     pub(crate) rules: Vec<Transform>,
-    /// The name of the consumer that it asks for.
+    /// The consumer name to request.
     wish: String,
-    /// The name of the consumer that it has.
+    /// The consumer name that the origin assigned.
     pub(crate) consumer: String,
     pub(crate) phase: Phase,
-    /// The last sequence of the other stream that came.
+    /// The last origin sequence received.
     pub(crate) seq: u64,
-    /// The number of its delivery.
+    /// The last consumer sequence received.
     pub(crate) consumer_seq: u64,
-    /// Tells the other stream from a later one of its name.
+    /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
-    /// Messages that the other stream has ready.
+    /// Messages pending at the origin.
     pub(crate) lag: u64,
-    /// When something came last; 0 for never.
+    /// When the origin last sent anything.
     pub(crate) heard: u64,
     pub(crate) error: Option<ApiError>,
-    /// The level of the interface that is asked for; 0 once the other server has refused the others.
+    /// The API level to require. It is lowered when the origin's server rejects it.
     pub(crate) level: u64,
-    /// The subject for the answer to its request.
+    /// The reply subject of the create request.
     pub(crate) inbox: String,
-    /// The subject to which the consumer delivers. Other clients may listen there as well, so that messages can
-    /// come before the answer.
+    /// The deliver subject. Deliveries can overtake the create response.
     pub(crate) deliver: String,
-    /// The account that has the other stream.
+    /// The origin's account.
     pub(crate) account: AccountId,
     subscriptions: Vec<SubscriptionId>,
-    /// Messages that came before the answer, and their bytes.
+    /// Deliveries that overtook the create response, and their quota.
     early: (Vec<Delivered>, Option<Permit>),
     failures: u32,
-    /// When it must be looked at.
+    /// The next retry or timeout.
     pub(crate) due: u64,
     pub(crate) armed: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// It will ask.
+    /// Backing off before the next request.
     Waiting,
-    /// It waits for the answer.
+    /// Awaiting the create response.
     Asked,
-    /// Messages come.
+    /// Receiving messages.
     Following,
 }
 
-/// The description of a stream's origin or source for clients.
+/// The `mirror` or a `sources` entry of the stream info.
 #[derive(PartialEq, Eq, Serialize)]
 pub(crate) struct SourceInfo<'a> {
     name: &'a str,
@@ -83,7 +82,7 @@ pub(crate) struct SourceInfo<'a> {
     lag: u64,
     #[serde(skip_serializing_if = "is_default")]
     seq: u64,
-    /// Nanoseconds since something came; -1 for never.
+    /// Nanoseconds since the last activity; -1 if there was none.
     active: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<&'a ApiError>,
@@ -99,7 +98,7 @@ struct CreateRequest<'a> {
     config: ConsumerConfig,
 }
 
-/// The parts of the answer that count.
+/// The relevant fields of a consumer create response.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct CreateAnswer {
@@ -115,7 +114,7 @@ pub(crate) struct GivenConfig {
     pub(crate) ack_policy: AckPolicy,
 }
 
-/// A delivery, as the subject for its acknowledgement tells it.
+/// The metadata in a delivery's acknowledgement subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Delivery<'a> {
     consumer: &'a str,
@@ -126,30 +125,30 @@ pub(crate) struct Delivery<'a> {
     pub(crate) pending: u64,
 }
 
-/// The meaning of something that came.
+/// The classification of a message from the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum News<'a> {
     Message(Delivery<'a>),
-    /// The consumer wants to know how far the stream is.
+    /// A flow control request.
     Question,
-    /// It is alive, or repeats itself.
+    /// A heartbeat, a duplicate or a stale delivery.
     Nothing,
-    /// Something in between was lost.
+    /// A delivery was lost.
     Gap,
 }
 
-/// Bytes that may wait for the answer: twice the first window of the flow control.
+/// Bytes buffered before the create response: twice the initial flow control window.
 const EARLY_MAX: usize = 4 << 20;
 const HEARTBEAT: i64 = 1_000_000_000;
-/// The consumer ends when nothing has listened for this long.
+/// The origin deletes the consumer after this long without interest.
 const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
-/// Pauses between requests: the first one, and the longest.
+/// The initial and maximum retry backoff.
 const PAUSE_FIRST: u64 = 250_000_000;
 const PAUSE_MAX: u64 = 10_000_000_000;
 
 impl<'a> Delivery<'a> {
-    /// Reads `$JS.ACK.`, perhaps a domain and an account, both names and five numbers.
+    /// Parses an acknowledgement subject, with or without the domain and account hash.
     pub(crate) fn parse(reply: &'a [u8]) -> Option<Self> {
         let text = std::str::from_utf8(reply).ok()?.strip_prefix("$JS.ACK.")?;
         let count = text.split('.').count();
@@ -199,7 +198,7 @@ impl Upstream {
 
     pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
         let since = i64::try_from(now.saturating_sub(self.heard)).unwrap_or(i64::MAX);
-        // The peer tells it once it follows the origin.
+        // nats-server reports a mirror's filter only once it is connected.
         let is_new = self.is_mirror && self.heard == 0;
         SourceInfo {
             name: &self.source.name,
@@ -213,7 +212,7 @@ impl Upstream {
         }
     }
 
-    /// Listens for the answer and for messages, and no longer to the subjects before.
+    /// Replaces the subscriptions with ones to the current inbox and deliver subject.
     pub(crate) fn listen(&mut self, out: &mut dyn Outside) {
         self.stop(out);
         for subject in [&self.inbox, &self.deliver] {
@@ -234,7 +233,7 @@ impl Upstream {
         }
     }
 
-    /// Keeps a message until the answer comes. Those beyond the bound are asked for again.
+    /// Buffers a delivery until the create response. Gap detection recovers any overflow.
     pub(crate) fn keep_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
         let (messages, permit) = &mut self.early;
         let permit = permit
@@ -245,7 +244,7 @@ impl Upstream {
         }
     }
 
-    /// The messages that came before the answer, from the consumer's first one on.
+    /// Takes the buffered deliveries, starting at consumer sequence 1.
     pub(crate) fn take_early(&mut self) -> impl Iterator<Item = Delivered> + use<> {
         let is_first = |message: &Delivered| {
             let reply = subject::delivered_as(&message.subject, message.reply.as_deref()).1;
@@ -254,7 +253,7 @@ impl Upstream {
         std::mem::take(&mut self.early).0.into_iter().skip_while(move |it| !is_first(it))
     }
 
-    /// The next request will come after a pause.
+    /// Records a failure and backs off.
     pub(crate) fn fail(&mut self, core: &mut Core, out: &mut dyn Outside, error: Option<ApiError>) {
         self.stop(out);
         self.error = error;
@@ -263,7 +262,7 @@ impl Upstream {
         self.failures = self.failures.saturating_add(1);
     }
 
-    /// Messages come from now on.
+    /// Marks the link as established.
     pub(crate) fn succeed(&mut self, now: u64, consumer: String) {
         self.phase = Phase::Following;
         self.consumer = consumer;
@@ -271,19 +270,19 @@ impl Upstream {
         (self.error, self.heard) = (None, now);
     }
 
-    /// Whether its consumer was kept by the other server, as one that must not lose messages.
+    /// Whether the origin made the consumer durable, in which case it kept the requested name.
     pub(crate) fn is_durable(&self) -> bool {
         self.source.consumer.is_none() && self.consumer == self.wish
     }
 
-    /// Has itself looked at when its time has come.
+    /// Schedules the link's timer.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
         let due = Due::Upstream { stream, number: self.number };
         core.arm(&mut self.armed, self.due, due);
     }
 
-    /// The account and the subject for a call to the server that has the other stream. `own` is the account of
-    /// the stream that copies.
+    /// The account and subject for an API request to the origin. `own` is the local stream's
+    /// account.
     pub(crate) fn call(&self, core: &Core, own: AccountId, call: &str) -> (AccountId, Vec<u8>) {
         let subject = self.call_subject(core, call).into_bytes();
         let is_external = self.source.external.is_some();
@@ -291,7 +290,8 @@ impl Upstream {
         exporter.unwrap_or((own, subject))
     }
 
-    /// The account from which `own` imports both the stream's interface and its messages, and the subject there.
+    /// The account from which `own` imports both the API and the deliveries, and the mapped
+    /// subject.
     fn exporter(
         &self,
         accounts: &Accounts,
@@ -320,7 +320,7 @@ impl Upstream {
         }
     }
 
-    /// Writes the headers of a request. They ask for a server that knows how to feed another stream.
+    /// Writes the required API level and the expected stream identity.
     pub(crate) fn write_headers(&self, body: &mut Vec<u8>) {
         if self.level > 0 {
             let level = format!("NATS/1.0\r\nNats-Required-Api-Level: {}\r\n", self.level);
@@ -332,7 +332,7 @@ impl Upstream {
         }
     }
 
-    /// Writes the request for a consumer that delivers what is missing. Returns the call.
+    /// Writes the consumer request. Returns its subject without the API prefix.
     pub(crate) fn write_request(&mut self, core: &mut Core, body: &mut Vec<u8>) -> String {
         let name = &self.source.name;
         if let Some(consumer) = &self.source.consumer {
@@ -356,7 +356,7 @@ impl Upstream {
         let mut filters = self.source.filters();
         let filter_subject = if filters.len() == 1 { filters.remove(0) } else { String::new() };
         let sourcing = self.level > 0;
-        // A server that knows nothing of this use does not make the name unique.
+        // Older servers do not make the name unique.
         let name = if sourcing {
             self.wish.clone()
         } else {
@@ -391,7 +391,7 @@ impl Upstream {
         }
     }
 
-    /// Says what something means that came from the consumer.
+    /// Classifies a message from the consumer.
     pub(crate) fn read<'a>(&mut self, message: &Delivered, reply: Option<&'a [u8]>) -> News<'a> {
         let block = &message.body[..message.header_len as usize];
         if block.starts_with(b"NATS/1.0 100") {
@@ -425,7 +425,7 @@ mod tests {
     }
 
     #[test]
-    fn deliveries_are_read_in_both_forms() {
+    fn both_ack_subject_formats_are_parsed() {
         let expected = Some(("C", 7, 9, 17, 5));
         assert_eq!(delivery(b"$JS.ACK.S.C.1.7.9.17.5"), expected);
         assert_eq!(delivery(b"$JS.ACK._.hash.S.C.1.7.9.17.5"), expected);
@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_delivery_that_is_missed_is_noticed() {
+    fn a_lost_delivery_is_detected() {
         let mut upstream = Upstream::new(0, Source::default(), false, "C".into());
         upstream.succeed(1, "C".into());
         let mut read = |reply: &str, status: &str| {

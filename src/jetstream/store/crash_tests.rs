@@ -1,7 +1,7 @@
-//! Streams on a simulated disk that crashes at any moment: what was answered is there again, and nothing else is.
+//! Crash consistency on a simulated disk: acknowledged changes survive, and nothing is invented.
 //!
-//! After each turn the whole state is noted. A restart must find one of those, and not older than the last answer.
-//! The progress of consumers is left out: it is written some turns later, and messages may be sent again.
+//! The state is recorded after every turn. Recovery must yield one of those states, no older than
+//! the last response. Consumer progress is excluded, because it is persisted lazily.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -23,7 +23,7 @@ use crate::routing::router::InterestKey;
 use crate::routing::router::Message;
 use crate::storage::{Algorithm, Encryption, JournalOptions, recover};
 
-/// The rest of a server: it notes who listens, and which requests were answered.
+/// A message bus that records subscriptions and responses.
 #[derive(Default)]
 struct World {
     subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
@@ -114,7 +114,7 @@ impl Process {
         let mut recovery = Recovery::new(Arc::new(options), Arc::clone(accounts), seed, ring.now());
         let mut options = JournalOptions::new(PathBuf::from("journal"), seed);
         options.segment_bytes = segment_bytes;
-        // Whatever was written with the other one must be read, and moves.
+        // Vary the cipher, so that restarts exercise re-encryption.
         let algorithm = [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm]
             [usize::from(seed.is_multiple_of(2))];
         options.encryption = Some(Encryption { algorithm, key: "key".into(), previous: None });
@@ -133,7 +133,7 @@ impl Process {
         process
     }
 
-    /// Takes turns until everything is on disk.
+    /// Runs until everything is durable.
     pub(crate) fn write_all(&mut self, sim: &SimWorld) {
         while !self.jetstream.is_durable() {
             self.end_turn();
@@ -146,17 +146,17 @@ impl Process {
         self.world.unheard
     }
 
-    /// Hands a message to the subscription that wants it, if there is one.
+    /// Delivers a message to the first matching subscription.
     pub(crate) fn send(&mut self, subject: &str, body: &str, turn: usize) {
         self.send_with(subject.as_bytes(), "", body, turn);
     }
 
-    /// The same with a block of headers.
+    /// Like [`send`](Self::send), with a header block.
     pub(crate) fn send_with(&mut self, subject: &[u8], headers: &str, body: &str, turn: usize) {
         let wants = |filter: &[u8]| crate::base::subject::matches(filter, subject);
         let all = self.world.subscriptions.iter().flatten();
         let Some((_, id)) = all.clone().find(|(filter, _)| wants(filter)) else { return };
-        // Messages of a consumer are not waited for.
+        // Deliveries do not count as responses.
         let is_pull = subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.");
         let answer = if is_pull { "pull" } else { "answer" };
         let reply = format!("in.{answer}.{}", self.changes.len());
@@ -177,7 +177,7 @@ impl Process {
         self.changes.push((written(self) > before).then_some(turn));
     }
 
-    /// The last turn of which a change was answered.
+    /// The last turn with an acknowledged change.
     fn answered(&self) -> usize {
         let turns = self.world.answers.iter().filter_map(|number| self.changes[*number]);
         turns.max().unwrap_or(0)
@@ -199,7 +199,7 @@ impl Process {
         }
     }
 
-    /// The payload of a message, for which the disk may have to be waited for.
+    /// Reads a payload, waiting for the disk if necessary.
     fn payload(&mut self, place: usize, seq: u64) -> String {
         for _ in 0..10_000 {
             let JetStream { streams, core, .. } = &mut self.jetstream;
@@ -243,7 +243,7 @@ impl Process {
     }
 }
 
-/// Does something that clients ask for.
+/// Sends a random request.
 fn ask(process: &mut Process, luck: &mut Rng, number: usize) {
     let name = ["A", "B", "C"][luck.below(3)];
     let subject = format!("{name}.{}", luck.below(5));
@@ -273,12 +273,12 @@ fn ask(process: &mut Process, luck: &mut Rng, number: usize) {
     process.send(&call, &body, number);
 }
 
-/// How many seeds are played; `JETSTREAM_SEEDS=5000` asks for more.
+/// The number of seeds; override with `JETSTREAM_SEEDS`.
 fn seeds() -> u64 {
     std::env::var("JETSTREAM_SEEDS").map_or(40, |seeds| seeds.parse().expect("a number"))
 }
 
-/// Plays a scene with each of the seeds, and names the one that fails.
+/// Runs a scenario with each seed and reports the one that fails.
 pub(crate) fn play(seeds: u64, scene: fn(u64)) {
     for seed in 0..seeds {
         let played = std::panic::catch_unwind(|| scene(seed));
@@ -287,7 +287,7 @@ pub(crate) fn play(seeds: u64, scene: fn(u64)) {
 }
 
 #[test]
-fn what_was_answered_is_there_after_any_crash() {
+fn acknowledged_changes_survive_any_crash() {
     play(seeds(), live_and_die);
 }
 
@@ -334,7 +334,7 @@ fn live_and_die(seed: u64) {
 }
 
 #[test]
-fn streams_are_there_again_when_their_account_comes_after_the_start() {
+fn recovered_streams_attach_to_an_account_that_is_added_later() {
     let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
     let mut process = Process::start(&sim);
     process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
@@ -353,7 +353,7 @@ fn streams_are_there_again_when_their_account_comes_after_the_start() {
 }
 
 #[test]
-fn clients_get_no_message_that_a_crash_takes_back() {
+fn uncommitted_messages_are_never_delivered() {
     let mut delivered = 0;
     for seed in 0..seeds() {
         let mut luck = Rng::new(seed).fork("deliveries");
@@ -385,7 +385,7 @@ fn clients_get_no_message_that_a_crash_takes_back() {
 }
 
 #[test]
-fn a_consumer_without_acknowledgements_goes_on_where_it_was() {
+fn a_consumer_without_acks_resumes_after_a_restart() {
     let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
     let mut process = Process::start(&sim);
     process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
@@ -409,7 +409,7 @@ fn a_consumer_without_acknowledgements_goes_on_where_it_was() {
 }
 
 #[test]
-fn a_request_gets_nothing_after_its_end() {
+fn an_expired_pull_request_receives_nothing() {
     let sim = SimWorld::with(SimOptions { seed: 1, ..SimOptions::default() });
     let mut process = Process::start(&sim);
     process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
@@ -422,7 +422,7 @@ fn a_request_gets_nothing_after_its_end() {
     ask(&mut process);
     sim.advance(Duration::from_micros(1900));
     process.end_turn();
-    // On disk it is only when the request is over.
+    // It becomes durable only after the request has expired.
     process.send("S", "x", 0);
     sim.advance(Duration::from_micros(101));
     process.end_turn();
@@ -434,9 +434,9 @@ fn a_request_gets_nothing_after_its_end() {
     assert_eq!(process.world.delivered, 1);
 }
 
-/// The messages are so long that they leave in several writes, and a crash may come between these.
+/// The batch is larger than a normal block, so a crash could tear it.
 #[test]
-fn a_batch_is_there_as_a_whole_or_not_at_all() {
+fn batches_are_atomic_across_crashes() {
     let mut found = BTreeMap::new();
     for seed in 0..seeds() {
         let mut luck = Rng::new(seed).fork("batches");
@@ -462,7 +462,7 @@ fn a_batch_is_there_as_a_whole_or_not_at_all() {
         } else {
             process.ring.power_off()
         }
-        // Later messages are not taken for the rest of a batch that was torn.
+        // Later messages must not complete a torn batch.
         let mut last = None;
         for _ in 0..3 {
             let mut process = Process::start_with(&sim, 8 << 20);

@@ -1,7 +1,7 @@
-//! Messages that a damaged journal has lost.
+//! Reports which messages were lost to journal corruption.
 //!
-//! A gap in the journal does not say what was there. The next message of each stream behind it does: sequences have no gaps
-//! when they are written.
+//! The contents of a gap are unknown, but each stream's next message reveals its missing range,
+//! because sequences are assigned consecutively.
 
 use std::collections::BTreeMap;
 
@@ -9,22 +9,22 @@ use slab::Slab;
 
 use crate::jetstream::stream::Stream;
 
-/// Streams that are named in the log; the others are counted.
+/// Losses logged individually. The rest are only counted.
 const NAMED_MAX: usize = 100;
 
-/// The findings of a start, by the numbers of streams.
+/// The losses found during recovery, by stream id.
 #[derive(Default)]
 pub(crate) struct Losses {
-    /// Records of any kind.
+    /// The number of lost records of any kind.
     records: u64,
-    /// The last sequences before a gap, of streams of which nothing newer was found yet.
+    /// The last sequence before the gap, for streams with no later record yet.
     open: BTreeMap<u32, u64>,
-    /// The first and the last message of each range.
+    /// The stream id and the first and last sequence of each lost range.
     ranges: Vec<(u32, u64, u64)>,
 }
 
 impl Losses {
-    /// Records are missing here; these are the streams before the gap.
+    /// Records a gap, given the state of the streams before it.
     pub(crate) fn begin(&mut self, records: u64, streams: &Slab<Stream>) {
         self.records += records;
         for (_, stream) in streams {
@@ -32,12 +32,12 @@ impl Losses {
         }
     }
 
-    /// Whether a stream is still looked at.
+    /// Whether the stream's loss is still undetermined.
     pub(crate) fn is_open(&self, stream: u32) -> bool {
         self.open.contains_key(&stream)
     }
 
-    /// A record brought a stream to this sequence, as a message or without one.
+    /// Records that a message or a skip advanced the stream to `last_seq`.
     pub(crate) fn note(&mut self, stream: u32, last_seq: u64, is_message: bool) {
         let Some(before) = self.open.get(&stream).copied().filter(|it| *it < last_seq) else {
             return;
@@ -48,7 +48,7 @@ impl Losses {
         }
     }
 
-    /// Writes everything to the log.
+    /// Logs the losses.
     pub(crate) fn log(&self, streams: &Slab<Stream>) {
         if self.records == 0 {
             return;

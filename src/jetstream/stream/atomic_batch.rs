@@ -1,10 +1,10 @@
-//! Atomic batches: messages that come into a stream together or not at all.
+//! Atomic batch publish: either all messages of a batch are stored, or none.
 //!
-//! A batch waits in memory until its last message has come. Then each is checked against the stream as it would be with
-//! those before it, and all are stored at once. The journal writes them in one block, so that also a crash leaves all or none.
+//! A batch is staged in memory until it commits. Each message is then validated as if its
+//! predecessors were stored. The journal writes the batch as one block, so it is also atomic across
+//! a crash.
 //!
-//! Bounds: the messages and bytes of a batch, the batches of a stream, batches and bytes of an account, and how long one may
-//! be silent.
+//! Batches are limited in size, in idle time, and in number per stream and per account.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,19 +26,19 @@ use crate::jetstream::quotas::{Permit, Resource};
 use crate::routing::router::Delivered;
 use crate::storage::Place;
 
-/// Messages of a batch.
+/// Messages per batch.
 const MESSAGES_MAX: u64 = 1000;
-/// Bytes of a batch: the journal writes it in one piece.
+/// Bytes per batch. It must fit one journal block.
 const BATCH_BYTES_MAX: usize = 7 << 20;
-/// Bytes that a record has beside its message, and a bit more.
+/// An upper bound on the per-record overhead, in bytes.
 const RECORD: u64 = 100;
-/// Open batches of a stream.
+/// Open batches per stream.
 const OF_STREAM_MAX: usize = 50;
 /// How long a batch waits for its next message.
 const PATIENCE: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
 
-/// The batches of a stream that are not whole yet, by their ids.
+/// A stream's uncommitted batches, by id.
 #[derive(Debug, Default)]
 pub(crate) struct Batches {
     open: BTreeMap<Box<[u8]>, Batch>,
@@ -50,7 +50,7 @@ struct Batch {
     memory: Permit,
     messages: Vec<Staged>,
     bytes: usize,
-    /// When its last message came.
+    /// When its latest message arrived.
     heard: u64,
 }
 
@@ -61,7 +61,7 @@ struct Staged {
     body: Box<[u8]>,
 }
 
-/// A message that may be stored with the rest of its batch.
+/// A staged message that passed validation.
 struct Checked {
     message: Staged,
     expires: u64,
@@ -69,38 +69,38 @@ struct Checked {
     effects: Effects,
 }
 
-/// The part that a message plays in its batch.
+/// The batch headers of one message.
 struct Part {
     seq: u64,
-    /// Messages of the batch up to here.
+    /// The batch size so far, excluding an end-of-batch marker.
     size: u64,
     end: End,
 }
 
-/// Whether a batch ends.
+/// The value of `Nats-Batch-Commit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum End {
     None,
-    /// With this message.
+    /// `1`: commit, including this message.
     Here,
-    /// With the one before: this one only says so.
+    /// `eob`: commit without storing this message.
     Behind,
-    /// It says so in a way that no server knows.
+    /// Any other value.
     Unknown,
 }
 
-/// Why a batch is over, and how those who listen are told.
+/// The error that aborts a batch, and the reason for the advisory, if one is due.
 type Failure = (ApiError, Option<&'static str>);
 
-/// All messages of a batch are stored.
+/// A committed batch.
 struct Committed {
-    /// The last message's.
+    /// The stream sequence of its last message.
     seq: u64,
     count: usize,
     id: Box<[u8]>,
 }
 
-/// A batch so far, while it is checked.
+/// The cumulative effect of the messages validated so far.
 #[derive(Default)]
 struct Draft {
     /// Messages by subject.
@@ -109,7 +109,7 @@ struct Draft {
     counts: BTreeMap<Box<[u8]>, Count>,
     messages: u64,
     bytes: u64,
-    /// Older messages whose place these take.
+    /// Stored messages that the batch rolls up.
     replaced: u64,
 }
 
@@ -121,7 +121,7 @@ struct Abandoned<'a> {
 }
 
 impl Batches {
-    /// When the next one has been silent for too long.
+    /// When the next batch times out.
     pub(crate) fn deadline(&self) -> u64 {
         let ends = self.open.values().map(|batch| batch.heard.saturating_add(PATIENCE));
         ends.min().unwrap_or(u64::MAX)
@@ -129,7 +129,7 @@ impl Batches {
 }
 
 impl Stream {
-    /// Takes a message of a batch, and answers its publisher: nothing but "it came" until the last one.
+    /// Stages a message. The response is empty until the batch commits or fails.
     pub(crate) fn stage(&mut self, core: &mut Core, out: &mut dyn Outside, mut message: Delivered) {
         let reply = message.reply.take().filter(|_| !self.config.no_ack);
         let outcome = self.stage_one(core, out, message);
@@ -185,7 +185,7 @@ impl Stream {
         Ok(Some(Committed { seq, count, id }))
     }
 
-    /// Refuses what could not be stored anyway.
+    /// Rejects early a message that could never be stored.
     pub(crate) fn check_staged(
         &self,
         core: &Core,
@@ -203,7 +203,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Sees to it that the batch is there: it begins with its first message.
+    /// Opens the batch if this is its first message.
     fn open_batch(&mut self, core: &mut Core, id: &[u8], part: &Part) -> Result<(), ApiError> {
         let open = &mut self.batches.open;
         if !open.contains_key(id) {
@@ -226,7 +226,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Refuses a message that does not go on with its batch, which is over then.
+    /// Checks that a message continues its batch. A failure aborts the batch.
     fn check_part(&self, id: &[u8], part: &Part, headers: &[u8]) -> Result<(), Failure> {
         let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
         if part.end == End::Unknown {
@@ -256,7 +256,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends the batches whose publishers are silent.
+    /// Abandons idle batches.
     pub(crate) fn expire_batches(&mut self, core: &mut Core, out: &mut dyn Outside) {
         let is_over = |batch: &Batch| batch.heard.saturating_add(PATIENCE) <= core.now;
         let over = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
@@ -281,7 +281,7 @@ impl Stream {
         core.advise(out, self.account, (&subject, "advisory.v1.stream_batch_abandoned"), &news);
     }
 
-    /// Stores the messages of a batch if all of them can be. Returns the last one's sequence.
+    /// Validates and stores a whole batch. Returns the last sequence.
     fn commit(
         &mut self,
         core: &mut Core,
@@ -305,7 +305,7 @@ impl Stream {
         }
         let mut admission =
             self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
-        // The journal writes down in the same block what goes.
+        // The tombstones of rolled-up messages go into the same block.
         self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD)?;
         if let Some(journal) = &mut core.journal {
             journal.keep_together(true);
@@ -324,7 +324,7 @@ impl Stream {
         Ok(self.messages.last_seq)
     }
 
-    /// Refuses a message that may not follow on those before it. Returns it as it is stored.
+    /// Validates a message against the stream and its predecessors. Returns its stored form.
     fn check_in_batch(
         &self,
         core: &Core,
@@ -372,7 +372,7 @@ impl Stream {
         Ok(Checked { message, expires, is_marker, effects })
     }
 
-    /// Looks at the conditions on sequences. A subject to which the batch itself writes cannot be a condition.
+    /// Checks the expected sequences. They may not refer to a subject that the batch has written.
     fn check_order(
         &self,
         draft: &Draft,
@@ -387,7 +387,7 @@ impl Stream {
         if wishes.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
     }
 
-    /// Refuses a batch that is too much, where old messages do not make room.
+    /// Enforces the stream limits under `discard: new`.
     fn check_room_of(&self, draft: &Draft, subject: &[u8], rolls_up: bool) -> Result<(), ApiError> {
         let config = &self.config;
         if config.discard == Discard::Old {
@@ -444,7 +444,7 @@ mod tests {
 
     use crate::jetstream::store::crash_tests::Process;
 
-    /// A server with a stream, and a way to send it a batch of one message.
+    /// Starts a server with a stream that allows atomic batches.
     fn start(sim: &SimWorld) -> Process {
         let mut process = Process::start(sim);
         let config =
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_with_an_id_waits_for_room_like_any_message() {
+    fn batches_count_against_the_message_id_quota() {
         let mut process = start(&SimWorld::with(SimOptions::default()));
         let (account, ids) = (process.jetstream.streams[0].account, super::Resource::MessageIds);
         let _all = process.jetstream.core.quotas.charge(account, ids, ids.limit());

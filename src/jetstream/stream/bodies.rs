@@ -1,11 +1,11 @@
-//! Bodies of messages: in memory for streams in memory, in the journal for streams in files.
+//! Reading message bodies, from memory or from the journal.
 //!
-//! A body that the disk has to bring is asked for, and its reader goes on when it is there. Nothing else waits.
+//! On a cache miss the reader is parked until the disk read completes. Nothing else blocks.
 //!
-//! Invariant: no client reads a message of a stream in files before it is on disk. After a crash another message could have
-//! its sequence, and a consumer that goes on behind it would miss that one.
+//! Invariant: clients never see an uncommitted message. After a crash its sequence could be
+//! reassigned, and a consumer that had passed it would miss the new message.
 //!
-//! Bound: the bytes of each account's waiting requests.
+//! Parked requests count against a per-account quota.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,22 +20,22 @@ use crate::jetstream::store::records;
 use crate::routing::router::Delivered;
 use crate::storage::{Fetched, Position};
 
-/// A reader that waits for the disk.
+/// A reader blocked on disk I/O.
 pub(crate) enum Reader {
-    /// A consumer, by the places of its stream and its own.
+    /// A consumer, by stream slot and consumer slot.
     Consumer(u32, u32),
     Job(Job),
-    /// A request that is handled once more.
+    /// A request to retry.
     Request(Box<Delivered>),
-    /// A direct read that has sent some of its messages.
+    /// A partly completed direct get.
     Direct(Box<Reading>),
 }
 
-/// Readers by the records that they wait for.
+/// Parked readers, by the record that they need.
 #[derive(Default)]
 pub(crate) struct Readers {
     waiting: BTreeMap<Position, Vec<Waiting>>,
-    /// The same for records that are still being written.
+    /// Readers of records that are not committed yet.
     early: BTreeMap<Position, Vec<Waiting>>,
     /// Readers whose records are available, and that did not fit into their turn.
     ready: VecDeque<Waiting>,
@@ -58,7 +58,7 @@ struct Waiting {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Found<'a> {
     pub(crate) stored: &'a Stored,
-    /// Headers, payload, and a line end.
+    /// Headers, payload and CR LF.
     pub(crate) body: &'a [u8],
 }
 
@@ -72,13 +72,13 @@ impl<'a> Found<'a> {
     }
 }
 
-/// Whether a body was read.
+/// The outcome of reading a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Read {
     Here,
-    /// The disk brings it.
+    /// Retry after disk I/O.
     Later,
-    /// It is lost. The journal has told so.
+    /// The record is corrupt or lost. The journal has logged it.
     Damaged,
 }
 
@@ -89,17 +89,17 @@ const REQUEST_BYTES_MIN: usize = 4096;
 const COPIED_BYTES_A_VISIT: usize = 512;
 
 impl Core {
-    /// Reads a message for a client: `body` has its body then.
+    /// Reads a committed message into `self.body`.
     pub(crate) fn read_body(&mut self, messages: &Messages, found: (u64, &Stored)) -> Read {
         if self.is_written(found.1) { self.read_early(messages, found) } else { Read::Later }
     }
 
-    /// Whether a crash leaves a message where it is.
+    /// Whether the message would survive a crash.
     fn is_written(&self, stored: &Stored) -> bool {
         self.journal.as_ref().is_none_or(|journal| stored.place.at <= journal.safe())
     }
 
-    /// Reads a message that may not be on disk yet.
+    /// Reads a message into `self.body`, even if it is not committed yet.
     pub(crate) fn read_early(
         &mut self,
         messages: &Messages,
@@ -126,7 +126,7 @@ impl Core {
         }
     }
 
-    /// Has a reader go on when the disk has brought a message, or has taken it.
+    /// Parks a reader until the message is committed or loaded.
     pub(crate) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
         let request = match &reader {
             Reader::Request(message) => Some((message.account, message.memory_size())),
@@ -149,7 +149,7 @@ impl Core {
 }
 
 impl JetStream {
-    /// Lets readers go on whose messages are there.
+    /// Resumes the readers whose records are now available.
     pub(crate) fn wake_readers(&mut self, out: &mut dyn Outside) {
         let Some(journal) = &mut self.core.journal else { return };
         let ready = &mut self.core.readers.ready;

@@ -1,6 +1,6 @@
-//! Chunks of a stream's index: messages whose sequences differ in the last byte only.
+//! The sequence index of a stream, in chunks of up to 256 consecutive sequences.
 //!
-//! Nearly all messages come behind the others, so the newest chunk is at hand, and the others are looked up.
+//! Nearly all inserts are appends, so the newest chunk is kept outside the map.
 //!
 //! Invariants: the newest chunk has a higher number than all others, and none of those is empty.
 
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::storage::Position;
 
-/// See the module's documentation. A chunk's number is the sequence without its last byte.
+/// Chunks by number, which is `seq >> 8`.
 #[derive(Debug, Default)]
 pub(crate) struct Chunks {
     others: BTreeMap<u64, Chunk>,
@@ -16,11 +16,11 @@ pub(crate) struct Chunks {
     newest_number: u64,
 }
 
-/// A chunk, in order.
+/// Index entries in sequence order.
 #[derive(Debug, Default)]
 pub(crate) struct Chunk {
     pub(crate) entries: VecDeque<Entry>,
-    /// The bodies of messages that are written down nowhere.
+    /// The bodies, for streams that are not in the journal.
     pub(crate) bodies: VecDeque<Box<[u8]>>,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Entry {
     pub(crate) body_len: u32,
     pub(crate) subject: u32,
     pub(crate) header_len: u16,
-    /// The last byte of the sequence.
+    /// The low byte of the sequence.
     pub(crate) low: u8,
     pub(crate) is_marker: bool,
 }
@@ -54,7 +54,7 @@ impl Chunks {
         }
     }
 
-    /// The chunk to which a message is added.
+    /// Returns the chunk with this number, creating it if necessary.
     pub(crate) fn get_or_insert(&mut self, number: u64) -> &mut Chunk {
         if number < self.newest_number {
             return self.others.entry(number).or_default();
@@ -69,7 +69,7 @@ impl Chunks {
         &mut self.newest
     }
 
-    /// Gives up the memory of a chunk that has become empty.
+    /// Frees an empty chunk.
     pub(crate) fn remove(&mut self, number: u64) {
         if number == self.newest_number {
             self.newest = Chunk::default();
@@ -78,7 +78,7 @@ impl Chunks {
         }
     }
 
-    /// Takes the oldest chunk out.
+    /// Removes the oldest chunk.
     pub(crate) fn pop_first(&mut self) -> Option<Chunk> {
         let first = self.others.pop_first().map(|(_, chunk)| chunk);
         first.or_else(|| Some(std::mem::take(&mut self.newest)).filter(|it| !it.entries.is_empty()))
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunks_are_in_order_however_they_come_and_go() {
+    fn chunks_stay_ordered_under_random_inserts_and_removals() {
         let entry = Entry {
             time: 0,
             at: Position(0),

@@ -1,7 +1,7 @@
-//! The configuration of a stream: fields, defaults, and what may stand together.
+//! Stream configuration: fields, defaults and validation.
 //!
-//! Fields come in the order in which the peer writes them. A configuration that was
-//! [checked](StreamConfig::check) holds its defaults, so that equal wishes are equal.
+//! Fields are serialized in nats-server's order. [Validation](StreamConfig::check) fills in the
+//! defaults, so that equivalent configurations compare equal.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::jetstream::json::is_default;
 use crate::jetstream::mirror::config::{Lookup, Source};
 use crate::proto::info::{API_LEVEL, COMPATIBLE_VERSION};
 
-/// Which messages a stream keeps.
+/// The retention policy.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Retention {
@@ -25,7 +25,7 @@ pub(crate) enum Retention {
     WorkQueue,
 }
 
-/// The messages that make room when a stream is full.
+/// Whether a full stream drops old messages or rejects new ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Discard {
@@ -34,7 +34,7 @@ pub(crate) enum Discard {
     New,
 }
 
-/// Where messages lie.
+/// The storage type.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Storage {
@@ -97,7 +97,7 @@ pub(crate) struct ConsumerLimits {
     pub(crate) max_ack_pending: i64,
 }
 
-/// See the module's documentation.
+/// A stream's configuration in its API form. Durations are in nanoseconds.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[expect(clippy::struct_excessive_bools, reason = "the fields are those of the protocol")]
@@ -160,10 +160,10 @@ pub(crate) struct StreamConfig {
     pub(crate) metadata: BTreeMap<String, String>,
 }
 
-/// The level of the interface that this server has: what came with it is there.
+/// The JetStream API level that this server supports.
 pub(crate) const LEVEL: u64 = API_LEVEL;
 
-/// Least length of an age and of the window for duplicates.
+/// The minimum `max_age` and `duplicate_window`.
 const SHORTEST: i64 = 100_000_000;
 const DUPLICATE_WINDOW: i64 = 120_000_000_000;
 const SECOND: i64 = 1_000_000_000;
@@ -172,8 +172,8 @@ const METADATA_BYTES_MAX: usize = 128 << 10;
 const REQUIRED_LEVEL: &str = "_nats.req.level";
 
 impl StreamConfig {
-    /// Fills in the defaults and refuses what does not fit together; `pedantic` refuses also what would
-    /// be put right. `find` knows the account's other streams.
+    /// Applies defaults and validates. `pedantic` rejects values that would otherwise be corrected.
+    /// `find` looks up the account's other streams.
     pub(crate) fn check(mut self, pedantic: bool, find: Lookup<'_>) -> Result<Self, ApiError> {
         self.check_names()?;
         self.check_limits(pedantic)?;
@@ -349,7 +349,7 @@ impl StreamConfig {
         })
     }
 
-    /// Refuses what may not change in a stream that is there.
+    /// Rejects changes to immutable fields, and applies the implications of sealing.
     pub(crate) fn check_update(&mut self, before: &Self) -> Result<(), ApiError> {
         let queues = |config: &Self| config.retention == Retention::WorkQueue;
         let text = if self.storage != before.storage {
@@ -383,12 +383,12 @@ impl StreamConfig {
         Err(ApiError::config(text))
     }
 
-    /// The bytes that the stream may fill, and that others cannot have; none are kept for one without a limit.
+    /// The bytes reserved by `max_bytes`; 0 for an unlimited stream.
     pub(crate) fn reserved(&self) -> u64 {
         u64::try_from(self.max_bytes).unwrap_or(0)
     }
 
-    /// Returns the configuration that clients are shown: with what this server is.
+    /// The configuration as reported to clients, with the server's version metadata.
     pub(crate) fn shown(&self) -> Self {
         let mut shown = self.clone();
         add_dynamic(&mut shown.metadata);
@@ -396,18 +396,18 @@ impl StreamConfig {
     }
 }
 
-/// Takes out what a server adds to the user's metadata.
+/// Removes the server-managed metadata keys.
 pub(crate) fn strip_metadata(metadata: &mut BTreeMap<String, String>) {
     metadata.retain(|key, _| !matches!(&**key, "_nats.ver" | "_nats.level" | REQUIRED_LEVEL));
 }
 
-/// Adds to metadata what this server is.
+/// Adds the server's version and API level.
 pub(crate) fn add_dynamic(metadata: &mut BTreeMap<String, String>) {
     metadata.insert("_nats.ver".into(), COMPATIBLE_VERSION.into());
     metadata.insert("_nats.level".into(), LEVEL.to_string());
 }
 
-/// Notes the level that an asset needs.
+/// Records the API level that a stream or consumer requires.
 pub(crate) fn require_level(metadata: &mut BTreeMap<String, String>, level: u64) {
     strip_metadata(metadata);
     metadata.insert(REQUIRED_LEVEL.into(), level.to_string());
@@ -417,7 +417,7 @@ pub(crate) fn metadata_len(metadata: &BTreeMap<String, String>) -> usize {
     metadata.iter().map(|(key, value)| key.len() + value.len()).sum()
 }
 
-/// Whether a stream or consumer may be called that.
+/// Whether `name` is a valid stream or consumer name.
 pub(crate) fn is_name(name: &str) -> bool {
     has_name_syntax(name) && name.len() <= NAME_MAX
 }
@@ -435,7 +435,7 @@ pub(crate) fn pedantic_error(text: &str) -> ApiError {
     ApiError::new(400, 10157, format!("pedantic mode: {text}"))
 }
 
-/// A limit of 0 or less is none, which is written as -1.
+/// Normalizes a limit of 0 or less to -1, which means unlimited.
 pub(crate) fn unlimited(name: &str, limit: &mut i64, pedantic: bool) -> Result<(), ApiError> {
     if *limit < -1 && pedantic {
         return Err(pedantic_error(&format!("{name} must be set to -1")));
@@ -446,7 +446,7 @@ pub(crate) fn unlimited(name: &str, limit: &mut i64, pedantic: bool) -> Result<(
     Ok(())
 }
 
-/// Why a stream of that subject may not answer publishers, if it may not.
+/// The error text if capturing `filter` requires `no_ack`.
 fn needs_no_ack(filter: &str) -> Option<&'static str> {
     let overlaps = |other: &[u8]| subject::overlap(filter.as_bytes(), other);
     let is_below = |prefix: &str| filter.starts_with(prefix);

@@ -1,9 +1,9 @@
-//! Counters: streams whose messages add to a number, one for each subject.
+//! Counter streams, which keep one arbitrary-precision counter per subject.
 //!
-//! A publisher sends how much to add, and the sum is stored. The sums of all messages that are there stay in memory: so the
-//! last one is known also when the message behind it is removed.
+//! A publisher sends an increment and the stream stores the total. The total of every stored
+//! message stays in memory, so the current value is known even after the newest one is deleted.
 //!
-//! A counter that copies from others keeps the last sum of each, and adds what that has grown by.
+//! A counter with sources tracks the last total of each source and adds the difference.
 
 use std::collections::BTreeMap;
 
@@ -28,10 +28,10 @@ const NUMBER_LEN_MAX: usize = 1024;
 /// Sums by sequence.
 pub(crate) type Counters = BTreeMap<u64, Count>;
 
-/// The last sums of other counters, by stream and subject.
+/// The last totals of source counters, by stream and subject.
 type Sources = BTreeMap<String, BTreeMap<String, String>>;
 
-/// A counter as one message left it.
+/// The state of a counter after one message.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Count {
     sum: BigInt,
@@ -47,7 +47,7 @@ struct Payload {
 }
 
 impl Count {
-    /// Reads the state that a stored message tells; none if it is not a counter's.
+    /// Decodes a stored message; `None` if it is not a valid counter message.
     fn of(wishes: &Wishes<'_>, payload: &[u8]) -> Option<Self> {
         let sources = wishes.counter_sources.map(serde_json::from_slice).transpose().ok()?;
         Some(Self {
@@ -56,7 +56,7 @@ impl Count {
         })
     }
 
-    /// The sum, as publishers are told it.
+    /// The total in decimal, as returned in the PubAck.
     pub(crate) fn text(&self) -> String {
         self.sum.to_string()
     }
@@ -78,7 +78,7 @@ fn parse_integer(text: &[u8]) -> Option<BigInt> {
     is_valid.then(|| BigInt::parse_bytes(text, 10)).flatten()
 }
 
-/// Reads a sum; one that is not there, or is no number, counts as nothing.
+/// Decodes a total. A missing or non-numeric value counts as 0.
 fn read_sum(payload: &[u8]) -> Option<BigInt> {
     let payload: Payload = serde_json::from_slice(payload).ok()?;
     let text = payload.val.as_bytes();
@@ -86,7 +86,7 @@ fn read_sum(payload: &[u8]) -> Option<BigInt> {
 }
 
 impl Stream {
-    /// Refuses a publisher's increment that this stream cannot take, or not like this.
+    /// Validates `Nats-Incr` and rejects the headers that conflict with it.
     pub(crate) fn check_increment(
         &self,
         wishes: &Wishes<'_>,
@@ -114,14 +114,14 @@ impl Stream {
         }
     }
 
-    /// The state of a subject's counter; none before its first message.
+    /// The current state of a subject's counter; `None` before its first message.
     fn last_count(&self, subject: &[u8]) -> Result<Option<&Count>, ApiError> {
         let last = self.messages.of_subject(subject).map(Sequences::last);
         last.map(|seq| self.counters.get(&seq).ok_or(COUNTER_BROKEN)).transpose()
     }
 
-    /// Adds to a subject's counter; `before` is its state if messages that are not stored yet
-    /// have changed it. Returns the message to store.
+    /// Applies an increment and returns the message to store. `before` overrides the stored state
+    /// within an atomic batch.
     pub(crate) fn count(
         &self,
         wishes: &Wishes<'_>,
@@ -158,7 +158,7 @@ impl Stream {
         Ok(Finished { header_len, body: block.into(), count: Some(count) })
     }
 
-    /// Keeps the state that a message leaves.
+    /// Indexes the counter state of a stored message.
     pub(crate) fn note_count(&mut self, seq: u64, message: &Incoming<'_>) {
         let is_known = !self.config.name.is_empty();
         if is_known && !self.config.allow_msg_counter {
@@ -167,14 +167,14 @@ impl Stream {
         let body = &message.body[..message.body.len() - 2];
         let (headers, payload) = body.split_at(message.header_len as usize);
         let wishes = Wishes::of(headers);
-        // At a start the configuration may be found behind the messages. All those of counters say what they add.
+        // Replay can reach messages before the configuration. Counter messages have `Nats-Incr`.
         if is_known || wishes.increment.is_some() {
             self.counters.extend(Count::of(&wishes, payload).map(|count| (seq, count)));
         }
     }
 }
 
-/// Notes the new sum of another counter, and returns the one before.
+/// Records a source's new total and returns its previous one.
 fn note_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
     let header = String::from_utf8_lossy(header);
     let mut fields = header.split(' ');
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_start_keeps_sums_of_counters_only() {
+    fn recovery_keeps_totals_only_for_counter_streams() {
         let core = &mut Process::start(&SimWorld::with(SimOptions::default())).jetstream.core;
         let mut stream = Stream::new(core, 0, AccountId::GLOBAL, StreamConfig::default());
         for (seq, headers) in [(1, ""), (2, "NATS/1.0\r\nNats-Incr: 5\r\n\r\n")] {

@@ -1,10 +1,10 @@
-//! Times that a pattern of six fields names: second, minute, hour, day of the month, month, day of the week.
+//! Six-field cron expressions: second, minute, hour, day of month, month and day of week.
 
 use jiff::civil::{Date, DateTime};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ToSpan};
 
-/// See the module's documentation.
+/// A parsed expression and its time zone.
 #[derive(Clone, Debug)]
 pub(crate) struct Cron {
     second: Field,
@@ -16,17 +16,17 @@ pub(crate) struct Cron {
     zone: TimeZone,
 }
 
-/// The numbers that a field allows, as bits.
+/// The values that a field matches, as a bit set.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Field {
     bits: u64,
-    /// It allows all of them by a star.
+    /// The field is an unrestricted `*` or `?`.
     is_open: bool,
 }
 
-/// Days in which a pattern must name one; else it is refused.
+/// The search horizon. An expression without a match in this many days is rejected.
 const DAYS_MAX: usize = 5 * 366;
-/// How often clocks may be changed before that.
+/// Time zone transitions to search across.
 const CHANGES_MAX: usize = 32;
 
 const MONTHS: [&str; 12] =
@@ -56,12 +56,12 @@ impl Cron {
         })
     }
 
-    /// The first time behind `after`, in nanoseconds; none if that is too far away.
+    /// The first match after `after`, in nanoseconds; `None` if it is beyond the horizon.
     pub(crate) fn next(&self, after: u64) -> Option<u64> {
         let after = Timestamp::from_second(i64::try_from(after / 1_000_000_000).ok()?).ok()?;
         let mut from = after.checked_add(1.second()).ok()?;
         for _ in 0..CHANGES_MAX {
-            // Until clocks are changed, each time comes once. Behind that some come again, and others never.
+            // Search one UTC offset at a time, since a DST transition skips or repeats local times.
             let offset = self.zone.to_offset(from);
             let next = offset.to_timestamp(self.time_from(offset.to_datetime(from))?).ok()?;
             let change = self.zone.following(from).next().map(|change| change.timestamp());
@@ -73,7 +73,7 @@ impl Cron {
         None
     }
 
-    /// The first time that is not before `from`, by a clock that is never changed.
+    /// The first matching civil time at or after `from`.
     fn time_from(&self, from: DateTime) -> Option<DateTime> {
         let mut day = from.date();
         for _ in 0..DAYS_MAX {
@@ -91,13 +91,13 @@ impl Cron {
     fn is_day(&self, day: Date) -> bool {
         let in_month = self.day.has(day.day());
         let in_week = self.weekday.has(day.weekday().to_sunday_zero_offset());
-        // Days named in both ways are those of either.
+        // If both day fields are restricted, either may match.
         let is_both = self.day.is_open || self.weekday.is_open;
         let is_it = if is_both { in_month && in_week } else { in_month || in_week };
         self.month.has(day.month()) && is_it
     }
 
-    /// The first time of a day that is not before `from`.
+    /// The first match at or after `from` on the same day.
     fn time_of(&self, from: DateTime) -> Option<DateTime> {
         let (day, now) = (from.date(), from.time());
         for hour in self.hour.at_least(now.hour()) {
@@ -148,7 +148,7 @@ impl Field {
         self.bits & (1 << number) != 0
     }
 
-    /// The allowed numbers from this one on.
+    /// The matching values from `first` upwards.
     fn at_least(self, first: i8) -> impl Iterator<Item = i8> {
         (first..60).filter(move |number| self.has(*number))
     }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_name_times() {
+    fn expressions_yield_their_next_match() {
         let check = |pattern: &str, zone: &str, expected: &str| {
             let found = next(pattern, zone, "2026-12-18T17:30:15.5Z");
             assert_eq!(found.as_deref(), Some(expected), "{pattern} in {zone}");
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_are_changed_skip_a_time_or_have_it_twice() {
+    fn dst_transitions_skip_or_repeat_a_match() {
         let zone = "Europe/Berlin";
         let found = next("0 30 2 * * *", zone, "2026-03-28T12:00:00Z");
         assert_eq!(found.as_deref(), Some("2026-03-30T00:30:00Z"));
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn other_patterns_are_refused() {
+    fn invalid_expressions_are_rejected() {
         for pattern in [
             "",
             "* * * * *",

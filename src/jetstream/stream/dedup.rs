@@ -15,7 +15,7 @@ const EXPIRED_A_CALL: usize = 4096;
 /// Capacity that is not worth giving back.
 const CAPACITY_KEPT: usize = 64;
 
-/// See the module's documentation.
+/// The message ids within a stream's duplicate window.
 #[derive(Debug)]
 pub(crate) struct Ids {
     /// One random key for each half of a digest.

@@ -1,9 +1,10 @@
-//! Fast batches: many messages in a row, of which a publisher hears now and then how far they are stored.
+//! Fast batch publish: non-atomic batches with periodic, cumulative acknowledgements.
 //!
-//! Each message is stored by itself, as it comes. All that concerns the batch stands in the subject for answers:
-//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. How often there is an answer follows from the number of batches.
+//! Messages are stored as they arrive. The batch state is carried in the reply subject,
+//! `<inbox>.<id>.<flow>.<gap>.<sequence>.<operation>.$FI`. The ack interval shrinks as more batches
+//! are open.
 //!
-//! Bounds: the open batches of a stream and of the server, and how long one may be silent.
+//! Batches are limited in idle time, and in number per stream and per account.
 
 use std::collections::BTreeMap;
 
@@ -22,42 +23,42 @@ use crate::jetstream::quotas::{Permit, Resource};
 use crate::routing::router::Delivered;
 use crate::storage::Position;
 
-/// Open batches of a stream.
+/// Open batches per stream.
 const OF_STREAM_MAX: usize = 1000;
 /// How long a batch waits for its next message.
 const PATIENCE: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
-/// Messages for an answer, of all batches together.
+/// The ack interval in messages, divided among a stream's open batches.
 const FLOW_MAX: u64 = 500;
-/// The same where the publisher does not say.
+/// The ack interval if the publisher requests none.
 const FLOW_DEFAULT: u64 = 10;
-/// The end of the subject for answers.
+/// The suffix of a fast batch's reply subject.
 const SUFFIX: &[u8] = b".$FI";
 
-/// The fast batches of a stream, by their ids.
+/// A stream's open fast batches, by id.
 #[derive(Debug, Default)]
 pub(crate) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
-    /// No batch has been silent for too long before then.
+    /// No batch times out before this.
     check_at: Option<u64>,
 }
 
 #[derive(Debug, Default)]
 struct FastBatch {
     _slot: Option<Permit>,
-    /// The last message that came.
+    /// The last batch sequence received.
     last: u64,
-    /// The stream's sequence of the last one that was stored.
+    /// The stream sequence of the last message stored.
     stored: u64,
-    /// The last message of which the publisher was told.
+    /// The last batch sequence acknowledged.
     told: u64,
-    /// Messages until the next answer, and the most that the publisher wants.
+    /// The current ack interval, and the publisher's maximum.
     flow: u64,
     flow_max: u64,
-    /// It goes on when messages are missing.
+    /// Gap mode `ok`: missing messages do not end the batch.
     gaps_are_fine: bool,
     heard: u64,
-    /// All of it was stored before.
+    /// The batch consists of one duplicate message.
     is_old: bool,
 }
 
@@ -65,15 +66,15 @@ struct FastBatch {
 enum Operation {
     Start,
     Append,
-    /// This message is the last one.
+    /// Store this message and end the batch.
     Commit,
-    /// The one before was the last one.
+    /// End the batch without storing this message.
     End,
-    /// The publisher asks how far it is.
+    /// Request an acknowledgement.
     Ping,
 }
 
-/// The subject for answers, taken apart.
+/// A parsed reply subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Part<'a> {
     id: &'a [u8],
@@ -83,7 +84,7 @@ struct Part<'a> {
     operation: Operation,
 }
 
-/// News for the publisher, beside the answer to the last message.
+/// Flow messages sent to the publisher before the final PubAck.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 enum News<'a> {
@@ -127,19 +128,19 @@ impl<'a> Part<'a> {
 }
 
 impl FastBatches {
-    /// When the next one may have been silent for too long.
+    /// The earliest time at which a batch can time out.
     pub(crate) fn deadline(&self) -> u64 {
         self.check_at.unwrap_or(u64::MAX)
     }
 
-    /// Messages for an answer to each batch.
+    /// The maximum ack interval of each open batch.
     fn share(&self) -> u64 {
         (FLOW_MAX / self.open.len().max(1) as u64).max(1)
     }
 }
 
 impl FastBatch {
-    /// Notes that messages were stored. Returns what to tell the publisher, if it is time.
+    /// Returns an acknowledgement if one is due, and adapts the interval.
     fn progress(&mut self, share: u64) -> Option<News<'static>> {
         let steps = (self.last - self.told) / self.flow;
         if steps == 0 {
@@ -158,7 +159,7 @@ impl FastBatch {
 }
 
 impl Stream {
-    /// Takes a message of a fast batch.
+    /// Handles a message of a fast batch.
     pub(crate) fn ingest_fast(
         &mut self,
         core: &mut Core,
@@ -224,7 +225,7 @@ impl Stream {
         }
         let batch = FastBatch {
             _slot: slot,
-            // One of many begins slowly.
+            // Slow start when other batches are open.
             flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
             flow_max: part.flow,
             gaps_are_fine: part.gaps_are_fine,
@@ -236,7 +237,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Answers what needs no message to be stored. Returns whether there is one to store.
+    /// Handles gaps, pings and end markers. Returns whether the message should be stored.
     fn goes_on(
         &mut self,
         core: &mut Core,
@@ -279,7 +280,7 @@ impl Stream {
         true
     }
 
-    /// A message was stored, now or before.
+    /// Advances the batch after a message was stored or deduplicated.
     fn note_fast(
         &mut self,
         core: &mut Core,
@@ -291,7 +292,7 @@ impl Stream {
         let share = self.fast_batches.share();
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return };
         let is_last = part.operation == Operation::Commit;
-        // The peer has nothing better to say of a batch that begins and ends with an old message.
+        // nats-server reports a batch of one duplicate message as a duplicate.
         let is_old = accepted.is_duplicate && part.seq == 1 && !part.gaps_are_fine;
         if !accepted.is_duplicate || (is_old && is_last) {
             batch.stored = accepted.seq;
@@ -306,7 +307,7 @@ impl Stream {
         }
     }
 
-    /// A message was refused: the batch is over unless some may be missing.
+    /// Reports a rejected message, which ends the batch unless gaps are allowed.
     fn fail_fast(
         &mut self,
         core: &mut Core,
@@ -330,7 +331,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Ends a batch, and says what was stored of it.
+    /// Ends a batch and sends the final PubAck.
     fn commit_fast(&mut self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], id: &[u8]) {
         if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
@@ -349,13 +350,13 @@ impl Stream {
 
     fn answer_fast(&self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], text: &[u8]) {
         if !self.config.no_ack {
-            // It speaks of earlier messages as well, which may not be on disk yet.
+            // The response also covers earlier messages, which may not be durable yet.
             core.mark = Position(0);
             core.reply(out, self.account, reply, text);
         }
     }
 
-    /// Forgets batches whose publishers are silent.
+    /// Drops idle batches.
     pub(crate) fn expire_fast_batches(&mut self, core: &Core) {
         let batches = &mut self.fast_batches;
         if batches.deadline() > core.now {
@@ -372,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_subject_for_answers_says_all_of_a_batch() {
+    fn reply_subjects_are_parsed() {
         let parse = |text: &'static str| Part::parse(text.as_bytes());
         let part =
             Part { id: b"id", flow: 5, gaps_are_fine: true, seq: 1, operation: Operation::Start };

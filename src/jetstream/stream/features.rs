@@ -1,10 +1,10 @@
-//! Settings of streams that came with later levels of the interface, and what each goes with.
+//! Validation of the stream features that require a higher API level.
 
 use super::config::{Discard, PersistMode, Retention, Storage, StreamConfig};
 use crate::jetstream::error::ApiError;
 
 impl StreamConfig {
-    /// The level of the interface that the stream needs.
+    /// The API level that the stream requires.
     pub(crate) fn level(&self) -> u64 {
         if self.allow_batched {
             4

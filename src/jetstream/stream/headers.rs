@@ -1,11 +1,11 @@
-//! Requests that the headers of a message make of a stream.
+//! Parsing and writing of JetStream's message headers.
 
 use super::publish::{extend_headers, line};
 use crate::jetstream::core::SECOND;
 use crate::jetstream::error::{ApiError, TTL_INVALID};
 use crate::routing::router::Delivered;
 
-/// The values of the headers that concern a stream; of a header that comes twice the first.
+/// The headers that control how a message is stored. The first occurrence of each wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Wishes<'a> {
     pub(crate) msg_id: Option<&'a [u8]>,
@@ -27,16 +27,16 @@ pub(crate) struct Wishes<'a> {
     pub(crate) schedule_source: Option<&'a [u8]>,
     pub(crate) schedule_ttl: Option<&'a [u8]>,
     pub(crate) schedule_rollup: Option<&'a [u8]>,
-    /// The schedule that a message comes from, and when it is due again.
+    /// The schedule that produced the message, and its next firing time.
     pub(crate) scheduler: Option<&'a [u8]>,
     pub(crate) schedule_next: Option<&'a [u8]>,
     pub(crate) source: Option<&'a [u8]>,
-    /// The message says that its subject has ended, and does so for the last time.
+    /// Set on delete markers and KV purges, whose expiry produces no further marker.
     pub(crate) marker: Option<&'a [u8]>,
 }
 
 impl<'a> Wishes<'a> {
-    /// Reads a block of headers once.
+    /// Parses a header block in one pass.
     pub(crate) fn of(block: &'a [u8]) -> Self {
         let mut wishes = Self::default();
         for line in crate::proto::headers::lines(block) {
@@ -79,7 +79,7 @@ impl<'a> Wishes<'a> {
     }
 }
 
-/// Takes out the line that tells a service who asks: it says nothing of the message, and is not stored.
+/// Removes `Nats-Request-Info`, which service imports add and streams must not store.
 pub(crate) fn forget_asker(message: &mut Delivered) {
     const BEFORE: &[u8] = b"\r\nNats-Request-Info:";
     const EMPTY: &[u8] = b"NATS/1.0\r\n\r\n";
@@ -93,7 +93,7 @@ pub(crate) fn forget_asker(message: &mut Delivered) {
     message.body = [left, payload].concat().into();
 }
 
-/// Returns a message with one more line at the end of its headers.
+/// Appends a header to a message. Returns the new header length and body.
 pub(crate) fn with_line(
     body: &[u8],
     header_len: u32,
@@ -106,21 +106,21 @@ pub(crate) fn with_line(
     (header_len, out.into())
 }
 
-/// A number in a header; what cannot be read equals no sequence.
+/// Parses a decimal header value.
 pub(crate) fn number(text: &[u8]) -> Option<u64> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// How long a message lives.
+/// A per-message TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ttl {
-    /// As long as the stream lets it, but no age ends it.
+    /// Exempt from `max_age`. Other limits still apply.
     Never,
-    /// So many nanoseconds, in whole seconds.
+    /// Nanoseconds, truncated to whole seconds.
     Nanos(u64),
 }
 
-/// Reads a time to live: `never`, seconds, or a duration such as `1h30m`.
+/// Parses `never`, a number of seconds, or a duration such as `1h30m`.
 pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
     let text = std::str::from_utf8(text).map_err(|_| TTL_INVALID)?.trim();
     if text == "never" {
@@ -136,7 +136,7 @@ pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
     }
 }
 
-/// Reads a duration of one or several numbers with units, as nanoseconds.
+/// Parses a Go-style duration into nanoseconds.
 pub(crate) fn duration(text: &str) -> Option<u64> {
     let (mut rest, mut sum) = (text, 0.0_f64);
     if rest.is_empty() {
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn headers_are_read_by_exact_names_and_the_first_counts() {
+    fn header_names_are_case_sensitive_and_the_first_wins() {
         let block = b"NATS/1.0\r\nNats-Msg-Id:  a b \r\nNats-Msg-Id: c\r\nnats-ttl: 1\r\n\
                       Nats-Rollup:sub\r\n\r\n";
         let expected = Wishes { msg_id: Some(b"a b "), rollup: Some(b"sub"), ..Wishes::default() };
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn times_to_live_are_whole_seconds() {
+    fn ttls_are_whole_seconds() {
         let check = |text: &str, expected: Option<Ttl>| {
             assert_eq!(ttl(text.as_bytes()).ok(), expected, "{text}");
         };
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_stored_without_the_line_that_tells_who_asks() {
+    fn request_info_is_stripped_before_storing() {
         let check = |block: &str, expected: &str| {
             let mut message = Delivered {
                 subscription: 0,

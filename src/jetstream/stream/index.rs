@@ -1,11 +1,9 @@
-//! The messages of a stream, by sequence and by subject: an index of about 40 bytes for each.
+//! The in-memory index of a stream, by sequence and by subject, at about 40 bytes per message.
 //!
-//! Bodies of streams in files are in the journal, and are read from there. Those of streams in memory are here.
-//! Holes cost nothing. For each subject the sequences of its messages are kept in order, so that the
-//! first, the last, the next and the number of them are found without looking at messages.
+//! Bodies are in the journal, or here for memory streams. Gaps take no space. Each subject has a
+//! sorted list of sequences, so per-subject queries do not scan messages.
 //!
-//! Invariant: a sequence stands in the list of its subject exactly while its message is there, and no
-//! list is empty.
+//! Invariant: a subject's list holds exactly the sequences of its messages, and is never empty.
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
@@ -22,26 +20,26 @@ use super::sequences::Sequences;
 use crate::base::subject;
 use crate::storage::{Place, Position};
 
-/// A message as the index knows it.
+/// The metadata of a stored message.
 #[derive(Clone, Debug)]
 pub(crate) struct Stored {
-    /// When it was stored, in nanoseconds of the wall clock.
+    /// Nanoseconds since the Unix epoch.
     pub(crate) time: u64,
     pub(crate) subject: Rc<[u8]>,
-    /// How many bytes of the body are headers.
+    /// The length of the header block within the body.
     pub(crate) header_len: u32,
-    /// It says that another one has ended.
+    /// It is a subject delete marker.
     pub(crate) is_marker: bool,
-    /// Bytes of headers, payload, and a line end.
+    /// The length of headers, payload and CR LF.
     pub(crate) body_len: u32,
-    /// When its own time to live is over; 0 for never.
+    /// When its TTL expires: 0 without a TTL, [`NEVER`] for `Nats-TTL: never`.
     pub(crate) expires: u64,
-    /// Where it is written down; 0 for nowhere.
+    /// Its journal record; position 0 if it has none.
     pub(crate) place: Place,
 }
 
 impl Stored {
-    /// Returns the bytes that the message counts as, which are those that the peer would take for it.
+    /// The size counted against limits; see [`message_size`].
     pub(crate) fn size(&self, storage: Storage) -> u64 {
         let body_len = self.body_len as usize - 2;
         message_size(storage, self.subject.len(), self.header_len as usize, body_len)
@@ -55,14 +53,14 @@ pub(crate) struct Incoming<'a> {
     pub(crate) subject: &'a [u8],
     pub(crate) header_len: u32,
     pub(crate) expires: u64,
-    /// It says that another one has ended.
+    /// It is a subject delete marker.
     pub(crate) is_marker: bool,
-    /// Headers, payload, and a line end.
+    /// Headers, payload and CR LF.
     pub(crate) body: Body<'a>,
     pub(crate) place: Place,
 }
 
-/// A body that may be kept, or is read from elsewhere.
+/// A body that a memory stream can take over if it is owned.
 #[derive(Debug)]
 pub(crate) enum Body<'a> {
     Owned(Box<[u8]>),
@@ -80,7 +78,7 @@ impl std::ops::Deref for Body<'_> {
     }
 }
 
-/// Returns the bytes that a message with parts of these lengths counts as.
+/// The size counted against limits, including nats-server's per-message overhead.
 pub(crate) fn message_size(
     storage: Storage,
     subject_len: usize,
@@ -95,28 +93,28 @@ pub(crate) fn message_size(
     (subject_len + body_len + frame) as u64
 }
 
-/// See the module's documentation.
+/// The message index of one stream.
 #[derive(Debug, Default)]
 pub(crate) struct Messages {
     chunks: Chunks,
     len: u64,
     subjects: BTreeMap<Rc<[u8]>, Subject>,
-    /// The subjects by their numbers.
+    /// Interned subjects.
     names: Slab<Rc<[u8]>>,
-    /// The ends of messages that have one of their own.
+    /// TTL deadlines by sequence.
     ends: BTreeMap<u64, u64>,
     /// Every message below this sequence has `Nats-TTL: never`.
     aging_from: u64,
-    /// Older records of messages that were moved when the server ended. A start finds them as well.
+    /// Superseded records that an interrupted compaction left behind. Recovery still replays them.
     pub(crate) copies: BTreeMap<u64, Position>,
-    /// The last sequence that was given away.
+    /// The last sequence assigned.
     pub(crate) last_seq: u64,
-    /// The bytes that the messages count as.
+    /// The sum of [`message_size`] over all messages.
     pub(crate) bytes: u64,
     /// When the last message was stored.
     pub(crate) last_time: u64,
     storage: Storage,
-    /// Subjects that were looked at, of this stream and of others.
+    /// The turn's work counter, shared by all streams.
     pub(crate) visited: Rc<Cell<u64>>,
 }
 
@@ -126,13 +124,12 @@ struct Subject {
     seqs: Sequences,
 }
 
-/// Chunks, or subjects, that go in a turn where all do.
+/// Chunks or subjects freed per turn after a purge.
 const CHUNKS_A_TURN: usize = 16;
-/// Messages that are looked at one by one before subjects are.
+/// Messages scanned linearly before falling back to the subject index.
 const SCANNED_MAX: usize = 32;
 
-/// The place of a message in its chunk; for one that is not there, the place that it would have. Mostly none before it is
-/// missing.
+/// Binary search within a chunk, with fast paths for appends and for chunks without gaps.
 fn place_of(entries: &VecDeque<Entry>, low: u8) -> Result<usize, usize> {
     match entries.back() {
         Some(last) if last.low >= low => {}
@@ -151,7 +148,7 @@ const fn split(seq: u64) -> (u64, u8) {
 }
 
 impl Messages {
-    /// No messages; the first one gets the number `first`.
+    /// An empty index whose first sequence will be `first`.
     pub(crate) fn new(storage: Storage, first: u64) -> Self {
         let last_seq = first.saturating_sub(1).min(SKIPPED_MAX);
         Self { storage, last_seq, ..Self::default() }
@@ -172,7 +169,7 @@ impl Messages {
         self.len == 0
     }
 
-    /// The first sequence that is there, or would be; 0 for a stream that never had one.
+    /// The first sequence: `last_seq + 1` if the stream is empty, 0 if it was never written.
     pub(crate) fn first_seq(&self) -> u64 {
         match self.seqs_from(0).next() {
             Some(seq) => seq,
@@ -213,13 +210,13 @@ impl Messages {
         }
     }
 
-    /// The body of a message that is written down nowhere.
+    /// The body of a message that is not in the journal.
     pub(crate) fn body(&self, seq: u64) -> Option<&[u8]> {
         let (chunk, place) = self.find(seq)?;
         chunk.bodies.get(place).map(|body| &**body)
     }
 
-    /// Adds a message, mostly behind all others. Sequences may be left out.
+    /// Inserts a message. Sequences may have gaps, and arrive out of order during replay.
     pub(crate) fn push(&mut self, seq: u64, message: Incoming<'_>) {
         let Incoming { time, subject, header_len, expires, is_marker, body, place } = message;
         let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
@@ -261,7 +258,7 @@ impl Messages {
         }
     }
 
-    /// Returns the number of a subject that has a message with that sequence now.
+    /// Adds `seq` to the subject's list and returns the interned subject's number.
     fn number_of(&mut self, subject: &[u8], seq: u64) -> u32 {
         if let Some(known) = self.subjects.get_mut(subject) {
             known.seqs.insert(seq);
@@ -274,7 +271,7 @@ impl Messages {
         number
     }
 
-    /// Notes that a message is written down elsewhere now. Returns where it was.
+    /// Updates a message's location after compaction. Returns its previous position.
     pub(crate) fn move_to(&mut self, seq: u64, place: Place) -> Option<Position> {
         if seq > self.last_seq {
             return None;
@@ -287,7 +284,7 @@ impl Messages {
         Some(std::mem::replace(&mut entry.at, place.at))
     }
 
-    /// Takes a message out.
+    /// Removes a message.
     pub(crate) fn remove(&mut self, seq: u64) -> Option<Stored> {
         let stored = self.get(seq)?;
         let (high, low) = split(seq);
@@ -310,12 +307,13 @@ impl Messages {
         Some(stored)
     }
 
-    /// Where the messages are written down.
+    /// The journal positions of all messages.
     pub(crate) fn places(&self) -> impl Iterator<Item = Position> {
         self.chunks.from(0).flat_map(|(_, chunk)| &chunk.entries).map(|entry| entry.at)
     }
 
-    /// Lets go of some messages, and tells where they were written down. Says whether any were left.
+    /// Frees a bounded number of messages, passing their positions to the callback. Returns whether
+    /// any remain.
     pub(crate) fn dismantle(&mut self, mut forget: impl FnMut(Position)) -> bool {
         for _ in 0..CHUNKS_A_TURN {
             match self.chunks.pop_first() {
@@ -326,7 +324,7 @@ impl Messages {
         !self.chunks.is_empty() || !self.subjects.is_empty()
     }
 
-    /// All messages from a sequence on.
+    /// The messages at or after `seq`.
     pub(crate) fn from(&self, seq: u64) -> impl DoubleEndedIterator<Item = (u64, Stored)> {
         self.entries_from(seq).map(|(seq, entry)| (seq, self.stored(seq, entry)))
     }
@@ -339,12 +337,13 @@ impl Messages {
         Self::from(self, self.aging_from).filter(|(_, stored)| stored.expires != NEVER)
     }
 
-    /// Charges work to the current turn, like [`Core::charge`](crate::jetstream::core::Core::charge).
+    /// Charges work to the current turn, like
+    /// [`Core::charge`](crate::jetstream::core::Core::charge).
     pub(crate) fn charge(&self, visits: usize) {
         self.visited.set(self.visited.get() + visits as u64);
     }
 
-    /// The sequences of all messages from one on.
+    /// The sequences at or after `seq`.
     pub(crate) fn seqs_from(&self, seq: u64) -> impl DoubleEndedIterator<Item = u64> {
         self.entries_from(seq).map(|(seq, _)| seq)
     }
@@ -391,7 +390,7 @@ impl Messages {
         self.matching(filter).map(|(_, seqs)| seqs.last()).max()
     }
 
-    /// The first message from a sequence on that any of the sorted filters matches; without a filter all match.
+    /// The first message at or after `seq` that matches the sorted `filters`. No filters match all.
     pub(crate) fn next_matching(&self, seq: u64, filters: &[Box<[u8]>]) -> Option<(u64, Stored)> {
         if filters.is_empty() {
             return self.get(seq).map(|stored| (seq, stored)).or_else(|| self.from(seq).next());
@@ -419,7 +418,7 @@ impl Messages {
         Some((seq, self.get(seq)?))
     }
 
-    /// How many messages from a sequence on any of the filters matches. Filters do not overlap.
+    /// Counts the matching messages at or after `seq`. The filters must not overlap.
     pub(crate) fn count_from(&self, seq: u64, filters: &[Box<[u8]>]) -> u64 {
         if filters.is_empty() {
             return self.count_all_from(seq);
@@ -456,20 +455,20 @@ impl Messages {
         self.seqs_from(low).next().unwrap_or(low)
     }
 
-    /// Leaves no messages, and returns those that were there.
+    /// Empties the index, keeping the last sequence, and returns its former contents.
     pub(crate) fn take_all(&mut self) -> Self {
         let (last_seq, last_time, storage) = (self.last_seq, self.last_time, self.storage);
         let visited = Rc::clone(&self.visited);
         std::mem::replace(self, Self { last_seq, last_time, storage, visited, ..Self::default() })
     }
 
-    /// Gives sequences away without messages.
+    /// Advances the last sequence without storing messages.
     pub(crate) fn skip_to(&mut self, last_seq: u64) {
         self.last_seq = self.last_seq.max(last_seq.min(SKIPPED_MAX));
     }
 }
 
-/// A request skips no sequence beyond this one, so that there are always more.
+/// The highest sequence that can be skipped to, so that sequences never overflow.
 const SKIPPED_MAX: u64 = u64::MAX / 2;
 
 #[cfg(test)]
@@ -516,7 +515,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_that_matches_little_finds_it_far_away() {
+    fn a_selective_filter_falls_back_to_the_subject_index() {
         let mut subjects = vec!["x"; 600];
         subjects.push("a.b");
         let all = messages(&subjects);
@@ -530,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_time_names_the_first_message_behind_it() {
+    fn messages_are_found_by_timestamp() {
         let mut all = messages(&["a"; 9]);
         assert_eq!((all.first_at(0), all.first_at(40), all.first_at(41)), (1, 4, 5));
         (2..8).for_each(|seq| drop(all.remove(seq)));

@@ -1,7 +1,7 @@
-//! Subjects that a filter matches, found in their order.
+//! A skip scan over sorted subjects for those that match a filter.
 //!
-//! Subjects with the same first tokens lie together, so those that cannot match are passed at once. `a.*.b` looks at one
-//! subject for each second token, and not at all that begin with `a`.
+//! Subjects with a common prefix are adjacent, so ranges that cannot match are skipped: `a.*.b`
+//! seeks once per second token instead of visiting everything under `a`.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -11,23 +11,23 @@ use std::rc::Rc;
 
 use memchr::{memchr, memchr2};
 
-/// See the module's documentation.
+/// An iterator over the matching subjects, in order.
 pub(crate) struct Matching<'a, T> {
     subjects: &'a BTreeMap<Rc<[u8]>, T>,
     rest: Range<'a, Rc<[u8]>, T>,
     filter: &'a [u8],
-    /// The tokens before the first wildcard, with which all of them begin.
+    /// The literal prefix of the filter.
     prefix: &'a [u8],
     /// No subject before this one matches.
     next: Vec<u8>,
     visited: &'a Cell<u64>,
 }
 
-/// Subjects that are passed one by one before the next one is looked up.
+/// Subjects skipped linearly before seeking.
 const STEPS: usize = 8;
 
 impl<'a, T> Matching<'a, T> {
-    /// Begins to look. `visited` counts the subjects that were looked at.
+    /// Starts a scan that charges its work to `visited`.
     pub(crate) fn new(
         subjects: &'a BTreeMap<Rc<[u8]>, T>,
         filter: &'a [u8],
@@ -68,7 +68,7 @@ impl<'a, T> Iterator for Matching<'a, T> {
     }
 }
 
-/// Whether a filter matches a subject. If not, `next` is a subject before which none does, or empty.
+/// Whether `filter` matches. If not, sets `next` to a lower bound for the next match, or clears it.
 fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
     next.clear();
     let mut tokens = filter.split(|byte| *byte == b'.').peekable();
@@ -97,7 +97,7 @@ fn matches(filter: &[u8], subject: &[u8], next: &mut Vec<u8>) -> bool {
     false
 }
 
-/// Sets `next` behind all subjects that begin with these tokens, the last of which ends with its dot.
+/// Sets `next` past all subjects with the prefix `tokens`, which ends with a dot.
 fn pass_all(tokens: &[u8], next: &mut Vec<u8>) {
     next.clear();
     if let Some((dot, tokens)) = tokens.split_last() {
@@ -118,8 +118,8 @@ mod tests {
     }
 
     #[test]
-    fn the_same_subjects_match_as_one_by_one() {
-        // Characters before the dot, and the one behind it, are the ones that could go wrong.
+    fn the_skip_scan_agrees_with_a_linear_scan() {
+        // Characters that sort next to the dot are the edge cases.
         const TOKENS: [&str; 9] = ["a", "b", "a-", "a/", "-", "/", "a0", "ab", "!"];
         let mut random = fastrand::Rng::with_seed(1);
         let mut text = |wildcards: bool| {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_that_cannot_match_are_not_looked_at() {
+    fn ranges_that_cannot_match_are_skipped() {
         let subject = |number: usize| format!("s.{}.{}", number % 40, number / 40).into_bytes();
         let subjects: BTreeMap<Rc<[u8]>, ()> =
             (0..40_000).map(|number| (subject(number).into(), ())).collect();

@@ -1,7 +1,7 @@
-//! One stream: its messages, and what its limits leave of them.
+//! Stream state, retention and limits.
 //!
-//! All changes of messages go through [`put`](Stream::put) and [`take`](Stream::take), which keep the
-//! consumers and the sums in step.
+//! Messages are added by [`put`](Stream::put) and removed by [`take`](Stream::take), which keep the
+//! consumers and the storage ledger consistent.
 
 pub(super) mod atomic_batch;
 pub(super) mod bodies;
@@ -44,9 +44,9 @@ use fast_batch::FastBatches;
 use index::{Body, Incoming, Messages, Stored, message_size};
 use schedules::Schedules;
 
-/// See the module's documentation.
+/// A stream and its consumers.
 pub(crate) struct Stream {
-    /// Its place in the table of streams.
+    /// Its slot in the stream table. Slots are reused; ids are not.
     pub(crate) place: u32,
     pub(crate) life: u32,
     pub(crate) account: AccountId,
@@ -62,53 +62,53 @@ pub(crate) struct Stream {
     pub(crate) counters: Counters,
     pub(crate) schedules: Schedules,
     pub(crate) consumers: Slab<Consumer>,
-    /// Consumers that only other streams know.
+    /// The number of direct consumers, which are hidden from clients.
     pub(crate) feeds: usize,
-    /// Places of the consumers, by name.
+    /// Consumer slots by name.
     pub(crate) names: BTreeMap<Rc<str>, u32>,
     pub(crate) transform: Option<Transform>,
     pub(crate) republish: Option<Transform>,
     /// The beginning of every PubAck, up to the sequence.
     pub(crate) ack_head: Box<[u8]>,
-    /// Links to the streams whose messages come here, by their numbers.
+    /// Links to its mirror origin or sources, by link number.
     pub(crate) upstreams: BTreeMap<u32, Upstream>,
-    /// How far the stream has got with its sources.
+    /// The last sequence stored from each source.
     pub(crate) progresses: Progresses,
-    /// Subscriptions of a mirror to reads of its origin.
+    /// A mirror's subscriptions to direct gets on its origin.
     reads: Vec<SubscriptionId>,
-    /// Messages with an end of their own, by that end.
+    /// The deadline and sequence of each message with a TTL.
     expiring: BTreeSet<(u64, u64)>,
     /// Subscriptions to the stream's subjects, and to requests for it.
     subscriptions: Vec<SubscriptionId>,
     armed: u64,
-    /// The name of the account under which it is written down.
+    /// The account name in its journal records.
     pub(crate) account_name: Box<str>,
-    /// It is in the journal: its storage is in files, or other servers have copies.
+    /// It is journaled, because it is a file stream or replicated.
     pub(crate) is_kept: bool,
-    /// All of the backup is there of which it was made.
+    /// False while a restore is in progress.
     pub(crate) is_whole: bool,
-    /// Its first message is another one since that was written down.
+    /// The first sequence has advanced since it was last persisted.
     pub(crate) has_new_first: bool,
     /// The oldest record of the stream.
     pub(crate) since: Position,
-    /// Where its configuration is written down, its first sequence unless none has gone before, and its last one unless
-    /// that is a message's.
+    /// The records of its configuration, first sequence and last sequence. The latter two are 0 if
+    /// the messages imply them.
     pub(crate) config_at: Position,
     pub(crate) first_at: Position,
     pub(crate) last_at: Position,
 }
 
-/// The subjects of direct reads of a stream.
+/// The direct get subjects of a stream.
 fn read_subjects(name: &str) -> [String; 2] {
     [format!("$JS.API.DIRECT.GET.{name}"), format!("$JS.API.DIRECT.GET.{name}.>")]
 }
 
-/// The number of the first stream's subscriptions; those of others follow by their places.
+/// Messages published to a stream; offset by the stream's slot.
 pub(crate) const STREAMS: u32 = super::FIRST_ID + 0x100;
 
-/// A message without an end of its own that no age ends either.
+/// The expiry time of a message with `Nats-TTL: never`.
 pub(crate) const NEVER: u64 = u64::MAX;
-/// Messages that end at once; the others end in the next turns.
+/// Messages expired per turn.
 const ENDED_A_TURN: usize = 4096;
 
 impl Stream {
@@ -158,7 +158,7 @@ impl Stream {
         stream
     }
 
-    /// Takes over a configuration that was checked.
+    /// Applies a validated configuration.
     pub(crate) fn configure(&mut self, core: &Core, config: StreamConfig) {
         let transform = |src: &str, dest: &str| Transform::new(src, dest).ok();
         self.transform =
@@ -177,7 +177,7 @@ impl Stream {
         self.config = config;
     }
 
-    /// Listens to all that the stream and its consumers want. `account` is the name of its account.
+    /// Starts serving: subscribes the stream and its consumers, and connects its sources.
     pub(crate) fn open(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
         if core.shares.is_disabled(self.account) {
             return;
@@ -201,7 +201,7 @@ impl Stream {
         }
     }
 
-    /// Subscribes to the stream's subjects, and to reads of it where they are allowed.
+    /// Subscribes to the stream's subjects and, if allowed, to direct gets.
     pub(crate) fn subscribe(&mut self, out: &mut dyn Outside, is_clustered: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
@@ -223,7 +223,7 @@ impl Stream {
         before.into_iter().for_each(|place| out.unsubscribe(place));
     }
 
-    /// Has a mirror answer reads of its origin, or no longer.
+    /// Starts or stops serving direct gets for a mirror's origin.
     pub(crate) fn read_for_origin(&mut self, core: &Core, out: &mut dyn Outside, reads: bool) {
         if !reads {
             return self.reads.drain(..).for_each(|place| out.unsubscribe(place));
@@ -246,7 +246,7 @@ impl Stream {
         }
     }
 
-    /// Ends everything that the stream and its consumers subscribe to.
+    /// Removes the subscriptions of the stream and its consumers.
     pub(crate) fn unsubscribe(&mut self, out: &mut dyn Outside) {
         self.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
         for (_, consumer) in &mut self.consumers {
@@ -254,7 +254,7 @@ impl Stream {
         }
     }
 
-    /// Leaves only what is written down of it, as after a start.
+    /// Discards all state that is not persisted, as a restart would.
     pub(crate) fn forget_clients(&mut self, core: &mut Core) {
         let config = std::mem::take(&mut self.config);
         let fresh = Self::new(core, self.place, self.account, config);
@@ -282,12 +282,12 @@ impl Stream {
         }
     }
 
-    /// Whether clients can use it: its account may be missing after a start.
+    /// Whether its account is known. A recovered stream may precede its account.
     pub(crate) fn is_served(&self) -> bool {
         self.account != AccountId::SYSTEM
     }
 
-    /// Stores a message behind all others, and tells the consumers. Returns its sequence.
+    /// Appends a message and notifies the consumers. Returns its sequence.
     pub(crate) fn put(
         &mut self,
         core: &mut Core,
@@ -314,7 +314,7 @@ impl Stream {
         seq
     }
 
-    /// Adds a message that is written down.
+    /// Adds a message to the in-memory indexes only.
     pub(crate) fn index(&mut self, seq: u64, message: Incoming<'_>) {
         if message.expires != 0 && message.expires != NEVER {
             self.expiring.insert((message.expires, seq));
@@ -325,7 +325,7 @@ impl Stream {
         self.messages.push(seq, message);
     }
 
-    /// Takes a message out, and leaves it written down.
+    /// Removes a message from the in-memory indexes only.
     pub(crate) fn unindex(&mut self, seq: u64) -> Option<Stored> {
         let stored = self.messages.remove(seq)?;
         self.counters.remove(&seq);
@@ -336,7 +336,7 @@ impl Stream {
         Some(stored)
     }
 
-    /// Removes a message, and tells the consumers.
+    /// Removes a message and notifies the consumers.
     pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Stored> {
         let stored = self.unindex(seq)?;
         core.charge(1 + self.consumers.len());
@@ -353,7 +353,7 @@ impl Stream {
         Some(stored)
     }
 
-    /// Removes all messages, and tells the consumers. Returns how many there were.
+    /// Removes all messages and notifies the consumers. Returns the number removed.
     fn take_all(&mut self, core: &mut Core) -> u64 {
         let messages = self.messages.take_all();
         let count = messages.len();
@@ -378,7 +378,7 @@ impl Stream {
         count
     }
 
-    /// Gives sequences away without messages.
+    /// Advances and persists the last sequence without storing messages.
     pub(crate) fn skip_to(&mut self, core: &mut Core, seq: u64) {
         if seq > self.messages.last_seq {
             self.messages.skip_to(seq);
@@ -386,7 +386,7 @@ impl Stream {
         }
     }
 
-    /// Removes what a new message of `subject` has pushed out.
+    /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
         if let Ok(most @ 1..) = usize::try_from(self.config.max_msgs_per_subject) {
             while let Some(seqs) = self.messages.of_subject(subject).filter(|it| it.len() > most) {
@@ -398,7 +398,7 @@ impl Stream {
         }
     }
 
-    /// Removes from the front while there is too much.
+    /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
     pub(crate) fn enforce_sums(&mut self, core: &mut Core) {
         let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|most| sum > most);
         while over(self.config.max_msgs, self.messages.len())
@@ -409,7 +409,7 @@ impl Stream {
         }
     }
 
-    /// Removes what new limits do not leave.
+    /// Enforces all limits after a configuration update.
     pub(crate) fn enforce_all(&mut self, core: &mut Core) {
         if self.config.max_msgs_per_subject > 0 {
             let subjects: Vec<Rc<[u8]>> =
@@ -419,7 +419,7 @@ impl Stream {
         self.enforce_sums(core);
     }
 
-    /// Removes what is too old, and what has come to its own end.
+    /// Expires messages by `max_age` and by TTL.
     pub(crate) fn expire(&mut self, core: &mut Core) {
         let now = core.now;
         let mut ended = Vec::new();
@@ -447,7 +447,7 @@ impl Stream {
         }
     }
 
-    /// Says in the stream that the last message of a subject has gone by age, where that is wanted.
+    /// Stores a subject delete marker, if enabled, when the last message of a subject expires.
     fn mark_end(&mut self, core: &mut Core, ended: &Stored) {
         let ttl = self.config.subject_delete_marker_ttl;
         if ttl <= 0 || ended.is_marker || self.messages.of_subject(&ended.subject).is_some() {
@@ -474,7 +474,7 @@ impl Stream {
         self.enforce(core, &ended.subject);
     }
 
-    /// A timer of the stream itself is due.
+    /// Handles the stream's timer.
     pub(crate) fn on_due(&mut self, core: &mut Core, out: &mut dyn Outside) {
         self.armed = 0;
         self.expire(core);
@@ -484,7 +484,7 @@ impl Stream {
         self.arm(core);
     }
 
-    /// Sees to it that the stream is looked at when something ends.
+    /// Schedules the stream's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core) {
         let mut at = self.batches.deadline().min(self.fast_batches.deadline());
         at = at.min(self.schedules.deadline());
@@ -504,7 +504,7 @@ impl Stream {
         core.arm(&mut self.armed, at, due);
     }
 
-    /// Removes messages that were settled by a consumer and that no other consumer needs.
+    /// Applies interest or work queue retention to messages that a consumer has acknowledged.
     pub(crate) fn release(&mut self, core: &mut Core, seqs: &[u64]) {
         if self.config.retention == Retention::Limits {
             return;
@@ -520,7 +520,7 @@ impl Stream {
         self.log_new_first(core);
     }
 
-    /// Removes messages that no consumer needs any more, after one has gone.
+    /// Applies interest retention after a consumer was deleted.
     pub(crate) fn release_all(&mut self, core: &mut Core) {
         if self.config.retention == Retention::Interest {
             let all: Vec<u64> = self.messages.seqs_from(0).collect();
@@ -528,8 +528,8 @@ impl Stream {
         }
     }
 
-    /// Removes messages below a sequence, or all but the newest `keep`, perhaps of some subjects only.
-    /// Returns how many.
+    /// Purges the messages that match `filter`: those below `seq`, or all but the newest `keep`. An
+    /// empty or zero argument is unset. Returns the number removed.
     pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) -> u64 {
         if matches!(filter, b"" | b">") && keep == 0 && (seq == 0 || seq > self.messages.last_seq) {
             let count = self.take_all(core);
@@ -562,7 +562,7 @@ impl Stream {
         gone.len() as u64
     }
 
-    /// Leaves out counters and schedules that were read before it was known that the stream has none.
+    /// Drops counter and schedule state that replay built before it knew the configuration.
     pub(crate) fn forget_unwanted(&mut self) {
         if !self.config.allow_msg_counter {
             self.counters.clear();
@@ -573,7 +573,7 @@ impl Stream {
         self.schedules.forget_announced();
     }
 
-    /// Counts the messages no longer, since the stream goes.
+    /// Removes the stream's bytes from the storage ledger.
     pub(crate) fn give_back_bytes(&self, core: &mut Core) {
         core.shares.remove(self.account, &self.config, self.messages.bytes);
     }

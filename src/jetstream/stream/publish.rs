@@ -1,6 +1,6 @@
-//! A message on its way into a stream: conditions, the answer to its publisher, and who hears of it.
+//! The stream publish path: validation, storage, the PubAck and republishing.
 //!
-//! Conditions are looked at in the peer's order, and the first that fails is told. Nothing is stored then.
+//! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
 use super::bodies::{Found, Read};
 use super::config::{Discard, Retention};
@@ -25,56 +25,55 @@ use crate::proto::encode::single_line;
 use crate::routing::router::Delivered;
 use crate::storage::{Place, Position, Refusal};
 
-/// A message on its way into a stream.
+/// A message offered to a stream.
 pub(crate) struct Arrival<'a> {
     pub(crate) subject: &'a [u8],
-    /// How many bytes of the body are headers.
+    /// The length of the header block within the body.
     pub(crate) header_len: u32,
-    /// Headers, payload, and a line end.
+    /// Headers, payload and CR LF.
     pub(crate) body: Box<[u8]>,
     pub(crate) way: Way,
-    /// It is checked, and not stored.
+    /// A trace-only message, which is validated but not stored.
     pub(crate) is_probe: bool,
 }
 
-/// The way by which a message comes into a stream.
+/// Where a message comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
-    /// A client has published it.
+    /// Published by a client.
     Publisher,
-    /// It is copied from a source.
+    /// Copied from a source.
     Source,
-    /// It was due by a schedule.
+    /// Produced by a schedule.
     Schedule,
-    /// It is copied from a mirror's origin, where it has this sequence and time.
+    /// Copied by a mirror, with its original sequence and timestamp.
     Mirror(u64, u64),
 }
 
-/// A message was stored, or had been before.
+/// The result of a successful publish.
 pub(crate) struct Accepted {
     pub(crate) seq: u64,
     pub(crate) is_duplicate: bool,
-    /// It is in the stream now.
+    /// False for a duplicate, or if interest retention dropped it.
     pub(crate) is_stored: bool,
-    /// The counter to which it has added.
+    /// The updated counter.
     count: Option<Count>,
 }
 
-/// Effects of a message beside being stored.
+/// The side effects of storing a message.
 pub(crate) struct Effects {
     id: Option<Box<[u8]>>,
-    /// It takes the place of all others, or of those of its subject.
     rollup: Option<bool>,
     source: Option<(String, SourceProgress)>,
-    /// The schedule that ends with it.
+    /// The subject of the schedule that it cancels.
     ended: Option<Box<[u8]>>,
 }
 
-/// A message in another form than its publisher's.
+/// A message that the stream rewrote before storing it.
 pub(crate) struct Finished {
     pub(crate) header_len: u32,
     pub(crate) body: Box<[u8]>,
-    /// The counter to which it adds.
+    /// The updated counter.
     pub(crate) count: Option<Count>,
 }
 
@@ -82,7 +81,7 @@ fn is_schedule(wishes: &Wishes<'_>) -> bool {
     wishes.schedule.is_some_and(|pattern| !pattern.is_empty())
 }
 
-/// The longest block of headers that is stored.
+/// The maximum size of a stored header block.
 pub(crate) const HEADERS_MAX: u32 = 65_535;
 
 /// The error for a message whose subject cannot be stored.
@@ -102,7 +101,7 @@ impl Stream {
         rule.apply(subject, &mut core.random).map_err(invalid_subject)
     }
 
-    /// Stores a message that was published to one of the stream's subjects, and answers its publisher.
+    /// Handles a message published to one of the stream's subjects.
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
@@ -120,7 +119,7 @@ impl Stream {
             return self.ingest_fast(core, out, incoming);
         }
         let block = &incoming.body[..incoming.header_len as usize];
-        // Most messages are in no batch: their headers are not read here.
+        // Avoid parsing the headers twice for messages outside a batch.
         if self.config.allow_atomic
             && memchr::memmem::find(block, b"\nNats-Batch-Id:").is_some()
             && Wishes::of(block).batch.is_some_and(|id| !id.is_empty())
@@ -137,7 +136,7 @@ impl Stream {
         }
     }
 
-    /// Tells a publisher what has become of its message.
+    /// Sends the PubAck or the error, unless the stream has `no_ack`.
     pub(crate) fn answer(
         &self,
         core: &mut Core,
@@ -171,7 +170,7 @@ impl Stream {
         text.extend_from_slice(b"}\r\n");
     }
 
-    /// Writes the answer to the last message of a batch.
+    /// Writes the final PubAck of a batch.
     pub(crate) fn write_batch_ack(
         &self,
         text: &mut Vec<u8>,
@@ -199,7 +198,7 @@ impl Stream {
         text.extend_from_slice(b"0}\r\n");
     }
 
-    /// Stores a message, or says why not.
+    /// Validates and stores a message.
     pub(crate) fn accept(
         &mut self,
         core: &mut Core,
@@ -251,8 +250,8 @@ impl Stream {
         Ok(Accepted { count, ..self.keep(core, out, seq, message, effects, admission) })
     }
 
-    /// Puts a message into the form in which it is stored; none if that is its own. `before` is the state of a counter that
-    /// messages have changed which are not stored yet.
+    /// Rewrites counter and schedule messages; `None` for all others. `before` overrides the stored
+    /// counter state within an atomic batch.
     pub(crate) fn finish(
         &self,
         wishes: &Wishes<'_>,
@@ -265,14 +264,14 @@ impl Stream {
             return self.count(wishes, subject, before, (header_len, body), way).map(Some);
         }
         if way == Way::Publisher && is_schedule(wishes) && wishes.rollup.is_none() {
-            // A subject has one schedule.
+            // A new schedule replaces the previous one on its subject.
             let (header_len, body) = with_line(body, header_len, ("Nats-Rollup", "sub"));
             return Ok(Some(Finished { header_len, body, count: None }));
         }
         Ok(None)
     }
 
-    /// Reads what a message does beside being stored.
+    /// Derives a message's side effects from its headers.
     pub(crate) fn effects_of(&self, wishes: &Wishes<'_>) -> Effects {
         let rollup = wishes.rollup.or_else(|| is_schedule(wishes).then_some(b"sub"));
         let ended = wishes.scheduler.filter(|_| wishes.schedule_next == Some(b"purge"));
@@ -314,14 +313,14 @@ impl Stream {
         Accepted { seq, is_duplicate: false, is_stored, count: None }
     }
 
-    /// Whether a message of that subject is kept: streams that live by interest keep what consumers want.
+    /// Whether a message on `subject` is retained. Interest retention requires a matching consumer.
     pub(crate) fn is_wanted(&self, subject: &[u8]) -> bool {
         let mut consumers = self.consumers.iter().inspect(|_| self.messages.charge(1));
         self.config.retention != Retention::Interest
             || consumers.any(|(_, consumer)| consumer.wants(subject))
     }
 
-    /// Stores a message that was checked, and does what follows from that.
+    /// Appends a validated message, then applies rollup, limits and republishing.
     fn store(
         &mut self,
         core: &mut Core,
@@ -340,13 +339,13 @@ impl Stream {
         }
     }
 
-    /// Looks whether the message was stored before. A mirror has no opinion of its own.
+    /// The sequence of an earlier message with the same id. Mirrors do not deduplicate.
     fn find_duplicate(&mut self, core: &mut Core, wishes: &Wishes<'_>, way: Way) -> Option<u64> {
         let id = wishes.msg_id.filter(|_| !matches!(way, Way::Mirror(..)))?;
         self.expire_ids(core.now);
         let found = self.ids.find(id);
         if found.is_some() {
-            // The first one may not be on disk yet.
+            // The original may not be durable yet.
             core.mark = Position(0);
         }
         found
@@ -360,7 +359,7 @@ impl Stream {
         Err(ApiError::new(400, 10070, format!("wrong last msg ID: {last}")))
     }
 
-    /// Remembers the id of the message that was stored last.
+    /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
     fn note_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
         if let Some(id) = id {
             if self.config.duplicate_window > 0 {
@@ -402,8 +401,8 @@ impl Stream {
         if wishes.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
     }
 
-    /// Looks at the conditions on sequences. `last` is that of the last message; `is_moving` says that a batch writes to
-    /// the subject of a condition.
+    /// Checks the expected-sequence headers against `last`. `is_moving` means that the current
+    /// batch has already written to the expected subject.
     pub(crate) fn check_sequences(
         &self,
         wishes: &Wishes<'_>,
@@ -432,7 +431,7 @@ impl Stream {
         if wishes.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
     }
 
-    /// Refuses what the disk has no room or time for.
+    /// Checks that the journal can accept `size` bytes.
     pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
         let Some(journal) = core.journal.as_ref().filter(|_| self.is_kept) else {
             return Ok(());
@@ -467,7 +466,7 @@ impl Stream {
         Err(ApiError::new(500, 10111, format!("rollup value invalid: \"{value}\"")))
     }
 
-    /// When a message ends by its own wish; 0 for never.
+    /// The expiry time from `Nats-TTL`, or 0 without one.
     pub(crate) fn end_of(&self, time: u64, wishes: &Wishes<'_>, way: Way) -> Result<u64, ApiError> {
         if way != Way::Publisher && !self.config.allow_msg_ttl {
             return Ok(0);
@@ -483,7 +482,7 @@ impl Stream {
         })
     }
 
-    /// Refuses what would be too much, where old messages do not make room.
+    /// Enforces the stream limits under `discard: new`.
     fn check_room(&self, subject: &[u8], size: u64, rolls_up: bool) -> Result<(), ApiError> {
         let config = &self.config;
         if config.discard == Discard::Old {
@@ -495,7 +494,7 @@ impl Stream {
         if is_over && config.discard_new_per_subject && !rolls_up {
             return Err(ApiError::store("maximum messages per subject exceeded"));
         }
-        // The oldest message of the subject goes, and makes room.
+        // The per-subject limit evicts the oldest message, which frees capacity.
         let leaving =
             of_subject.and_then(|seqs| self.messages.get(seqs.first())).filter(|_| is_over);
         let freed = leaving.as_ref().map_or(0, |stored| stored.size(config.storage));
@@ -512,12 +511,12 @@ impl Stream {
         Ok(())
     }
 
-    /// Removes what a message takes the place of: all of its subject, or all there is.
+    /// Removes the messages that a rollup replaces.
     fn roll_up(&mut self, core: &mut Core, subject: &[u8], seq: u64, rollup: Option<bool>) {
         let older: Vec<u64> = match rollup {
             None => return,
             Some(true) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
-            // Publishers may name many subjects by a wildcard, which is stored like any other.
+            // A stored subject may contain wildcards. Its rollup covers every match.
             Some(false) if subject::has_wildcard(subject) => {
                 let seqs = self.messages.matching(subject).flat_map(|(_, seqs)| seqs.iter());
                 let mut older: Vec<u64> = seqs.filter(|it| *it < seq).collect();
@@ -534,7 +533,7 @@ impl Stream {
         }
     }
 
-    /// How many messages a roll-up would remove one by one. All there is goes at once.
+    /// The tombstones that a rollup would write. A full rollup only advances the first sequence.
     pub(crate) fn count_replaced(&self, subject: &[u8], effects: &Effects) -> u64 {
         if effects.rollup != Some(false) {
             0
@@ -545,7 +544,7 @@ impl Stream {
         }
     }
 
-    /// Publishes a copy of what was stored, where that is wanted.
+    /// Republishes a stored message if the `republish` rule matches.
     fn send_copy(&self, core: &mut Core, out: &mut dyn Outside, seq: u64, before: u64) {
         let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
         let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
@@ -576,7 +575,7 @@ impl Stream {
     }
 }
 
-/// Writes a block of headers with further lines at its end. Returns its length.
+/// Appends `block` extended by the lines from `write`. Returns the new block's length.
 pub(crate) fn extend_headers(
     out: &mut Vec<u8>,
     block: &[u8],
@@ -597,7 +596,7 @@ pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?S
     out.extend_from_slice(b"\r\n");
 }
 
-/// Writes where a message lies, and since when.
+/// Writes the stream, subject, sequence and timestamp headers.
 pub(crate) fn origin_lines(
     out: &mut Vec<u8>,
     stream: &str,

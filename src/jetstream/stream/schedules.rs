@@ -1,9 +1,10 @@
-//! Schedules: messages that the server publishes to another subject of their stream when it is time.
+//! Message schedules: stored messages that the server publishes to a target subject in the same
+//! stream, once or repeatedly.
 //!
-//! A subject has one schedule at the most, its last message. Schedules stay in memory as a whole, and are found again at a
-//! start like all messages.
+//! Only the last message of a subject can be a schedule. Schedules are held in memory and rebuilt
+//! from the messages during recovery.
 //!
-//! Bounds: the stream's own limits, and how many are due in a turn.
+//! The stream's limits bound their number, and a bounded number fires per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,19 +26,19 @@ use crate::jetstream::error::{
 };
 use crate::jetstream::json::Stamp;
 
-/// Schedules that are due in a turn; the others follow in the next ones.
+/// Schedules fired per turn.
 const FIRED_A_TURN: usize = 256;
 
-/// How soon a message is asked for again that the disk has to bring.
+/// The retry interval while the source message is read from disk.
 const REST: u64 = SECOND / 200;
 
 /// The schedules of a stream.
 #[derive(Debug, Default)]
 pub(crate) struct Schedules {
     by_subject: BTreeMap<Box<[u8]>, Schedule>,
-    /// When each is due.
+    /// Subjects ordered by their next firing time.
     due: BTreeSet<(u64, Box<[u8]>)>,
-    /// When schedules are due again that a start has not found yet, with the sequences of the messages that say so.
+    /// The sequence and `Nats-Schedule-Next` time of messages replayed before their schedule.
     announced: BTreeMap<Box<[u8]>, (u64, u64)>,
 }
 
@@ -55,14 +56,14 @@ struct Due {
     target: Box<[u8]>,
     header_len: u32,
     body: Box<[u8]>,
-    /// When the schedule is due again; none if this was its only time.
+    /// The next firing time; `None` for a one-shot schedule.
     next: Option<u64>,
 }
 
-/// The disk brings a message, which is asked for again.
+/// The source message must first be read from disk.
 struct Later;
 
-/// The times of a schedule.
+/// A parsed `Nats-Schedule` header.
 enum Pattern {
     At(u64),
     Every(u64),
@@ -70,7 +71,7 @@ enum Pattern {
 }
 
 impl Pattern {
-    /// The times of a schedule; none if the message is not one.
+    /// Parses the schedule headers; `None` if the message is not a schedule.
     fn of(wishes: &Wishes<'_>) -> Result<Option<Self>, ApiError> {
         let zone = wishes.schedule_zone.map(|name| {
             let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
@@ -98,7 +99,7 @@ impl Pattern {
         Some(Self::Cron(Box::new(cron)))
     }
 
-    /// The next time behind `from`. Times that went by while the server was away count once.
+    /// The next firing time after `from`. Firings missed during downtime are coalesced.
     fn next(&self, from: u64, now: u64) -> Option<u64> {
         let whole = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
         match self {
@@ -136,17 +137,17 @@ impl Schedules {
         Some(schedule)
     }
 
-    /// A message has gone, and perhaps a schedule with it.
+    /// Cancels the schedule, if any, that a removed message defined.
     pub(crate) fn forget(&mut self, subject: &[u8], seq: u64) {
         if self.by_subject.get(subject).is_some_and(|schedule| schedule.seq == seq) {
             self.remove(subject);
         }
     }
 
-    /// Learns from the message `by` when a schedule is due again.
+    /// Records the next firing time carried by the message with sequence `by`.
     fn announce(&mut self, subject: &[u8], by: u64, at: u64) {
         if let Some(schedule) = self.by_subject.get(subject) {
-            // A start may read an older message behind a newer one.
+            // Compaction reorders messages, so replay may see an older one later.
             if at > schedule.at {
                 self.postpone(subject, at);
             }
@@ -155,7 +156,7 @@ impl Schedules {
         }
     }
 
-    /// All messages of a start were read.
+    /// Drops the firing times whose schedules were not found by the end of replay.
     pub(crate) fn forget_announced(&mut self) {
         self.announced = BTreeMap::new();
     }
@@ -168,7 +169,7 @@ impl Schedules {
 }
 
 impl Stream {
-    /// Looks at what a publisher's message says of schedules.
+    /// Validates the schedule headers of a published message.
     pub(crate) fn check_schedule(
         &self,
         wishes: &Wishes<'_>,
@@ -224,7 +225,7 @@ impl Stream {
         self.check_scheduler(wishes, subject)
     }
 
-    /// Publishers name a schedule only to end it.
+    /// Publishers may set `Nats-Scheduler` only to cancel a schedule.
     fn check_scheduler(&self, wishes: &Wishes<'_>, subject: &[u8]) -> Result<(), ApiError> {
         let name = wishes.scheduler.unwrap_or_default();
         let next = wishes.schedule_next.unwrap_or_default();
@@ -242,9 +243,9 @@ impl Stream {
         if is_there && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
     }
 
-    /// Keeps the schedule that a message is, or that it comes from.
+    /// Indexes the schedule that a stored message defines or advances.
     pub(crate) fn note_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
-        // At a start the configuration may be found behind the messages, and messages behind later ones.
+        // Replay can reach messages out of order, and before the configuration.
         if !self.config.allow_msg_schedules && !self.config.name.is_empty() {
             return;
         }
@@ -269,7 +270,7 @@ impl Stream {
         }
     }
 
-    /// Publishes what is due.
+    /// Fires the schedules that are due.
     pub(crate) fn fire_schedules(&mut self, core: &mut Core, out: &mut dyn Outside) {
         let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
         let mut due: Vec<(u64, Box<[u8]>)> = due
@@ -287,19 +288,19 @@ impl Stream {
             core.charge(body.len() / 64);
             let arrival =
                 Arrival { subject: &target, header_len, body, way: Way::Schedule, is_probe: false };
-            // The message tells the same, but it is not kept if no consumer wants it.
+            // Storing the message would advance the schedule, but interest retention may drop it.
             match (self.accept(core, out, arrival), next) {
                 (Ok(_), Some(next)) => self.schedules.postpone(&name, next),
                 (Ok(_), None) => {
                     self.purge(core, &name, 0, 0);
                 }
-                // There may be room later.
+                // Retry: the stream may have capacity later.
                 (Err(_), _) => self.schedules.postpone(&name, core.now + SECOND),
             }
         }
     }
 
-    /// The message that a schedule stands for now, and where it goes.
+    /// Builds the message that a due schedule publishes.
     fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Due> {
         let schedule = self.schedules.by_subject.get(name)?;
         let block = &schedule.body[..schedule.header_len as usize];
@@ -343,7 +344,7 @@ impl Stream {
         })
     }
 
-    /// Reads the last message of a subject, if there is one. Returns the length of its headers.
+    /// Reads the subject's last message into `core.body`. Returns its header length.
     fn last_message(&self, core: &mut Core, subject: &[u8]) -> Result<Option<u32>, Later> {
         let last = self.messages.of_subject(subject).map(Sequences::last);
         let Some((seq, stored)) = last.and_then(|seq| Some((seq, self.messages.get(seq)?))) else {
@@ -357,7 +358,7 @@ impl Stream {
     }
 }
 
-/// Leaves out the headers that were for the schedule, and those that could have its message refused.
+/// Strips the schedule's own headers, and those that could cause a rejection.
 fn without_wishes(block: &[u8]) -> Vec<u8> {
     let is_left_out = |text: &&[u8]| {
         let prefixes = [
@@ -386,7 +387,7 @@ mod tests {
 
     use crate::jetstream::store::crash_tests::Process;
 
-    /// Plays ten seconds, and one more after a restart. Returns the last sequence after each.
+    /// Simulates ten seconds, a restart, and one more second. Returns both last sequences.
     fn play(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
         let sim = SimWorld::with(SimOptions::default());
         let mut process = Process::start(&sim);
@@ -413,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_schedule_is_due_once_at_each_of_its_times() {
+    fn a_schedule_fires_exactly_once_per_occurrence() {
         type Expected = [RangeInclusive<u64>; 2];
         let check = |retention, subject: &[u8], schedule, rest, expected: Expected| {
             let found = play(retention, subject, schedule, rest);
@@ -424,9 +425,9 @@ mod tests {
         let (every, often) = ("@every 1s", [10..=11, 11..=13]);
         check("limits", b"s.a", every, "\r\n", often.clone());
         check("limits", b"s.\xff", every, "\r\n", often.clone());
-        // No consumer wants what the schedule publishes.
+        // No consumer has interest in the target.
         check("interest", b"s.a", every, "\r\n", often.clone());
-        // The block of headers has no end.
+        // The header block is unterminated.
         check("limits", b"s.a", every, "A: b", often);
         let (at, once) = ("@at 1970-01-01T00:00:01Z", [2..=2, 2..=2]);
         check("limits", b"s.\xff", at, "\r\n", once.clone());

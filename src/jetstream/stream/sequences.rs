@@ -1,13 +1,13 @@
-//! The sequences of one subject's messages, in order.
+//! The sorted set of one subject's sequences.
 //!
-//! Most keys of a bucket have one message, and a stream may have one subject with many millions: the first sequence needs
-//! no memory of its own, and the others lie in short lists, so that adding one never moves many.
+//! A KV key usually has one message, while other subjects have millions. The first sequence is
+//! stored inline and the rest in short lists, which bounds the cost of an insert.
 //!
 //! Invariants: sequences ascend, and no list is empty.
 
 use std::collections::VecDeque;
 
-/// See the module's documentation. There is always at least one sequence.
+/// A non-empty sorted set of sequences.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Sequences {
     first: u64,
@@ -20,7 +20,7 @@ struct Others {
     len: usize,
 }
 
-/// Sequences in a list, but for those that come out of order.
+/// The target length of a list. Out-of-order inserts may double it.
 const LIST_MAX: usize = 4096;
 
 impl Sequences {
@@ -48,7 +48,7 @@ impl Sequences {
         std::iter::once(self.first).chain(self.lists().flatten().copied())
     }
 
-    /// How many are below a sequence.
+    /// The number of sequences below `seq`.
     pub(crate) fn count_below(&self, seq: u64) -> usize {
         if seq <= self.first {
             return 0;
@@ -63,7 +63,7 @@ impl Sequences {
         count
     }
 
-    /// The first one from a sequence on.
+    /// The lowest sequence at or after `seq`.
     pub(crate) fn next_from(&self, seq: u64) -> Option<u64> {
         if seq <= self.first {
             return Some(self.first);
@@ -74,7 +74,7 @@ impl Sequences {
         list.get(list.partition_point(|it| *it < seq)).copied()
     }
 
-    /// The last one up to a sequence.
+    /// The highest sequence at or before `seq`.
     pub(crate) fn last_up_to(&self, seq: u64) -> Option<u64> {
         if seq < self.first {
             return None;
@@ -87,7 +87,7 @@ impl Sequences {
         list.get(list.partition_point(|it| *it <= seq) - 1).copied()
     }
 
-    /// Adds one that is not there.
+    /// Inserts a sequence, which must not be present.
     pub(crate) fn insert(&mut self, mut seq: u64) {
         if seq < self.first {
             std::mem::swap(&mut seq, &mut self.first);
@@ -114,7 +114,7 @@ impl Sequences {
         lists.push_back(VecDeque::from([seq]));
     }
 
-    /// Takes one out. Says whether none is left, which the caller must act on.
+    /// Removes a sequence. Returns true if it was the only one; the caller must then drop the set.
     pub(crate) fn remove(&mut self, seq: u64) -> bool {
         let Some(others) = &mut self.others else { return seq == self.first };
         let wanted = if seq == self.first { others.lists[0][0] } else { seq };
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sequences_are_what_a_set_would_be() {
+    fn sequences_behave_like_a_sorted_set() {
         let mut random = fastrand::Rng::with_seed(3);
         let mut model = BTreeSet::from([500]);
         let mut ours = Sequences::new(500);

@@ -1,4 +1,4 @@
-//! Messages whose way is told: their publishers learn what becomes of them in a stream.
+//! The JetStream event of a message trace.
 
 use ring::Time;
 
@@ -10,7 +10,7 @@ use crate::proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use crate::routing::router::Delivered;
 
 impl Stream {
-    /// Finds out what becomes of a message, and stores it unless it is a probe.
+    /// Records the outcome of a dry run, then stores the message unless it is trace-only.
     pub(crate) fn ingest_traced(
         &mut self,
         core: &mut Core,
@@ -41,7 +41,7 @@ impl Stream {
         let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
         core.way = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
         if !is_probe {
-            // Consumers deliver it later, and that is not told.
+            // Later deliveries to consumers must not be traced.
             let (header_len, body) =
                 headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
             let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
