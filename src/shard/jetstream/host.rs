@@ -235,7 +235,7 @@ impl Outside for Engine {
     }
 
     fn discard_queued(&mut self, account: AccountId, id: u32) {
-        self.storing.inbox.discard(account, id);
+        self.jetstream_host.inbox.discard(account, id);
     }
 
     fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
