@@ -150,7 +150,7 @@ mod tests {
         for _ in 0..140 {
             process.jetstream.take_visits();
             process.send("$JS.API.CONSUMER.PAUSE.S.C", "", 0);
-            assert!(process.jetstream.take_visits() > crate::work::bytes(120_000));
+            assert!(process.jetstream.take_visits() > crate::base::work::bytes(120_000));
         }
         assert!(process.jetstream.is_blocked(AccountId::GLOBAL));
     }
