@@ -7,7 +7,7 @@ FROM rust:1-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN scripts/build-static /nats-server \
- && packaging/image-root /nats-server /image
+ && scripts/packaging/image-root /nats-server /image
 
 FROM scratch
 COPY --from=build /image/ /

@@ -95,7 +95,7 @@ fn a_tar_backup_restores_messages_tombstones_and_consumers() {
     let broker = Broker::new(&config("", "enabled"));
     let mut client = broker.login("a", "p");
     // Messages 1 to 3, a tombstone for 2, and a consumer with message 1 pending.
-    let tar = include_bytes!("../../fuzz/seeds/backup/tar");
+    let tar = include_bytes!("../fuzz/seeds/backup/tar");
     let state = &restore(&mut client, &json!({}), tar)["state"];
     assert!(state["messages"] == 2 && state["last_seq"] == 3, "{state}");
     let consumer = client.js_ok("CONSUMER.INFO.S.C", "");

@@ -3,7 +3,7 @@
 
 #![allow(clippy::print_stderr, reason = "a failure names its input")]
 
-#[path = "../../fuzz/src/lib.rs"]
+#[path = "../fuzz/src/lib.rs"]
 pub(crate) mod shared;
 
 use std::fs;
@@ -45,18 +45,18 @@ macro_rules! targets {
 }
 
 targets! {
-    backup: "../../fuzz/fuzz_targets/backup.rs";
-    client_parser: "../../fuzz/fuzz_targets/client_parser.rs";
-    config: "../../fuzz/fuzz_targets/config.rs";
-    headers: "../../fuzz/fuzz_targets/headers.rs";
-    jetstream_request: "../../fuzz/fuzz_targets/jetstream_request.rs";
-    jwt: "../../fuzz/fuzz_targets/jwt.rs";
-    mqtt_parser: "../../fuzz/fuzz_targets/mqtt_parser.rs";
-    replication_message: "../../fuzz/fuzz_targets/replication_message.rs";
-    route_parser: "../../fuzz/fuzz_targets/route_parser.rs";
-    s2_stream: "../../fuzz/fuzz_targets/s2_stream.rs";
-    stored_records: "../../fuzz/fuzz_targets/stored_records.rs";
-    sublist_vs_naive: "../../fuzz/fuzz_targets/sublist_vs_naive.rs";
+    backup: "../fuzz/fuzz_targets/backup.rs";
+    client_parser: "../fuzz/fuzz_targets/client_parser.rs";
+    config: "../fuzz/fuzz_targets/config.rs";
+    headers: "../fuzz/fuzz_targets/headers.rs";
+    jetstream_request: "../fuzz/fuzz_targets/jetstream_request.rs";
+    jwt: "../fuzz/fuzz_targets/jwt.rs";
+    mqtt_parser: "../fuzz/fuzz_targets/mqtt_parser.rs";
+    replication_message: "../fuzz/fuzz_targets/replication_message.rs";
+    route_parser: "../fuzz/fuzz_targets/route_parser.rs";
+    s2_stream: "../fuzz/fuzz_targets/s2_stream.rs";
+    stored_records: "../fuzz/fuzz_targets/stored_records.rs";
+    sublist_vs_naive: "../fuzz/fuzz_targets/sublist_vs_naive.rs";
 }
 
 // Below the targets, so that they need their own import.
@@ -78,7 +78,7 @@ macro_rules! fuzz_target {
 pub(crate) use fuzz_target;
 
 fn fuzz() -> &'static Path {
-    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/fuzz"))
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fuzz"))
 }
 
 fn smoke(name: &'static str, target: fn(&[u8])) {

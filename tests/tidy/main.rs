@@ -212,7 +212,7 @@ fn every_direct_dependency_has_its_reason_in_contributing() {
         "Cargo.toml",
         "ring/Cargo.toml",
         "benches/load/Cargo.toml",
-        "fuzz/Cargo.toml",
+        "tests/fuzz/Cargo.toml",
         "tests/support/Cargo.toml",
     ] {
         used.extend(dependencies(&std::fs::read_to_string(repository().join(manifest)).unwrap()));

@@ -1,4 +1,4 @@
-//! The configurations in `examples/`, each doing what it is there for.
+//! The configurations in `docs/examples/`, each doing what it is there for.
 //!
 //! A server gets a copy of its file in which only addresses differ: ports are free ones of loopback,
 //! and the names of other servers stand for it.
@@ -23,7 +23,7 @@ impl Server {
     /// Starts an example; `changes` are texts of it and what stands in their places.
     #[track_caller]
     fn start(example: &str, changes: &[(&str, &str)]) -> Self {
-        let mut text = std::fs::read_to_string(root().join("examples").join(example)).unwrap();
+        let mut text = std::fs::read_to_string(root().join("docs/examples").join(example)).unwrap();
         for (from, to) in changes {
             assert!(text.contains(from), "{example} has no {from}");
             text = text.replace(from, to);

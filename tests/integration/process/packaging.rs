@@ -42,7 +42,9 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
     let dir = tempfile::tempdir().unwrap();
     // The others must be able to enter it.
     let image = dir.path().join("image");
-    succeed(Command::new(root().join("packaging/image-root")).arg(OURS.binary()).arg(&image));
+    succeed(
+        Command::new(root().join("scripts/packaging/image-root")).arg(OURS.binary()).arg(&image),
+    );
     add_libraries(&image);
     // The runtime of the container adds this file.
     std::fs::write(image.join("etc/hosts"), "127.0.0.1 localhost\n").unwrap();
@@ -98,7 +100,7 @@ fn the_service_is_what_systemd_takes_and_well_confined() {
     assert!(version.status.success());
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("ringmesh.service");
-    let text = std::fs::read_to_string(root().join("packaging/ringmesh.service")).unwrap();
+    let text = std::fs::read_to_string(root().join("scripts/packaging/ringmesh.service")).unwrap();
     // The program must be there when the unit is looked at.
     let program = OURS.binary().display().to_string();
     std::fs::write(&unit, text.replace("/usr/bin/ringmesh", &program)).unwrap();
