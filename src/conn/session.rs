@@ -381,7 +381,7 @@ impl Session {
     /// Whether it is a leaf node connection over WebSocket.
     #[must_use]
     pub fn is_websocket_leaf(&self) -> bool {
-        self.state.leaf().is_some_and(|leaf| leaf.is_framed)
+        self.state.leaf().is_some_and(|leaf| leaf.is_websocket)
     }
 
     /// Its type for the purpose of `allowed_connection_types`.

@@ -257,8 +257,8 @@ impl Control {
     fn on_notice(self: &Rc<Self>, notice: ShardEvent) -> Next {
         let event = match notice {
             ShardEvent::Route(seen) => return self.ask_mesh(Some(seen.into())),
-            ShardEvent::Hub { place, event } => {
-                self.hubs.note(place, event);
+            ShardEvent::Hub { index, event } => {
+                self.hubs.note(index, event);
                 return Next::Wait;
             }
             ShardEvent::Gateway(event) => {

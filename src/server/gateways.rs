@@ -15,8 +15,8 @@ use tokio::sync::mpsc;
 use crate::auth::{AuthConfig, AuthMethod, Authenticator, User};
 use crate::base::report::GatewaySettings;
 use crate::config::{GatewayOptions, Options, RouteUrl};
-use crate::conn::gateway::{GatewayEvent, GatewayRules, Heard, OtherCluster};
-use crate::conn::peer::HubTls;
+use crate::conn::gateway::{GatewayEvent, GatewayRules, GatewayUrls, RemoteCluster};
+use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteCommand;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::info::ServerInfo;
@@ -145,10 +145,10 @@ impl Control {
     /// Something happened to a gateway.
     pub(super) fn on_gateway(self: &Rc<Self>, event: GatewayEvent) {
         match event {
-            GatewayEvent::Failed { ref name, .. } | GatewayEvent::Ended { ref name } => {
+            GatewayEvent::Failed { ref name, .. } | GatewayEvent::OutboundClosed { ref name } => {
                 self.gateways.report(&name.clone(), event);
             }
-            GatewayEvent::Came { name, conn } => {
+            GatewayEvent::InboundRegistered { name, conn } => {
                 let id = &self.info().server_id;
                 let mut bytes = Vec::new();
                 for (other, urls) in self.gateways.places() {
@@ -159,7 +159,7 @@ impl Control {
                 self.tell_first(ShardCommand::Route(RouteCommand::Send { token: conn, bytes }));
                 *self.gateways.inbound.borrow_mut().entry(name).or_default() += 1;
             }
-            GatewayEvent::Left { name } => {
+            GatewayEvent::InboundClosed { name } => {
                 let mut inbound = self.gateways.inbound.borrow_mut();
                 if let Some(count) = inbound.get_mut(&name) {
                     *count -= 1;
@@ -168,16 +168,16 @@ impl Control {
                     }
                 }
             }
-            GatewayEvent::Heard(list) => {
-                for Heard { name, urls, is_whole } in list.take() {
-                    self.hear_of_cluster(&name, &urls, is_whole);
+            GatewayEvent::Discovered(list) => {
+                for GatewayUrls { name, urls, is_complete } in list.take() {
+                    self.hear_of_cluster(&name, &urls, is_complete);
                 }
             }
         }
     }
 
     /// A server has told where a cluster listens: all of its servers, or some. One that is new is dialled.
-    pub(super) fn hear_of_cluster(self: &Rc<Self>, name: &str, told: &[String], is_whole: bool) {
+    pub(super) fn hear_of_cluster(self: &Rc<Self>, name: &str, told: &[String], is_complete: bool) {
         let is_refused = self.options().gateway.as_ref().is_none_or(|gateway| {
             let is_configured = gateway.remotes.iter().any(|remote| remote.name == name);
             gateway.name == name || (gateway.rejects_unknown && !is_configured)
@@ -185,7 +185,7 @@ impl Control {
         if is_refused {
             return;
         }
-        let learn = |known: &mut Known| known.learn(told, is_whole);
+        let learn = |known: &mut Known| known.learn(told, is_complete);
         let is_news = self.gateways.known.borrow_mut().get_mut(name).map(learn);
         if is_news.is_none() && self.gateways.has_room() {
             self.meet(name.to_owned(), Vec::new(), told);
@@ -204,7 +204,7 @@ impl Control {
     }
 
     /// The cluster as the shard that dials it must know it.
-    fn introduction(&self, name: &str, url: &RouteUrl, is_configured: bool) -> OtherCluster {
+    fn introduction(&self, name: &str, url: &RouteUrl, is_configured: bool) -> RemoteCluster {
         let (options, known) = (self.options(), self.known());
         let gateway = options.gateway.as_ref();
         let login = gateway.and_then(|gateway| gateway.login.as_ref());
@@ -214,7 +214,7 @@ impl Control {
             (None, None) => Default::default(),
         };
         let tls = known.tls.gateways.as_ref();
-        OtherCluster {
+        RemoteCluster {
             name: name.to_owned(),
             is_configured,
             connect: RouteConnect {
@@ -225,7 +225,10 @@ impl Control {
                 gateway: gateway.map(|gateway| gateway.name.clone()).unwrap_or_default(),
                 ..RouteConnect::default()
             },
-            tls: tls.map(|(_, tls)| HubTls { name: self.certified_name(name, url), ..tls.clone() }),
+            tls: tls.map(|(_, tls)| OutboundTls {
+                name: self.certified_name(name, url),
+                ..tls.clone()
+            }),
         }
     }
 
@@ -301,7 +304,7 @@ impl Dialler {
             }
             let cluster = self.control.introduction(&self.name, &url, self.is_configured);
             let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
-            self.control.tell_first(ShardCommand::DialCluster { dial, address, cluster });
+            self.control.tell_first(ShardCommand::DialGateway { dial, address, cluster });
             match self.events.recv().await {
                 Some(GatewayEvent::Failed { error, .. }) if is_reported => {
                     tracing::error!("Error connecting to {what}: {error}");

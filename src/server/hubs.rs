@@ -15,7 +15,7 @@ use tokio::sync::mpsc;
 use crate::auth::UserKey;
 use crate::config::{HubKey, LeafRemote, Options, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
-use crate::conn::peer::HubTls;
+use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
 use crate::shard::ShardCommand;
 use crate::transport::websocket::upgrade::ClientHandshake;
@@ -34,7 +34,7 @@ pub(super) struct Hubs(OnceCell<Vec<mpsc::UnboundedSender<HubEvent>>>);
 impl Hubs {
     /// Dials all hubs, and goes on for as long as the server runs.
     pub(super) fn dial(&self, control: &Rc<Control>) {
-        let begin = |(place, remote): (usize, LeafRemote)| {
+        let begin = |(index, remote): (usize, LeafRemote)| {
             let (reports, events) = mpsc::unbounded_channel();
             let mut random = control.random();
             let mut urls = remote.urls.clone();
@@ -42,7 +42,7 @@ impl Hubs {
                 random.shuffle(&mut urls);
             }
             let control = Rc::clone(control);
-            let dialler = Dialler { control, place, remote, urls, random, events };
+            let dialler = Dialler { control, index, remote, urls, random, events };
             tokio::task::spawn_local(dialler.run());
             reports
         };
@@ -51,8 +51,8 @@ impl Hubs {
     }
 
     /// Something happened to a hub's connection.
-    pub(super) fn note(&self, place: usize, event: HubEvent) {
-        if let Some(reports) = self.0.get().and_then(|all| all.get(place)) {
+    pub(super) fn note(&self, index: usize, event: HubEvent) {
+        if let Some(reports) = self.0.get().and_then(|all| all.get(index)) {
             // Its task may have ended: a server that leaves dials no more.
             let _ = reports.send(event);
         }
@@ -62,7 +62,7 @@ impl Hubs {
 /// Dials one hub.
 struct Dialler {
     control: Rc<Control>,
-    place: usize,
+    index: usize,
     remote: LeafRemote,
     /// The next one first.
     urls: Vec<RouteUrl>,
@@ -109,10 +109,12 @@ impl Dialler {
         let hub = Arc::new(self.hub(url)?);
         self.control.tell_first(ShardCommand::DialHub { dial, address, hub });
         match self.events.recv().await {
-            Some(HubEvent::Ended { rest, urls }) => {
+            Some(HubEvent::Ended { reconnect_delay, urls }) => {
                 self.learn(url, &urls);
                 // Two servers that have dialled each other at once must not do so again.
-                Ok(rest.map_or(self.remote.reconnect, |rest| rest + self.spread()))
+                Ok(reconnect_delay.map_or(self.remote.reconnect, |reconnect_delay| {
+                    reconnect_delay + self.spread()
+                }))
             }
             Some(HubEvent::Failed { error }) => Err(error),
             None => Err("the server ends".into()),
@@ -125,18 +127,18 @@ impl Dialler {
             (self.control.options(), self.control.known(), self.control.info());
         let key = self.remote.key.as_ref().map(user_key).transpose()?;
         let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
-        let tls = known.tls.hubs.get(self.place).ok_or("the remote is gone")?;
+        let tls = known.tls.hubs.get(self.index).ok_or("the remote is gone")?;
         let account = known.accounts.find(self.remote.account.as_bytes());
-        let is_wanted = tls.is_wanted || matches!(url.scheme.as_str(), "tls" | "wss");
+        let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
         let websocket = url.is_websocket().then(|| ClientHandshake {
             host: url.address(),
             path: url.path.clone(),
             compression: self.remote.ws_compression,
             no_masking: self.remote.ws_no_masking,
         });
-        let comes_first = tls.comes_first || (is_wanted && websocket.is_some());
+        let handshake_first = tls.handshake_first || (is_required && websocket.is_some());
         Ok(Hub {
-            place: self.place,
+            index: self.index,
             account: account
                 .ok_or_else(|| format!("there is no account {}", self.remote.account))?,
             connect: HubConnect {
@@ -161,13 +163,18 @@ impl Dialler {
             },
             key,
             is_isolated: self.remote.is_isolated,
-            dial_within: self.remote.dial_within,
-            first_info_within: self.remote.first_info_within,
+            dial_timeout: self.remote.dial_timeout,
+            first_info_timeout: self.remote.first_info_timeout,
             // As with the peer, nothing goes there either that must not come from there.
             denied: [&*self.remote.deny_exports, &*self.remote.deny_imports].concat(),
             compression: self.remote.compression.clone(),
             websocket,
-            tls: HubTls { is_wanted, comes_first, name: url.host.clone(), ..tls.clone() },
+            tls: OutboundTls {
+                is_required,
+                handshake_first,
+                name: url.host.clone(),
+                ..tls.clone()
+            },
         })
     }
 

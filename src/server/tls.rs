@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
 use crate::conn::ClientTls;
-use crate::conn::peer::HubTls;
+use crate::conn::peer::OutboundTls;
 use crate::conn::route::RouteTls;
 use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 
@@ -23,9 +23,9 @@ pub(super) struct Certificates {
     /// Leaf nodes'.
     pub(super) leafnodes: Option<Arc<ClientTls>>,
     /// Those to other clusters: for servers that dial, and for those that are dialled.
-    pub(super) gateways: Option<(Arc<ClientTls>, HubTls)>,
+    pub(super) gateways: Option<(Arc<ClientTls>, OutboundTls)>,
     /// Those to hubs, in the order of the remotes.
-    pub(super) hubs: Vec<HubTls>,
+    pub(super) hubs: Vec<OutboundTls>,
     /// The monitor's, where it speaks HTTPS. It asks for no certificate.
     pub(super) monitor: Option<TlsAcceptor>,
 }
@@ -92,7 +92,7 @@ fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
 }
 
 /// How TLS is spoken with other clusters: at once, and both ends show certificates.
-fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, HubTls)>, String> {
+fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, OutboundTls)>, String> {
     let tls = options.gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
     let Some(tls) = tls else { return Ok(None) };
     let files = for_transport(tls).ok_or("TLS for gateways needs cert_file and key_file")?;
@@ -107,10 +107,10 @@ fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, HubTls)>, Strin
         not_after: files.not_after(),
         pins: files.pinned_certs.clone(),
     };
-    let outbound = HubTls {
+    let outbound = OutboundTls {
         connector: Ok(TlsConnector::new(&files).map_err(failed)?),
-        is_wanted: true,
-        comes_first: true,
+        is_required: true,
+        handshake_first: true,
         timeout: tls.timeout,
         name: String::new(),
     };
@@ -119,16 +119,16 @@ fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, HubTls)>, Strin
 
 /// How TLS is spoken with a hub. Without a block for it the system's authorities are trusted; a server that needs none
 /// starts without them.
-fn hub(remote: &LeafRemote) -> Result<HubTls, String> {
+fn hub(remote: &LeafRemote) -> Result<OutboundTls, String> {
     let tls = remote.tls.clone().unwrap_or_default();
     let connector = TlsConnector::new(&files(&tls)).map_err(|error| error.to_string());
     if let (Some(_), Err(error)) = (&remote.tls, &connector) {
         return Err(error.clone());
     }
-    Ok(HubTls {
+    Ok(OutboundTls {
         connector,
-        is_wanted: remote.tls.is_some(),
-        comes_first: tls.handshake_first != HandshakeFirst::No,
+        is_required: remote.tls.is_some(),
+        handshake_first: tls.handshake_first != HandshakeFirst::No,
         timeout: tls.timeout,
         name: String::new(),
     })

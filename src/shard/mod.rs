@@ -66,7 +66,7 @@ pub enum ShardEvent {
     /// Something happened to a hub of which this server is a leaf node.
     Hub {
         /// The hub's place among all of them.
-        place: usize,
+        index: usize,
         /// The event.
         event: HubEvent,
     },

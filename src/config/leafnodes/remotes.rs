@@ -54,7 +54,7 @@ pub struct LeafRemote {
     /// `ignore_discovered_servers`: only these URLs are dialled, not those that the hub tells.
     pub ignores_discovered: bool,
     /// `first_info_timeout`: the time within which the hub must speak.
-    pub first_info_within: Duration,
+    pub first_info_timeout: Duration,
     /// `compression`.
     pub compression: Compression,
     /// `hub`: the other server is a leaf node of this one, although this one dials.
@@ -64,7 +64,7 @@ pub struct LeafRemote {
     /// `ws_no_masking`: frames need no mask, if the hub agrees.
     pub ws_no_masking: bool,
     /// `dial_timeout`, also that of the block around it.
-    pub dial_within: Duration,
+    pub dial_timeout: Duration,
     /// `reconnect` of the block around it.
     pub reconnect: Duration,
 }
@@ -109,7 +109,7 @@ pub(crate) struct RemoteSettings {
     is_isolated: bool,
     ignores_discovered: bool,
     /// In nanoseconds.
-    first_info_within: Option<i64>,
+    first_info_timeout: Option<i64>,
     /// In nanoseconds.
     dial_timeout: Option<i64>,
     compression: CompressionSettings,
@@ -150,7 +150,7 @@ impl Reading {
             requests_isolation: false,
             is_isolated: false,
             ignores_discovered: false,
-            first_info_within: None,
+            first_info_timeout: None,
             dial_timeout: None,
             compression: CompressionSettings::default(),
             is_below: false,
@@ -168,7 +168,7 @@ impl Reading {
             match name.as_str() {
                 "disabled" => is_disabled = self.take(decode(value)).unwrap_or_default(),
                 "dial_timeout" => remote.dial_timeout = self.duration(key, value),
-                "first_info_timeout" => remote.first_info_within = self.duration(key, value),
+                "first_info_timeout" => remote.first_info_timeout = self.duration(key, value),
                 "url" | "urls" => remote.urls = self.hub_urls(value),
                 "account" | "local" => remote.account = self.take(decode(value)),
                 "credentials" | "creds" => {
@@ -313,8 +313,8 @@ impl RemoteSettings {
                 requests_isolation: self.requests_isolation,
                 is_isolated: self.is_isolated || around.are_isolated,
                 ignores_discovered: self.ignores_discovered,
-                first_info_within: positive(self.first_info_within).unwrap_or(FIRST_INFO_DEFAULT),
-                dial_within: positive(self.dial_timeout)
+                first_info_timeout: positive(self.first_info_timeout).unwrap_or(FIRST_INFO_DEFAULT),
+                dial_timeout: positive(self.dial_timeout)
                     .or_else(|| positive(around.dial_timeout))
                     .unwrap_or(DIAL_TIMEOUT_DEFAULT),
                 reconnect: positive(around.reconnect).unwrap_or(RECONNECT_DEFAULT),

@@ -46,7 +46,7 @@ fn a_remote_says_how_a_hub_is_reached() {
         (Some("a"), &["in.>".into()][..])
     );
     assert_eq!((&*two.account, two.no_randomize, one.reconnect.as_secs()), ("$G", true, 3));
-    assert_eq!((one.first_info_within.as_secs(), two.first_info_within.as_secs()), (1, 2));
+    assert_eq!((one.first_info_timeout.as_secs(), two.first_info_timeout.as_secs()), (1, 2));
     assert_eq!(two.tls.as_ref().map(|tls| tls.handshake_first), Some(HandshakeFirst::Yes));
     let urls: Vec<_> = two.urls.iter().map(RouteUrl::address).collect();
     assert_eq!(urls, ["one:1", "[::1]:2"]);

@@ -15,9 +15,9 @@ pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
     ctx.gateways_mut().handshaking.retain(|(handshaking, _)| *handshaking != slot);
     ctx.router_mut().gateways.retain(|other| *other != slot);
     if kind == ConnectionKind::OutboundGateway {
-        ctx.emit_gateway(GatewayEvent::Ended { name });
+        ctx.emit_gateway(GatewayEvent::OutboundClosed { name });
     } else if has_joined {
-        ctx.emit_gateway(GatewayEvent::Left { name });
+        ctx.emit_gateway(GatewayEvent::InboundClosed { name });
     }
 }
 

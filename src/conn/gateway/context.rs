@@ -9,7 +9,7 @@ use crate::conn::peer::PeerContext;
 use crate::routing::mailbox::Side;
 use crate::routing::router::{InterestKey, Message};
 
-use super::event::{GatewayEvent, Heard};
+use super::event::{GatewayEvent, GatewayUrls};
 use super::state::Gateways;
 
 /// What gateways need from their shard.
@@ -27,7 +27,7 @@ pub(crate) trait GatewayContext: PeerContext {
     fn emit_gateway(&self, event: GatewayEvent);
 
     /// Sends gateway URLs to the control plane through its bounded queue.
-    fn emit_discovered(&mut self, urls: Heard);
+    fn emit_discovered(&mut self, urls: GatewayUrls);
 
     /// Delivers a reply whose gateway prefix was removed. Returns the shards that it was sent to.
     fn deliver_reply(&mut self, slot: ConnSlot, reply: &Message<'_>) -> ShardSet;

@@ -24,38 +24,38 @@ pub enum GatewayEvent {
         error: String,
     },
     /// An outbound gateway closed.
-    Ended {
+    OutboundClosed {
         /// The name of the remote cluster.
         name: String,
     },
     /// An inbound gateway was registered.
-    Came {
+    InboundRegistered {
         /// The name of the remote cluster.
         name: String,
         /// The connection.
         conn: Token,
     },
     /// An inbound gateway closed.
-    Left {
+    InboundClosed {
         /// The name of the remote cluster.
         name: String,
     },
     /// A peer advertised gateway URLs.
-    Heard(Inbound<Heard>),
+    Discovered(Inbound<GatewayUrls>),
 }
 
 /// The gateway URLs of a remote cluster, from an INFO.
 #[derive(Debug)]
-pub struct Heard {
+pub struct GatewayUrls {
     /// The name of the remote cluster.
     pub name: String,
     /// The addresses of its gateway listeners.
     pub urls: Vec<String>,
     /// The list is complete: it comes from a member of that cluster, not from gossip.
-    pub is_whole: bool,
+    pub is_complete: bool,
 }
 
-impl Heard {
+impl GatewayUrls {
     /// The bytes that this event counts for in the control plane's queue.
     pub(crate) fn size(&self) -> usize {
         self.urls.iter().map(String::len).sum::<usize>() + TEXT_MAX
@@ -65,11 +65,11 @@ impl Heard {
 /// Forwards the gateway URLs of an INFO to the control plane.
 pub(super) fn report_urls(ctx: &mut impl GatewayContext, info: GatewayInfo) {
     let GatewayInfo { gateway: name, gateway_urls: mut urls, gateway_cmd, .. } = info;
-    let is_whole = gateway_cmd != GOSSIP;
+    let is_complete = gateway_cmd != GOSSIP;
     urls.retain(|url| is_usable(url));
     urls.truncate(URLS_MAX);
     if is_usable(&name) && !urls.is_empty() {
-        ctx.emit_discovered(Heard { name, urls, is_whole });
+        ctx.emit_discovered(GatewayUrls { name, urls, is_complete });
     }
 }
 

@@ -19,7 +19,7 @@ use crate::routing::mailbox::ListenerKind;
 use super::context::GatewayContext;
 use super::event::{GatewayEvent, report_urls};
 use super::interest::start_sync;
-use super::options::OtherCluster;
+use super::options::RemoteCluster;
 use super::reply::name_hash;
 use super::session::Gateway;
 
@@ -45,7 +45,7 @@ pub(crate) fn on_connected(
     ctx: &mut impl GatewayContext,
     socket: OwnedSocket,
     peer: SocketAddr,
-    cluster: Arc<OtherCluster>,
+    cluster: Arc<RemoteCluster>,
 ) {
     if ctx.has_stopped(ListenerKind::Gateways) {
         return ctx.close_socket(socket);
@@ -118,7 +118,7 @@ fn register_inbound(
     let text = format!("Inbound gateway connection from {name:?} ({id}) registered");
     ctx.log_notice(slot, &text);
     let conn = ctx.links().token(slot);
-    ctx.emit_gateway(GatewayEvent::Came { name, conn });
+    ctx.emit_gateway(GatewayEvent::InboundRegistered { name, conn });
     report_urls(ctx, info);
     start_sync(ctx, slot);
     Ok(())
@@ -167,8 +167,7 @@ fn check_cluster(
         return Err(reject(ctx, slot, CloseReason::WrongGateway, &text));
     }
     if !info.gateway_iom {
-        let text =
-            "The other server does not tell all of its interest: it needs version 2.9 or later";
+        let text = "Remote gateway lacks interest-only mode, which requires version 2.9 or later";
         ctx.log_error(slot, text);
         return Err(CloseReason::ProtocolViolation.into());
     }

@@ -41,7 +41,7 @@ pub(super) fn on_interest(
         || !session.has_joined_gateway()
         || interest.leaf
     {
-        ctx.log_error(slot, "Received RS+ or RS- where the other side has no interest to tell");
+        ctx.log_error(slot, "Unexpected interest update on this gateway connection");
         return Err(CloseReason::ProtocolViolation.into());
     }
     let Interest { add, subject, queue, .. } = *interest;

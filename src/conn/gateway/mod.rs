@@ -21,8 +21,8 @@ mod reply;
 mod session;
 mod state;
 
-pub use event::{GatewayEvent, Heard};
-pub use options::{GatewayRules, OtherCluster};
+pub use event::{GatewayEvent, GatewayUrls};
+pub use options::{GatewayRules, RemoteCluster};
 pub use session::Gateway;
 
 pub(crate) use auth::on_authenticated;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::auth::Authenticator;
 use crate::conn::ClientTls;
-use crate::conn::peer::HubTls;
+use crate::conn::peer::OutboundTls;
 use crate::proto::gateway_handshake::GatewayInfo;
 use crate::proto::route_info::RouteConnect;
 
@@ -30,7 +30,7 @@ pub(crate) fn ping_interval(client_interval: Duration) -> Duration {
 const PING_INTERVAL_MAX: Duration = Duration::from_secs(15);
 
 /// A remote cluster to which this server keeps an outbound gateway.
-pub struct OtherCluster {
+pub struct RemoteCluster {
     /// The remote name.
     pub name: String,
     /// The remote is configured, not discovered by gossip.
@@ -38,5 +38,5 @@ pub struct OtherCluster {
     /// The CONNECT to send, including credentials.
     pub connect: RouteConnect,
     /// The TLS configuration, if TLS is enabled.
-    pub tls: Option<HubTls>,
+    pub tls: Option<OutboundTls>,
 }

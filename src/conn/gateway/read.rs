@@ -21,15 +21,15 @@ pub(crate) fn read_operation(
 ) -> Result<usize, Disconnect> {
     let Some(session) = ctx.sessions().get(slot) else { return Ok(0) };
     let is_inbound = session.kind == ConnectionKind::InboundGateway;
-    let is_greeted = is_inbound && session.phase == Phase::Unauthenticated;
+    let awaits_connect = is_inbound && session.phase == Phase::Unauthenticated;
     let has_joined = session.has_joined_gateway();
     match Dialect::Gateway.parse(bytes) {
         Step::Incomplete => Ok(0),
-        Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {
+        Step::Op { op: RouteOp::Connect(json), line_len } if awaits_connect => {
             on_connect(ctx, slot, json)?;
             Ok(line_len)
         }
-        Step::Op { .. } | Step::Failed(_) if is_greeted => {
+        Step::Op { .. } | Step::Failed(_) if awaits_connect => {
             Err(CloseReason::AuthenticationFailure.into())
         }
         Step::Failed(error) => {

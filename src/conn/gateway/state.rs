@@ -7,12 +7,12 @@ use crate::base::ids::ConnSlot;
 use crate::conn::peer::SyncCursor;
 use crate::routing::router::{InterestKey, LocalInterest, Part, Sum};
 
-use super::options::OtherCluster;
+use super::options::RemoteCluster;
 
 /// The gateway state of a shard. Only the first shard has gateways.
 pub(crate) struct Gateways {
     /// Outbound gateways that await the peer's first INFO.
-    pub(super) handshaking: Vec<(ConnSlot, Arc<OtherCluster>)>,
+    pub(super) handshaking: Vec<(ConnSlot, Arc<RemoteCluster>)>,
     /// Registered inbound gateways, which receive this cluster's interest.
     pub(super) inbound: Vec<ConnSlot>,
     /// Interest that is not sent to gateways: their own, and that meant only for leaf nodes.
@@ -31,7 +31,7 @@ impl Gateways {
     }
 
     /// Removes a gateway from the pending handshakes and returns its remote.
-    pub(super) fn take_handshaking(&mut self, slot: ConnSlot) -> Option<Arc<OtherCluster>> {
+    pub(super) fn take_handshaking(&mut self, slot: ConnSlot) -> Option<Arc<RemoteCluster>> {
         let index = self.handshaking.iter().position(|(handshaking, _)| *handshaking == slot)?;
         Some(self.handshaking.swap_remove(index).1)
     }

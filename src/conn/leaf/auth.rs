@@ -86,7 +86,7 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
         tables.origins.acquire(Name::parse(cluster.as_bytes()).unwrap_or(UNNAMED))
     };
     leaf.has_joined = true;
-    leaf.keeps_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
     let name = tables.origins.cluster_name(leaf.cluster);
     let rules = Some(Box::new(link_rules(leaf, account, name)));
     let supports_trace_only = leaf.connect.protocol >= MESSAGE_TRACES;

@@ -30,7 +30,7 @@ pub(super) fn negotiate_inbound(
     json: &[u8],
 ) -> Result<(), Disconnect> {
     let own = ctx.options().leafnodes.as_ref().map(|rules| rules.compression.clone());
-    let own = own.filter(|own| own.mode.negotiates() && !is_framed(ctx, slot));
+    let own = own.filter(|own| own.mode.negotiates() && !is_websocket(ctx, slot));
     let (Some(own), Some(info)) = (own, HubInfo::parse(json)) else {
         return Err(CloseReason::AuthenticationFailure.into());
     };
@@ -87,7 +87,7 @@ pub(super) fn negotiate_outbound(
     if let Some(mode) = ctx.sessions().get(slot).and_then(known) {
         return Ok(Some(mode.as_str()));
     }
-    let preferred = if is_framed(ctx, slot) { Mode::Off } else { own.mode };
+    let preferred = if is_websocket(ctx, slot) { Mode::Off } else { own.mode };
     let mode = match negotiated_mode(ctx, slot, preferred, info)? {
         Mode::Auto if is_same_host(ctx, slot, own) && has_no_preference(info) => Mode::Off,
         mode => mode,
@@ -108,7 +108,7 @@ pub(super) fn negotiate_outbound(
 }
 
 /// Whether the connection uses WebSocket, which has its own compression.
-pub(super) fn is_framed(ctx: &impl LeafContext, slot: ConnSlot) -> bool {
+pub(super) fn is_websocket(ctx: &impl LeafContext, slot: ConnSlot) -> bool {
     ctx.sessions().get(slot).is_some_and(Session::is_websocket_leaf)
 }
 

@@ -45,7 +45,7 @@ pub(crate) trait LeafContext: PeerContext {
     fn tls_session(&self, slot: ConnSlot) -> Option<&Tls>;
 
     /// Sends a WebSocket upgrade request.
-    fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key);
+    fn request_upgrade(&mut self, slot: ConnSlot, handshake: &ClientHandshake, key: &Key);
 
     /// Starts the keepalive.
     fn schedule_first_ping(&mut self, token: Token, interval: Duration);

@@ -6,7 +6,7 @@ use crate::proto::leaf_handshake::{LeafInfo, LeafJoined};
 use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
-use super::compression::is_framed;
+use super::compression::is_websocket;
 use super::context::LeafContext;
 
 /// Sends the first INFO to a leaf node.
@@ -14,7 +14,7 @@ pub(crate) fn send_info(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let Some(session) = ctx.sessions().get(slot) else { return };
     let nonce = session.nonce.as_deref().map(ToOwned::to_owned);
     let mode = ctx.options().leafnodes.as_ref().map(|rules| rules.compression.mode);
-    let mode = if is_framed(ctx, slot) { Some(Mode::Off) } else { mode };
+    let mode = if is_websocket(ctx, slot) { Some(Mode::Off) } else { mode };
     let mode = mode.filter(|mode| *mode != Mode::NotSupported).map(Mode::as_str);
     write_info(ctx, slot, |info| (info.nonce, info.compression) = (nonce, mode));
 }

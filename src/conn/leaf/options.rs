@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::auth::{Authenticator, UserKey};
 use crate::base::ids::AccountId;
 use crate::conn::ClientTls;
-use crate::conn::peer::HubTls;
+use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
 use crate::proto::leaf_handshake::{LeafInfo, Version};
 use crate::transport::Compression;
@@ -33,7 +33,7 @@ pub struct LeafnodeRules {
 /// A leaf node remote: a hub that this server connects to.
 pub struct Hub {
     /// The index among the configured remotes.
-    pub place: usize,
+    pub index: usize,
     /// The local account that the connection is bound to.
     pub account: AccountId,
     /// The CONNECT to send, including credentials.
@@ -43,13 +43,13 @@ pub struct Hub {
     /// The interest of other leaf nodes is not sent to this hub.
     pub is_isolated: bool,
     /// The TCP connect timeout.
-    pub dial_within: Duration,
+    pub dial_timeout: Duration,
     /// The timeout for the hub's first INFO.
-    pub first_info_within: Duration,
+    pub first_info_timeout: Duration,
     /// Subjects that are never sent to the hub (`deny_exports`).
     pub denied: Vec<String>,
     /// The TLS configuration.
-    pub tls: HubTls,
+    pub tls: OutboundTls,
     /// The local compression setting.
     pub compression: Compression,
     /// The upgrade request, if the hub is reached over WebSocket.

@@ -47,7 +47,7 @@ pub enum HubEvent {
     /// The connection closed.
     Ended {
         /// Overrides the configured reconnect delay.
-        rest: Option<Duration>,
+        reconnect_delay: Option<Duration>,
         /// The leaf node URLs that the hub advertised.
         urls: Vec<String>,
     },
@@ -74,18 +74,27 @@ pub(crate) fn on_connected(
     let (slot, cid) = (ConnSlot::of(token), session.cid);
     ctx.count_connection();
     (session.kind, session.account) = (ConnectionKind::OutboundLeaf, hub.account);
-    session.state.init_leaf().is_framed = hub.websocket.is_some();
+    session.state.init_leaf().is_websocket = hub.websocket.is_some();
     ctx.sessions_mut().insert(slot, session);
     let account = ctx.options().accounts.name(hub.account);
     let kind = if hub.websocket.is_some() { "lid_ws" } else { "lid" };
     tracing::info!("{peer} - {kind}:{cid} - Leafnode connection created for account: {account} ");
-    let tls = hub.tls.comes_first.then(|| hub.tls.clone());
+    let tls = hub.tls.handshake_first.then(|| hub.tls.clone());
     let timeout = tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
-    let deadline = ctx.now() + hub.first_info_within + timeout;
-    let (rest, urls, joined, rules) = (None, Vec::new(), None, Default::default());
+    let deadline = ctx.now() + hub.first_info_timeout + timeout;
+    let (reconnect_delay, urls, joined, rules) = (None, Vec::new(), None, Default::default());
     let key = std::array::from_fn(|_| ctx.random().u8(..));
     let websocket = hub.websocket.clone();
-    ctx.leafs_mut().hubs.push(HubLink { slot, hub, deadline, rest, urls, joined, key, rules });
+    ctx.leafs_mut().hubs.push(HubLink {
+        slot,
+        hub,
+        deadline,
+        reconnect_delay,
+        urls,
+        joined,
+        key,
+        rules,
+    });
     ctx.schedule(deadline, token, Timer::Login);
     ctx.arm(slot);
     if let Some(Err(end)) = tls.map(|tls| start_tls(ctx, slot, &tls)) {
@@ -125,7 +134,7 @@ pub(super) fn read_handshake_op(
     };
     ctx.trace_line(slot, &bytes[..line_len]);
     let awaits_tls = ctx.tls_session(slot).is_none()
-        && ctx.leafs_mut().hub_mut(slot).is_some_and(|link| link.hub.tls.is_wanted);
+        && ctx.leafs_mut().hub_mut(slot).is_some_and(|link| link.hub.tls.is_required);
     match op {
         RouteOp::Info(json) => on_hub_info(ctx, slot, json)?,
         _ if awaits_tls => return Err(protocol_violation()),
@@ -180,7 +189,7 @@ pub(super) fn on_hub_info(
     };
     // Credentials are sent to discovered URLs, so the INFO that precedes TLS may not add any.
     let requires_tls =
-        link.hub.tls.is_wanted || (info.tls_required && link.hub.websocket.is_none());
+        link.hub.tls.is_required || (info.tls_required && link.hub.websocket.is_none());
     if !urls.is_empty() && (has_tls || !requires_tls) {
         link.urls = urls;
         link.urls.truncate(URLS_MAX);
@@ -213,7 +222,7 @@ fn send_connect(
     let mut timeout = CONNECT_TIMEOUT;
     let transport = ctx.links().at(slot).and_then(|link| link.wire.transport());
     let has_tls = transport.is_some_and(Transport::is_tls) || hub.websocket.is_some();
-    if (info.tls_required || hub.tls.is_wanted) && !has_tls {
+    if (info.tls_required || hub.tls.is_required) && !has_tls {
         start_tls(ctx, slot, &hub.tls)?;
         timeout += hub.tls.timeout;
     }
@@ -278,7 +287,7 @@ fn complete_handshake(
     session.pings.first_scheduled = true;
     let Some(leaf) = session.state.leaf_mut() else { return Ok(()) };
     (leaf.cluster, leaf.has_joined) = (cluster, true);
-    leaf.keeps_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
+    leaf.has_local_mqtt_sessions = parts.options.jetstream.is_some() && leaf.connect.jetstream;
     let max_payload = Some(info.max_payload).filter(|max| *max > 0);
     let rules = Some(Box::new(LeafLink {
         is_hub: !acts_as_hub,
@@ -305,7 +314,7 @@ fn complete_handshake(
 fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Disconnect> {
     if let Some(session) = ctx.sessions().get(slot) {
         let label = ctx.label(session);
-        tracing::info!("{label} - Another remote is connected there: this one is a reserve");
+        tracing::info!("{label} - Another remote is connected to this hub, standing by");
     }
     ctx.leafs_mut().delay_reconnect(slot, LOOP_RECONNECT_DELAY);
     Err(CloseReason::ClientClosed.into())
@@ -314,9 +323,9 @@ fn close_redundant(ctx: &mut impl LeafContext, slot: ConnSlot) -> Result<(), Dis
 /// Notifies the control plane that an outbound connection is closing.
 pub(crate) fn on_closing(ctx: &mut impl LeafContext, slot: ConnSlot) {
     let Some(at) = ctx.leafs().hubs.iter().position(|link| link.slot == slot) else { return };
-    let HubLink { hub, rest, urls, .. } = ctx.leafs_mut().hubs.swap_remove(at);
-    let event = HubEvent::Ended { rest, urls };
-    ctx.emit_hub(hub.place, event);
+    let HubLink { hub, reconnect_delay, urls, .. } = ctx.leafs_mut().hubs.swap_remove(at);
+    let event = HubEvent::Ended { reconnect_delay, urls };
+    ctx.emit_hub(hub.index, event);
 }
 
 fn protocol_violation() -> Disconnect {

@@ -23,7 +23,7 @@ use super::session::Leaf;
 
 /// Whether a subject or filter is barred from crossing a leaf node connection.
 pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
-    is_of_streams(account, subject) || (leaf.keeps_sessions && is_of_sessions(subject))
+    is_of_streams(account, subject) || (leaf.has_local_mqtt_sessions && is_of_sessions(subject))
 }
 
 /// The delivery restrictions of a leaf node, which apply whatever it subscribes to.
@@ -32,7 +32,7 @@ pub(super) fn link_rules(
     account: AccountId,
     cluster_name: Option<SharedName>,
 ) -> LeafLink {
-    let sessions = SESSIONS.iter().filter(|_| leaf.keeps_sessions);
+    let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
     let denied = subjects_of_streams(account).chain(sessions.copied()).map(str::to_owned);
     LeafLink {
         cluster: leaf.cluster,

@@ -24,18 +24,18 @@ pub(crate) fn read_operation(
     if ctx.leafs().is_outbound(slot) && !matches!(phase, Some(Phase::Open(_))) {
         return read_handshake_op(ctx, slot, bytes);
     }
-    let is_greeted = phase == Some(Phase::Unauthenticated);
+    let awaits_connect = phase == Some(Phase::Unauthenticated);
     match Dialect::Leaf.parse(bytes) {
         Step::Incomplete => Ok(0),
-        Step::Op { op: RouteOp::Connect(json), line_len } if is_greeted => {
+        Step::Op { op: RouteOp::Connect(json), line_len } if awaits_connect => {
             on_connect(ctx, slot, json)?;
             Ok(line_len)
         }
-        Step::Op { op: RouteOp::Info(json), line_len } if is_greeted => {
+        Step::Op { op: RouteOp::Info(json), line_len } if awaits_connect => {
             negotiate_inbound(ctx, slot, json)?;
             Ok(line_len)
         }
-        Step::Op { .. } | Step::Failed(_) if is_greeted => {
+        Step::Op { .. } | Step::Failed(_) if awaits_connect => {
             Err(CloseReason::AuthenticationFailure.into())
         }
         Step::Failed(error) => {

@@ -15,9 +15,9 @@ pub struct Leaf {
     /// The number of subscriptions.
     pub subscriptions: u32,
     /// The connection uses WebSocket.
-    pub is_framed: bool,
+    pub is_websocket: bool,
     /// Both sides run JetStream, so each stores its own MQTT sessions.
-    pub keeps_sessions: bool,
+    pub has_local_mqtt_sessions: bool,
     /// The compression setting, once negotiated.
     pub compression: Option<Compression>,
     /// Compression starts after the line that was just parsed.

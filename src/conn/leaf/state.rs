@@ -45,9 +45,9 @@ impl Leafs {
     }
 
     /// Sets the delay before reconnecting. Does nothing for an inbound connection.
-    pub(super) fn delay_reconnect(&mut self, slot: ConnSlot, rest: Duration) {
+    pub(super) fn delay_reconnect(&mut self, slot: ConnSlot, reconnect_delay: Duration) {
         if let Some(link) = self.hub_mut(slot) {
-            link.rest = Some(rest);
+            link.reconnect_delay = Some(reconnect_delay);
         }
     }
 
@@ -72,7 +72,7 @@ pub(super) struct HubLink {
     pub(super) hub: Arc<Hub>,
     /// The deadline of the current handshake step.
     pub(super) deadline: Time,
-    pub(super) rest: Option<Duration>,
+    pub(super) reconnect_delay: Option<Duration>,
     pub(super) urls: Vec<String>,
     /// The hub's cluster name (or server id) and the remote account, once registered.
     pub(super) joined: Option<(String, String)>,

@@ -16,7 +16,7 @@ mod interest;
 mod origin;
 mod transport;
 
-pub use transport::HubTls;
+pub use transport::OutboundTls;
 
 pub(crate) use context::PeerContext;
 pub(crate) use framing::{Dialect, Frame, read_assembled, read_message};

@@ -17,13 +17,13 @@ use super::context::PeerContext;
 
 /// The TLS configuration of an outbound leaf node or gateway connection.
 #[derive(Clone)]
-pub struct HubTls {
+pub struct OutboundTls {
     /// The connector, or the error from loading the certificates and CAs.
     pub connector: Result<TlsConnector, String>,
     /// TLS is used even if the peer does not require it.
-    pub is_wanted: bool,
+    pub is_required: bool,
     /// The TLS handshake precedes the peer's first INFO.
-    pub comes_first: bool,
+    pub handshake_first: bool,
     /// The handshake timeout.
     pub timeout: Duration,
     /// The server name to verify.
@@ -49,7 +49,7 @@ pub(crate) fn new_outbound(
 pub(crate) fn start_tls(
     ctx: &mut impl Context,
     slot: ConnSlot,
-    options: &HubTls,
+    options: &OutboundTls,
 ) -> Result<(), Disconnect> {
     let tls = options.connector.as_ref().map_err(Clone::clone).and_then(|connector| {
         Tls::connect(connector, &options.name).map_err(|error| error.to_string())

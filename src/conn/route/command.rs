@@ -64,7 +64,7 @@ pub enum RouteCommand {
         token: Token,
     },
     /// Remove the remote interest of an account.
-    Forget {
+    RemoveAccount {
         /// The connection.
         token: Token,
         /// The account's name.
@@ -124,7 +124,9 @@ pub(crate) fn on_command(ctx: &mut impl RouteContext, command: RouteCommand) {
                 send_ping(ctx, ConnSlot::of(token), None);
             }
         }
-        RouteCommand::Forget { token, account } => remove_account_interest(ctx, token, &account),
+        RouteCommand::RemoveAccount { token, account } => {
+            remove_account_interest(ctx, token, &account)
+        }
         RouteCommand::Announce { token } => {
             if is_live_route(ctx, token) {
                 start_sync(ctx, ConnSlot::of(token), None);

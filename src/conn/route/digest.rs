@@ -47,7 +47,7 @@ pub(crate) fn retain_interest(
     if on_lost_route(ctx, lost) {
         ctx.counters_mut().interest_kept += count as u64;
         let (peer, rid) = (route.peer, route.rid);
-        tracing::debug!("{peer} - rid:{rid} - Interest in {count} subjects is kept for a while");
+        tracing::debug!("{peer} - rid:{rid} - Interest in {count} subjects retained");
     }
 }
 
@@ -135,7 +135,7 @@ pub(super) fn on_digest(
     ctx.counters_mut().interest_restored += same.len() as u64;
     if let Some(route) = ctx.sessions().route(slot) {
         let (peer, rid, count) = (route.peer, route.rid, same.len());
-        tracing::debug!("{peer} - rid:{rid} - Interest in {count} subjects is in force again");
+        tracing::debug!("{peer} - rid:{rid} - Interest in {count} subjects restored");
     }
     Ok(())
 }

@@ -65,9 +65,9 @@ pub(crate) fn on_barrier_done(ctx: &mut impl RouteContext, slot: ConnSlot, from:
     if let Some(waiting) = route.pongs.iter_mut().find(|waiting| waiting.contains(from)) {
         waiting.remove(from);
     }
-    let answered = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
-    route.pongs.drain(..answered);
-    for _ in 0..answered {
+    let ready = route.pongs.iter().take_while(|waiting| waiting.is_empty()).count();
+    route.pongs.drain(..ready);
+    for _ in 0..ready {
         ctx.send_static(slot, encode::PONG);
     }
 }

@@ -102,19 +102,19 @@ pub(crate) fn read_operation(
     bytes: &[u8],
 ) -> Result<usize, Disconnect> {
     let Some(route) = ctx.sessions().route(slot) else { return Ok(0) };
-    let is_greeted = route.phase == RoutePhase::Greeted;
+    let awaits_connect = route.phase == RoutePhase::Greeted;
     let dialect = Dialect::Route { names_accounts: route.names_accounts() };
     match dialect.parse(bytes) {
         Step::Incomplete => Ok(0),
-        Step::Failed(error) if !is_greeted => Err(error.into()),
-        Step::Op { op: RouteOp::Message(routed), line_len } if !is_greeted => {
+        Step::Failed(error) if !awaits_connect => Err(error.into()),
+        Step::Op { op: RouteOp::Message(routed), line_len } if !awaits_connect => {
             read_message(ctx, slot, dialect, &routed, line_len, bytes, |ctx, frame| {
                 cache_control_line(ctx, slot, &routed, &bytes[..line_len]);
                 on_message(ctx, slot, frame);
                 Ok(())
             })
         }
-        Step::Op { op, line_len } if !is_greeted || matches!(op, RouteOp::Connect(_)) => {
+        Step::Op { op, line_len } if !awaits_connect || matches!(op, RouteOp::Connect(_)) => {
             on_operation(ctx, slot, &op)?;
             Ok(line_len)
         }

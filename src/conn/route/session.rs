@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rule_lets_through_what_is_allowed_and_not_denied() {
+    fn permits_subjects_that_are_allowed_and_not_denied() {
         let rule = |allow: Option<&[&str]>, deny: &[&str]| SubjectRule {
             allow: allow.map(|list| list.iter().map(ToString::to_string).collect()),
             deny: deny.iter().map(ToString::to_string).collect(),

@@ -40,16 +40,16 @@ pub(super) fn start_leaf_sync(
 
 /// Advances the pending interest syncs by one turn's budget.
 pub(crate) fn continue_sync(ctx: &mut impl RouteContext) {
-    let mut left = SYNC_BATCH_SIZE;
-    while left > 0
+    let mut remaining = SYNC_BATCH_SIZE;
+    while remaining > 0
         && let Some(mut sync) = ctx.routes_mut().syncs.pop_front()
     {
         let slot = ConnSlot::of(sync.cursor.conn);
         if !ctx.links().is_live(sync.cursor.conn) || !ctx.sessions().is_route(slot) {
             continue;
         }
-        let (visited, is_complete) = send_batch(ctx, &mut sync, left);
-        left -= visited;
+        let (visited, is_complete) = send_batch(ctx, &mut sync, remaining);
+        remaining -= visited;
         if !is_complete {
             ctx.routes_mut().syncs.push_back(sync);
         } else if !ctx.routes().is_syncing(slot) {

@@ -108,7 +108,7 @@ impl Action {
                 command(conn, RouteCommand::Close { token: conn.token, reason, error })
             }
             Self::DropAccountInterest { conn, account } => {
-                command(conn, RouteCommand::Forget { token: conn.token, account })
+                command(conn, RouteCommand::RemoveAccount { token: conn.token, account })
             }
             Self::SetPinnedAccounts { conn, accounts } => {
                 command(conn, RouteCommand::SetPinnedAccounts { token: conn.token, accounts })

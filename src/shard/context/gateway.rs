@@ -5,7 +5,7 @@ use std::time::Duration;
 use ring::Token;
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
-use crate::conn::gateway::{GatewayContext, GatewayEvent, Gateways, Heard};
+use crate::conn::gateway::{GatewayContext, GatewayEvent, GatewayUrls, Gateways};
 use crate::routing::mailbox::Side;
 use crate::routing::router::{InterestKey, Message};
 use crate::shard::{Engine, ShardEvent};
@@ -32,9 +32,9 @@ impl GatewayContext for Engine {
     }
 
     #[inline]
-    fn emit_discovered(&mut self, urls: Heard) {
-        self.emit_inbound(AccountId::SYSTEM, vec![urls], Heard::size, |engine, list| {
-            engine.emit(ShardEvent::Gateway(GatewayEvent::Heard(list)));
+    fn emit_discovered(&mut self, urls: GatewayUrls) {
+        self.emit_inbound(AccountId::SYSTEM, vec![urls], GatewayUrls::size, |engine, list| {
+            engine.emit(ShardEvent::Gateway(GatewayEvent::Discovered(list)));
         });
     }
 

@@ -35,7 +35,7 @@ impl LeafContext for Engine {
 
     #[inline]
     fn emit_hub(&self, index: usize, event: HubEvent) {
-        self.emit(ShardEvent::Hub { place: index, event });
+        self.emit(ShardEvent::Hub { index, event });
     }
 
     #[inline]

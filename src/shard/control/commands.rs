@@ -27,7 +27,7 @@ impl Engine {
             ShardCommand::RequireDomainPrefix(required) => self.require_domain_prefix(required),
             ShardCommand::ServeStreams(part) => self.serve_streams(part),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),
-            ShardCommand::DialCluster { dial, address, cluster } => {
+            ShardCommand::DialGateway { dial, address, cluster } => {
                 self.dial_gateway(dial, address, cluster);
             }
             ShardCommand::Route(command) => conn::route::on_command(self, command),

@@ -10,7 +10,7 @@ use crate::auth::HashJob;
 use crate::base::close::CloseReason;
 use crate::base::ids::ShardId;
 use crate::base::report::{ReportRequest, ShardReport};
-use crate::conn::gateway::OtherCluster;
+use crate::conn::gateway::RemoteCluster;
 use crate::conn::leaf::Hub;
 use crate::conn::route::RouteCommand;
 use crate::conn::{self, EngineOptions};
@@ -77,13 +77,13 @@ pub enum ShardCommand {
         hub: Arc<Hub>,
     },
     /// Dial a server of another cluster. For the first shard.
-    DialCluster {
+    DialGateway {
         /// A number that no other dial has.
         dial: u64,
         /// The address to dial.
         address: SocketAddr,
         /// The cluster, and this server's introduction to it.
-        cluster: Arc<OtherCluster>,
+        cluster: Arc<RemoteCluster>,
     },
     /// Something about the server's own messages.
     Internal(InternalCommand),

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ring::{Errno, Op, OwnedSocket, Token};
 
-use crate::conn::gateway::{GatewayEvent, OtherCluster};
+use crate::conn::gateway::{GatewayEvent, RemoteCluster};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::route::{RouteDial, RouteEvent};
 use crate::conn::{self, Timer};
@@ -37,7 +37,7 @@ enum Target {
     /// A hub, which takes this server as a leaf node.
     Hub(Arc<Hub>),
     /// A server of another cluster.
-    Cluster(Arc<OtherCluster>),
+    Cluster(Arc<RemoteCluster>),
 }
 
 /// The first token index of dials, above every connection slot.
@@ -50,7 +50,7 @@ impl Dial {
         let error = format!("dial tcp {}: {cause}", self.address);
         match &self.target {
             Target::Hub(hub) => {
-                ShardEvent::Hub { place: hub.place, event: HubEvent::Failed { error } }
+                ShardEvent::Hub { index: hub.index, event: HubEvent::Failed { error } }
             }
             Target::Cluster(cluster) => {
                 ShardEvent::Gateway(GatewayEvent::Failed { name: cluster.name.clone(), error })
@@ -65,7 +65,7 @@ impl Engine {
         self.begin_dial(Dial { id, address, tls_name, target: Target::Route, timed_out: false });
     }
 
-    pub(crate) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<OtherCluster>) {
+    pub(crate) fn dial_gateway(&mut self, id: u64, address: SocketAddr, to: Arc<RemoteCluster>) {
         let target = Target::Cluster(to);
         self.begin_dial(Dial { id, address, tls_name: None, target, timed_out: false });
     }
@@ -78,7 +78,7 @@ impl Engine {
     fn begin_dial(&mut self, dial: Dial) {
         let (id, address) = (dial.id, dial.address);
         let timeout = match &dial.target {
-            Target::Hub(hub) => hub.dial_within,
+            Target::Hub(hub) => hub.dial_timeout,
             Target::Route | Target::Cluster(_) => DIAL_TIMEOUT,
         };
         let index = self.dials.0.insert(dial);

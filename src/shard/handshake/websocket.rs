@@ -93,7 +93,7 @@ impl Engine {
                     } else if is_leaf {
                         client.kind = ConnectionKind::InboundLeaf;
                         client.nonce = Some(auth::nonce(self.seed, client.cid));
-                        client.state.init_leaf().is_framed = true;
+                        client.state.init_leaf().is_websocket = true;
                     }
                 }
                 self.verify_tunnelled_certificate(slot);

@@ -98,7 +98,7 @@ fn two_remotes_of_a_cluster_bring_each_message_once(kind: Kind) {
     for of in HUBS {
         let cluster = Cluster::start(&[of, of]);
         let leaf = leaf(kind, &[cluster.remote(0), cluster.remote(1)], 1);
-        leaf.broker.await_log("this one is a reserve");
+        leaf.broker.await_log("connected to this hub, standing by");
         let mut there = leaf.client();
         let all: &mut [Client] = &mut [cluster.client(0), cluster.client(1)];
         for client in all {
