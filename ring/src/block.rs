@@ -1,18 +1,18 @@
-//! The bytes that operations carry: segments and batches to send, leases of received buffers.
+//! I/O buffers: segments and batches for sending, leases for received data.
 
 use std::fmt;
 use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A run of bytes to send.
+/// A contiguous range of bytes to send.
 #[derive(Clone)]
 pub enum Segment {
-    /// Bytes of the program itself.
+    /// Static data.
     Static(&'static [u8]),
-    /// Bytes of this segment alone.
+    /// An owned buffer.
     Own(Vec<u8>),
-    /// Part of a block that any number of segments, on any thread, share.
+    /// A range of a reference-counted block, which may be shared across threads.
     Shared {
         /// The block.
         block: Arc<Vec<u8>>,
@@ -57,9 +57,9 @@ impl fmt::Debug for Segment {
     }
 }
 
-/// The bytes that one send carries: segments, and how far earlier sends got.
+/// The segments of one vectored send, with the progress of earlier short writes.
 ///
-/// Invariant: `sent <= len`, and the bytes before `sent` have left.
+/// Invariant: `sent <= len`.
 #[derive(Debug, Default)]
 pub struct Batch {
     segments: Vec<Segment>,
@@ -81,7 +81,7 @@ impl Batch {
         self.len - self.sent
     }
 
-    /// Notes that `bytes` more have left.
+    /// Marks another `bytes` as sent.
     ///
     /// # Panics
     /// When that is more than remained.
@@ -95,9 +95,9 @@ impl Batch {
         let mut skip = self.sent;
         self.segments.iter().filter_map(move |segment| {
             let bytes = segment.as_slice();
-            let gone = skip.min(bytes.len());
-            skip -= gone;
-            (gone < bytes.len()).then(|| &bytes[gone..])
+            let skipped = skip.min(bytes.len());
+            skip -= skipped;
+            (skipped < bytes.len()).then(|| &bytes[skipped..])
         })
     }
 
@@ -107,31 +107,31 @@ impl Batch {
         self.segments.len()
     }
 
-    /// The segments, for their memory to be used again.
+    /// Returns the segments for recycling.
     #[must_use]
     pub fn into_segments(self) -> Vec<Segment> {
         self.segments
     }
 }
 
-/// Received bytes, in a buffer that goes back where it came from when this is dropped.
+/// Received data in a borrowed buffer, which returns to its pool on drop.
 pub struct Lease {
     bytes: LeasedBytes,
 }
 
 enum LeasedBytes {
-    /// A buffer of a kernel ring's pool: its number and how many bytes are in it.
+    /// A buffer from a kernel ring's pool: its id and filled length.
     Pooled { pool: Rc<dyn LeasePool>, id: u16, len: u32 },
-    /// A buffer of its own, as the simulated ring hands out.
+    /// An owned buffer, used by the simulated ring.
     Own(Vec<u8>, Option<Rc<dyn LeasePool>>),
 }
 
-/// Where leased buffers live.
+/// A pool of receive buffers.
 pub(crate) trait LeasePool {
     /// The memory of buffer `id`, of which the kernel has filled `len` bytes.
     fn bytes(&self, id: u16, len: u32) -> &[u8];
-    /// Takes buffer `id` back.
-    fn give_back(&self, id: u16);
+    /// Returns buffer `id` to the pool.
+    fn release(&self, id: u16);
 }
 
 impl Lease {
@@ -139,7 +139,7 @@ impl Lease {
         Self { bytes: LeasedBytes::Pooled { pool, id, len } }
     }
 
-    /// A lease of bytes that no kernel knows; `pool`, when given, is told of the return.
+    /// A lease of an owned buffer. `pool`, if given, is notified on drop.
     #[cfg_attr(
         not(any(feature = "sim", test)),
         expect(dead_code, reason = "only simulations own their bytes")
@@ -163,8 +163,8 @@ impl Deref for Lease {
 impl Drop for Lease {
     fn drop(&mut self) {
         match &self.bytes {
-            LeasedBytes::Pooled { pool, id, .. } => pool.give_back(*id),
-            LeasedBytes::Own(_, Some(pool)) => pool.give_back(0),
+            LeasedBytes::Pooled { pool, id, .. } => pool.release(*id),
+            LeasedBytes::Own(_, Some(pool)) => pool.release(0),
             LeasedBytes::Own(_, None) => {}
         }
     }

@@ -1,12 +1,12 @@
-//! The clock of the kernel rings, and their randomness.
+//! Time and randomness for the kernel-backed rings.
 
 use std::sync::OnceLock;
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use crate::Time;
 
-/// The time. All rings of a process read one clock, so that what one has written down means the same
-/// to another.
+/// Monotonic time, anchored to the wall clock on first use. Comparable across all rings of a
+/// process.
 #[expect(clippy::disallowed_methods, reason = "this is the clock that the others read")]
 pub(crate) fn clock() -> Time {
     static START: OnceLock<(Instant, Time)> = OnceLock::new();
@@ -17,7 +17,7 @@ pub(crate) fn clock() -> Time {
     *time + Instant::now().duration_since(*instant)
 }
 
-/// Random bytes from the system, to seed what must not be foreseen.
+/// An unpredictable seed from the operating system.
 pub(crate) fn random_seed() -> u64 {
     let mut seed = [0_u8; 8];
     // SAFETY: writes at most the length passed into the array, which outlives the call.

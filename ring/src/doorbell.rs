@@ -1,15 +1,15 @@
-//! The bell with which other threads end a ring's wait.
+//! Cross-thread wakeups.
 
 use std::fs::File;
 use std::io::Write;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering, fence};
 
-/// Ends a ring's wait from any thread. Clones ring the same bell.
+/// Wakes a ring from any thread. Clones wake the same ring.
 ///
-/// Protocol: a sender publishes its message, then rings. The ring, before it sleeps, declares itself
-/// asleep and only then looks at the bell once more; the two fences make sure that at least one of
-/// the two sees the other, so no message is slept over. Only a sleeping ring costs a system call.
+/// A sender publishes its message and then rings. Before sleeping, the ring sets `asleep` and then
+/// checks `rung` again. The two fences ensure that at least one side sees the other's write, so no
+/// wakeup is lost. A system call is needed only if the ring is asleep.
 #[derive(Clone, Debug)]
 pub struct Doorbell {
     shared: Arc<Shared>,
@@ -24,14 +24,14 @@ struct Shared {
 }
 
 impl Doorbell {
-    /// A bell; `wake` is an eventfd that ends the sleep, where there is a kernel to sleep in.
+    /// Creates a doorbell. `wake` is the eventfd to signal, or `None` in a simulation.
     #[must_use]
     pub(crate) fn new(wake: Option<File>) -> Self {
         let shared = Shared { rung: AtomicBool::new(false), asleep: AtomicBool::new(false), wake };
         Self { shared: Arc::new(shared) }
     }
 
-    /// Rings: the ring's current or next wait ends.
+    /// Ends the ring's current or next wait.
     pub fn ring(&self) {
         // Release pairs with the acquire in `take`: what was published before is seen after it.
         self.shared.rung.store(true, Ordering::Release);
@@ -41,19 +41,20 @@ impl Doorbell {
             && self.shared.asleep.swap(false, Ordering::Relaxed)
             && let Some(mut wake) = self.shared.wake.as_ref()
         {
-            // An eventfd refuses only when its counter is full: then the sleeper wakes anyway.
+            // An eventfd write fails only if the counter is full, in which case the ring wakes
+            // anyway.
             let _ = wake.write(&1_u64.to_ne_bytes());
         }
     }
 
-    /// Whether the bell was rung; answering it clears it.
+    /// Returns and clears the pending wakeup.
     #[must_use]
     pub(crate) fn take(&self) -> bool {
-        // Relaxed look first, so that a spinning ring does not write to the shared line.
+        // Load first, so that a spinning ring does not write to the shared cache line.
         self.shared.rung.load(Ordering::Relaxed) && self.shared.rung.swap(false, Ordering::Acquire)
     }
 
-    /// Declares the ring asleep. Returns false, and does not, when the bell has been rung.
+    /// Marks the ring as asleep. Returns `false`, leaving it awake, if a wakeup is pending.
     #[must_use]
     pub(crate) fn sleep(&self) -> bool {
         self.shared.asleep.store(true, Ordering::Relaxed);

@@ -1,16 +1,15 @@
-//! The allocator for a broker: large blocks grow without being copied.
+//! An allocator that grows large blocks without copying.
 //!
-//! A table of a million subscriptions is one block of some hundred megabytes. An allocator that copies it
-//! when it grows stops every client for tens of milliseconds. Large blocks are mappings of their own here:
-//! the kernel gives a mapping more room, elsewhere if it must, and moves no byte. Small blocks go to another
-//! allocator.
+//! A table of a million subscriptions is a single block of hundreds of megabytes, and copying it
+//! would stall every client for tens of milliseconds. Large blocks are therefore separate mappings,
+//! resized with `mremap`. Small blocks go to another allocator.
 
 use std::alloc::{GlobalAlloc, Layout};
 use std::ptr;
 
 /// Blocks of at least this many bytes are mappings.
 const LARGE: usize = 4 << 20;
-/// Mappings begin at a page, which has at least this many bytes.
+/// The minimum alignment of a mapping.
 const PAGE: usize = 4096;
 
 /// An allocator that leaves small blocks to `S`.
@@ -29,14 +28,15 @@ fn map(size: usize) -> *mut u8 {
     if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
 }
 
-// SAFETY: which of the two allocators a block belongs to follows from its layout alone, so each gets back
-// its own blocks, with their layouts. Mappings are aligned to a page and zeroed, and do not overlap.
+// SAFETY: which of the two allocators a block belongs to follows from its layout alone, so each
+// gets back its own blocks, with their layouts. Mappings are aligned to a page and zeroed, and do
+// not overlap.
 unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         if is_large(layout.size(), layout.align()) {
             return map(layout.size());
         }
-        // SAFETY: the caller's promise, passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.0.alloc(layout) }
     }
 
@@ -44,7 +44,7 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
         if is_large(layout.size(), layout.align()) {
             return map(layout.size());
         }
-        // SAFETY: the caller's promise, passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.0.alloc_zeroed(layout) }
     }
 
@@ -55,7 +55,7 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
             debug_assert_eq!(result, 0, "a mapping of our own");
             return;
         }
-        // SAFETY: the caller's promise, passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { self.0.dealloc(block, layout) }
     }
 
@@ -64,11 +64,12 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
         match (is_large(layout.size(), align), is_large(size, align)) {
             (true, true) => {
                 let (from, may_move) = (block.cast(), libc::MREMAP_MAYMOVE);
-                // SAFETY: the block is a mapping of this size, and the caller gives up its old address.
+                // SAFETY: the block is a mapping of this size, and the caller gives up its old
+                // address.
                 let address = unsafe { libc::mremap(from, layout.size(), size, may_move) };
                 if address == libc::MAP_FAILED { ptr::null_mut() } else { address.cast() }
             }
-            // SAFETY: the caller's promise, passed on.
+            // SAFETY: the caller upholds the same contract.
             (false, false) => unsafe { self.0.realloc(block, layout, size) },
             (true, false) | (false, true) => {
                 // SAFETY: the caller promises that `size`, rounded up to `align`, fits an `isize`.
@@ -76,7 +77,8 @@ unsafe impl<S: GlobalAlloc> GlobalAlloc for Heap<S> {
                 // SAFETY: the size is not zero, as the caller promises.
                 let moved = unsafe { self.alloc(new) };
                 if !moved.is_null() {
-                    // SAFETY: both blocks have at least the smaller size, and the new one is not the old one.
+                    // SAFETY: both blocks have at least the smaller size, and the new one is not
+                    // the old one.
                     unsafe { ptr::copy_nonoverlapping(block, moved, layout.size().min(size)) };
                     // SAFETY: the block and its layout come from the caller, who gives them up.
                     unsafe { self.dealloc(block, layout) };
@@ -94,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_survive_growth_and_shrinking_across_the_border() {
+    fn contents_survive_reallocation_across_the_threshold() {
         let heap = Heap(System);
         let align = 8;
         let layout = |size| Layout::from_size_align(size, align).unwrap();

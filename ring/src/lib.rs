@@ -1,32 +1,31 @@
-//! The ring: the only seam between the broker and the world.
+//! Completion-based I/O: the broker's only interface to sockets, files and time.
 //!
-//! A [`Ring`] takes operations on sockets and files and gives back completions. [`uring::Uring`] is the
-//! kernel's io_uring; [`epoll::Epoll`] serves where that is forbidden; `sim::SimRing` (feature `sim`) is
-//! a virtual network and clock driven by a seed.
-//! Everything above is written against the trait, so that whole clusters run deterministically in one
-//! thread.
+//! A [`Ring`] accepts operations and returns completions. [`uring::Uring`] uses io_uring,
+//! [`epoll::Epoll`] is the fallback, and `sim::SimRing` (feature `sim`) is a seeded virtual network
+//! and clock. The broker is written against the trait, so whole clusters can run deterministically
+//! in one thread. One iteration of the event loop is called a *turn*.
 //!
-//! The ring knows no protocol and no connection state. It promises:
-//! - every operation ends in exactly one final completion (see [`Outcome::is_final`]), whose token is
-//!   the one that was pushed;
-//! - bytes of one socket arrive in order; nothing is promised between sockets;
-//! - an operation owns its bytes until its final completion.
+//! A ring has no protocol or connection state. It guarantees that:
+//! - unless documented otherwise, an operation has exactly one final completion (see
+//!   [`Outcome::is_final`]), with the token that it was pushed with;
+//! - data from one socket arrives in order, with no ordering between sockets;
+//! - an operation owns its buffers until its final completion.
 //!
-//! The caller promises: at most one send in flight a socket, and a socket is closed only when no
-//! operation on it is in flight.
+//! The caller must have at most one send in flight per socket, and must not close a socket that has
+//! operations in flight.
 
 #![cfg_attr(not(test), warn(missing_docs))]
 
 mod block;
+mod buffer_pool;
+mod busy_poll;
 mod clock;
 mod doorbell;
 pub mod epoll;
 pub mod file;
 mod heap;
-mod holding;
-mod memory;
-mod pace;
 mod quota;
+mod send_buffer;
 #[cfg(feature = "sim")]
 pub mod sim;
 pub mod socket;
@@ -41,65 +40,65 @@ use std::os::fd::{IntoRawFd, OwnedFd};
 use std::time::Duration;
 
 pub use block::{Batch, Lease, Segment};
+pub use busy_poll::BusyPoll;
 pub use doorbell::Doorbell;
 pub use file::{File, FileOp, FileOutcome};
 pub use heap::Heap;
-pub use pace::BusyPoll;
 pub use quota::cpu_quota;
 
-/// Bytes of the largest piece that [`Op::Receive`] gives out.
+/// Maximum bytes per completion of [`Op::Receive`].
 pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
-/// Bytes of the largest piece that [`Op::ReceiveOnce`] gives out: with its copy still in the second-level
-/// cache, or near. Measured (1 KiB, 4 KiB, 1:1): 512 KiB a turn takes 10-15 % less CPU than 1 MiB.
+/// Maximum bytes per [`Op::ReceiveOnce`], chosen so that the data and its copy stay near L2 size.
+/// With 1 KiB and 4 KiB messages to one subscriber, 512 KiB per turn measured 10-15 % less CPU than
+/// 1 MiB.
 pub const BULK_RECEIVE_BYTES_MAX: usize = 512 << 10;
 
-/// Where the bytes and the time come from.
+/// An I/O backend and its clock.
 pub trait Ring {
     /// The time of the current turn. It moves only in [`turn`](Self::turn), and never backwards.
     fn now(&self) -> Time;
 
-    /// A fresh reading of the clock, for measuring; nothing may be decided by it.
+    /// A fresh clock reading, for measurements only. Decisions must use [`now`](Self::now).
     fn clock(&self) -> Time;
 
     /// Queues an operation. It starts with the next turn; it never blocks and never fails here.
     fn push(&mut self, token: Token, op: Op);
 
-    /// Starts what was pushed, waits at most `wait` for something to complete or for the doorbell
-    /// (a zero wait does not wait), and appends all completions that are there to `done`. Sends that
-    /// may not wait ([`SendMode::Try`]) and go well need not end the wait.
+    /// Submits the pushed operations, waits up to `wait` for a completion or the doorbell, and
+    /// appends all available completions to `done`. A successful [`SendMode::Try`] send need not
+    /// end the wait.
     ///
     /// # Errors
-    /// Only when the ring itself is broken; what goes wrong with one operation is its [`Outcome`].
+    /// Only if the ring itself fails. Errors of individual operations are in their [`Outcome`].
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()>;
 
-    /// Whether other threads of ours have work to do, until told otherwise: where they have no processor but
-    /// this thread's, the ring sleeps instead of polling. A ring that does not poll need not listen.
+    /// Sets whether other threads of this process have work. If so, and the process has only one
+    /// CPU, the ring sleeps instead of busy polling.
     fn set_yield(&mut self, _is_needed: bool) {}
 
-    /// The last turn's bytes came from senders that need no polling: [`BusyPoll::Auto`] forgets that they came.
+    /// Excludes the last turn's input from the arrival rate that drives [`BusyPoll::Auto`].
     fn discount_arrival(&mut self) {}
 
-    /// Returns the counts since the ring was made.
+    /// The ring's cumulative counters.
     fn counters(&self) -> Counters;
 
-    /// The bell that other threads ring to end this ring's wait.
+    /// A handle with which other threads wake this ring.
     fn doorbell(&self) -> Doorbell;
 
-    /// Bytes with which a seeded thing may be seeded: random in production, from the seed in a
-    /// simulation.
+    /// A seed: random in production, deterministic in a simulation.
     fn random_seed(&mut self) -> u64;
 }
 
-/// The counts of a ring since it was made.
+/// Cumulative counters of a ring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Waits that ended before the ring fell asleep, because it polled.
+    /// Waits satisfied by busy polling.
     pub spins: u64,
-    /// Waits in which the ring fell asleep.
+    /// Waits that slept.
     pub sleeps: u64,
-    /// Times polling was given up because others want the core.
+    /// Times busy polling backed off because of CPU contention.
     pub spin_backoffs: u64,
-    /// Times the kernel was entered, to hand something over, to look, or to sleep.
+    /// System calls made to submit, poll or wait.
     pub enters: u64,
 }
 
@@ -148,47 +147,46 @@ impl Sub for Time {
     }
 }
 
-/// Names who asked for an operation: a slot of the caller's, and which life of the slot it was.
+/// Identifies the owner of an operation: a slot index and its generation.
 ///
-/// A completion for an earlier life of a slot carries the earlier generation, so that it never
-/// reaches the slot's new owner.
+/// The generation lets the caller discard late completions after a slot has been reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Token {
     /// The caller's slot.
     pub index: u32,
-    /// Which life of the slot; only the low 24 bits count.
+    /// The slot's generation. Only the low 24 bits are used.
     pub generation: u32,
 }
 
 impl Token {
-    /// A token; of `generation` the low 24 bits count.
+    /// Creates a token, truncating `generation` to 24 bits.
     #[must_use]
     pub const fn new(index: u32, generation: u32) -> Self {
         Self { index, generation: generation & 0x00ff_ffff }
     }
 }
 
-/// Names a socket in operations: a descriptor number of the kernel's or of the simulation's.
+/// A non-owning socket handle: a real or simulated file descriptor.
 ///
-/// Only the holder of the [`OwnedSocket`] can have it closed.
+/// Closing it requires the [`OwnedSocket`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Socket(pub(crate) i32);
 
-/// A socket that belongs to its holder, from an [`Outcome`] or from [`socket::listen`].
+/// An owned socket, from an [`Outcome`] or [`socket::listen`].
 ///
-/// There is one for each open descriptor, so it cannot be copied, and [`Op::Close`] takes it. Dropping it
-/// closes nothing: operations may be in flight.
+/// [`Op::Close`] consumes it. Dropping it does not close the descriptor, because operations may
+/// still be in flight.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OwnedSocket(Socket);
 
 impl OwnedSocket {
-    /// Its name in operations.
+    /// The handle for use in operations.
     #[must_use]
     pub const fn id(&self) -> Socket {
         self.0
     }
 
-    /// A socket of a simulation. Its number is none of the kernel's, so that no ring confuses them.
+    /// A simulated socket. Its descriptor is negative, so it cannot be mistaken for a real one.
     #[cfg(feature = "sim")]
     #[must_use]
     pub fn simulated(number: usize) -> Self {
@@ -205,33 +203,33 @@ impl From<OwnedFd> for OwnedSocket {
 /// An operation. Its token comes back with every completion it causes.
 #[derive(Debug)]
 pub enum Op {
-    /// Accepts connections until it ends: [`Outcome::Accepted`] each, at last
-    /// [`Outcome::AcceptEnded`]. The caller arms it again when it wants more.
+    /// A multishot accept: one [`Outcome::Accepted`] per connection, then [`Outcome::AcceptEnded`],
+    /// after which the caller may rearm it.
     Accept {
         /// A listening socket.
         listener: Socket,
     },
-    /// Receives until it ends: [`Outcome::Received`] for each piece of at most [`RECEIVE_BYTES_MAX`] bytes, at
-    /// last [`Outcome::ReceiveEnded`]. For connections that send little at a time.
+    /// A multishot receive for low-volume connections: any number of [`Outcome::Received`] of at
+    /// most [`RECEIVE_BYTES_MAX`] bytes, then [`Outcome::ReceiveEnded`].
     Receive {
         /// A connected socket.
         socket: Socket,
     },
-    /// Receives one piece, after which it ends with [`EndReason::Rearm`]. For bulk: the buffers are not
-    /// those of [`Op::Receive`], and the caller decides who receives next, and how much.
+    /// A one-shot receive for bulk data, which ends with [`EndReason::Rearm`]. It has a separate
+    /// buffer pool, and lets the caller schedule reads between connections.
     ReceiveOnce {
         /// A connected socket.
         socket: Socket,
-        /// Bytes that the piece has at the most, up to [`BULK_RECEIVE_BYTES_MAX`].
+        /// The maximum bytes to receive, up to [`BULK_RECEIVE_BYTES_MAX`].
         max: u32,
     },
-    /// Ends the [`Op::Receive`] (or [`Op::ReceiveOnce`], or [`Op::Accept`]) that was pushed with the same
-    /// token. It has no completion of its own: the target's final one follows in any case.
+    /// Cancels the [`Op::Receive`], [`Op::ReceiveOnce`] or [`Op::Accept`] with the same token. Has
+    /// no completion; the target still delivers its final one.
     CancelReceive {
         /// The socket of the receive, or the listener of the accept.
         socket: Socket,
     },
-    /// Sends the batch from its first unsent byte. Ends with [`Outcome::Sent`].
+    /// Sends the batch from its first unsent byte. Completes with [`Outcome::Sent`].
     Send {
         /// A connected socket.
         socket: Socket,
@@ -240,36 +238,36 @@ pub enum Op {
         /// Whether it may wait.
         mode: SendMode,
     },
-    /// Waits until the socket has room for a send by its own reckoning, or one of its directions has
-    /// ended: for callers that choose as late as may be what leaves next. Ends with [`Outcome::Writable`];
-    /// no send is in flight meanwhile.
+    /// Waits until the socket is writable or has hung up, so that the caller can build its next
+    /// batch as late as possible. Counts as the socket's one send in flight. Completes with
+    /// [`Outcome::Writable`].
     AwaitWritable {
         /// A connected socket.
         socket: Socket,
     },
-    /// Dials. Ends with [`Outcome::Connected`] or [`Outcome::ConnectFailed`].
+    /// Dials. Completes with [`Outcome::Connected`] or [`Outcome::ConnectFailed`].
     Connect {
         /// The address to dial.
         address: SocketAddr,
     },
-    /// Gives up the [`Op::Connect`] that was pushed with the same token. It has no completion of its own:
-    /// the target's follows soon, mostly with [`Errno::CANCELLED`].
+    /// Cancels the [`Op::Connect`] with the same token. Has no completion; the target completes,
+    /// usually with [`Errno::CANCELLED`].
     CancelConnect,
-    /// Ends both directions: a receive in flight ends with [`EndReason::Eof`] or an error, a send in
-    /// flight fails, a wait for room ends. It has no completion of its own.
+    /// Shuts the socket down. With [`Direction::Both`], a pending receive ends with
+    /// [`EndReason::Eof`] or an error, a pending send fails, and a wait for writability ends. Has
+    /// no completion.
     Shutdown {
         /// A connected socket.
         socket: Socket,
         /// Which direction: only the sending one, or both.
         how: Direction,
     },
-    /// Adapts how much the socket may hold to what its wire carries, so that little waits where nothing
-    /// overtakes it. For connections on which some bytes are urgent, now and then while more waits than
-    /// the socket takes. It has no completion.
+    /// Sizes the send buffer to the measured bandwidth, which limits queuing delay in the kernel.
+    /// Push it periodically while a latency-sensitive connection has a backlog. Has no completion.
     TuneSendBuffer {
         /// A connected socket.
         socket: Socket,
-        /// Bytes a second that the wire has carried; `None` where the system shall choose again.
+        /// The bandwidth in bytes per second. `None` restores kernel autotuning.
         rate: Option<u64>,
     },
     /// Closes the socket; nothing else may be in flight on it. It has no completion.
@@ -277,7 +275,7 @@ pub enum Op {
         /// Any socket.
         socket: OwnedSocket,
     },
-    /// Does something with a file. Ends with [`Outcome::File`].
+    /// A file operation. Completes with [`Outcome::File`].
     File(FileOp),
 }
 
@@ -290,22 +288,21 @@ pub enum Direction {
     Both,
 }
 
-/// Whether a send may wait for room in the socket.
+/// Whether a send may wait for the socket to become writable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SendMode {
-    /// Takes what the socket takes at once; `Sent` comes with the very next turn. A short or refused send
-    /// says so by its count, and is no error. When all was taken, and the turn may wait, `Sent` may come
-    /// no sooner than what ends the wait, and then before it: a caller that has more to do after it lets
-    /// the turn not wait.
+    /// Never waits, and completes in the next turn. A short or empty write is not an error. The
+    /// completion of a full write may be deferred until the turn's wait ends, and is then delivered
+    /// first; pass a zero wait to get it immediately.
     Try,
-    /// Waits until the socket takes at least one byte.
+    /// Waits until at least one byte is written.
     Wait,
-    /// As `Wait`, without copying where the kernel can. The batch stays with the kernel until
-    /// [`Outcome::Sent`], which comes with the kernel's notification and says whether it copied.
+    /// Like `Wait`, but zero-copy where possible. [`Outcome::Sent`] is delivered once the kernel
+    /// releases the buffers.
     ZeroCopy,
 }
 
-/// The report on an operation: its token and its result.
+/// An operation's token and result.
 #[derive(Debug)]
 pub struct Completion {
     /// The token that the operation was pushed with.
@@ -317,43 +314,42 @@ pub struct Completion {
 /// The result of an operation.
 #[derive(Debug)]
 pub enum Outcome {
-    /// A connection came in.
+    /// A connection was accepted.
     Accepted {
         /// The new connection.
         socket: OwnedSocket,
         /// The address of the other end.
         peer: SocketAddr,
     },
-    /// The accept is over; arm it again when there is reason to hope.
+    /// The accept ended and may be rearmed.
     AcceptEnded {
-        /// `None` when it was cancelled or just ended, else the error (EMFILE, ...).
+        /// The error, such as `EMFILE`; `None` if it was cancelled or ended normally.
         error: Option<Errno>,
     },
-    /// Bytes came in; at least one.
+    /// At least one byte was received.
     Received {
-        /// The bytes, in a buffer that goes back to the ring when this is dropped. Drop it before the
-        /// next turn, or the ring runs out of buffers.
+        /// The data. Drop it before the next turn, or the ring runs out of buffers.
         bytes: Lease,
     },
-    /// The receive is over. Bytes received before it have all been given out.
+    /// The receive ended. All its data has been delivered.
     ReceiveEnded {
-        /// Why.
+        /// Why it ended.
         reason: EndReason,
     },
-    /// The send is over.
+    /// A send completed.
     Sent {
         /// The batch that was pushed; [`Batch::advance`] has not been called.
         batch: Batch,
-        /// How many bytes of it the socket took.
+        /// The number of bytes written.
         bytes: usize,
-        /// The connection is dead. (A socket without room is not an error.)
+        /// A fatal connection error. A full send buffer is not an error.
         error: Option<Errno>,
-        /// For [`SendMode::ZeroCopy`]: the kernel copied after all.
+        /// For [`SendMode::ZeroCopy`]: whether the kernel fell back to copying.
         copied: bool,
-        /// It is told as soon as it was over; else it was over before the turn fell asleep.
+        /// Whether the completion was delivered promptly, rather than after the ring slept.
         timely: bool,
     },
-    /// The socket has room; or it is dead, or the peer has finished, and a send that waits says more.
+    /// The socket is writable or has hung up. The next send reports any error.
     Writable,
     /// The dial succeeded.
     Connected {
@@ -362,10 +358,10 @@ pub enum Outcome {
     },
     /// The dial failed.
     ConnectFailed {
-        /// Why.
+        /// The error.
         error: Errno,
     },
-    /// An operation on a file is over.
+    /// A file operation completed.
     File(FileOutcome),
 }
 
@@ -377,7 +373,7 @@ impl Outcome {
     }
 }
 
-/// Why a receive is over.
+/// Why a receive ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EndReason {
     /// The peer sent its last byte, or this side shut down.
@@ -386,7 +382,7 @@ pub enum EndReason {
     NoBuffers,
     /// [`Op::CancelReceive`] ended it.
     Cancelled,
-    /// It just ended (the kernel may do so at any time); arm it again.
+    /// It ended without an error, which can happen at any time. Rearm it.
     Rearm,
     /// The connection is dead.
     Error(Errno),
@@ -403,13 +399,13 @@ impl Errno {
     pub const REFUSED: Self = Self(libc::ECONNREFUSED);
     /// The process has no descriptor left.
     pub const NO_DESCRIPTORS: Self = Self(libc::EMFILE);
-    /// The peer does not answer.
+    /// The connection timed out.
     pub const TIMED_OUT: Self = Self(libc::ETIMEDOUT);
-    /// It was given up.
+    /// The operation was cancelled.
     pub const CANCELLED: Self = Self(libc::ECANCELED);
     /// The connection was shut down for sending.
     pub const BROKEN_PIPE: Self = Self(libc::EPIPE);
-    /// The disk could not carry it out.
+    /// An I/O error.
     pub const IO: Self = Self(libc::EIO);
     /// The disk is full.
     pub const NO_SPACE: Self = Self(libc::ENOSPC);
@@ -417,18 +413,18 @@ impl Errno {
     pub const NO_FILE: Self = Self(libc::ENOENT);
     /// There is a file of that name.
     pub const FILE_EXISTS: Self = Self(libc::EEXIST);
-    /// It is not possible like this, such as a write past the cache on some file systems.
+    /// An invalid argument, such as direct I/O on a file system that does not support it.
     pub const INVALID: Self = Self(libc::EINVAL);
-    /// Something was missing for the moment.
+    /// A resource is temporarily unavailable.
     pub const AGAIN: Self = Self(libc::EAGAIN);
 
-    /// Whether it only says that the socket has no room or no bytes, or that the call should be repeated.
-    pub(crate) fn is_only_full(self) -> bool {
+    /// Whether the call would block or was interrupted.
+    pub(crate) fn is_retryable(self) -> bool {
         matches!(self.0, libc::EAGAIN | libc::EINTR)
     }
 }
 
-/// The system's text in small letters.
+/// The `strerror` text in lower case.
 impl fmt::Display for Errno {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let text = io::Error::from_raw_os_error(self.0).to_string();

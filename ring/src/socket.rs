@@ -1,4 +1,4 @@
-//! The calls for sockets outside the rings: listening, names, options.
+//! Synchronous socket calls: listening, addresses and options.
 
 use std::io;
 use std::mem;
@@ -8,35 +8,35 @@ use std::time::Duration;
 
 use crate::{Direction, Errno, OwnedSocket, Socket};
 
-/// Connections that may wait to be accepted.
+/// The listen backlog.
 const BACKLOG: i32 = 1024;
 
-/// Listens on `address` (port 0: one that the system picks) and returns where it really listens.
+/// Listens on `address` and returns the bound address. Port 0 selects an ephemeral port.
 ///
-/// Accepted connections inherit "no delay" from the listener, which spares a call each.
+/// Accepted connections inherit `TCP_NODELAY`, which saves a system call each.
 ///
 /// # Errors
-/// The system's own, such as an address in use.
+/// The OS error, such as `EADDRINUSE`.
 pub fn listen(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
     let (socket, bound) = bind(address)?;
     start_listening(socket.id())?;
     Ok((socket, bound))
 }
 
-/// Takes an address for [`start_listening`]. Until then connections are refused.
+/// Binds a socket. Connections are refused until [`start_listening`].
 ///
 /// # Errors
-/// The system's own, such as an address in use.
+/// The OS error, such as `EADDRINUSE`.
 pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     let kind = libc::SOCK_STREAM | libc::SOCK_CLOEXEC;
-    // SAFETY: takes and returns plain numbers.
+    // SAFETY: the call takes no pointers.
     let fd = check(unsafe { libc::socket(family, kind, 0) })?;
     // SAFETY: the descriptor was just made, and nothing else owns it.
     let socket = unsafe { OwnedFd::from_raw_fd(fd) };
     set_option(fd, libc::SOL_SOCKET, libc::SO_REUSEADDR)?;
     set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY)?;
-    spare_pacing(fd, address);
+    disable_loopback_pacing(fd, address);
     let (name, len) = encode_address(address);
     // SAFETY: `name` is a filled socket address of at least `len` bytes that outlives the call.
     check(unsafe { libc::bind(fd, (&raw const name).cast(), len) })?;
@@ -45,55 +45,54 @@ pub fn bind(address: SocketAddr) -> io::Result<(OwnedSocket, SocketAddr)> {
     Ok((OwnedFd::from(listener).into(), bound))
 }
 
-/// Lets connections come to a socket that is [bound](bind).
+/// Starts listening on a [bound](bind) socket.
 ///
 /// # Errors
-/// The system's own: another program may have begun to listen at the same address.
+/// The OS error. Another process may have started listening on the address since the bind.
 pub fn start_listening(socket: Socket) -> io::Result<()> {
-    // SAFETY: takes plain numbers.
+    // SAFETY: the call takes no pointers.
     check(unsafe { libc::listen(socket.0, BACKLOG) }).map(drop)
 }
 
-/// Bytes that a connection between servers may hold in the kernel without having sent them: enough to
-/// keep a fast wire busy, and so few that what overtakes them above the socket is not late.
+/// `TCP_NOTSENT_LOWAT` for server connections: enough to saturate a fast network, and small enough
+/// not to delay prioritized traffic.
 const UNSENT_BYTES_MAX: i32 = 256 << 10;
 
-/// Lets connections that `listener` accepts keep little unsent; a system that cannot do so keeps more.
+/// Sets `TCP_NOTSENT_LOWAT`, best effort. Accepted connections inherit it.
 pub fn set_notsent_lowat(listener: Socket) {
     let _ = set_number(listener.0, libc::IPPROTO_TCP, libc::TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX);
 }
 
-/// Bytes that a connection holds, because they have not left or the peer has not acknowledged them.
-pub(crate) fn held_bytes(fd: i32) -> u64 {
+/// The unsent and unacknowledged bytes in the send buffer.
+pub(crate) fn queued_bytes(fd: i32) -> u64 {
     let mut bytes: i32 = 0;
     // SAFETY: the call writes one int to the address of one, which outlives it.
     let got = unsafe { libc::ioctl(fd, libc::TIOCOUTQ, &raw mut bytes) };
     check(got).ok().and_then(|_| u64::try_from(bytes).ok()).unwrap_or(0)
 }
 
-/// The shortest round trip of a connection that the kernel has measured.
+/// The minimum RTT that the kernel has measured.
 pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
     // SAFETY: all zeros is a valid value of this plain structure.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     #[expect(clippy::cast_possible_truncation, reason = "some two hundred")]
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
     let to = (&raw mut info).cast();
-    // SAFETY: `to` has room for `len` bytes, and both outlive the call.
+    // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
     let got = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len) };
     check(got).ok()?;
-    // Before the first measurement it is the largest number.
+    // It is `u32::MAX` before the first sample.
     (info.tcpi_min_rtt < u32::MAX).then(|| Duration::from_micros(u64::from(info.tcpi_min_rtt)))
 }
 
-/// Not in `libc`: which of a socket's buffers are not the kernel's to size.
+/// Controls which socket buffers are excluded from autotuning. Missing from `libc`.
 const SO_BUF_LOCK: i32 = 72;
-/// The size that a socket begins with again when its size is the kernel's choice again.
+/// The send buffer size from which autotuning restarts.
 const SEND_BUFFER_BYTES: u64 = 256 << 10;
 
-/// Lets a connection hold about this many bytes that the peer has not taken; `None` leaves the choice
-/// to the kernel.
-pub(crate) fn hold(fd: i32, bytes: Option<u64>) -> io::Result<()> {
-    // The kernel doubles the number, for what it needs itself.
+/// Sets the send buffer size. `None` restores autotuning.
+pub(crate) fn set_send_buffer(fd: i32, bytes: Option<u64>) -> io::Result<()> {
+    // The kernel doubles the value to allow for its bookkeeping.
     let half = bytes.unwrap_or(SEND_BUFFER_BYTES) / 2;
     set_number(fd, libc::SOL_SOCKET, libc::SO_SNDBUF, i32::try_from(half).unwrap_or(i32::MAX))?;
     if bytes.is_none() {
@@ -102,27 +101,27 @@ pub(crate) fn hold(fd: i32, bytes: Option<u64>) -> io::Result<()> {
     Ok(())
 }
 
-/// Closes a socket that no ring has an operation on. One of a simulation has no descriptor.
+/// Closes a socket that has no operations in flight. Does nothing for a simulated socket.
 pub fn close(socket: OwnedSocket) {
     let Socket(fd) = socket.id();
     if fd >= 0 {
-        // SAFETY: the socket was made from an owned descriptor, cannot be copied, and is gone after this.
+        // SAFETY: the socket was made from an owned descriptor, cannot be copied, and is gone after
+        // this.
         drop(unsafe { OwnedFd::from_raw_fd(fd) });
     }
 }
 
-/// Ends one direction of a connection, or both. Not through the ring: the kernel would carry that out
-/// on a worker thread, and the call does not block.
+/// Calls `shutdown` directly. It does not block, and io_uring would defer it to a worker thread.
 pub(crate) fn shutdown(socket: Socket, how: Direction) {
     let how = match how {
         Direction::Write => Shutdown::Write,
         Direction::Both => Shutdown::Both,
     };
-    // A connection that is already gone needs no end.
+    // Fails only if the connection is already closed.
     let _ = borrow(socket).shutdown(how);
 }
 
-/// How a dial ended, once the socket has reported a change.
+/// Takes `SO_ERROR`, the result of a non-blocking connect.
 pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
     match borrow(socket).take_error() {
         Ok(None) => Ok(()),
@@ -130,34 +129,34 @@ pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
     }
 }
 
-/// Makes a connection that came in ready to serve, and says who is at the other end.
+/// Configures an accepted connection and returns the peer's address.
 ///
 /// # Errors
 /// When the connection is already gone.
-pub(crate) fn welcome(socket: Socket) -> io::Result<SocketAddr> {
+pub(crate) fn setup_accepted(socket: Socket) -> io::Result<SocketAddr> {
     let peer = canonical(borrow(socket).peer_addr()?);
-    spare_pacing(socket.0, peer);
+    disable_loopback_pacing(socket.0, peer);
     Ok(peer)
 }
 
-/// Congestion control that sends when there is room, and sets no timers for it. Every kernel has it, and
-/// lets every user choose it unless it was told not to.
+/// A congestion control algorithm without pacing. Always built in, and allowed for unprivileged
+/// users by default.
 const UNPACED: &[u8] = b"reno";
 
-/// Within a machine there is no wire to share. Where the system's congestion control paces what
-/// leaves (BBR), it would pay timers and delay for nothing. Accepted connections inherit it from a listener
-/// on a loopback address; those of other listeners may begin paced, at a rate that is far out of reach soon.
-fn spare_pacing(fd: i32, peer: SocketAddr) {
+/// Disables pacing on loopback, where algorithms such as BBR only add timers and delay. Connections
+/// inherit the setting from a loopback listener. Those from other listeners may start paced, but
+/// their rate soon stops being a limit.
+fn disable_loopback_pacing(fd: i32, peer: SocketAddr) {
     if peer.ip().is_loopback() {
         // A connection without the option works, only slower.
         let _ = set_bytes(fd, libc::IPPROTO_TCP, libc::TCP_CONGESTION, UNPACED);
     }
 }
 
-/// Makes a socket to dial with: no delay, closed on exec.
-pub(crate) fn for_dialling(address: SocketAddr) -> Result<OwnedSocket, Errno> {
+/// Creates a socket for an outbound connection, with `TCP_NODELAY` and close-on-exec.
+pub(crate) fn new_outbound(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     let family = if address.is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
-    // SAFETY: takes and returns plain numbers.
+    // SAFETY: the call takes no pointers.
     let fd = unsafe { libc::socket(family, libc::SOCK_STREAM | libc::SOCK_CLOEXEC, 0) };
     if fd < 0 {
         return Err(Errno(io::Error::last_os_error().raw_os_error().unwrap_or(libc::EIO)));
@@ -167,11 +166,11 @@ pub(crate) fn for_dialling(address: SocketAddr) -> Result<OwnedSocket, Errno> {
     // A socket without the option works, only slower.
     let _ = set_option(fd, libc::IPPROTO_TCP, libc::TCP_NODELAY);
     set_notsent_lowat(socket.id());
-    spare_pacing(fd, address);
+    disable_loopback_pacing(fd, address);
     Ok(socket)
 }
 
-/// The address as the kernel wants it, and its length.
+/// Converts an address to a `sockaddr` and its length.
 pub(crate) fn encode_address(address: SocketAddr) -> (libc::sockaddr_storage, libc::socklen_t) {
     // SAFETY: all zeros is a valid value of this plain structure.
     let mut storage: libc::sockaddr_storage = unsafe { mem::zeroed() };
@@ -214,7 +213,7 @@ fn borrow(socket: Socket) -> mem::ManuallyDrop<TcpStream> {
     mem::ManuallyDrop::new(unsafe { TcpStream::from_raw_fd(socket.0) })
 }
 
-/// An IPv4 peer of a listener for both families comes under an IPv6 address.
+/// Unmaps the IPv4-mapped addresses of a dual-stack listener.
 fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -239,7 +238,7 @@ fn check(result: i32) -> io::Result<i32> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// Raises the limit of open descriptors to what the system allows, and returns it.
+/// Raises the soft file descriptor limit to the hard limit, and returns it.
 #[must_use]
 pub fn raise_descriptor_limit() -> u64 {
     let mut limit = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
@@ -253,7 +252,7 @@ pub fn raise_descriptor_limit() -> u64 {
 
 /// An eventfd, for a doorbell.
 pub(crate) fn eventfd() -> io::Result<OwnedFd> {
-    // SAFETY: takes and returns plain numbers.
+    // SAFETY: the call takes no pointers.
     let fd = check(unsafe { libc::eventfd(0, libc::EFD_CLOEXEC) })?;
     // SAFETY: the descriptor was just made, and nothing else owns it.
     let owned = unsafe { OwnedFd::from_raw_fd(fd) };
@@ -272,7 +271,7 @@ mod tests {
         let mut len = name.len() as libc::socklen_t;
         let to = name.as_mut_ptr().cast();
         let (level, option) = (libc::IPPROTO_TCP, libc::TCP_CONGESTION);
-        // SAFETY: `to` has room for `len` bytes, and both outlive the call.
+        // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
         check(unsafe { libc::getsockopt(fd, level, option, to, &raw mut len) }).expect("an answer");
         name.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect()
     }
@@ -288,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn within_the_machine_nothing_is_paced_and_a_wire_is_the_system_s() {
+    fn pacing_is_disabled_only_on_loopback() {
         let (inherits, _) = listen(SocketAddr::from(([127, 0, 0, 1], 0))).expect("a port");
         assert_eq!(congestion_control(&inherits), "reno");
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -296,11 +295,11 @@ mod tests {
         let _peer = TcpStream::connect(address).expect("a connection");
         let (accepted, _) = listener.accept().expect("a connection");
         let accepted = OwnedSocket::from(OwnedFd::from(accepted));
-        assert!(welcome(accepted.id()).expect("a peer").ip().is_loopback());
+        assert!(setup_accepted(accepted.id()).expect("a peer").ip().is_loopback());
         assert_eq!(congestion_control(&accepted), "reno");
-        let near = for_dialling(address).expect("a socket");
+        let near = new_outbound(address).expect("a socket");
         assert_eq!(congestion_control(&near), "reno");
-        let far = for_dialling(SocketAddr::from(([192, 0, 2, 1], 4222))).expect("a socket");
+        let far = new_outbound(SocketAddr::from(([192, 0, 2, 1], 4222))).expect("a socket");
         let system = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_congestion_control");
         assert_eq!(congestion_control(&far), system.expect("a setting").trim());
         [inherits, accepted, near, far].into_iter().for_each(close);

@@ -1,9 +1,8 @@
-//! A bounded queue between exactly two threads.
+//! A bounded, lock-free single-producer single-consumer queue.
 //!
-//! One [`Producer`], one [`Consumer`], an array between them: Lamport's ring. Each side writes only
-//! its own index, and keeps a copy of the other side's, so that it touches the shared cache line only
-//! when the copy says full or empty. The queue wakes no thread; a side that sleeps uses a
-//! [`Doorbell`](crate::Doorbell).
+//! This is a Lamport ring buffer. Each side writes only its own index and caches the other's, so it
+//! reads the shared cache line only when the queue appears full or empty. The queue does not wake
+//! threads; pair it with a [`Doorbell`](crate::Doorbell).
 //!
 //! Invariant: `head <= tail <= head + capacity` (indices count for ever and wrap); the slots from
 //! `head` to `tail` are initialised and belong to the consumer, the others to the producer.
@@ -27,17 +26,17 @@ pub fn channel<T: Send>(capacity: usize) -> (Producer<T>, Consumer<T>) {
     (producer, Consumer { shared, head: 0, tail_seen: 0 })
 }
 
-/// The end that puts items in.
+/// The sending half.
 pub struct Producer<T> {
     shared: Arc<Shared<T>>,
     /// The next slot to write; only this side moves it.
     tail: usize,
-    /// The consumer's index as last read: it may be further by now, never less far.
+    /// The cached consumer index, which may lag.
     head_seen: usize,
 }
 
 impl<T> Producer<T> {
-    /// Puts an item in.
+    /// Enqueues an item.
     ///
     /// # Errors
     /// Gives the item back when the queue is full.
@@ -46,8 +45,8 @@ impl<T> Producer<T> {
             return Err(item);
         }
         let slot = self.shared.slot(self.tail);
-        // SAFETY: `is_full` has shown `tail - head < capacity`, so by the invariant this slot is the
-        // producer's, and `&mut self` of the only producer keeps others away.
+        // SAFETY: `is_full` has shown `tail - head < capacity`, so by the invariant this slot is
+        // the producer's, and `&mut self` of the only producer keeps others away.
         unsafe { slot.write(item) };
         self.tail = self.tail.wrapping_add(1);
         // Release pairs with the acquire load in `Consumer::find_empty`: the item is written before
@@ -56,13 +55,13 @@ impl<T> Producer<T> {
         Ok(())
     }
 
-    /// How many items fit in all.
+    /// The capacity of the queue.
     #[must_use]
     pub fn capacity(&self) -> usize {
         self.shared.slots.len()
     }
 
-    /// Whether the consumer is gone, so that nothing put in will be taken.
+    /// Whether the consumer has been dropped.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         is_last_end(&self.shared)
@@ -79,12 +78,12 @@ impl<T> Producer<T> {
     }
 }
 
-/// The end that takes items out, in the order in which they were put in.
+/// The receiving half.
 pub struct Consumer<T> {
     shared: Arc<Shared<T>>,
     /// The next slot to read; only this side moves it.
     head: usize,
-    /// The producer's index as last read: it may be further by now, never less far.
+    /// The cached producer index, which may lag.
     tail_seen: usize,
 }
 
@@ -95,8 +94,8 @@ impl<T> Consumer<T> {
             return None;
         }
         let slot = self.shared.slot(self.head);
-        // SAFETY: `find_empty` has shown `head < tail`, so by the invariant this slot is initialised
-        // and the consumer's; `head` moves on below, so it is read once.
+        // SAFETY: `find_empty` has shown `head < tail`, so by the invariant this slot is
+        // initialised and the consumer's; `head` moves on below, so it is read once.
         let item = unsafe { slot.read() };
         self.head = self.head.wrapping_add(1);
         // Release pairs with the acquire load in `Producer::is_full`: the slot is free only after
@@ -105,7 +104,7 @@ impl<T> Consumer<T> {
         Some(item)
     }
 
-    /// Whether the producer is gone, so that nothing more comes than what waits.
+    /// Whether the producer has been dropped. Items may still be queued.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         is_last_end(&self.shared)
@@ -166,7 +165,7 @@ impl<T> Shared<T> {
     }
 }
 
-/// How many items wait, of how many that fit.
+/// Shows the length and the capacity.
 impl<T> fmt::Display for Shared<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} of {}", self.len(), self.slots.len())
@@ -186,12 +185,11 @@ impl<T> Drop for Shared<T> {
     }
 }
 
-// SAFETY: the two ends reach each item from one thread at a time (see the invariant), so sharing the
-// queue only moves items between threads, which `T: Send` allows.
+// SAFETY: the two ends reach each item from one thread at a time (see the invariant), so sharing
+// the queue only moves items between threads, which `T: Send` allows.
 unsafe impl<T: Send> Sync for Shared<T> {}
 
-/// An index on a cache line of its own (two, because processors fetch lines in pairs), so that the
-/// two sides do not slow each other down.
+/// An index padded against false sharing. Two cache lines, because CPUs prefetch them in pairs.
 #[derive(Default)]
 #[repr(align(128))]
 struct Index(AtomicUsize);
@@ -208,16 +206,16 @@ impl<T> Slot<T> {
     /// # Safety
     /// No other code may reach the slot meanwhile.
     const unsafe fn write(&self, item: T) {
-        // SAFETY: the pointer is valid, and the caller keeps others away.
+        // SAFETY: the pointer is valid, and the caller guarantees exclusive access.
         unsafe { self.0.get().write(MaybeUninit::new(item)) };
     }
 
     /// Takes the item out.
     ///
     /// # Safety
-    /// There must be one, no other code may reach the slot meanwhile, and it must not be read again.
+    /// The slot must be initialised and exclusively accessed, and must not be read again.
     const unsafe fn read(&self) -> T {
-        // SAFETY: the pointer is valid, and the caller keeps others away.
+        // SAFETY: the pointer is valid, and the caller guarantees exclusive access.
         let slot = unsafe { self.0.get().read() };
         // SAFETY: the caller promises that there is an item.
         unsafe { slot.assume_init() }
@@ -233,7 +231,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_come_out_in_the_order_they_went_in() {
+    fn items_are_fifo() {
         let (mut producer, mut consumer) = channel(4);
         for round in 0..10 {
             for item in 0..3 {
@@ -248,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_queue_gives_the_item_back_and_takes_it_when_there_is_room() {
+    fn full_queue_returns_the_item() {
         let (mut producer, mut consumer) = channel(2);
         assert_eq!(producer.push("a"), Ok(()));
         assert_eq!(producer.push("b"), Ok(()));
@@ -259,11 +257,11 @@ mod tests {
     }
 
     #[track_caller]
-    fn check_capacity(asked: usize, got: usize) {
-        let (mut producer, _consumer) = channel(asked);
-        assert_eq!(producer.capacity(), got, "asked {asked}");
+    fn check_capacity(requested: usize, got: usize) {
+        let (mut producer, _consumer) = channel(requested);
+        assert_eq!(producer.capacity(), got, "requested {requested}");
         let taken = (0..got + 1).filter(|item| producer.push(*item).is_ok()).count();
-        assert_eq!(taken, got, "asked {asked}");
+        assert_eq!(taken, got, "requested {requested}");
     }
 
     #[test]
@@ -303,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_is_dropped_once_with_the_last_end() {
+    fn remaining_items_are_dropped_once() {
         let item = Arc::new(());
         let (mut producer, mut consumer) = channel(8);
         for _ in 0..6 {
@@ -320,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn items_of_no_size_are_counted_all_the_same() {
+    fn zero_sized_items_are_counted() {
         let (mut producer, mut consumer) = channel(2);
         producer.push(()).unwrap();
         producer.push(()).unwrap();

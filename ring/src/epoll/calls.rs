@@ -1,25 +1,24 @@
-//! The system calls of the epoll ring. All of them are older than Linux 4.18, and none of them blocks
-//! but the wait.
+//! System call wrappers for the epoll backend. All work on Linux 4.18, and only the wait blocks.
 
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::Duration;
 
-use crate::memory::Memory;
+use crate::buffer_pool::BufferPool;
 use crate::{Errno, OwnedSocket, Socket, socket};
 
-/// Events that one look at the sockets reports at the most; the kernel keeps the others.
+/// Maximum events per `epoll_wait`.
 const EVENTS: usize = 256;
-/// Slices that the kernel takes with one call.
+/// The kernel's `IOV_MAX`.
 pub(super) const SLICES_MAX: usize = 1024;
 
 /// The flags of an event.
 pub(super) const READABLE: u32 = flag(libc::EPOLLIN);
 pub(super) const WRITABLE: u32 = flag(libc::EPOLLOUT);
-/// One of the socket's directions has ended, or it has an error.
+/// Hangup or error.
 pub(super) const ENDED: u32 = flag(libc::EPOLLRDHUP | libc::EPOLLHUP | libc::EPOLLERR);
-/// A receive stops short in front of urgent data, although more is there.
+/// Urgent data, which causes a short read even though more data is available.
 pub(super) const URGENT: u32 = flag(libc::EPOLLPRI);
 const EDGES: u32 = flag(libc::EPOLLET);
 
@@ -27,7 +26,7 @@ const fn flag(number: i32) -> u32 {
     number.cast_unsigned()
 }
 
-/// The kernel's list of sockets that something has happened to.
+/// An epoll instance and its event buffer.
 pub(super) struct Poller {
     epoll: OwnedFd,
     events: Vec<libc::epoll_event>,
@@ -35,15 +34,14 @@ pub(super) struct Poller {
 
 impl Poller {
     pub(super) fn new() -> io::Result<Self> {
-        // SAFETY: takes and returns plain numbers.
+        // SAFETY: the call takes no pointers.
         let fd = check(unsafe { libc::epoll_create1(libc::EPOLL_CLOEXEC) })?;
         // SAFETY: the descriptor was just made, and this is its only owner.
         let epoll = unsafe { OwnedFd::from_raw_fd(fd) };
         Ok(Self { epoll, events: Vec::with_capacity(EVENTS) })
     }
 
-    /// Reports from now on each change of the socket, beginning with its state. It ends with the
-    /// descriptor.
+    /// Registers `fd` for edge-triggered events until it is closed.
     pub(super) fn add(&self, fd: i32) -> Result<(), Errno> {
         let events = READABLE | WRITABLE | ENDED | URGENT | EDGES;
         let mut event = libc::epoll_event { events, u64: u64::from(fd.cast_unsigned()) };
@@ -54,7 +52,7 @@ impl Poller {
         check(added).map(|_| ()).map_err(|error| errno(&error))
     }
 
-    /// Waits for events, at most `timeout` and perhaps a millisecond less, and reads them.
+    /// Waits for events for up to `timeout`, possibly rounded down to whole milliseconds.
     pub(super) fn wait(&mut self, timeout: Duration) -> io::Result<()> {
         let mut millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
         if timeout == Duration::MAX {
@@ -63,24 +61,25 @@ impl Poller {
             self.wait_briefly(timeout)?;
         }
         self.events.clear();
-        let room = i32::try_from(EVENTS).unwrap_or(i32::MAX);
+        let capacity = i32::try_from(EVENTS).unwrap_or(i32::MAX);
         let to = self.events.as_mut_ptr();
-        // SAFETY: `to` has room for `room` events.
-        let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), to, room, millis) };
-        let count = forgive_interruption(check(count))?;
-        // SAFETY: the kernel has written this many events, which is no more than there is room for.
+        // SAFETY: `to` is valid for `capacity` events.
+        let count = unsafe { libc::epoll_wait(self.epoll.as_raw_fd(), to, capacity, millis) };
+        let count = ignore_eintr(check(count))?;
+        // SAFETY: the kernel initialized `count` events, which is within the capacity.
         unsafe { self.events.set_len(usize::try_from(count).unwrap_or(0)) };
         Ok(())
     }
 
-    /// Waits less than a millisecond, which `epoll_wait` cannot; `epoll_pwait2` can, from Linux 5.11 on.
+    /// A sub-millisecond wait. `epoll_wait` lacks the resolution, and `epoll_pwait2` needs Linux
+    /// 5.11.
     fn wait_briefly(&self, timeout: Duration) -> io::Result<()> {
         let mut poll =
             libc::pollfd { fd: self.epoll.as_raw_fd(), events: libc::POLLIN, revents: 0 };
         let timeout = libc::timespec { tv_sec: 0, tv_nsec: timeout.subsec_nanos().into() };
-        // SAFETY: the structures outlive the call, and one is passed; no mask of signals is.
+        // SAFETY: both structures outlive the call, `nfds` is 1, and the signal mask may be null.
         let polled = unsafe { libc::ppoll(&raw mut poll, 1, &raw const timeout, std::ptr::null()) };
-        forgive_interruption(check(polled)).map(|_| ())
+        ignore_eintr(check(polled)).map(|_| ())
     }
 
     /// The event number `at` of the last wait: its descriptor and flags.
@@ -91,51 +90,57 @@ impl Poller {
     }
 }
 
-fn forgive_interruption(result: io::Result<i32>) -> io::Result<i32> {
+fn ignore_eintr(result: io::Result<i32>) -> io::Result<i32> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::Interrupted => Ok(0),
         result => result,
     }
 }
 
-/// Receives into buffer `id`, which the caller has taken out of the memory.
-pub(super) fn receive(socket: Socket, memory: &Memory, id: u16, max: usize) -> Result<u32, Errno> {
+/// Receives into buffer `id`, which the caller has taken from the pool.
+pub(super) fn receive(
+    socket: Socket,
+    memory: &BufferPool,
+    id: u16,
+    max: usize,
+) -> Result<u32, Errno> {
     let max = max.min(memory.buffer_bytes());
     let to = memory.address(id).cast();
     // SAFETY: the buffer has this many bytes, and until it is leased only this call touches it.
     let count = unsafe { libc::recv(socket.0, to, max, libc::MSG_DONTWAIT) };
-    counted(count).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+    check_len(count).map(|count| u32::try_from(count).unwrap_or(u32::MAX))
 }
 
-/// Sends what the socket takes at once of these slices.
+/// A non-blocking vectored send.
 pub(super) fn send(socket: Socket, slices: &[libc::iovec]) -> Result<usize, Errno> {
     const FLAGS: i32 = libc::MSG_DONTWAIT | libc::MSG_NOSIGNAL;
     if let [one] = slices {
         // SAFETY: the slice points to bytes that the caller's batch holds.
-        return counted(unsafe { libc::send(socket.0, one.iov_base, one.iov_len, FLAGS) });
+        return check_len(unsafe { libc::send(socket.0, one.iov_base, one.iov_len, FLAGS) });
     }
     // SAFETY: all zeros is a valid value of this plain structure.
     let mut header: libc::msghdr = unsafe { std::mem::zeroed() };
     header.msg_iov = slices.as_ptr().cast_mut();
     header.msg_iovlen = slices.len() as _;
-    // SAFETY: the kernel only reads the header and the slices, which point to bytes of the caller's batch.
-    counted(unsafe { libc::sendmsg(socket.0, &raw const header, FLAGS) })
+    // SAFETY: the kernel only reads the header and the slices, which point to bytes of the caller's
+    // batch.
+    check_len(unsafe { libc::sendmsg(socket.0, &raw const header, FLAGS) })
 }
 
 /// Accepts a connection, if one is there.
 pub(super) fn accept(listener: Socket) -> Result<OwnedSocket, Errno> {
-    let nowhere = std::ptr::null_mut();
+    let no_address = std::ptr::null_mut();
     // SAFETY: without an address nothing is written.
     let fd =
-        unsafe { libc::accept4(listener.0, nowhere, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
+        unsafe { libc::accept4(listener.0, no_address, std::ptr::null_mut(), libc::SOCK_CLOEXEC) };
     let fd = check(fd).map_err(|error| errno(&error))?;
     // SAFETY: the descriptor was just made, and nothing else owns it.
     Ok(OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(fd) }))
 }
 
-/// Lets an accept or a connect return at once; the others are told so with each call.
-pub(super) fn never_block(socket: Socket) -> Result<(), Errno> {
-    // SAFETY: takes and returns plain numbers.
+/// Sets `O_NONBLOCK`, for accept and connect. Sends and receives use `MSG_DONTWAIT` instead.
+pub(super) fn set_nonblocking(socket: Socket) -> Result<(), Errno> {
+    // SAFETY: the call takes no pointers.
     let flags = check(unsafe { libc::fcntl(socket.0, libc::F_GETFL) });
     let flags = flags.map_err(|error| errno(&error))? | libc::O_NONBLOCK;
     // SAFETY: as above.
@@ -143,9 +148,9 @@ pub(super) fn never_block(socket: Socket) -> Result<(), Errno> {
     set.map(|_| ()).map_err(|error| errno(&error))
 }
 
-/// Begins to dial; whether it has succeeded already.
+/// Starts a non-blocking connect. Returns whether it completed immediately.
 pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno> {
-    never_block(socket)?;
+    set_nonblocking(socket)?;
     let (name, len) = socket::encode_address(address);
     // SAFETY: `name` is a filled socket address of at least `len` bytes that outlives the call.
     match check(unsafe { libc::connect(socket.0, (&raw const name).cast(), len) }) {
@@ -155,16 +160,15 @@ pub(super) fn connect(socket: Socket, address: SocketAddr) -> Result<bool, Errno
     }
 }
 
-/// Whether a socket has room by its own reckoning, or one of its directions has ended. When it has
-/// none, it reports that it has again.
-pub(super) fn has_room(socket: Socket) -> bool {
+/// Whether the socket is writable or has hung up. If not, epoll reports when it becomes writable.
+pub(super) fn is_writable(socket: Socket) -> bool {
     let events = libc::POLLOUT | libc::POLLRDHUP;
     let mut poll = libc::pollfd { fd: socket.0, events, revents: 0 };
     // SAFETY: one structure is passed, and it outlives the call.
     unsafe { libc::poll(&raw mut poll, 1, 0) != 0 }
 }
 
-fn counted(count: isize) -> Result<usize, Errno> {
+fn check_len(count: isize) -> Result<usize, Errno> {
     usize::try_from(count).map_err(|_| errno(&io::Error::last_os_error()))
 }
 

@@ -1,12 +1,11 @@
-//! The second kernel ring: epoll and plain system calls, for hosts that forbid io_uring.
+//! The epoll backend, for hosts where io_uring is unavailable.
 //!
-//! Sends that may not wait are carried out when they are pushed. Sockets are watched for changes
-//! (edge-triggered), from their first receive until they are closed, so a message costs a look, a receive
-//! and a send. Sockets with bytes take turns: one buffer each, and no more in all than the processor's
-//! cache holds.
+//! Non-blocking sends execute as soon as they are pushed. Sockets are registered edge-triggered
+//! from first use until close, so a message costs three system calls: wait, receive and send.
+//! Readable sockets are served round-robin, one buffer each, up to a cache-sized limit per turn.
 //!
-//! Invariant: a socket is reported as readable, or its last receive found nothing left and the kernel
-//! will report the next byte.
+//! Invariant: a socket is either marked readable, or was drained by its last receive, so that the
+//! kernel will report the next byte.
 
 mod calls;
 mod sockets;
@@ -18,44 +17,44 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use crate::block::LeasePool;
+use crate::buffer_pool::{self, BufferPool};
+use crate::busy_poll::PollPolicy;
 use crate::clock::clock;
 use crate::file::Worker;
-use crate::holding::Holding;
-use crate::memory::{self, Memory};
-use crate::pace::Pace;
+use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
     OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, Time, Token,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
-use sockets::{Reading, ReadingKind, Sockets, Writing};
+use sockets::{PendingRead, PendingWrite, ReadKind, Sockets};
 
-/// Bytes that one turn receives, about: with their copy still in the second-level cache, or near.
+/// The approximate receive limit per turn, chosen so that the data and its copy stay near L2 size.
 const TURN_BYTES: usize = 512 << 10;
 /// Sockets that one turn reads from; fewer than there are buffers.
 const TURN_SOCKETS: usize = 128;
 /// Connections that one turn accepts from a listener.
 const TURN_ACCEPTS: usize = 64;
 
-/// The epoll ring. It belongs to the thread that made it.
+/// A [`Ring`] backed by epoll. Bound to the thread that created it.
 pub struct Epoll {
     poller: Poller,
     sockets: Sockets,
-    memory: Rc<Memory>,
-    bulk_memory: Rc<Memory>,
+    memory: Rc<BufferPool>,
+    bulk_memory: Rc<BufferPool>,
     slices: Vec<libc::iovec>,
-    /// Completions of operations that were over when they were pushed.
+    /// Completions of operations that finished during `push`.
     early: Vec<Completion>,
-    /// Whether one of them ends a wait: any but a send that went well.
-    is_news_early: bool,
+    /// Whether `early` holds anything but successful sends, so that the next turn must not wait.
+    has_early_event: bool,
     files: Worker,
-    pace: Pace,
-    holding: Holding,
+    policy: PollPolicy,
+    send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
     wake: File,
-    /// The bell ended the wait of this turn.
+    /// Whether the doorbell ended this turn's wait.
     rung: bool,
     now: Time,
 }
@@ -69,19 +68,19 @@ impl Epoll {
         let poller = Poller::new()?;
         let wake = File::from(socket::eventfd()?);
         let doorbell = Doorbell::new(Some(wake.try_clone()?));
-        // Each ring of the bell is a change of its own, so its count need not be read.
+        // Every eventfd write is a new edge, so the counter never needs to be read.
         poller.add(wake.as_raw_fd()).map_err(|error| io::Error::from_raw_os_error(error.0))?;
         Ok(Self {
             poller,
             sockets: Sockets::default(),
-            memory: Rc::new(Memory::new(memory::SMALL)?),
-            bulk_memory: Rc::new(Memory::new(memory::LARGE)?),
+            memory: Rc::new(BufferPool::new(buffer_pool::SMALL)?),
+            bulk_memory: Rc::new(BufferPool::new(buffer_pool::LARGE)?),
             slices: Vec::with_capacity(SLICES_MAX),
             early: Vec::new(),
-            is_news_early: false,
+            has_early_event: false,
             files: Worker::new(doorbell.clone()),
-            pace: Pace::new(busy_poll),
-            holding: Holding::default(),
+            policy: PollPolicy::new(busy_poll),
+            send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
             wake,
@@ -90,9 +89,9 @@ impl Epoll {
         })
     }
 
-    /// An operation is over before the turn that it was pushed for.
+    /// Completes an operation during `push`.
     fn finish(&mut self, token: Token, outcome: Outcome) {
-        self.is_news_early = true;
+        self.has_early_event = true;
         self.early.push(Completion { token, outcome });
     }
 
@@ -105,10 +104,10 @@ impl Epoll {
         Ok(())
     }
 
-    fn push_reading(&mut self, token: Token, socket: Socket, kind: ReadingKind) {
+    fn push_reading(&mut self, token: Token, socket: Socket, kind: ReadKind) {
         match self.watch(socket) {
             Ok(()) => {
-                self.sockets.at(socket).reading = Some(Reading { token, kind });
+                self.sockets.at(socket).reading = Some(PendingRead { token, kind });
                 self.sockets.queue_if_ready(socket);
             }
             Err(error) => self.finish(token, ended(kind, EndReason::Error(error))),
@@ -117,36 +116,36 @@ impl Epoll {
 
     fn cancel_reading(&mut self, token: Token, socket: Socket) {
         let reading = &mut self.sockets.at(socket).reading;
-        if let Some(Reading { kind, .. }) = reading.take_if(|reading| reading.token == token) {
+        if let Some(PendingRead { kind, .. }) = reading.take_if(|reading| reading.token == token) {
             self.finish(token, ended(kind, EndReason::Cancelled));
         }
     }
 
     fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         let (bytes, error) = self.send(socket, &batch);
-        let is_whole = bytes == batch.remaining();
+        let is_complete = bytes == batch.remaining();
         let copied = mode == SendMode::ZeroCopy;
-        if mode == SendMode::Try && is_whole && error.is_none() {
+        if mode == SendMode::Try && is_complete && error.is_none() {
             let outcome = Outcome::Sent { batch, bytes, error, copied, timely: true };
             return self.early.push(Completion { token, outcome });
         }
-        if mode != SendMode::Try && bytes == 0 && !is_whole && error.is_none() {
-            let writing = Writing::Send { token, batch, copies: copied };
+        if mode != SendMode::Try && bytes == 0 && !is_complete && error.is_none() {
+            let writing = PendingWrite::Send { token, batch, copies: copied };
             return self.push_writing(token, socket, writing);
         }
         self.finish(token, Outcome::Sent { batch, bytes, error, copied, timely: true });
     }
 
-    fn push_writing(&mut self, token: Token, socket: Socket, writing: Writing) {
+    fn push_writing(&mut self, token: Token, socket: Socket, writing: PendingWrite) {
         match self.watch(socket) {
             Ok(()) => self.sockets.at(socket).writing = Some(writing),
             Err(error) => {
                 let outcome = match writing {
-                    Writing::Send { batch, copies: copied, .. } => {
+                    PendingWrite::Send { batch, copies: copied, .. } => {
                         Outcome::Sent { batch, bytes: 0, error: Some(error), copied, timely: true }
                     }
-                    Writing::Preallocation { .. } => Outcome::Writable,
-                    Writing::Connect { dialled, .. } => {
+                    PendingWrite::Writable { .. } => Outcome::Writable,
+                    PendingWrite::Connect { dialled, .. } => {
                         close(dialled);
                         Outcome::ConnectFailed { error }
                     }
@@ -156,7 +155,7 @@ impl Epoll {
         }
     }
 
-    /// Sends what the socket takes of a batch; nothing is no error.
+    /// Sends as much of `batch` as the socket accepts. `EAGAIN` is not an error.
     fn send(&mut self, socket: Socket, batch: &Batch) -> (usize, Option<Errno>) {
         let (mut slices, mut sent) = (batch.slices(), 0);
         loop {
@@ -176,13 +175,13 @@ impl Epoll {
                         return (sent, None);
                     }
                 }
-                Err(error) => return (sent, Some(error).filter(|error| !error.is_only_full())),
+                Err(error) => return (sent, Some(error).filter(|error| !error.is_retryable())),
             }
         }
     }
 
     fn push_connect(&mut self, token: Token, address: std::net::SocketAddr) {
-        let socket = match socket::for_dialling(address) {
+        let socket = match socket::new_outbound(address) {
             Ok(socket) => socket,
             Err(error) => return self.finish(token, Outcome::ConnectFailed { error }),
         };
@@ -190,7 +189,7 @@ impl Epoll {
             Ok(true) => self.finish(token, Outcome::Connected { socket }),
             Ok(false) => {
                 let (id, dialled) = (socket.id(), socket);
-                self.push_writing(token, id, Writing::Connect { token, dialled });
+                self.push_writing(token, id, PendingWrite::Connect { token, dialled });
             }
             Err(error) => {
                 close(socket);
@@ -206,8 +205,8 @@ impl Epoll {
         }
     }
 
-    /// Waits for changes, at most for `wait`, and hands out the operations that can go on.
-    fn look(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
+    /// Waits up to `wait` for events, and runs the operations that are ready.
+    fn poll_events(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
         self.counters.enters += 1;
         self.poller.wait(wait)?;
         let mut at = 0;
@@ -228,22 +227,22 @@ impl Epoll {
             state.is_ending |= flags & (ENDED | URGENT) != 0;
             self.sockets.queue_if_ready(socket);
         }
-        // Last: a dial that has failed closes the socket.
+        // This must come last, because a failed connect closes the socket.
         if flags & (WRITABLE | ENDED) != 0 {
             self.write(socket, done);
         }
     }
 
-    /// The socket can be written to: what waited for that goes on.
+    /// Resumes the operation that was waiting for writability.
     fn write(&mut self, socket: Socket, done: &mut Vec<Completion>) {
         let Some(writing) = self.sockets.at(socket).writing.take() else { return };
         let (token, outcome) = match writing {
-            Writing::Preallocation { token } => (token, Outcome::Writable),
-            Writing::Connect { token, dialled } => (token, self.connected(dialled)),
-            Writing::Send { token, batch, copies: copied } => {
+            PendingWrite::Writable { token } => (token, Outcome::Writable),
+            PendingWrite::Connect { token, dialled } => (token, self.connected(dialled)),
+            PendingWrite::Send { token, batch, copies: copied } => {
                 let (bytes, error) = self.send(socket, &batch);
                 if bytes == 0 && error.is_none() && batch.remaining() > 0 {
-                    let writing = Writing::Send { token, batch, copies: copied };
+                    let writing = PendingWrite::Send { token, batch, copies: copied };
                     self.sockets.at(socket).writing = Some(writing);
                     return;
                 }
@@ -253,28 +252,26 @@ impl Epoll {
         done.push(Completion { token, outcome });
     }
 
-    /// How a dial ended whose socket has reported a change.
+    /// The result of a non-blocking connect whose socket has become ready.
     fn connected(&mut self, socket: OwnedSocket) -> Outcome {
         match socket::take_error(socket.id()) {
             Ok(()) => Outcome::Connected { socket },
             Err(error) => {
-                self.sockets.forget(socket.id());
+                self.sockets.remove(socket.id());
                 close(socket);
                 Outcome::ConnectFailed { error }
             }
         }
     }
 
-    /// Sockets with something to read take their turns.
+    /// Serves the readable sockets round-robin.
     fn read(&mut self, done: &mut Vec<Completion>) {
         let mut bytes = 0;
         for _ in 0..self.sockets.queued().min(TURN_SOCKETS) {
             let Some((socket, reading)) = self.sockets.next() else { break };
             bytes += match reading.kind {
-                ReadingKind::Accept => self.accept(socket, reading, done),
-                ReadingKind::Receive | ReadingKind::ReceiveOnce(_) => {
-                    self.receive(socket, reading, done)
-                }
+                ReadKind::Accept => self.accept(socket, reading, done),
+                ReadKind::Receive | ReadKind::ReceiveOnce(_) => self.receive(socket, reading, done),
             };
             self.sockets.queue_if_ready(socket);
             if bytes >= TURN_BYTES {
@@ -283,15 +280,20 @@ impl Epoll {
         }
     }
 
-    /// Receives one buffer; returns how many bytes came.
-    fn receive(&mut self, socket: Socket, reading: Reading, done: &mut Vec<Completion>) -> usize {
-        let Reading { token, kind } = reading;
+    /// Receives into one buffer and returns the byte count.
+    fn receive(
+        &mut self,
+        socket: Socket,
+        reading: PendingRead,
+        done: &mut Vec<Completion>,
+    ) -> usize {
+        let PendingRead { token, kind } = reading;
         let (received, max) = match kind {
-            ReadingKind::ReceiveOnce(max) => {
+            ReadKind::ReceiveOnce(max) => {
                 let memory = Rc::clone(&self.bulk_memory);
                 (self.receive_into(memory, socket, max as usize), max as usize)
             }
-            ReadingKind::Receive | ReadingKind::Accept => {
+            ReadKind::Receive | ReadKind::Accept => {
                 let memory = Rc::clone(&self.memory);
                 (self.receive_into(memory, socket, RECEIVE_BYTES_MAX), RECEIVE_BYTES_MAX)
             }
@@ -300,13 +302,13 @@ impl Epoll {
         let (len, reason) = match received {
             Ok(bytes) if !bytes.is_empty() => {
                 let len = bytes.len();
-                // Less than asked for was all there was; the next byte is reported.
+                // A short read drained the socket; further data triggers a new edge.
                 state.is_readable = len == max || state.is_ending;
                 done.push(Completion { token, outcome: Outcome::Received { bytes } });
-                (len, matches!(kind, ReadingKind::ReceiveOnce(_)).then_some(EndReason::Rearm))
+                (len, matches!(kind, ReadKind::ReceiveOnce(_)).then_some(EndReason::Rearm))
             }
             Ok(_) => (0, Some(EndReason::Eof)),
-            Err(EndReason::Error(error)) if error.is_only_full() => {
+            Err(EndReason::Error(error)) if error.is_retryable() => {
                 // An interrupted call is repeated in the next turn.
                 state.is_readable = error.0 == libc::EINTR;
                 (0, None)
@@ -322,40 +324,45 @@ impl Epoll {
 
     fn receive_into(
         &mut self,
-        memory: Rc<Memory>,
+        memory: Rc<BufferPool>,
         socket: Socket,
         max: usize,
     ) -> Result<Lease, EndReason> {
         let id = memory.take().ok_or(EndReason::NoBuffers)?;
         self.counters.enters += 1;
         let received = calls::receive(socket, &memory, id, max);
-        // The buffer goes back with the lease, also when nothing is in it.
+        // Create the lease even on failure, so that dropping it releases the buffer.
         let pool = memory as Rc<dyn LeasePool>;
         let bytes = Lease::pooled(pool, id, received.unwrap_or(0));
         received.map(|_| bytes).map_err(EndReason::Error)
     }
 
-    /// Accepts connections until there is none, or it is another socket's turn.
-    fn accept(&mut self, listener: Socket, reading: Reading, done: &mut Vec<Completion>) -> usize {
+    /// Accepts up to [`TURN_ACCEPTS`] pending connections.
+    fn accept(
+        &mut self,
+        listener: Socket,
+        reading: PendingRead,
+        done: &mut Vec<Completion>,
+    ) -> usize {
         let token = reading.token;
         for _ in 0..TURN_ACCEPTS {
             self.counters.enters += 1;
             match calls::accept(listener) {
-                Ok(socket) => match socket::welcome(socket.id()) {
+                Ok(socket) => match socket::setup_accepted(socket.id()) {
                     Ok(peer) => {
                         let outcome = Outcome::Accepted { socket, peer };
                         done.push(Completion { token, outcome });
                     }
-                    // Gone before it was looked at.
+                    // The peer has already disconnected.
                     Err(_) => close(socket),
                 },
                 Err(Errno(libc::ECONNABORTED)) => {}
-                Err(error) if error.is_only_full() => {
+                Err(error) if error.is_retryable() => {
                     self.sockets.at(listener).is_readable = error.0 == libc::EINTR;
                     break;
                 }
                 Err(error) => {
-                    // It stays readable: connections may still wait there when it is armed again.
+                    // Stay readable: the backlog may not be empty when the accept is rearmed.
                     self.sockets.at(listener).reading = None;
                     let outcome = Outcome::AcceptEnded { error: Some(error) };
                     done.push(Completion { token, outcome });
@@ -369,10 +376,10 @@ impl Epoll {
     /// Polls until something completes, the bell rings, or the window ends.
     /// Returns whether the wait is over.
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
-        let Some(until) = self.pace.poll_until(self.now) else { return Ok(false) };
+        let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
         loop {
-            self.look(Duration::ZERO, done)?;
+            self.poll_events(Duration::ZERO, done)?;
             self.rung = self.doorbell.take();
             if !done.is_empty() || self.rung {
                 self.counters.spins += 1;
@@ -382,7 +389,7 @@ impl Epoll {
             if now >= until {
                 return Ok(now >= deadline);
             }
-            if !self.pace.may_go_on(now) {
+            if !self.policy.keep_polling(now) {
                 self.counters.spin_backoffs += 1;
                 return Ok(false);
             }
@@ -392,11 +399,11 @@ impl Epoll {
     fn sleep(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<()> {
         if !self.doorbell.sleep() {
             self.rung = self.doorbell.take();
-            return self.look(Duration::ZERO, done);
+            return self.poll_events(Duration::ZERO, done);
         }
         self.counters.sleeps += 1;
         let wait = if deadline == Time::MAX { Duration::MAX } else { deadline - clock() };
-        let slept = self.look(wait, done);
+        let slept = self.poll_events(wait, done);
         self.doorbell.awake();
         self.rung = self.doorbell.take();
         slept
@@ -418,29 +425,29 @@ impl Ring for Epoll {
 
     fn push(&mut self, token: Token, op: Op) {
         match op {
-            Op::Receive { socket } => self.push_reading(token, socket, ReadingKind::Receive),
+            Op::Receive { socket } => self.push_reading(token, socket, ReadKind::Receive),
             Op::ReceiveOnce { socket, max } => {
-                self.push_reading(token, socket, ReadingKind::ReceiveOnce(max));
+                self.push_reading(token, socket, ReadKind::ReceiveOnce(max));
             }
-            Op::Accept { listener } => match calls::never_block(listener) {
-                Ok(()) => self.push_reading(token, listener, ReadingKind::Accept),
+            Op::Accept { listener } => match calls::set_nonblocking(listener) {
+                Ok(()) => self.push_reading(token, listener, ReadKind::Accept),
                 Err(error) => self.finish(token, Outcome::AcceptEnded { error: Some(error) }),
             },
             Op::CancelReceive { socket } => self.cancel_reading(token, socket),
             Op::Send { socket, batch, mode } => self.push_send(token, socket, batch, mode),
-            Op::AwaitWritable { socket } if calls::has_room(socket) => {
+            Op::AwaitWritable { socket } if calls::is_writable(socket) => {
                 self.finish(token, Outcome::Writable);
             }
             Op::AwaitWritable { socket } => {
-                self.push_writing(token, socket, Writing::Preallocation { token });
+                self.push_writing(token, socket, PendingWrite::Writable { token });
             }
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.holding.fit(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.0, rate),
             Op::Close { socket } => {
-                self.holding.forget(socket.id().0);
-                self.sockets.forget(socket.id());
+                self.send_buffers.remove(socket.id().0);
+                self.sockets.remove(socket.id());
                 close(socket);
             }
             // The disk would hold up the turn.
@@ -456,10 +463,10 @@ impl Ring for Epoll {
         let deadline = self.now + wait;
         let before = done.len();
         self.files.take(done);
-        let is_news = std::mem::take(&mut self.is_news_early) || done.len() > before;
-        let may_wait = !wait.is_zero() && !is_news && self.sockets.queued() == 0;
+        let has_event = std::mem::take(&mut self.has_early_event) || done.len() > before;
+        let may_wait = !wait.is_zero() && !has_event && self.sockets.queued() == 0;
         done.append(&mut self.early);
-        if may_wait && self.pace.poll_until(self.now).is_none() {
+        if may_wait && self.policy.poll_until(self.now).is_none() {
             for completion in &mut done[before..] {
                 if let Outcome::Sent { timely, .. } = &mut completion.outcome {
                     *timely = false;
@@ -467,7 +474,7 @@ impl Ring for Epoll {
             }
             self.sleep(deadline, done)?;
         } else {
-            self.look(Duration::ZERO, done)?;
+            self.poll_events(Duration::ZERO, done)?;
             self.rung = self.doorbell.take();
             self.now = clock();
             if done.len() == before && !self.rung && may_wait && !self.poll(deadline, done)? {
@@ -476,16 +483,16 @@ impl Ring for Epoll {
         }
         self.files.take(done);
         self.now = clock();
-        self.pace.end_turn(self.now, std::mem::take(&mut self.rung), done);
+        self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
     }
 
     fn set_yield(&mut self, is_needed: bool) {
-        self.pace.set_yield(is_needed);
+        self.policy.set_yield(is_needed);
     }
 
     fn discount_arrival(&mut self) {
-        self.pace.discount_arrival();
+        self.policy.discount_arrival();
     }
 
     fn doorbell(&self) -> Doorbell {
@@ -503,14 +510,14 @@ impl Drop for Epoll {
     }
 }
 
-/// How an operation that waits for something to come in ends.
-fn ended(kind: ReadingKind, reason: EndReason) -> Outcome {
+/// The final outcome of a receive or accept.
+fn ended(kind: ReadKind, reason: EndReason) -> Outcome {
     let error = match reason {
         EndReason::Error(error) => Some(error),
         EndReason::Eof | EndReason::NoBuffers | EndReason::Cancelled | EndReason::Rearm => None,
     };
     match kind {
-        ReadingKind::Accept => Outcome::AcceptEnded { error },
-        ReadingKind::Receive | ReadingKind::ReceiveOnce(_) => Outcome::ReceiveEnded { reason },
+        ReadKind::Accept => Outcome::AcceptEnded { error },
+        ReadKind::Receive | ReadKind::ReceiveOnce(_) => Outcome::ReceiveEnded { reason },
     }
 }

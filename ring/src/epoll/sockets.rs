@@ -1,52 +1,52 @@
-//! The state that the epoll ring keeps for each socket: whether bytes are there, and which operations
-//! wait for them.
+//! Per-socket readiness and pending operations for the epoll backend.
 
 use std::collections::VecDeque;
 
 use crate::{Batch, OwnedSocket, Socket, Token};
 
-/// The state of all sockets, by the number of their descriptors, which the kernel keeps small.
+/// Socket states, indexed by file descriptor, and the ready queue.
 ///
-/// Invariant: a socket with an operation that can go on, and no other, stands in the queue, once.
+/// Invariant: every readable socket with a pending read is in the queue exactly once.
 #[derive(Default)]
 pub(super) struct Sockets {
     states: Vec<State>,
     queue: VecDeque<i32>,
 }
 
-/// See [`Sockets`].
+/// The state of one socket.
 #[derive(Default)]
 pub(super) struct State {
-    /// The kernel reports its changes.
+    /// Whether it is registered with epoll.
     pub(super) is_watched: bool,
-    /// Bytes, connections or an end may be there: the last look did not find nothing.
+    /// Whether it may be readable: it has not been drained since the last event.
     pub(super) is_readable: bool,
-    /// A short receive does not mean that nothing is left: an end or urgent data may follow.
+    /// Whether a hangup or urgent data is pending, so that a short read does not imply it is
+    /// drained.
     pub(super) is_ending: bool,
     is_queued: bool,
-    pub(super) reading: Option<Reading>,
-    pub(super) writing: Option<Writing>,
+    pub(super) reading: Option<PendingRead>,
+    pub(super) writing: Option<PendingWrite>,
 }
 
-/// An operation that waits for something to come in.
+/// An operation that waits for readability.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct PendingRead {
     pub(super) token: Token,
-    pub(super) kind: ReadingKind,
+    pub(super) kind: ReadKind,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadingKind {
+pub(super) enum ReadKind {
     Accept,
     Receive,
-    /// One piece of bulk, of at most this many bytes.
+    /// A one-shot receive of at most this many bytes.
     ReceiveOnce(u32),
 }
 
-/// An operation that waits until the socket can be written to.
-pub(super) enum Writing {
+/// An operation that waits for writability.
+pub(super) enum PendingWrite {
     Send { token: Token, batch: Batch, copies: bool },
-    Preallocation { token: Token },
+    Writable { token: Token },
     Connect { token: Token, dialled: OwnedSocket },
 }
 
@@ -59,7 +59,7 @@ impl Sockets {
         &mut self.states[index]
     }
 
-    /// Lets the socket's reading go on in its turn, when there is one and something to read.
+    /// Queues the socket if it is readable and has a pending read.
     pub(super) fn queue_if_ready(&mut self, socket: Socket) {
         let state = self.at(socket);
         if state.is_readable && state.reading.is_some() && !state.is_queued {
@@ -68,13 +68,13 @@ impl Sockets {
         }
     }
 
-    /// How many sockets have something to read and an operation that wants it.
+    /// The length of the ready queue.
     pub(super) fn queued(&self) -> usize {
         self.queue.len()
     }
 
-    /// The next socket to read from, and what wants to.
-    pub(super) fn next(&mut self) -> Option<(Socket, Reading)> {
+    /// Pops the next ready socket and its pending read.
+    pub(super) fn next(&mut self) -> Option<(Socket, PendingRead)> {
         loop {
             let socket = Socket(self.queue.pop_front()?);
             let state = self.at(socket);
@@ -85,26 +85,26 @@ impl Sockets {
         }
     }
 
-    /// The socket is closed; its number may be another's soon.
-    pub(super) fn forget(&mut self, socket: Socket) {
+    /// Resets the state of a closed socket, before its descriptor is reused.
+    pub(super) fn remove(&mut self, socket: Socket) {
         let state = self.at(socket);
         *state = State { is_queued: state.is_queued, ..State::default() };
     }
 
-    /// Takes the socket of the dial that was pushed with a token, while it is under way.
+    /// Takes the socket of the pending connect with this token.
     pub(super) fn take_dialled(&mut self, token: Token) -> Option<OwnedSocket> {
-        let is_it = |state: &State| matches!(&state.writing, Some(Writing::Connect { token: own, .. }) if *own == token);
-        let state = self.states.iter_mut().find(|state| is_it(state))?;
-        let Some(Writing::Connect { dialled, .. }) = state.writing.take() else { return None };
-        self.forget(dialled.id());
+        let matches = |state: &State| matches!(&state.writing, Some(PendingWrite::Connect { token: own, .. }) if *own == token);
+        let state = self.states.iter_mut().find(|state| matches(state))?;
+        let Some(PendingWrite::Connect { dialled, .. }) = state.writing.take() else { return None };
+        self.remove(dialled.id());
         Some(dialled)
     }
 
-    /// Takes the sockets that are being dialled: only the ring knows them.
+    /// Takes the sockets of all pending connects, which the ring still owns.
     pub(super) fn drain_dialled(&mut self) -> impl Iterator<Item = OwnedSocket> {
         self.states.iter_mut().filter_map(|state| match state.writing.take() {
-            Some(Writing::Connect { dialled, .. }) => Some(dialled),
-            Some(Writing::Send { .. } | Writing::Preallocation { .. }) | None => None,
+            Some(PendingWrite::Connect { dialled, .. }) => Some(dialled),
+            Some(PendingWrite::Send { .. } | PendingWrite::Writable { .. }) | None => None,
         })
     }
 }

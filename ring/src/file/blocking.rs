@@ -1,4 +1,4 @@
-//! Operations on files with plain system calls, which wait for the disk.
+//! File operations with blocking system calls.
 
 use std::fs;
 use std::io;
@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use super::{Access, Disk, Durable, File, FileOp, FileOutcome, Pages, Preallocation};
 use crate::Errno;
 
-/// Zeros are written in pieces of this size.
+/// The chunk size for zero-filling.
 const ZEROS: usize = 1 << 20;
 
-/// The files of this machine.
+/// The local file system.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LocalDisk;
 
@@ -29,7 +29,7 @@ impl Disk for LocalDisk {
                 FileOutcome::Read { bytes, result }
             }
             FileOp::Create { path, size, room, access } => {
-                FileOutcome::Opened { result: make(&path, size, room, access).map_err(errno) }
+                FileOutcome::Opened { result: create(&path, size, room, access).map_err(errno) }
             }
             FileOp::Open { path, access } => {
                 FileOutcome::Opened { result: open(&path, access).map_err(errno) }
@@ -70,15 +70,16 @@ fn done(result: io::Result<()>) -> FileOutcome {
     FileOutcome::Done { result: result.map_err(errno) }
 }
 
-/// Errors of the library itself, such as a write that makes no progress, have no number.
+/// Errors without an OS error code, such as a zero-length write, map to `EIO`.
 #[expect(clippy::needless_pass_by_value, reason = "it stands in `map_err`")]
 fn errno(error: io::Error) -> Errno {
     error.raw_os_error().map_or(Errno::IO, Errno)
 }
 
-/// The file behind a number, which stays open.
+/// Borrows a descriptor as a file without closing it on drop.
 fn borrow(file: File) -> ManuallyDrop<fs::File> {
-    // SAFETY: the caller of the operation owns the descriptor, which is open and stays so meanwhile.
+    // SAFETY: the caller of the operation owns the descriptor, which is open and stays so
+    // meanwhile.
     ManuallyDrop::new(unsafe { fs::File::from_raw_fd(file.0) })
 }
 
@@ -102,25 +103,25 @@ fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
     Ok(())
 }
 
-fn make(path: &Path, size: u64, room: Preallocation, access: Access) -> io::Result<(File, u64)> {
+fn create(path: &Path, size: u64, room: Preallocation, access: Access) -> io::Result<(File, u64)> {
     let directory = parent(path);
     fs::create_dir_all(directory)?;
     let file = options(access).create_new(true).open(path)?;
     let filled = match room {
-        Preallocation::Written => fill(&file, size),
+        Preallocation::Written => zero_fill(&file, size),
         Preallocation::Reserved => reserve(&file, size),
     };
-    let made = filled.and_then(|()| sync_directory(directory));
-    if let Err(error) = made {
-        // A file that is only half there is of no use, and takes room.
+    let created = filled.and_then(|()| sync_directory(directory));
+    if let Err(error) = created {
+        // Do not leave a partially allocated file behind.
         let _ = fs::remove_file(path);
         return Err(error);
     }
     Ok((File(file.into_raw_fd()), size))
 }
 
-/// Writes zeros, instead of only reserving room: a block's first write would change metadata.
-fn fill(file: &fs::File, size: u64) -> io::Result<()> {
+/// Preallocates by writing zeros. Unlike with `fallocate`, later writes need no metadata update.
+fn zero_fill(file: &fs::File, size: u64) -> io::Result<()> {
     let zeros = Pages::zeroed(usize::try_from(size).unwrap_or(ZEROS).min(ZEROS));
     let mut at = 0;
     while at < size {
@@ -131,7 +132,7 @@ fn fill(file: &fs::File, size: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Has the file system keep room, which reads as zeros.
+/// Preallocates with `fallocate`.
 fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
     let size = libc::off_t::try_from(size).map_err(io::Error::other)?;
     // SAFETY: the descriptor is open.
@@ -174,7 +175,7 @@ fn parent(path: &Path) -> &Path {
     path.parent().filter(|path| !path.as_os_str().is_empty()).unwrap_or_else(|| Path::new("."))
 }
 
-/// Makes the names in a directory durable.
+/// Makes the directory's entries durable.
 fn sync_directory(directory: &Path) -> io::Result<()> {
     fs::File::open(directory)?.sync_all()
 }

@@ -1,11 +1,11 @@
-//! Operations on files: what a journal and a store need, and no more.
+//! The file operations needed by the journal and the store.
 //!
-//! They go through the [`Ring`](crate::Ring) like all others, as [`Op::File`](crate::Op::File), and each
-//! ends in exactly one [`Outcome::File`](crate::Outcome::File). Those that may take long (all but reads,
-//! writes and flushes) are carried out by a [`Worker`], never in the turn. A [`Disk`] carries out the same
-//! operations while the caller waits: at start, before anything is served.
+//! They are submitted to a [`Ring`](crate::Ring) as [`Op::File`](crate::Op::File), and each
+//! completes with exactly one [`Outcome::File`](crate::Outcome::File). Everything but reads, writes
+//! and flushes always runs on a [`Worker`] thread. A [`Disk`] runs the same operations
+//! synchronously, for use during startup.
 //!
-//! Nothing is promised about the order of operations that are in flight together.
+//! Concurrent operations may complete in any order.
 
 mod blocking;
 mod pages;
@@ -20,136 +20,139 @@ pub use worker::Worker;
 
 use crate::Errno;
 
-/// An open file: a descriptor number of the kernel's or of the simulation's.
+/// A real or simulated file descriptor.
 ///
-/// It is a plain number, which [`FileOp::Close`] gives back.
+/// It is not closed on drop; use [`FileOp::Close`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct File(pub i32);
 
 /// An operation on a file.
 #[derive(Debug)]
 pub enum FileOp {
-    /// Writes all bytes. Ends with [`FileOutcome::Written`].
+    /// Writes all bytes. Completes with [`FileOutcome::Written`].
     Write {
         /// An open file.
         file: File,
-        /// Where the first byte goes; for [`Access::Direct`] a multiple of [`PAGE`].
+        /// The file offset; a multiple of [`PAGE`] with [`Access::Direct`].
         at: u64,
         /// The bytes; for [`Access::Direct`] whole pages.
         bytes: Pages,
-        /// Whether they are on disk when the write is over.
+        /// Whether the data is durable on completion.
         durable: Durable,
     },
-    /// Reads as many bytes as `bytes` has, or up to the end of the file. Ends with [`FileOutcome::Read`].
+    /// Reads as many bytes as `bytes` has, or up to the end of the file. Completes with
+    /// [`FileOutcome::Read`].
     Read {
         /// An open file.
         file: File,
-        /// The first byte; for [`Access::Direct`] a multiple of [`PAGE`].
+        /// The file offset; a multiple of [`PAGE`] with [`Access::Direct`].
         at: u64,
-        /// Where they go; for [`Access::Direct`] whole pages.
+        /// The destination buffer; whole pages with [`Access::Direct`].
         bytes: Pages,
     },
-    /// Makes durable all writes to a file that were over when it was pushed. Ends with [`FileOutcome::Done`].
+    /// `fdatasync`: makes durable all writes that completed before it was pushed. Completes with
+    /// [`FileOutcome::Done`].
     Flush {
         /// An open file.
         file: File,
     },
-    /// Makes a file of this size, all zeros. It is durable, its name included, when it is over; a file of that name must
-    /// not exist. Ends with [`FileOutcome::Opened`].
+    /// Creates a zero-filled file, which must not exist yet. The file and its directory entry are
+    /// durable on completion. Completes with [`FileOutcome::Opened`].
     Create {
-        /// Its name; missing directories are made.
+        /// The path. Missing directories are created.
         path: PathBuf,
-        /// Bytes of zeros.
+        /// The size in bytes.
         size: u64,
-        /// How it gets them.
+        /// How the space is preallocated.
         room: Preallocation,
         /// How it is read and written.
         access: Access,
     },
-    /// Opens a file that exists. Ends with [`FileOutcome::Opened`].
+    /// Opens a file that exists. Completes with [`FileOutcome::Opened`].
     Open {
-        /// Its name.
+        /// The path.
         path: PathBuf,
         /// How it is read and written.
         access: Access,
     },
-    /// Closes a file on which nothing is in flight. Ends with [`FileOutcome::Done`].
+    /// Closes a file on which nothing is in flight. Completes with [`FileOutcome::Done`].
     Close {
         /// An open file.
         file: File,
     },
-    /// Removes a file; the name may come back after a power failure. Ends with [`FileOutcome::Done`].
+    /// Removes a file. Not durable: the file may reappear after a power failure. Completes with
+    /// [`FileOutcome::Done`].
     Remove {
-        /// Its name.
+        /// The path.
         path: PathBuf,
     },
-    /// Puts these bytes in the place of a file, or makes it: after any crash it has the old content or the new one, and
-    /// when it is over, the new one. For small files. Ends with [`FileOutcome::Done`].
+    /// Atomically and durably creates or replaces a small file. After a crash it has either the old
+    /// or the new contents. Completes with [`FileOutcome::Done`].
     Replace {
-        /// Its name; missing directories are made.
+        /// The path. Missing directories are created.
         path: PathBuf,
-        /// All that it will hold.
+        /// The new contents.
         bytes: Vec<u8>,
     },
 }
 
-/// How a new file gets its room on disk.
+/// How a new file's space is preallocated.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Preallocation {
-    /// Zeros are written: it takes long, and no later write changes metadata.
+    /// By writing zeros. Slow, but later writes need no metadata update.
     #[default]
     Written,
-    /// It is only reserved: done at once, and the first write to each place changes metadata.
+    /// By `fallocate`. Fast, but the first write to each block updates metadata.
     Reserved,
 }
 
 /// How a file is read and written.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Access {
-    /// Through the system's cache.
+    /// Through the page cache.
     #[default]
     Cached,
-    /// Past the cache, in whole pages. Some file systems refuse it with [`Errno::INVALID`].
+    /// With `O_DIRECT`, in whole pages. Some file systems reject it with [`Errno::INVALID`].
     Direct,
 }
 
-/// Whether a write is on disk when it is over, and how it gets there.
+/// How a write is made durable.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durable {
-    /// Some time later, or with a flush.
+    /// It is not, until writeback or a later flush.
     #[default]
     No,
-    /// By a flush of the file's data that follows the write.
+    /// By an `fdatasync` after the write.
     Flushed,
-    /// The write itself is a synchronous one, which suits disks without a volatile cache.
+    /// By a synchronous write (`RWF_DSYNC`), which suits disks without a volatile cache.
     Synced,
 }
 
 /// The result of an operation on a file.
 #[derive(Debug)]
 pub enum FileOutcome {
-    /// A write is over.
+    /// A write completed.
     Written {
         /// The bytes that were pushed.
         bytes: Pages,
         /// After an error any part of the bytes may have been written.
         result: Result<(), Errno>,
     },
-    /// A read is over.
+    /// A read completed.
     Read {
-        /// The bytes that were read: as many as were asked for, or fewer at the end of the file.
+        /// The data read. Shorter than requested only at the end of the file.
         bytes: Pages,
-        /// The bytes mean nothing after an error.
+        /// After an error, the buffer's contents are unspecified.
         result: Result<(), Errno>,
     },
-    /// A file is open, or could not be made or opened.
+    /// A create or open completed.
     Opened {
-        /// The file and its size; whoever takes the completion owns it.
+        /// The file and its size. The receiver must close it.
         result: Result<(File, u64), Errno>,
     },
-    /// Something else is over.
+    /// Any other operation completed.
     Done {
-        /// Whether it was carried out.
+        /// The result.
         result: Result<(), Errno>,
     },
 }
@@ -167,25 +170,25 @@ impl FileOutcome {
     }
 }
 
-/// A disk whose user waits for it: for the time before a server serves.
+/// Synchronous file access, for use during startup.
 pub trait Disk {
-    /// Carries out an operation.
+    /// Runs an operation to completion.
     fn run(&self, op: FileOp) -> FileOutcome;
 
-    /// The names of all files in a directory, in order; none when there is no such directory.
+    /// The sorted file names in `directory`; empty if it does not exist.
     ///
     /// # Errors
     /// When it cannot be read.
     fn list(&self, directory: &Path) -> io::Result<Vec<String>>;
 
-    /// The same disk for another thread, if more than one may use it.
+    /// A handle for another thread, if the disk supports that.
     fn beside(&self) -> Option<Box<dyn Disk + Send>> {
         None
     }
 }
 
 impl FileOp {
-    /// The outcome of this operation when it fails before it begins.
+    /// Fails the operation without running it.
     #[must_use]
     pub fn refused(self, error: Errno) -> FileOutcome {
         match self {

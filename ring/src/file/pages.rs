@@ -1,15 +1,15 @@
-//! Bytes that begin at a page's border, as disks want them that are written past the cache.
+//! Page-aligned buffers for direct I/O.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
 
-/// Bytes of a page: the unit in which files are written past the cache.
+/// The alignment and size unit of direct I/O.
 pub const PAGE: usize = 4096;
 
-/// A growing run of bytes whose first one lies at a page's border.
+/// A growable, page-aligned byte buffer.
 ///
-/// Invariant: `len` is at most the bytes of `pages`. Pages are kept when the length shrinks, so that a buffer that is used
-/// again costs no clearing.
+/// Invariant: `len` does not exceed the size of `pages`. Shrinking keeps the pages, so a reused
+/// buffer needs no zeroing.
 #[derive(Default)]
 pub struct Pages {
     pages: Vec<Page>,
@@ -34,30 +34,30 @@ impl Pages {
         self[from..].copy_from_slice(bytes);
     }
 
-    /// Fills the last page up with zeros.
+    /// Pads with zeros to a page boundary.
     pub fn pad(&mut self) {
         let from = self.len;
         self.grow(from.next_multiple_of(PAGE));
         self[from..].fill(0);
     }
 
-    /// Keeps only the first bytes; does nothing when there are no more.
+    /// Shortens the buffer to at most `len` bytes.
     pub fn truncate(&mut self, len: usize) {
         self.len = self.len.min(len);
     }
 
-    /// Keeps the memory alone.
+    /// Empties the buffer, keeping its allocation.
     pub const fn clear(&mut self) {
         self.len = 0;
     }
 
-    /// How many bytes fit without new memory.
+    /// The allocated size in bytes.
     #[must_use]
     pub const fn capacity(&self) -> usize {
         self.pages.capacity() * PAGE
     }
 
-    /// Takes a length whose new bytes may be anything that was here before: memory to read into costs no clearing.
+    /// Sets the length without zeroing. New bytes may hold stale data from earlier use.
     pub fn grow(&mut self, len: usize) {
         let pages = len.div_ceil(PAGE);
         if pages > self.pages.len() {
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_keep_their_alignment_and_bytes_while_they_grow_and_are_used_again() {
+    fn alignment_and_contents_survive_growth_and_reuse() {
         let mut pages = Pages::default();
         let mut expected = Vec::new();
         for number in 0..2000_u32 {

@@ -1,4 +1,4 @@
-//! A thread that carries out operations on files that would hold up a turn.
+//! A background thread for blocking file operations.
 
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -7,9 +7,9 @@ use std::thread;
 use super::{Disk, FileOp, FileOutcome, LocalDisk};
 use crate::{Completion, Doorbell, Errno, Outcome, Token};
 
-/// Carries out operations one after the other, beside the ring, and rings its bell after each.
+/// Runs file operations sequentially, and wakes the ring after each.
 ///
-/// The thread begins with the first operation and ends, when it has done all, with this value.
+/// The thread starts with the first operation and exits after the worker is dropped.
 #[derive(Debug)]
 pub struct Worker {
     bell: Doorbell,
@@ -17,7 +17,7 @@ pub struct Worker {
     in_flight: usize,
 }
 
-/// Where operations go, and where they come back.
+/// The request and result channels.
 type Thread = (Sender<(Token, FileOp)>, Receiver<(Token, FileOutcome)>);
 
 impl Worker {
@@ -30,13 +30,13 @@ impl Worker {
     /// Starts an operation. Its completion comes from [`take`](Self::take).
     ///
     /// # Errors
-    /// Gives the completion back at once when there can be no thread.
+    /// Returns a failed completion if the thread cannot be started.
     pub fn push(&mut self, token: Token, op: FileOp) -> Result<(), Completion> {
         if self.thread.is_none() {
             self.thread = start(self.bell.clone()).ok();
         }
         let refused = match &self.thread {
-            Some((orders, _)) => match orders.send((token, op)) {
+            Some((requests, _)) => match requests.send((token, op)) {
                 Ok(()) => {
                     self.in_flight += 1;
                     return Ok(());
@@ -49,21 +49,21 @@ impl Worker {
         Err(Completion { token, outcome })
     }
 
-    /// Appends the completions of all operations that are over.
+    /// Appends the completions of all finished operations.
     pub fn take(&mut self, done: &mut Vec<Completion>) {
         if self.in_flight == 0 {
             return;
         }
-        if let Some((_, over)) = &self.thread {
+        if let Some((_, results)) = &self.thread {
             let before = done.len();
             let completion =
                 |(token, outcome)| Completion { token, outcome: Outcome::File(outcome) };
-            done.extend(over.try_iter().map(completion));
+            done.extend(results.try_iter().map(completion));
             self.in_flight -= done.len() - before;
         }
     }
 
-    /// How many operations are not over, or have not been taken.
+    /// The number of operations whose completion has not been taken.
     #[must_use]
     pub const fn in_flight(&self) -> usize {
         self.in_flight
@@ -71,16 +71,16 @@ impl Worker {
 }
 
 fn start(bell: Doorbell) -> io::Result<Thread> {
-    let (orders, ordered) = channel();
-    let (finish, over) = channel();
+    let (requests, request_receiver) = channel();
+    let (result_sender, results) = channel();
     let work = move || {
-        for (token, op) in ordered {
-            if finish.send((token, LocalDisk.run(op))).is_err() {
+        for (token, op) in request_receiver {
+            if result_sender.send((token, LocalDisk.run(op))).is_err() {
                 return;
             }
             bell.ring();
         }
     };
     thread::Builder::new().name("files".to_owned()).spawn(work)?;
-    Ok((orders, over))
+    Ok((requests, results))
 }

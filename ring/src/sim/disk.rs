@@ -1,10 +1,11 @@
-//! Disks of simulated machines: what the system's cache holds, what is durable, and what is under way.
+//! Simulated disks, with a page cache and crash semantics.
 //!
-//! A disk belongs to an address and outlives the servers there. When a process dies, its writes under way are carried
-//! out, or not, sector by sector, and the cache stays; when the power fails, of all that is not durable any
-//! sectors are lost.
+//! A disk belongs to an IP address and survives server restarts. A process crash applies a random
+//! subset of the sectors of in-flight writes and keeps the page cache. A power failure also loses a
+//! random subset of the dirty sectors.
 //!
-//! Invariant: a file's durable sectors change only by an operation that makes them durable, or by a crash.
+//! Invariant: a file's durable sectors change only by an operation that makes them durable, or by a
+//! crash.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,9 +18,9 @@ use super::world::{Event, World};
 use crate::file::{Access, Disk, Durable, PAGE};
 use crate::{Errno, File, FileOp, FileOutcome, Token};
 
-/// A disk writes this many bytes whole or not at all.
+/// The unit of atomic writes.
 const SECTOR: usize = 512;
-/// Far from the numbers of sockets, so that a mix-up shows.
+/// File descriptors start far above socket descriptors, to expose mix-ups.
 const FILE_FIRST: i32 = 1 << 20;
 
 /// The files of one machine.
@@ -28,12 +29,12 @@ pub(super) struct Drive {
     names: BTreeMap<PathBuf, u64>,
     contents: BTreeMap<u64, Content>,
     open: BTreeMap<File, Open>,
-    /// Names that were removed and come back if the power fails.
+    /// Removals that are not yet durable.
     removed: Vec<(PathBuf, u64)>,
-    made: u64,
+    created: u64,
     opened: i32,
-    /// Bytes that new files may take; none for no limit.
-    room: Option<u64>,
+    /// Free space in bytes; `None` is unlimited.
+    free_space: Option<u64>,
 }
 
 #[derive(Clone, Copy)]
@@ -48,20 +49,20 @@ struct Open {
 struct Content {
     /// The bytes that reads see.
     cached: Vec<u8>,
-    /// The bytes that a power failure leaves.
+    /// The bytes that survive a power failure.
     durable: Vec<u8>,
 }
 
-/// An operation under way.
-pub(super) struct UnderWay {
+/// An operation in flight.
+pub(super) struct InFlight {
     ring: usize,
     token: Token,
     op: FileOp,
-    /// For a flush: what was not durable when it began.
+    /// For a flush: the sectors that were dirty when it started.
     dirty: Vec<(usize, Vec<u8>)>,
 }
 
-/// The disk of a simulated machine, for those who wait for it, and for tests that damage it.
+/// Synchronous access to a simulated disk, with fault injection.
 #[derive(Clone, Debug)]
 pub struct SimDisk {
     world: SimWorld,
@@ -73,12 +74,12 @@ impl SimDisk {
         Self { world, ip }
     }
 
-    /// Limits the bytes that new files, and files that grow, may still take; `None` for no limit.
+    /// Sets the free space in bytes; `None` is unlimited.
     pub fn set_free_space(&self, bytes: Option<u64>) {
-        self.world.write().drive(self.ip).room = bytes;
+        self.world.write().drive(self.ip).free_space = bytes;
     }
 
-    /// Changes one byte of a file, as a disk does that forgets.
+    /// Flips a bit in the byte at offset `at`.
     ///
     /// # Panics
     /// When there is no such byte.
@@ -106,7 +107,7 @@ impl Disk for SimDisk {
         let mut world = self.world.write();
         let drive = world.drive(self.ip);
         let dirty = drive.dirty_for(&op);
-        drive.carry_out(op, dirty)
+        drive.execute(op, dirty)
     }
 
     fn list(&self, directory: &Path) -> io::Result<Vec<String>> {
@@ -118,10 +119,10 @@ impl Disk for SimDisk {
 }
 
 impl Drive {
-    /// Notes that an operation uses its file.
+    /// Marks the operation's file as in use.
     ///
     /// # Panics
-    /// When the file is not open, or is closed while something is in flight on it: a bug in the caller.
+    /// If the file is not open, or is closed with an operation in flight.
     fn claim(&mut self, op: &FileOp) {
         let Some(file) = file_of(op) else { return };
         let open = self.open.get_mut(&file);
@@ -142,11 +143,11 @@ impl Drive {
         if let FileOp::Flush { file } = op { self.content(*file).dirty() } else { Vec::new() }
     }
 
-    /// Does what an operation asks for.
-    fn carry_out(&mut self, op: FileOp, dirty: Vec<(usize, Vec<u8>)>) -> FileOutcome {
+    /// Executes an operation.
+    fn execute(&mut self, op: FileOp, dirty: Vec<(usize, Vec<u8>)>) -> FileOutcome {
         if let FileOp::Write { file, at, bytes, .. } | FileOp::Read { file, at, bytes } = &op {
-            let whole = at.is_multiple_of(PAGE as u64) && bytes.len().is_multiple_of(PAGE);
-            if self.open[file].access == Access::Direct && !whole {
+            let is_aligned = at.is_multiple_of(PAGE as u64) && bytes.len().is_multiple_of(PAGE);
+            if self.open[file].access == Access::Direct && !is_aligned {
                 return op.refused(Errno::INVALID);
             }
         }
@@ -155,7 +156,7 @@ impl Drive {
                 let at = offset(at);
                 let end = at + bytes.len();
                 let growth = end.saturating_sub(self.content(file).cached.len());
-                let result = self.take_room(growth as u64);
+                let result = self.allocate(growth as u64);
                 if result.is_ok() {
                     let content = self.content(file);
                     put(&mut content.cached, at, &bytes);
@@ -181,8 +182,8 @@ impl Drive {
                 FileOutcome::Done { result: Ok(()) }
             }
             FileOp::Create { path, size, access, .. } => {
-                let made = self.make(path, size);
-                FileOutcome::Opened { result: made.map(|content| self.open(content, access)) }
+                let created = self.create(path, size);
+                FileOutcome::Opened { result: created.map(|content| self.open(content, access)) }
             }
             FileOp::Open { path, access } => {
                 let content = self.names.get(&path).copied().ok_or(Errno::NO_FILE);
@@ -190,7 +191,7 @@ impl Drive {
             }
             FileOp::Close { file } => {
                 self.open.remove(&file);
-                self.forget_unnamed();
+                self.free_unlinked();
                 FileOutcome::Done { result: Ok(()) }
             }
             FileOp::Remove { path } => FileOutcome::Done { result: self.remove(path) },
@@ -200,39 +201,39 @@ impl Drive {
         }
     }
 
-    fn take_room(&mut self, bytes: u64) -> Result<(), Errno> {
-        if let Some(room) = &mut self.room {
-            *room = room.checked_sub(bytes).ok_or(Errno::NO_SPACE)?;
+    fn allocate(&mut self, bytes: u64) -> Result<(), Errno> {
+        if let Some(free_space) = &mut self.free_space {
+            *free_space = free_space.checked_sub(bytes).ok_or(Errno::NO_SPACE)?;
         }
         Ok(())
     }
 
-    fn make(&mut self, path: PathBuf, size: u64) -> Result<u64, Errno> {
+    fn create(&mut self, path: PathBuf, size: u64) -> Result<u64, Errno> {
         if self.names.contains_key(&path) {
             return Err(Errno::FILE_EXISTS);
         }
-        self.take_room(size)?;
-        Ok(self.put_in_place(path, vec![0; offset(size)]))
+        self.allocate(size)?;
+        Ok(self.link_new(path, vec![0; offset(size)]))
     }
 
     fn replace(&mut self, path: PathBuf, bytes: Vec<u8>) -> Result<(), Errno> {
-        self.take_room(bytes.len() as u64)?;
+        self.allocate(bytes.len() as u64)?;
         let before = self.names.get(&path).map_or(0, |it| self.contents[it].cached.len());
-        self.put_in_place(path, bytes);
-        if let Some(room) = &mut self.room {
-            *room += before as u64;
+        self.link_new(path, bytes);
+        if let Some(free_space) = &mut self.free_space {
+            *free_space += before as u64;
         }
         Ok(())
     }
 
-    /// Gives a name to a new file, durably, and so to all names.
-    fn put_in_place(&mut self, path: PathBuf, bytes: Vec<u8>) -> u64 {
-        self.made += 1;
-        self.contents.insert(self.made, Content { cached: bytes.clone(), durable: bytes });
-        self.names.insert(path, self.made);
+    /// Creates a file durably. The implied directory sync also commits pending removals.
+    fn link_new(&mut self, path: PathBuf, bytes: Vec<u8>) -> u64 {
+        self.created += 1;
+        self.contents.insert(self.created, Content { cached: bytes.clone(), durable: bytes });
+        self.names.insert(path, self.created);
         self.removed.clear();
-        self.forget_unnamed();
-        self.made
+        self.free_unlinked();
+        self.created
     }
 
     fn open(&mut self, content: u64, access: Access) -> (File, u64) {
@@ -244,46 +245,46 @@ impl Drive {
 
     fn remove(&mut self, path: PathBuf) -> Result<(), Errno> {
         let content = self.names.remove(&path).ok_or(Errno::NO_FILE)?;
-        if let Some(room) = &mut self.room {
-            *room += self.contents[&content].cached.len() as u64;
+        if let Some(free_space) = &mut self.free_space {
+            *free_space += self.contents[&content].cached.len() as u64;
         }
         self.removed.push((path, content));
         Ok(())
     }
 
-    /// Frees the contents of files that have neither a name nor a user.
-    fn forget_unnamed(&mut self) {
+    /// Frees files that are neither linked nor open.
+    fn free_unlinked(&mut self) {
         let named = self.names.values().chain(self.removed.iter().map(|(_, content)| content));
         let used: Vec<_> =
             named.copied().chain(self.open.values().map(|open| open.content)).collect();
         self.contents.retain(|content, _| used.contains(content));
     }
 
-    /// An operation was under way in a crash: it may have got anywhere.
-    fn interrupt(&mut self, op: FileOp, luck: &mut Rng) {
+    /// Applies a random part of an operation that a crash interrupted.
+    fn interrupt(&mut self, op: FileOp, rng: &mut Rng) {
         match op {
             FileOp::Write { file, at, bytes, .. } => {
                 let content = self.content(file);
                 for (number, sector) in bytes.chunks(SECTOR).enumerate() {
                     let at = offset(at) + number * SECTOR;
-                    // A growing file is not looked at here: its end would be cut at any place.
-                    if luck.happens(5_000) && at + sector.len() <= content.cached.len() {
+                    // Torn writes that extend the file are not modelled.
+                    if rng.happens(5_000) && at + sector.len() <= content.cached.len() {
                         put(&mut content.cached, at, sector);
                     }
                 }
             }
             FileOp::Create { path, size, .. } => {
-                if luck.happens(5_000) {
-                    let _ = self.make(path, luck.below_u64(size));
+                if rng.happens(5_000) {
+                    let _ = self.create(path, rng.below_u64(size));
                 }
             }
             FileOp::Replace { path, bytes } => {
-                if luck.happens(5_000) {
+                if rng.happens(5_000) {
                     let _ = self.replace(path, bytes);
                 }
             }
             FileOp::Remove { path } => {
-                if luck.happens(5_000) {
+                if rng.happens(5_000) {
                     let _ = self.remove(path);
                 }
             }
@@ -294,16 +295,16 @@ impl Drive {
         }
     }
 
-    /// Of what is not durable, any sectors are lost, and removed names come back.
-    fn lose_power(&mut self, luck: &mut Rng) {
+    /// Randomly loses dirty sectors and reverts pending removals.
+    fn lose_power(&mut self, rng: &mut Rng) {
         for (path, content) in std::mem::take(&mut self.removed) {
-            if luck.happens(5_000) {
+            if rng.happens(5_000) {
                 self.names.entry(path).or_insert(content);
             }
         }
         for content in self.contents.values_mut() {
             for (at, sector) in content.dirty() {
-                if luck.happens(5_000) {
+                if rng.happens(5_000) {
                     put(&mut content.durable, at, &sector);
                 }
             }
@@ -313,7 +314,7 @@ impl Drive {
 }
 
 impl Content {
-    /// The sectors that a power failure would lose, and where they begin.
+    /// The dirty sectors and their offsets.
     fn dirty(&self) -> Vec<(usize, Vec<u8>)> {
         let sectors = self.cached.chunks(SECTOR).enumerate();
         let sectors = sectors.map(|(number, sector)| (number * SECTOR, sector));
@@ -340,76 +341,76 @@ impl World {
         self.drive_of(ring).claim(op);
     }
 
-    /// Starts an operation; it is over when its event comes.
+    /// Starts an operation and schedules its completion.
     pub(super) fn start_file_op(&mut self, ring: usize, token: Token, op: FileOp) {
         let dirty = self.drive_of(ring).dirty_for(&op);
         let faults = &self.options.faults.disk;
         let spread = faults.latency_max.saturating_sub(faults.latency_min);
         let nanos = u64::try_from(spread.as_nanos()).unwrap_or(u64::MAX);
-        let latency = std::time::Duration::from_nanos(self.disk_luck.below_u64(nanos));
+        let latency = std::time::Duration::from_nanos(self.disk_rng.below_u64(nanos));
         let at = self.now + faults.latency_min + latency;
         self.file_ops_started += 1;
-        let under_way = UnderWay { ring, token, op, dirty };
-        self.file_ops.insert(self.file_ops_started, under_way);
+        let in_flight = InFlight { ring, token, op, dirty };
+        self.file_ops.insert(self.file_ops_started, in_flight);
         self.schedule(at, Event::File(self.file_ops_started));
     }
 
     pub(super) fn finish_file_op(&mut self, number: u64) {
-        // Those of a server that died are gone.
-        let Some(UnderWay { ring, token, op, dirty }) = self.file_ops.remove(&number) else {
+        // A crash discards the server's operations.
+        let Some(InFlight { ring, token, op, dirty }) = self.file_ops.remove(&number) else {
             return;
         };
-        let error = self.misfortune_of(&op);
+        let error = self.injected_error(&op);
         let ip = self.servers[self.rings[ring].server].ip;
         let drive = self.drives.entry(ip).or_default();
         if let Some(open) = file_of(&op).and_then(|file| drive.open.get_mut(&file)) {
             open.busy -= 1;
         }
         let outcome = match error {
-            None => drive.carry_out(op, dirty),
+            None => drive.execute(op, dirty),
             Some(error) => {
                 if let FileOp::Write { file, at, bytes, durable } = op {
                     let part = FileOp::Write { file, at, bytes: bytes[..].into(), durable };
-                    drive.interrupt(part, &mut self.disk_luck);
+                    drive.interrupt(part, &mut self.disk_rng);
                     FileOutcome::Written { bytes, result: Err(error) }
                 } else {
                     op.refused(error)
                 }
             }
         };
-        self.rings[ring].filed.push_back((token, outcome));
+        self.rings[ring].file_results.push_back((token, outcome));
     }
 
-    /// Whether a fault ends an operation; a close always succeeds.
-    fn misfortune_of(&mut self, op: &FileOp) -> Option<Errno> {
+    /// The injected error for an operation, if any. A close never fails.
+    fn injected_error(&mut self, op: &FileOp) -> Option<Errno> {
         let faults = &self.options.faults.disk;
         if matches!(op, FileOp::Close { .. }) {
             return None;
         }
         if matches!(op, FileOp::Create { .. } | FileOp::Replace { .. })
-            && self.disk_luck.happens(faults.no_space)
+            && self.disk_rng.happens(faults.no_space)
         {
             return Some(Errno::NO_SPACE);
         }
-        self.disk_luck.happens(faults.error).then_some(Errno::IO)
+        self.disk_rng.happens(faults.error).then_some(Errno::IO)
     }
 
-    /// A server is gone, and with its power all that was not durable.
+    /// Applies a process crash or a power failure to a server's disk.
     pub(super) fn interrupt_files(&mut self, server: usize, power_fails: bool) {
         let ip = self.servers[server].ip;
         let all = std::mem::take(&mut self.file_ops).into_iter();
-        let (under_way, others): (Vec<_>, Vec<_>) =
+        let (in_flight, others): (Vec<_>, Vec<_>) =
             all.partition(|(_, it)| self.rings[it.ring].server == server);
         self.file_ops.extend(others);
         let Some(drive) = self.drives.get_mut(&ip) else { return };
-        for (_, UnderWay { op, .. }) in under_way {
-            drive.interrupt(op, &mut self.disk_luck);
+        for (_, InFlight { op, .. }) in in_flight {
+            drive.interrupt(op, &mut self.disk_rng);
         }
         if power_fails {
-            drive.lose_power(&mut self.disk_luck);
+            drive.lose_power(&mut self.disk_rng);
         }
         drive.open.clear();
-        drive.forget_unnamed();
+        drive.free_unlinked();
     }
 }
 

@@ -1,31 +1,30 @@
-//! The faults that may happen in a simulation, and how often.
+//! Fault injection settings.
 
 use std::time::Duration;
 
 use super::rng::Rng;
 
-/// How often each fault happens: the number of times in ten thousand occasions. [`NONE`](Self::NONE),
-/// which is the default, is a perfect world.
+/// Fault rates, per ten thousand opportunities. The default, [`NONE`](Self::NONE), has no faults.
 ///
-/// None of them breaks the contract of [`Ring`](crate::Ring); all of them are things that kernels and
-/// networks do.
+/// None of them breaks the contract of [`Ring`](crate::Ring); all of them are things that kernels
+/// and networks do.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Faults {
-    /// A receive gives out less than is there, cut at any byte.
+    /// A short read, split at a random byte.
     pub cut: u32,
-    /// A receive gives out nothing this turn although something is there, so that pieces merge.
+    /// A receive is delayed by a turn, so that data coalesces.
     pub late_receive: u32,
     /// A receive ends with [`EndReason::Rearm`](crate::EndReason::Rearm), with bytes there or not.
     pub rearm: u32,
-    /// A receive ends with [`EndReason::NoBuffers`](crate::EndReason::NoBuffers) although buffers are
-    /// free, with bytes there or not.
+    /// A receive ends with [`EndReason::NoBuffers`](crate::EndReason::NoBuffers) although buffers
+    /// are free, with bytes there or not.
     pub no_buffers: u32,
     /// A cancelled receive or accept goes on for a turn or more before it ends.
     pub late_cancel: u32,
-    /// A send takes less than there is room for.
+    /// A short write despite free buffer space.
     pub short_send: u32,
-    /// A [`SendMode::Try`](crate::SendMode::Try) takes nothing although there is room; any other send
-    /// waits a turn more.
+    /// A [`SendMode::Try`](crate::SendMode::Try) writes nothing despite free buffer space; other
+    /// sends are delayed by a turn.
     pub refuse_send: u32,
     /// The notification of a zero-copy send comes late, by at most
     /// [`zero_copy_late_max`](Self::zero_copy_late_max).
@@ -38,13 +37,14 @@ pub struct Faults {
     pub accept_no_descriptors: u32,
     /// An accept ends for no reason.
     pub accept_ends: u32,
-    /// A connection breaks while something is sent or received on it: reset, broken pipe, timed out.
+    /// A connection breaks while something is sent or received on it: reset, broken pipe, timed
+    /// out.
     pub reset: u32,
-    /// A connection falls silent for ever while something arrives on it: half-open.
+    /// A connection becomes half-open: all further packets are dropped.
     pub vanish: u32,
     /// A dial is refused although there is a listener.
     pub connect_refused: u32,
-    /// The opening packet of a dial is lost.
+    /// A SYN is lost.
     pub connect_silent: u32,
     /// A ring's wait ends although nothing happened.
     pub spurious_wake: u32,
@@ -53,32 +53,31 @@ pub struct Faults {
     pub clock_jump: u32,
     /// See [`clock_jump`](Self::clock_jump).
     pub clock_jump_max: Duration,
-    /// A step of the simulation cuts two servers from each other, for at most
-    /// [`partition_max`](Self::partition_max).
+    /// Two servers are partitioned for up to [`partition_max`](Self::partition_max). Drawn per
+    /// step.
     pub partition: u32,
     /// See [`partition`](Self::partition).
     pub partition_max: Duration,
-    /// The least time that a packet is under way.
+    /// The minimum packet latency.
     pub latency_min: Duration,
-    /// The most time that a packet is under way. Packets of one direction of a connection do not
-    /// overtake each other.
+    /// The maximum packet latency. Packets in one direction of a connection stay in order.
     pub latency_max: Duration,
-    /// How many sockets a turn looks at before it returns, tries not counted; zero: all.
+    /// Maximum sockets served per turn, excluding non-blocking sends. Zero is unlimited.
     pub sockets_per_turn_max: usize,
-    /// Those of disks; neither [`lossless`](Self::lossless) nor [`chaos`](Self::chaos) has any.
+    /// Disk faults. Neither [`lossless`](Self::lossless) nor [`chaos`](Self::chaos) enables any.
     pub disk: DiskFaults,
 }
 
-/// How often disks fail, as [`Faults`] has it, and how long they take.
+/// Disk fault rates, per ten thousand operations, and disk latency.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DiskFaults {
     /// An operation fails with EIO; of a write any sectors may have been written.
     pub error: u32,
-    /// A file cannot be made, or replaced, because the disk is full.
+    /// A create or replace fails with ENOSPC.
     pub no_space: u32,
-    /// The least time that an operation takes.
+    /// The minimum latency of an operation.
     pub latency_min: Duration,
-    /// The most time that an operation takes. Those that are under way together end in any order.
+    /// The maximum latency of an operation. Concurrent operations complete in any order.
     pub latency_max: Duration,
 }
 
@@ -118,7 +117,7 @@ impl Faults {
         disk: DiskFaults::NONE,
     };
 
-    /// Faults that lose no byte of a connection: what is left is only timing and shape.
+    /// Random faults that affect only timing and fragmentation, and lose no data.
     #[must_use]
     pub fn lossless(seed: u64) -> Self {
         let mut rng = Rng::new(seed).fork("faults");
@@ -136,8 +135,8 @@ impl Faults {
         faults
     }
 
-    /// A random subset of all faults, each with a random rate ("swarm testing": what one fault hides,
-    /// another seed without it shows).
+    /// A random subset of all faults at random rates. This is swarm testing: one fault can mask a
+    /// bug that shows without it.
     #[must_use]
     pub fn chaos(seed: u64) -> Self {
         let mut faults = Self::lossless(seed);
@@ -148,7 +147,7 @@ impl Faults {
         faults
     }
 
-    /// The rates of [`lossless`](Self::lossless), each with the most that is of use.
+    /// The rates that [`lossless`](Self::lossless) sets, with their maximums.
     fn lossless_rates(&mut self) -> [(&mut u32, usize); 13] {
         [
             (&mut self.cut, 9_000),
@@ -167,7 +166,7 @@ impl Faults {
         ]
     }
 
-    /// The rates that [`chaos`](Self::chaos) adds, each with the most that is of use.
+    /// The rates that [`chaos`](Self::chaos) adds, with their maximums.
     fn lossy_rates(&mut self) -> [(&mut u32, usize); 5] {
         [
             (&mut self.reset, 50),
@@ -185,7 +184,7 @@ impl Default for Faults {
     }
 }
 
-/// No rate in half of the cases, else one up to `max`.
+/// Zero with probability 1/2, otherwise a rate up to `max`.
 fn pick(rng: &mut Rng, max: usize) -> u32 {
     let rate = rng.between(1, max);
     if rng.happens(5_000) { u32::try_from(rate).unwrap_or(u32::MAX) } else { 0 }

@@ -1,21 +1,20 @@
-//! The simulated ring: a virtual network, clock and set of servers, all from one seed.
+//! Deterministic simulation: a virtual network, clock and servers, driven by one seed.
 //!
-//! A [`SimWorld`] is one universe. [`SimRing`]s live in it (one a shard; several may belong to one
-//! server), and so do [`Peer`]s, which are the clients that tests write. Everything runs in one
-//! thread. Time moves only when it is moved: by a test with [`SimWorld::advance`], or by a
-//! [`Simulation`], which turns rings in random order and lets time pass when all of them sleep.
+//! A [`SimWorld`] contains [`SimRing`]s, one per shard, and [`Peer`]s, the endpoints that tests
+//! control. Everything runs in one thread. Time advances only through [`SimWorld::advance`], or
+//! through a [`Simulation`], which runs the rings in random order.
 //!
-//! [`SimRing::turn`](crate::Ring::turn) does not wait: with nothing to do it returns at once, and the
-//! world remembers how long the caller wanted to sleep.
+//! [`SimRing::turn`](crate::Ring::turn) never blocks. When idle it returns immediately and records
+//! the requested wakeup time.
 //!
-//! The simulation knows nothing of what is sent through it. It holds its callers to the contract of
-//! [`Ring`](crate::Ring): two sends in flight on a socket, or a close with something in flight, panic.
+//! The simulation enforces the [`Ring`](crate::Ring) contract: it panics on two concurrent sends on
+//! one socket, or on a close with operations in flight.
 //!
-//! Invariant: what happens is a pure function of the seed, the faults and what callers do;
-//! [`SimWorld::trace_hash`] tells two runs apart.
+//! Invariant: a run is a pure function of the seed, the faults and the callers' actions.
+//! [`SimWorld::trace_hash`] detects divergence.
 
 mod disk;
-mod drive;
+mod driver;
 mod faults;
 mod network;
 mod peer;
@@ -36,7 +35,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 pub use self::disk::SimDisk;
-pub use self::drive::{Node, Simulation, Stuck};
+pub use self::driver::{Node, Simulation, Stuck};
 pub use self::faults::{DiskFaults, Faults};
 pub use self::peer::{Peer, PeerEnd, PeerListener};
 pub use self::ring::{RingId, SimRing};
@@ -47,28 +46,28 @@ pub use self::world::Counts;
 use self::world::World;
 use crate::Time;
 
-/// The options that a simulation is made with.
+/// Simulation options.
 #[derive(Clone, Debug)]
 pub struct SimOptions {
-    /// Where all randomness comes from.
+    /// The seed of all randomness.
     pub seed: u64,
     /// The faults that happen, and how often.
     pub faults: Faults,
-    /// When it begins.
+    /// The initial time.
     pub epoch: Time,
     /// How many receive buffers a ring has, and so how many leases can be held.
     pub buffers: usize,
     /// How many bytes a receive buffer holds.
     pub buffer_bytes: usize,
-    /// How many bytes a direction of a connection holds that the receiver has not read.
+    /// The receive window: maximum unread bytes per direction of a connection.
     pub window: usize,
-    /// How many connections wait at a listener to be accepted.
+    /// The listen backlog.
     pub backlog_max: usize,
-    /// How many descriptors a server has.
+    /// The file descriptor limit per server.
     pub descriptors_max: usize,
-    /// After how long a dial without an answer fails.
+    /// The connect timeout.
     pub connect_timeout: Duration,
-    /// After how long a connection fails whose bytes do not arrive.
+    /// The retransmission timeout, after which a blocked connection fails.
     pub give_up: Duration,
     /// How much time a step of a [`Simulation`] takes.
     pub step: Duration,
@@ -79,7 +78,8 @@ impl Default for SimOptions {
         Self {
             seed: 0,
             faults: Faults::NONE,
-            // Some day in 2023; not zero, so that a forgotten deadline is not by chance right.
+            // A date in 2023. Not zero, so that an uninitialized deadline is not accidentally
+            // correct.
             epoch: Time::from_nanos(1_700_000_000_000_000_000),
             buffers: 64,
             buffer_bytes: 32 * 1024,
@@ -94,20 +94,20 @@ impl Default for SimOptions {
     }
 }
 
-/// A simulated universe; clones are the same one.
+/// A shared handle to a simulated world.
 #[derive(Clone)]
 pub struct SimWorld {
     world: Rc<RefCell<World>>,
 }
 
 impl SimWorld {
-    /// A perfect world, in which the seed decides only the order of independent things.
+    /// A world without faults. The seed determines only the scheduling order.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self::with(SimOptions { seed, ..SimOptions::default() })
     }
 
-    /// A world as ordered.
+    /// A world with the given options.
     #[must_use]
     pub fn with(options: SimOptions) -> Self {
         Self { world: Rc::new(RefCell::new(World::new(options))) }
@@ -132,8 +132,8 @@ impl SimWorld {
         SimRing::new(self.clone(), server)
     }
 
-    /// A client of its own address dials. It can be used at once: what it sends leaves when the
-    /// connection stands.
+    /// Connects a client from a new address. Data can be written immediately, and is sent once the
+    /// connection is established.
     #[must_use]
     pub fn dial(&self, to: SocketAddr) -> Peer {
         let ip = self.write().fresh_peer_ip();
@@ -167,19 +167,19 @@ impl SimWorld {
         self.read().now
     }
 
-    /// Moves the clock, never backwards; what is due on the way happens.
+    /// Advances the clock to `time`, running the events that become due.
     pub fn advance_to(&self, time: Time) {
         self.write().advance_to(time);
     }
 
-    /// Moves the clock; what is due on the way happens.
+    /// Advances the clock by `span`, running the events that become due.
     pub fn advance(&self, span: Duration) {
         let mut world = self.write();
         let time = world.now + span;
         world.advance_to(time);
     }
 
-    /// Moves the clock to the next event if that is due by `limit`, and lets it happen.
+    /// Runs the next event if it is due by `limit`. Returns whether there was one.
     pub fn advance_to_next(&self, limit: Time) -> bool {
         let mut world = self.write();
         let Some(at) = world.next_event().filter(|at| *at <= limit) else { return false };
@@ -187,17 +187,17 @@ impl SimWorld {
         true
     }
 
-    /// From now on nothing passes between two addresses; what is under way waits.
+    /// Partitions two addresses. Packets in flight are held.
     pub fn partition(&self, a: IpAddr, b: IpAddr) {
-        self.write().cut(a, b);
+        self.write().partition(a, b);
     }
 
-    /// Two addresses reach each other again; what waited arrives.
+    /// Heals a partition and delivers the held packets.
     pub fn heal(&self, a: IpAddr, b: IpAddr) {
         self.write().heal(a, b);
     }
 
-    /// All addresses reach each other again.
+    /// Heals all partitions.
     pub fn heal_all(&self) {
         self.write().heal_all();
     }
@@ -208,12 +208,12 @@ impl SimWorld {
         self.read().options.faults.clone()
     }
 
-    /// Changes what goes wrong from now on.
+    /// Replaces the fault settings.
     pub fn set_faults(&self, faults: Faults) {
         self.write().options.faults = faults;
     }
 
-    /// A stream of random numbers for a concern of the test's, from the world's seed.
+    /// An independent random stream, derived from the seed and `label`.
     #[must_use]
     pub fn rng(&self, label: &str) -> Rng {
         Rng::new(self.read().options.seed).fork(label)

@@ -1,10 +1,9 @@
-//! Virtual connections: two ends, and for each the bytes under way to it.
+//! Simulated TCP connections.
 //!
-//! A connection is a pair of ordered byte streams with a bounded buffer each. It knows packets only
-//! in so far as bytes, an end of file and a reset arrive in order after some time. Nothing here
-//! knows when they arrive or who is told; that is the world's business.
+//! A connection is a pair of ordered byte streams with bounded buffers. Data, FIN and RST arrive in
+//! order, at times that the world schedules.
 //!
-//! Invariant: bytes under way to an end and bytes waiting in it are together at most its `window`.
+//! Invariant: an end's in-flight and buffered bytes together never exceed its `window`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -28,26 +27,26 @@ impl EndId {
 /// A connection.
 pub(super) struct Conn {
     pub(super) ends: [End; 2],
-    /// Nothing arrives any more, in either direction, and neither end is told.
+    /// Whether all packets are silently dropped, in both directions.
     pub(super) vanished: bool,
 }
 
-/// The holder of an end.
+/// The owner of an end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Owner {
-    /// The opening packet has not arrived.
-    Nobody,
+    /// The SYN has not arrived.
+    Unconnected,
     /// It waits to be accepted.
     Backlog,
-    /// A socket of a server; the server holds the number.
+    /// A server's socket.
     Socket,
     /// A test.
     Peer,
     /// It was closed.
-    Gone,
+    Closed,
 }
 
-/// A packet that is under way.
+/// A packet in flight.
 #[derive(Debug)]
 pub(super) enum Packet {
     Data(Vec<u8>),
@@ -58,42 +57,42 @@ pub(super) enum Packet {
 /// The result of an arrival.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Arrival {
-    /// All is well.
+    /// The packet was accepted.
     Taken,
-    /// No receiver is there to take it: the sender is told by a reset.
-    Unwanted,
+    /// The receiver is closed, so the sender gets a reset.
+    Rejected,
 }
 
 /// An end of a connection.
 pub(super) struct End {
     pub(super) owner: Owner,
     pub(super) address: SocketAddr,
-    /// The server and the number of the socket that has it.
+    /// The owning server and descriptor.
     pub(super) socket: Option<(usize, usize)>,
-    /// The dial that made this end has not been answered: nothing can be sent.
+    /// Whether the connect is still in progress.
     pub(super) dialing: bool,
-    /// How many bytes may be under way to this end or wait in it.
+    /// The receive window, in bytes.
     window: usize,
     flight: VecDeque<(Time, Packet)>,
     flight_bytes: usize,
-    /// Packets of one direction do not overtake each other.
+    /// The arrival time of the last packet, which keeps delivery in order.
     arrival_last: Time,
-    /// A give-up is scheduled for what is under way to this end.
-    pub(super) doubted: bool,
+    /// Whether a retransmission timeout is scheduled for the packets in flight.
+    pub(super) is_timeout_armed: bool,
     waiting: VecDeque<u8>,
-    /// The other side has sent its last byte, and it has arrived.
+    /// Whether a FIN has arrived.
     pub(super) fin_seen: bool,
     /// No packet goes out any more: shut down, closed or reset.
     pub(super) send_shut: bool,
     pub(super) receive_shut: bool,
     /// The connection is dead for this end.
     pub(super) dead: bool,
-    /// Why; taken by the first operation that is told.
+    /// The pending socket error, reported to the next operation only.
     pub(super) error: Option<Errno>,
     pub(super) peer: PeerSide,
 }
 
-/// The part that only a test's end has: a program that reads and writes by itself.
+/// The application state of an end that a test controls.
 #[derive(Default)]
 pub(super) struct PeerSide {
     /// Written, and not yet taken by the socket.
@@ -102,12 +101,12 @@ pub(super) struct PeerSide {
     pub(super) finish: bool,
     /// Does not read from the socket.
     pub(super) stopped: bool,
-    /// The program is gone: whatever still comes is answered with a reset.
+    /// Whether the application has closed the socket. Further data causes a reset.
     pub(super) closed: bool,
     /// Read, and not yet taken by the test.
     pub(super) inbox: Vec<u8>,
     /// How the connection died, once it did.
-    pub(super) died_of: Option<Errno>,
+    pub(super) failure: Option<Errno>,
 }
 
 impl End {
@@ -121,7 +120,7 @@ impl End {
             flight: VecDeque::new(),
             flight_bytes: 0,
             arrival_last: Time::ZERO,
-            doubted: false,
+            is_timeout_armed: false,
             waiting: VecDeque::new(),
             fin_seen: false,
             send_shut: false,
@@ -132,8 +131,8 @@ impl End {
         }
     }
 
-    /// How many bytes the other side may send to this end now.
-    pub(super) fn room(&self) -> usize {
+    /// The free receive window.
+    pub(super) fn free_window(&self) -> usize {
         self.window.saturating_sub(self.flight_bytes + self.waiting.len())
     }
 
@@ -147,7 +146,7 @@ impl End {
         self.waiting() > 0 || self.is_at_end()
     }
 
-    /// Whether nothing more can come than what waits.
+    /// Whether no more data can arrive.
     pub(super) const fn is_at_end(&self) -> bool {
         self.fin_seen || self.dead || self.receive_shut
     }
@@ -157,7 +156,7 @@ impl End {
         self.waiting.drain(..count).collect()
     }
 
-    /// Sends a packet to this end, to arrive at `at` or when those before it have. Returns when.
+    /// Queues a packet to arrive at `at`, or after its predecessors. Returns the arrival time.
     pub(super) fn post(&mut self, at: Time, packet: Packet) -> Time {
         if let Packet::Data(bytes) = &packet {
             self.flight_bytes += bytes.len();
@@ -167,12 +166,12 @@ impl End {
         self.arrival_last
     }
 
-    /// Whether anything is under way to this end.
+    /// Whether packets are in flight to this end.
     pub(super) fn has_flight(&self) -> bool {
         !self.flight.is_empty()
     }
 
-    /// Forgets what is under way.
+    /// Drops the packets in flight.
     pub(super) fn drop_flight(&mut self) {
         self.flight.clear();
         self.flight_bytes = 0;
@@ -188,19 +187,19 @@ impl End {
         Some(packet)
     }
 
-    /// Takes a packet in.
+    /// Delivers a packet.
     pub(super) fn arrive(&mut self, packet: Packet) -> Arrival {
         match packet {
-            Packet::Reset => self.die(Errno::RESET),
+            Packet::Reset => self.fail(Errno::RESET),
             Packet::Fin => self.fin_seen = true,
-            Packet::Data(_) if self.refuses_data() => return Arrival::Unwanted,
+            Packet::Data(_) if self.refuses_data() => return Arrival::Rejected,
             Packet::Data(bytes) => self.take_data(bytes),
         }
         Arrival::Taken
     }
 
     fn refuses_data(&self) -> bool {
-        self.dead || self.owner == Owner::Gone || self.receive_shut || self.peer.closed
+        self.dead || self.owner == Owner::Closed || self.receive_shut || self.peer.closed
     }
 
     fn take_data(&mut self, bytes: Vec<u8>) {
@@ -210,14 +209,14 @@ impl End {
         }
     }
 
-    /// Reads what waits, as the program behind a test's end does.
+    /// Moves buffered data to the test's inbox.
     pub(super) fn drain_to_inbox(&mut self) {
         let waiting = self.waiting.drain(..);
         self.peer.inbox.extend(waiting);
     }
 
-    /// The connection is over for this end, for this reason. Bytes that wait can still be read.
-    pub(super) fn die(&mut self, error: Errno) {
+    /// Fails this end with `error`. Buffered data can still be read.
+    pub(super) fn fail(&mut self, error: Errno) {
         if self.dead {
             return;
         }
@@ -225,7 +224,7 @@ impl End {
         self.dialing = false;
         self.send_shut = true;
         self.error = Some(error);
-        self.peer.died_of = Some(error);
+        self.peer.failure = Some(error);
         self.peer.outbox.clear();
         self.drop_flight();
     }

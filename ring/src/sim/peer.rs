@@ -1,4 +1,4 @@
-//! Virtual clients and servers that tests write: they need no ring and no turns.
+//! Simulated clients and servers that tests control directly, without a ring.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -9,8 +9,7 @@ use super::network::{End, EndId, Owner};
 use super::world::{Dialer, ListenerOwner};
 use crate::Errno;
 
-/// One side of a connection, as a test sees it: a program that has unbounded memory and reads at once
-/// what arrives, unless it is told to stop.
+/// A test's side of a connection. It has unbounded buffers and reads eagerly unless stopped.
 ///
 /// Dropping it does not close the connection.
 pub struct Peer {
@@ -49,43 +48,43 @@ impl Peer {
     /// How many written bytes the socket has not taken yet.
     #[must_use]
     pub fn unsent(&self) -> usize {
-        self.look(|end| end.peer.outbox.len())
+        self.with_end(|end| end.peer.outbox.len())
     }
 
     /// Everything read since the last [`take`](Self::take).
     #[must_use]
     pub fn received(&self) -> Vec<u8> {
-        self.look(|end| end.peer.inbox.clone())
+        self.with_end(|end| end.peer.inbox.clone())
     }
 
     /// Everything read since the last time.
     #[must_use]
     pub fn take(&self) -> Vec<u8> {
-        self.look(|end| std::mem::take(&mut end.peer.inbox))
+        self.with_end(|end| std::mem::take(&mut end.peer.inbox))
     }
 
     /// How the connection ended, if it has.
     #[must_use]
     pub fn ended(&self) -> Option<PeerEnd> {
-        self.look(|end| match end.peer.died_of {
+        self.with_end(|end| match end.peer.failure {
             Some(error) => Some(PeerEnd::Error(error)),
             None => (end.fin_seen && end.waiting() == 0).then_some(PeerEnd::Eof),
         })
     }
 
-    /// Whether the dial has not been answered yet.
+    /// Whether the connect is still in progress.
     #[must_use]
     pub fn is_dialing(&self) -> bool {
-        self.look(|end| end.dialing)
+        self.with_end(|end| end.dialing)
     }
 
     /// Its own address.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
-        self.look(|end| end.address)
+        self.with_end(|end| end.address)
     }
 
-    /// Reads no more: the socket's buffer fills, and then the sender has no room.
+    /// Stops reading, so that the receive window fills and the sender blocks.
     pub fn stop_reading(&self) {
         self.change(|end| end.peer.stopped = true);
     }
@@ -99,7 +98,7 @@ impl Peer {
         self.world.write().pump(self.end.other());
     }
 
-    /// Reads at most `count` bytes and no more: for a reader that is slow, not stopped.
+    /// Reads at most `count` bytes and then stops, to simulate a slow reader.
     pub fn read(&self, count: usize) {
         self.change(|end| {
             end.peer.stopped = true;
@@ -115,7 +114,7 @@ impl Peer {
         self.change(|end| end.peer.finish = true);
     }
 
-    /// Closes in an orderly way: what was written still goes out, and what comes is refused.
+    /// Closes gracefully. Pending output is still sent; further input causes a reset.
     pub fn close(&self) {
         self.change(|end| {
             end.peer.closed = true;
@@ -127,26 +126,26 @@ impl Peer {
         }
     }
 
-    /// Breaks the connection: the other side sees a reset, and what was not taken yet is lost.
+    /// Resets the connection and discards pending output.
     pub fn reset(&self) {
         self.world.write().reset(self.end);
     }
 
-    /// Disappears without a word: from now on nothing arrives on this connection, either way.
+    /// Silently drops all further packets in both directions.
     pub fn vanish(&self) {
         self.world.write().vanish(self.end);
     }
 
-    /// Looks at the end after what is due now has happened.
-    fn look<T>(&self, read: impl FnOnce(&mut End) -> T) -> T {
+    /// Runs due events, then calls `read` on this end.
+    fn with_end<T>(&self, read: impl FnOnce(&mut End) -> T) -> T {
         let mut world = self.world.write();
         world.settle();
         read(world.end(self.end))
     }
 
-    /// Changes the end, and moves what it has written.
+    /// Calls `write` on this end, then transmits its pending output.
     fn change(&self, write: impl FnOnce(&mut End)) {
-        self.look(write);
+        self.with_end(write);
         self.world.write().pump(self.end);
     }
 }
@@ -157,7 +156,7 @@ impl fmt::Debug for Peer {
     }
 }
 
-/// A listener of a test's.
+/// A listener that a test controls.
 pub struct PeerListener {
     world: SimWorld,
     address: SocketAddr,
@@ -200,7 +199,7 @@ impl Drop for PeerListener {
         if let Some(ListenerOwner::Peer { backlog }) = owner {
             for end in backlog {
                 world.reset(end);
-                world.end(end).owner = Owner::Gone;
+                world.end(end).owner = Owner::Closed;
             }
         }
     }

@@ -12,7 +12,7 @@ use super::SimWorld;
 use super::server::{LeaseCount, RingState};
 use crate::{Completion, Counters, Doorbell, Op, OwnedSocket, Ring, Socket, Time, Token};
 
-/// Names a ring of a world, for a [`Simulation`](super::Simulation).
+/// Identifies a ring in a [`Simulation`](super::Simulation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RingId(pub(super) usize);
 
@@ -39,9 +39,9 @@ impl SimRing {
             bell: bell.clone(),
             rung: false,
             pushed: Vec::new(),
-            untold: Vec::new(),
+            deferred: Vec::new(),
             dialed: VecDeque::new(),
-            filed: VecDeque::new(),
+            file_results: VecDeque::new(),
             touched: BTreeSet::new(),
             in_flight: 0,
             asleep_until: None,
@@ -124,7 +124,7 @@ impl SimRing {
         self.world.write().bring_down(self.server, false);
     }
 
-    /// Ends the server's machine: no peer hears of it. Its rings turn no more.
+    /// Simulates a power failure. Peers are not notified, and the server's rings stop.
     pub fn power_off(&self) {
         self.world.write().bring_down(self.server, true);
     }
@@ -164,7 +164,7 @@ impl Ring for SimRing {
 
 impl Drop for SimRing {
     fn drop(&mut self) {
-        // While a test unwinds, the world may be borrowed; then nothing looks at it any more.
+        // The world may still be borrowed while a test unwinds; cleanup is then unnecessary.
         let Ok(mut world) = self.world.world.try_borrow_mut() else { return };
         let state = &mut world.rings[self.id.0];
         state.is_dropped = true;

@@ -24,7 +24,7 @@ impl Rng {
         Self { state }
     }
 
-    /// A stream of its own for the concern named `label`.
+    /// Derives an independent stream named `label`.
     #[must_use]
     pub fn fork(&self, label: &str) -> Self {
         let folded =
@@ -34,7 +34,7 @@ impl Rng {
         Self::new(folded)
     }
 
-    /// Any number.
+    /// A uniformly random `u64`.
     pub const fn any(&mut self) -> u64 {
         let s = &mut self.state;
         let result = s[0].wrapping_add(s[3]).rotate_left(23).wrapping_add(s[0]);
@@ -64,8 +64,7 @@ impl Rng {
         if bound == 0 { 0 } else { self.any() % bound }
     }
 
-    /// Whether something happens that happens `rate` times in ten thousand. A rate of zero draws
-    /// nothing.
+    /// Returns true with probability `rate / 10_000`. A rate of zero does not advance the stream.
     pub const fn happens(&mut self, rate: u32) -> bool {
         rate > 0 && self.below_u64(10_000) < rate as u64
     }

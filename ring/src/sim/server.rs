@@ -1,8 +1,7 @@
 //! Virtual servers: an address, a table of descriptors, and the rings that share them.
 //!
-//! Several rings of one server are its shards: a socket that one of them accepted can be used by
-//! another, as threads of one process can. A number that was closed is given out again at once, the
-//! least first.
+//! A server's rings share its descriptor table, like the threads of a process. As in POSIX, the
+//! lowest free descriptor is reused immediately.
 
 use std::cell::Cell;
 use std::collections::{BTreeSet, VecDeque};
@@ -46,7 +45,7 @@ pub(super) struct Accept {
     pub(super) ring: usize,
     pub(super) token: Token,
     pub(super) cancelled: bool,
-    /// No turn has looked at it yet.
+    /// Whether it has not been polled yet.
     pub(super) fresh: bool,
 }
 
@@ -66,29 +65,29 @@ pub(super) struct Receive {
     pub(super) ring: usize,
     pub(super) token: Token,
     pub(super) cancelled: bool,
-    /// It ends after one piece.
+    /// The size limit of a one-shot receive.
     pub(super) once: Option<u32>,
-    /// No turn has looked at it yet.
+    /// Whether it has not been polled yet.
     pub(super) fresh: bool,
 }
 
 pub(super) struct Sending {
     pub(super) ring: usize,
     pub(super) token: Token,
-    pub(super) what: Leaving,
-    /// The bytes are taken, and this is when the kernel lets go of them.
-    pub(super) notice: Option<Notice>,
+    pub(super) op: SendOp,
+    /// The pending zero-copy notification.
+    pub(super) notification: Option<Notification>,
 }
 
-/// The work that the sending direction of a connection is busy with.
-pub(super) enum Leaving {
+/// The pending operation on a socket's write side.
+pub(super) enum SendOp {
     Batch(Batch, SendMode),
-    /// Nothing yet: it waits for room.
-    Nothing,
+    /// A wait for writability.
+    AwaitWritable,
 }
 
 #[derive(Clone, Copy)]
-pub(super) struct Notice {
+pub(super) struct Notification {
     pub(super) at: Time,
     pub(super) bytes: usize,
     pub(super) copied: bool,
@@ -98,44 +97,43 @@ pub(super) struct Notice {
 pub(super) struct RingState {
     pub(super) server: usize,
     pub(super) bell: Doorbell,
-    /// The bell was rung, and no turn has ended by it yet.
+    /// Whether a doorbell wakeup is pending.
     pub(super) rung: bool,
     pub(super) pushed: Vec<(Token, Op)>,
-    /// Sends that were over before it fell asleep.
-    pub(super) untold: Vec<Completion>,
+    /// Send completions deferred until after a sleep.
+    pub(super) deferred: Vec<Completion>,
     pub(super) dialed: VecDeque<(Token, Result<EndId, Errno>)>,
-    /// Operations on files that are over.
-    pub(super) filed: VecDeque<(Token, FileOutcome)>,
-    /// The numbers of sockets where something has changed since a look found nothing to do: all
-    /// that have something to do are among them.
+    /// Completed file operations.
+    pub(super) file_results: VecDeque<(Token, FileOutcome)>,
+    /// Descriptors that changed since they were last polled: a superset of the ready ones.
     pub(super) touched: BTreeSet<usize>,
     /// Operations pushed that have not had their final completion.
     pub(super) in_flight: usize,
-    /// The last turn found nothing; this is how long it wanted to wait.
+    /// The wakeup time, if the ring is asleep.
     pub(super) asleep_until: Option<Time>,
-    /// How often it has wanted to wait.
+    /// The number of sleeps.
     pub(super) sleeps: u64,
     pub(super) now: Time,
     pub(super) leases: Rc<LeaseCount>,
-    /// Those of receives that bring one piece.
+    /// Leases of one-shot receives.
     pub(super) bulk_leases: Rc<LeaseCount>,
     pub(super) seeds: Rng,
     pub(super) is_dropped: bool,
 }
 
 impl RingState {
-    /// The buffers that a receive takes: those for one piece of bulk, or the others.
+    /// The bulk or the multishot buffer pool.
     pub(super) fn leases_for(&self, is_bulk: bool) -> Rc<LeaseCount> {
         Rc::clone(if is_bulk { &self.bulk_leases } else { &self.leases })
     }
 
-    /// Received buffers that have not been given back.
+    /// The number of outstanding leases.
     pub(super) fn leases_held(&self) -> usize {
         self.leases.held() + self.bulk_leases.held()
     }
 }
 
-/// How many leases of a ring are held, of how many there are.
+/// Counts outstanding leases against a limit.
 pub(super) struct LeaseCount {
     held: Cell<usize>,
     max: usize,
@@ -164,7 +162,7 @@ impl LeasePool for LeaseCount {
         &[]
     }
 
-    fn give_back(&self, _id: u16) {
+    fn release(&self, _id: u16) {
         self.held.set(self.held() - 1);
     }
 }
@@ -188,7 +186,7 @@ impl Server {
         }
     }
 
-    /// All numbers that sockets may have.
+    /// The range of descriptors in use.
     #[cfg(test)]
     pub(super) fn numbers(&self) -> std::ops::Range<usize> {
         0..self.table.len()
@@ -228,7 +226,7 @@ impl Server {
         accepts.iter().map(|accept| accept.ring).chain(receive).chain(send)
     }
 
-    /// A number for a descriptor, unless the table is full.
+    /// Allocates a descriptor, unless the table is full.
     fn insert(&mut self, descriptor: Descriptor, max: usize) -> Option<usize> {
         if self.open() >= max {
             return None;
@@ -245,7 +243,7 @@ impl Server {
         Some(number)
     }
 
-    /// Checks that an operation keeps the caller's side of the contract, and notes what it occupies.
+    /// Checks an operation against the ring contract and marks it as in flight.
     ///
     /// # Panics
     /// When it does not: that is a bug in the caller, which a kernel would turn into corruption.
@@ -275,9 +273,9 @@ impl Server {
         }
     }
 
-    fn open_stream(&mut self, socket: Socket, what: &str) -> &mut Stream {
+    fn open_stream(&mut self, socket: Socket, op: &str) -> &mut Stream {
         let stream = self.stream(number(socket)).filter(|stream| !stream.closing);
-        stream.unwrap_or_else(|| panic!("{what} on {socket:?}, which is no open connection"))
+        stream.unwrap_or_else(|| panic!("{op} on {socket:?}, which is no open connection"))
     }
 
     fn assert_open(&self, socket: Socket) {
@@ -354,7 +352,7 @@ impl World {
         Ok((OwnedSocket::simulated(number), address))
     }
 
-    /// Something has changed at a socket: rings that have something in flight there look at it again.
+    /// Marks a socket for polling by the rings that have operations on it.
     pub(super) fn touch_socket(&mut self, server: usize, number: usize) {
         let (servers, rings) = (&self.servers, &mut self.rings);
         for ring in servers[server].busy_on(number) {
@@ -362,7 +360,7 @@ impl World {
         }
     }
 
-    /// Where an address leads from a server: loopback and "any" lead to itself.
+    /// Resolves loopback and wildcard addresses to the server's own.
     pub(super) fn as_reached_from(&self, server: usize, address: SocketAddr) -> SocketAddr {
         let is_own = address.ip().is_loopback() || address.ip().is_unspecified();
         let ip = if is_own { self.servers[server].ip } else { address.ip() };
@@ -377,15 +375,15 @@ impl World {
                 self.listeners.remove(&listener.address);
                 for end in listener.backlog {
                     self.reset(end);
-                    self.end(end).owner = Owner::Gone;
+                    self.end(end).owner = Owner::Closed;
                 }
             }
             None => {}
         }
     }
 
-    /// A server is gone: its process dies and the kernel closes everything, or (`silently`) the whole
-    /// machine disappears and no peer is told.
+    /// Crashes a server's process, which closes its sockets. If `silently`, simulates a power
+    /// failure instead, and peers are not notified.
     pub(super) fn bring_down(&mut self, server: usize, silently: bool) {
         self.servers[server].is_up = false;
         self.interrupt_files(server, silently);
@@ -426,12 +424,12 @@ impl World {
     }
 }
 
-/// The table's index of a socket.
+/// A socket's index in the descriptor table.
 pub(super) fn number(socket: Socket) -> usize {
     usize::try_from(!socket.0).unwrap_or(usize::MAX)
 }
 
-/// The name of a socket. No descriptor of the kernel's is below zero.
+/// The handle for a table index. Negative, so that it never collides with a real descriptor.
 pub(crate) fn socket(number: usize) -> Socket {
     Socket(!i32::try_from(number).unwrap_or(i32::MAX))
 }

@@ -1,4 +1,4 @@
-//! Tests of the simulation itself: that its faults happen, lose nothing they should not, and replay.
+//! Tests of the simulator: fault coverage, data integrity and determinism.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,7 +12,7 @@ use crate::{
     SendMode, Socket, Token,
 };
 
-/// A server that sends back whatever it gets.
+/// An echo server.
 struct Echo {
     ring: SimRing,
     listener: OwnedSocket,
@@ -172,7 +172,7 @@ fn with_faults(seed: u64, faults: Faults) -> SimOptions {
 
 const STEPS_MAX: usize = 200_000;
 
-/// Five clients send to the echo server and hear the same back.
+/// Runs five clients against the echo server and checks the responses.
 fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
     let (mut simulation, id, address) = echo_world(with_faults(seed, faults));
     let world = simulation.world().clone();
@@ -185,10 +185,10 @@ fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
     for (peer, bytes) in peers.iter().zip(&sent) {
         peer.send(bytes);
     }
-    let heard = |_: &mut Simulation<Echo>| {
+    let echoed = |_: &mut Simulation<Echo>| {
         peers.iter().zip(&sent).all(|(peer, sent)| peer.received().len() == sent.len())
     };
-    simulation.run_until(heard, STEPS_MAX).unwrap();
+    simulation.run_until(echoed, STEPS_MAX).unwrap();
     for (peer, sent) in peers.iter().zip(&sent) {
         assert_eq!(peer.received(), *sent, "seed {seed}");
         peer.close();
@@ -202,7 +202,7 @@ fn echo_run(seed: u64, faults: Faults) -> (u64, Counts) {
 }
 
 #[test]
-fn an_echo_server_loses_no_byte_whatever_bends_time_and_shape() {
+fn lossless_faults_lose_no_data() {
     for seed in 0..200 {
         let context = Context(seed);
         echo_run(seed, Faults::lossless(seed));
@@ -210,7 +210,7 @@ fn an_echo_server_loses_no_byte_whatever_bends_time_and_shape() {
     }
 }
 
-/// Says which seed it was when a test fails.
+/// Prints the seed when a test fails.
 struct Context(u64);
 
 impl Drop for Context {
@@ -223,7 +223,7 @@ impl Drop for Context {
 }
 
 #[test]
-fn the_same_seed_does_the_same_things_and_another_seed_others() {
+fn runs_are_determined_by_the_seed() {
     for seed in 0..20 {
         let (first, again) =
             (echo_run(seed, Faults::lossless(seed)), echo_run(seed, Faults::lossless(seed)));
@@ -233,7 +233,7 @@ fn the_same_seed_does_the_same_things_and_another_seed_others() {
 }
 
 #[test]
-fn under_chaos_every_connection_ends_and_nothing_is_left_over() {
+fn chaos_leaks_no_resources() {
     let mut broken = 0;
     for seed in 0..100 {
         let context = Context(seed);
@@ -249,13 +249,13 @@ fn under_chaos_every_connection_ends_and_nothing_is_left_over() {
             simulation.run_for(Duration::from_millis(50), STEPS_MAX).unwrap();
         }
         for peer in &peers {
-            let heard = peer.received();
-            assert!(heard.is_sorted() && heard.len() <= 1000, "out of order, or said twice");
+            let echoed = peer.received();
+            assert!(echoed.is_sorted() && echoed.len() <= 1000, "out of order, or said twice");
             peer.reset();
         }
         simulation.run_for(Duration::from_secs(60), STEPS_MAX).unwrap();
         let echo = simulation.node(id).unwrap();
-        // Connections whose peers vanished without owing anything may stay: the server cannot know.
+        // Half-open connections with no data in flight are undetectable and may remain.
         let open = echo.ring.sockets_open() as u64 - 1;
         assert!(open <= world.counts().broken, "{open} left");
         assert_eq!(echo.ring.leases_held(), 0);
@@ -266,7 +266,7 @@ fn under_chaos_every_connection_ends_and_nothing_is_left_over() {
 }
 
 #[test]
-fn every_kind_of_end_is_met_by_some_seed() {
+fn every_end_reason_occurs_for_some_seed() {
     let mut ends = Vec::new();
     let mut accept_errors = 0;
     for seed in 0..60 {
@@ -333,7 +333,7 @@ fn send(socket: Socket, bytes: &[u8], mode: SendMode) -> Op {
 }
 
 #[track_caller]
-fn check_breach(expected: &str, push: impl FnOnce(&mut SimRing, OwnedSocket)) {
+fn check_violation(expected: &str, push: impl FnOnce(&mut SimRing, OwnedSocket)) {
     let (mut ring, socket, _peer) = owned_pair(SimOptions::default());
     let panic = catch_unwind(AssertUnwindSafe(|| push(&mut ring, socket))).unwrap_err();
     let message = panic.downcast_ref::<String>().expect("a message");
@@ -341,32 +341,32 @@ fn check_breach(expected: &str, push: impl FnOnce(&mut SimRing, OwnedSocket)) {
 }
 
 #[test]
-fn a_breach_of_the_contract_panics_where_it_happens() {
+fn contract_violations_panic_immediately() {
     let token = Token::new(1, 1);
-    check_breach("two sends in flight", |ring, socket| {
+    check_violation("two sends in flight", |ring, socket| {
         ring.push(token, send(socket.id(), b"a", SendMode::Try));
         ring.push(token, send(socket.id(), b"b", SendMode::Try));
     });
-    check_breach("two receives in flight", |ring, socket| {
+    check_violation("two receives in flight", |ring, socket| {
         ring.push(token, Op::Receive { socket: socket.id() });
         turn(ring);
         ring.push(token, Op::Receive { socket: socket.id() });
     });
-    check_breach("closed with a receive in flight", |ring, socket| {
+    check_violation("closed with a receive in flight", |ring, socket| {
         ring.push(token, Op::Receive { socket: socket.id() });
         ring.push(token, Op::CancelReceive { socket: socket.id() });
         ring.push(token, Op::Close { socket });
     });
-    check_breach("closed with a send in flight", |ring, socket| {
+    check_violation("closed with a send in flight", |ring, socket| {
         ring.push(token, send(socket.id(), b"a", SendMode::Try));
         ring.push(token, Op::Close { socket });
     });
-    check_breach("no open connection", |ring, socket| {
+    check_violation("no open connection", |ring, socket| {
         let id = socket.id();
         ring.push(token, Op::Close { socket });
         ring.push(token, Op::Receive { socket: id });
     });
-    check_breach("not open", |ring, socket| {
+    check_violation("not open", |ring, socket| {
         let id = socket.id();
         ring.push(token, Op::Close { socket });
         turn(ring);
@@ -375,7 +375,7 @@ fn a_breach_of_the_contract_panics_where_it_happens() {
 }
 
 #[test]
-fn a_number_that_was_closed_is_given_out_again_at_once() {
+fn closed_descriptors_are_reused_immediately() {
     let (mut ring, socket, peer) = owned_pair(SimOptions::default());
     let id = socket.id();
     ring.push(Token::new(1, 1), Op::Close { socket });
@@ -386,7 +386,7 @@ fn a_number_that_was_closed_is_given_out_again_at_once() {
 }
 
 #[test]
-fn a_server_without_descriptors_keeps_who_waits() {
+fn descriptor_exhaustion_keeps_the_backlog() {
     let world = SimWorld::with(SimOptions { descriptors_max: 2, ..SimOptions::default() });
     let mut ring = world.ring();
     let (listener, address) = ring.listen(SocketAddr::from(([0, 0, 0, 0], 0))).unwrap();
@@ -403,7 +403,7 @@ fn a_server_without_descriptors_keeps_who_waits() {
 }
 
 #[test]
-fn what_left_before_a_sleep_is_told_before_what_ended_it() {
+fn deferred_send_completions_are_delivered_first() {
     let (mut ring, socket, peer) = pair(SimOptions::default());
     ring.push(Token::new(1, 1), Op::Receive { socket });
     turn(&mut ring);
@@ -491,7 +491,7 @@ fn a_dial_into_a_partition_times_out_and_through_a_short_one_succeeds() {
 }
 
 #[test]
-fn a_killed_server_closes_and_a_vanished_one_says_nothing() {
+fn crash_closes_sockets_and_power_failure_is_silent() {
     for silently in [false, true] {
         let (ring, _socket, peer) = pair(SimOptions::default());
         if silently {
@@ -537,7 +537,7 @@ fn a_script_can_listen_and_be_dialled() {
 }
 
 #[test]
-fn a_peer_that_stops_reading_leaves_no_room_until_it_reads() {
+fn stalled_reader_blocks_the_sender() {
     let (mut ring, socket, peer) = pair(SimOptions { window: 100, ..SimOptions::default() });
     let token = Token::new(1, 1);
     peer.stop_reading();

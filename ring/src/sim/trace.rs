@@ -19,7 +19,7 @@ impl Trace {
     }
 
     /// Adds one completion of one ring.
-    pub(super) fn note(&mut self, now: Time, ring: usize, token: Token, outcome: &Outcome) {
+    pub(super) fn record(&mut self, now: Time, ring: usize, token: Token, outcome: &Outcome) {
         self.fold(now.nanos());
         self.fold(ring as u64);
         self.fold((u64::from(token.generation) << 32) | u64::from(token.index));

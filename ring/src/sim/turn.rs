@@ -1,4 +1,4 @@
-//! A turn of a simulated ring: start what was pushed, look at sockets, hand out.
+//! One turn of a simulated ring: submit operations, poll sockets, deliver completions.
 //!
 //! Invariant: completions of one socket keep their order; those of different sockets come in any.
 
@@ -10,44 +10,44 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::network::{EndId, Packet};
-use super::server::{Accept, LeaseCount, Leaving, Notice, Receive, Sending, Stream, number};
+use super::server::{Accept, LeaseCount, Notification, Receive, SendOp, Sending, Stream, number};
 use super::world::{Dialer, Event, World};
 use crate::{
     Batch, Completion, Direction, EndReason, Errno, Lease, Op, Outcome, OwnedSocket,
     RECEIVE_BYTES_MAX, SendMode, Time, Token,
 };
 
-/// Completions of a turn, by what must keep its order.
+/// A turn's completions, grouped by the source within which they are ordered.
 #[derive(Default)]
-struct Harvest {
+struct Completions {
     by_source: BTreeMap<Source, VecDeque<Completion>>,
-    alone: usize,
+    unordered: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Socket(usize),
-    Alone(usize),
+    Unordered(usize),
 }
 
-impl Harvest {
+impl Completions {
     fn of_socket(&mut self, number: usize, token: Token, outcome: Outcome) {
         let completion = Completion { token, outcome };
         self.by_source.entry(Source::Socket(number)).or_default().push_back(completion);
     }
 
-    /// Whether it is `sends` sends of which all has left, and nothing else.
-    fn is_all_gone(&self, sends: usize) -> bool {
-        let all_gone = |it: &Completion| match &it.outcome {
+    /// Whether it holds exactly `sends` fully successful sends and nothing else.
+    fn has_only_full_sends(&self, sends: usize) -> bool {
+        let is_full_send = |it: &Completion| match &it.outcome {
             Outcome::Sent { batch, bytes, error: None, .. } => *bytes == batch.remaining(),
             _ => false,
         };
         let all = || self.by_source.values().flatten();
-        all().count() == sends && all().all(all_gone)
+        all().count() == sends && all().all(is_full_send)
     }
 
-    /// These sends, told after a sleep.
-    fn untold(&mut self) -> Vec<Completion> {
+    /// Takes the completions, marking them as delivered after a sleep.
+    fn deferred(&mut self) -> Vec<Completion> {
         let mut all: Vec<_> = mem::take(&mut self.by_source).into_values().flatten().collect();
         for completion in &mut all {
             if let Outcome::Sent { timely, .. } = &mut completion.outcome {
@@ -57,11 +57,11 @@ impl Harvest {
         all
     }
 
-    /// A completion that may come before or after all others.
-    fn alone(&mut self, token: Token, outcome: Outcome) {
-        self.alone += 1;
+    /// Adds a completion without ordering constraints.
+    fn unordered(&mut self, token: Token, outcome: Outcome) {
+        self.unordered += 1;
         let completion = Completion { token, outcome };
-        self.by_source.entry(Source::Alone(self.alone)).or_default().push_back(completion);
+        self.by_source.entry(Source::Unordered(self.unordered)).or_default().push_back(completion);
     }
 }
 
@@ -79,7 +79,7 @@ impl World {
         if has_completion(&op) {
             self.rings[ring].in_flight += 1;
         }
-        // A kernel keeps 24 bits of the generation; whoever counts further must notice here too.
+        // Truncate the generation to 24 bits, as the io_uring backend does.
         self.rings[ring].pushed.push((Token::new(token.index, token.generation), op));
     }
 
@@ -95,36 +95,36 @@ impl World {
         self.settle();
         self.counts.turns += 1;
         self.counts.leases_held_over += self.rings[ring].leases_held() as u64;
-        self.tell_time(ring);
-        let mut harvest = Harvest::default();
-        let untold = mem::take(&mut self.rings[ring].untold);
+        self.update_clock(ring);
+        let mut completions = Completions::default();
+        let deferred = mem::take(&mut self.rings[ring].deferred);
         let started = mem::take(&mut self.rings[ring].pushed);
         let tries = started.iter().filter(|(_, op)| is_try(op)).count();
         let needs_no_entry = |(_, op): &(Token, Op)| is_try(op) || is_direct(op);
-        let is_free = untold.is_empty() && started.iter().all(needs_no_entry);
+        let is_free = deferred.is_empty() && started.iter().all(needs_no_entry);
         let may_sleep = is_free && !wait.is_zero() && !self.is_rung(ring);
-        for completion in untold {
-            self.note(ring, &completion);
+        for completion in deferred {
+            self.record(ring, &completion);
             done.push(completion);
         }
         for (token, op) in started {
-            self.start(ring, token, op, &mut harvest);
+            self.start(ring, token, op, &mut completions);
         }
-        self.answer_dials(ring, &mut harvest);
-        while let Some((token, outcome)) = self.rings[ring].filed.pop_front() {
-            harvest.alone(token, Outcome::File(outcome));
+        self.complete_dials(ring, &mut completions);
+        while let Some((token, outcome)) = self.rings[ring].file_results.pop_front() {
+            completions.unordered(token, Outcome::File(outcome));
         }
-        self.look_at_sockets(ring, &mut harvest);
-        if may_sleep && harvest.is_all_gone(tries) {
-            self.rings[ring].untold = harvest.untold();
+        self.poll_sockets(ring, &mut completions);
+        if may_sleep && completions.has_only_full_sends(tries) {
+            self.rings[ring].deferred = completions.deferred();
         }
-        let is_idle = is_free && harvest.by_source.is_empty();
-        self.hand_out(ring, harvest, done);
-        self.note_wait(ring, is_idle, wait);
+        let is_idle = is_free && completions.by_source.is_empty();
+        self.deliver(ring, completions, done);
+        self.update_sleep(ring, is_idle, wait);
         Ok(())
     }
 
-    fn tell_time(&mut self, ring: usize) {
+    fn update_clock(&mut self, ring: usize) {
         let server = self.rings[ring].server;
         if self.network.happens(self.options.faults.clock_jump) {
             let jump = self.random_span(self.options.faults.clock_jump_max);
@@ -138,9 +138,9 @@ impl World {
         self.now + self.servers[self.rings[ring].server].clock_ahead
     }
 
-    /// A turn that found nothing would sleep; the turn after a sleep is the wait's return, after which
-    /// the caller decides afresh how long to wait.
-    fn note_wait(&mut self, ring: usize, is_idle: bool, wait: Duration) {
+    /// Puts an idle ring to sleep. The following turn models the return from that wait, so it never
+    /// sleeps itself.
+    fn update_sleep(&mut self, ring: usize, is_idle: bool, wait: Duration) {
         let sleeps = is_idle && !self.is_rung(ring);
         let mut until = self.now + wait.max(SPIN_STEP);
         if sleeps && self.network.happens(self.options.faults.spurious_wake) {
@@ -159,23 +159,23 @@ impl World {
         state.rung
     }
 
-    fn hand_out(&mut self, ring: usize, mut harvest: Harvest, done: &mut Vec<Completion>) {
-        let mut order: Vec<_> = harvest
+    fn deliver(&mut self, ring: usize, mut completions: Completions, done: &mut Vec<Completion>) {
+        let mut order: Vec<_> = completions
             .by_source
             .iter()
             .flat_map(|(source, queue)| vec![*source; queue.len()])
             .collect();
         self.order.shuffle(&mut order);
         for source in order {
-            let next = harvest.by_source.get_mut(&source).and_then(VecDeque::pop_front);
+            let next = completions.by_source.get_mut(&source).and_then(VecDeque::pop_front);
             let Some(completion) = next else { continue };
-            self.note(ring, &completion);
+            self.record(ring, &completion);
             done.push(completion);
         }
     }
 
-    fn note(&mut self, ring: usize, Completion { token, outcome }: &Completion) {
-        self.trace.note(self.rings[ring].now, ring, *token, outcome);
+    fn record(&mut self, ring: usize, Completion { token, outcome }: &Completion) {
+        self.trace.record(self.rings[ring].now, ring, *token, outcome);
         self.counts.completions += 1;
         if outcome.is_final() {
             let in_flight = &mut self.rings[ring].in_flight;
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// Whether a turn of this ring would find something (or its wait is over, when `by_time`).
+    /// Whether the ring has work or, if `by_time`, its wait has expired.
     pub(super) fn is_runnable(&mut self, ring: usize, by_time: bool) -> bool {
         let now = self.now;
         let state = &self.rings[ring];
@@ -202,7 +202,7 @@ impl World {
         by_time
             || !state.pushed.is_empty()
             || !state.dialed.is_empty()
-            || !state.filed.is_empty()
+            || !state.file_results.is_empty()
             || self.is_rung(ring)
             || self.has_ready_socket(ring)
     }
@@ -219,7 +219,7 @@ impl World {
         false
     }
 
-    /// Code that changes something at a socket must have touched it.
+    /// Asserts that no ready socket is missing from `touched`.
     #[cfg(test)]
     fn check_nothing_is_ready(&self, ring: usize) {
         let all = self.servers[self.rings[ring].server].numbers();
@@ -227,7 +227,7 @@ impl World {
         assert!(ready.is_empty(), "sockets {ready:?} of ring {ring} are ready and not touched");
     }
 
-    /// Whether what a ring has in flight on a socket has something to do.
+    /// Whether one of the ring's operations on a socket can make progress.
     fn is_ready(&self, ring: usize, number: usize) -> bool {
         let server = &self.servers[self.rings[ring].server];
         if let Some(listener) = server.listener_ref(number) {
@@ -239,30 +239,30 @@ impl World {
         let receive = stream.receive.filter(|receive| receive.ring == ring);
         let send = stream.send.as_ref().filter(|send| send.ring == ring);
         let receives = |it: Receive| it.fresh || it.cancelled || self.end_ref(end).is_readable();
-        let sends = |it: &Sending| match it.notice {
-            Some(notice) => notice.at <= self.now,
-            None => match &it.what {
-                Leaving::Batch(batch, _) if batch.remaining() == 0 => true,
-                Leaving::Batch(..) => self.is_writable(end),
-                Leaving::Nothing => self.says_it_has_room(end),
+        let sends = |it: &Sending| match it.notification {
+            Some(notification) => notification.at <= self.now,
+            None => match &it.op {
+                SendOp::Batch(batch, _) if batch.remaining() == 0 => true,
+                SendOp::Batch(..) => self.is_writable(end),
+                SendOp::AwaitWritable => self.polls_writable(end),
             },
         };
         receive.is_some_and(receives) || send.is_some_and(sends)
     }
 
     fn is_writable(&self, end: EndId) -> bool {
-        self.end_ref(end).send_shut || self.room(end) > 0
+        self.end_ref(end).send_shut || self.free_window(end) > 0
     }
 
-    /// As a kernel, which wakes whoever polls for room also when the peer has finished.
-    fn says_it_has_room(&self, end: EndId) -> bool {
+    /// Like the kernel, also reports readiness after the peer has hung up.
+    fn polls_writable(&self, end: EndId) -> bool {
         self.is_writable(end) || self.end_ref(end).is_at_end()
     }
 }
 
 /// Starting what was pushed.
 impl World {
-    fn start(&mut self, ring: usize, token: Token, op: Op, harvest: &mut Harvest) {
+    fn start(&mut self, ring: usize, token: Token, op: Op, completions: &mut Completions) {
         let server = self.rings[ring].server;
         match op {
             Op::Accept { listener } => {
@@ -279,14 +279,15 @@ impl World {
             }
             Op::CancelReceive { socket } => self.cancel(server, number(socket), token),
             Op::Send { socket, batch, mode } => {
-                self.start_sending(ring, token, number(socket), Leaving::Batch(batch, mode));
-                // A try is over with this turn, however few sockets the turn looks at.
+                self.start_sending(ring, token, number(socket), SendOp::Batch(batch, mode));
+                // A non-blocking send always completes in this turn, regardless of the socket
+                // limit.
                 if mode == SendMode::Try {
-                    self.progress_send(ring, number(socket), harvest);
+                    self.progress_send(ring, number(socket), completions);
                 }
             }
             Op::AwaitWritable { socket } => {
-                self.start_sending(ring, token, number(socket), Leaving::Nothing);
+                self.start_sending(ring, token, number(socket), SendOp::AwaitWritable);
             }
             Op::Connect { address } => {
                 let from = self.fresh_address(self.servers[server].ip);
@@ -300,7 +301,7 @@ impl World {
                 self.start_file_op(ring, token, op);
                 self.settle();
             }
-            // Sockets here hold the same on every wire.
+            // Send buffer sizing is not modelled.
             Op::TuneSendBuffer { .. } => {}
             Op::Close { socket } => self.close(server, number(socket.id())),
         }
@@ -313,9 +314,9 @@ impl World {
         self.touch_socket(server, number);
     }
 
-    fn start_sending(&mut self, ring: usize, token: Token, number: usize, what: Leaving) {
+    fn start_sending(&mut self, ring: usize, token: Token, number: usize, op: SendOp) {
         let server = self.rings[ring].server;
-        let send = Sending { ring, token, what, notice: None };
+        let send = Sending { ring, token, op, notification: None };
         self.stream(server, number).send = Some(send);
         self.touch_socket(server, number);
     }
@@ -347,9 +348,9 @@ impl World {
     }
 }
 
-/// Looking at what is in flight.
+/// Polling of operations in flight.
 impl World {
-    fn answer_dials(&mut self, ring: usize, harvest: &mut Harvest) {
+    fn complete_dials(&mut self, ring: usize, completions: &mut Completions) {
         while let Some((token, dialed)) = self.rings[ring].dialed.pop_front() {
             let server = self.rings[ring].server;
             let adopted = dialed.and_then(|end| {
@@ -359,7 +360,7 @@ impl World {
                 }
                 socket.ok_or(Errno::NO_DESCRIPTORS)
             });
-            harvest.alone(
+            completions.unordered(
                 token,
                 match adopted {
                     Ok(socket) => Outcome::Connected { socket },
@@ -369,7 +370,7 @@ impl World {
         }
     }
 
-    fn look_at_sockets(&mut self, ring: usize, harvest: &mut Harvest) {
+    fn poll_sockets(&mut self, ring: usize, completions: &mut Completions) {
         let server = self.rings[ring].server;
         let touched = self.rings[ring].touched.iter().copied();
         let mut numbers: Vec<_> = touched.filter(|it| self.is_ready(ring, *it)).collect();
@@ -380,18 +381,18 @@ impl World {
         }
         for number in numbers {
             if self.servers[server].listener(number).is_some() {
-                self.progress_accept(ring, number, harvest);
+                self.progress_accept(ring, number, completions);
             } else if self.order.below(2) == 0 {
-                self.progress_receive(ring, number, harvest);
-                self.progress_send(ring, number, harvest);
+                self.progress_receive(ring, number, completions);
+                self.progress_send(ring, number, completions);
             } else {
-                self.progress_send(ring, number, harvest);
-                self.progress_receive(ring, number, harvest);
+                self.progress_send(ring, number, completions);
+                self.progress_receive(ring, number, completions);
             }
         }
     }
 
-    fn progress_accept(&mut self, ring: usize, number: usize, harvest: &mut Harvest) {
+    fn progress_accept(&mut self, ring: usize, number: usize, completions: &mut Completions) {
         let server = self.rings[ring].server;
         let Some(listener) = self.servers[server].listener(number) else { return };
         let is_mine = |accept: &Accept| accept.ring == ring;
@@ -401,7 +402,7 @@ impl World {
         let ended = loop {
             match self.accept_one(server, number, accept) {
                 Ok(Some((socket, peer))) => {
-                    harvest.of_socket(number, accept.token, Outcome::Accepted { socket, peer });
+                    completions.of_socket(number, accept.token, Outcome::Accepted { socket, peer });
                 }
                 Ok(None) => break None,
                 Err(error) => break Some(error),
@@ -412,7 +413,7 @@ impl World {
             }
         };
         let Some(error) = ended else { return };
-        harvest.of_socket(number, accept.token, Outcome::AcceptEnded { error });
+        completions.of_socket(number, accept.token, Outcome::AcceptEnded { error });
         if let Some(listener) = self.servers[server].listener(number) {
             listener.accepts.remove(at);
             listener.busy -= 1;
@@ -444,7 +445,7 @@ impl World {
         Ok(Some((socket, self.end_ref(end.other()).address)))
     }
 
-    fn progress_receive(&mut self, ring: usize, number: usize, harvest: &mut Harvest) {
+    fn progress_receive(&mut self, ring: usize, number: usize, completions: &mut Completions) {
         let server = self.rings[ring].server;
         let stream = self.stream(server, number);
         let end = stream.end;
@@ -453,32 +454,33 @@ impl World {
         receive.fresh = false;
         let leases = self.rings[ring].leases_for(once.is_some());
         let mut ended = self.end_by_fault(&leases, fresh);
-        for _ in 0..PIECES_PER_TURN_MAX {
+        for _ in 0..READS_PER_TURN_MAX {
             if ended.is_some() {
                 break;
             }
             match self.receive_one(&leases, end, (cancelled, once)) {
-                Piece::Bytes(bytes) => {
-                    harvest.of_socket(number, token, Outcome::Received { bytes });
+                ReadResult::Bytes(bytes) => {
+                    completions.of_socket(number, token, Outcome::Received { bytes });
                     ended = once.is_some().then_some(EndReason::Rearm);
                 }
-                Piece::Nothing => return,
-                Piece::End(reason) => ended = Some(reason),
+                ReadResult::Pending => return,
+                ReadResult::End(reason) => ended = Some(reason),
             }
         }
         let Some(reason) = ended else { return };
-        harvest.of_socket(number, token, Outcome::ReceiveEnded { reason });
+        completions.of_socket(number, token, Outcome::ReceiveEnded { reason });
         let stream = self.stream(server, number);
         stream.receive = None;
         stream.receiving = false;
     }
 
-    /// Whether a receive ends although its connection gives no cause.
+    /// Ends a receive for an injected fault or for lack of buffers.
     fn end_by_fault(&mut self, leases: &LeaseCount, fresh: bool) -> Option<EndReason> {
         if self.network.happens(self.options.faults.rearm) {
             return Some(EndReason::Rearm);
         }
-        // A kernel picks the buffer first, so a receive that starts with none fails without data too.
+        // A kernel picks the buffer first, so a receive that starts with none fails without data
+        // too.
         let exhausted = fresh && leases.is_exhausted();
         let no_buffers = self.network.happens(self.options.faults.no_buffers);
         (no_buffers || exhausted).then_some(EndReason::NoBuffers)
@@ -489,21 +491,21 @@ impl World {
         leases: &Rc<LeaseCount>,
         end: EndId,
         (cancelled, once): (bool, Option<u32>),
-    ) -> Piece {
+    ) -> ReadResult {
         let faults = &self.options.faults;
         let waiting = self.end_ref(end).waiting();
         if cancelled && (waiting == 0 || self.order.below(2) == 0) {
             let late = self.network.happens(faults.late_cancel);
-            return if late { Piece::Nothing } else { Piece::End(EndReason::Cancelled) };
+            return if late { ReadResult::Pending } else { ReadResult::End(EndReason::Cancelled) };
         }
         if waiting == 0 {
             return self.receive_nothing(end);
         }
         if self.network.happens(faults.late_receive) {
-            return Piece::Nothing;
+            return ReadResult::Pending;
         }
         if leases.is_exhausted() {
-            return Piece::End(EndReason::NoBuffers);
+            return ReadResult::End(EndReason::NoBuffers);
         }
         let buffer_bytes = self.options.buffer_bytes;
         let max = waiting.min(match once {
@@ -517,17 +519,21 @@ impl World {
         if self.network.happens(self.options.faults.reset) {
             self.break_connection(end);
         }
-        Piece::Bytes(Lease::own(bytes, Some(Rc::clone(leases) as _)))
+        ReadResult::Bytes(Lease::own(bytes, Some(Rc::clone(leases) as _)))
     }
 
-    fn receive_nothing(&mut self, end: EndId) -> Piece {
+    fn receive_nothing(&mut self, end: EndId) -> ReadResult {
         if let Some(error) = self.end(end).error.take() {
-            return Piece::End(EndReason::Error(error));
+            return ReadResult::End(EndReason::Error(error));
         }
-        if self.end_ref(end).is_at_end() { Piece::End(EndReason::Eof) } else { Piece::Nothing }
+        if self.end_ref(end).is_at_end() {
+            ReadResult::End(EndReason::Eof)
+        } else {
+            ReadResult::Pending
+        }
     }
 
-    fn progress_send(&mut self, ring: usize, number: usize, harvest: &mut Harvest) {
+    fn progress_send(&mut self, ring: usize, number: usize, completions: &mut Completions) {
         let server = self.rings[ring].server;
         let stream = self.stream(server, number);
         let end = stream.end;
@@ -536,28 +542,28 @@ impl World {
         match self.send_some(end, &mut send) {
             Some((bytes, error, copied)) => {
                 self.stream(server, number).sending = false;
-                let outcome = match send.what {
-                    Leaving::Batch(batch, _) => {
+                let outcome = match send.op {
+                    SendOp::Batch(batch, _) => {
                         Outcome::Sent { batch, bytes, error, copied, timely: true }
                     }
-                    Leaving::Nothing => Outcome::Writable,
+                    SendOp::AwaitWritable => Outcome::Writable,
                 };
-                harvest.of_socket(number, token, outcome);
+                completions.of_socket(number, token, outcome);
             }
             None => self.stream(server, number).send = Some(send),
         }
     }
 
-    /// The result of a send, unless it goes on.
+    /// The result of a send, or `None` if it is still pending.
     fn send_some(
         &mut self,
         end: EndId,
         send: &mut Sending,
     ) -> Option<(usize, Option<Errno>, bool)> {
-        let Leaving::Batch(batch, mode) = &send.what else {
-            return self.says_it_has_room(end).then_some((0, None, false));
+        let SendOp::Batch(batch, mode) = &send.op else {
+            return self.polls_writable(end).then_some((0, None, false));
         };
-        if let Some(Notice { at, bytes, copied }) = send.notice {
+        if let Some(Notification { at, bytes, copied }) = send.notification {
             return (at <= self.now).then_some((bytes, None, copied));
         }
         if self.end_ref(end).send_shut {
@@ -570,16 +576,16 @@ impl World {
             SendMode::Wait | SendMode::ZeroCopy if taken == 0 && batch.remaining() > 0 => None,
             SendMode::Wait => Some((taken, None, false)),
             SendMode::ZeroCopy => {
-                let notice = self.zero_copy_notice(end, taken);
-                send.notice = Some(notice);
-                (notice.at <= self.now).then_some((taken, None, notice.copied))
+                let notification = self.zero_copy_notification(end, taken);
+                send.notification = Some(notification);
+                (notification.at <= self.now).then_some((taken, None, notification.copied))
             }
         }
     }
 
-    /// Moves what the socket takes of a batch, and returns how much that was.
+    /// Transmits as much of a batch as the socket accepts, and returns the byte count.
     fn take_bytes(&mut self, end: EndId, batch: &Batch) -> usize {
-        let max = self.room(end).min(batch.remaining());
+        let max = self.free_window(end).min(batch.remaining());
         if max == 0 || self.network.happens(self.options.faults.refuse_send) {
             return 0;
         }
@@ -597,33 +603,33 @@ impl World {
         count
     }
 
-    /// The kernel lets go of the bytes when they have been acknowledged, or later.
-    fn zero_copy_notice(&mut self, end: EndId, bytes: usize) -> Notice {
+    /// Schedules the zero-copy notification, which follows the acknowledgement.
+    fn zero_copy_notification(&mut self, end: EndId, bytes: usize) -> Notification {
         let mut at = self.now + self.latency();
         if self.network.happens(self.options.faults.zero_copy_late) {
             at = at + self.random_span(self.options.faults.zero_copy_late_max);
         }
         if at > self.now {
-            self.schedule(at, Event::Notice(end));
+            self.schedule(at, Event::Notification(end));
         }
         let copied = self.network.happens(self.options.faults.zero_copy_copied);
-        Notice { at, bytes, copied }
+        Notification { at, bytes, copied }
     }
 }
 
-/// The result of a look for received bytes.
-enum Piece {
+/// The result of one receive attempt.
+enum ReadResult {
     Bytes(Lease),
-    Nothing,
+    Pending,
     End(EndReason),
 }
 
-/// Whether it is over with the turn that starts it, and silent when all has left.
+/// Whether `op` is a non-blocking send.
 const fn is_try(op: &Op) -> bool {
     matches!(op, Op::Send { mode: SendMode::Try, .. })
 }
 
-/// Whether the kernel ring does it while it is pushed.
+/// Whether the io_uring backend executes `op` directly in `push`.
 const fn is_direct(op: &Op) -> bool {
     matches!(op, Op::Shutdown { .. } | Op::TuneSendBuffer { .. })
 }
@@ -646,13 +652,13 @@ const fn has_completion(op: &Op) -> bool {
     }
 }
 
-/// How many pieces a receive gives out a turn, as the kernel's own limit.
-const PIECES_PER_TURN_MAX: usize = 32;
+/// Maximum completions per multishot receive and turn, as in the kernel.
+const READS_PER_TURN_MAX: usize = 32;
 
 /// A buffer for bulk is this many times as large as the others.
 const BULK_BUFFER: usize = 4;
 
-/// A sleep that ends for no reason does so within this time.
+/// The maximum delay of a spurious wakeup.
 const SPURIOUS_WAKE_MAX: Duration = Duration::from_secs(1);
 
 /// How long a turn takes that does not wait and finds nothing.

@@ -1,17 +1,17 @@
 //! The state that all rings and peers of one simulation share: clock, events, network, servers.
 //!
-//! The world decides nothing that a kernel or a network would not decide. All its randomness comes
-//! from the seed; all its order comes from that randomness, from event times and from counters.
+//! The world models only kernel and network behaviour. All ordering derives from the seed, event
+//! times and sequence counters.
 //!
-//! Invariants: the clock never goes backwards; an event is handled exactly once; an operation that was
-//! pushed is in flight until its final completion, and there is exactly one.
+//! Invariants: the clock never goes backwards; an event is handled exactly once; an operation that
+//! was pushed is in flight until its final completion, and there is exactly one.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use super::SimOptions;
-use super::disk::{Drive, UnderWay};
+use super::disk::{Drive, InFlight};
 use super::network::{Arrival, Conn, End, EndId, Owner, Packet};
 use super::rng::Rng;
 use super::server::{RingState, Server};
@@ -23,23 +23,23 @@ pub(super) struct World {
     events: BTreeMap<(Time, u64), Event>,
     scheduled: u64,
     pub(super) options: SimOptions,
-    /// The random numbers of the network and the faults.
+    /// The RNG for the network and its faults.
     pub(super) network: Rng,
-    /// The random numbers for the order of independent things.
+    /// The RNG for scheduling order.
     pub(super) order: Rng,
     conns: Vec<Conn>,
     dials: Vec<Dial>,
     pub(super) listeners: BTreeMap<SocketAddr, ListenerOwner>,
-    /// Pairs of addresses, the lesser first, between which nothing passes.
-    cuts: BTreeSet<(IpAddr, IpAddr)>,
+    /// Partitioned address pairs, the lower address first.
+    partitions: BTreeSet<(IpAddr, IpAddr)>,
     pub(super) servers: Vec<Server>,
     pub(super) rings: Vec<RingState>,
     /// Disks, by the addresses of their machines.
     pub(super) drives: BTreeMap<IpAddr, Drive>,
-    pub(super) file_ops: BTreeMap<u64, UnderWay>,
+    pub(super) file_ops: BTreeMap<u64, InFlight>,
     pub(super) file_ops_started: u64,
-    /// The random numbers of disks.
-    pub(super) disk_luck: Rng,
+    /// The RNG for disks.
+    pub(super) disk_rng: Rng,
     pub(super) trace: Trace,
     pub(super) counts: Counts,
     peers: u16,
@@ -63,22 +63,22 @@ pub struct Counts {
     pub broken: u64,
 }
 
-/// Something that is going to happen.
+/// A scheduled event.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     /// A packet arrives at an end.
     Arrive(EndId),
-    /// The other side of an end has waited long enough for what it sent to arrive there.
-    GiveUp(EndId),
-    /// The opening packet of a dial arrives.
-    Open(usize),
-    /// The answer to a dial arrives.
-    Answer(usize, Option<Errno>),
-    /// Two addresses reach each other again.
+    /// The retransmission timeout for packets sent to this end.
+    Timeout(EndId),
+    /// A dial's SYN arrives.
+    Syn(usize),
+    /// A dial's SYN-ACK or reset arrives.
+    DialResponse(usize, Option<Errno>),
+    /// A partition heals.
     Heal(IpAddr, IpAddr),
-    /// The kernel lets go of the bytes of a zero-copy send of an end.
-    Notice(EndId),
-    /// An operation on a file is over.
+    /// A zero-copy notification is due.
+    Notification(EndId),
+    /// A file operation completes.
     File(u64),
     /// A simulation runs until this moment.
     Due,
@@ -88,7 +88,7 @@ pub(super) enum Event {
 pub(super) enum ListenerOwner {
     /// A socket of a server.
     Socket { server: usize, number: usize },
-    /// A test, with those it has not accepted.
+    /// A test's listener, with its backlog.
     Peer { backlog: VecDeque<EndId> },
 }
 
@@ -104,9 +104,9 @@ struct Dial {
     end: EndId,
     by: Dialer,
     to: SocketAddr,
-    give_up_at: Time,
+    deadline: Time,
     attempts: u32,
-    is_over: bool,
+    is_done: bool,
 }
 
 impl World {
@@ -122,13 +122,13 @@ impl World {
             conns: Vec::new(),
             dials: Vec::new(),
             listeners: BTreeMap::new(),
-            cuts: BTreeSet::new(),
+            partitions: BTreeSet::new(),
             servers: Vec::new(),
             rings: Vec::new(),
             drives: BTreeMap::new(),
             file_ops: BTreeMap::new(),
             file_ops_started: 0,
-            disk_luck: root.fork("disk"),
+            disk_rng: root.fork("disk"),
             trace: Trace::new(),
             counts: Counts::default(),
             peers: 0,
@@ -137,7 +137,7 @@ impl World {
     }
 }
 
-/// The clock and what is going to happen.
+/// The clock and the event queue.
 impl World {
     pub(super) fn schedule(&mut self, at: Time, event: Event) {
         self.scheduled += 1;
@@ -149,7 +149,7 @@ impl World {
         self.events.first_key_value().map(|((at, _), _)| *at)
     }
 
-    /// Moves the clock, never backwards, and lets happen what is due by then.
+    /// Advances the clock to `time`, running the events that become due.
     pub(super) fn advance_to(&mut self, time: Time) {
         while let Some(at) = self.next_event().filter(|at| *at <= time) {
             self.now = self.now.max(at);
@@ -158,7 +158,7 @@ impl World {
         self.now = self.now.max(time);
     }
 
-    /// Lets happen what is due now.
+    /// Runs the events that are due.
     pub(super) fn settle(&mut self) {
         while let Some(entry) = self.events.first_entry().filter(|entry| entry.key().0 <= self.now)
         {
@@ -170,11 +170,11 @@ impl World {
     fn handle(&mut self, event: Event) {
         match event {
             Event::Arrive(end) => self.on_arrive(end),
-            Event::GiveUp(end) => self.on_give_up(end),
-            Event::Open(dial) => self.on_open(dial),
-            Event::Answer(dial, error) => self.on_answer(dial, error),
+            Event::Timeout(end) => self.on_timeout(end),
+            Event::Syn(dial) => self.on_syn(dial),
+            Event::DialResponse(dial, error) => self.on_dial_response(dial, error),
             Event::Heal(a, b) => self.heal(a, b),
-            Event::Notice(end) => self.touch(end),
+            Event::Notification(end) => self.touch(end),
             Event::File(number) => self.finish_file_op(number),
             Event::Due => {}
         }
@@ -183,15 +183,14 @@ impl World {
 
 /// Connections.
 impl World {
-    /// An end, to be changed. After that, its socket or the one at the other side may find
-    /// what it waits for.
+    /// Borrows an end mutably, and marks both sockets of the connection for polling.
     pub(super) fn end(&mut self, id: EndId) -> &mut End {
         self.touch(id);
         self.touch(id.other());
         &mut self.conns[id.conn].ends[id.side]
     }
 
-    /// Something has changed at an end.
+    /// Marks an end's socket for polling.
     fn touch(&mut self, id: EndId) {
         if let Some((server, number)) = self.end_ref(id).socket {
             self.touch_socket(server, number);
@@ -203,8 +202,8 @@ impl World {
     }
 
     /// How many bytes an end can send now.
-    pub(super) fn room(&self, from: EndId) -> usize {
-        if self.end_ref(from).dialing { 0 } else { self.end_ref(from.other()).room() }
+    pub(super) fn free_window(&self, from: EndId) -> usize {
+        if self.end_ref(from).dialing { 0 } else { self.end_ref(from.other()).free_window() }
     }
 
     /// Sends a packet to the other side.
@@ -215,7 +214,7 @@ impl World {
         self.schedule(at, Event::Arrive(to));
     }
 
-    /// A random time under way.
+    /// A random packet latency.
     pub(super) fn latency(&mut self) -> Duration {
         let (low, high) = (self.options.faults.latency_min, self.options.faults.latency_max);
         low + self.random_span(high.saturating_sub(low))
@@ -230,10 +229,10 @@ impl World {
         Duration::from_nanos(self.network.below_u64(nanos))
     }
 
-    /// Whether nothing arrives on a connection.
+    /// Whether a connection's packets are being dropped.
     fn is_blocked(&self, conn: usize) -> bool {
         let Conn { ends: [one, two], vanished } = &self.conns[conn];
-        *vanished || self.is_cut(one.address.ip(), two.address.ip())
+        *vanished || self.is_partitioned(one.address.ip(), two.address.ip())
     }
 
     fn on_arrive(&mut self, to: EndId) {
@@ -241,20 +240,20 @@ impl World {
             self.vanish(to);
         }
         if self.is_blocked(to.conn) {
-            self.doubt(to);
+            self.arm_timeout(to);
             return;
         }
         let now = self.now;
         while let Some(packet) = self.end(to).next_arrived(now) {
-            if self.end(to).arrive(packet) == Arrival::Unwanted {
-                self.end(to).die(Errno::BROKEN_PIPE);
+            if self.end(to).arrive(packet) == Arrival::Rejected {
+                self.end(to).fail(Errno::BROKEN_PIPE);
                 self.transmit(to, Packet::Reset);
             }
         }
         self.pump(to.other());
     }
 
-    /// From now on nothing arrives on a connection.
+    /// Silently drops all further packets of a connection.
     pub(super) fn vanish(&mut self, end: EndId) {
         if !self.conns[end.conn].vanished {
             self.conns[end.conn].vanished = true;
@@ -262,27 +261,27 @@ impl World {
         }
     }
 
-    /// Packets under way to `to` do not arrive: the sender will give up some day.
-    fn doubt(&mut self, to: EndId) {
-        if !self.end_ref(to).has_flight() || self.end_ref(to).doubted {
+    /// Schedules the retransmission timeout for blocked packets to `to`.
+    fn arm_timeout(&mut self, to: EndId) {
+        if !self.end_ref(to).has_flight() || self.end_ref(to).is_timeout_armed {
             return;
         }
-        self.end(to).doubted = true;
+        self.end(to).is_timeout_armed = true;
         let at = self.now + self.options.give_up;
-        self.schedule(at, Event::GiveUp(to));
+        self.schedule(at, Event::Timeout(to));
     }
 
-    fn on_give_up(&mut self, to: EndId) {
-        self.end(to).doubted = false;
+    fn on_timeout(&mut self, to: EndId) {
+        self.end(to).is_timeout_armed = false;
         if self.is_blocked(to.conn) && self.end(to).has_flight() {
             self.end(to).drop_flight();
-            self.end(to.other()).die(Errno::TIMED_OUT);
+            self.end(to.other()).fail(Errno::TIMED_OUT);
         }
     }
 
-    /// Moves what the program behind a test's end has written into its socket.
+    /// Transmits the pending output of an end that a test controls.
     pub(super) fn pump(&mut self, from: EndId) {
-        let room = self.room(from);
+        let room = self.free_window(from);
         let end = self.end(from);
         if end.owner != Owner::Peer || end.send_shut || end.dialing {
             return;
@@ -299,7 +298,7 @@ impl World {
         }
     }
 
-    /// Takes `count` of the bytes that wait at an end; the other side gets room.
+    /// Reads `count` buffered bytes, which opens the receive window.
     pub(super) fn read(&mut self, at: EndId, count: usize) -> Vec<u8> {
         let bytes = self.end(at).read(count);
         self.pump(at.other());
@@ -321,19 +320,19 @@ impl World {
         } else {
             self.shut_sending(end);
         }
-        self.end(end).owner = Owner::Gone;
+        self.end(end).owner = Owner::Closed;
         self.end(end).socket = None;
     }
 
     /// Breaks a connection from one end.
     pub(super) fn reset(&mut self, from: EndId) {
         if !self.end(from).dead {
-            self.end(from).die(Errno::RESET);
+            self.end(from).fail(Errno::RESET);
             self.transmit(from, Packet::Reset);
         }
     }
 
-    /// A fault: the connection dies for both ends, or for one while the other hears nothing.
+    /// Injects a connection failure: a reset, or a timeout that only this end sees.
     pub(super) fn break_connection(&mut self, end: EndId) {
         let error = match self.network.below(3) {
             0 => Errno::RESET,
@@ -346,32 +345,32 @@ impl World {
             self.counts.broken += 1;
             self.transmit(end, Packet::Reset);
         }
-        self.end(end).die(error);
+        self.end(end).fail(error);
     }
 }
 
 /// Partitions.
 impl World {
-    pub(super) fn cut(&mut self, a: IpAddr, b: IpAddr) {
-        self.cuts.insert((a.min(b), a.max(b)));
+    pub(super) fn partition(&mut self, a: IpAddr, b: IpAddr) {
+        self.partitions.insert((a.min(b), a.max(b)));
     }
 
-    fn is_cut(&self, a: IpAddr, b: IpAddr) -> bool {
-        self.cuts.contains(&(a.min(b), a.max(b)))
+    fn is_partitioned(&self, a: IpAddr, b: IpAddr) -> bool {
+        self.partitions.contains(&(a.min(b), a.max(b)))
     }
 
     pub(super) fn heal(&mut self, a: IpAddr, b: IpAddr) {
-        if self.cuts.remove(&(a.min(b), a.max(b))) {
+        if self.partitions.remove(&(a.min(b), a.max(b))) {
             self.resend();
         }
     }
 
     pub(super) fn heal_all(&mut self) {
-        self.cuts.clear();
+        self.partitions.clear();
         self.resend();
     }
 
-    /// Packets that did not get through are sent once more.
+    /// Retransmits blocked packets.
     fn resend(&mut self) {
         for end in (0..self.conns.len()).flat_map(|conn| [0, 1].map(|side| EndId { conn, side })) {
             if self.end_ref(end).has_flight() {
@@ -384,7 +383,7 @@ impl World {
 
 /// Dialling and listening.
 impl World {
-    /// Dials; the answer arrives as [`Event::Answer`].
+    /// Starts a dial, which completes with [`Event::DialResponse`].
     pub(super) fn dial(&mut self, from: SocketAddr, to: SocketAddr, by: Dialer) -> EndId {
         let window = self.options.window;
         let owner = match by {
@@ -393,60 +392,60 @@ impl World {
         };
         let mut near = End::new(owner, from, window);
         near.dialing = true;
-        let far = End::new(Owner::Nobody, to, window);
+        let far = End::new(Owner::Unconnected, to, window);
         let end = EndId { conn: self.conns.len(), side: 0 };
         self.conns.push(Conn { ends: [near, far], vanished: false });
-        let give_up_at = self.now + self.options.connect_timeout;
-        self.dials.push(Dial { end, by, to, give_up_at, attempts: 0, is_over: false });
+        let deadline = self.now + self.options.connect_timeout;
+        self.dials.push(Dial { end, by, to, deadline, attempts: 0, is_done: false });
         let at = self.now + self.latency();
-        self.schedule(at, Event::Open(self.dials.len() - 1));
+        self.schedule(at, Event::Syn(self.dials.len() - 1));
         end
     }
 
-    fn on_open(&mut self, dial: usize) {
-        let Dial { end, to, by, is_over, .. } = self.dials[dial];
-        if is_over {
+    fn on_syn(&mut self, dial: usize) {
+        let Dial { end, to, by, is_done, .. } = self.dials[dial];
+        if is_done {
             return;
         }
-        // A client that gave up would be missed by those who count on it, and says nothing of a server.
+        // Only rings lose SYNs. A test client that timed out would fail the test without exercising
+        // the server.
         let is_ring = matches!(by, Dialer::Ring { .. });
         let lost = self.network.happens(self.options.faults.connect_silent) && is_ring;
         if lost || self.is_blocked(end.conn) || !self.is_reachable(to.ip()) {
-            self.try_again(dial, Event::Open(dial));
+            self.retransmit(dial, Event::Syn(dial));
             return;
         }
         let refused = self.network.happens(self.options.faults.connect_refused);
         if refused || !self.listeners.contains_key(&to) {
             let at = self.now + self.latency();
-            self.schedule(at, Event::Answer(dial, Some(Errno::REFUSED)));
+            self.schedule(at, Event::DialResponse(dial, Some(Errno::REFUSED)));
         } else if self.enter_backlog(to, end.other()) {
             let at = self.now + self.latency();
-            self.schedule(at, Event::Answer(dial, None));
+            self.schedule(at, Event::DialResponse(dial, None));
         } else {
-            self.try_again(dial, Event::Open(dial));
+            self.retransmit(dial, Event::Syn(dial));
         }
     }
 
-    /// A packet of a dial was lost: it is sent again after a while, longer each time, until the
-    /// dial times out.
-    fn try_again(&mut self, dial: usize, event: Event) {
-        let Dial { give_up_at, attempts, .. } = self.dials[dial];
-        if self.now >= give_up_at {
+    /// Retransmits a lost handshake packet with exponential backoff, until the dial times out.
+    fn retransmit(&mut self, dial: usize, event: Event) {
+        let Dial { deadline, attempts, .. } = self.dials[dial];
+        if self.now >= deadline {
             self.finish_dial(dial, Some(Errno::TIMED_OUT));
             return;
         }
         self.dials[dial].attempts += 1;
         let pause = Duration::from_secs(1 << attempts.min(6));
-        self.schedule((self.now + pause).min(give_up_at), event);
+        self.schedule((self.now + pause).min(deadline), event);
     }
 
-    /// Whether any machine answers at an address.
+    /// Whether a host is up at `ip`.
     fn is_reachable(&self, ip: IpAddr) -> bool {
         self.servers.iter().any(|server| server.is_up && server.ip == ip)
             || self.listeners.keys().any(|address| address.ip() == ip)
     }
 
-    /// Puts an end where it waits to be accepted; false when there is no room.
+    /// Adds an end to a listener's backlog. Returns `false` if it is full.
     fn enter_backlog(&mut self, to: SocketAddr, end: EndId) -> bool {
         let backlog_max = self.options.backlog_max;
         let Some(backlog) = self.backlog(to).filter(|backlog| backlog.len() < backlog_max) else {
@@ -469,35 +468,35 @@ impl World {
         }
     }
 
-    fn on_answer(&mut self, dial: usize, error: Option<Errno>) {
-        if self.dials[dial].is_over {
+    fn on_dial_response(&mut self, dial: usize, error: Option<Errno>) {
+        if self.dials[dial].is_done {
             return;
         }
         if self.is_blocked(self.dials[dial].end.conn) {
-            self.try_again(dial, Event::Answer(dial, error));
+            self.retransmit(dial, Event::DialResponse(dial, error));
         } else {
             self.finish_dial(dial, error);
         }
     }
 
-    /// Gives up a dial of a ring, if it is still under way. A peer that has taken it already hears a reset.
+    /// Cancels a ring's pending dial. A peer that has already accepted it gets a reset.
     pub(super) fn cancel_dial(&mut self, ring: usize, token: Token) {
-        let is_it = |dial: &Dial| match dial.by {
-            Dialer::Ring { ring: by, token: own } => by == ring && own == token && !dial.is_over,
+        let matches = |dial: &Dial| match dial.by {
+            Dialer::Ring { ring: by, token: own } => by == ring && own == token && !dial.is_done,
             Dialer::Peer => false,
         };
-        if let Some(dial) = self.dials.iter().rposition(is_it) {
+        if let Some(dial) = self.dials.iter().rposition(matches) {
             self.reset(self.dials[dial].end);
             self.finish_dial(dial, Some(Errno::CANCELLED));
         }
     }
 
     fn finish_dial(&mut self, dial: usize, error: Option<Errno>) {
-        self.dials[dial].is_over = true;
+        self.dials[dial].is_done = true;
         let Dial { end, by, .. } = self.dials[dial];
         self.end(end).dialing = false;
         if let Some(error) = error {
-            self.end(end).die(error);
+            self.end(end).fail(error);
         }
         match by {
             Dialer::Peer => self.pump(end),
@@ -511,13 +510,13 @@ impl World {
         }
     }
 
-    /// An address of `ip` that has not been used for long.
+    /// Allocates an ephemeral port on `ip`.
     pub(super) fn fresh_address(&mut self, ip: IpAddr) -> SocketAddr {
         self.port_last = self.port_last.checked_add(1).unwrap_or(EPHEMERAL_PORT_FIRST);
         SocketAddr::new(ip, self.port_last)
     }
 
-    /// The address of a test's client, in a range that is kept for benchmarks.
+    /// Allocates a test client's address from the RFC 2544 benchmarking range.
     pub(super) fn fresh_peer_ip(&mut self) -> IpAddr {
         self.peers = self.peers.wrapping_add(1);
         let [high, low] = self.peers.to_be_bytes();

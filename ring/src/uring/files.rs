@@ -1,22 +1,23 @@
-//! Operations on files in flight: the kernel's own reads, writes and flushes, and the worker's for all else.
+//! File operations in flight. Reads, writes and flushes use io_uring; the rest go to the worker.
 
 use io_uring::{opcode, squeue, types};
 
 use crate::file::{Durable, Pages, Worker};
 use crate::{Completion, Doorbell, Errno, FileOp, FileOutcome, Outcome, Token};
 
-/// Entries of one operation at the most.
+/// Maximum submission entries per operation.
 pub(super) const ENTRIES_MAX: usize = 2;
 
 /// An entry, its slot, and its stage.
 type Entry = (squeue::Entry, u32, u32);
 
 /// The first entry of an operation.
-const WHOLE: u32 = 0;
-/// The flush that follows a write. It says something only when the write went well; else the write does.
+const PRIMARY: u32 = 0;
+/// The fsync linked to a write. It produces a completion only if the write succeeded.
 const FLUSH: u32 = 1;
 
-/// Invariant: the bytes of a slot are here from `prepare` until the completion that gives them back.
+/// Invariant: the bytes of a slot are here from `prepare` until the completion that gives them
+/// back.
 pub(super) struct Files {
     slots: Vec<Option<Slot>>,
     free: Vec<u32>,
@@ -25,10 +26,10 @@ pub(super) struct Files {
 
 struct Slot {
     token: Token,
-    what: What,
+    pending: Pending,
 }
 
-enum What {
+enum Pending {
     Write(Pages),
     Read(Pages),
     Flush,
@@ -39,23 +40,23 @@ impl Files {
         Self { slots: Vec::new(), free: Vec::new(), worker: Worker::new(bell) }
     }
 
-    /// How many operations the kernel has.
+    /// The number of operations in flight in the kernel.
     pub(super) const fn in_flight(&self) -> usize {
         self.slots.len() - self.free.len()
     }
 
-    /// Leaves all bytes to the kernel, which did not let go of them.
-    pub(super) fn leave(&mut self) {
+    /// Leaks all buffers, because the kernel may still access them.
+    pub(super) fn leak(&mut self) {
         std::mem::forget(std::mem::take(&mut self.slots));
         self.free.clear();
     }
 
-    /// Appends what the worker has done.
-    pub(super) fn take_slow(&mut self, done: &mut Vec<Completion>) {
+    /// Appends the worker's completions.
+    pub(super) fn take_from_worker(&mut self, done: &mut Vec<Completion>) {
         self.worker.take(done);
     }
 
-    /// Keeps the bytes and makes the entries of an operation; those that would hold up the turn go to the worker.
+    /// Stores an operation's buffer and builds its entries, or passes it to the worker.
     pub(super) fn prepare(
         &mut self,
         token: Token,
@@ -65,31 +66,32 @@ impl Files {
         match op {
             FileOp::Write { file, at, bytes, durable } => {
                 let (address, len) = (bytes.as_ptr(), length(&bytes));
-                let slot = self.keep(token, What::Write(bytes));
+                let slot = self.insert(token, Pending::Write(bytes));
                 let fd = types::Fd(file.0);
                 let write = opcode::Write::new(fd, address, len).offset(at);
                 match durable {
-                    Durable::No => [Some((write.build(), slot, WHOLE)), None],
+                    Durable::No => [Some((write.build(), slot, PRIMARY)), None],
                     Durable::Synced => {
-                        [Some((write.rw_flags(libc::RWF_DSYNC).build(), slot, WHOLE)), None]
+                        [Some((write.rw_flags(libc::RWF_DSYNC).build(), slot, PRIMARY)), None]
                     }
                     Durable::Flushed => {
-                        // Of the two exactly one completes: a write that fails or falls short takes the flush along.
+                        // Exactly one of the two produces a completion: a failed or short write
+                        // cancels the fsync.
                         let linked = squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS;
                         let write = write.build().flags(linked);
-                        [Some((write, slot, WHOLE)), Some((flush(fd), slot, FLUSH))]
+                        [Some((write, slot, PRIMARY)), Some((flush(fd), slot, FLUSH))]
                     }
                 }
             }
             FileOp::Read { file, at, mut bytes } => {
                 let (address, len) = (bytes.as_mut_ptr(), length(&bytes));
-                let slot = self.keep(token, What::Read(bytes));
+                let slot = self.insert(token, Pending::Read(bytes));
                 let read = opcode::Read::new(types::Fd(file.0), address, len).offset(at);
-                [Some((read.build(), slot, WHOLE)), None]
+                [Some((read.build(), slot, PRIMARY)), None]
             }
             FileOp::Flush { file } => {
-                let slot = self.keep(token, What::Flush);
-                [Some((flush(types::Fd(file.0)), slot, WHOLE)), None]
+                let slot = self.insert(token, Pending::Flush);
+                [Some((flush(types::Fd(file.0)), slot, PRIMARY)), None]
             }
             slow @ (FileOp::Create { .. }
             | FileOp::Open { .. }
@@ -102,8 +104,8 @@ impl Files {
         }
     }
 
-    fn keep(&mut self, token: Token, what: What) -> u32 {
-        let slot = Some(Slot { token, what });
+    fn insert(&mut self, token: Token, pending: Pending) -> u32 {
+        let slot = Some(Slot { token, pending });
         if let Some(at) = self.free.pop() {
             self.slots[at as usize] = slot;
             return at;
@@ -112,7 +114,7 @@ impl Files {
         u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// The kernel said how an entry ended.
+    /// Handles a completion entry.
     pub(super) fn complete(
         &mut self,
         at: u32,
@@ -120,24 +122,24 @@ impl Files {
         result: i32,
         done: &mut Vec<Completion>,
     ) {
-        let Some(Slot { token, what }) = self.slots[at as usize].take() else { return };
+        let Some(Slot { token, pending }) = self.slots[at as usize].take() else { return };
         self.free.push(at);
         let count = usize::try_from(result).map_err(|_| Errno(-result));
-        let outcome = match what {
-            What::Flush => FileOutcome::Done { result: count.map(|_| ()) },
-            What::Write(bytes) => {
-                // Disks take all of a write; a file system takes less when it is full.
-                let whole = |count| {
+        let outcome = match pending {
+            Pending::Flush => FileOutcome::Done { result: count.map(|_| ()) },
+            Pending::Write(bytes) => {
+                // A short write to a file means that the file system is full.
+                let check_len = |count| {
                     if stage == FLUSH || count == bytes.len() {
                         Ok(())
                     } else {
                         Err(Errno::NO_SPACE)
                     }
                 };
-                let result = count.and_then(whole);
+                let result = count.and_then(check_len);
                 FileOutcome::Written { bytes, result }
             }
-            What::Read(mut bytes) => {
+            Pending::Read(mut bytes) => {
                 bytes.truncate(count.unwrap_or(0));
                 FileOutcome::Read { bytes, result: count.map(|_| ()) }
             }

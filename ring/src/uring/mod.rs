@@ -1,13 +1,12 @@
-//! The kernel ring: io_uring, one thread, deferred task running.
+//! The io_uring backend, in single-issuer mode with deferred task running.
 //!
-//! Sends that may not wait are submitted without a completion of their own: the kernel carries them
-//! out inside the submitting call, says only when one fell short, and is silent about the rest. So
-//! one system call a turn sends everything and collects everything, and a send costs no completion
-//! entry. The same call sleeps, where nothing is polled for: a message that ends a sleep costs one.
-//! Sends that may wait, receives and accepts complete as usual.
+//! Non-blocking sends use `IOSQE_CQE_SKIP_SUCCESS`: the kernel executes them inline and posts a
+//! completion only on a short write or an error. One `io_uring_enter` per turn therefore submits
+//! all sends and collects all completions, and also sleeps unless the ring is busy polling. Other
+//! operations complete as usual.
 //!
-//! Invariant: what the kernel may still read or write (batches, addresses, receive buffers) is owned
-//! here until the completion that ends it; dropping the ring waits for the kernel to let go.
+//! Invariant: memory that the kernel may access (batches, addresses, receive buffers) is owned here
+//! until the final completion. Dropping the ring waits for those completions.
 
 mod buffers;
 mod files;
@@ -22,9 +21,9 @@ use std::time::Duration;
 
 use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
+use crate::busy_poll::PollPolicy;
 use crate::clock::clock;
-use crate::holding::Holding;
-use crate::pace::Pace;
+use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Op, Outcome, OwnedSocket, Ring,
@@ -39,17 +38,17 @@ pub use probe::{StartError, probe};
 
 const SQ_ENTRIES: u32 = 512;
 const CQ_ENTRIES: u32 = 4096;
-/// Completions of one turn beyond which no more are asked for: others want their turn too.
+/// A turn stops collecting after this many completions, to bound its latency.
 const TURN_COMPLETIONS: usize = 256;
 
-/// How a kernel ring is made.
+/// Options of the io_uring backend.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UringOptions {
     /// Whether waits poll first.
     pub busy_poll: BusyPoll,
 }
 
-/// The kernel ring. It belongs to the thread that made it.
+/// A [`Ring`] backed by io_uring. Bound to the thread that created it.
 pub struct Uring {
     // Dropped in this order: the queues first, then what the kernel may read and write.
     queues: Queues,
@@ -58,15 +57,15 @@ pub struct Uring {
     sends: Sends,
     files: Files,
     dials: Vec<Option<Dial>>,
-    /// Completions that came while the submission queue was being emptied to make room.
+    /// Completions collected during `push`, when a full submission queue had to be flushed.
     early: Vec<Completion>,
-    pace: Pace,
-    holding: Holding,
+    policy: PollPolicy,
+    send_buffers: SendBuffers,
     counters: Counters,
     doorbell: Doorbell,
     wake: File,
     wake_armed: bool,
-    /// The bell ended the wait of this turn.
+    /// Whether the doorbell ended this turn's wait.
     rung: bool,
     wake_count: Box<u64>,
     now: Time,
@@ -88,7 +87,7 @@ enum Kind {
     Send = 3,
     Connect = 4,
     Wake = 5,
-    Preallocation = 6,
+    Writable = 6,
     File = 7,
     ReceiveOnce = 8,
 }
@@ -97,7 +96,7 @@ impl Uring {
     /// A ring for the calling thread.
     ///
     /// # Errors
-    /// Why the kernel refuses, with the cure.
+    /// If io_uring is unavailable. The error suggests a remedy.
     pub fn new(options: UringOptions) -> Result<Self, StartError> {
         let ring = build(CQ_ENTRIES).map_err(|error| probe::explain(&error))?;
         let queues = Queues::new(ring);
@@ -114,8 +113,8 @@ impl Uring {
             files: Files::new(doorbell.clone()),
             dials: Vec::new(),
             early: Vec::with_capacity(TURN_COMPLETIONS),
-            pace: Pace::new(options.busy_poll),
-            holding: Holding::default(),
+            policy: PollPolicy::new(options.busy_poll),
+            send_buffers: SendBuffers::default(),
             counters: Counters::default(),
             doorbell,
             wake,
@@ -126,19 +125,19 @@ impl Uring {
         })
     }
 
-    /// Queues an entry; what it points to lives in this ring until its completion: batches and addresses in
-    /// slots, the count of the bell in a box. Receives point to nothing.
+    /// Queues a submission entry. Any memory that it references must be owned by this ring until
+    /// its completion: batches and addresses in slots, the eventfd counter in a box.
     fn push_entry(&mut self, entry: &squeue::Entry) {
-        // SAFETY: as the comment above says; and dropping the ring waits for the kernel to let go.
+        // SAFETY: the ring owns the referenced memory, and its drop waits for the kernel.
         while !unsafe { self.queues.push(entry) } {
-            self.make_room();
+            self.flush_submissions();
         }
     }
 
-    /// Submits in the middle of a turn; what completes is kept for the turn.
-    fn make_room(&mut self) {
+    /// Flushes the submission queue, saving any completions for the next turn.
+    fn flush_submissions(&mut self) {
         let mut early = std::mem::take(&mut self.early);
-        // A ring that is broken says so again in the turn, where it can be told.
+        // A fatal error recurs in `turn`, which can report it.
         let _ = self.submit_all(&mut early);
         self.early = early;
     }
@@ -150,18 +149,18 @@ impl Uring {
         batch: crate::Batch,
         mode: crate::SendMode,
     ) {
-        // Before the send is prepared: making room concludes all sends that were.
+        // Flush before preparing this send, because flushing completes all prepared sends.
         while self.sends.is_full() || self.queues.sq.is_full() {
-            self.make_room();
+            self.flush_submissions();
         }
         let (slot, entry) = self.sends.prepare(token, socket, batch, mode);
         self.push_entry(&entry.user_data(user_data(Kind::Send, slot, 0)));
     }
 
     fn push_file(&mut self, token: Token, op: crate::FileOp) {
-        // A write and the flush behind it must be handed over together.
+        // A write and its linked fsync must be submitted together.
         while self.queues.sq.capacity() - self.queues.sq.len() < files::ENTRIES_MAX {
-            self.make_room();
+            self.flush_submissions();
         }
         let entries = self.files.prepare(token, op, &mut self.early);
         for (entry, slot, stage) in entries.into_iter().flatten() {
@@ -170,7 +169,7 @@ impl Uring {
     }
 
     fn push_connect(&mut self, token: Token, address: std::net::SocketAddr) {
-        let socket = match socket::for_dialling(address) {
+        let socket = match socket::new_outbound(address) {
             Ok(socket) => socket,
             Err(error) => {
                 self.early.push(Completion { token, outcome: Outcome::ConnectFailed { error } });
@@ -192,9 +191,9 @@ impl Uring {
     }
 
     fn cancel_connect(&mut self, token: Token) {
-        let is_it = |dial: &Option<Dial>| dial.as_ref().is_some_and(|dial| dial.token == token);
-        // One that has ended already is not there any more.
-        if let Some(slot) = self.dials.iter().position(is_it) {
+        let matches = |dial: &Option<Dial>| dial.as_ref().is_some_and(|dial| dial.token == token);
+        // The connect may have completed already.
+        if let Some(slot) = self.dials.iter().position(matches) {
             let slot = u32::try_from(slot).unwrap_or(u32::MAX);
             let target = user_data(Kind::Connect, slot, 0);
             self.push_silent(opcode::AsyncCancel::new(target).build());
@@ -230,9 +229,7 @@ impl Uring {
             Some(Kind::Send) => self.sends.complete(index, result, flags, done),
             Some(Kind::Accept) => take_accepted(token, result, flags, done),
             Some(Kind::Connect) => self.take_connected(index, result, done),
-            Some(Kind::Preallocation) => {
-                done.push(Completion { token, outcome: Outcome::Writable })
-            }
+            Some(Kind::Writable) => done.push(Completion { token, outcome: Outcome::Writable }),
             Some(Kind::File) => self.files.complete(index, generation, result, done),
             Some(Kind::Wake) => self.wake_armed = false,
             Some(Kind::Ignored) | None => {}
@@ -250,23 +247,23 @@ impl Uring {
         done.push(Completion { token: dial.token, outcome });
     }
 
-    /// Submits, lets the kernel work, and collects; without waiting, and without a call for nothing.
+    /// Submits and collects without waiting. Makes no system call if there is no work.
     fn exchange(&mut self, done: &mut Vec<Completion>) -> io::Result<()> {
         while self.queues.has_work() {
             let before = done.len();
             self.submit_all(done)?;
-            // The flag alone is no reason to go on: when another thread announces work in the moment in
-            // which it is run, the flag stands afterwards, and would until other work comes.
-            let is_fruitful = done.len() > before && done.len() < TURN_COMPLETIONS;
-            if !is_fruitful {
+            // Do not loop on the task-run flag alone. A race with another thread can leave it set
+            // until new work arrives.
+            let made_progress = done.len() > before && done.len() < TURN_COMPLETIONS;
+            if !made_progress {
                 break;
             }
         }
         Ok(())
     }
 
-    /// Submits everything that is queued, and concludes the sends among it: not before all entries are
-    /// in the kernel's hands, and all completions that found no room have come out.
+    /// Submits all queued entries. Silent sends count as successful only once the submission queue
+    /// is empty and any completion overflow has been drained.
     fn submit_all(&mut self, done: &mut Vec<Completion>) -> io::Result<()> {
         loop {
             self.queues.submit()?;
@@ -279,20 +276,19 @@ impl Uring {
         Ok(())
     }
 
-    /// Whether the entries to hand over may go with the call that sleeps: only sends that say
-    /// nothing when they go well, while nothing has completed and nothing is polled for. The sleep needs
-    /// an entry of its own.
+    /// Whether submitting and sleeping can share one system call: only silent sends are queued,
+    /// nothing has completed, no polling is due, and there is space for the eventfd read.
     fn may_submit_asleep(&mut self) -> bool {
         self.queues.sq.len() == self.sends.silent()
             && !self.queues.sq.is_full()
-            && !self.queues.has_news()
-            && self.pace.poll_until(self.now).is_none()
+            && !self.queues.has_completions()
+            && self.policy.poll_until(self.now).is_none()
     }
 
     /// Polls until something completes, the bell rings, or the window ends.
     /// Returns whether the wait is over.
     fn poll(&mut self, deadline: Time, done: &mut Vec<Completion>) -> io::Result<bool> {
-        let Some(until) = self.pace.poll_until(self.now) else { return Ok(false) };
+        let Some(until) = self.policy.poll_until(self.now) else { return Ok(false) };
         let until = until.min(deadline);
         loop {
             self.exchange(done)?;
@@ -309,7 +305,7 @@ impl Uring {
             if now >= until {
                 return Ok(now >= deadline);
             }
-            if !self.pace.may_go_on(now) {
+            if !self.policy.keep_polling(now) {
                 self.counters.spin_backoffs += 1;
                 return Ok(false);
             }
@@ -334,16 +330,16 @@ impl Uring {
         self.doorbell.awake();
         self.rung = self.doorbell.take();
         slept?;
-        // Sends that left before the sleep come first; whether they did is known with what has come since.
-        let mut came = std::mem::take(&mut self.early);
-        self.reap(&mut came);
+        // Report sends from before the sleep first. Their results are known only after reaping.
+        let mut reaped = std::mem::take(&mut self.early);
+        self.reap(&mut reaped);
         if self.queues.sq.is_empty() && !self.queues.sq.cq_overflow() {
             self.sends.conclude(false, done);
         } else {
-            self.submit_all(&mut came)?;
+            self.submit_all(&mut reaped)?;
         }
-        done.append(&mut came);
-        self.early = came;
+        done.append(&mut reaped);
+        self.early = reaped;
         Ok(())
     }
 }
@@ -380,11 +376,7 @@ impl Ring for Uring {
             Op::AwaitWritable { socket } => {
                 let events = libc::POLLOUT.cast_unsigned().into();
                 let entry = opcode::PollAdd::new(types::Fd(socket.0), events).build();
-                self.push_entry(&entry.user_data(user_data(
-                    Kind::Preallocation,
-                    index,
-                    generation,
-                )));
+                self.push_entry(&entry.user_data(user_data(Kind::Writable, index, generation)));
             }
             Op::Accept { listener } => {
                 let entry =
@@ -401,10 +393,10 @@ impl Ring for Uring {
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
             Op::Shutdown { socket, how } => socket::shutdown(socket, how),
-            Op::TuneSendBuffer { socket, rate } => self.holding.fit(socket.0, rate),
+            Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.0, rate),
             Op::Close { socket } => {
                 let Socket(fd) = socket.id();
-                self.holding.forget(fd);
+                self.send_buffers.remove(fd);
                 self.push_silent(opcode::Close::new(types::Fd(fd)).build());
             }
             Op::File(op) => self.push_file(token, op),
@@ -416,7 +408,7 @@ impl Ring for Uring {
         self.bulk_buffers.replenish();
         let before = done.len();
         done.append(&mut self.early);
-        self.files.take_slow(done);
+        self.files.take_from_worker(done);
         let may_wait = done.len() == before && !wait.is_zero();
         if may_wait && self.may_submit_asleep() {
             self.sleep(self.now + wait, done)?;
@@ -433,17 +425,17 @@ impl Ring for Uring {
                 self.now = self.clock();
             }
         }
-        self.files.take_slow(done);
-        self.pace.end_turn(self.now, std::mem::take(&mut self.rung), done);
+        self.files.take_from_worker(done);
+        self.policy.end_turn(self.now, std::mem::take(&mut self.rung), done);
         Ok(())
     }
 
     fn set_yield(&mut self, is_needed: bool) {
-        self.pace.set_yield(is_needed);
+        self.policy.set_yield(is_needed);
     }
 
     fn discount_arrival(&mut self) {
-        self.pace.discount_arrival();
+        self.policy.discount_arrival();
     }
 
     fn doorbell(&self) -> Doorbell {
@@ -458,7 +450,7 @@ impl Ring for Uring {
 impl Drop for Uring {
     fn drop(&mut self) {
         let everything = types::CancelBuilder::any();
-        // A kernel that does not know the call cancels when the ring is closed.
+        // Kernels without synchronous cancellation cancel when the ring is closed.
         let _ = self.queues.submitter.register_sync_cancel(None, everything);
         let mut done = Vec::new();
         for _ in 0..100 {
@@ -469,14 +461,14 @@ impl Drop for Uring {
             }
             let _ = self.queues.wait(Duration::from_millis(10));
             self.reap(&mut done);
-            // Sends that were not handed over must not be let go.
+            // Do not release the buffers of sends that are still queued.
             if self.queues.sq.is_empty() {
                 self.sends.conclude(false, &mut done);
             }
         }
-        // The kernel still holds on to something: leave it the memory.
+        // The kernel may still access these buffers, so leak them.
         std::mem::forget(std::mem::take(&mut self.sends));
-        self.files.leave();
+        self.files.leak();
         std::mem::forget(std::mem::take(&mut self.dials));
     }
 }
@@ -523,7 +515,7 @@ fn take_received(
             },
         };
         if reason == EndReason::NoBuffers {
-            buffers.ran_out();
+            buffers.grow();
         }
         done.push(Completion { token, outcome: Outcome::ReceiveEnded { reason } });
     }
@@ -533,11 +525,11 @@ fn take_accepted(token: Token, result: i32, flags: u32, done: &mut Vec<Completio
     if result >= 0 {
         // SAFETY: the kernel has just made this descriptor for us, and nothing else owns it.
         let socket = OwnedSocket::from(unsafe { OwnedFd::from_raw_fd(result) });
-        match socket::welcome(socket.id()) {
+        match socket::setup_accepted(socket.id()) {
             Ok(peer) => {
                 done.push(Completion { token, outcome: Outcome::Accepted { socket, peer } })
             }
-            // Gone before it was looked at.
+            // The peer has already disconnected.
             Err(_) => close(socket),
         }
     }
@@ -560,7 +552,7 @@ const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
         3 => Some(Kind::Send),
         4 => Some(Kind::Connect),
         5 => Some(Kind::Wake),
-        6 => Some(Kind::Preallocation),
+        6 => Some(Kind::Writable),
         7 => Some(Kind::File),
         8 => Some(Kind::ReceiveOnce),
         _ => None,
@@ -592,7 +584,7 @@ mod tests {
         for (number, (ours, _)) in (0..).zip(&pairs) {
             let mut segments = vec![Segment::Own(format!("{number};").into_bytes())];
             if number % 2 == 0 {
-                // Two slices go as a message with a header, one as a plain send.
+                // Two slices use `sendmsg`; one uses `send`.
                 segments.push(Segment::Static(b"!"));
             }
             let socket = Socket(ours.as_raw_fd());
@@ -604,19 +596,19 @@ mod tests {
         assert_eq!(done.len(), count as usize);
         for (number, (ours, mut theirs)) in (0_u32..).zip(pairs) {
             drop(ours);
-            let mut heard = String::new();
-            theirs.read_to_string(&mut heard).expect("what was sent");
+            let mut received = String::new();
+            theirs.read_to_string(&mut received).expect("what was sent");
             let end = if number % 2 == 0 { "!" } else { "" };
-            assert_eq!(heard, format!("{number};{end}"));
+            assert_eq!(received, format!("{number};{end}"));
         }
     }
 
-    /// Sends pieces to a peer that does not read until it has to wait, each after the socket has said that
-    /// it has room, or with sends that wait for it; how many bytes the socket holds then.
-    fn held(asks: bool) -> u64 {
+    /// Sends to a stalled peer until the socket blocks, and returns the bytes in the send buffer.
+    /// If `polls`, waits for writability before each send.
+    fn buffered(polls: bool) -> u64 {
         use std::net::{TcpListener, TcpStream};
 
-        const PIECE: usize = 4 << 10;
+        const CHUNK: usize = 4 << 10;
         let listener = TcpListener::bind("127.0.0.1:0").expect("a listener");
         let near = TcpStream::connect(listener.local_addr().expect("an address")).expect("a dial");
         let _far = listener.accept().expect("a connection");
@@ -629,12 +621,12 @@ mod tests {
             ring.turn(Duration::from_millis(20), &mut done).expect("a turn");
             !done.is_empty()
         };
-        // The first bytes make a round trip, so that there is one to go by.
+        // The first send provides an RTT sample.
         for number in 0.. {
-            if asks && !ends(Op::AwaitWritable { socket }) {
+            if polls && !ends(Op::AwaitWritable { socket }) {
                 break;
             }
-            let batch = Batch::new(vec![Segment::Own(vec![1; PIECE])]);
+            let batch = Batch::new(vec![Segment::Own(vec![1; CHUNK])]);
             if !ends(Op::Send { socket, batch, mode: SendMode::Wait }) {
                 assert!(number > 4, "the peer's window takes more than {number} pieces");
                 break;
@@ -643,17 +635,17 @@ mod tests {
                 ends(Op::TuneSendBuffer { socket, rate: Some(80_000_000) });
             }
         }
-        socket::held_bytes(socket.0)
+        socket::queued_bytes(socket.0)
     }
 
     #[test]
-    fn who_asks_for_room_leaves_some_that_a_waiting_send_takes() {
-        let (asking, waiting) = (held(true), held(false));
-        assert!(asking <= 16 << 10 && waiting > 32 << 10, "{asking} bytes, {waiting} bytes");
+    fn polling_for_writability_buffers_less_than_waiting_sends() {
+        let (polling, waiting) = (buffered(true), buffered(false));
+        assert!(polling <= 16 << 10 && waiting > 32 << 10, "{polling} bytes, {waiting} bytes");
     }
 
     #[test]
-    fn a_message_that_ends_a_sleep_costs_one_call() {
+    fn wakeup_costs_one_system_call() {
         use std::io::{Read, Write};
         use std::os::unix::net::UnixStream;
 
@@ -665,7 +657,7 @@ mod tests {
         ring.turn(Duration::ZERO, &mut done).expect("a turn");
         let rounds = 20;
         let before = ring.counters();
-        let asker = std::thread::spawn(move || {
+        let client = std::thread::spawn(move || {
             for _ in 0..rounds {
                 theirs.write_all(b"?").expect("room");
                 theirs.read_exact(&mut [0]).expect("an answer");
@@ -689,25 +681,25 @@ mod tests {
             }
         }
         ring.turn(Duration::ZERO, &mut done).expect("a turn");
-        let _theirs = asker.join().expect("the other end");
+        let _theirs = client.join().expect("the other end");
         for _ in 0..rounds {
             ring.turn(Duration::ZERO, &mut done).expect("a turn");
         }
         let after = ring.counters();
-        // One hands over the answer and sleeps; none where there is nothing to do. Now and then one more: a
-        // message that comes while the kernel looks for others is announced twice.
+        // One call submits the response and sleeps. Occasionally there is a second, when a message
+        // arrives during task work and is signalled twice.
         let enters = after.enters - before.enters;
         assert!((rounds..rounds + rounds / 2).contains(&enters), "{enters} calls");
         assert_eq!(done.len(), 1, "the last answer");
     }
 
     #[test]
-    fn a_queue_full_of_sends_is_not_slept_over() {
+    fn full_submission_queue_is_flushed_before_sleeping() {
         use std::os::unix::net::UnixStream;
 
         let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
         let mut done = Vec::new();
-        // After this the sleep has to ask for the bell again, for which there is no room then.
+        // The next sleep must rearm the eventfd read, with the submission queue full.
         let bell = ring.doorbell();
         let other = std::thread::spawn(move || bell.ring());
         ring.turn(Duration::from_secs(3600), &mut done).expect("a turn");
@@ -724,7 +716,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bell_that_was_rung_before_does_not_keep_what_is_to_be_sent() {
+    fn pending_wakeup_does_not_delay_sends() {
         use std::io::Read;
         use std::os::unix::net::UnixStream;
 
@@ -741,7 +733,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bell_rung_from_another_thread_ends_a_sleep() {
+    fn doorbell_wakes_the_ring_from_another_thread() {
         let mut ring = Uring::new(UringOptions { busy_poll: BusyPoll::Off }).expect("a ring");
         let bell = ring.doorbell();
         let other = std::thread::spawn(move || bell.ring());

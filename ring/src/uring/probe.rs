@@ -1,4 +1,4 @@
-//! Finds out at start whether this kernel lets the broker work, by trying.
+//! A startup self-test of io_uring.
 
 use std::fmt;
 use std::fs;
@@ -8,7 +8,7 @@ use crate::socket;
 
 use super::{Uring, UringOptions};
 
-/// Why the ring cannot start: the cause, and what to do about it. One line.
+/// Why io_uring cannot start, with a remedy, in one line.
 #[derive(Debug)]
 pub struct StartError(String);
 
@@ -26,10 +26,10 @@ impl From<StartError> for io::Error {
     }
 }
 
-/// Makes a ring, and receives and sends through it.
+/// Creates a ring and passes data through it.
 ///
 /// # Errors
-/// The cause and the cure, in one line.
+/// If io_uring is unavailable. The error suggests a remedy.
 pub fn probe() -> Result<(), StartError> {
     let mut ring = Uring::new(UringOptions::default())?;
     trial(&mut ring).map_err(|error| explain(&error))
@@ -44,7 +44,7 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
     let (accept, dial) = (Token::new(0, 0), Token::new(1, 0));
     ring.push(accept, Op::Accept { listener: listener.id() });
     ring.push(dial, Op::Connect { address });
-    let (mut done, mut open, mut heard) = (Vec::new(), vec![listener], false);
+    let (mut done, mut open, mut received) = (Vec::new(), vec![listener], false);
     for _ in 0..100 {
         ring.turn(Duration::from_millis(100), &mut done)?;
         for completion in done.drain(..) {
@@ -59,7 +59,7 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                     ring.push(dial, Op::Send { socket: id, batch, mode: SendMode::Try });
                     open.push(socket);
                 }
-                Outcome::Received { .. } => heard = true,
+                Outcome::Received { .. } => received = true,
                 Outcome::ReceiveEnded { reason: crate::EndReason::Error(error) }
                 | Outcome::ConnectFailed { error }
                 | Outcome::AcceptEnded { error: Some(error) } => {
@@ -72,22 +72,22 @@ fn trial(ring: &mut Uring) -> io::Result<()> {
                 | Outcome::File(_) => {}
             }
         }
-        if heard {
+        if received {
             break;
         }
     }
-    // The kernel holds on to sockets that the ring has used, and the port must not stay open.
+    // The ring may still reference the listener, so shut it down to release the port.
     socket::shutdown(open[0].id(), crate::Direction::Both);
     open.into_iter().for_each(socket::close);
-    if heard { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)) }
+    if received { Ok(()) } else { Err(io::Error::from_raw_os_error(libc::ETIMEDOUT)) }
 }
 
-/// The cause of a failed start and its cure.
+/// Maps a startup error to its likely cause and remedy.
 pub(super) fn explain(error: &io::Error) -> StartError {
     let sysctl = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
     let filtered = fs::read_to_string("/proc/self/status")
         .is_ok_and(|status| status.lines().any(|line| line.starts_with("Seccomp:\t2")));
-    let cure = match error.raw_os_error() {
+    let remedy = match error.raw_os_error() {
         Some(libc::EPERM) if matches!(sysctl.trim(), "1" | "2") => {
             "io_uring is switched off on this host; run `sysctl -w kernel.io_uring_disabled=0`"
         }
@@ -104,7 +104,7 @@ pub(super) fn explain(error: &io::Error) -> StartError {
         }
         _ => "io_uring could not be started",
     };
-    StartError(format!("{cure} ({error})"))
+    StartError(format!("{remedy} ({error})"))
 }
 
 #[cfg(test)]

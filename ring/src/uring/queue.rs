@@ -1,6 +1,6 @@
-//! The submission and completion queues of one kernel ring, split once and for all.
+//! The submission and completion queues of one io_uring instance.
 //!
-//! Knows no operation's meaning. Invariant: the views never outlive the ring they point into.
+//! Invariant: the queue views never outlive the ring that they borrow.
 
 use std::io;
 use std::mem::ManuallyDrop;
@@ -25,14 +25,14 @@ pub(super) struct Queues {
 }
 
 impl Queues {
-    /// Takes the ring apart and registers its descriptor, which saves a lookup a system call.
+    /// Splits the ring and registers its descriptor, which saves a lookup per system call.
     pub(super) fn new(ring: IoUring) -> Self {
         let no_iowait = ring.params().is_feature_no_iowait();
         let ring = Box::into_raw(Box::new(ring));
         // SAFETY: `ring` was just made by `Box::into_raw` and is freed only in `drop`, after the
         // views; nothing else refers to it.
         let (mut submitter, sq, cq) = unsafe { &mut *ring }.split();
-        // A kernel that refuses only costs the lookup.
+        // Registration is only an optimization.
         let _ = submitter.register_ring_fd();
         Self {
             submitter: ManuallyDrop::new(submitter),
@@ -44,27 +44,27 @@ impl Queues {
         }
     }
 
-    /// Whether the kernel has work to run, or completions that found no room, for an enter.
+    /// Whether the kernel has pending task work or overflowed completions.
     pub(super) fn wants_enter(&self) -> bool {
         self.sq.taskrun() || self.sq.cq_overflow()
     }
 
-    /// Whether there is something to collect or to run.
-    pub(super) fn has_news(&mut self) -> bool {
+    /// Whether completions or task work are pending.
+    pub(super) fn has_completions(&mut self) -> bool {
         self.cq.sync();
         !self.cq.is_empty() || self.wants_enter()
     }
 
-    /// Whether there is something to hand over, to collect or to run.
+    /// Whether submissions, completions or task work are pending.
     pub(super) fn has_work(&mut self) -> bool {
-        !self.sq.is_empty() || self.has_news()
+        !self.sq.is_empty() || self.has_completions()
     }
 
     /// Queues an entry; returns `false` when the queue is full.
     ///
     /// # Safety
-    /// Memory that the entry points to must stay valid, and where it is written to unused by others, until the
-    /// operation's last completion.
+    /// Memory that the entry references must stay valid until the operation's final completion, and
+    /// must not be accessed meanwhile if the kernel writes to it.
     pub(super) unsafe fn push(&mut self, entry: &squeue::Entry) -> bool {
         // SAFETY: the caller promises what the kernel needs.
         unsafe { self.sq.push(entry) }.is_ok()
@@ -80,7 +80,7 @@ impl Queues {
             unsafe { self.submitter.enter::<libc::sigset_t>(queued, 0, ENTER_GETEVENTS, None) };
         self.sq.sync();
         self.cq.sync();
-        forgive(entered)
+        ignore_transient(entered)
     }
 
     /// Submits what is queued and waits for a completion, at most `timeout`.
@@ -95,12 +95,12 @@ impl Queues {
         let entered = unsafe { self.submitter.enter(queued, 1, flags, Some(&args)) };
         self.sq.sync();
         self.cq.sync();
-        forgive(entered)
+        ignore_transient(entered)
     }
 }
 
-/// Failures of an enter that only mean: look at the completions and come again.
-fn forgive(entered: io::Result<usize>) -> io::Result<()> {
+/// Ignores `io_uring_enter` errors that only call for a retry.
+fn ignore_transient(entered: io::Result<usize>) -> io::Result<()> {
     match entered {
         Ok(_) => Ok(()),
         Err(error) => match error.raw_os_error() {

@@ -1,27 +1,27 @@
-//! Sends in flight: what the kernel reads from, and what it said.
+//! Sends in flight: their buffers and results.
 
 use io_uring::{cqueue, opcode, squeue, types};
 
 use crate::{Batch, Completion, Errno, Outcome, SendMode, Socket, Token};
 
-/// Message headers and slices that may be prepared between two submissions. The kernel has copied
-/// them when a submission returns, so they are used again at once.
+/// The `msghdr` and `iovec` capacity between two submissions. The kernel copies both on submission,
+/// so they can be reused immediately.
 const HEADERS: usize = 512;
 const SLICES: usize = 8192;
-/// Slices of one send at the most; the kernel's own limit is 1,024.
-const SLICES_A_SEND: usize = 512;
+/// Maximum slices per send. The kernel's limit is 1,024.
+const SLICES_PER_SEND: usize = 512;
 
 const NOTIFICATION_COPIED: u32 = 1 << 31;
 const REPORT_USAGE: u16 = 1 << 3;
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL;
-/// Carried out inside the submitting call: in full, or with a completion that says how far it got.
+/// Executes inline. `MSG_WAITALL` makes a short write count as a failure, so it posts a completion.
 const TRY_FLAGS: i32 = SEND_FLAGS | libc::MSG_DONTWAIT | libc::MSG_WAITALL;
 
 /// Invariant: a slot's batch is here from `prepare` until the completion that gives it back.
 pub(super) struct Sends {
     slots: Vec<Slot>,
     free: Vec<u32>,
-    /// Slots that complete with this submission unless the kernel says otherwise.
+    /// Silent sends: those that post no completion on success.
     silent: Vec<u32>,
     headers: Vec<libc::msghdr>,
     slices: Vec<libc::iovec>,
@@ -32,7 +32,7 @@ struct Slot {
     batch: Option<Batch>,
     /// Bytes of the batch that this send carries.
     offered: usize,
-    /// The kernel's answer so far, where more will come.
+    /// The result, if it arrived before the send can be completed.
     result: Option<i32>,
     silent: bool,
     zero_copy: bool,
@@ -40,7 +40,7 @@ struct Slot {
 
 /// How a send ended.
 struct Ended {
-    /// Bytes, or an error below zero.
+    /// The byte count, or a negative errno.
     result: i32,
     copied: bool,
     timely: bool,
@@ -59,9 +59,9 @@ impl Default for Sends {
 }
 
 impl Sends {
-    /// Whether what is prepared must be submitted before another send is.
+    /// Whether the prepared sends must be submitted before another is added.
     pub(super) fn is_full(&self) -> bool {
-        self.headers.len() == HEADERS || self.slices.len() + SLICES_A_SEND > SLICES
+        self.headers.len() == HEADERS || self.slices.len() + SLICES_PER_SEND > SLICES
     }
 
     /// How many sends complete with the next submission.
@@ -73,7 +73,7 @@ impl Sends {
         self.slots.len() - self.free.len()
     }
 
-    /// Keeps the batch and makes the entry that sends it.
+    /// Stores the batch and builds its submission entry.
     pub(super) fn prepare(
         &mut self,
         token: Token,
@@ -82,8 +82,8 @@ impl Sends {
         mode: SendMode,
     ) -> (u32, squeue::Entry) {
         let from = self.slices.len();
-        assert!(from + SLICES_A_SEND <= SLICES, "is_full was not asked: addresses would move");
-        self.slices.extend(batch.slices().take(SLICES_A_SEND).map(|slice| libc::iovec {
+        assert!(from + SLICES_PER_SEND <= SLICES, "is_full was not checked: addresses would move");
+        self.slices.extend(batch.slices().take(SLICES_PER_SEND).map(|slice| libc::iovec {
             iov_base: slice.as_ptr().cast_mut().cast(),
             iov_len: slice.len(),
         }));
@@ -92,7 +92,7 @@ impl Sends {
         let silent = mode == SendMode::Try;
         let zero_copy = mode == SendMode::ZeroCopy;
         let batch = Some(batch);
-        let slot = self.keep(Slot { token, batch, offered, result: None, silent, zero_copy });
+        let slot = self.insert(Slot { token, batch, offered, result: None, silent, zero_copy });
         if silent {
             self.silent.push(slot);
             return (slot, entry.flags(squeue::Flags::SKIP_SUCCESS));
@@ -129,12 +129,12 @@ impl Sends {
         let slices = &mut self.slices[from..];
         header.msg_iov = slices.as_mut_ptr();
         header.msg_iovlen = slices.len();
-        assert!(self.headers.len() < HEADERS, "is_full was not asked");
+        assert!(self.headers.len() < HEADERS, "is_full was not checked");
         self.headers.push(header);
         &raw const self.headers[self.headers.len() - 1]
     }
 
-    fn keep(&mut self, slot: Slot) -> u32 {
+    fn insert(&mut self, slot: Slot) -> u32 {
         if let Some(at) = self.free.pop() {
             self.slots[at as usize] = slot;
             return at;
@@ -143,7 +143,7 @@ impl Sends {
         u32::try_from(self.slots.len() - 1).unwrap_or(u32::MAX)
     }
 
-    /// The kernel said something about a send.
+    /// Handles a completion entry.
     pub(super) fn complete(
         &mut self,
         at: u32,
@@ -153,7 +153,7 @@ impl Sends {
     ) {
         let slot = &mut self.slots[at as usize];
         if slot.silent || cqueue::more(flags) {
-            // Silent ones are concluded in order with the submission; others tell more later.
+            // Silent sends complete in `conclude`; zero-copy sends wait for their notification.
             slot.result = Some(result);
         } else if cqueue::notif(flags) {
             let copied = result.cast_unsigned() & NOTIFICATION_COPIED != 0;
@@ -164,7 +164,7 @@ impl Sends {
         }
     }
 
-    /// After a submission has returned: the silent sends are over, `timely` when it has not slept.
+    /// Completes the silent sends after a submission. `timely` is false if the call slept.
     pub(super) fn conclude(&mut self, timely: bool, done: &mut Vec<Completion>) {
         self.headers.clear();
         self.slices.clear();
@@ -186,9 +186,10 @@ impl Sends {
         self.free.push(at);
         let (bytes, error) = match usize::try_from(result) {
             Ok(bytes) => (bytes, None),
-            Err(_) => (0, Some(Errno(-result)).filter(|error| !error.is_only_full())),
+            Err(_) => (0, Some(Errno(-result)).filter(|error| !error.is_retryable())),
         };
-        // Too little memory may be locked to send without copying; so it shall be copied.
+        // Zero-copy hit the locked memory limit. Report it as copied, so that the caller falls
+        // back.
         let no_lock = |error: Errno| matches!(error.0, libc::ENOMEM | libc::ENOBUFS);
         let (error, copied) = match error {
             Some(error) if slot.zero_copy && no_lock(error) => (None, true),

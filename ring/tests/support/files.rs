@@ -1,4 +1,4 @@
-//! Behaviours of files, for every ring.
+//! Conformance tests for file operations.
 
 use std::path::PathBuf;
 
@@ -6,20 +6,20 @@ use ring::file::{Access, Disk, Durable, PAGE, Pages, Preallocation};
 use ring::{Errno, File, FileOp, FileOutcome, Op, Token};
 
 use super::World;
-use super::bench::{Bench, Seen, pattern};
+use super::harness::{Harness, Seen, pattern};
 
 const SIZE: usize = 16 * PAGE;
 
-impl<W: World> Bench<W> {
+impl<W: World> Harness<W> {
     fn push_file(&mut self, op: FileOp) -> Token {
         self.push(Op::File(op))
     }
 
     #[track_caller]
     fn end_of_file_op(&mut self, token: Token) -> FileOutcome {
-        self.until(|bench| {
-            let at = bench.log.iter().position(|(of, _)| *of == token)?;
-            match bench.log.remove(at).1 {
+        self.until(|harness| {
+            let at = harness.log.iter().position(|(of, _)| *of == token)?;
+            match harness.log.remove(at).1 {
                 Seen::File(outcome) => Some(outcome),
                 other => panic!("an operation on a file ended as {other:?}"),
             }
@@ -74,106 +74,110 @@ impl<W: World> Bench<W> {
     }
 }
 
-pub(crate) fn a_made_file_holds_zeros<W: World>(mut bench: Bench<W>) {
+pub(crate) fn new_file_is_zero_filled<W: World>(mut harness: Harness<W>) {
     for room in [Preallocation::Written, Preallocation::Reserved] {
-        let path = bench.world.directory().join("below").join(format!("{room:?}"));
+        let path = harness.world.directory().join("below").join(format!("{room:?}"));
         let (size, access) = (SIZE as u64, Access::Cached);
-        let (file, made) = bench.open(FileOp::Create { path: path.clone(), size, room, access });
+        let (file, made) = harness.open(FileOp::Create { path: path.clone(), size, room, access });
         assert_eq!(made, size);
-        assert_eq!(bench.read(file, 0, SIZE + 1), vec![0; SIZE], "reading ends at the file's end");
-        assert_eq!(bench.read(file, SIZE + 1, 10), b"");
-        let (again, found) = bench.open(FileOp::Open { path, access });
+        assert_eq!(
+            harness.read(file, 0, SIZE + 1),
+            vec![0; SIZE],
+            "reading ends at the file's end"
+        );
+        assert_eq!(harness.read(file, SIZE + 1, 10), b"");
+        let (again, found) = harness.open(FileOp::Open { path, access });
         assert_eq!(found, size);
         for file in [file, again] {
-            assert_eq!(bench.run_file_op(FileOp::Close { file }).error(), None);
+            assert_eq!(harness.run_file_op(FileOp::Close { file }).error(), None);
         }
     }
 }
 
-pub(crate) fn bytes_that_were_written_are_read<W: World>(mut bench: Bench<W>) {
+pub(crate) fn bytes_that_were_written_are_read<W: World>(mut harness: Harness<W>) {
     for durable in [Durable::No, Durable::Flushed, Durable::Synced] {
-        let file = bench.make(&format!("{durable:?}"), Access::Cached);
+        let file = harness.make(&format!("{durable:?}"), Access::Cached);
         let bytes = pattern(SIZE + 77);
-        bench.write(file, 0, &bytes[..5], durable);
-        bench.write(file, 5, &bytes[5..], durable);
-        assert_eq!(bench.run_file_op(FileOp::Flush { file }).error(), None);
-        assert!(bench.read(file, 0, 2 * SIZE) == bytes, "{durable:?}");
-        assert_eq!(bench.read(file, 9, 3), bytes[9..12]);
+        harness.write(file, 0, &bytes[..5], durable);
+        harness.write(file, 5, &bytes[5..], durable);
+        assert_eq!(harness.run_file_op(FileOp::Flush { file }).error(), None);
+        assert!(harness.read(file, 0, 2 * SIZE) == bytes, "{durable:?}");
+        assert_eq!(harness.read(file, 9, 3), bytes[9..12]);
     }
 }
 
-pub(crate) fn whole_pages_go_past_the_cache<W: World>(mut bench: Bench<W>) {
-    let path = bench.world.directory().join("direct");
+pub(crate) fn direct_io_requires_whole_pages<W: World>(mut harness: Harness<W>) {
+    let path = harness.world.directory().join("direct");
     let make = FileOp::Create {
         path,
         size: SIZE as u64,
         room: Preallocation::Written,
         access: Access::Direct,
     };
-    let file = match bench.run_file_op(make) {
+    let file = match harness.run_file_op(make) {
         FileOutcome::Opened { result: Ok((file, _)) } => file,
-        // Not every file system can, and it says so at once.
+        // Not every file system supports direct I/O.
         other => return assert_eq!(other.error(), Some(Errno::INVALID)),
     };
     let bytes = pattern(3 * PAGE);
     for durable in [Durable::No, Durable::Flushed, Durable::Synced] {
-        bench.write(file, 2 * PAGE, &bytes, durable);
-        assert!(bench.read(file, 2 * PAGE, bytes.len()) == bytes, "{durable:?}");
+        harness.write(file, 2 * PAGE, &bytes, durable);
+        assert!(harness.read(file, 2 * PAGE, bytes.len()) == bytes, "{durable:?}");
     }
     let odd = FileOp::Write { file, at: 0, bytes: b"odd"[..].into(), durable: Durable::Flushed };
-    assert_eq!(bench.refusal(odd), Errno::INVALID);
+    assert_eq!(harness.refusal(odd), Errno::INVALID);
 }
 
-pub(crate) fn many_writes_under_way_all_arrive<W: World>(mut bench: Bench<W>) {
-    let file = bench.make("many", Access::Cached);
+pub(crate) fn concurrent_writes_all_complete<W: World>(mut harness: Harness<W>) {
+    let file = harness.make("many", Access::Cached);
     let bytes = pattern(600 * 100);
     let writes: Vec<_> = (0..600)
         .map(|number| {
             let at = number * 100;
             let durable = if number % 3 == 0 { Durable::Flushed } else { Durable::No };
             let bytes = bytes[at..at + 100].into();
-            bench.push_file(FileOp::Write { file, at: at as u64, bytes, durable })
+            harness.push_file(FileOp::Write { file, at: at as u64, bytes, durable })
         })
         .collect();
     for write in writes {
-        assert_eq!(bench.end_of_file_op(write).error(), None);
+        assert_eq!(harness.end_of_file_op(write).error(), None);
     }
-    assert!(bench.log.is_empty(), "{:?}", bench.log);
-    assert!(bench.read(file, 0, bytes.len()) == bytes, "the bytes differ");
+    assert!(harness.log.is_empty(), "{:?}", harness.log);
+    assert!(harness.read(file, 0, bytes.len()) == bytes, "the bytes differ");
 }
 
-pub(crate) fn names_are_made_replaced_and_removed<W: World>(mut bench: Bench<W>) {
-    let path = bench.world.directory().join("named");
+pub(crate) fn files_are_created_replaced_and_removed<W: World>(mut harness: Harness<W>) {
+    let path = harness.world.directory().join("named");
     let open = |path: &PathBuf| FileOp::Open { path: path.clone(), access: Access::Cached };
-    assert_eq!(bench.refusal(open(&path)), Errno::NO_FILE);
-    let file = bench.make("named", Access::Cached);
+    assert_eq!(harness.refusal(open(&path)), Errno::NO_FILE);
+    let file = harness.make("named", Access::Cached);
     let again = FileOp::Create {
         path: path.clone(),
         size: 1,
         room: Preallocation::Reserved,
         access: Access::Cached,
     };
-    assert_eq!(bench.refusal(again), Errno::FILE_EXISTS);
+    assert_eq!(harness.refusal(again), Errno::FILE_EXISTS);
     for text in ["first", "second and longer", "third"] {
         let replace = FileOp::Replace { path: path.clone(), bytes: text.into() };
-        assert_eq!(bench.run_file_op(replace).error(), None);
-        let (now, size) = bench.open(open(&path));
-        assert_eq!((size, bench.read(now, 0, 100)), (text.len() as u64, text.into()));
+        assert_eq!(harness.run_file_op(replace).error(), None);
+        let (now, size) = harness.open(open(&path));
+        assert_eq!((size, harness.read(now, 0, 100)), (text.len() as u64, text.into()));
     }
-    assert_eq!(bench.read(file, 0, 2), [0, 0], "an open file stays what it was");
-    assert_eq!(bench.run_file_op(FileOp::Remove { path: path.clone() }).error(), None);
-    assert_eq!(bench.refusal(FileOp::Remove { path: path.clone() }), Errno::NO_FILE);
-    assert_eq!(bench.refusal(open(&path)), Errno::NO_FILE);
+    assert_eq!(harness.read(file, 0, 2), [0, 0], "an open file stays what it was");
+    assert_eq!(harness.run_file_op(FileOp::Remove { path: path.clone() }).error(), None);
+    assert_eq!(harness.refusal(FileOp::Remove { path: path.clone() }), Errno::NO_FILE);
+    assert_eq!(harness.refusal(open(&path)), Errno::NO_FILE);
 }
 
-pub(crate) fn those_who_wait_for_the_disk_see_the_same_files<W: World>(mut bench: Bench<W>) {
-    let directory = bench.world.directory();
-    assert_eq!(bench.world.disk().list(&directory).unwrap(), [""; 0]);
+pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harness<W>) {
+    let directory = harness.world.directory();
+    assert_eq!(harness.world.disk().list(&directory).unwrap(), [""; 0]);
     for name in ["b", "a"] {
-        let file = bench.make(name, Access::Cached);
-        bench.write(file, 1, name.as_bytes(), Durable::No);
+        let file = harness.make(name, Access::Cached);
+        harness.write(file, 1, name.as_bytes(), Durable::No);
     }
-    let disk = bench.world.disk();
+    let disk = harness.world.disk();
     assert_eq!(disk.list(&directory).unwrap(), ["a", "b"]);
     let open = FileOp::Open { path: directory.join("a"), access: Access::Cached };
     let FileOutcome::Opened { result: Ok((file, _)) } = disk.run(open) else {

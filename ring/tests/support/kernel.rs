@@ -1,4 +1,4 @@
-//! The world of the kernel's rings, with the standard library's sockets as peers.
+//! The test environment for the kernel backends, with standard library sockets as peers.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -17,11 +17,11 @@ use super::{Peer, Reading, World};
 pub(crate) struct Kernel<R> {
     ring: R,
     directory: tempfile::TempDir,
-    /// A listener with more connections than it has room for.
+    /// A listener with a full backlog.
     full: Option<(TcpListener, Vec<TcpStream>)>,
 }
 
-/// A ring of the kernel's.
+/// A kernel-backed ring.
 pub(crate) trait KernelRing: Ring {
     fn open() -> Self;
 }
@@ -58,13 +58,13 @@ impl<R: KernelRing> World for Kernel<R> {
         socket::listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap()
     }
 
-    fn nobody(&mut self) -> SocketAddr {
+    fn closed_port(&mut self) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         listener.local_addr().unwrap()
     }
 
-    /// A listener whose backlog is full does not answer dials.
-    fn silence(&mut self) -> SocketAddr {
+    /// A listener with a full backlog drops SYNs.
+    fn black_hole(&mut self) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         // SAFETY: the descriptor is open; to listen once more only changes the backlog.
         assert_eq!(unsafe { libc::listen(listener.as_raw_fd(), 0) }, 0);
@@ -83,7 +83,7 @@ impl<R: KernelRing> World for Kernel<R> {
 
     fn pass(&mut self) {}
 
-    /// A receiver on the same machine gets a copy: its sender's memory is not lent to it.
+    /// Zero-copy sends over loopback are always copied.
     fn copies(&self) -> Option<bool> {
         Some(true)
     }

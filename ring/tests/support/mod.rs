@@ -1,7 +1,7 @@
-//! The parts of a ring and of the world around it that the conformance suite needs.
+//! The environment that the conformance suite needs from each backend.
 
-pub(crate) mod bench;
 pub(crate) mod files;
+pub(crate) mod harness;
 pub(crate) mod kernel;
 pub(crate) mod simulated;
 
@@ -32,17 +32,17 @@ pub(crate) trait World: Sized {
     fn listen(&mut self) -> (OwnedSocket, SocketAddr);
 
     /// An address at which no server listens.
-    fn nobody(&mut self) -> SocketAddr;
+    fn closed_port(&mut self) -> SocketAddr;
 
-    /// An address that answers nothing at all.
-    fn silence(&mut self) -> SocketAddr;
+    /// An address that drops all packets.
+    fn black_hole(&mut self) -> SocketAddr;
 
     fn dial(&mut self, to: SocketAddr) -> Self::Peer;
 
-    /// Lets time pass after a turn, where a turn does not.
+    /// Advances simulated time after a turn.
     fn pass(&mut self);
 
-    /// Whether a send without copying is copied after all; `None` where that may be or not.
+    /// Whether zero-copy sends fall back to copying; `None` if it varies.
     fn copies(&self) -> Option<bool>;
 
     /// A directory that no other test uses; it need not exist.
@@ -57,7 +57,7 @@ pub(crate) trait World: Sized {
 
 /// The other side of a connection. Nothing here blocks.
 pub(crate) trait Peer {
-    /// Writes what the socket takes, and says how much.
+    /// Writes without blocking and returns the byte count.
     fn write(&mut self, bytes: &[u8]) -> usize;
 
     /// Reads what is there.
@@ -73,7 +73,7 @@ pub(crate) trait Peer {
     fn reset(self);
 }
 
-/// The state that a peer's reading came to.
+/// The connection state after a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Reading {
     /// More may come.

@@ -1,4 +1,5 @@
-//! The simulated ring's world: run zero is perfect, the others bend time and shape by their seed.
+//! The simulated test environment. Run zero has no faults; the others vary timing and
+//! fragmentation.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -26,7 +27,7 @@ impl World for Simulated {
     fn new(run: u64) -> Self {
         let world = SimWorld::with(SimOptions {
             seed: run,
-            faults: if run == 0 { Faults::NONE } else { bent(run) },
+            faults: if run == 0 { Faults::NONE } else { timing_faults(run) },
             buffers: Self::BUFFERS,
             buffer_bytes: 4096,
             ..SimOptions::default()
@@ -43,11 +44,11 @@ impl World for Simulated {
         self.ring.listen(SocketAddr::from(([127, 0, 0, 1], 0))).unwrap()
     }
 
-    fn nobody(&mut self) -> SocketAddr {
+    fn closed_port(&mut self) -> SocketAddr {
         SocketAddr::new(self.ring.ip(), 9)
     }
 
-    fn silence(&mut self) -> SocketAddr {
+    fn black_hole(&mut self) -> SocketAddr {
         SocketAddr::from(([203, 0, 113, 1], 9))
     }
 
@@ -78,9 +79,8 @@ impl World for Simulated {
     }
 }
 
-/// Faults that change when and in which pieces things happen, and nothing else: what a test of a
-/// behaviour must not notice.
-fn bent(seed: u64) -> Faults {
+/// Faults that affect only timing and fragmentation, which no conformance test may depend on.
+fn timing_faults(seed: u64) -> Faults {
     Faults {
         rearm: 0,
         no_buffers: 0,

@@ -1,4 +1,4 @@
-//! A loop around a ring that keeps a log of what came out, and drops leases in time.
+//! A test harness that drives a ring and logs its completions.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use ring::{
 
 use super::{Peer, World};
 
-/// An outcome that came out of the ring, with the bytes of leases copied.
+/// A logged outcome, with received data copied out of its lease.
 #[derive(Debug)]
 pub(crate) enum Seen {
     Accepted(Socket),
@@ -24,7 +24,7 @@ pub(crate) enum Seen {
     File(FileOutcome),
 }
 
-pub(crate) struct Bench<W: World> {
+pub(crate) struct Harness<W: World> {
     pub(crate) world: W,
     pub(crate) log: Vec<(Token, Seen)>,
     /// All sockets that the ring has given out and that are open.
@@ -36,7 +36,7 @@ pub(crate) struct Bench<W: World> {
     tokens: u32,
 }
 
-impl<W: World> Bench<W> {
+impl<W: World> Harness<W> {
     pub(crate) fn new(run: u64) -> Self {
         let (log, sockets, held, done) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
         Self { world: W::new(run), log, sockets, held, holding: false, done, tokens: 0 }
@@ -63,13 +63,13 @@ impl<W: World> Bench<W> {
         let mut done = std::mem::take(&mut self.done);
         self.world.ring().turn(wait, &mut done).unwrap();
         for Completion { token, outcome } in done.drain(..) {
-            let seen = self.see(outcome);
+            let seen = self.record(outcome);
             self.log.push((token, seen));
         }
         self.done = done;
     }
 
-    fn see(&mut self, outcome: Outcome) -> Seen {
+    fn record(&mut self, outcome: Outcome) -> Seen {
         match outcome {
             Outcome::Accepted { socket, .. } => Seen::Accepted(self.own(socket)),
             Outcome::AcceptEnded { error } => Seen::AcceptEnded(error),
@@ -137,18 +137,18 @@ impl<W: World> Bench<W> {
 
     /// All bytes logged for a receive, in order; the log keeps them.
     pub(crate) fn bytes(&self, token: Token) -> Vec<u8> {
-        let pieces = self.log.iter().filter_map(|(of, seen)| match seen {
+        let chunks = self.log.iter().filter_map(|(of, seen)| match seen {
             Seen::Bytes(bytes) if *of == token => Some(bytes.as_slice()),
             _ => None,
         });
-        pieces.collect::<Vec<_>>().concat()
+        chunks.collect::<Vec<_>>().concat()
     }
 
-    /// Waits for the end of a receive; it must be the last that is heard of it.
+    /// Waits for a receive to end, and asserts that no completion follows.
     #[track_caller]
     pub(crate) fn end_of(&mut self, token: Token) -> EndReason {
-        let reason = self.until(|bench| {
-            bench.log.iter().find_map(|(of, seen)| match seen {
+        let reason = self.until(|harness| {
+            harness.log.iter().find_map(|(of, seen)| match seen {
                 Seen::Ended(reason) if *of == token => Some(*reason),
                 _ => None,
             })
@@ -173,7 +173,7 @@ impl<W: World> Bench<W> {
     /// Waits for the end of a send.
     #[track_caller]
     pub(crate) fn sent(&mut self, token: Token) -> (Batch, usize, Option<Errno>) {
-        self.until(|bench| bench.take_sent(token))
+        self.until(|harness| harness.take_sent(token))
     }
 
     pub(crate) fn take_sent(&mut self, token: Token) -> Option<(Batch, usize, Option<Errno>)> {
@@ -184,8 +184,8 @@ impl<W: World> Bench<W> {
         }
     }
 
-    /// Whether the socket has said that it has room.
-    pub(crate) fn take_room(&mut self, token: Token) -> Option<()> {
+    /// Takes a writability completion from the log.
+    pub(crate) fn take_writable(&mut self, token: Token) -> Option<()> {
         self.take(token, |seen| matches!(seen, Seen::Writable).then_some(()))
     }
 
@@ -198,13 +198,13 @@ impl<W: World> Bench<W> {
         mode: SendMode,
         peer: &mut W::Peer,
     ) -> Vec<u8> {
-        let (mut mode, mut heard) = (mode, Vec::new());
+        let (mut mode, mut output) = (mode, Vec::new());
         let total = batch.remaining();
         while batch.remaining() > 0 {
             let token = self.push(Op::Send { socket, batch, mode });
-            let (back, bytes, error) = self.until(|bench| {
-                peer.read(&mut heard);
-                bench.take_sent(token)
+            let (back, bytes, error) = self.until(|harness| {
+                peer.read(&mut output);
+                harness.take_sent(token)
             });
             assert_eq!(error, None);
             batch = back;
@@ -212,10 +212,10 @@ impl<W: World> Bench<W> {
             mode = if mode == SendMode::Try { SendMode::Wait } else { mode };
         }
         self.until(|_| {
-            peer.read(&mut heard);
-            (heard.len() >= total).then_some(())
+            peer.read(&mut output);
+            (output.len() >= total).then_some(())
         });
-        heard
+        output
     }
 
     /// Sends until the socket takes no more, and returns how much it took.
@@ -223,8 +223,8 @@ impl<W: World> Bench<W> {
     pub(crate) fn fill(&mut self, socket: Socket) -> usize {
         let mut total = 0;
         let mut refusals = 0;
-        // A refusal may be a whim, and acknowledgements under way may still make room: the socket is
-        // full when it refuses for a while.
+        // One empty write may be an injected fault, or acknowledgements may still free space, so
+        // require several in a row.
         while refusals < 8 {
             let batch = megabytes(16);
             let token = self.push(Op::Send { socket, batch, mode: SendMode::Try });
@@ -244,9 +244,9 @@ impl<W: World> Bench<W> {
         let accept = self.push(Op::Accept { listener });
         self.turn();
         let peer = self.world.dial(address);
-        let socket = self.until(|bench| bench.take_accepted(accept));
+        let socket = self.until(|harness| harness.take_accepted(accept));
         self.push_as(accept, Op::CancelReceive { socket: listener });
-        let ended = self.until(|bench| bench.take(accept, accept_end));
+        let ended = self.until(|harness| harness.take(accept, accept_end));
         assert_eq!(ended, None);
         self.push_close(listener);
         (peer, socket)
@@ -276,7 +276,7 @@ impl<W: World> Bench<W> {
     /// Waits until a receive has brought `count` bytes.
     #[track_caller]
     pub(crate) fn receive(&mut self, token: Token, count: usize) -> Vec<u8> {
-        self.until(|bench| Some(bench.bytes(token)).filter(|bytes| bytes.len() >= count))
+        self.until(|harness| Some(harness.bytes(token)).filter(|bytes| bytes.len() >= count))
     }
 
     /// Shuts a socket down and closes it after its receive has ended.
@@ -298,7 +298,7 @@ pub(crate) fn accept_end(seen: &Seen) -> Option<Option<Errno>> {
     }
 }
 
-/// Bytes in which every misplaced run shows.
+/// Pseudo-random bytes, so that any reordering is detected.
 pub(crate) fn pattern(count: usize) -> Vec<u8> {
     let mut state = 0x2545_f491_4f6c_dd1d_u64;
     (0..count)
@@ -315,7 +315,7 @@ pub(crate) fn own(bytes: &[u8]) -> Batch {
     Batch::new(vec![Segment::Own(bytes.to_vec())])
 }
 
-/// A batch of `count` MiB that takes up one.
+/// A batch of `count` MiB that shares one 1 MiB block.
 fn megabytes(count: usize) -> Batch {
     let block = std::sync::Arc::new(vec![0x5a; 1 << 20]);
     let segment = Segment::Shared { block, start: 0, end: 1 << 20 };

@@ -1,4 +1,4 @@
-//! The driver that turns the rings of a simulation, and lets time pass when all of them sleep.
+//! The simulation driver: runs the rings and advances time when all are asleep.
 
 use std::fmt;
 use std::io;
@@ -8,9 +8,9 @@ use super::world::{Event, World};
 use super::{RingId, SimWorld};
 use crate::Time;
 
-/// Something that turns a ring: a shard, or a test's own loop.
+/// An event loop: a shard, or a test's own loop.
 pub trait Node {
-    /// Runs one turn of the ring, and handles what it gave out.
+    /// Runs one turn and handles its completions.
     ///
     /// # Errors
     /// When its ring is broken.
@@ -23,11 +23,10 @@ impl<F: FnMut() -> io::Result<()>> Node for F {
     }
 }
 
-/// Nothing can happen any more: all rings sleep for ever and nothing is under way; or the steps that
-/// were allowed are used up.
+/// The simulation deadlocked or reached its step limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stuck {
-    /// The seed of the world, to try again.
+    /// The seed that reproduces the run.
     pub seed: u64,
     /// How many steps were made.
     pub steps: usize,
@@ -44,10 +43,10 @@ impl fmt::Display for Stuck {
 
 impl std::error::Error for Stuck {}
 
-/// Nodes and the world they live in.
+/// A set of nodes in a simulated world.
 ///
-/// A node is turned only when its ring has something for it or its wait is over, so that a missing
-/// doorbell or a wrong wait shows; faults may wake it besides.
+/// A node runs only when its ring has work or its wait expires, which exposes lost wakeups and
+/// wrong timeouts. Faults can add spurious wakeups.
 pub struct Simulation<N> {
     world: SimWorld,
     nodes: Vec<(RingId, N)>,
@@ -65,7 +64,7 @@ impl<N: Node> Simulation<N> {
         self.nodes.push((ring, node));
     }
 
-    /// Takes a node out: dropping it, ring and all, is a crash of its process.
+    /// Removes a node. Dropping it with its ring simulates a process crash.
     pub fn remove(&mut self, ring: RingId) -> Option<N> {
         let at = self.nodes.iter().position(|(id, _)| *id == ring)?;
         Some(self.nodes.remove(at).1)
@@ -87,16 +86,16 @@ impl<N: Node> Simulation<N> {
         &self.world
     }
 
-    /// Turns each node that has something to do, in random order, and lets time pass: a little, or
-    /// when no node has anything to do until something happens. False when nothing ever will.
+    /// Runs each runnable node in random order, then advances time by one step, or to the next
+    /// event if all are asleep. Returns `false` if no event is left.
     ///
-    /// The cost of a step follows what happens, not how much time passes: faults are drawn for what
-    /// happens as well, or many sleepers together would never sleep.
+    /// The cost depends on the number of events, not on simulated time. Faults are also drawn per
+    /// event, so that an idle cluster stays idle.
     ///
     /// # Errors
-    /// Those of the nodes.
+    /// If a node fails.
     pub fn step(&mut self) -> io::Result<bool> {
-        self.world.write().misfortune();
+        self.world.write().inject_partition();
         let mut order: Vec<_> = (0..self.nodes.len()).collect();
         self.world.write().order.shuffle(&mut order);
         for at in order {
@@ -109,10 +108,10 @@ impl<N: Node> Simulation<N> {
         Ok(self.world.write().pass_time(&rings))
     }
 
-    /// Steps until something is so.
+    /// Steps until `is_done` returns true.
     ///
     /// # Errors
-    /// [`Stuck`] when that is not so after `steps_max` steps, or never will be; those of the nodes.
+    /// [`Stuck`] on deadlock or after `steps_max` steps, or a node's error.
     pub fn run_until(
         &mut self,
         mut is_done: impl FnMut(&mut Self) -> bool,
@@ -132,7 +131,7 @@ impl<N: Node> Simulation<N> {
     /// Steps until this much time has passed.
     ///
     /// # Errors
-    /// [`Stuck`] when it has not passed after `steps_max` steps; those of the nodes.
+    /// [`Stuck`] after `steps_max` steps, or a node's error.
     pub fn run_for(&mut self, span: Duration, steps_max: usize) -> io::Result<usize> {
         let end = self.world.now() + span;
         self.world.write().schedule(end, Event::Due);
@@ -152,8 +151,8 @@ impl<N> fmt::Debug for Simulation<N> {
 }
 
 impl World {
-    /// A fault that belongs to no connection: two servers do not reach each other for a while.
-    fn misfortune(&mut self) {
+    /// Randomly partitions two servers for a limited time.
+    fn inject_partition(&mut self) {
         if self.servers.len() < 2 || !self.network.happens(self.options.faults.partition) {
             return;
         }
@@ -161,7 +160,7 @@ impl World {
         let other = self.network.below(self.servers.len());
         let (a, b) = (self.servers[one].ip, self.servers[other].ip);
         if a != b {
-            self.cut(a, b);
+            self.partition(a, b);
             let heals = self.now + self.random_span(self.options.faults.partition_max);
             self.schedule(heals, Event::Heal(a, b));
         }

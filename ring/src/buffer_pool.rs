@@ -1,4 +1,4 @@
-//! The memory that a kernel ring receives into: buffers of one size, leased out and taken back.
+//! Pools of fixed-size receive buffers.
 //!
 //! Invariant: a buffer is free, with the kernel, or leased; never two of these.
 
@@ -9,77 +9,77 @@ use std::ptr::NonNull;
 use crate::block::LeasePool;
 use crate::{BULK_RECEIVE_BYTES_MAX, RECEIVE_BYTES_MAX};
 
-/// Buffers of one size.
+/// The dimensions of a pool.
 #[derive(Clone, Copy)]
-pub(crate) struct Shape {
+pub(crate) struct PoolLayout {
     /// Bytes of one buffer.
     pub(crate) bytes: usize,
-    /// All buffers; a power of two, as io_uring asks. Their memory is touched only when used.
+    /// The number of buffers; a power of two, as io_uring requires. Pages are faulted in on use.
     pub(crate) count: u16,
 }
 
-/// For connections that send little at a time.
-pub(crate) const SMALL: Shape = Shape { bytes: RECEIVE_BYTES_MAX, count: 256 };
-/// For bulk.
-pub(crate) const LARGE: Shape = Shape { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
+/// For multishot receives.
+pub(crate) const SMALL: PoolLayout = PoolLayout { bytes: RECEIVE_BYTES_MAX, count: 256 };
+/// For one-shot bulk receives.
+pub(crate) const LARGE: PoolLayout = PoolLayout { bytes: BULK_RECEIVE_BYTES_MAX, count: 16 };
 
-/// This much lies between two buffers: their beginnings, which is all that small receives touch, lie in
-/// different sets of the processor's caches. Measured (routed, 1,000 and 20,000 a second): 3 % less CPU.
+/// Padding between buffers, so that their starts, which are all that small receives touch, map to
+/// different cache sets. Measured 3 % less CPU at 1,000 and 20,000 routed messages per second.
 const STAGGER: usize = 256;
 const PAGE: usize = 4096;
 
-/// The memory of the buffers and which are free; leases hold on to it.
-pub(crate) struct Memory {
+/// The buffers and their free list. Leases keep the pool alive.
+pub(crate) struct BufferPool {
     mapping: Mapping,
-    shape: Shape,
+    layout: PoolLayout,
     free: RefCell<Vec<u16>>,
 }
 
-impl Memory {
+impl BufferPool {
     /// Maps all buffers; all are free.
-    pub(crate) fn new(shape: Shape) -> io::Result<Self> {
-        let mapping = Mapping::new((shape.bytes + STAGGER) * usize::from(shape.count))?;
-        let free = RefCell::new((0..shape.count).rev().collect());
-        let memory = Self { mapping, shape, free };
-        if shape.bytes == SMALL.bytes {
-            memory.touch_first_pages();
+    pub(crate) fn new(layout: PoolLayout) -> io::Result<Self> {
+        let mapping = Mapping::new((layout.bytes + STAGGER) * usize::from(layout.count))?;
+        let free = RefCell::new((0..layout.count).rev().collect());
+        let memory = Self { mapping, layout, free };
+        if layout.bytes == SMALL.bytes {
+            memory.prefault();
         }
         Ok(memory)
     }
 
     /// Bytes of one buffer.
     pub(crate) const fn buffer_bytes(&self) -> usize {
-        self.shape.bytes
+        self.layout.bytes
     }
 
-    /// Takes a free buffer, the last that came back first.
+    /// Takes a free buffer, in LIFO order.
     pub(crate) fn take(&self) -> Option<u16> {
         self.free.borrow_mut().pop()
     }
 
     pub(crate) fn address(&self, id: u16) -> *mut u8 {
-        let offset = usize::from(id) * (self.shape.bytes + STAGGER);
+        let offset = usize::from(id) * (self.layout.bytes + STAGGER);
         // SAFETY: ids are below the count, so the offset stays inside the mapping.
         unsafe { self.mapping.start.as_ptr().add(offset) }
     }
 
-    /// Small receives touch only first pages: have them there before the first message.
-    fn touch_first_pages(&self) {
-        for id in 0..self.shape.count {
+    /// Prefaults the first page of each buffer, which is all that small receives use.
+    fn prefault(&self) {
+        for id in 0..self.layout.count {
             // SAFETY: inside the mapping; the buffer is not in use yet.
             unsafe { self.address(id).write_volatile(0) };
         }
     }
 }
 
-impl LeasePool for Memory {
+impl LeasePool for BufferPool {
     fn bytes(&self, id: u16, len: u32) -> &[u8] {
         // SAFETY: the kernel filled `len` bytes of buffer `id` before it completed the receive, and
-        // does not touch the buffer until it is published again, which only `give_back` allows.
+        // does not touch the buffer until it is published again, which only `release` allows.
         unsafe { std::slice::from_raw_parts(self.address(id), len as usize) }
     }
 
-    fn give_back(&self, id: u16) {
+    fn release(&self, id: u16) {
         self.free.borrow_mut().push(id);
     }
 }
