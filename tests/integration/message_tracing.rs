@@ -7,11 +7,11 @@ use support::client::{Client, await_interest};
 use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
-    each_step_is_told
-    a_probe_reaches_nobody
-    streams_tell_what_becomes_of_a_message
-    senders_choose_messages_by_traceparent
-    ways_lead_through_leaf_nodes_routes_and_gateways
+    each_stage_records_a_trace_event
+    trace_only_messages_are_not_delivered
+    streams_record_trace_events
+    traceparent_enables_tracing
+    traces_cross_leaf_nodes_routes_and_gateways
 }
 
 /// A server with these lines in its configuration, and their directory.
@@ -99,7 +99,7 @@ fn trace(from: &mut Client, heard_by: &mut Client, subject: &str, headers: &[&st
     way(&event)
 }
 
-fn each_step_is_told(kind: Kind) {
+fn each_stage_records_a_trace_event(kind: Kind) {
     let site = Site::start(kind, ACCOUNTS);
     let [mut a, mut few, mut listener] =
         [("pub", "a"), ("few", "few"), ("ears", "a")].map(|(name, user)| site.client(name, user));
@@ -171,7 +171,7 @@ fn each_step_is_told(kind: Kind) {
     assert_eq!(dest("shut"), "trace disabled");
 }
 
-fn a_probe_reaches_nobody(kind: Kind) {
+fn trace_only_messages_are_not_delivered(kind: Kind) {
     const PROBE: &[&str] = &["Nats-Trace-Only: true"];
     let site = Site::start(kind, ACCOUNTS);
     let [mut a, mut listener, mut subscriber] =
@@ -200,7 +200,7 @@ fn a_probe_reaches_nobody(kind: Kind) {
     assert!(importer.take_all().is_empty());
 }
 
-fn streams_tell_what_becomes_of_a_message(kind: Kind) {
+fn streams_record_trace_events(kind: Kind) {
     let site = Site::start(kind, ACCOUNTS);
     let [mut a, mut listener] = ["pub", "ears"].map(|name| site.client(name, "a"));
     listener.subscribe("to.me");
@@ -245,7 +245,7 @@ fn streams_tell_what_becomes_of_a_message(kind: Kind) {
     );
 }
 
-fn senders_choose_messages_by_traceparent(kind: Kind) {
+fn traceparent_enables_tracing(kind: Kind) {
     let site = Site::start(kind, ACCOUNTS);
     let [mut a, mut listener] = ["pub", "ears"].map(|name| site.client(name, "a"));
     listener.subscribe("chosen");
@@ -265,13 +265,13 @@ fn senders_choose_messages_by_traceparent(kind: Kind) {
 }
 
 /// A leaf node, the two members of its hub's cluster, and a cluster behind a gateway.
-fn ways_lead_through_leaf_nodes_routes_and_gateways(kind: Kind) {
+fn traces_cross_leaf_nodes_routes_and_gateways(kind: Kind) {
     for [inner, outer] in [[kind, Kind::NatsServer], [Kind::NatsServer, kind], [kind, kind]] {
-        check_ways_through_many(inner, outer);
+        check_multi_hop_traces(inner, outer);
     }
 }
 
-fn check_ways_through_many(inner: Kind, outer: Kind) {
+fn check_multi_hop_traces(inner: Kind, outer: Kind) {
     const ANY: &str = "listen: \"127.0.0.1:-1\"";
     const USERS: &str =
         "system_account: S\naccounts { S {}, U { users: [ {user: u, password: x} ] } }\n";

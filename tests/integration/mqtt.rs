@@ -14,23 +14,23 @@ use tempfile::TempDir;
 on_each_kind! {
     paho_clients_work
     topics_and_subjects_name_the_same_messages
-    clients_that_may_not_come_in_are_told_why
-    broken_packets_end_the_connection
-    messages_wait_for_a_client_that_is_away
+    rejected_clients_get_a_connack_return_code
+    malformed_packets_close_the_connection
+    messages_are_queued_for_an_offline_session
     messages_of_qos_2_arrive_once
-    those_who_subscribe_later_get_retained_messages
-    a_lost_client_leaves_its_will
+    late_subscribers_receive_retained_messages
+    will_is_published_on_connection_loss
     a_client_takes_its_session_over
-    permissions_hold_in_subjects
+    permissions_apply_to_converted_subjects
     acknowledged_messages_outlive_a_crash
-    a_subscription_has_as_many_open_messages_as_it_may
+    max_ack_pending_limits_in_flight_messages
     qos_2_can_be_switched_off
-    clients_come_by_tls_and_by_websocket
-    monitoring_tells_who_speaks_mqtt
-    a_silent_client_is_lost
+    clients_connect_over_tls_and_websocket
+    monitoring_identifies_mqtt_clients
+    keep_alive_timeout_closes_the_connection
     options_reach_the_consumers
-    clients_hear_no_more_when_streams_cannot_be_reached
-    clients_without_credentials_may_be_another_user_here
+    clients_get_no_responses_while_jetstream_is_unavailable
+    listener_has_its_own_no_auth_user
 }
 
 /// A broker whose streams are in its directory.
@@ -122,7 +122,7 @@ fn topics_and_subjects_name_the_same_messages(kind: Kind) {
     mqtt.expect_nothing();
 }
 
-fn clients_that_may_not_come_in_are_told_why(kind: Kind) {
+fn rejected_clients_get_a_connack_return_code(kind: Kind) {
     let users = "authorization { user: u, pass: p }";
     let server = Server::start(kind, users, "");
     let check = |options: Options<'_>, answer: &str| {
@@ -148,7 +148,7 @@ fn clients_that_may_not_come_in_are_told_why(kind: Kind) {
     later.expect("END");
 }
 
-fn broken_packets_end_the_connection(kind: Kind) {
+fn malformed_packets_close_the_connection(kind: Kind) {
     let server = Server::start(kind, "", "");
     for broken in [
         packet(0x30, &text("a/+")),
@@ -167,7 +167,7 @@ fn broken_packets_end_the_connection(kind: Kind) {
     silent.expect("END");
 }
 
-fn messages_wait_for_a_client_that_is_away(kind: Kind) {
+fn messages_are_queued_for_an_offline_session(kind: Kind) {
     let server = Server::start(kind, "ack_wait: \"1s\"", "");
     let (mut subscriber, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
     assert!(!was_there);
@@ -236,7 +236,7 @@ fn messages_of_qos_2_arrive_once(kind: Kind) {
     subscriber.expect("PUBLISH a less qos 1 id 2");
 }
 
-fn those_who_subscribe_later_get_retained_messages(kind: Kind) {
+fn late_subscribers_receive_retained_messages(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut publisher = server.connect("p");
     publisher.publish_with(3, "r/1", "old", 1);
@@ -267,7 +267,7 @@ fn those_who_subscribe_later_get_retained_messages(kind: Kind) {
     subscriber.expect("PUBLISH r/1 live qos 1 id 2");
 }
 
-fn a_lost_client_leaves_its_will(kind: Kind) {
+fn will_is_published_on_connection_loss(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut watcher = server.connect("w");
     watcher.subscribe("will/+", 1);
@@ -299,7 +299,7 @@ fn a_client_takes_its_session_over(kind: Kind) {
     assert_eq!(heard, ["PUBACK 1", "PUBLISH a still here qos 1 id 1"]);
 }
 
-fn permissions_hold_in_subjects(kind: Kind) {
+fn permissions_apply_to_converted_subjects(kind: Kind) {
     let users = "authorization { users: [ {user: a, password: p}, {user: u, password: p, permissions: { \
                  publish: \"out.>\", subscribe: { allow: [\"in.>\", \"ok\", \"ok.>\"], deny: \"in.secret\" } }} ] }";
     let server = Server::start(kind, "", &format!("max_sub_tokens: 3\n{users}"));
@@ -354,7 +354,7 @@ fn acknowledged_messages_outlive_a_crash(kind: Kind) {
     publisher.expect("PUBLISH kept third qos 1 id 1 retained");
 }
 
-fn a_subscription_has_as_many_open_messages_as_it_may(kind: Kind) {
+fn max_ack_pending_limits_in_flight_messages(kind: Kind) {
     let server = Server::start(kind, "max_ack_pending: 2", "");
     let mut client = server.connect("c");
     client.subscribe("a", 1);
@@ -385,7 +385,7 @@ fn qos_2_can_be_switched_off(kind: Kind) {
     other.expect("END");
 }
 
-fn clients_come_by_tls_and_by_websocket(kind: Kind) {
+fn clients_connect_over_tls_and_websocket(kind: Kind) {
     let authority = Authority::new();
     let websocket = "websocket { listen: \"127.0.0.1:-1\", no_tls: true }";
     let users = "authorization { users: [ {user: t, password: p, allowed_connection_types: [MQTT]}, \
@@ -421,7 +421,7 @@ fn clients_come_by_tls_and_by_websocket(kind: Kind) {
     }
 }
 
-fn monitoring_tells_who_speaks_mqtt(kind: Kind) {
+fn monitoring_identifies_mqtt_clients(kind: Kind) {
     let server = Server::start(kind, "max_ack_pending: 7, ack_wait: \"30s\"", "");
     let _client = server.connect("c");
     let _other = server.connect("d");
@@ -437,7 +437,7 @@ fn monitoring_tells_who_speaks_mqtt(kind: Kind) {
     assert_eq!(mqtt["ack_wait"], 30_000_000_000_u64);
 }
 
-fn a_silent_client_is_lost(kind: Kind) {
+fn keep_alive_timeout_closes_the_connection(kind: Kind) {
     let server = Server::start(kind, "", "");
     let mut client =
         Client::connect(&server.broker, &Options { keep_alive: 1, ..Options::new("c") });
@@ -460,7 +460,7 @@ fn options_reach_the_consumers(kind: Kind) {
     assert_eq!(config["inactive_threshold"], 3_600_000_000_000_u64);
 }
 
-fn clients_hear_no_more_when_streams_cannot_be_reached(kind: Kind) {
+fn clients_get_no_responses_while_jetstream_is_unavailable(kind: Kind) {
     let refused = |text: &str, why: &str| {
         let home = tempfile::tempdir().unwrap();
         std::fs::write(home.path().join("server.conf"), format!("server_name: M\n{text}")).unwrap();
@@ -484,7 +484,7 @@ fn clients_hear_no_more_when_streams_cannot_be_reached(kind: Kind) {
     refused(&format!("{mqtt} }}\n{jetstream}\n{system}"), why);
 }
 
-fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
+fn listener_has_its_own_no_auth_user(kind: Kind) {
     let users = "authorization { users: [ {user: a, password: p}, \
                  {user: guest, password: p, permissions: { subscribe: \"open\" }} ] }";
     let server = Server::start(kind, "no_auth_user: guest", users);
@@ -496,7 +496,7 @@ fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
 
 /// Streams that a session could have, damaged: they end their own connection at the most.
 #[test]
-fn whatever_clients_send_the_broker_serves_on() {
+fn broker_survives_malformed_input() {
     let server = Server::start(Kind::Ringmesh { shards: 2 }, "", "max_payload: 16K");
     let mut random = fastrand::Rng::with_seed(11);
     for number in 0..3_000 {
@@ -556,7 +556,7 @@ fn streams_are_those_of_nats_server() {
 
 /// Options that are missing end the start with their place and a remedy.
 #[test]
-fn options_that_are_missing_are_refused_with_their_place() {
+fn unsupported_options_are_rejected_with_their_location() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("server.conf");
     std::fs::write(&path, "jetstream: true\nmqtt { port: 1883\n js_domain: x }\n").unwrap();

@@ -14,20 +14,20 @@ use support::tls::{Authority, TlsStream, secure};
 use support::{Broker, Kind, TIMEOUT, http, on_each_kind};
 
 on_each_kind! {
-    info_comes_in_clear_and_all_else_under_tls
+    only_the_first_info_is_plaintext
     a_plain_client_gets_nothing_where_tls_is_required
-    a_client_that_stays_silent_is_sent_away
-    tls_may_be_a_choice
-    clients_may_speak_first
-    a_client_that_waits_for_info_gets_it_after_a_moment
-    so_many_handshakes_a_second_and_no_more
-    clients_show_certificates_where_they_must
-    a_certificate_says_who_a_client_is
-    only_pinned_keys_get_in
-    a_reload_brings_new_certificates
-    monitoring_tells_of_tls
-    monitoring_goes_through_tls
-    flags_do_what_the_file_does
+    tls_handshake_times_out
+    tls_can_be_optional
+    handshake_first_starts_tls_before_info
+    handshake_first_falls_back_to_info
+    tls_handshakes_are_rate_limited
+    verify_requires_client_certificates
+    certificate_is_mapped_to_a_user
+    only_pinned_certificates_are_accepted
+    reload_rotates_certificates
+    monitoring_reports_tls_details
+    monitoring_is_served_over_https
+    tls_flags_match_the_config_options
 }
 
 /// Writes a configuration with the server's certificate, these lines in its block and those behind it.
@@ -77,7 +77,7 @@ fn enter(broker: &Broker, config: &Arc<ClientConfig>, say: &str) -> std::io::Res
     if answer == "PONG\r\n" { Ok(stream) } else { Err(std::io::Error::other(answer)) }
 }
 
-fn info_comes_in_clear_and_all_else_under_tls(kind: Kind) {
+fn only_the_first_info_is_plaintext(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "", "");
     broker.await_log("TLS required for client connections");
@@ -120,7 +120,7 @@ fn rest(mut stream: impl Read) -> String {
     String::from_utf8_lossy(&text).into_owned()
 }
 
-fn a_client_that_stays_silent_is_sent_away(kind: Kind) {
+fn tls_handshake_times_out(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "timeout: 0.3", "debug: true");
     let mut stream = connect(&broker);
@@ -129,7 +129,7 @@ fn a_client_that_stays_silent_is_sent_away(kind: Kind) {
     broker.await_log("i/o timeout");
 }
 
-fn tls_may_be_a_choice(kind: Kind) {
+fn tls_can_be_optional(kind: Kind) {
     let authority = Authority::new();
     for first in ["", "handshake_first: \"50ms\""] {
         let broker = start(&authority, kind, first, "allow_non_tls: true");
@@ -143,7 +143,7 @@ fn tls_may_be_a_choice(kind: Kind) {
     }
 }
 
-fn clients_may_speak_first(kind: Kind) {
+fn handshake_first_starts_tls_before_info(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "handshake_first: true, timeout: 0.5", "");
     broker.await_log(
@@ -156,7 +156,7 @@ fn clients_may_speak_first(kind: Kind) {
     assert_eq!(rest(connect(&broker)), "", "nothing comes in clear");
 }
 
-fn a_client_that_waits_for_info_gets_it_after_a_moment(kind: Kind) {
+fn handshake_first_falls_back_to_info(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "handshake_first: auto", "");
     enter(&broker, &authority.client(None), "").unwrap();
@@ -165,7 +165,7 @@ fn a_client_that_waits_for_info_gets_it_after_a_moment(kind: Kind) {
     assert!(line(&mut stream).unwrap().starts_with("INFO "));
 }
 
-fn so_many_handshakes_a_second_and_no_more(kind: Kind) {
+fn tls_handshakes_are_rate_limited(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "connection_rate_limit: 3", "");
     let streams: Vec<_> = (0..7).map(|_| connect(&broker)).collect();
@@ -179,7 +179,7 @@ fn so_many_handshakes_a_second_and_no_more(kind: Kind) {
     broker.await_log("Rejected 4 connections due to TLS rate limiting");
 }
 
-fn clients_show_certificates_where_they_must(kind: Kind) {
+fn verify_requires_client_certificates(kind: Kind) {
     let authority = Authority::new();
     authority.sign("ann", Vec::new());
     let broker = start(&authority, kind, "verify: true", "");
@@ -195,7 +195,7 @@ fn clients_show_certificates_where_they_must(kind: Kind) {
     assert!(enter(&broker, &authority.client(Some("bob")), "").is_err());
 }
 
-fn a_certificate_says_who_a_client_is(kind: Kind) {
+fn certificate_is_mapped_to_a_user(kind: Kind) {
     let authority = Authority::new();
     authority.sign("cn1", vec![SanType::Rfc822Name("ann@x.test".try_into().unwrap())]);
     authority.sign("bob", Vec::new());
@@ -215,7 +215,7 @@ fn a_certificate_says_who_a_client_is(kind: Kind) {
     assert!(enter(&broker, &authority.client(Some("eve")), "").is_err());
 }
 
-fn only_pinned_keys_get_in(kind: Kind) {
+fn only_pinned_certificates_are_accepted(kind: Kind) {
     let authority = Authority::new();
     let pin = |certificate: CertificateDer<'_>| {
         use sha2::Digest as _;
@@ -238,7 +238,7 @@ fn only_pinned_keys_get_in(kind: Kind) {
     enter(&broker, &authority.client(Some("bob")), "").unwrap();
 }
 
-fn a_reload_brings_new_certificates(kind: Kind) {
+fn reload_rotates_certificates(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "", "");
     let shown = |stream: &TlsStream| stream.conn.peer_certificates().unwrap()[0].clone();
@@ -260,7 +260,7 @@ fn a_reload_brings_new_certificates(kind: Kind) {
     enter(&broker, &authority.client(None), "").unwrap();
 }
 
-fn monitoring_tells_of_tls(kind: Kind) {
+fn monitoring_reports_tls_details(kind: Kind) {
     let authority = Authority::new();
     authority.sign("ann", Vec::new());
     let broker = start(&authority, kind, "verify: true, timeout: 3", "http: \"127.0.0.1:-1\"");
@@ -297,7 +297,7 @@ fn the_server_sleeps_between_the_messages_of_encrypted_clients() {
     assert!(text.contains("ringmesh_spins_total{shard=\"0\"} 0\n"), "{text}");
 }
 
-fn monitoring_goes_through_tls(kind: Kind) {
+fn monitoring_is_served_over_https(kind: Kind) {
     let authority = Authority::new();
     let broker = start(&authority, kind, "verify: true", "https: \"127.0.0.1:-1\"");
     let dial = || {
@@ -325,7 +325,7 @@ fn monitoring_goes_through_tls(kind: Kind) {
     assert!(!String::from_utf8_lossy(&plain).contains("server_id"));
 }
 
-fn flags_do_what_the_file_does(kind: Kind) {
+fn tls_flags_match_the_config_options(kind: Kind) {
     let authority = Authority::new();
     authority.sign("ann", Vec::new());
     let [cert, key, ca] = ["server.pem", "server.key", "ca.pem"]

@@ -9,18 +9,18 @@ use support::websocket::{WebSocket, deflated, frame, upgrade};
 use support::{Broker, Kind, on_each_kind};
 
 on_each_kind! {
-    a_client_talks_in_frames
-    compressed_clients_get_compressed_answers
-    messages_that_compress_well_may_come_all_at_once
-    a_request_that_is_no_handshake_may_be_followed_by_one
+    protocol_works_over_websocket_frames
+    compression_applies_to_responses
+    highly_compressed_burst_is_accepted
+    upgrade_may_follow_a_rejected_http_request
     cookies_log_in
-    a_last_frame_says_why
-    monitoring_tells_who_came_by_websocket
-    websockets_go_through_tls
-    clients_may_have_credentials_of_their_own
-    clients_without_credentials_may_be_another_user_here
-    pings_come_as_often_as_the_block_says
-    clients_are_told_where_else_they_can_connect
+    close_frame_carries_the_reason
+    monitoring_identifies_websocket_clients
+    websocket_works_over_tls
+    listener_has_its_own_credentials
+    listener_has_its_own_no_auth_user
+    listener_has_its_own_ping_interval
+    clients_receive_websocket_connect_urls
     the_log_names_the_client_behind_a_proxy
 }
 
@@ -39,7 +39,7 @@ fn connect(broker: &Broker, lines: &str) -> Client {
     WebSocket::connect(broker.dial(Listener::WebSocket), lines)
 }
 
-fn a_client_talks_in_frames(kind: Kind) {
+fn protocol_works_over_websocket_frames(kind: Kind) {
     let (broker, _home) = start(kind, "", "");
     let mut client = connect(&broker, "");
     let info = client.await_text("\r\n");
@@ -64,7 +64,7 @@ fn a_client_talks_in_frames(kind: Kind) {
     assert_eq!(client.end, Some((1000, "bye".to_owned())));
 }
 
-fn compressed_clients_get_compressed_answers(kind: Kind) {
+fn compression_applies_to_responses(kind: Kind) {
     let (broker, _home) = start(kind, "compression: true", "");
     let mut client = connect(
         &broker,
@@ -79,7 +79,7 @@ fn compressed_clients_get_compressed_answers(kind: Kind) {
     client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
 }
 
-fn messages_that_compress_well_may_come_all_at_once(kind: Kind) {
+fn highly_compressed_burst_is_accepted(kind: Kind) {
     let (broker, _home) = start(kind, "compression: true", "");
     let mut client = connect(&broker, "Sec-WebSocket-Extensions: permessage-deflate\r\n");
     client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPING\r\n");
@@ -92,7 +92,7 @@ fn messages_that_compress_well_may_come_all_at_once(kind: Kind) {
     }
 }
 
-fn a_request_that_is_no_handshake_may_be_followed_by_one(kind: Kind) {
+fn upgrade_may_follow_a_rejected_http_request(kind: Kind) {
     let (broker, _home) = start(kind, "allowed_origins: [\"http://a.test\"]", "");
     let mut stream = broker.dial(Listener::WebSocket);
     for (method, lines, answer) in [
@@ -118,7 +118,7 @@ fn cookies_log_in(kind: Kind) {
     assert!(!broker.log().contains("secret"));
 }
 
-fn a_last_frame_says_why(kind: Kind) {
+fn close_frame_carries_the_reason(kind: Kind) {
     let (broker, _home) = start(kind, "", USERS);
     let mut client = connect(&broker, "");
     client.send_frame(0x82, b"CONNECT {\"user\":\"bob\"}\r\nPING\r\n");
@@ -127,7 +127,7 @@ fn a_last_frame_says_why(kind: Kind) {
     assert_eq!(client.end, Some((1008, "Authentication Failure".to_owned())));
 }
 
-fn monitoring_tells_who_came_by_websocket(kind: Kind) {
+fn monitoring_identifies_websocket_clients(kind: Kind) {
     let (broker, _home) = start(kind, "compression: true", "http: \"127.0.0.1:-1\"");
     let mut client = connect(&broker, "");
     client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
@@ -139,7 +139,7 @@ fn monitoring_tells_who_came_by_websocket(kind: Kind) {
     assert_eq!(websocket["host"], "127.0.0.1");
 }
 
-fn websockets_go_through_tls(kind: Kind) {
+fn websocket_works_over_tls(kind: Kind) {
     let authority = Authority::new();
     authority.sign("ann", Vec::new());
     let path = authority.path("server.conf");
@@ -190,7 +190,7 @@ fn log_in(stream: &mut (impl Read + Write), fields: &str) -> String {
 
 const REFUSED: &str = "-ERR 'Authorization Violation'";
 
-fn clients_may_have_credentials_of_their_own(kind: Kind) {
+fn listener_has_its_own_credentials(kind: Kind) {
     for (own, servers, by_websocket, by_tcp) in [
         ("token: t", "", ",\"auth_token\":\"t\"", ""),
         (
@@ -214,7 +214,7 @@ fn clients_may_have_credentials_of_their_own(kind: Kind) {
     }
 }
 
-fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
+fn listener_has_its_own_no_auth_user(kind: Kind) {
     let users = "authorization { users: [ { user: page, password: p, permissions: { publish: a } }, \
                  { user: ann, password: p } ] }";
     let (broker, _home) = start(kind, "no_auth_user: page", users);
@@ -226,7 +226,7 @@ fn clients_without_credentials_may_be_another_user_here(kind: Kind) {
     assert_eq!(log_in(&mut tcp, ""), REFUSED, "it holds for WebSockets only");
 }
 
-fn pings_come_as_often_as_the_block_says(kind: Kind) {
+fn listener_has_its_own_ping_interval(kind: Kind) {
     let (broker, _home) = start(kind, "ping_interval: \"100ms\"", "");
     let mut client = connect(&broker, "");
     client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\n");
@@ -236,7 +236,7 @@ fn pings_come_as_often_as_the_block_says(kind: Kind) {
     }
 }
 
-fn clients_are_told_where_else_they_can_connect(kind: Kind) {
+fn clients_receive_websocket_connect_urls(kind: Kind) {
     let cluster = |routes: &str| {
         format!("cluster {{ name: c, listen: \"127.0.0.1:-1\", routes: [{routes}] }}")
     };

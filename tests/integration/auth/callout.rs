@@ -346,7 +346,7 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
 const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
 
 #[test]
-fn every_answer_has_the_outcome_that_it_has_at_the_real_server() {
+fn callout_responses_are_handled_like_nats_server() {
     for (keys, more) in
         [(Keys::PLAIN, ""), (Keys::SEALED, ""), (Keys::PLAIN, "allowed_accounts: [AUTH]")]
     {
@@ -367,12 +367,12 @@ fn every_answer_has_the_outcome_that_it_has_at_the_real_server() {
 }
 
 on_each_kind! {
-    a_service_decides_about_leaf_nodes_too
-    a_service_that_is_silent_delays_nobody_else
-    a_client_has_to_go_when_its_jwt_ends
+    callout_authenticates_leaf_nodes
+    unresponsive_callout_service_does_not_delay_other_clients
+    client_is_disconnected_when_its_jwt_expires
 }
 
-fn a_service_that_is_silent_delays_nobody_else(kind: Kind) {
+fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
     let server = Broker::with_config(kind, &Keys::PLAIN.config(60, ""));
     let _service = Service::start(&server, &Keys::PLAIN);
     let connect = |user| format!("CONNECT {{\"verbose\":false{}}}\nPING", login(user, "x"));
@@ -396,7 +396,7 @@ fn a_service_that_is_silent_delays_nobody_else(kind: Kind) {
     assert_eq!(shown, [Some("APP"), Some("dyn"), Some("APP"), Some("APP")], "{connz}");
 }
 
-fn a_service_decides_about_leaf_nodes_too(kind: Kind) {
+fn callout_authenticates_leaf_nodes(kind: Kind) {
     let leafnodes = "leafnodes { listen: \"127.0.0.1:-1\" }\n";
     let server = Broker::with_config(kind, &(Keys::PLAIN.config(60, "") + leafnodes));
     let service = Service::start(&server, &Keys::PLAIN);
@@ -411,7 +411,7 @@ fn a_service_decides_about_leaf_nodes_too(kind: Kind) {
     assert_eq!(decode(&requests[0])["nats"]["client_info"]["kind"], "Leafnode");
 }
 
-fn a_client_has_to_go_when_its_jwt_ends(kind: Kind) {
+fn client_is_disconnected_when_its_jwt_expires(kind: Kind) {
     let server = Broker::with_config(kind, &Keys::SEALED.config(60, ""));
     let _service = Service::start(&server, &Keys::SEALED);
     let mut client = server.bare_client(&login("short", "x")[1..]);
@@ -420,7 +420,7 @@ fn a_client_has_to_go_when_its_jwt_ends(kind: Kind) {
 }
 
 #[test]
-fn a_reload_keeps_clients_as_long_as_there_is_their_account() {
+fn reload_keeps_clients_while_their_account_exists() {
     let keys = Keys::PLAIN;
     let config = keys.config(60, "");
     let server = Broker::with_config(Kind::Ringmesh { shards: 2 }, &config);
@@ -437,7 +437,7 @@ fn a_reload_keeps_clients_as_long_as_there_is_their_account() {
 }
 
 #[test]
-fn the_log_shows_nothing_that_clients_have_shown() {
+fn client_credentials_are_not_logged() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.conf");
     std::fs::write(&path, Keys::PLAIN.config(60, "")).unwrap();
@@ -456,7 +456,7 @@ fn the_log_shows_nothing_that_clients_have_shown() {
 }
 
 #[test]
-fn so_many_clients_wait_for_the_service_and_no_more() {
+fn pending_callouts_are_bounded() {
     const MOST: usize = 1024;
     let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAIN.config(60, ""));
     let service = Service::start(&server, &Keys::PLAIN);
@@ -476,7 +476,7 @@ fn so_many_clients_wait_for_the_service_and_no_more() {
 
 /// The service runs at one server of a cluster, and decides about clients of the other.
 #[test]
-fn a_service_hears_of_clients_of_other_servers() {
+fn callout_requests_cross_routes() {
     let ours = Kind::Ringmesh { shards: 2 };
     for (one, other) in [(ours, ours), (ours, Kind::NatsServer), (Kind::NatsServer, ours)] {
         let config = |routes: &str| {

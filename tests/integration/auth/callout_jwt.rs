@@ -146,7 +146,7 @@ fn scenes(kind: Kind, world: &World) -> (Vec<String>, Vec<Value>) {
 }
 
 #[test]
-fn every_answer_about_a_user_with_a_jwt_has_the_outcome_that_it_has_at_the_real_server() {
+fn operator_mode_callout_responses_are_handled_like_nats_server() {
     for sealing in [None, Some([7; 32])] {
         let world = World::new(sealing);
         let (real, real_requests) = scenes(Kind::NatsServer, &world);

@@ -6,8 +6,8 @@ use support::Broker;
 use support::{Kind, on_each_kind};
 
 on_each_kind! {
-    no_subscription_gets_round_a_denied_subject
-    a_request_that_all_listeners_may_not_have_is_answered_at_once
+    no_subscription_bypasses_a_deny_rule
+    request_denied_to_all_subscribers_gets_no_responders
 }
 
 /// Servers with other users and other subscriptions.
@@ -59,7 +59,7 @@ struct Subscription {
     queue: Option<&'static str>,
 }
 
-fn no_subscription_gets_round_a_denied_subject(kind: Kind) {
+fn no_subscription_bypasses_a_deny_rule(kind: Kind) {
     for seed in 0..ROUNDS {
         let mut random = fastrand::Rng::with_seed(seed);
         let denied: Vec<Vec<String>> = (0..USERS)
@@ -139,7 +139,7 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
 }
 
 /// Its listeners are spread over all shards, and there is none for this subject.
-fn a_request_that_all_listeners_may_not_have_is_answered_at_once(kind: Kind) {
+fn request_denied_to_all_subscribers_gets_no_responders(kind: Kind) {
     let users = "authorization { users: [ {user: a, password: p, permissions: {subscribe: {deny: x.secret}}}, \
                  {user: c, password: p} ] }\n";
     let server = Broker::with_config(kind, users);

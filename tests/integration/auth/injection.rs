@@ -4,7 +4,7 @@ use support::Broker;
 use support::Listener;
 use support::{Kind, on_each_kind};
 
-on_each_kind! { a_name_with_line_ends_begins_no_line }
+on_each_kind! { crlf_in_a_name_cannot_inject_protocol_lines }
 
 /// Lines that a server and a client would take, as JSON has them.
 const LINES: &str = r"\r\nRMSG $G evil 4\r\npwnd\r\nMSG evil 1 4\r\npwnd\r\nPUB evil 4\r\npwnd\r\nSUB evil 9\r\n[1] evil";
@@ -28,7 +28,7 @@ fn subjects(mut heard: &str) -> Vec<String> {
     subjects
 }
 
-fn a_name_with_line_ends_begins_no_line(kind: Kind) {
+fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     let home = tempfile::tempdir().unwrap();
     // nats-server would wait for more JetStream members.
     let stores = format!("jetstream {{ domain: one, store_dir: {:?} }}", home.path());

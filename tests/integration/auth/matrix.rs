@@ -284,7 +284,7 @@ fn ask_all(
 }
 
 #[test]
-fn every_first_message_is_answered_as_by_the_real_server() {
+fn authentication_outcomes_match_nats_server() {
     let (mut cells, mut wrong) = (0, Vec::new());
     let trust = Arc::new(Trust::new());
     for case in cases() {

@@ -5,7 +5,7 @@ use nkeys::{KeyPair, KeyPairType};
 use support::{Broker, Kind, on_each_kind};
 use support::{Client, Listener};
 
-on_each_kind! { a_reload_keeps_a_key_as_long_as_it_may_log_in }
+on_each_kind! { reload_keeps_an_nkey_client_while_it_is_authorized }
 
 fn login(broker: &Broker, key: &KeyPair) -> Client {
     let mut client = broker.connect(Listener::Client);
@@ -20,7 +20,7 @@ fn login(broker: &Broker, key: &KeyPair) -> Client {
     client
 }
 
-fn a_reload_keeps_a_key_as_long_as_it_may_log_in(kind: Kind) {
+fn reload_keeps_an_nkey_client_while_it_is_authorized(kind: Kind) {
     let [one, other] =
         [1, 2].map(|number| KeyPair::new_from_raw(KeyPairType::User, [number; 32]).unwrap());
     let (name, other_name) = (one.public_key(), other.public_key());

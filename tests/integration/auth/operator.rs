@@ -12,15 +12,15 @@ use support::{Broker, Kind, on_each_kind};
 use support::{Client, Listener};
 
 on_each_kind! {
-    a_user_may_do_what_its_jwt_says
+    jwt_permissions_are_enforced
     a_role_without_limits_has_none
     a_name_with_a_space_allows_nothing
-    a_reload_takes_users_back
-    users_are_told_when_their_account_is_gone
-    a_jwt_ends_in_time
-    an_account_holds_so_many_connections
-    accounts_share_what_their_jwts_say
-    a_page_may_have_its_jwt_in_a_cookie
+    reload_revokes_users
+    users_get_an_error_when_their_account_is_removed
+    jwt_expiry_is_enforced
+    account_connection_limit_is_enforced
+    jwt_imports_and_exports_take_effect
+    websocket_jwt_is_accepted_from_a_cookie
     accounts_are_pushed_to_a_running_server
     servers_of_a_cluster_have_the_same_accounts
     accounts_are_deleted_where_that_is_allowed
@@ -144,7 +144,7 @@ fn answers(kind: Kind, tree: &Operator, config: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_jwt_is_answered_as_by_the_real_server() {
+fn jwt_validation_matches_nats_server() {
     let tree = Operator::new();
     let config = tree.config(&[(&tree.account, tree.usual_account(&json!({})))]);
     let real = answers(Kind::NatsServer, &tree, &config);
@@ -155,7 +155,7 @@ fn every_jwt_is_answered_as_by_the_real_server() {
     assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), real.len(), wrong.join("\n"));
 }
 
-fn a_user_may_do_what_its_jwt_says(kind: Kind) {
+fn jwt_permissions_are_enforced(kind: Kind) {
     let tree = Operator::new();
     let config = tree.config(&[(&tree.account, tree.usual_account(&json!({})))]);
     let server = Broker::with_config(kind, &config);
@@ -210,7 +210,7 @@ fn a_name_with_a_space_allows_nothing(kind: Kind) {
     assert!(refused.starts_with("-ERR 'Permissions Violation for Subscription"), "{refused}");
 }
 
-fn a_reload_takes_users_back(kind: Kind) {
+fn reload_revokes_users(kind: Kind) {
     let tree = Operator::new();
     let config = |claims: &Value| tree.config(&[(&tree.account, tree.usual_account(claims))]);
     let server = Broker::with_config(kind, &config(&json!({})));
@@ -229,7 +229,7 @@ fn a_reload_takes_users_back(kind: Kind) {
 }
 
 /// nats-server says the same within a second of the log-in. Later it leaves the client without any answer.
-fn users_are_told_when_their_account_is_gone(kind: Kind) {
+fn users_get_an_error_when_their_account_is_removed(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
     }
@@ -243,7 +243,7 @@ fn users_are_told_when_their_account_is_gone(kind: Kind) {
     assert_eq!(client.read_until_closed(), "-ERR 'Authorization Violation'\r\n<closed>");
 }
 
-fn a_jwt_ends_in_time(kind: Kind) {
+fn jwt_expiry_is_enforced(kind: Kind) {
     let tree = Operator::new();
     let other = key(KeyPairType::Account, 7);
     let short = tree.account_until(&other, "Short", now() + 4, &json!({}));
@@ -259,7 +259,7 @@ fn a_jwt_ends_in_time(kind: Kind) {
     assert_eq!(end(&mut member), "-ERR 'Account Authentication Expired'\r\n<closed>");
 }
 
-fn an_account_holds_so_many_connections(kind: Kind) {
+fn account_connection_limit_is_enforced(kind: Kind) {
     let tree = Operator::new();
     let limits = json!({"limits": {"conn": 2}});
     let config = tree.config(&[(&tree.account, tree.usual_account(&limits))]);
@@ -276,7 +276,7 @@ fn an_account_holds_so_many_connections(kind: Kind) {
     support::poll(|| third().is_empty().then_some(()));
 }
 
-fn accounts_share_what_their_jwts_say(kind: Kind) {
+fn jwt_imports_and_exports_take_effect(kind: Kind) {
     let tree = Operator::new();
     let other = key(KeyPairType::Account, 7);
     let exports = json!({"exports": [
@@ -318,7 +318,7 @@ fn accounts_share_what_their_jwts_say(kind: Kind) {
     service.read_until("hi\r\n");
 }
 
-fn a_page_may_have_its_jwt_in_a_cookie(kind: Kind) {
+fn websocket_jwt_is_accepted_from_a_cookie(kind: Kind) {
     let tree = Operator::new();
     let config = tree.config(&[(&tree.account, tree.usual_account(&json!({})))])
         + "websocket { listen: \"127.0.0.1:-1\", no_tls: true, jwt_cookie: j }\n";

@@ -4,9 +4,9 @@ use support::Broker;
 use support::{Kind, on_each_kind};
 
 on_each_kind! {
-    a_reload_ends_what_is_no_longer_permitted
-    a_user_is_told_its_permissions
-    what_was_refused_stands_in_the_log
+    reload_removes_subscriptions_that_are_no_longer_permitted
+    user_info_reports_permissions
+    permission_violations_are_logged
 }
 
 fn users(a: &str, b: &str) -> String {
@@ -15,7 +15,7 @@ fn users(a: &str, b: &str) -> String {
     format!("authorization {{ users: [ {} ] }}\n", users.join(", "))
 }
 
-fn a_reload_ends_what_is_no_longer_permitted(kind: Kind) {
+fn reload_removes_subscriptions_that_are_no_longer_permitted(kind: Kind) {
     let server = Broker::with_config(kind, &users("{}", "{}"));
     let login = |name: &str| server.bare_client(&format!("\"user\":\"{name}\",\"pass\":\"p\""));
     let [mut a, mut b, mut c] = ["a", "b", "c"].map(login);
@@ -62,7 +62,7 @@ fn a_reload_ends_what_is_no_longer_permitted(kind: Kind) {
     assert_eq!(b.ping(), "MSG bar.x 3 1\r\nm\r\n".repeat(3));
 }
 
-fn a_user_is_told_its_permissions(kind: Kind) {
+fn user_info_reports_permissions(kind: Kind) {
     let lists = "{publish {allow: [\"$SYS.REQ.USER.INFO\", \"a.>\"], deny: a.b}, \
                  subscribe: [\"_INBOX.>\", \"q v\"], allow_responses: true}";
     let asking = "{publish: \"$SYS.>\", allow_responses: {max: -1, expires: \"3s\"}}";
@@ -95,7 +95,7 @@ fn a_user_is_told_its_permissions(kind: Kind) {
     }
 }
 
-fn what_was_refused_stands_in_the_log(kind: Kind) {
+fn permission_violations_are_logged(kind: Kind) {
     let server = Broker::with_config(kind, &users("{publish: x, subscribe: x}", "{}"));
     let mut client = server.bare_client("\"user\":\"a\",\"pass\":\"p\"");
     client.exchange("PUB secret 0\n\nSUB foo 1\nSUB foo q 2");

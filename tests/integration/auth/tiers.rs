@@ -63,7 +63,7 @@ fn ask(client: &mut Client, call: &str, body: &str) -> Value {
 }
 
 #[test]
-fn limits_by_copies_hold_as_at_the_real_server() {
+fn tiered_limits_match_nats_server() {
     let (real, ours) = (answers(Kind::NatsServer), answers(Kind::Ringmesh { shards: 1 }));
     for ((request, real), ours) in REQUESTS.iter().zip(real).zip(ours) {
         assert_eq!(ours, real, "{request:?}");

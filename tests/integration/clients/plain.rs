@@ -9,13 +9,13 @@ use std::process::{Child, Command, Output, Stdio};
 
 use support::{Broker, Kind, nats_cli, on_each_kind, run_nats_py};
 
-on_each_kind! { nats_py_works the_nats_command_works }
+on_each_kind! { nats_py_works nats_cli_works }
 
 fn nats_py_works(kind: Kind) {
     run_nats_py(kind, &["test_messages", "test_trouble"], &[]);
 }
 
-fn the_nats_command_works(kind: Kind) {
+fn nats_cli_works(kind: Kind) {
     let Some(program) = nats_cli() else {
         support::skipped(&format!("the nats command with {kind}: Go is not installed"));
         return;

@@ -15,17 +15,17 @@ async fn async_nats_works(kind: Kind) {
     let broker = Broker::start(kind, &[] as &[&str]);
     messages_arrive_in_order(&broker).await;
     requests_are_answered(&broker).await;
-    a_request_that_nobody_hears_fails_at_once(&broker).await;
+    no_responders_is_reported(&broker).await;
     a_queue_group_delivers_each_message_to_one_member(&broker).await;
     headers_arrive(&broker).await;
-    large_messages_arrive_whole(&broker).await;
+    large_messages_arrive_intact(&broker).await;
     many_subscriptions_live_on_one_connection(&broker).await;
-    a_subscription_ends_after_its_maximum(&broker).await;
+    auto_unsubscribe_stops_at_the_maximum(&broker).await;
     draining_loses_nothing(&broker).await;
-    the_server_tells_its_limits(&broker).await;
-    clients_come_back_after_a_restart(kind).await;
-    credentials_open_and_close_the_door(kind).await;
-    a_lame_duck_tells_its_clients(kind).await;
+    info_reports_server_limits(&broker).await;
+    clients_reconnect_after_a_restart(kind).await;
+    only_valid_credentials_are_accepted(kind).await;
+    lame_duck_notifies_clients(kind).await;
 }
 
 async fn messages_arrive_in_order(broker: &Broker) {
@@ -56,7 +56,7 @@ async fn requests_are_answered(broker: &Broker) {
     answering.abort();
 }
 
-async fn a_request_that_nobody_hears_fails_at_once(broker: &Broker) {
+async fn no_responders_is_reported(broker: &Broker) {
     let client = connect(broker).await;
     let error = within(client.request("nobody", "?".into())).await.unwrap_err();
     assert_eq!(error.kind(), RequestErrorKind::NoResponders);
@@ -104,7 +104,7 @@ async fn headers_arrive(broker: &Broker) {
     assert_eq!(message.payload, "body");
 }
 
-async fn large_messages_arrive_whole(broker: &Broker) {
+async fn large_messages_arrive_intact(broker: &Broker) {
     const SIZE: usize = 1024 * 1024;
     let (publisher, subscriber) = (connect(broker).await, connect(broker).await);
     let mut subscription = subscriber.subscribe("large").await.unwrap();
@@ -133,7 +133,7 @@ async fn many_subscriptions_live_on_one_connection(broker: &Broker) {
     }
 }
 
-async fn a_subscription_ends_after_its_maximum(broker: &Broker) {
+async fn auto_unsubscribe_stops_at_the_maximum(broker: &Broker) {
     let client = connect(broker).await;
     let mut subscription = client.subscribe("few").await.unwrap();
     subscription.unsubscribe_after(3).await.unwrap();
@@ -153,7 +153,7 @@ async fn draining_loses_nothing(broker: &Broker) {
     assert!(within(subscription.next()).await.is_none());
 }
 
-async fn the_server_tells_its_limits(broker: &Broker) {
+async fn info_reports_server_limits(broker: &Broker) {
     let client = connect(broker).await;
     let info = client.server_info();
     assert_eq!(info.version, "2.15.1");
@@ -163,7 +163,7 @@ async fn the_server_tells_its_limits(broker: &Broker) {
     assert!(client.publish("too.large", vec![0; 1024 * 1024 + 1].into()).await.is_err());
 }
 
-async fn clients_come_back_after_a_restart(kind: Kind) {
+async fn clients_reconnect_after_a_restart(kind: Kind) {
     let port = Port::reserve();
     let start = || Broker::start_on(kind, port.number.into(), &[] as &[&str]);
     let mut broker = start();
@@ -185,7 +185,7 @@ async fn clients_come_back_after_a_restart(kind: Kind) {
     assert_eq!(numbers(&mut subscription, 1).await, [7]);
 }
 
-async fn credentials_open_and_close_the_door(kind: Kind) {
+async fn only_valid_credentials_are_accepted(kind: Kind) {
     let broker = Broker::start(kind, &["--user", "ann", "--pass", "secret"]);
     let with = |password: &str| {
         ConnectOptions::with_user_and_password("ann".to_owned(), password.to_owned())
@@ -198,7 +198,7 @@ async fn credentials_open_and_close_the_door(kind: Kind) {
     }
 }
 
-async fn a_lame_duck_tells_its_clients(kind: Kind) {
+async fn lame_duck_notifies_clients(kind: Kind) {
     let broker = Broker::start(kind, &[] as &[&str]);
     let (options, mut events) = with_events(ConnectOptions::new());
     let client = options.connect(broker.url()).await.unwrap();

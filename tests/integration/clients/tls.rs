@@ -10,7 +10,7 @@ use support::{Broker, Kind, TIMEOUT, nats_cli, on_each_kind, run_nats_py};
 on_each_kind! {
     nats_py_speaks_tls
     async_nats_speaks_tls
-    the_nats_command_speaks_tls
+    nats_cli_speaks_tls
 }
 
 /// Clients must show a certificate; the password counts as well.
@@ -83,7 +83,7 @@ async fn talk(connected: Result<async_nats::Client, ConnectError>) {
     assert_eq!(large.payload.len(), 1_000_000);
 }
 
-fn the_nats_command_speaks_tls(kind: Kind) {
+fn nats_cli_speaks_tls(kind: Kind) {
     let Some(program) = nats_cli() else {
         support::skipped(&format!("the nats command through TLS with {kind}: Go is not installed"));
         return;

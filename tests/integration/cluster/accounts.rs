@@ -82,7 +82,7 @@ fn pools_of_every_size_carry_every_account() {
 }
 
 #[test]
-fn an_account_may_have_a_connection_of_its_own() {
+fn pinned_account_gets_a_dedicated_route() {
     on_each_layout(3, |layout| {
         let plan = Plan::new(layout).top(&accounts());
         let plan = plan.each(|_, node| node.accounts = vec!["A".to_owned(), "D".to_owned()]);
@@ -100,7 +100,7 @@ fn an_account_may_have_a_connection_of_its_own() {
 }
 
 #[test]
-fn routes_carry_only_what_their_permissions_let_through() {
+fn route_permissions_filter_messages() {
     on_each_layout(2, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
             if index == 0 {
@@ -150,7 +150,7 @@ fn routes_carry_only_what_their_permissions_let_through() {
 /// Messages that a wildcard asks for beside those that it may have do not come: neither to it
 /// alone, nor among others of its kind, nor to a queue group.
 #[test]
-fn what_may_not_leave_is_kept_from_wildcards_too() {
+fn export_deny_applies_to_wildcard_interest() {
     on_each_layout(2, |layout| {
         let denying = |subject: &str| {
             format!(
@@ -189,7 +189,7 @@ fn what_may_not_leave_is_kept_from_wildcards_too() {
 
 /// A server that refuses interest forgets it, so it has to be told again when it takes it.
 #[test]
-fn interest_that_a_reload_lets_through_is_heard_of() {
+fn interest_allowed_by_a_reload_is_propagated() {
     on_each_layout(2, |layout| {
         let export = |rules: &str| format!("permissions {{ export: {{ {rules} }} }}");
         for (before, after) in [
@@ -232,7 +232,7 @@ fn await_both(cluster: &Cluster, links: usize) {
 const USUAL: usize = 4;
 
 #[test]
-fn an_account_gets_its_own_route_while_one_node_after_the_other_is_reloaded() {
+fn rolling_reload_pins_an_account() {
     on_each_layout(2, |layout| {
         for order in [[1, 0], [0, 1]] {
             if order[0] == 0 && layout.0 == [Kind::NatsServer; 2] {
@@ -251,7 +251,7 @@ fn an_account_gets_its_own_route_while_one_node_after_the_other_is_reloaded() {
 }
 
 #[test]
-fn a_route_that_one_node_alone_wants_is_tried_quietly_until_the_other_wants_it_too() {
+fn dedicated_route_is_retried_quietly_until_both_sides_configure_it() {
     on_each_layout(2, |layout| {
         let plan = Plan::new(layout).top(&accounts()).each(|index, node| {
             let accounts = &["A", "D"][..=index];
@@ -316,7 +316,7 @@ fn imported_streams_reach_clients_of_every_server() {
 }
 
 #[test]
-fn imported_services_answer_clients_of_every_server() {
+fn service_imports_work_on_every_server() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(SHARING).start();
         for (here, there) in [(0, 1), (1, 2), (2, 0), (1, 1)] {

@@ -53,7 +53,7 @@ fn routes_with_passwords_form_a_cluster() {
 }
 
 #[test]
-fn the_accepting_side_may_keep_a_hash_only() {
+fn route_password_may_be_stored_as_a_hash() {
     on_each_layout(3, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
             // A node that dials by gossip says its own password, so that must not be a hash.
@@ -96,7 +96,7 @@ fn wrong_passwords_are_refused_and_logged() {
 }
 
 #[test]
-fn the_hash_itself_is_no_password() {
+fn hash_is_rejected_as_a_password() {
     on_each_layout(2, |layout| {
         let hash = hashed("s3cret");
         let plan = Plan::new(layout).cluster(&authorization(&hash)).each(|index, node| {
@@ -129,7 +129,7 @@ fn routes_with_tls_form_a_cluster() {
 
 /// As `openssl req -x509` makes them: each server trusts the certificates of the others, one by one.
 #[test]
-fn certificates_that_are_their_own_authority_form_a_cluster() {
+fn self_signed_certificates_form_a_cluster() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
         let tls = self_signed(dir.path(), 3, &["127.0.0.1", "localhost"]);
@@ -159,7 +159,7 @@ fn tls_passwords_and_compression_go_together() {
 }
 
 #[test]
-fn certificates_of_strangers_are_refused_and_logged() {
+fn untrusted_certificates_are_rejected_and_logged() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
         let ours = Authority::new(dir.path(), "ours");
@@ -188,7 +188,7 @@ fn certificates_for_another_host_are_refused_and_logged() {
 }
 
 #[test]
-fn a_node_without_tls_does_not_get_in() {
+fn node_without_tls_is_rejected() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
         let authority = Authority::new(dir.path(), "authority");

@@ -23,7 +23,7 @@ fn nats_py(class: &str) {
 
 /// The same for the tests of JetStream, one of which runs the `nats` command.
 #[track_caller]
-fn nats_py_and_the_command(class: &str) {
+fn nats_py_and_cli(class: &str) {
     if nats_cli().is_none() {
         skipped("the nats command with JetStream: Go is not installed");
     }
@@ -31,27 +31,27 @@ fn nats_py_and_the_command(class: &str) {
 }
 
 #[test]
-fn nats_py_goes_to_another_node_when_its_own_is_lost() {
+fn nats_py_fails_over_to_another_node() {
     nats_py("Reconnect");
 }
 
 #[test]
 fn nats_py_uses_jetstream_of_other_nodes() {
-    nats_py_and_the_command("WithoutAccounts");
+    nats_py_and_cli("WithoutAccounts");
 }
 
 #[test]
 fn nats_py_uses_jetstream_of_other_nodes_in_its_account() {
-    nats_py_and_the_command("WithAccounts");
+    nats_py_and_cli("WithAccounts");
 }
 
 #[test]
 fn nats_py_uses_streams_key_value_and_object_stores_on_ringmesh_storage() {
-    nats_py_and_the_command("OwnStorage");
+    nats_py_and_cli("OwnStorage");
 }
 
 #[test]
-fn async_nats_goes_to_another_node_when_its_own_is_lost() {
+fn async_nats_fails_over_to_another_node() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();
         let runtime = Builder::new_current_thread().enable_all().build().unwrap();

@@ -58,7 +58,7 @@ fn carry(from: &mut Client, to: &mut Client, bodies: &[Vec<u8>]) {
 }
 
 #[test]
-fn two_nodes_agree_on_compression_in_every_pair_of_modes() {
+fn compression_is_negotiated_for_every_pair_of_modes() {
     let bodies = bodies();
     let layouts = layouts(2);
     let mut cases = Vec::new();

@@ -332,14 +332,14 @@ fn case(name: &str, says: &[&str], answer: Answer) -> Case {
 }
 
 #[test]
-fn strangers_get_the_documented_answers() {
+fn input_before_the_handshake_gets_the_documented_responses() {
     let cases: Vec<_> =
         STRANGERS.iter().map(|(says, answer)| case(says, &[says], *answer)).collect();
     check(Plan::new, &cases);
 }
 
 #[test]
-fn introductions_get_the_documented_answers() {
+fn handshakes_get_the_documented_responses() {
     let cases: Vec<_> = INTRODUCTIONS
         .iter()
         .map(|(good, bad, answer)| {
@@ -352,14 +352,14 @@ fn introductions_get_the_documented_answers() {
 }
 
 #[test]
-fn members_get_the_documented_answers() {
+fn established_routes_get_the_documented_responses() {
     let cases: Vec<_> =
         MEMBERS.iter().map(|(says, answer)| case(says, &[CONNECT, INFO, says], *answer)).collect();
     check(Plan::new, &cases);
 }
 
 #[test]
-fn lines_have_a_limit() {
+fn control_line_length_is_limited() {
     let line = |length: usize| format!("RS+ $G {}\r\n", "x".repeat(length));
     let cases = [
         case("a line of 60 kB", &[CONNECT, INFO, &line(60_000)], GoesOn("")),
@@ -386,7 +386,7 @@ fn payloads_may_be_larger_than_those_of_clients() {
 const SECRET: &str = "authorization { user: route, password: s3cret, timeout: 1 }";
 
 #[test]
-fn wrong_credentials_get_the_documented_answers() {
+fn invalid_credentials_get_the_documented_errors() {
     let with = |more: &str| CONNECT.replace("\"cluster\"", &format!("{more}\"cluster\""));
     let violation = Error("Authorization Violation");
     let cases = [
@@ -413,7 +413,7 @@ fn wrong_credentials_get_the_documented_answers() {
 }
 
 #[test]
-fn who_speaks_plainly_on_a_tls_port_is_cut_off() {
+fn plaintext_on_a_tls_port_closes_the_connection() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::new(dir.path(), "authority");
     let tls = authority.tls(dir.path(), "a", &["127.0.0.1"]);
@@ -429,7 +429,7 @@ fn who_speaks_plainly_on_a_tls_port_is_cut_off() {
 }
 
 #[test]
-fn a_second_connection_in_the_same_place_is_closed_silently() {
+fn duplicate_route_is_closed_silently() {
     on_each_layout(1, |layout| {
         let cluster = Plan::new(layout).launch();
         let account = INFO
@@ -449,7 +449,7 @@ fn a_second_connection_in_the_same_place_is_closed_silently() {
 }
 
 #[test]
-fn a_member_that_answers_no_ping_is_stale() {
+fn route_without_pongs_is_closed_as_stale() {
     on_each_layout(1, |layout| {
         let lines = "ping_interval: \"1s\"\nping_max: 1";
         let cluster = Plan::new(layout).cluster(lines).launch();
@@ -486,7 +486,7 @@ fn plain(bytes: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn compressed_streams_that_are_broken_end_silently() {
+fn corrupt_compressed_stream_is_closed_silently() {
     let ping = plain(b"PING\r\n");
     // A literal of six bytes; lengths that lie; a copy from before the beginning.
     let good_block = b"\x06\x14PING\r\n";
@@ -540,7 +540,7 @@ const PENDING_MAX: usize = 128 << 20;
 const TIMES: usize = 2;
 
 #[test]
-fn few_compressed_bytes_that_are_many_messages_cut_no_subscriber() {
+fn highly_compressed_burst_disconnects_no_subscriber() {
     let message = format!("RMSG $G a 4096\r\n{}\r\n", "x".repeat(4096));
     let count = TIMES * PENDING_MAX / 4096;
     let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
@@ -606,7 +606,7 @@ const DIALLED_INTRODUCTIONS: &[(&str, &str, Answer)] = &[
 ];
 
 #[test]
-fn bad_peers_that_are_dialled_get_the_documented_answers_and_are_dialled_again() {
+fn faulty_outbound_routes_get_the_documented_errors_and_are_redialled() {
     let mut cases: Vec<_> =
         DIALLED.iter().map(|(says, answer)| case(says, &[says], *answer)).collect();
     cases.extend(

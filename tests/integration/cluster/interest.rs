@@ -41,7 +41,7 @@ fn unsubscribing_withdraws_interest_from_every_node() {
 }
 
 #[test]
-fn a_subscription_that_ends_by_itself_withdraws_its_interest() {
+fn auto_unsubscribe_withdraws_interest() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         for node in 0..3 {
@@ -63,7 +63,7 @@ fn a_subscription_that_ends_by_itself_withdraws_its_interest() {
 }
 
 #[test]
-fn a_client_that_goes_takes_its_interest_along() {
+fn disconnect_withdraws_interest() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         let mut client = cluster.client(0);

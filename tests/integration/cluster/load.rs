@@ -75,19 +75,19 @@ fn everybody_hears_everybody(cluster: &Cluster) {
 }
 
 #[test]
-fn every_subscriber_hears_every_publisher_in_order_and_once() {
+fn fan_out_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| everybody_hears_everybody(&Plan::new(layout).start()));
 }
 
 #[test]
-fn every_subscriber_hears_every_publisher_in_order_and_once_through_compression() {
+fn compressed_fan_out_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
         everybody_hears_everybody(&Plan::new(layout).cluster("compression: s2_fast").start());
     });
 }
 
 #[test]
-fn a_queue_group_takes_everything_once_and_each_member_in_order() {
+fn queue_delivery_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         let mut all = cluster.clients();

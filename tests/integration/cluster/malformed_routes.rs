@@ -28,7 +28,7 @@ const PEERS: u64 = 60;
 /// The longest stream.
 const STREAM_BYTES_MAX: usize = 128 << 10;
 #[test]
-fn whatever_comes_in_by_routes_the_server_answers_as_documented_and_keeps_nothing() {
+fn malformed_route_input_gets_the_documented_errors_and_leaks_nothing() {
     for_each_shard_count(STREAMS_USUAL, &[1, 2], play);
 }
 

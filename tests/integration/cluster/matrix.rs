@@ -64,7 +64,7 @@ fn some_of(meshes: Vec<Mesh>) -> Vec<Mesh> {
 }
 
 #[test]
-fn whatever_the_options_every_client_reaches_every_other_and_groups_exactly_once() {
+fn delivery_is_exactly_once_for_every_option_combination() {
     const EACH: usize = 50;
     let whole = std::env::var("CLUSTER_MATRIX").is_ok_and(|matrix| matrix == "whole");
     let meshes = if whole { all() } else { some_of(all()) };

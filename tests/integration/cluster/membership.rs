@@ -27,7 +27,7 @@ fn await_told(cluster: &Cluster, client: &mut Client, nodes: &[usize]) {
 }
 
 #[test]
-fn a_node_needs_to_know_any_one_member_only() {
+fn any_member_can_be_the_bootstrap_server() {
     on_each_layout(3, |layout| {
         // A chain: the last one knows a node that itself has just come.
         let plan = Plan::new(layout).each(|index, node| {
@@ -61,7 +61,7 @@ fn schemes_and_names_in_route_urls_are_understood() {
 }
 
 #[test]
-fn a_newcomer_meets_everybody() {
+fn new_node_connects_to_every_member() {
     on_each_layout(4, |layout| {
         let mut plan = Plan::new(layout);
         let newcomer = plan.nodes.pop().unwrap();
@@ -81,7 +81,7 @@ fn a_newcomer_meets_everybody() {
 }
 
 #[test]
-fn a_mesh_is_whole_again_after_any_node_was_killed_and_restarted() {
+fn mesh_recovers_after_any_node_is_killed_and_restarted() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();
         for node in 0..3 {
@@ -97,7 +97,7 @@ fn a_mesh_is_whole_again_after_any_node_was_killed_and_restarted() {
 }
 
 #[test]
-fn interest_is_told_again_after_a_restart() {
+fn interest_is_resent_after_a_restart() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();
         for node in [0, 2] {
@@ -123,7 +123,7 @@ fn interest_is_told_again_after_a_restart() {
 }
 
 #[test]
-fn a_node_that_is_told_to_end_leaves_the_others_whole() {
+fn graceful_shutdown_leaves_the_remaining_mesh_intact() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();
         cluster.stop(1);
@@ -135,7 +135,7 @@ fn a_node_that_is_told_to_end_leaves_the_others_whole() {
 }
 
 #[test]
-fn clients_are_told_where_else_they_may_connect() {
+fn clients_receive_connect_urls() {
     on_each_layout(3, |layout| {
         let mut plan = Plan::new(layout);
         let newcomer = plan.nodes.pop().unwrap();
@@ -161,7 +161,7 @@ fn clients_are_told_where_else_they_may_connect() {
 }
 
 #[test]
-fn a_node_may_tell_an_address_of_its_own_choice_to_clients() {
+fn client_advertise_overrides_the_connect_url() {
     on_each_layout(2, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
             if index == 1 {
@@ -178,7 +178,7 @@ fn a_node_may_tell_an_address_of_its_own_choice_to_clients() {
 }
 
 #[test]
-fn a_node_that_does_not_advertise_tells_clients_nothing() {
+fn no_advertise_omits_connect_urls() {
     on_each_layout(3, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
             if index == 1 {
@@ -196,7 +196,7 @@ fn a_node_that_does_not_advertise_tells_clients_nothing() {
 }
 
 #[test]
-fn a_server_that_was_ended_in_order_is_not_missed_and_may_come_back() {
+fn gracefully_stopped_server_is_not_reported_missing_and_may_rejoin() {
     on_each_layout(3, |layout| {
         let mut cluster = Plan::new(layout).start();
         cluster.stop(2);
@@ -215,7 +215,7 @@ fn a_server_that_was_ended_in_order_is_not_missed_and_may_come_back() {
 }
 
 #[test]
-fn a_server_that_was_ended_in_order_is_found_again_also_without_those_who_told_of_it() {
+fn gracefully_stopped_server_is_rediscovered_without_its_gossip_sources() {
     on_each_layout(3, |layout| {
         if layout.0[2] == Kind::NatsServer {
             // nats-server does not remember whom it only heard of.
@@ -230,7 +230,7 @@ fn a_server_that_was_ended_in_order_is_found_again_also_without_those_who_told_o
 }
 
 #[test]
-fn a_lame_duck_is_no_longer_recommended_and_still_carries_messages() {
+fn lame_duck_leaves_connect_urls_and_still_forwards_messages() {
     on_each_layout(3, |layout| {
         let plan =
             Plan::new(layout).top("lame_duck_grace_period: \"10s\"\nlame_duck_duration: \"30s\"");
@@ -276,7 +276,7 @@ fn a_lame_duck_keeps_its_routes_until_its_last_client_is_gone() {
 }
 
 #[test]
-fn a_lame_duck_without_clients_ends_at_once() {
+fn lame_duck_without_clients_exits_immediately() {
     on_each_layout(2, |layout| {
         let mut cluster = Plan::new(layout).start();
         cluster.nodes[1].signal("USR2");
@@ -286,7 +286,7 @@ fn a_lame_duck_without_clients_ends_at_once() {
 }
 
 #[test]
-fn routes_that_a_reload_adds_and_removes_come_and_go() {
+fn reload_adds_and_removes_routes() {
     on_each_layout(3, |layout| {
         // The third node is alone at first.
         let mut plan = Plan::new(layout);
@@ -300,7 +300,7 @@ fn routes_that_a_reload_adds_and_removes_come_and_go() {
 }
 
 #[test]
-fn monitoring_tells_of_every_connection() {
+fn monitoring_lists_every_route_connection() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         talk(&cluster);
@@ -351,7 +351,7 @@ fn check_route(route: &Value, ids: &[Value]) {
 }
 
 #[test]
-fn round_trips_of_routes_are_measured() {
+fn route_rtt_is_measured() {
     on_each_layout(2, |layout| {
         let cluster = Plan::new(layout).cluster("ping_interval: \"1s\"").start();
         for node in 0..2 {

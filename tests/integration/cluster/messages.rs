@@ -47,7 +47,7 @@ fn every_client_reaches_every_other() {
 }
 
 #[test]
-fn requests_are_answered_from_every_node() {
+fn request_reply_works_between_all_nodes() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         for answering in 0..3 {
@@ -72,7 +72,7 @@ fn requests_are_answered_from_every_node() {
 }
 
 #[test]
-fn a_request_that_nobody_hears_fails_at_once_on_every_node() {
+fn no_responders_is_reported_on_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         for mut client in cluster.clients() {
@@ -83,7 +83,7 @@ fn a_request_that_nobody_hears_fails_at_once_on_every_node() {
 }
 
 #[test]
-fn headers_arrive_whole_and_only_where_they_are_understood() {
+fn headers_are_delivered_intact_only_to_clients_that_support_them() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         let mut publisher = cluster.client(0);
@@ -110,7 +110,7 @@ fn headers_arrive_whole_and_only_where_they_are_understood() {
 }
 
 #[test]
-fn a_client_without_echo_hears_others_only() {
+fn no_echo_suppresses_only_own_messages() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         let mut clients: Vec<_> =
@@ -134,7 +134,7 @@ fn a_client_without_echo_hears_others_only() {
 }
 
 #[test]
-fn messages_of_every_size_arrive_whole() {
+fn messages_of_every_size_arrive_intact() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         let mut random = fastrand::Rng::with_seed(5);

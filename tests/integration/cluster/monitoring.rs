@@ -14,7 +14,7 @@ fn pooled<'a>(routez: &'a Value, remote: &str, key: &str) -> Vec<&'a Value> {
 }
 
 #[test]
-fn routez_tells_what_is_wanted_and_what_passes() {
+fn routez_reports_interest_and_traffic() {
     on_each_layout(2, |layout| {
         let cluster = Plan::new(layout).start();
         let mut subscriber = cluster.client(0);
@@ -44,7 +44,7 @@ fn routez_tells_what_is_wanted_and_what_passes() {
 }
 
 #[test]
-fn varz_tells_of_the_cluster() {
+fn varz_reports_the_cluster() {
     on_each_layout(2, |layout| {
         let cluster = Plan::new(layout).start();
         for node in 0..2 {
@@ -67,7 +67,7 @@ fn varz_tells_of_the_cluster() {
 }
 
 #[test]
-fn the_clients_of_an_account_are_counted_apart() {
+fn clients_are_counted_per_account() {
     on_each_layout(2, |layout| {
         let accounts = "accounts {
             APP: { users: [{ user: app, password: app }] }
@@ -94,7 +94,7 @@ fn the_clients_of_an_account_are_counted_apart() {
 }
 
 #[test]
-fn what_clients_of_an_account_did_stays_counted_when_they_are_gone() {
+fn account_statistics_include_closed_connections() {
     on_each_layout(3, |layout| {
         let accounts = "accounts { APP: { users: [{ user: app, password: app }] } }";
         let cluster = Plan::new(layout).top(accounts).start();
@@ -141,7 +141,7 @@ fn check_account_counts(cluster: &Cluster, node: usize) {
 }
 
 #[test]
-fn only_what_clients_get_counts_as_messages_to_clients() {
+fn client_message_counters_count_only_client_deliveries() {
     on_each_layout(2, |layout| {
         let cluster = Plan::new(layout).start();
         let mut client = cluster.client(0);

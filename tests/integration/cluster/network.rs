@@ -45,7 +45,7 @@ fn await_compression(cluster: &Cluster, level: &str) {
 }
 
 #[test]
-fn automatic_compression_follows_the_length_of_the_way() {
+fn automatic_compression_follows_rtt() {
     on_each_layout(2, |layout| {
         let (cluster, relay) =
             with_relay(layout, "compression: s2_auto\nping_interval: \"500ms\"\nping_max: 20");
@@ -87,7 +87,7 @@ fn busiest_compression(cluster: &Cluster, node: usize) -> String {
 }
 
 #[test]
-fn automatic_compression_gives_up_what_does_not_compress_and_takes_up_what_does() {
+fn automatic_compression_adapts_to_compressibility() {
     // nats-server looks at the round trip alone; it may stand at the other end.
     let layouts: Vec<_> =
         layouts(2).into_iter().filter(|layout| layout.0[0] != Kind::NatsServer).collect();
@@ -116,7 +116,7 @@ fn automatic_compression_gives_up_what_does_not_compress_and_takes_up_what_does(
 }
 
 #[test]
-fn a_pong_may_wait_until_the_whole_cluster_knows_a_subscription() {
+fn pong_can_wait_for_cluster_wide_interest_propagation() {
     // Ringmesh's own option: the real server has none like it.
     let layouts: Vec<_> = layouts(2)
         .into_iter()
@@ -151,7 +151,7 @@ fn a_pong_may_wait_until_the_whole_cluster_knows_a_subscription() {
 }
 
 #[test]
-fn a_long_way_changes_no_order_and_loses_nothing() {
+fn high_latency_causes_no_loss_or_reordering() {
     on_each_layout(2, |layout| {
         const MESSAGES: usize = 20_000;
         let (cluster, relay) = with_relay(layout, "");
@@ -174,7 +174,7 @@ fn a_long_way_changes_no_order_and_loses_nothing() {
 }
 
 #[test]
-fn a_route_that_takes_nothing_is_closed_and_comes_back() {
+fn stalled_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         let (cluster, relay) = with_relay(layout, "write_deadline: \"2s\"");
         let mut publisher = cluster.client(0);
@@ -205,7 +205,7 @@ fn a_route_that_takes_nothing_is_closed_and_comes_back() {
 }
 
 #[test]
-fn a_route_whose_peer_says_nothing_is_closed_and_comes_back() {
+fn silent_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         let (cluster, relay) = with_relay(layout, IMPATIENT);
         for way in [Direction::Out, Direction::Back] {
@@ -227,7 +227,7 @@ fn a_route_whose_peer_says_nothing_is_closed_and_comes_back() {
 }
 
 #[test]
-fn a_route_that_is_deaf_in_one_direction_is_closed_and_comes_back() {
+fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
             let (cluster, relay) = with_relay(layout, IMPATIENT);
@@ -253,7 +253,7 @@ fn on_a_switch(layout: &Layout, lines: &str) -> (Plan, Switch) {
 }
 
 #[test]
-fn a_cut_cable_parts_the_mesh_and_a_healed_one_joins_it() {
+fn mesh_recovers_after_a_network_partition() {
     if !available("a cut cable") {
         return;
     }
@@ -289,7 +289,7 @@ fn a_cut_cable_parts_the_mesh_and_a_healed_one_joins_it() {
 }
 
 #[test]
-fn a_narrow_link_that_moves_is_not_taken_for_a_stuck_one() {
+fn low_bandwidth_route_is_not_treated_as_stalled() {
     if !available("a narrow link") {
         return;
     }
@@ -317,7 +317,7 @@ fn a_narrow_link_that_moves_is_not_taken_for_a_stuck_one() {
 }
 
 #[test]
-fn a_node_behind_address_translation_is_reached_where_it_says() {
+fn node_behind_nat_is_reached_at_its_advertised_address() {
     if !available("an address behind NAT") {
         return;
     }
@@ -344,7 +344,7 @@ fn a_node_behind_address_translation_is_reached_where_it_says() {
 
 /// A link-local address needs the name of an interface, which no other host has.
 #[test]
-fn clients_are_told_addresses_that_other_hosts_can_reach() {
+fn connect_urls_are_reachable_from_other_hosts() {
     if !available("addresses of a wildcard") {
         return;
     }

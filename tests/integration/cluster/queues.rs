@@ -10,7 +10,7 @@ fn counts(clients: &mut [Client]) -> Vec<usize> {
 }
 
 #[test]
-fn a_queue_group_takes_each_message_once_in_the_whole_cluster() {
+fn queue_group_receives_each_message_once_per_cluster() {
     on_each_layout(3, |layout| {
         const EACH: usize = 400;
         let cluster = Plan::new(layout).start();
@@ -57,7 +57,7 @@ fn every_group_and_every_plain_subscriber_gets_its_own_copy() {
 }
 
 #[test]
-fn a_node_with_more_members_gets_more() {
+fn queue_delivery_is_weighted_by_member_count() {
     on_each_layout(3, |layout| {
         const MESSAGES: usize = 2000;
         let cluster = Plan::new(layout).start();
@@ -79,7 +79,7 @@ fn a_node_with_more_members_gets_more() {
 }
 
 #[test]
-fn members_that_come_and_go_change_the_share_of_their_node() {
+fn queue_weights_follow_membership_changes() {
     on_each_layout(3, |layout| {
         const MESSAGES: usize = 1000;
         let cluster = Plan::new(layout).start();
@@ -102,7 +102,7 @@ fn members_that_come_and_go_change_the_share_of_their_node() {
 }
 
 #[test]
-fn what_was_meant_for_a_member_that_just_left_goes_to_another() {
+fn message_for_a_departed_member_is_redirected() {
     on_each_layout(3, |layout| {
         const MESSAGES: usize = 20_000;
         let cluster = Plan::new(layout).start();

@@ -80,7 +80,7 @@ fn await_nobody(client: &mut Client, subject: &str) {
 }
 
 #[test]
-fn interest_that_did_not_change_is_not_announced_again_after_a_break() {
+fn unchanged_interest_is_not_resent_after_a_reconnect() {
     on_each(&shards(), |layout| {
         let (cluster, relay) = behind_relay(layout, "");
         let mut clients = cluster.clients();
@@ -163,7 +163,7 @@ fn only_accounts_whose_interest_changed_are_announced_again() {
 }
 
 #[test]
-fn a_server_that_starts_again_is_told_everything_and_what_it_wanted_is_gone() {
+fn restarted_server_gets_a_full_sync_and_its_old_interest_is_dropped() {
     on_each(&shards(), |layout| {
         let (mut cluster, relay) = behind_relay(layout, "");
         let mut near = cluster.client(0);
@@ -260,7 +260,7 @@ fn announced(lines: &[String], beginning: &str) -> usize {
 }
 
 #[test]
-fn a_peer_that_does_not_keep_interest_is_told_all_of_it_each_time() {
+fn peer_without_interest_retention_always_gets_a_full_sync() {
     for shards in [1, 2] {
         for extension in ["", ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"]}"] {
             let cluster = alone(shards);
@@ -285,7 +285,7 @@ fn a_peer_that_does_not_keep_interest_is_told_all_of_it_each_time() {
 }
 
 #[test]
-fn a_peer_that_kept_something_else_asks_once_and_is_told_all_of_it() {
+fn digest_mismatch_requests_one_full_sync() {
     for shards in [1, 2] {
         let cluster = alone(shards);
         let mut client = cluster.client(0);
@@ -315,7 +315,7 @@ fn same(subjects: &[&str]) -> Vec<u8> {
 }
 
 #[test]
-fn what_a_peer_wanted_is_in_force_again_when_its_digest_agrees_and_only_then() {
+fn retained_interest_is_restored_only_if_the_digest_matches() {
     for shards in [1, 2] {
         let cluster = alone(shards);
         let mut client = cluster.client(0);
@@ -350,7 +350,7 @@ fn what_a_peer_wanted_is_in_force_again_when_its_digest_agrees_and_only_then() {
 }
 
 #[test]
-fn the_wait_for_the_whole_cluster_includes_interest_that_had_to_be_asked_for() {
+fn cluster_barrier_waits_for_interest_resync() {
     for shards in [1, 2] {
         let layout = Layout(vec![Kind::Ringmesh { shards }]);
         let cluster = Plan::new(&layout).top("sub_barrier: cluster").launch();

@@ -94,7 +94,7 @@ fn clients_of_every_member_use_the_same_streams() {
 }
 
 #[test]
-fn another_member_goes_on_with_replicated_streams() {
+fn replicated_streams_fail_over() {
     // Beside nats-server no other server stores.
     let is_alike = |layout: &Layout| {
         layout.0.iter().all(|kind| (*kind == Kind::NatsServer) == (layout.0[0] == Kind::NatsServer))
@@ -146,7 +146,7 @@ fn without_names(mut info: Value) -> Value {
 }
 
 #[test]
-fn information_tells_of_copies_and_mirrors() {
+fn stream_info_reports_replicas_and_mirrors() {
     let layouts = [ringmesh(0), Kind::NatsServer].map(|kind| Layout(vec![kind; 3]));
     on_each(&layouts, |layout| {
         let home = tempfile::tempdir().unwrap();

@@ -67,7 +67,7 @@ fn seen(server: &Server) -> impl PartialEq + std::fmt::Debug + use<> {
 
 /// A broker that is there already, or any other program.
 #[test]
-fn a_port_that_is_taken_ends_the_start_with_the_same_words() {
+fn port_in_use_fails_startup_with_the_same_error() {
     let dir = tempfile::tempdir().unwrap();
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let broker =

@@ -5,7 +5,7 @@ use support::poll;
 
 /// Some clients refuse an INFO with a field that they do not know, and others miss one that they do.
 #[test]
-fn info_has_the_fields_and_values_of_the_real_server() {
+fn info_has_the_fields_and_values_of_nats_server() {
     let listen = "listen: \"127.0.0.1:-1\"";
     for config in [
         "max_payload: 1024",

@@ -50,7 +50,7 @@ fn no_field_is_missing_in_monitoring() {
 
 /// Scripts and browsers do not escape what a URL should have escaped.
 #[test]
-fn targets_that_are_not_escaped_are_answered_like_others() {
+fn unescaped_request_targets_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
     let servers = both("server_name: one", &["-m", "-1"], dir.path());
     for target in [

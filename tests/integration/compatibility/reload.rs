@@ -22,7 +22,7 @@ fn say(stream: &mut TcpStream, text: &str) -> String {
 
 /// A client repeats one message, which a server may remember; then the configuration changes.
 #[test]
-fn a_repeated_message_is_checked_by_the_options_that_hold_now() {
+fn repeated_publish_is_checked_against_the_reloaded_options() {
     const MESSAGE: &str = "PUB foo 5\r\nhello\r\n";
     const LONG: &str = "PUB foo.a.long.subject.that.fills.the.line 5\r\nhello\r\n";
     for (message, after) in [

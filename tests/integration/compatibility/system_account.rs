@@ -47,7 +47,7 @@ fn clients_are_found_by_a_filter_that_overlaps_their_subscriptions() {
 }
 
 #[test]
-fn only_the_system_account_may_speak_to_groups_of_servers() {
+fn only_the_system_account_may_address_server_groups() {
     let dir = tempfile::tempdir().unwrap();
     let [real, ours] = both(ACCOUNTS, &[], dir.path()).map(|server| {
         let mut heard = Vec::new();

@@ -8,12 +8,12 @@ use support::{Broker, Kind, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions
-    a_request_that_nobody_answers_is_told_so
-    a_queue_group_is_served_once_and_near
+    no_responders_is_reported
+    queue_delivery_is_exactly_once_and_prefers_local_members
     a_large_message_crosses
     accounts_stay_apart
-    answers_of_other_accounts_cross
-    a_cluster_comes_back
+    cross_account_replies_cross_gateways
+    gateway_reconnects_after_a_restart
     monitoring_shows_both_directions
 }
 
@@ -130,7 +130,7 @@ fn messages_and_requests_cross_in_both_directions(kind: Kind) {
     }
 }
 
-fn a_request_that_nobody_answers_is_told_so(kind: Kind) {
+fn no_responders_is_reported(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");
         let (mut here, mut there) = (a.client(), b.client());
@@ -140,7 +140,7 @@ fn a_request_that_nobody_answers_is_told_so(kind: Kind) {
     }
 }
 
-fn a_queue_group_is_served_once_and_near(kind: Kind) {
+fn queue_delivery_is_exactly_once_and_prefers_local_members(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");
         let (mut asker, mut far, mut plain) = (a.client(), b.client(), b.client());
@@ -200,7 +200,7 @@ fn accounts_stay_apart(kind: Kind) {
 }
 
 /// A service is in another account and another cluster than who asks.
-fn answers_of_other_accounts_cross(kind: Kind) {
+fn cross_account_replies_cross_gateways(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, ACCOUNTS);
         let mut asker = a.client_as(r#""user":"a","pass":"pa""#);
@@ -219,7 +219,7 @@ fn answers_of_other_accounts_cross(kind: Kind) {
 }
 
 /// It is found again at the same place, and its interest is not left behind.
-fn a_cluster_comes_back(kind: Kind) {
+fn gateway_reconnects_after_a_restart(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");
         let (mut here, mut there) = (a.client(), b.client());

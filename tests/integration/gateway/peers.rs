@@ -9,15 +9,15 @@ use support::ports::Port;
 use support::{Kind, on_each_kind};
 
 on_each_kind! {
-    a_gateway_is_told_what_its_cluster_wants
-    lines_of_a_gateway_name_the_queue_groups
-    an_answer_is_told_its_way
-    clients_and_strangers_are_turned_away
-    a_server_that_is_another_than_was_dialled_is_left
-    damaged_lines_end_only_their_connection
-    clients_may_not_use_the_subjects_of_answers
-    a_queue_group_far_away_is_served_by_the_nearest_cluster
-    others_are_told_the_advertised_address
+    interest_is_propagated_to_gateways
+    gateway_messages_list_queue_groups
+    reply_subject_gets_a_gateway_prefix
+    clients_and_unknown_gateways_are_rejected
+    gateway_name_mismatch_closes_the_connection
+    malformed_lines_close_only_their_connection
+    clients_cannot_use_the_gateway_reply_prefix
+    remote_queue_delivery_prefers_the_lowest_rtt
+    advertised_address_is_sent_to_gateways
 }
 
 /// The INFO of a server of the cluster `X`.
@@ -72,7 +72,7 @@ fn site_beside(kind: Kind, listener: &TcpListener) -> Site {
     Site::run(kind, &text)
 }
 
-fn a_gateway_is_told_what_its_cluster_wants(kind: Kind) {
+fn interest_is_propagated_to_gateways(kind: Kind) {
     let site = Site::start(kind, "A", &[], "");
     let mut client = site.client();
     client.subscribe("before");
@@ -96,7 +96,7 @@ fn a_gateway_is_told_what_its_cluster_wants(kind: Kind) {
     peer.await_text("RS- $G last\r\n");
 }
 
-fn lines_of_a_gateway_name_the_queue_groups(kind: Kind) {
+fn gateway_messages_list_queue_groups(kind: Kind) {
     let site = Site::start(kind, "A", &[], "");
     let mut client = site.client();
     let plain = client.subscribe("bar");
@@ -116,7 +116,7 @@ fn lines_of_a_gateway_name_the_queue_groups(kind: Kind) {
     assert!(client.take_all().is_empty());
 }
 
-fn others_are_told_the_advertised_address(kind: Kind) {
+fn advertised_address_is_sent_to_gateways(kind: Kind) {
     let inside = "listen: \"127.0.0.1:-1\"\nadvertise: \"gate.example.com:5\"";
     let site = Site::start_with(kind, "A", inside, &[], "");
     let info = Client::new(TcpStream::connect(site.address()).unwrap()).await_text("\r\n");
@@ -125,7 +125,7 @@ fn others_are_told_the_advertised_address(kind: Kind) {
 
 /// A cluster that came by itself, and does not answer, is dialled three times and then forgotten.
 #[test]
-fn dials_are_as_many_and_as_far_apart_as_the_options_say() {
+fn connect_retries_and_backoff_follow_the_options() {
     let (port, refused) = (Port::reserve(), Port::reserve());
     let inside = "listen: \"127.0.0.1:-1\"\nconnect_retries: 2\nconnect_backoff: true";
     let site = Site::start_with(Kind::Ringmesh { shards: 1 }, "A", inside, &[], "debug: true");
@@ -143,7 +143,7 @@ fn dials_are_as_many_and_as_far_apart_as_the_options_say() {
     assert_eq!(dials, 3, "{}", site.broker.log());
 }
 
-fn an_answer_is_told_its_way(kind: Kind) {
+fn reply_subject_gets_a_gateway_prefix(kind: Kind) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let site = site_beside(kind, &listener);
     let mut out = accept(&listener);
@@ -177,7 +177,7 @@ fn an_answer_is_told_its_way(kind: Kind) {
     out.await_text("RMSG $G _GR_.Dglu96.abcdef.ask.7 4\r\nwell\r\n");
 }
 
-fn clients_and_strangers_are_turned_away(kind: Kind) {
+fn clients_and_unknown_gateways_are_rejected(kind: Kind) {
     let site = Site::start(kind, "A", &[], "");
     let mut client = dial(&site);
     client.send("CONNECT {\"lang\":\"go\",\"version\":\"1\"}\r\n");
@@ -197,7 +197,7 @@ fn clients_and_strangers_are_turned_away(kind: Kind) {
     peer.drain();
 }
 
-fn a_server_that_is_another_than_was_dialled_is_left(kind: Kind) {
+fn gateway_name_mismatch_closes_the_connection(kind: Kind) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let site = site_beside(kind, &listener);
     for (info, error) in [
@@ -222,7 +222,7 @@ fn a_server_that_is_another_than_was_dialled_is_left(kind: Kind) {
     accept(&listener).drain();
 }
 
-fn damaged_lines_end_only_their_connection(kind: Kind) {
+fn malformed_lines_close_only_their_connection(kind: Kind) {
     let site = Site::start(kind, "A", &[], "");
     let mut witness = site.client();
     witness.subscribe("safe");
@@ -258,7 +258,7 @@ fn damaged_lines_end_only_their_connection(kind: Kind) {
     assert_eq!((message.text(), message.reply.as_deref()), ("hello".to_owned(), Some("r")));
 }
 
-fn clients_may_not_use_the_subjects_of_answers(kind: Kind) {
+fn clients_cannot_use_the_gateway_reply_prefix(kind: Kind) {
     let [a, _b] = two([kind, Kind::NatsServer], "");
     let mut client = a.client();
     client.publish("_GR_.b2oh2L.P6govl.x", "no");
@@ -295,7 +295,7 @@ fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
 
 /// Its messages wait, more of them than for a client.
 #[test]
-fn a_cluster_that_sleeps_for_a_moment_misses_nothing() {
+fn briefly_paused_cluster_loses_no_messages() {
     const COUNT: usize = 40;
     let kind = Kind::Ringmesh { shards: 2 };
     let b = Site::start(kind, "B", &[], "");
@@ -312,7 +312,7 @@ fn a_cluster_that_sleeps_for_a_moment_misses_nothing() {
 }
 
 /// The server that answers a PING later is the farther one.
-fn a_queue_group_far_away_is_served_by_the_nearest_cluster(kind: Kind) {
+fn remote_queue_delivery_prefers_the_lowest_rtt(kind: Kind) {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let urls = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
     let text = format!(
@@ -349,7 +349,7 @@ fn a_queue_group_far_away_is_served_by_the_nearest_cluster(kind: Kind) {
 
 /// A server may tell of any number of clusters; few of them are dialled at a time.
 #[test]
-fn a_flood_of_news_keeps_no_client_waiting() {
+fn gossip_flood_does_not_block_clients() {
     let site = Site::start(Kind::Ringmesh { shards: 1 }, "A", &[], "");
     let mut peer = join(&site);
     peer.drain();

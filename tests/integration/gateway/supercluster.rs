@@ -6,14 +6,14 @@ use support::tls::Authority;
 use support::{Kind, on_each_kind};
 
 on_each_kind! {
-    everyone_gets_everything_once
-    an_answer_finds_the_server_that_asked
+    every_subscriber_receives_each_message_once
+    reply_is_routed_to_the_requesting_server
     a_queue_group_prefers_its_own_cluster
-    clusters_learn_of_each_other
+    clusters_discover_each_other
     leaf_nodes_reach_other_clusters
-    gateways_speak_tls_and_log_in
+    gateways_use_tls_and_authenticate
     tools_find_all_servers
-    a_cluster_is_found_at_another_server
+    gateway_fails_over_to_another_server
 }
 
 /// A cluster of several servers.
@@ -54,7 +54,7 @@ fn two_wide(kinds: [Kind; 2], more: &str) -> [Wide; 2] {
     [a, b]
 }
 
-fn everyone_gets_everything_once(kind: Kind) {
+fn every_subscriber_receives_each_message_once(kind: Kind) {
     const EACH: usize = 30;
     for kinds in pairs(kind) {
         let [a, b] = two_wide(kinds, "");
@@ -65,7 +65,7 @@ fn everyone_gets_everything_once(kind: Kind) {
 }
 
 /// The answer comes in at another server of the cluster.
-fn an_answer_finds_the_server_that_asked(kind: Kind) {
+fn reply_is_routed_to_the_requesting_server(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two_wide(kinds, "");
         for service in &b.0 {
@@ -110,7 +110,7 @@ fn a_queue_group_prefers_its_own_cluster(kind: Kind) {
 }
 
 /// Each knows one other from its configuration. A message takes one step between clusters.
-fn clusters_learn_of_each_other(kind: Kind) {
+fn clusters_discover_each_other(kind: Kind) {
     for kinds in pairs(kind) {
         let a = Site::start(kinds[0], "A", &[], "");
         let b = Site::start(kinds[1], "B", &[&a], "");
@@ -166,7 +166,7 @@ fn leaf_nodes_reach_other_clusters(kind: Kind) {
     }
 }
 
-fn gateways_speak_tls_and_log_in(kind: Kind) {
+fn gateways_use_tls_and_authenticate(kind: Kind) {
     let authority = Authority::new();
     let login = "authorization { user: g, password: s3cret }";
     let inside = format!("listen: \"127.0.0.1:-1\"\n{login}\n{}", authority.block(""));
@@ -205,7 +205,7 @@ fn tools_find_all_servers(kind: Kind) {
 }
 
 /// It is configured with the address of one server alone. The others have told theirs to that one, by routes.
-fn a_cluster_is_found_at_another_server(kind: Kind) {
+fn gateway_fails_over_to_another_server(kind: Kind) {
     for kinds in pairs(kind) {
         let mut b = Wide::start("B", &kinds, &[], "");
         let a = Site::start(kind, "A", &[&b.0[0]], "");

@@ -13,14 +13,14 @@ use std::path::Path;
 use support::{Broker, Client, Kind, on_each_kind, root};
 
 on_each_kind! {
-    every_answer_is_that_of_the_peer
+    api_responses_match_nats_server
     limits_of_an_account_change_by_a_reload
-    a_client_that_waits_for_messages_hears_that_the_server_ends
-    a_push_consumer_that_nobody_hears_ends_though_messages_are_open
-    a_client_that_has_gone_is_not_pinned
+    pending_pull_request_is_notified_of_shutdown
+    inactive_push_consumer_expires_despite_pending_acks
+    disconnected_client_is_not_pinned
 }
 
-fn every_answer_is_that_of_the_peer(kind: Kind) {
+fn api_responses_match_nats_server(kind: Kind) {
     let mut files: Vec<_> = root().join("tests/data/jetstream").read_dir().unwrap().collect();
     assert!(!files.is_empty(), "there are conversations");
     let mut wrong = Vec::new();
@@ -81,7 +81,7 @@ fn limits_of_an_account_change_by_a_reload(kind: Kind) {
     assert!(support::poll(|| stores("\"seq\":2}").then_some(())).is_some());
 }
 
-fn a_client_that_waits_for_messages_hears_that_the_server_ends(kind: Kind) {
+fn pending_pull_request_is_notified_of_shutdown(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Conversation::begin(kind, directory.path());
     client.ask_all(
@@ -96,7 +96,7 @@ fn a_client_that_waits_for_messages_hears_that_the_server_ends(kind: Kind) {
     assert_eq!(client.message(), expected);
 }
 
-fn a_push_consumer_that_nobody_hears_ends_though_messages_are_open(kind: Kind) {
+fn inactive_push_consumer_expires_despite_pending_acks(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Conversation::begin(kind, directory.path());
     let mut listener = client.broker.client();
@@ -112,7 +112,7 @@ fn a_push_consumer_that_nobody_hears_ends_though_messages_are_open(kind: Kind) {
     client.await_info("consumer not found");
 }
 
-fn a_client_that_has_gone_is_not_pinned(kind: Kind) {
+fn disconnected_client_is_not_pinned(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Conversation::begin(kind, directory.path());
     client.ask_all(
@@ -125,7 +125,7 @@ fn a_client_that_has_gone_is_not_pinned(kind: Kind) {
 }
 
 #[test]
-fn of_requests_that_come_together_the_first_by_priority_is_served() {
+fn concurrent_pull_requests_are_served_by_priority() {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Conversation::begin(Kind::Ringmesh { shards: 2 }, directory.path());
     client.ask_all(
@@ -144,7 +144,7 @@ fn of_requests_that_come_together_the_first_by_priority_is_served() {
 }
 
 #[test]
-fn what_was_acknowledged_is_there_after_a_kill() {
+fn acknowledged_writes_survive_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let kind = Kind::Ringmesh { shards: 2 };
     let mut before = Conversation::begin(kind, directory.path());
@@ -160,7 +160,7 @@ fn what_was_acknowledged_is_there_after_a_kill() {
 }
 
 #[test]
-fn messages_that_the_disk_has_damaged_are_named() {
+fn corrupt_messages_are_reported_as_lost() {
     let directory = tempfile::tempdir().unwrap();
     let kind = Kind::Ringmesh { shards: 1 };
     let mut client = Conversation::begin(kind, directory.path());

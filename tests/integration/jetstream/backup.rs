@@ -31,7 +31,7 @@ fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
 }
 
 #[test]
-fn a_backup_that_breaks_off_leaves_nothing() {
+fn interrupted_backup_leaves_no_state() {
     let directory = tempfile::tempdir().unwrap();
     let mut client = Fixture::begin(OURS, directory.path());
     client.fill();

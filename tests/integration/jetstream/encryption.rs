@@ -49,7 +49,7 @@ fn is_readable(home: &Path) -> bool {
 }
 
 #[test]
-fn messages_are_read_with_their_key_alone() {
+fn messages_are_readable_only_with_their_key() {
     for cipher in ["aes", "chachapoly"] {
         let home = tempfile::tempdir().unwrap();
         let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
@@ -73,7 +73,7 @@ fn messages_are_read_with_their_key_alone() {
 }
 
 #[test]
-fn stored_messages_are_encrypted_anew_when_keys_change() {
+fn key_rotation_reencrypts_stored_messages() {
     let home = tempfile::tempdir().unwrap();
     let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
     let mut broker = start("");
@@ -103,7 +103,7 @@ fn fill(client: &mut Client, name: &str) {
 
 /// Files between those that are needed have gone: a server that nobody uses must find its way across the gap.
 #[test]
-fn purged_messages_do_not_keep_others_from_being_encrypted_anew() {
+fn purged_messages_do_not_block_reencryption() {
     let home = tempfile::tempdir().unwrap();
     let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
     let mut broker = start("key: one");

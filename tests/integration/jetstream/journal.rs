@@ -78,7 +78,7 @@ fn a_journal_writes_until_it_is_killed() {
 }
 
 #[test]
-fn records_that_a_killed_process_told_to_be_durable_are_there() {
+fn records_reported_durable_survive_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let mut before = 0;
     for round in 1..=8 {

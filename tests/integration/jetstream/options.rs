@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use support::{Broker, Kind, TIMEOUT, on_each_kind};
 
 on_each_kind! {
-    a_rate_limit_holds_messages_back
-    messages_are_replayed_in_their_rhythm
-    other_listeners_do_not_disturb_a_copy
+    rate_limit_throttles_delivery
+    original_replay_preserves_message_timing
+    other_subscribers_do_not_disturb_stream_sourcing
     a_source_takes_its_messages_from_a_work_queue
 }
 
@@ -125,7 +125,7 @@ async fn read(subscriber: &mut Subscriber, count: usize) -> Vec<String> {
     found
 }
 
-fn a_rate_limit_holds_messages_back(kind: Kind) {
+fn rate_limit_throttles_delivery(kind: Kind) {
     run(async {
         let site = Site::start(kind).await;
         // So many bytes may come ahead of their time, and a message with its subjects must be no longer.
@@ -147,7 +147,7 @@ fn a_rate_limit_holds_messages_back(kind: Kind) {
 }
 
 #[test]
-fn a_rate_limit_that_is_taken_away_no_longer_holds() {
+fn removing_a_rate_limit_takes_effect() {
     run(async {
         let site = Site::start(Kind::Ringmesh { shards: 1 }).await;
         let config = json!({"name": "S", "subjects": ["s"], "storage": "memory"});
@@ -166,7 +166,7 @@ fn a_rate_limit_that_is_taken_away_no_longer_holds() {
     });
 }
 
-fn messages_are_replayed_in_their_rhythm(kind: Kind) {
+fn original_replay_preserves_message_timing(kind: Kind) {
     const PAUSE: Duration = Duration::from_millis(300);
     run(async {
         let site = Site::start(kind).await;
@@ -190,7 +190,7 @@ fn messages_are_replayed_in_their_rhythm(kind: Kind) {
 
 /// nats-server 2.15.1 is left out: there, no message of one of the two sources came.
 #[test]
-fn sources_begin_at_their_times() {
+fn sources_honour_their_start_times() {
     run(async {
         let site = Site::start(Kind::Ringmesh { shards: 2 }).await;
         for name in ["A", "B"] {
@@ -221,7 +221,7 @@ fn sources_begin_at_their_times() {
     });
 }
 
-fn other_listeners_do_not_disturb_a_copy(kind: Kind) {
+fn other_subscribers_do_not_disturb_stream_sourcing(kind: Kind) {
     run(async {
         let site = Site::start(kind).await;
         let mut all = site.listen("$JS.S.>").await;
@@ -258,7 +258,7 @@ fn a_source_takes_its_messages_from_a_work_queue(kind: Kind) {
 
 /// Streams of another domain are reached as `external`, by a member of the cluster that has none of them.
 #[test]
-fn streams_of_another_domain_are_copied() {
+fn streams_are_replicated_across_domains() {
     run(async {
         let hub = Site::start_member("hub", None).await;
         let log = hub.broker.log();

@@ -8,10 +8,10 @@ on_each_kind! {
     leaf_nodes_of_two_hubs_reach_everyone_once
     leaf_nodes_that_are_a_cluster_reach_everyone_once
     a_queue_group_behind_two_hubs_is_served_once
-    a_client_keeps_what_a_leaf_node_beside_it_gives_up
-    a_member_that_is_no_hub_tells_leaf_nodes_from_clients
-    a_member_that_comes_later_hears_of_leaf_nodes
-    a_leaf_node_goes_to_another_hub_when_its_own_is_lost
+    client_interest_survives_a_leaf_node_unsubscribe
+    non_hub_member_distinguishes_leaf_and_client_interest
+    late_member_receives_leaf_interest
+    leaf_node_fails_over_to_another_hub
 }
 
 const LEAFNODES: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }";
@@ -144,11 +144,11 @@ fn a_queue_group_behind_two_hubs_is_served_once(kind: Kind) {
     }
 }
 
-fn a_client_keeps_what_a_leaf_node_beside_it_gives_up(kind: Kind) {
+fn client_interest_survives_a_leaf_node_unsubscribe(kind: Kind) {
     pairs(kind).iter().for_each(|kinds| check_shared_subjects(&Cluster::start(kinds)));
 }
 
-fn a_member_that_is_no_hub_tells_leaf_nodes_from_clients(kind: Kind) {
+fn non_hub_member_distinguishes_leaf_and_client_interest(kind: Kind) {
     let mut hubs = Cluster(Vec::new());
     hubs.join(kind, "");
     hubs.join(Kind::NatsServer, LEAFNODES);
@@ -177,7 +177,7 @@ fn check_shared_subjects(hubs: &Cluster) {
     assert_eq!(behind.message().text(), "still wanted");
 }
 
-fn a_member_that_comes_later_hears_of_leaf_nodes(kind: Kind) {
+fn late_member_receives_leaf_interest(kind: Kind) {
     for later in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
         let leaf = hubs.leaf(0, "ONE", "");
@@ -193,7 +193,7 @@ fn a_member_that_comes_later_hears_of_leaf_nodes(kind: Kind) {
 }
 
 /// It knows only one of them from its configuration.
-fn a_leaf_node_goes_to_another_hub_when_its_own_is_lost(kind: Kind) {
+fn leaf_node_fails_over_to_another_hub(kind: Kind) {
     for other in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
         let leaf = hubs.leaf(0, "ONE", "");

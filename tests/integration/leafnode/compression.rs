@@ -10,9 +10,9 @@ use support::client::await_interest;
 use support::{Kind, on_each_kind};
 
 on_each_kind! {
-    both_ends_agree_on_a_mode
-    what_is_compressed_may_follow_at_once
-    a_peer_that_cannot_compress_is_left
+    compression_mode_is_negotiated
+    compressed_data_may_directly_follow_the_handshake
+    peer_that_cannot_compress_is_disconnected
 }
 
 const FAR: &str = "{ mode: s2_auto, rtt_thresholds: [0s, 0s, 100s] }";
@@ -29,7 +29,7 @@ const MODES: [(&str, &str, &str); 8] = [
     ("not_supported", "s2_fast", "not supported"),
 ];
 
-fn both_ends_agree_on_a_mode(kind: Kind) {
+fn compression_mode_is_negotiated(kind: Kind) {
     for of in HUBS {
         for (theirs, own, expected) in MODES {
             let hub = Hub::start(of, &format!("compression: {theirs}"), "");
@@ -54,7 +54,7 @@ fn both_ends_agree_on_a_mode(kind: Kind) {
 }
 
 /// A leaf node need not wait for the hub's answer before it sends compressed bytes. With nats-server it must.
-fn what_is_compressed_may_follow_at_once(kind: Kind) {
+fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
     }
@@ -76,7 +76,7 @@ fn what_is_compressed_may_follow_at_once(kind: Kind) {
     }
 }
 
-fn a_peer_that_cannot_compress_is_left(kind: Kind) {
+fn peer_that_cannot_compress_is_disconnected(kind: Kind) {
     let hub = Hub::start(kind, "compression: s2_auto", "");
     let agreed = "INFO {\"compression\":\"s2_fast\"}\r\n";
     let mut plain = hub.greeted();

@@ -18,25 +18,25 @@ on_each_kind! {
     a_stream_has_a_mirror_at_the_other_side
     a_queue_group_is_served_once
     the_account_of_a_remote_is_joined_to_that_of_its_user
-    a_hub_that_comes_back_is_dialled_again
+    leaf_node_reconnects_to_a_restarted_hub
     a_server_may_be_a_leaf_node_and_a_hub
     an_isolated_leaf_node_reaches_the_hub_of_its_hub
-    a_remote_may_be_isolated_or_ask_for_that
-    monitoring_tells_of_the_hub
-    what_the_hub_forbids_stays_here
+    remote_can_be_isolated_or_request_isolation
+    monitoring_reports_the_hub
+    messages_denied_by_the_hub_are_not_forwarded
     two_servers_that_dial_each_other_keep_one_connection
     two_servers_that_dial_each_other_at_once_agree
-    a_leaf_node_logs_in_by_its_key
-    a_leaf_node_logs_in_by_its_jwt
+    leaf_node_authenticates_with_an_nkey
+    leaf_node_authenticates_with_a_jwt
     an_account_has_as_many_leaf_nodes_as_its_jwt_allows
     a_server_with_an_operator_is_a_leaf_node_and_a_hub
     a_hub_is_reached_by_tls
-    what_a_remote_denies_does_not_cross
-    subjects_are_mapped_behind_what_a_remote_denies
-    a_hub_hears_who_comes
-    a_hub_that_makes_no_sense_is_left
-    a_hub_tells_where_else_to_connect
-    a_message_that_is_too_large_for_the_hub_stays_here
+    remote_deny_lists_filter_messages
+    mappings_apply_after_remote_deny_lists
+    leaf_node_identifies_itself_to_the_hub
+    malformed_hub_input_closes_the_connection
+    leaf_node_learns_connect_urls_from_the_hub
+    message_over_the_hub_max_payload_is_not_forwarded
 }
 
 pub(super) const HUBS: [Kind; 2] = [Kind::NatsServer, Kind::Ringmesh { shards: 2 }];
@@ -166,7 +166,7 @@ fn the_account_of_a_remote_is_joined_to_that_of_its_user(kind: Kind) {
     }
 }
 
-fn a_hub_that_comes_back_is_dialled_again(kind: Kind) {
+fn leaf_node_reconnects_to_a_restarted_hub(kind: Kind) {
     for of in HUBS {
         let port = Port::reserve();
         let address = port.address();
@@ -233,7 +233,7 @@ fn an_isolated_leaf_node_reaches_the_hub_of_its_hub(kind: Kind) {
     }
 }
 
-fn a_remote_may_be_isolated_or_ask_for_that(kind: Kind) {
+fn remote_can_be_isolated_or_request_isolation(kind: Kind) {
     for (option, asks) in [("isolate_leafnode_interest", false), ("request_isolation", true)] {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("nats-leaf://{}", listener.local_addr().unwrap());
@@ -255,7 +255,7 @@ fn a_remote_may_be_isolated_or_ask_for_that(kind: Kind) {
     }
 }
 
-fn monitoring_tells_of_the_hub(kind: Kind) {
+fn monitoring_reports_the_hub(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", "");
         let url = format!("nats-leaf://{}", hub.leaf_address());
@@ -285,7 +285,7 @@ fn monitoring_tells_of_the_hub(kind: Kind) {
     }
 }
 
-fn what_the_hub_forbids_stays_here(kind: Kind) {
+fn messages_denied_by_the_hub_are_not_forwarded(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", super::RESTRICTED);
         let leaf = hub.leaf_of(kind, "SP", "a:pa@", "", RECONNECT);
@@ -355,7 +355,7 @@ fn two_servers_that_dial_each_other_at_once_agree(kind: Kind) {
     }
 }
 
-fn a_leaf_node_logs_in_by_its_key(kind: Kind) {
+fn leaf_node_authenticates_with_an_nkey(kind: Kind) {
     let key = KeyPair::new_user();
     let (seed, public) = (key.seed().unwrap(), key.public_key());
     for hub in HUBS {
@@ -411,7 +411,7 @@ impl Realm {
     }
 }
 
-fn a_leaf_node_logs_in_by_its_jwt(kind: Kind) {
+fn leaf_node_authenticates_with_a_jwt(kind: Kind) {
     for hub in HUBS {
         let realm = Realm::new(-1);
         let hub = Hub::start(hub, "", &realm.trust);
@@ -482,7 +482,7 @@ fn a_hub_is_reached_by_tls(kind: Kind) {
     leaf.broker.await_log("Leafnode connection closed: TLS Handshake Failure");
 }
 
-fn what_a_remote_denies_does_not_cross(kind: Kind) {
+fn remote_deny_lists_filter_messages(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", "");
         let denied = "deny_imports: [\"in.>\"], deny_exports: out";
@@ -511,7 +511,7 @@ fn what_a_remote_denies_does_not_cross(kind: Kind) {
     }
 }
 
-fn subjects_are_mapped_behind_what_a_remote_denies(kind: Kind) {
+fn mappings_apply_after_remote_deny_lists(kind: Kind) {
     for hub in HUBS {
         let hub = Hub::start(hub, "", "");
         let mapped = "mappings { \"dev.*\": \"in.$1\" }";
@@ -565,7 +565,7 @@ const JOINED: &str = "INFO {\"server_id\":\"NX\",\"server_name\":\"F\",\"proto\"
                       \"max_payload\":1048576,\"client_id\":7,\"info_on_connect\":true,\
                       \"connect_info\":true,\"remote_account\":\"A\"}\r\n";
 
-fn a_hub_hears_who_comes(kind: Kind) {
+fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     let hub = Fake::start(kind, "deny_imports: \"in.>\"");
     let mut raw = hub.greet(INFO);
     let said = raw.await_text("\r\n");
@@ -589,7 +589,7 @@ fn a_hub_hears_who_comes(kind: Kind) {
 }
 
 /// A hub that says something else, or nothing, is left and dialled again.
-fn a_hub_that_makes_no_sense_is_left(kind: Kind) {
+fn malformed_hub_input_closes_the_connection(kind: Kind) {
     let hub = Fake::start(kind, "");
     let left = |mut raw: Client, expected: &str| {
         let rest = raw.read_to_end();
@@ -611,7 +611,7 @@ fn a_hub_that_makes_no_sense_is_left(kind: Kind) {
     raw.drain();
 }
 
-fn a_hub_tells_where_else_to_connect(kind: Kind) {
+fn leaf_node_learns_connect_urls_from_the_hub(kind: Kind) {
     let hub = Fake::start(kind, "");
     let second = TcpListener::bind("127.0.0.1:0").unwrap();
     second.set_nonblocking(true).unwrap();
@@ -627,7 +627,7 @@ fn a_hub_tells_where_else_to_connect(kind: Kind) {
 }
 
 /// With nats-server the hub ends the connection, and messages behind the large one are lost.
-fn a_message_that_is_too_large_for_the_hub_stays_here(kind: Kind) {
+fn message_over_the_hub_max_payload_is_not_forwarded(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
     }

@@ -7,12 +7,12 @@ use super::{Hub, start};
 use support::{Kind, on_each_kind, poll};
 
 on_each_kind! {
-    a_server_that_is_too_old_is_told_so
-    a_dial_takes_as_long_as_its_remote_says
+    server_below_min_version_gets_an_error
+    remote_dial_timeout_is_enforced
     a_leaf_node_has_a_write_deadline_of_its_own
 }
 
-fn a_server_that_is_too_old_is_told_so(kind: Kind) {
+fn server_below_min_version_gets_an_error(kind: Kind) {
     let hub = Hub::start(kind, "min_version: \"2.10.0\"", "");
     for version in ["2.9.21", ""] {
         let mut old = hub.raw(&format!(r#","name":"N","cluster":"N","version":"{version}""#));
@@ -34,7 +34,7 @@ fn full_listener() -> (TcpListener, Vec<TcpStream>) {
     (listener, fill)
 }
 
-fn a_dial_takes_as_long_as_its_remote_says(kind: Kind) {
+fn remote_dial_timeout_is_enforced(kind: Kind) {
     let (slow, _fill) = full_listener();
     let (quick, _more) = full_listener();
     let [slow, quick] = [slow, quick].map(|listener| {

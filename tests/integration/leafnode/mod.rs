@@ -16,27 +16,27 @@ use support::{Broker, Kind, http, on_each_kind, poll};
 
 on_each_kind! {
     messages_and_requests_cross_in_both_directions
-    a_request_that_nobody_answers_is_told_so_on_both_sides
-    a_queue_group_prefers_members_that_are_no_leaf_nodes
+    no_responders_is_reported_on_both_sides
+    queue_group_prefers_non_leaf_members
     leaf_nodes_reach_each_other
     an_isolated_leaf_node_gets_what_others_send
     a_large_message_crosses
     a_leaf_node_joins_the_account_of_its_user
-    an_account_for_leaf_nodes_opens_no_server_that_has_users
-    mapped_subjects_and_imported_services_are_there_for_leaf_nodes
-    permissions_hold_for_leaf_nodes
+    leaf_account_does_not_bypass_authentication
+    mappings_and_service_imports_apply_to_leaf_nodes
+    permissions_apply_to_leaf_nodes
     leaf_nodes_connect_by_tls
     monitoring_lists_leaf_nodes
-    a_leaf_node_is_told_sums_but_for_its_own_part
-    lines_to_a_leaf_node_name_the_queue_groups
-    a_server_that_comes_again_replaces_itself
+    interest_sent_to_a_leaf_node_excludes_its_own
+    leaf_messages_list_queue_groups
+    reconnecting_server_replaces_its_old_connection
     loops_are_noticed
-    damaged_lines_end_only_their_connection
+    malformed_lines_close_only_their_connection
 }
 
 /// Options that are missing end the start with their place and a remedy.
 #[test]
-fn options_that_are_missing_are_refused_with_their_place() {
+fn unsupported_options_are_rejected_with_their_location() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("server.conf");
     let check = |text: &str, place: &str, remedy: &str| {
@@ -57,7 +57,7 @@ fn options_that_are_missing_are_refused_with_their_place() {
 
 /// The name stands in lines to other members of the hub's cluster.
 #[test]
-fn the_name_of_a_cluster_smuggles_no_line() {
+fn cluster_name_cannot_inject_protocol_lines() {
     let hub = Hub::start(Kind::Ringmesh { shards: 1 }, "", "");
     for name in ["A B", "A\\r\\nPING", "A\\tB", "A\\u0000"] {
         let mut leaf = hub.raw(&format!(r#","name":"ONE","cluster":"{name}""#));
@@ -201,7 +201,7 @@ fn cross(one: &mut Client, other: &mut Client) {
     }
 }
 
-fn a_request_that_nobody_answers_is_told_so_on_both_sides(kind: Kind) {
+fn no_responders_is_reported_on_both_sides(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let leaf = hub.leaf("SP", "", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
@@ -210,7 +210,7 @@ fn a_request_that_nobody_answers_is_told_so_on_both_sides(kind: Kind) {
     assert!(there.request("nobody", "?").is_no_responders());
 }
 
-fn a_queue_group_prefers_members_that_are_no_leaf_nodes(kind: Kind) {
+fn queue_group_prefers_non_leaf_members(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let leaf = hub.leaf("SP", "", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
@@ -313,7 +313,7 @@ fn a_leaf_node_joins_the_account_of_its_user(kind: Kind) {
     assert!(refused.contains("-ERR 'Authorization Violation'\r\n"), "{refused}");
 }
 
-fn an_account_for_leaf_nodes_opens_no_server_that_has_users(kind: Kind) {
+fn leaf_account_does_not_bypass_authentication(kind: Kind) {
     let users = "accounts { A { users: [{ user: a, password: p }] }, B {} }";
     let alone = "accounts { B {} }\nauthorization { user: a, password: p }";
     let token = "accounts { B {} }\nauthorization { token: t }";
@@ -336,7 +336,7 @@ fn an_account_for_leaf_nodes_opens_no_server_that_has_users(kind: Kind) {
     }
 }
 
-fn mapped_subjects_and_imported_services_are_there_for_leaf_nodes(kind: Kind) {
+fn mappings_and_service_imports_apply_to_leaf_nodes(kind: Kind) {
     let accounts = "accounts {
       A { users: [{ user: a, password: pa }], mappings: { old: new },
           imports: [{ service: { account: B, subject: stock }, to: shop }] }
@@ -366,7 +366,7 @@ const RESTRICTED: &str = r#"authorization { users: [
   { user: a, password: pa, permissions: { publish: { allow: ["up.>", "_INBOX.>", "$LDS.>"] }, subscribe: { deny: "secret" } } }
   { user: b, password: pb } ] }"#;
 
-fn permissions_hold_for_leaf_nodes(kind: Kind) {
+fn permissions_apply_to_leaf_nodes(kind: Kind) {
     let hub = Hub::start(kind, "", RESTRICTED);
     let mut here = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
     here.subscribe(">");
@@ -432,7 +432,7 @@ fn monitoring_lists_leaf_nodes(kind: Kind) {
     assert!(poll(|| (ask("/varz")["leafnodes"] == 0).then_some(())).is_some());
 }
 
-fn a_leaf_node_is_told_sums_but_for_its_own_part(kind: Kind) {
+fn interest_sent_to_a_leaf_node_excludes_its_own(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let mut client = hub.client();
     client.subscribe("before");
@@ -467,7 +467,7 @@ fn a_leaf_node_is_told_sums_but_for_its_own_part(kind: Kind) {
     other.await_text("LS- own\r\n");
 }
 
-fn lines_to_a_leaf_node_name_the_queue_groups(kind: Kind) {
+fn leaf_messages_list_queue_groups(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let mut raw = hub.raw(r#","name":"N","cluster":"N""#);
     raw.send("LS+ >\r\nLS+ up q 3\r\n");
@@ -492,7 +492,7 @@ fn lines_to_a_leaf_node_name_the_queue_groups(kind: Kind) {
     assert!(client.take_all().is_empty());
 }
 
-fn a_server_that_comes_again_replaces_itself(kind: Kind) {
+fn reconnecting_server_replaces_its_old_connection(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let connect = r#","name":"N","cluster":"N","server_id":"NX","remote_account":"L""#;
     let mut first = hub.raw(connect);
@@ -517,7 +517,7 @@ fn loops_are_noticed(kind: Kind) {
     assert!(end.contains(error), "{end}");
 }
 
-fn damaged_lines_end_only_their_connection(kind: Kind) {
+fn malformed_lines_close_only_their_connection(kind: Kind) {
     let hub = Hub::start(kind, "", "max_payload: 1000");
     let mut witness = hub.client();
     witness.subscribe("safe");

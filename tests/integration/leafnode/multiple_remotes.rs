@@ -8,7 +8,7 @@ use support::{Kind, on_each_kind, poll};
 
 on_each_kind! {
     an_account_has_several_hubs
-    hubs_of_a_leaf_node_stay_strangers
+    hubs_of_a_leaf_node_stay_isolated
     two_remotes_of_a_cluster_bring_each_message_once
     a_server_is_the_hub_of_those_that_it_dials
 }
@@ -54,7 +54,7 @@ fn an_account_has_several_hubs(kind: Kind) {
 }
 
 /// nats-server joins them where the leaf node itself has a subscriber.
-fn hubs_of_a_leaf_node_stay_strangers(kind: Kind) {
+fn hubs_of_a_leaf_node_stay_isolated(kind: Kind) {
     for of in HUBS {
         let (hubs, leaf) = two_hubs(kind, of);
         let mut there = leaf.client();

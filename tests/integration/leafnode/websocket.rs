@@ -10,8 +10,8 @@ use support::{Kind, on_each_kind};
 on_each_kind! {
     a_hub_is_reached_by_websocket
     a_hub_is_reached_by_websocket_under_tls
-    a_user_may_come_by_websocket_alone
-    a_hub_that_is_no_websocket_is_left
+    user_can_be_restricted_to_websocket
+    failed_websocket_upgrade_closes_the_connection
 }
 
 /// A hub that listens for WebSockets, too, and its address.
@@ -70,7 +70,7 @@ fn a_hub_is_reached_by_websocket_under_tls(kind: Kind) {
     }
 }
 
-fn a_user_may_come_by_websocket_alone(kind: Kind) {
+fn user_can_be_restricted_to_websocket(kind: Kind) {
     let users = "authorization { users: [
       { user: a, password: p, allowed_connection_types: [LEAFNODE_WS] }
       { user: b, password: p, allowed_connection_types: [LEAFNODE] } ] }";
@@ -86,7 +86,7 @@ fn a_user_may_come_by_websocket_alone(kind: Kind) {
 }
 
 /// It is dialled again.
-fn a_hub_that_is_no_websocket_is_left(kind: Kind) {
+fn failed_websocket_upgrade_closes_the_connection(kind: Kind) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("ws://{}/at", listener.local_addr().unwrap());
     let leaf = leaf(kind, &url, "");

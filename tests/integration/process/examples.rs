@@ -96,7 +96,7 @@ fn three_nodes_form_a_mesh_that_carries_messages() {
 }
 
 #[test]
-fn the_right_password_opens_the_authenticated_cluster_and_a_wrong_one_does_not() {
+fn authenticated_cluster_accepts_only_the_correct_password() {
     let example = "authentication.conf";
     // Hashing takes its time on a busy machine.
     let patient = ("timeout: 2", "timeout: 20");
@@ -121,7 +121,7 @@ fn the_right_password_opens_the_authenticated_cluster_and_a_wrong_one_does_not()
 }
 
 #[test]
-fn a_server_behind_nat_tells_others_its_public_address() {
+fn server_behind_nat_advertises_its_public_address() {
     let (own, elsewhere) = (Port::reserve(), Port::reserve());
     let _server = Server::start(
         "behind-nat.conf",

@@ -84,7 +84,7 @@ fn text(path: &Path) -> &str {
 }
 
 #[test]
-fn what_a_client_sends_wrong_is_logged_as_by_the_real_server() {
+fn protocol_errors_are_logged_like_nats_server() {
     let long = [b"SUB ".as_slice(), &[b'a'; 5000], b" 1\r\n"].concat();
     says_the_same(
         &[],
@@ -135,7 +135,7 @@ fn what_a_client_sends_wrong_is_logged_as_by_the_real_server() {
 }
 
 #[test]
-fn limits_that_are_reached_are_logged_as_by_the_real_server() {
+fn limits_that_are_reached_are_logged_as_by_nats_server() {
     says_the_same_with(
         "max_subscriptions: 1\nmax_sub_tokens: 2\n",
         &[],
@@ -150,7 +150,7 @@ fn limits_that_are_reached_are_logged_as_by_the_real_server() {
 }
 
 #[test]
-fn a_login_that_fails_is_logged_as_by_the_real_server() {
+fn a_login_that_fails_is_logged_as_by_nats_server() {
     let hash = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
     let users = format!("{{user: u, pass: p}}, {{user: v, pass: \"{hash}\"}}");
     says_the_same_with(
@@ -171,7 +171,7 @@ fn a_login_that_fails_is_logged_as_by_the_real_server() {
 }
 
 #[test]
-fn a_trace_shows_the_protocol_as_the_real_server_does() {
+fn a_trace_shows_the_protocol_as_nats_server_does() {
     let conversations: &[&[u8]] = &[
         b"CONNECT {\"verbose\":false,\"lang\":\"py\",\"version\":\"1\",\"name\":\"n\",\"user\":\"u\",\
           \"pass\":\"hush\",\"z\":1,\"a\" : \"b\"}\r\nSUB a.* 1\r\nPUB a.b 5\r\nhello\r\n\
@@ -198,7 +198,7 @@ fn a_trace_shows_the_protocol_as_the_real_server_does() {
 }
 
 #[test]
-fn an_error_that_a_client_is_told_is_traced() {
+fn errors_sent_to_clients_are_traced() {
     for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
         let broker = Broker::start(kind, &["-V"]);
         converse(broker.port, b"FOO\r\n");
@@ -209,7 +209,7 @@ fn an_error_that_a_client_is_told_is_traced() {
 }
 
 #[test]
-fn no_secret_is_logged_whatever_is_wrong_with_it() {
+fn malformed_credentials_are_not_logged() {
     for kind in OURS {
         let broker = Broker::start(kind, &["-DV", "--user", "ann", "--pass", "x"]);
         for secret in [
@@ -229,7 +229,7 @@ fn no_secret_is_logged_whatever_is_wrong_with_it() {
 }
 
 #[test]
-fn a_reload_says_how_many_connections_it_closes() {
+fn reload_logs_the_number_of_closed_connections() {
     for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -246,7 +246,7 @@ fn a_reload_says_how_many_connections_it_closes() {
 }
 
 #[test]
-fn a_reload_closes_as_many_as_are_too_many_wherever_they_are() {
+fn reload_closes_excess_connections_across_shards() {
     for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
         // Shards take clients in turn: those that stay are on one shard, whichever.
         for stays in 0..4 {
@@ -287,7 +287,7 @@ fn connected(port: u16) -> TcpStream {
 }
 
 #[test]
-fn slow_consumers_are_told_of_as_by_the_real_server() {
+fn slow_consumers_are_logged_like_nats_server() {
     for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -357,7 +357,7 @@ fn said_by_the_server(kind: Kind, flag: &str) -> BTreeSet<String> {
 }
 
 #[test]
-fn a_verbose_trace_shows_what_the_server_itself_says() {
+fn verbose_trace_includes_system_messages() {
     let kinds = [&[Kind::NatsServer], &OURS[..]].concat();
     let said = kinds.iter().map(|kind| (kind, said_by_the_server(*kind, "-VV")));
     let said: Vec<_> = said.collect();

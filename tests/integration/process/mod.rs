@@ -79,7 +79,7 @@ fn says_the_same(runs: &[&[&str]], prepare: impl Fn(&Path)) {
 }
 
 #[test]
-fn flags_that_end_the_program_answer_as_the_real_server_does() {
+fn flags_that_exit_behave_like_nats_server() {
     says_the_same(
         &[
             &["-v"],
@@ -116,7 +116,7 @@ fn flags_that_end_the_program_answer_as_the_real_server_does() {
 }
 
 #[test]
-fn signals_to_nobody_fail_as_with_the_real_server() {
+fn signalling_a_missing_process_fails_like_nats_server() {
     says_the_same(
         &[
             &["--signal", "foo=999999"],
@@ -133,7 +133,7 @@ fn signals_to_nobody_fail_as_with_the_real_server() {
 }
 
 #[test]
-fn under_its_own_name_the_program_says_its_own_version() {
+fn binary_named_ringmesh_prints_its_own_version() {
     let dir = tempfile::tempdir().unwrap();
     let output = OURS.run(&["-v"], dir.path());
     let stdout = String::from_utf8(output.stdout).unwrap();
@@ -279,7 +279,7 @@ const CONFIGURATIONS: &[&str] = &[
 ];
 
 #[test]
-fn a_configuration_is_judged_as_by_the_real_server() {
+fn config_check_matches_nats_server() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("other.conf"), "max_payload: 1024\n").unwrap();
     let check = |text: &&str| {
@@ -311,7 +311,7 @@ fn the_pid_file_is_private_has_no_newline_and_stays() {
 }
 
 #[test]
-fn the_ports_file_names_what_listens_and_goes_on_exit() {
+fn ports_file_lists_listeners_and_is_removed_on_exit() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let mut broker = Broker::start(kind, &[text("--ports_file_dir"), text(dir.path())]);
@@ -327,7 +327,7 @@ fn the_ports_file_names_what_listens_and_goes_on_exit() {
 }
 
 #[test]
-fn a_log_file_is_opened_again_on_sigusr1() {
+fn sigusr1_reopens_the_log_file() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let (log, moved) = (dir.path().join("broker.log"), dir.path().join("moved.log"));
@@ -342,7 +342,7 @@ fn a_log_file_is_opened_again_on_sigusr1() {
 }
 
 #[test]
-fn files_that_cannot_be_written_are_named() {
+fn unwritable_files_are_reported() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let nowhere = dir.path().join("no/such");
@@ -364,7 +364,7 @@ fn files_that_cannot_be_written_are_named() {
 }
 
 #[test]
-fn a_reload_goes_on_without_files_that_cannot_be_written() {
+fn reload_tolerates_unwritable_files() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let (path, nowhere) = (dir.path().join("x.conf"), dir.path().join("no/such"));
@@ -422,7 +422,7 @@ fn the_log_has_the_lines_that_tools_look_for() {
 
 /// Until then they go to another server.
 #[test]
-fn clients_may_come_once_streams_have_been_read() {
+fn clients_are_accepted_after_stream_recovery() {
     on_each_broker(|kind| {
         let home = tempfile::tempdir().unwrap();
         let log = Broker::start(kind, &["-js", "-sd", home.path().to_str().unwrap()]).log();
@@ -442,7 +442,7 @@ fn is_log_line(line: &str, pid: u32) -> bool {
 }
 
 #[test]
-fn the_log_may_come_without_times() {
+fn log_timestamps_can_be_disabled() {
     on_each_broker(|kind| {
         let broker = Broker::start(kind, &["-T=false"]);
         let prefix = format!("[{}] [INF] ", broker.pid());
@@ -453,7 +453,7 @@ fn the_log_may_come_without_times() {
 }
 
 #[test]
-fn a_port_that_is_taken_is_fatal() {
+fn port_in_use_is_fatal() {
     on_each_broker(|kind| {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = taken.local_addr().unwrap().port().to_string();
@@ -470,7 +470,7 @@ fn a_port_that_is_taken_is_fatal() {
 }
 
 #[test]
-fn an_ipv6_address_stands_in_brackets() {
+fn ipv6_addresses_are_bracketed() {
     if TcpListener::bind("[::1]:0").is_err() {
         return;
     }
@@ -484,7 +484,7 @@ fn an_ipv6_address_stands_in_brackets() {
 }
 
 #[test]
-fn a_start_tells_of_large_payloads_and_of_the_system_account() {
+fn startup_logs_large_max_payload_and_the_system_account() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -496,7 +496,7 @@ fn a_start_tells_of_large_payloads_and_of_the_system_account() {
 }
 
 #[test]
-fn a_log_that_is_put_aside_says_where_it_went() {
+fn log_rotation_reports_the_backup_file() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let log = dir.path().join("broker.log");
@@ -516,7 +516,7 @@ fn a_log_that_is_put_aside_says_where_it_went() {
 }
 
 #[test]
-fn plain_passwords_are_warned_of() {
+fn plaintext_passwords_cause_a_warning() {
     on_each_broker(|kind| {
         for args in [
             &["--user", "ann", "--pass", "secret"][..],
@@ -529,7 +529,7 @@ fn plain_passwords_are_warned_of() {
 }
 
 #[test]
-fn a_user_or_a_token_by_flag_does_not_go_with_accounts() {
+fn user_and_token_flags_conflict_with_accounts() {
     let config = "accounts { A: { users: [ {user: a, password: b} ] } }\n";
     says_the_same(
         &[
@@ -545,7 +545,7 @@ fn a_user_or_a_token_by_flag_does_not_go_with_accounts() {
 // --- Signals ---
 
 #[test]
-fn sigterm_and_sigint_end_with_success() {
+fn sigterm_and_sigint_exit_with_status_zero() {
     on_each_broker(|kind| {
         for (signal, name) in [("TERM", "terminated"), ("INT", "interrupt")] {
             let mut broker = Broker::start(kind, &[] as &[&str]);
@@ -574,7 +574,7 @@ fn the_program_signals_a_running_broker_by_pid_and_by_pid_file() {
 }
 
 #[test]
-fn a_server_whose_only_users_are_the_system_accounts_takes_in_who_says_nothing() {
+fn anonymous_clients_are_accepted_if_only_the_system_account_has_users() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -590,7 +590,7 @@ fn a_server_whose_only_users_are_the_system_accounts_takes_in_who_says_nothing()
 }
 
 #[test]
-fn a_lame_duck_listens_no_more_and_ignores_sigterm() {
+fn lame_duck_stops_listening_and_ignores_sigterm() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -613,7 +613,7 @@ fn a_lame_duck_listens_no_more_and_ignores_sigterm() {
 }
 
 #[test]
-fn who_only_listens_is_active_when_a_message_comes() {
+fn delivery_updates_last_activity() {
     on_each_broker(|kind| {
         let broker = Broker::start(kind, &["-m", "-1"]);
         let mut clients = [(); 2].map(|()| broker.connect(Listener::Client));
@@ -697,7 +697,7 @@ fn a_trace_shows_both_directions_and_no_secret() {
 }
 
 #[test]
-fn where_producers_are_not_stalled_a_slow_recipient_misses_what_does_not_fit() {
+fn no_fast_producer_stall_drops_messages_for_a_slow_consumer() {
     const COUNT: usize = 60;
     const SIZE: usize = 500_000;
     on_each_broker(|kind| {

@@ -93,7 +93,7 @@ fn add_libraries(image: &Path) {
 }
 
 #[test]
-fn the_service_is_what_systemd_takes_and_well_confined() {
+fn systemd_unit_is_valid_and_hardened() {
     let Ok(version) = Command::new("systemd-analyze").arg("--version").output() else {
         return skipped("the service: systemd-analyze is not installed");
     };

@@ -17,7 +17,7 @@ fn a_reload_needs_a_file() {
 }
 
 #[test]
-fn a_reload_acts_or_is_refused_whole() {
+fn reload_is_atomic() {
     on_each_broker(|kind| {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
@@ -81,7 +81,7 @@ fn a_reload_that_removes_a_user_or_changes_its_password_closes_it() {
 
 #[test]
 #[expect(clippy::print_stderr, reason = "a failure shows the case")]
-fn a_reload_keeps_who_still_has_the_right_credentials() {
+fn reload_keeps_clients_with_valid_credentials() {
     let named = ",\"user\":\"u\",\"pass\":\"p\"";
     let token = ",\"auth_token\":\"t\"";
     let user = |password: &str| format!("[ {{user: u, password: \"{password}\"}} ]");

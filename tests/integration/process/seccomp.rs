@@ -19,7 +19,7 @@ fn every_transcript_passes_where_io_uring_is_forbidden() {
 }
 
 #[test]
-fn a_broker_says_once_that_it_uses_epoll_and_why() {
+fn epoll_fallback_is_logged_once_with_its_cause() {
     refuse(IO_URING, libc::EPERM);
     let broker = Broker::start::<&str>(OURS, &["-m", "-1"]);
     let log = broker.log();

@@ -59,7 +59,7 @@ fn tried_and_copied(host: IpAddr) -> (u64, u64) {
 }
 
 #[test]
-fn a_connection_on_which_the_kernel_copies_gives_up_sends_without_copying() {
+fn zero_copy_is_disabled_when_the_kernel_copies() {
     match own_address() {
         Some(own) => assert_eq!(tried_and_copied(IpAddr::V4(own)), (1, 1)),
         None => support::skipped("sends without copying: no address but loopback"),
@@ -67,6 +67,6 @@ fn a_connection_on_which_the_kernel_copies_gives_up_sends_without_copying() {
 }
 
 #[test]
-fn on_loopback_sends_without_copying_are_not_tried() {
+fn zero_copy_is_not_attempted_on_loopback() {
     assert_eq!(tried_and_copied(IpAddr::V4(Ipv4Addr::LOCALHOST)), (0, 0));
 }

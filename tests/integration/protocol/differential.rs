@@ -17,7 +17,7 @@ use support::{Broker, Kind, TIMEOUT};
 const SEEDS: u64 = 400;
 
 #[test]
-fn random_conversations_end_as_with_the_real_server() {
+fn random_sessions_match_nats_server() {
     let real = Broker::start(Kind::NatsServer, &[] as &[&str]);
     let ours: Vec<_> = [1, 2, 4]
         .map(|shards| Kind::Ringmesh { shards })

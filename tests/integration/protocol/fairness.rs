@@ -7,7 +7,7 @@ use support::{Broker, Client, Kind, Listener};
 use tempfile::TempDir;
 
 #[test]
-fn wrong_passwords_of_clients_that_have_left_keep_no_log_in_waiting() {
+fn password_checks_of_disconnected_clients_do_not_delay_authentication() {
     const WRONG: usize = 60;
     for shards in [1, 4] {
         let dir = TempDir::new().unwrap();
@@ -28,7 +28,7 @@ fn wrong_passwords_of_clients_that_have_left_keep_no_log_in_waiting() {
 }
 
 #[test]
-fn a_client_that_pings_in_bulk_and_reads_every_answer_is_served() {
+fn pipelined_pings_are_served_while_the_client_reads() {
     const PINGS: usize = 12_000_000;
     let broker = Broker::start::<&str>(Kind::Ringmesh { shards: 1 }, &[]);
     let client = broker.bare_client("");

@@ -122,7 +122,7 @@ fn environment(name: &str, default: u64) -> u64 {
 }
 
 #[test]
-fn damaged_handshakes_do_no_harm() {
+fn malformed_handshakes_do_not_affect_the_server() {
     let seed = environment("SEED", 0);
     for websocket in ["ws", "wss"] {
         let server = Server::start(2, websocket);
@@ -201,7 +201,7 @@ const FLOOD: usize = 8 << 20;
 const COST_MAX: usize = 128 << 10;
 
 #[test]
-fn strangers_make_the_server_keep_little() {
+fn unauthenticated_connections_use_bounded_memory() {
     let server = Server::start(1, "ws");
     server.serves();
     let before = server.peak();

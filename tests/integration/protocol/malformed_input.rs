@@ -20,7 +20,7 @@ const STREAMS_USUAL: u64 = 6_000;
 /// The longest stream that is made of parts; noise is shorter.
 const STREAM_BYTES_MAX: usize = 24 << 10;
 #[test]
-fn whatever_clients_send_the_broker_serves_on_and_keeps_nothing_of_them() {
+fn malformed_input_causes_no_crash_or_leak() {
     for_each_shard_count(STREAMS_USUAL, &[1, 2, 4], play);
 }
 

@@ -6,8 +6,8 @@ use std::net::TcpStream;
 use support::{Broker, Kind, TIMEOUT, http, on_each_kind};
 
 on_each_kind! {
-    a_client_is_where_its_proxy_says
-    a_header_that_is_wrong_ends_the_connection
+    client_address_comes_from_the_proxy_header
+    invalid_proxy_header_closes_the_connection
 }
 
 fn start(kind: Kind) -> (Broker, tempfile::TempDir) {
@@ -28,7 +28,7 @@ fn binary(command: u8, family: u8, addresses: &[u8]) -> Vec<u8> {
 
 const IPV4: [u8; 12] = [192, 0, 2, 7, 10, 0, 0, 1, 4, 210, 16, 126];
 
-fn a_client_is_where_its_proxy_says(kind: Kind) {
+fn client_address_comes_from_the_proxy_header(kind: Kind) {
     let (broker, _home) = start(kind);
     let ipv6 = [[0x20, 1, 0x0d, 0xb8].as_slice(), &[0; 28], &[4, 210, 16, 126]].concat();
     let cases = [
@@ -77,7 +77,7 @@ fn line(stream: &mut TcpStream) -> String {
     String::from_utf8(line).unwrap()
 }
 
-fn a_header_that_is_wrong_ends_the_connection(kind: Kind) {
+fn invalid_proxy_header_closes_the_connection(kind: Kind) {
     let (broker, _home) = start(kind);
     let text = |text: &str| text.as_bytes().to_vec();
     let invalid = "invalid PROXY protocol header: ";

@@ -79,14 +79,14 @@ fn play_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> F
 }
 
 #[test]
-fn while_nothing_fails_everything_comes_once_and_in_order_across_the_cluster() {
-    let name = "while_nothing_fails_everything_comes_once_and_in_order_across_the_cluster";
+fn delivery_is_ordered_and_exactly_once_without_faults() {
+    let name = "delivery_is_ordered_and_exactly_once_without_faults";
     play_seeds(name, 0..scaled(80, 256), Plan::calm);
 }
 
 #[test]
-fn whatever_broke_the_mesh_is_whole_again_and_interest_is_the_union_of_all() {
-    let name = "whatever_broke_the_mesh_is_whole_again_and_interest_is_the_union_of_all";
+fn mesh_and_interest_converge_after_faults() {
+    let name = "mesh_and_interest_converge_after_faults";
     let found = play_seeds(name, 0..scaled(120, 384), Plan::trouble);
     let many = found.runs >= 20;
     assert!(found.restored > 0 || !many, "no server went on from interest that it had kept");

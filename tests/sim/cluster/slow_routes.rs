@@ -125,7 +125,7 @@ impl Pair {
 }
 
 #[test]
-fn a_route_that_takes_nothing_ends_at_the_deadline_and_is_dialled_again() {
+fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
     for closes_late in [false, true] {
         let mut pair = Pair::new(closes_late, RARELY);
         pair.cluster.partition(0, 1);
@@ -142,7 +142,7 @@ fn a_route_that_takes_nothing_ends_at_the_deadline_and_is_dialled_again() {
 }
 
 #[test]
-fn a_route_that_only_is_slow_ends_where_a_batch_must_leave_within_the_deadline() {
+fn slow_route_is_closed_under_the_close_policy() {
     let mut pair = Pair::new(true, RARELY);
     pair.flood();
     let mut times = 0;
@@ -154,14 +154,14 @@ fn a_route_that_only_is_slow_ends_where_a_batch_must_leave_within_the_deadline()
 }
 
 #[test]
-fn a_route_that_only_is_slow_goes_on_where_it_is_tried_again() {
+fn slow_route_survives_under_the_retry_policy() {
     let mut pair = Pair::new(false, RARELY);
     pair.flood();
     pair.gets_everything(3);
 }
 
 #[test]
-fn a_route_whose_pings_wait_behind_bulk_is_not_stale_while_that_moves() {
+fn route_is_not_stale_while_the_backlog_before_its_ping_drains() {
     let interval = SHORTER_THAN_THE_DEADLINE.mul_f64(1.5);
     let mut pair = Pair::new(false, interval);
     pair.flood();

@@ -29,7 +29,7 @@ const STREAMS_PER_SERVER: u64 = 250;
 const MAX_PAYLOAD: u32 = 12_000;
 
 #[test]
-fn a_server_answers_any_stream_as_documented_however_it_is_cut() {
+fn responses_match_the_model_for_any_input_fragmentation() {
     let number = |key, usual| {
         std::env::var(key).map_or(usual, |text| text.parse::<u64>().expect("a number"))
     };

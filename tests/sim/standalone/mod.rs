@@ -38,19 +38,23 @@ fn play_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Findings> {
 }
 
 #[test]
-fn whoever_stays_gets_everything_once_and_in_order() {
-    play_seeds("whoever_stays_gets_everything_once_and_in_order", Kind::Roomy, scaled(60, 120));
+fn connected_clients_receive_every_message_once_and_in_order() {
+    play_seeds(
+        "connected_clients_receive_every_message_once_and_in_order",
+        Kind::Roomy,
+        scaled(60, 120),
+    );
 }
 
 #[test]
-fn with_little_room_slow_clients_are_closed_and_nobody_else_loses_anything() {
-    let name = "with_little_room_slow_clients_are_closed_and_nobody_else_loses_anything";
+fn small_buffers_close_only_slow_consumers() {
+    let name = "small_buffers_close_only_slow_consumers";
     play_seeds(name, Kind::Tight, scaled(60, 120));
 }
 
 #[test]
-fn whatever_breaks_nothing_comes_twice_or_out_of_order_and_nothing_is_left_behind() {
-    let name = "whatever_breaks_nothing_comes_twice_or_out_of_order_and_nothing_is_left_behind";
+fn faults_cause_no_duplicates_reordering_or_leaks() {
+    let name = "faults_cause_no_duplicates_reordering_or_leaks";
     let Some(found) = play_seeds(name, Kind::Chaos, scaled(60, 120)) else { return };
     let moved = |name: &str| {
         let mut value = 0;

@@ -110,7 +110,7 @@ impl Scene {
 }
 
 #[test]
-fn a_send_that_is_the_last_to_end_frees_the_connection() {
+fn final_send_completion_frees_the_connection() {
     let faults = Faults { zero_copy_late: 10_000, ..Faults::NONE };
     let world = SimOptions { faults, ..SimOptions::default() };
     let mut scene = Scene::new(&Config { world, max_pending: 256 << 10, ..Config::default() }, 2);
@@ -127,7 +127,7 @@ fn a_send_that_is_the_last_to_end_frees_the_connection() {
 
 /// A ring sleeps when a send has gone well, unless it is told not to; nothing else wakes it here.
 #[test]
-fn what_is_more_than_a_batch_leaves_although_nothing_else_happens() {
+fn output_larger_than_a_batch_is_flushed_on_an_idle_server() {
     let faults = Faults { zero_copy_copied: 10_000, ..Faults::NONE };
     let (buffer_bytes, window) = (64 << 10, 64 << 20);
     let world = SimOptions { faults, buffer_bytes, window, ..SimOptions::default() };
@@ -145,7 +145,7 @@ fn what_is_more_than_a_batch_leaves_although_nothing_else_happens() {
 }
 
 #[test]
-fn who_asks_again_while_the_answer_is_on_its_way_is_answered_at_once() {
+fn request_during_an_in_flight_send_gets_an_immediate_response() {
     let mut scene = Scene::new(&Config { barrier: true, ..Config::default() }, 1);
     let before = scene.clients[0].pongs;
     for filter in ["a", "b", "c"] {
@@ -158,7 +158,7 @@ fn who_asks_again_while_the_answer_is_on_its_way_is_answered_at_once() {
 }
 
 #[test]
-fn who_is_refused_is_told_and_closed_although_nothing_else_happens() {
+fn rejected_client_gets_an_error_and_is_closed_on_an_idle_server() {
     let mut scene = Scene::new(&Config::default(), 1);
     scene.clients[0].peer.send(b"HELLO\r\n");
     scene.run_for(Duration::from_millis(500));
@@ -168,7 +168,7 @@ fn who_is_refused_is_told_and_closed_although_nothing_else_happens() {
 }
 
 #[test]
-fn more_letters_than_a_turn_reads_are_read_in_the_next() {
+fn mailbox_backlog_carries_over_to_the_next_turn() {
     let mut scene = Scene::new(&Config { shards: 2, ..Config::default() }, 2);
     let began = scene.server.sim.world().now();
     for number in 0..3_000 {
@@ -185,7 +185,7 @@ fn more_letters_than_a_turn_reads_are_read_in_the_next() {
 }
 
 #[test]
-fn letters_that_find_room_only_later_wake_their_reader() {
+fn deferred_mailbox_messages_wake_the_receiver() {
     let mut scene = Scene::new(&Config { shards: 2, ..Config::default() }, 1);
     for number in 0..1_100 {
         let filter = format!("s.{number}");
@@ -202,7 +202,7 @@ fn letters_that_find_room_only_later_wake_their_reader() {
 }
 
 #[test]
-fn who_comes_while_the_server_ends_does_not_keep_it_from_ending() {
+fn new_connection_does_not_block_shutdown() {
     for shards in [1, 2, 4] {
         for steps in 0..20 {
             let mut server = Server::start(&Config { shards, ..Config::default() });
@@ -217,7 +217,7 @@ fn who_comes_while_the_server_ends_does_not_keep_it_from_ending() {
 }
 
 #[test]
-fn the_write_deadline_holds_for_a_send_that_finds_no_room_at_all() {
+fn write_deadline_applies_to_a_fully_blocked_send() {
     let config = Config { write_deadline: Duration::from_secs(2), ..Config::default() };
     let mut scene = Scene::new(&config, 2);
     scene.subscribe(0, "big");
@@ -253,7 +253,7 @@ fn wide() -> SimOptions {
 }
 
 #[test]
-fn a_full_mailbox_holds_its_publishers_until_it_is_emptied() {
+fn full_mailbox_stalls_publishers_until_drained() {
     let mut scene = Scene::new(&Config { shards: 2, world: wide(), ..Config::default() }, 34);
     let sub = scene.subscribe(1, "s");
     let publishers: Vec<usize> = (0..34).step_by(2).collect();
@@ -274,7 +274,7 @@ fn a_full_mailbox_holds_its_publishers_until_it_is_emptied() {
 }
 
 #[test]
-fn a_slow_recipient_on_another_shard_holds_nobody_who_publishes_to_others_there() {
+fn slow_consumer_on_another_shard_does_not_stall_unrelated_publishers() {
     let config = Config { shards: 2, world: wide(), max_pending: 2 << 20, ..Config::default() };
     let mut scene = Scene::new(&config, 4);
     scene.subscribe(1, "slow");
@@ -294,7 +294,7 @@ fn a_slow_recipient_on_another_shard_holds_nobody_who_publishes_to_others_there(
 }
 
 #[test]
-fn a_slow_recipient_delays_nobody_who_gets_the_same() {
+fn slow_consumer_does_not_delay_other_subscribers() {
     for shards in [1, 2, 4] {
         let config = Config { shards, world: wide(), max_pending: 2 << 20, ..Config::default() };
         let mut scene = Scene::new(&config, 5);
@@ -315,7 +315,7 @@ fn a_slow_recipient_delays_nobody_who_gets_the_same() {
 }
 
 #[test]
-fn a_publisher_goes_on_at_once_when_its_recipient_has_caught_up() {
+fn publisher_resumes_when_its_subscriber_catches_up() {
     for size in [1_000, 10_000, 100_000] {
         let config = Config { world: wide(), max_pending: 2 << 20, ..Config::default() };
         let mut scene = Scene::new(&config, 2);
@@ -335,7 +335,7 @@ fn a_publisher_goes_on_at_once_when_its_recipient_has_caught_up() {
 }
 
 #[test]
-fn all_who_waited_for_the_same_recipient_go_on_at_once() {
+fn publishers_stalled_on_one_subscriber_resume_together() {
     const PUBLISHERS: usize = 100;
     for shards in [1, 2] {
         let config = Config { shards, world: wide(), max_pending: 2 << 20, ..Config::default() };
@@ -359,7 +359,7 @@ fn all_who_waited_for_the_same_recipient_go_on_at_once() {
 }
 
 #[test]
-fn publishers_of_much_share_a_recipient_that_reads_in_bursts() {
+fn bulk_publishers_share_a_bursty_subscriber() {
     const PUBLISHERS: usize = 100;
     const MESSAGES: usize = 200;
     // The recipient's socket takes several pieces at once, so that mostly nothing is refused.
@@ -386,7 +386,7 @@ fn publishers_of_much_share_a_recipient_that_reads_in_bursts() {
 }
 
 #[test]
-fn a_queue_message_whose_member_has_just_left_goes_to_another_and_comes_to_nobody_twice() {
+fn queue_message_for_a_departed_member_is_redirected_without_duplicates() {
     for shards in [1, 2, 4] {
         for seed in 0..10 {
             let world = SimOptions { seed, window: 4 << 20, ..wide() };
@@ -414,7 +414,7 @@ fn a_queue_message_whose_member_has_just_left_goes_to_another_and_comes_to_nobod
 }
 
 #[test]
-fn a_pong_covers_a_queue_message_that_was_passed_on_to_a_third_shard() {
+fn pong_covers_a_queue_message_forwarded_to_a_third_shard() {
     let mut passed_on = 0;
     for seed in 0..10 {
         let world = SimOptions { seed, window: 4 << 20, ..wide() };
@@ -498,7 +498,7 @@ fn every_stage_of_a_message_between_shards_is_measured() {
 }
 
 #[test]
-fn a_connection_on_which_the_kernel_copies_gets_no_more_sends_without_copying() {
+fn zero_copy_is_disabled_when_the_kernel_copies() {
     for copied in [0, 10_000] {
         let faults = Faults { zero_copy_copied: copied, ..Faults::NONE };
         let world = SimOptions { faults, ..SimOptions::default() };
@@ -516,7 +516,7 @@ fn a_connection_on_which_the_kernel_copies_gets_no_more_sends_without_copying() 
 }
 
 #[test]
-fn a_client_that_only_answers_is_asked_in_every_interval() {
+fn client_that_only_sends_pongs_is_pinged_every_interval() {
     let ping_interval = Duration::from_millis(500);
     let mut scene = Scene::new(&Config { ping_interval, ..Config::default() }, 1);
     let mut asked = 0;
@@ -535,7 +535,7 @@ fn a_client_that_only_answers_is_asked_in_every_interval() {
 }
 
 #[test]
-fn a_client_that_takes_what_waits_before_a_ping_is_not_stale() {
+fn client_draining_the_backlog_before_a_ping_is_not_stale() {
     let ping_interval = Duration::from_millis(500);
     let mut scene = Scene::new(&Config { ping_interval, ..Config::default() }, 2);
     let sub = scene.subscribe(0, "bulk");
@@ -559,7 +559,7 @@ fn a_client_that_takes_what_waits_before_a_ping_is_not_stale() {
 
 /// A client says a thousand SUBs in one go, and leaves: others are heard and served in between.
 #[test]
-fn who_changes_much_of_what_it_wants_holds_up_nobody() {
+fn subscription_churn_does_not_block_other_clients() {
     const MANY: u64 = 1_000;
     let world = SimOptions { buffer_bytes: 64 << 10, window: 64 << 20, ..SimOptions::default() };
     let config = Config { world, work_a_turn: 16_000, ..Config::default() };
@@ -587,7 +587,7 @@ fn who_changes_much_of_what_it_wants_holds_up_nobody() {
 
 /// One client sends many small messages that are costly to route, and another one a single message.
 #[test]
-fn a_client_is_heard_after_a_bounded_amount_of_the_work_of_others() {
+fn client_is_read_after_bounded_work_for_other_clients() {
     const OWN: usize = 2_000;
     const BULK: usize = 3_000;
     for seed in 0..8 {
@@ -616,7 +616,7 @@ fn a_client_is_heard_after_a_bounded_amount_of_the_work_of_others() {
 
 /// One turn brings a small message and a piece of bulk: the small one leaves before the bulk is looked at.
 #[test]
-fn a_small_message_leaves_before_the_bulk_that_came_with_it() {
+fn small_message_is_sent_before_concurrent_bulk_output() {
     const BULK: usize = 500;
     let world = SimOptions { buffer_bytes: 64 << 10, window: 1 << 20, ..SimOptions::default() };
     let mut scene = Scene::new(&Config { world, ..Config::default() }, 3);
