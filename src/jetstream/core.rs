@@ -11,13 +11,13 @@ use slab::Slab;
 use super::cluster::View;
 use super::jobs::Job;
 use super::json::{self, Stamp};
-use super::limits::Shares;
+use super::limits::Ledger;
 use super::options::JetStreamOptions;
 use super::overload::Unsynced;
 use super::quotas::{Permit, Quotas, Resource};
 use super::store::records::Kind;
 use super::stream::bodies::Readers;
-use super::stream::index::Messages;
+use super::stream::index::MessageIndex;
 use crate::auth::account::Accounts;
 use crate::auth::permissions::Principal;
 use crate::base::fields::Fields;
@@ -34,27 +34,27 @@ pub(crate) const SECOND: u64 = 1_000_000_000;
 
 /// The outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Sent {
+pub enum PublishOutcome {
     /// No subscription matched.
-    Nobody,
+    NoInterest,
     /// Queued for at least one subscriber.
-    Taken,
+    Queued,
     /// Queued, but a subscriber is falling behind.
     Slow,
 }
 
 /// JetStream's interface to its shard: subscriptions, interest queries and publishing.
-pub trait Outside {
-    /// Subscribes to `want`. Matching messages are delivered tagged with `id`.
-    fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId;
+pub trait MessageBus {
+    /// Subscribes to `key`. Matching messages are delivered tagged with `id`.
+    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId;
     /// Removes a subscription.
     fn unsubscribe(&mut self, id: SubscriptionId);
     /// Discards the account's queued messages that carry `id`, so that the id can be reused.
     fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
-    fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
+    fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
     /// Whether `subject` has a literal subscription. Wildcard matches do not count.
-    fn is_named(&self, account: AccountId, subject: &[u8]) -> bool;
+    fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool;
     /// A counter that changes whenever the account's subscriptions do.
     fn generation(&self, account: AccountId) -> u64;
     /// The server's `max_payload`, in bytes.
@@ -62,22 +62,22 @@ pub trait Outside {
         crate::base::limits::MAX_PAYLOAD_DEFAULT
     }
     /// Publishes a message.
-    fn publish(&mut self, message: &Message<'_>) -> Sent;
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome;
     /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.
-    fn tell_way(&mut self, trace: u32, step: Option<Step>);
+    fn record_trace_event(&mut self, trace: u32, step: Option<Step>);
 }
 
 /// The owner of a timer. The id detects reuse of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Due {
+pub(crate) enum Timer {
     Stream {
         stream: u32,
-        life: u32,
+        id: u32,
     },
     Consumer {
         stream: u32,
         consumer: u32,
-        life: u32,
+        id: u32,
     },
     /// A mirror or source link.
     Upstream {
@@ -93,25 +93,25 @@ pub(crate) struct Core {
     /// The wall clock, in nanoseconds.
     pub(crate) now: u64,
     pub(crate) random: fastrand::Rng,
-    pub(crate) timers: Wheel<Due>,
+    pub(crate) timers: Wheel<Timer>,
     /// Expired timers that did not fit into their turn.
-    pub(crate) expired: VecDeque<Due>,
+    pub(crate) expired: VecDeque<Timer>,
     /// Stream and consumer slots that may have messages to deliver, without duplicates.
     pub(crate) ready: Vec<(u32, u32)>,
     /// Push consumers whose deliver subject has no interest.
-    pub(crate) asleep: Vec<(u32, u32)>,
+    pub(crate) unbound: Vec<(u32, u32)>,
     /// All accounts, with their imports and exports.
     pub(crate) accounts: Arc<Accounts>,
     /// Cluster membership, as reported to clients.
     pub(crate) view: View,
     /// Storage usage and limits.
-    pub(crate) shares: Shares,
+    pub(crate) ledger: Ledger,
     pub(crate) quotas: Quotas,
     pub(crate) unsynced: Unsynced,
     /// Bytes of all state records appended so far; see [`Core::charge_state`].
     pub(crate) state_bytes: u64,
     /// The stream that owns each mirror or source link, by link number.
-    pub(crate) numbers: Slab<u32>,
+    pub(crate) upstream_owners: Slab<u32>,
     /// Reusable buffers for outgoing messages and for the last body read.
     pub(crate) scratch: Vec<u8>,
     pub(crate) body: Vec<u8>,
@@ -119,33 +119,33 @@ pub(crate) struct Core {
     pub(crate) journal: Option<Journal>,
     /// The journal position before the current message. Its response is held if the journal has
     /// advanced since. Set it to 0 to also wait for earlier records.
-    pub(crate) mark: Position,
+    pub(crate) reply_barrier: Position,
     /// Responses whose records are not committed yet, in journal order.
-    held: VecDeque<Held>,
+    held: VecDeque<HeldReply>,
     /// Readers blocked on disk I/O.
     pub(crate) readers: Readers,
     /// Indexes of purged and deleted streams, freed incrementally over later turns.
-    pub(crate) leaving: Vec<Messages>,
+    pub(crate) purged: Vec<MessageIndex>,
     /// Streams whose first sequence has advanced since it was last persisted.
-    pub(crate) shorter: Vec<u32>,
+    pub(crate) first_seq_dirty: Vec<u32>,
     /// Work charged to the current turn, in subject visits.
     pub(crate) visited: Rc<Cell<u64>>,
     /// The trace event of the current message, if it is traced.
-    pub(crate) way: Option<Step>,
-    lives: u32,
+    pub(crate) trace_event: Option<Step>,
+    last_id: u32,
 }
 
 /// The work budget of one event loop turn, in subject visits.
-const VISITS_A_TURN: u64 = 20_000;
+const VISITS_PER_TURN: u64 = 20_000;
 /// Subject visits after which a request that searches once per message starts no further search.
-pub(crate) const VISITS_A_REQUEST: u64 = 1_000_000;
+pub(crate) const VISITS_PER_REQUEST: u64 = 1_000_000;
 /// The cost of sending or removing a message, in subject visits.
 pub(crate) const MESSAGE_VISITS: usize = 4;
 /// Bytes of a state record that cost as much to encode as one subject visit.
-const STATE_BYTES_A_VISIT: u64 = 32;
+const STATE_BYTES_PER_VISIT: u64 = 32;
 
 /// A response held until the journal is committed up to `until`.
-struct Held {
+struct HeldReply {
     until: Position,
     principal: Principal,
     account: AccountId,
@@ -156,13 +156,13 @@ struct Held {
 }
 
 /// The base-62 alphabet of nats-server's name hashes.
-pub(crate) const CHARACTERS: &[u8; 62] =
+pub(crate) const BASE62: &[u8; 62] =
     b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 impl Core {
     /// Whether the turn's work budget is exhausted.
-    pub(crate) fn is_turn_over(&self) -> bool {
-        self.visited.get() > VISITS_A_TURN
+    pub(crate) fn is_budget_spent(&self) -> bool {
+        self.visited.get() > VISITS_PER_TURN
     }
 
     /// Charges work to the current turn. The unit is one subject visit,
@@ -172,7 +172,7 @@ impl Core {
     }
 
     pub(crate) fn new(options: Arc<JetStreamOptions>, seed: u64, now: Time) -> Self {
-        let shares = Shares::new(options.consumer_limits);
+        let ledger = Ledger::new(options.consumer_limits);
         Self {
             options,
             now: now.nanos(),
@@ -180,45 +180,45 @@ impl Core {
             timers: Wheel::new(now),
             expired: VecDeque::new(),
             ready: Vec::new(),
-            asleep: Vec::new(),
+            unbound: Vec::new(),
             accounts: Arc::default(),
             view: View::default(),
-            shares,
+            ledger,
             quotas: Quotas::default(),
             unsynced: Unsynced::default(),
             state_bytes: 0,
-            numbers: Slab::new(),
+            upstream_owners: Slab::new(),
             scratch: Vec::new(),
             body: Vec::new(),
             journal: None,
-            mark: Position(0),
+            reply_barrier: Position(0),
             held: VecDeque::new(),
             readers: Readers::default(),
-            leaving: Vec::new(),
-            shorter: Vec::new(),
+            purged: Vec::new(),
+            first_seq_dirty: Vec::new(),
             visited: Rc::default(),
-            way: None,
-            lives: 0,
+            trace_event: None,
+            last_id: 0,
         }
     }
 
     /// Inherits the journal, accounts and id counter of the state that this one replaces.
-    pub(crate) fn go_on_after(&mut self, before: Self) {
-        let Self { accounts, journal, leaving, lives, now, view, .. } = before;
-        self.shares.set_limits(&accounts);
-        (self.accounts, self.journal, self.leaving) = (accounts, journal, leaving);
-        (self.lives, self.now, self.view) = (lives, now, view);
+    pub(crate) fn inherit(&mut self, before: Self) {
+        let Self { accounts, journal, purged, last_id, now, view, .. } = before;
+        self.ledger.set_limits(&accounts);
+        (self.accounts, self.journal, self.purged) = (accounts, journal, purged);
+        (self.last_id, self.now, self.view) = (last_id, now, view);
     }
 
     /// Allocates a unique stream or consumer id.
-    pub(crate) fn next_life(&mut self) -> u32 {
-        self.lives = self.lives.wrapping_add(1);
-        self.lives
+    pub(crate) fn next_id(&mut self) -> u32 {
+        self.last_id = self.last_id.wrapping_add(1);
+        self.last_id
     }
 
     /// Reserves an id found during replay.
-    pub(crate) fn note_life(&mut self, life: u32) {
-        self.lives = self.lives.max(life);
+    pub(crate) fn reserve_id(&mut self, id: u32) {
+        self.last_id = self.last_id.max(id);
     }
 
     /// Appends a record for the stream with id `stream`. Returns position 0 if there is no journal.
@@ -239,7 +239,7 @@ impl Core {
                         write(&mut fields);
                         let len = (out.len() - start) as u64;
                         self.state_bytes += len;
-                        self.visited.set(self.visited.get() + len / STATE_BYTES_A_VISIT);
+                        self.visited.set(self.visited.get() + len / STATE_BYTES_PER_VISIT);
                     })
                     .at
             }
@@ -247,7 +247,7 @@ impl Core {
     }
 
     /// Appends a tombstone for an object whose oldest record is at `since`.
-    pub(crate) fn log_end_of(
+    pub(crate) fn log_tombstone(
         &mut self,
         kind: Kind,
         stream: u32,
@@ -265,35 +265,35 @@ impl Core {
     }
 
     /// Marks the record at `at` as obsolete. Position 0 is ignored.
-    pub(crate) fn forget(&mut self, at: Position) {
+    pub(crate) fn mark_obsolete(&mut self, at: Position) {
         if let Some(journal) = self.journal.as_mut().filter(|_| at > Position(0)) {
-            journal.forget(at);
+            journal.mark_obsolete(at);
         }
     }
 
     /// Frees a bounded number of purged messages.
-    pub(crate) fn forget_leaving(&mut self) {
-        let Self { leaving, journal, .. } = self;
-        let Some(messages) = leaving.last_mut() else { return };
-        let are_left = messages.dismantle(|at| {
+    pub(crate) fn free_purged(&mut self) {
+        let Self { purged, journal, .. } = self;
+        let Some(messages) = purged.last_mut() else { return };
+        let has_more = messages.free_some(|at| {
             if let Some(journal) = journal.as_mut().filter(|_| at > Position(0)) {
-                journal.forget(at);
+                journal.mark_obsolete(at);
             }
         });
-        if !are_left {
-            leaving.pop();
+        if !has_more {
+            purged.pop();
         }
     }
 
     /// Starts handling a message. Its responses wait for the records that it appends.
     pub(crate) fn begin_message(&mut self) {
-        self.mark = self.journal.as_ref().map_or(Position(0), Journal::appended);
+        self.reply_barrier = self.journal.as_ref().map_or(Position(0), Journal::appended);
     }
 
     /// Responds to the current message once its effects are durable.
     pub(crate) fn reply(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         account: AccountId,
         subject: &[u8],
         body: &[u8],
@@ -304,7 +304,7 @@ impl Core {
     /// Like [`reply`](Self::reply), for a body that starts with `header_len` bytes of headers.
     pub(crate) fn reply_with_headers(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, subject): (AccountId, &[u8]),
         header_len: u32,
         body: &[u8],
@@ -315,19 +315,19 @@ impl Core {
     /// Sends a message once the effects of the current one are durable.
     pub(crate) fn send_when_durable(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         to: Destination<'_>,
         header_len: u32,
         body: &[u8],
     ) {
         if let Some(journal) = &self.journal {
             let until = journal.appended();
-            if until > self.mark && until > journal.safe() {
+            if until > self.reply_barrier && until > journal.committed() {
                 let Destination { principal, account, subject } = to;
-                let size = size_of::<Held>() + subject.len() + body.len();
+                let size = size_of::<HeldReply>() + subject.len() + body.len();
                 let permit = self.quotas.charge(account, Resource::HeldReplyBytes, size);
                 let (subject, body) = (subject.into(), body.into());
-                self.held.push_back(Held {
+                self.held.push_back(HeldReply {
                     until,
                     principal,
                     account,
@@ -343,12 +343,12 @@ impl Core {
     }
 
     /// Sends the held responses whose records are now committed.
-    pub(crate) fn release_replies(&mut self, out: &mut dyn Outside) {
-        let Some(safe) = self.journal.as_ref().map(Journal::safe) else { return };
-        while self.held.front().is_some_and(|held| held.until <= safe)
+    pub(crate) fn release_replies(&mut self, out: &mut dyn MessageBus) {
+        let Some(committed) = self.journal.as_ref().map(Journal::committed) else { return };
+        while self.held.front().is_some_and(|held| held.until <= committed)
             && let Some(held) = self.held.pop_front()
         {
-            let Held { principal, account, subject, header_len, body, .. } = held;
+            let HeldReply { principal, account, subject, header_len, body, .. } = held;
             publish(out, Destination::new(principal, account, &subject), None, header_len, &body);
         }
     }
@@ -356,11 +356,11 @@ impl Core {
     /// A random base-62 identifier.
     pub(crate) fn random_name(&mut self, len: usize) -> String {
         let random = &mut self.random;
-        (0..len).map(|_| char::from(CHARACTERS[random.usize(..CHARACTERS.len())])).collect()
+        (0..len).map(|_| char::from(BASE62[random.usize(..BASE62.len())])).collect()
     }
 
     /// Schedules a timer for `at`, unless `armed` shows that an earlier one is pending.
-    pub(crate) fn arm(&mut self, armed: &mut u64, at: u64, due: Due) {
+    pub(crate) fn arm(&mut self, armed: &mut u64, at: u64, due: Timer) {
         if at != u64::MAX && (*armed == 0 || at < *armed) {
             *armed = at.max(1);
             self.timers.schedule(Time::from_nanos(at), due);
@@ -370,16 +370,16 @@ impl Core {
     /// Sends a message without headers immediately. `body` must end with CR LF.
     pub(crate) fn send(
         &self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         account: AccountId,
         subject: &[u8],
         body: &[u8],
-    ) -> Sent {
+    ) -> PublishOutcome {
         publish(out, Destination::response(account, subject), None, 0, body)
     }
 
     /// Sends a replication message to other servers.
-    pub(crate) fn replicate(&self, out: &mut dyn Outside, subject: &[u8], body: &[u8]) {
+    pub(crate) fn replicate(&self, out: &mut dyn MessageBus, subject: &[u8], body: &[u8]) {
         let to = Destination::new(Principal::Server, AccountId::SYSTEM, subject);
         publish(out, to, None, 0, body);
     }
@@ -387,21 +387,21 @@ impl Core {
     /// Sends a status message. `status` follows `NATS/1.0 `; `headers` holds complete lines.
     pub(crate) fn send_status(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, subject): (AccountId, &[u8]),
         status: &str,
         headers: &str,
-    ) -> Sent {
+    ) -> PublishOutcome {
         self.send_status_with_reply(out, (account, subject, None), status, headers)
     }
 
     pub(crate) fn send_status_with_reply(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, subject, reply): (AccountId, &[u8], Option<&[u8]>),
         status: &str,
         headers: &str,
-    ) -> Sent {
+    ) -> PublishOutcome {
         self.scratch.clear();
         self.scratch.extend_from_slice(b"NATS/1.0 ");
         // The description of an error may quote the request.
@@ -416,15 +416,15 @@ impl Core {
 
     /// Publishes an advisory under `$JS.EVENT.` if there is interest. `kind` is the schema name
     /// after `io.nats.jetstream.`.
-    pub(crate) fn advise(
+    pub(crate) fn send_advisory(
         &mut self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         account: AccountId,
         (subject, kind): (&str, &str),
         what: &impl serde::Serialize,
     ) {
         let subject = format!("$JS.EVENT.{subject}");
-        if !out.is_wanted(account, subject.as_bytes(), None) {
+        if !out.has_interest(account, subject.as_bytes(), None) {
             return;
         }
         let id = self.random_name(22);
@@ -457,7 +457,7 @@ struct Advisory<'a, T> {
 /// Subscribes to a filter that JetStream composed. Requests are validated, so only a record that an
 /// earlier version stored can make it invalid; that is logged and yields `None`.
 pub(crate) fn subscribe(
-    out: &mut dyn Outside,
+    out: &mut dyn MessageBus,
     account: AccountId,
     filter: &str,
     queue: Option<&Name>,
@@ -490,18 +490,18 @@ impl<'a> Destination<'a> {
 
 /// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
 pub(crate) fn publish(
-    out: &mut dyn Outside,
+    out: &mut dyn MessageBus,
     to: Destination<'_>,
     reply: Option<&[u8]>,
     header_len: u32,
     body: &[u8],
-) -> Sent {
+) -> PublishOutcome {
     let Destination { principal, account, subject } = to;
     let (subject, reply) = match Subject::with_reply(subject, reply) {
         Ok(subjects) => subjects,
         Err(error) => {
             tracing::warn!("JetStream message dropped: subject {error}");
-            return Sent::Nobody;
+            return PublishOutcome::NoInterest;
         }
     };
     out.publish(&Message {

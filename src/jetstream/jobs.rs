@@ -9,7 +9,7 @@ use slab::Slab;
 
 use super::backup::restore::Restore;
 use super::backup::snapshot::Snapshot;
-use super::core::{Due, Outside};
+use super::core::{MessageBus, Timer};
 use super::quotas::{Permit, Quotas, Resource};
 use super::{JetStream, RESTORES, SNAPSHOTS};
 use crate::base::ids::AccountId;
@@ -41,17 +41,17 @@ pub(crate) enum Step {
     /// Still runnable.
     More,
     /// Blocked until it is woken or this deadline passes.
-    Waits(u64),
-    Over,
+    Blocked(u64),
+    Done,
 }
 
 /// The least that a deferred listing is charged. Those beyond the quota are served from the inbox,
 /// which slows their account down.
 const LISTING_BYTES_MIN: usize = 1024;
 /// The work budget of one step, in message bytes.
-pub(crate) const PIECE: usize = 256 << 10;
+pub(crate) const STEP_BYTES: usize = 256 << 10;
 /// The fixed cost of a message, in bytes.
-pub(crate) const MESSAGE: usize = 256;
+pub(crate) const MESSAGE_OVERHEAD: usize = 256;
 
 impl Jobs {
     /// Makes a job runnable.
@@ -62,7 +62,7 @@ impl Jobs {
     }
 
     /// Defers a subject listing. Returns the request if it should be handled now.
-    pub(crate) fn set_aside(
+    pub(crate) fn defer_listing(
         &mut self,
         quotas: &mut Quotas,
         request: Delivered,
@@ -105,7 +105,7 @@ impl Jobs {
     }
 
     /// Handles the expiry of a job's timer.
-    pub(crate) fn on_due(&mut self, job: Job) {
+    pub(crate) fn on_timer(&mut self, job: Job) {
         if let Some(armed) = self.armed(job) {
             *armed = 0;
             self.wake(job);
@@ -113,7 +113,7 @@ impl Jobs {
     }
 
     /// Aborts all jobs. Their clients have to retry with the new leader.
-    pub(crate) fn abandon(self, out: &mut dyn Outside) {
+    pub(crate) fn abandon(self, out: &mut dyn MessageBus) {
         let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
         let restores = self.restores.iter().map(|(_, job)| job.subscription);
         snapshots.chain(restores).flatten().for_each(|id| out.unsubscribe(id));
@@ -126,7 +126,7 @@ impl Jobs {
 
 impl JetStream {
     /// Serves the next listing and runs one step of the next job.
-    pub(crate) fn work_on_jobs(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn run_jobs(&mut self, out: &mut dyn MessageBus) {
         // Each has its own budget, so that neither starves the other or the deliveries.
         let visited = self.core.visited.take();
         if let Some(request) = self.jobs.next_listing() {
@@ -138,29 +138,29 @@ impl JetStream {
         self.core.visited.set(visited);
     }
 
-    fn step_next_job(&mut self, out: &mut dyn Outside) {
+    fn step_next_job(&mut self, out: &mut dyn MessageBus) {
         let Some(job) = self.jobs.ready.pop_front() else { return };
         let step = match job {
-            Job::Snapshot(slot) => self.go_on_with_snapshot(slot, out),
-            Job::Restore(slot) => self.go_on_with_restore(slot, out),
+            Job::Snapshot(slot) => self.step_snapshot(slot, out),
+            Job::Restore(slot) => self.step_restore(slot, out),
         };
         match step {
             Step::More => self.jobs.wake(job),
-            Step::Waits(until) => {
+            Step::Blocked(until) => {
                 if let Some(armed) = self.jobs.armed(job) {
-                    self.core.arm(armed, until, Due::Job(job));
+                    self.core.arm(armed, until, Timer::Job(job));
                 }
             }
-            Step::Over => {}
+            Step::Done => {}
         }
     }
 
     /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
-    pub(crate) fn on_job_message(&mut self, message: Delivered, out: &mut dyn Outside) {
+    pub(crate) fn on_job_message(&mut self, message: Delivered, out: &mut dyn MessageBus) {
         if message.subscription >= RESTORES {
-            self.on_piece(message.subscription - RESTORES, message, out);
+            self.on_restore_chunk(message.subscription - RESTORES, message, out);
         } else {
-            self.on_piece_taken(message.subscription - SNAPSHOTS, &message);
+            self.on_snapshot_ack(message.subscription - SNAPSHOTS, &message);
         }
     }
 }

@@ -26,7 +26,7 @@ pub(crate) fn read<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
 }
 
 /// Decodes an optional body. Anything but an object or array yields the default.
-pub(crate) fn read_if_any<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
+pub(crate) fn read_optional<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, ApiError> {
     if matches!(body.trim_ascii_start(), [b'{' | b'[', ..]) { read(body) } else { Ok(T::default()) }
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn parse(body: &[u8]) -> Result<Value, ApiError> {
             at + 1
         ))
     })?;
-    tidy(&mut value);
+    normalize(&mut value);
     check_bounds("request", &value)?;
     Ok(value)
 }
@@ -79,7 +79,7 @@ fn check_bounds(field: &str, value: &Value) -> Result<(), ApiError> {
 
 /// Deserializes a parsed body.
 pub(crate) fn from_value<T: DeserializeOwned>(value: Value) -> Result<T, ApiError> {
-    serde_json::from_value(value).map_err(|error| ApiError::json(&in_words_of_peer(&error)))
+    serde_json::from_value(value).map_err(|error| ApiError::json(&describe_like_go(&error)))
 }
 
 /// Whether a body is empty, counting `{}`, `[]` and `null`.
@@ -120,24 +120,24 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 }
 
 /// Removes `null` fields and lowercases field names, except for the user's keys in `metadata`.
-fn tidy(value: &mut Value) {
+fn normalize(value: &mut Value) {
     match value {
         Value::Object(map) => {
             let fields = std::mem::take(map);
             for (name, mut field) in fields.into_iter().filter(|(_, field)| !field.is_null()) {
                 let name = name.to_lowercase();
                 if name != "metadata" {
-                    tidy(&mut field);
+                    normalize(&mut field);
                 }
                 map.insert(name, field);
             }
         }
-        Value::Array(items) => items.iter_mut().for_each(tidy),
+        Value::Array(items) => items.iter_mut().for_each(normalize),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
     }
 }
 
-fn in_words_of_peer(error: &serde_json::Error) -> String {
+fn describe_like_go(error: &serde_json::Error) -> String {
     let text = error.to_string();
     let named = |before: &str| Some(text.strip_prefix(before)?.split('`').next()?.to_owned());
     if let Some(field) = named("unknown field `") {

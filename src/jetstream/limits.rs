@@ -20,39 +20,39 @@ use crate::base::ids::AccountId;
 
 /// Stored bytes by storage type, for the server and for each account.
 #[derive(Debug, Default)]
-pub(crate) struct Shares {
+pub(crate) struct Ledger {
     used: [u64; 2],
     /// Indexed by account id.
-    accounts: Vec<Share>,
+    accounts: Vec<AccountUsage>,
     /// The server's limits of each consumer.
     consumers: ConsumerLimits,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Share {
+struct AccountUsage {
     /// The account may not use JetStream. Its streams are kept, but suspended.
     is_disabled: bool,
     limits: StorageLimits,
     /// Limits by replica count. If any exist, they replace `limits`.
     tiers: Tiers,
     /// Indexed by replica count and storage type.
-    used: [[u64; 2]; COPIES_MAX + 1],
+    used: [[u64; 2]; REPLICAS_MAX + 1],
 }
 
 /// The maximum `num_replicas`.
-const COPIES_MAX: usize = 5;
+const REPLICAS_MAX: usize = 5;
 
-fn copies(stream: &StreamConfig) -> usize {
-    usize::try_from(stream.num_replicas).unwrap_or(0).min(COPIES_MAX)
+fn replicas(stream: &StreamConfig) -> usize {
+    usize::try_from(stream.num_replicas).unwrap_or(0).min(REPLICAS_MAX)
 }
 
-impl Share {
+impl AccountUsage {
     fn used(&self, storage: Storage) -> u64 {
         self.used.iter().map(|used| used[storage as usize]).sum()
     }
 }
 
-impl Shares {
+impl Ledger {
     pub(crate) fn new(consumers: ConsumerLimits) -> Self {
         Self { consumers, ..Self::default() }
     }
@@ -60,32 +60,32 @@ impl Shares {
     /// Loads the accounts' configured limits.
     pub(crate) fn set_limits(&mut self, accounts: &Accounts) {
         for (id, account) in accounts.iter() {
-            let share = self.of(id);
-            (share.limits, share.tiers) = (account.storage, account.tiers.clone());
-            share.is_disabled = !account.jetstream;
+            let usage = self.of(id);
+            (usage.limits, usage.tiers) = (account.storage, account.tiers.clone());
+            usage.is_disabled = !account.jetstream;
         }
     }
 
     pub(crate) fn is_disabled(&self, account: AccountId) -> bool {
-        self.accounts.get(account.index()).is_some_and(|share| share.is_disabled)
+        self.accounts.get(account.index()).is_some_and(|usage| usage.is_disabled)
     }
 
-    fn of(&mut self, account: AccountId) -> &mut Share {
-        let place = account.index();
-        if self.accounts.len() <= place {
-            self.accounts.resize(place + 1, Share::default());
+    fn of(&mut self, account: AccountId) -> &mut AccountUsage {
+        let index = account.index();
+        if self.accounts.len() <= index {
+            self.accounts.resize(index + 1, AccountUsage::default());
         }
-        &mut self.accounts[place]
+        &mut self.accounts[index]
     }
 
     /// The account's untiered limits.
     pub(crate) fn limits(&self, account: AccountId) -> StorageLimits {
-        self.accounts.get(account.index()).map_or(StorageLimits::NONE, |share| share.limits)
+        self.accounts.get(account.index()).map_or(StorageLimits::NONE, |usage| usage.limits)
     }
 
     /// The account's tiered limits, if it has any.
     pub(crate) fn tiers(&self, account: AccountId) -> Option<&Tiers> {
-        self.accounts.get(account.index()).map(|share| &share.tiers).filter(|it| !it.is_empty())
+        self.accounts.get(account.index()).map(|usage| &usage.tiers).filter(|it| !it.is_empty())
     }
 
     /// The limits that apply to a stream with this configuration.
@@ -107,17 +107,17 @@ impl Shares {
 
     /// Bytes stored by one account.
     pub(crate) fn used_by(&self, account: AccountId, storage: Storage) -> u64 {
-        self.accounts.get(account.index()).map_or(0, |share| share.used(storage))
+        self.accounts.get(account.index()).map_or(0, |usage| usage.used(storage))
     }
 
     pub(crate) fn add(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.used[stream.storage as usize] += bytes;
-        self.of(account).used[copies(stream)][stream.storage as usize] += bytes;
+        self.of(account).used[replicas(stream)][stream.storage as usize] += bytes;
     }
 
     pub(crate) fn remove(&mut self, account: AccountId, stream: &StreamConfig, bytes: u64) {
         self.used[stream.storage as usize] -= bytes;
-        self.of(account).used[copies(stream)][stream.storage as usize] -= bytes;
+        self.of(account).used[replicas(stream)][stream.storage as usize] -= bytes;
     }
 
     /// Defaults `max_ack_pending` and `max_batch` from the account and server limits, and rejects
@@ -140,36 +140,32 @@ impl Shares {
         }
         let of_account = self.limits_of(account, stream)?;
         let both = [self.consumers.max_ack_pending, of_account.max_ack_pending];
-        let Some(most) = both.into_iter().filter(|most| *most > 0).min() else { return Ok(()) };
+        let Some(max) = both.into_iter().filter(|max| *max > 0).min() else { return Ok(()) };
         let has_acks = config.ack_policy != AckPolicy::None;
         if config.max_ack_pending == 0 && has_acks {
             match stream.consumer_limits.max_ack_pending {
-                ..=0 => config.max_ack_pending = most.min(MAX_ACK_PENDING),
-                inherited if inherited > most => config.max_ack_pending = most,
+                ..=0 => config.max_ack_pending = max.min(MAX_ACK_PENDING),
+                inherited if inherited > max => config.max_ack_pending = max,
                 _ => {}
             }
         }
         let is_unlimited = config.max_ack_pending < 0 && has_acks;
-        if is_unlimited || config.max_ack_pending > most {
-            Err(too_many_acks(most))
-        } else {
-            Ok(())
-        }
+        if is_unlimited || config.max_ack_pending > max { Err(too_many_acks(max)) } else { Ok(()) }
     }
 
     /// Checks that `more` bytes fit the account's storage limit.
     fn check(&self, account: AccountId, stream: &StreamConfig, more: u64) -> Result<(), ApiError> {
-        let Some(share) = self.accounts.get(account.index()) else { return Ok(()) };
-        if share.is_disabled {
+        let Some(usage) = self.accounts.get(account.index()) else { return Ok(()) };
+        if usage.is_disabled {
             return Err(NOT_ENABLED);
         }
         let storage = stream.storage;
-        let (limits, used) = if share.tiers.is_empty() {
-            (share.limits, share.used(storage))
+        let (limits, used) = if usage.tiers.is_empty() {
+            (usage.limits, usage.used(storage))
         } else {
-            (self.limits_of(account, stream)?, share.used[copies(stream)][storage as usize])
+            (self.limits_of(account, stream)?, usage.used[replicas(stream)][storage as usize])
         };
-        let is_over = |most: u64| more > 0 && used + more > most;
+        let is_over = |max: u64| more > 0 && used + more > max;
         if u64::try_from(bytes_max(&limits, storage)).is_ok_and(is_over) {
             Err(ACCOUNT_MAX)
         } else {
@@ -211,7 +207,7 @@ impl Admission {
     pub(crate) fn spend(&mut self, core: &mut Core, stream: &Stream, bytes: u64) {
         debug_assert!(bytes <= self.bytes, "stored more than was admitted");
         self.bytes = self.bytes.saturating_sub(bytes);
-        core.shares.add(stream.account, &stream.config, bytes);
+        core.ledger.add(stream.account, &stream.config, bytes);
     }
 }
 
@@ -223,10 +219,10 @@ impl Stream {
             Storage::Memory => core.options.max_memory,
             Storage::File => core.options.max_storage,
         };
-        if core.shares.used(self.config.storage) + bytes > capacity {
+        if core.ledger.used(self.config.storage) + bytes > capacity {
             return Err(INSUFFICIENT);
         }
-        core.shares.check(self.account, &self.config, bytes)?;
+        core.ledger.check(self.account, &self.config, bytes)?;
         let tracks_ids = ids > 0 && self.config.duplicate_window > 0;
         if tracks_ids && !core.quotas.allows(self.account, Resource::MessageIds, ids) {
             return Err(INSUFFICIENT);
@@ -242,15 +238,15 @@ impl Stream {
         creator: Principal,
     ) -> Result<(), ApiError> {
         let positive = |limit: i64| usize::try_from(limit).ok().filter(|limit| *limit > 0);
-        let of_account = positive(core.shares.limits_of(self.account, &self.config)?.max_consumers);
+        let of_account = positive(core.ledger.limits_of(self.account, &self.config)?.max_consumers);
         let limit = positive(self.config.max_consumers).into_iter().chain(of_account).min();
         let limit = limit.unwrap_or(CONSUMERS_DEFAULT_MAX);
         let total = self.consumers.len();
         if total >= limit {
             core.charge(total);
-            let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.feeds_stream());
+            let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.is_sourcing());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
-            let is_refused = if config.feeds_stream() {
+            let is_refused = if config.is_sourcing() {
                 creator == Principal::User
             } else {
                 ordinary.count() >= limit
@@ -265,7 +261,7 @@ impl Stream {
 
     /// Charges a stream that was rebuilt from records to its account, regardless of limits.
     pub(crate) fn charge_account(&mut self, core: &mut Core) {
-        core.shares.add(self.account, &self.config, self.messages.bytes);
+        core.ledger.add(self.account, &self.config, self.messages.bytes);
         let consumers = self.consumers.iter_mut().map(|(_, consumer)| &mut consumer.permit);
         for permit in consumers.chain([&mut self.permit, &mut self.ids.permit]) {
             core.quotas.transfer(permit, self.account);
@@ -275,24 +271,24 @@ impl Stream {
 
 impl JetStream {
     /// Checks a new or updated stream against its account's limits.
-    pub(crate) fn check_share(
+    pub(crate) fn check_account_limits(
         &self,
         account: AccountId,
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
-        let shares = &self.core.shares;
-        let limits = shares.limits_of(account, config)?;
+        let ledger = &self.core.ledger;
+        let limits = ledger.limits_of(account, config)?;
         let before = self.config_of(account, &config.name).map_or(0, metadata_size);
         let growth = metadata_size(config).saturating_sub(before);
         if !self.core.quotas.allows(account, Resource::MetadataBytes, growth) {
             return Err(ACCOUNT_MAX);
         }
-        let has_tiers = shares.tiers(account).is_some();
+        let has_tiers = ledger.tiers(account).is_some();
         let streams = self.streams.iter().map(|(_, stream)| stream);
         let others = streams
             .filter(|it| it.account == account && it.config.name != config.name)
             .filter(|it| !has_tiers || it.config.num_replicas == config.num_replicas);
-        let is_full = |most: i64| most > 0 && others.clone().count() as u64 >= most.unsigned_abs();
+        let is_full = |max: i64| max > 0 && others.clone().count() as u64 >= max.unsigned_abs();
         if is_full(limits.max_streams) {
             return Err(STREAMS_MAX);
         }
@@ -313,8 +309,8 @@ impl JetStream {
         let sum: u64 = same.map(|it| it.config.reserved()).fold(0, u64::saturating_add);
         // An unlimited stream needs at least one unreserved byte.
         let wanted = sum.saturating_add(config.reserved().max(1));
-        let most = u64::try_from(bytes_max(&limits, config.storage));
-        if most.is_ok_and(|most| wanted > most) { Err(full) } else { Ok(()) }
+        let max = u64::try_from(bytes_max(&limits, config.storage));
+        if max.is_ok_and(|max| wanted > max) { Err(full) } else { Ok(()) }
     }
 }
 
@@ -330,16 +326,16 @@ mod tests {
         accounts.limit(a, limits, Tiers::new());
         let memory = StreamConfig { storage: Storage::Memory, ..StreamConfig::default() };
         let file = StreamConfig { storage: Storage::File, ..StreamConfig::default() };
-        let mut shares = Shares::default();
+        let mut ledger = Ledger::default();
         // Recovery charges streams before the account limits are known.
-        shares.add(a, &memory, 8);
-        shares.set_limits(&accounts);
-        assert_eq!(shares.check(a, &memory, 2), Ok(()));
-        assert_eq!(shares.check(a, &memory, 3), Err(ACCOUNT_MAX));
-        assert_eq!(shares.check(a, &file, 3), Ok(()));
-        assert_eq!(shares.check(b, &memory, 3), Ok(()));
-        shares.remove(a, &memory, 8);
-        assert_eq!(shares.check(a, &memory, 3), Ok(()));
-        assert_eq!(shares.used(Storage::Memory), 0);
+        ledger.add(a, &memory, 8);
+        ledger.set_limits(&accounts);
+        assert_eq!(ledger.check(a, &memory, 2), Ok(()));
+        assert_eq!(ledger.check(a, &memory, 3), Err(ACCOUNT_MAX));
+        assert_eq!(ledger.check(a, &file, 3), Ok(()));
+        assert_eq!(ledger.check(b, &memory, 3), Ok(()));
+        ledger.remove(a, &memory, 8);
+        assert_eq!(ledger.check(a, &memory, 3), Ok(()));
+        assert_eq!(ledger.used(Storage::Memory), 0);
     }
 }

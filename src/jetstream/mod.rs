@@ -1,7 +1,7 @@
 //! JetStream: streams, consumers and the `$JS.API` request handlers.
 //!
 //! The module is sans-I/O. Messages enter through [`JetStream::handle`] and time through
-//! [`JetStream::begin_turn`]; output goes to the [`Outside`] as ordinary messages and
+//! [`JetStream::begin_turn`]; output goes to the [`MessageBus`] as ordinary messages and
 //! subscriptions. All streams live on the first shard, which the others reach through interest.
 //!
 //! `api` handles requests, `stream::publish` stores messages, `consumer::deliver` delivers them and
@@ -33,16 +33,16 @@ use std::sync::Arc;
 use ring::{FileOutcome, Op, Time, Token};
 use slab::Slab;
 
-pub use self::core::{Outside, Sent};
-pub use cluster::{Home, Part};
+pub use self::core::{MessageBus, PublishOutcome};
+pub use cluster::{Participation, StoreDir};
 pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
 pub use store::records::Recovery;
 
-use self::core::{Core, Due, MESSAGE_VISITS};
+use self::core::{Core, MESSAGE_VISITS, Timer};
 use cluster::Group;
 use consumer::acks::AckSubject;
 use jobs::Jobs;
-use store::compaction::Moving;
+use store::compaction::Compaction;
 use store::records::Replay;
 use stream::{STREAMS, Stream};
 
@@ -72,7 +72,7 @@ const GROUP_ID: u32 = FIRST_ID + 6;
 pub const DISCARDED_ID: u32 = FIRST_ID + 7;
 
 /// Direct gets that a mirror serves for its origin; offset by the stream's slot.
-const READERS: u32 = FIRST_ID + 0x2000_0000;
+const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
 /// Snapshot acknowledgements and restore chunks; offset by the job's slot.
 const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
 const RESTORES: u32 = FIRST_ID + 0x1800_0000;
@@ -102,13 +102,13 @@ struct Account {
     name: Box<str>,
     is_enabled: bool,
     /// It imports another account's JetStream API, so requests must not also be handled here.
-    asks_another: bool,
+    imports_api: bool,
     /// Subscriptions to its API, acknowledgement and flow control subjects.
     subscriptions: Vec<SubscriptionId>,
     /// Stream slots by name.
     streams: BTreeMap<Box<str>, u32>,
     requests: u64,
-    refusals: u64,
+    errors: u64,
 }
 
 /// All streams and consumers of a server.
@@ -119,8 +119,8 @@ pub struct JetStream {
     accounts: Vec<Account>,
     jobs: Jobs,
     /// The segment compaction in progress.
-    moving: Option<Moving>,
-    due: Vec<Due>,
+    compaction: Option<Compaction>,
+    due: Vec<Timer>,
     /// Whether this server handles client requests. Followers do not.
     is_serving: bool,
     /// The Raft group, if clustered.
@@ -128,7 +128,7 @@ pub struct JetStream {
     /// Set on a follower, which applies the leader's records.
     replay: Option<Replay>,
     /// The journal's location.
-    home: Option<std::rc::Rc<Home>>,
+    home: Option<std::rc::Rc<StoreDir>>,
     /// The interest generation when unbound push consumers were last checked.
     generation: u64,
     /// When a follower next expires the message ids of idle streams.
@@ -142,7 +142,7 @@ impl JetStream {
             streams: Slab::new(),
             accounts: Vec::new(),
             jobs: Jobs::default(),
-            moving: None,
+            compaction: None,
             due: Vec::new(),
             is_serving: false,
             group: None,
@@ -154,17 +154,18 @@ impl JetStream {
     }
 
     /// Applies a new set of accounts and subscribes to their requests.
-    pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, out: &mut dyn Outside) {
+    pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, out: &mut dyn MessageBus) {
         self.core.accounts = Arc::clone(accounts);
         self.accounts.resize_with(accounts.len(), Account::default);
-        self.core.shares.set_limits(accounts);
+        self.core.ledger.set_limits(accounts);
         let others = accounts.iter().filter(|(id, _)| *id != AccountId::SYSTEM);
         for (id, account) in others {
             let ours = &mut self.accounts[id.index()];
             let was_enabled = std::mem::replace(&mut ours.is_enabled, account.jetstream);
             ours.name = (*account.name).into();
-            let asks = |service: &Arc<ServiceImport>| service.request(b"$JS.API.INFO").is_some();
-            ours.asks_another = !account.jetstream && account.services.iter().any(asks);
+            let covers_api =
+                |service: &Arc<ServiceImport>| service.request(b"$JS.API.INFO").is_some();
+            ours.imports_api = !account.jetstream && account.services.iter().any(covers_api);
             if !self.is_serving || was_enabled == ours.is_enabled {
                 continue;
             }
@@ -177,24 +178,24 @@ impl JetStream {
                 }
             }
         }
-        self.adopt(out);
+        self.attach_streams(out);
         if self.is_serving {
-            self.listen(out);
+            self.subscribe_accounts(out);
         }
     }
 
     /// Attaches recovered streams to accounts that were unknown at recovery.
-    fn adopt(&mut self, out: &mut dyn Outside) {
+    fn attach_streams(&mut self, out: &mut dyn MessageBus) {
         let Self { core, streams, accounts, .. } = self;
         for (_, stream) in streams.iter_mut().filter(|(_, stream)| !stream.is_served()) {
             let Some(id) = core.accounts.find(stream.account_name.as_bytes()) else { continue };
             let account = &mut accounts[id.index()];
-            account.streams.insert(stream.config.name.as_str().into(), stream.place);
+            account.streams.insert(stream.config.name.as_str().into(), stream.slot);
             if self.replay.is_some() {
                 stream.account = id;
                 continue;
             }
-            stream.give_back_bytes(core);
+            stream.release_bytes(core);
             stream.account = id;
             stream.charge_account(core);
             stream.expire(core);
@@ -206,14 +207,14 @@ impl JetStream {
     }
 
     /// Starts or stops serving clients. Call [`set_accounts`](Self::set_accounts) first.
-    pub fn serve(&mut self, serves: bool, out: &mut dyn Outside) {
+    pub fn serve(&mut self, serves: bool, out: &mut dyn MessageBus) {
         if std::mem::replace(&mut self.is_serving, serves) == serves {
             return;
         }
         if !serves {
-            return self.retire(out);
+            return self.stop_serving(out);
         }
-        self.listen(out);
+        self.subscribe_accounts(out);
         let Self { core, streams, accounts, .. } = self;
         for (_, stream) in streams.iter_mut().filter(|(_, stream)| stream.is_served()) {
             stream.open(core, out, &accounts[stream.account.index()].name);
@@ -221,7 +222,7 @@ impl JetStream {
     }
 
     /// Removes all client-facing subscriptions. The streams are kept.
-    fn retire(&mut self, out: &mut dyn Outside) {
+    fn stop_serving(&mut self, out: &mut dyn MessageBus) {
         self.end_pulls(out, "409 Leadership Change");
         for (_, stream) in &mut self.streams {
             stream.unsubscribe(out);
@@ -249,19 +250,19 @@ impl JetStream {
 
     /// Fails pending pull requests at shutdown, so that clients need not wait for a missed
     /// heartbeat, and transfers leadership.
-    pub fn dismiss_pulls(&mut self, out: &mut dyn Outside) {
+    pub fn shut_down(&mut self, out: &mut dyn MessageBus) {
         self.end_pulls(out, "409 Server Shutdown");
         if let Some(group) = &mut self.group {
-            group.leave_lead();
+            group.step_down();
         }
     }
 
-    fn end_pulls(&mut self, out: &mut dyn Outside, why: &str) {
+    fn end_pulls(&mut self, out: &mut dyn MessageBus, status: &str) {
         let Self { core, streams, .. } = self;
         for (_, stream) in streams {
             for (_, consumer) in &mut stream.consumers {
                 while !consumer.waiting.is_empty() {
-                    consumer.end_pull(core, out, stream.account, 0, why);
+                    consumer.end_pull(core, out, stream.account, 0, status);
                 }
             }
         }
@@ -274,12 +275,12 @@ impl JetStream {
     }
 
     /// Subscribes for the accounts that have no subscriptions yet.
-    fn listen(&mut self, out: &mut dyn Outside) {
+    fn subscribe_accounts(&mut self, out: &mut dyn MessageBus) {
         let Self { core, accounts, .. } = self;
         for (number, ours) in (0..).zip(accounts) {
             let account = AccountId(number);
-            let is_heard = ours.asks_another || !ours.subscriptions.is_empty();
-            if account == AccountId::SYSTEM || is_heard {
+            let is_covered = ours.imports_api || !ours.subscriptions.is_empty();
+            if account == AccountId::SYSTEM || is_covered {
                 continue;
             }
             let mut subscribe = |subject: &str, id| {
@@ -320,7 +321,7 @@ impl JetStream {
     /// Whether the event loop may sleep.
     #[must_use]
     pub fn is_at_rest(&self) -> bool {
-        let moves = self.is_compaction_ready();
+        let is_compacting = self.is_compaction_ready();
         // A read of a lost record completes without I/O, so nothing would wake the loop.
         let has_loaded =
             self.core.journal.as_ref().is_some_and(crate::storage::Journal::has_loaded);
@@ -328,25 +329,25 @@ impl JetStream {
             && (self.core.expired.is_empty() || !self.is_serving)
             && !(self.core.readers.has_ready() && self.is_serving)
             && !has_loaded
-            && self.core.leaving.is_empty()
+            && self.core.purged.is_empty()
             && self.jobs.is_at_rest()
-            && !moves
+            && !is_compacting
     }
 
     /// Handles a message from one of JetStream's subscriptions. Its body ends with CR LF.
-    pub fn handle(&mut self, message: Delivered, out: &mut dyn Outside) {
+    pub fn handle(&mut self, message: Delivered, out: &mut dyn MessageBus) {
         let traced = message.traced;
         let (account, state_bytes) = (message.account, self.core.state_bytes);
         self.handle_one(message, out);
         self.core.charge_state(account, state_bytes);
         if let Some(traced) = traced {
-            out.tell_way(traced.number, self.core.way.take());
+            out.record_trace_event(traced.number, self.core.trace_event.take());
         }
     }
 
-    fn handle_one(&mut self, message: Delivered, out: &mut dyn Outside) {
+    fn handle_one(&mut self, message: Delivered, out: &mut dyn MessageBus) {
         if message.subscription == GROUP_ID {
-            return self.on_letter(message);
+            return self.on_peer_message(message);
         }
         if self.group.is_some() && !self.is_serving {
             // It was queued before this server lost leadership.
@@ -355,28 +356,28 @@ impl JetStream {
         self.core.begin_message();
         match message.subscription {
             API_ID => {
-                if let Some(request) = self.jobs.set_aside(&mut self.core.quotas, message) {
+                if let Some(request) = self.jobs.defer_listing(&mut self.core.quotas, message) {
                     self.on_request(&request, out);
                 }
             }
             DOMAIN_ID => self.on_domain_request(message, out),
             DISCARDED_ID => {}
             ACK_ID => self.on_ack(&message, out),
-            FLOW_ID => self.on_flow_answer(&message, out),
+            FLOW_ID => self.on_flow_response(&message, out),
             CONSUMER_ID | DIRECT_ID => self.on_request(&message, out),
             UPSTREAMS.. => {
                 let number = message.subscription - UPSTREAMS;
-                let place = self.core.numbers.get(number as usize).copied();
-                if let Some(stream) = place.and_then(|it| self.streams.get_mut(it as usize)) {
+                let stream_slot = self.core.upstream_owners.get(number as usize).copied();
+                if let Some(stream) = stream_slot.and_then(|it| self.streams.get_mut(it as usize)) {
                     stream.on_upstream(&mut self.core, out, number, message);
                 }
             }
-            SNAPSHOTS..READERS => self.on_job_message(message, out),
-            READERS.. => self.on_request(&message, out),
+            SNAPSHOTS..MIRROR_GETS => self.on_job_message(message, out),
+            MIRROR_GETS.. => self.on_request(&message, out),
             id => {
-                let Some(place) = id.checked_sub(STREAMS) else { return };
+                let Some(stream_slot) = id.checked_sub(STREAMS) else { return };
                 // Another account's stream may have taken the slot since the message was queued.
-                if let Some(stream) = self.streams.get_mut(place as usize)
+                if let Some(stream) = self.streams.get_mut(stream_slot as usize)
                     && stream.account == message.account
                 {
                     stream.ingest(&mut self.core, out, message);
@@ -387,10 +388,10 @@ impl JetStream {
     }
 
     /// Runs replication, timers, deliveries and compaction.
-    pub fn end_turn(&mut self, out: &mut dyn Outside) {
+    pub fn end_turn(&mut self, out: &mut dyn MessageBus) {
         self.run_group(out);
         if self.group.is_none() || self.is_serving {
-            self.decide(out);
+            self.run_leader_turn(out);
         } else {
             // A leader that is stepping down still responds to the requests that it accepted.
             self.core.release_replies(out);
@@ -400,9 +401,9 @@ impl JetStream {
             // A follower reads only for compaction, and has no readers to wake.
             journal.take_loaded();
         }
-        self.core.forget_leaving();
+        self.core.free_purged();
         self.close_entry(1, out);
-        self.move_records();
+        self.compact();
     }
 
     /// Expires message ids on a follower, where stream timers do not run.
@@ -415,15 +416,15 @@ impl JetStream {
     }
 
     /// The part of a turn that only a leader or a standalone server runs.
-    fn decide(&mut self, out: &mut dyn Outside) {
+    fn run_leader_turn(&mut self, out: &mut dyn MessageBus) {
         self.core.release_replies(out);
         self.wake_readers(out);
         self.expire(out);
-        self.wake_sleepers(out);
-        self.work_on_jobs(out);
+        self.rebind_push_consumers(out);
+        self.run_jobs(out);
         // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
         let mut ready = std::mem::take(&mut self.core.ready).into_iter();
-        while !self.core.is_turn_over()
+        while !self.core.is_budget_spent()
             && let Some((stream, consumer)) = ready.next()
         {
             if let Some(stream) = self.streams.get_mut(stream as usize).filter(|_| self.is_serving)
@@ -432,105 +433,111 @@ impl JetStream {
             }
         }
         self.core.ready.splice(..0, ready);
-        for place in std::mem::take(&mut self.core.shorter) {
-            if let Some(stream) = self.streams.get_mut(place as usize) {
+        for stream_slot in std::mem::take(&mut self.core.first_seq_dirty) {
+            if let Some(stream) = self.streams.get_mut(stream_slot as usize) {
                 stream.log_new_first(&mut self.core);
             }
         }
     }
 
     /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
-    fn expire(&mut self, out: &mut dyn Outside) {
+    fn expire(&mut self, out: &mut dyn MessageBus) {
         self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
         self.core.expired.extend(self.due.drain(..));
         let visited = self.core.visited.take();
-        while !self.core.is_turn_over()
+        while !self.core.is_budget_spent()
             && let Some(due) = self.core.expired.pop_front()
         {
             self.core.charge(MESSAGE_VISITS);
             let Self { core, streams, .. } = self;
             match due {
-                Due::Stream { stream, life } => {
+                Timer::Stream { stream, id } => {
                     if let Some(stream) = streams.get_mut(stream as usize)
-                        && stream.life == life
+                        && stream.id == id
                     {
-                        stream.on_due(core, out);
+                        stream.on_timer(core, out);
                     }
                 }
-                Due::Upstream { stream, number } => {
+                Timer::Upstream { stream, number } => {
                     if let Some(stream) = streams.get_mut(stream as usize) {
-                        stream.on_upstream_due(core, out, number);
+                        stream.on_upstream_timer(core, out, number);
                     }
                 }
-                Due::Job(job) => self.jobs.on_due(job),
-                Due::Consumer { stream, consumer, life } => {
-                    self.on_consumer_due(stream, consumer, life, out);
+                Timer::Job(job) => self.jobs.on_timer(job),
+                Timer::Consumer { stream, consumer, id } => {
+                    self.on_consumer_timer(stream, consumer, id, out);
                 }
             }
         }
         self.core.visited.set(visited);
     }
 
-    fn on_consumer_due(&mut self, place: u32, slot: u32, life: u32, out: &mut dyn Outside) {
+    fn on_consumer_timer(
+        &mut self,
+        stream_slot: u32,
+        slot: u32,
+        id: u32,
+        out: &mut dyn MessageBus,
+    ) {
         let Self { core, streams, .. } = self;
-        let Some(stream) = streams.get_mut(place as usize) else { return };
+        let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
         let names = (stream.account, &*stream.config.name);
         let Some(consumer) =
-            stream.consumers.get_mut(slot as usize).filter(|consumer| consumer.life == life)
+            stream.consumers.get_mut(slot as usize).filter(|consumer| consumer.id == id)
         else {
             return;
         };
-        if consumer.on_due(core, out, names, place) {
-            self.remove_consumer(place, slot, out);
+        if consumer.on_timer(core, out, names, stream_slot) {
+            self.remove_consumer(stream_slot, slot, out);
         } else {
             stream.serve(slot, core, out);
         }
     }
 
     /// Resumes push consumers whose deliver subject has gained interest.
-    fn wake_sleepers(&mut self, out: &mut dyn Outside) {
-        if self.core.asleep.is_empty() {
+    fn rebind_push_consumers(&mut self, out: &mut dyn MessageBus) {
+        if self.core.unbound.is_empty() {
             return;
         }
-        let heard = (0..self.accounts.len())
-            .filter(|place| !self.accounts[*place].subscriptions.is_empty());
-        let numbers = heard.filter_map(|place| u16::try_from(place).ok());
+        let subscribed = (0..self.accounts.len())
+            .filter(|index| !self.accounts[*index].subscriptions.is_empty());
+        let numbers = subscribed.filter_map(|index| u16::try_from(index).ok());
         let generation = numbers.map(|number| out.generation(AccountId(number))).sum();
         if std::mem::replace(&mut self.generation, generation) == generation {
             return;
         }
         let Self { core, streams, .. } = self;
-        let mut asleep = std::mem::take(&mut core.asleep);
-        asleep.retain(|(place, slot)| {
-            let Some(stream) = streams.get_mut(*place as usize) else { return false };
+        let mut unbound = std::mem::take(&mut core.unbound);
+        unbound.retain(|(stream_slot, slot)| {
+            let Some(stream) = streams.get_mut(*stream_slot as usize) else { return false };
             let Some(consumer) = stream.consumers.get_mut(*slot as usize) else { return false };
-            if consumer.push.as_ref().is_none_or(|push| push.is_awake) {
+            if consumer.push.as_ref().is_none_or(|push| push.is_bound) {
                 return false;
             }
-            if !consumer.has_recipient(out, stream.account) {
+            if !consumer.has_push_interest(out, stream.account) {
                 return true;
             }
-            consumer.wake_up(core, *place);
+            consumer.bind(core, *stream_slot);
             false
         });
-        core.asleep.append(&mut asleep);
+        core.unbound.append(&mut unbound);
     }
 
-    fn on_ack(&mut self, message: &Delivered, out: &mut dyn Outside) {
+    fn on_ack(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
         let Some(ack) = AckSubject::parse(&message.subject) else { return };
         if let Some(stream) = self.find(message.account, ack.stream) {
             self.streams[stream as usize].on_ack(&mut self.core, out, ack, message);
         }
     }
 
-    fn on_flow_answer(&mut self, message: &Delivered, out: &mut dyn Outside) {
+    fn on_flow_response(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
         let text = std::str::from_utf8(&message.subject).unwrap_or_default();
         let mut tokens = text.split('.').skip(2);
         let (Some(stream), Some(consumer)) = (tokens.next(), tokens.next()) else { return };
-        let Some(place) = self.find(message.account, stream) else { return };
-        let stream = &mut self.streams[place as usize];
+        let Some(stream_slot) = self.find(message.account, stream) else { return };
+        let stream = &mut self.streams[stream_slot as usize];
         if let Some(slot) = stream.names.get(consumer).copied() {
-            stream.on_flow_answer(&mut self.core, out, slot, message);
+            stream.on_flow_response(&mut self.core, out, slot, message);
         }
     }
 
@@ -540,25 +547,30 @@ impl JetStream {
     }
 
     /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
-    fn remove_consumer(&mut self, place: u32, slot: u32, out: &mut dyn Outside) {
+    fn remove_consumer(&mut self, stream_slot: u32, slot: u32, out: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
-        let stream = &mut streams[place as usize];
+        let stream = &mut streams[stream_slot as usize];
         let Some(mut consumer) = stream.consumers.try_remove(slot as usize) else { return };
         stream.names.remove(&consumer.name);
-        stream.feeds -= usize::from(consumer.config.direct);
-        consumer.log_end(core);
-        consumer.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
+        stream.direct_consumers -= usize::from(consumer.config.direct);
+        consumer.log_deleted(core);
+        consumer.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
             core.send_status(out, (stream.account, &pull.reply), "409 Consumer Deleted", "");
         }
         stream.release_all(core);
         let name = &stream.config.name;
-        let news = api::consumers::ConsumerNews {
+        let advisory = api::consumers::ConsumerAdvisory {
             stream: name,
             consumer: &consumer.name,
             action: "delete",
         };
         let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
-        core.advise(out, stream.account, (&subject, "advisory.v1.consumer_action"), &news);
+        core.send_advisory(
+            out,
+            stream.account,
+            (&subject, "advisory.v1.consumer_action"),
+            &advisory,
+        );
     }
 }

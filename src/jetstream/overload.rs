@@ -3,17 +3,17 @@
 
 use std::collections::VecDeque;
 
-use super::core::{Core, Outside};
+use super::core::{Core, MessageBus};
 use super::error::TOO_MANY_REQUESTS;
 use super::quotas::{Permit, Quotas, Resource};
 use super::stream::STREAMS;
 use super::{
-    API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, GROUP_ID, JetStream, READERS, RESTORES, SNAPSHOTS,
-    UPSTREAMS, json,
+    API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, GROUP_ID, JetStream, MIRROR_GETS, RESTORES,
+    SNAPSHOTS, UPSTREAMS, json,
 };
 use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
-use crate::storage::{Position, Refusal};
+use crate::storage::{AppendError, Position};
 
 /// Consecutive appends of one account are tracked together up to this many bytes.
 const RUN_BYTES_MAX: usize = 256 << 10;
@@ -75,7 +75,7 @@ impl Core {
         let Some(journal) = &self.journal else { return false };
         let is_exhausted = |resource| !self.quotas.allows(account, resource, 1);
         // A full or failed disk may never sync: clients need the error, and may delete streams.
-        let will_sync = || matches!(journal.accepts(0), Ok(()) | Err(Refusal::Busy));
+        let will_sync = || matches!(journal.accepts(0), Ok(()) | Err(AppendError::Busy));
         is_exhausted(Resource::HeldReplyBytes)
             || (is_exhausted(Resource::UnsyncedBytes) && will_sync())
     }
@@ -95,12 +95,12 @@ impl JetStream {
     }
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.
-    pub fn reject(&mut self, message: &Delivered, out: &mut dyn Outside) {
+    pub fn reject(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
         if let Some(traced) = message.traced {
-            out.tell_way(traced.number, None);
+            out.record_trace_event(traced.number, None);
         }
         self.core.begin_message();
-        if (RESTORES..READERS).contains(&message.subscription) {
+        if (RESTORES..MIRROR_GETS).contains(&message.subscription) {
             return self.on_chunk_rejected(message.subscription - RESTORES, message, out);
         }
         let Some(reply) = &message.reply else { return };
@@ -111,13 +111,13 @@ impl JetStream {
                 body.extend_from_slice(b"}\r\n");
                 self.core.send(out, message.account, reply, &body);
             }
-            CONSUMER_ID | DIRECT_ID | READERS..UPSTREAMS => {
+            CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS => {
                 self.core.send_status(out, (message.account, reply), "429 Too Many Requests", "");
             }
             id @ STREAMS..SNAPSHOTS => {
                 let stream = self.streams.get((id - STREAMS) as usize);
                 if let Some(stream) = stream.filter(|it| it.account == message.account) {
-                    stream.answer(&mut self.core, out, reply, Err(TOO_MANY_REQUESTS));
+                    stream.send_pub_ack(&mut self.core, out, reply, Err(TOO_MANY_REQUESTS));
                 }
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap

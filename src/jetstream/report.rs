@@ -20,13 +20,13 @@ impl JetStream {
         };
         let options = &self.core.options;
         JetStreamReport {
-            memory: self.core.shares.used(Storage::Memory),
-            storage: self.core.shares.used(Storage::File),
+            memory: self.core.ledger.used(Storage::Memory),
+            storage: self.core.ledger.used(Storage::File),
             reserved_memory: reserved(Storage::Memory),
             reserved_storage: reserved(Storage::File),
             accounts: self.accounts.iter().filter(|account| account.is_enabled).count() as u64,
             requests: self.accounts.iter().map(|account| account.requests).sum(),
-            refusals: self.accounts.iter().map(|account| account.refusals).sum(),
+            refusals: self.accounts.iter().map(|account| account.errors).sum(),
             streams: self.streams.len() as u64,
             consumers: streams().map(|stream| stream.consumer_count() as u64).sum(),
             messages: streams().map(|stream| stream.messages.len()).sum(),
@@ -45,32 +45,32 @@ impl JetStream {
     }
 
     fn details(&self, request: &JetStreamRequest) -> Vec<Value> {
-        let is_asked =
+        let is_selected =
             |account: &Account| request.account.is_empty() || request.account == *account.name;
         let accounts = self.accounts.iter().enumerate();
-        let accounts = accounts.filter(|(_, account)| account.is_enabled && is_asked(account));
+        let accounts = accounts.filter(|(_, account)| account.is_enabled && is_selected(account));
         accounts.map(|(number, account)| self.detail(number, account, request)).collect()
     }
 
     fn detail(&self, number: usize, account: &Account, request: &JetStreamRequest) -> Value {
         let id = AccountId(u16::try_from(number).unwrap_or(u16::MAX));
-        let shares = &self.core.shares;
+        let ledger = &self.core.ledger;
         // nats-server reports an unlimited -1 as `u64::MAX`.
-        let limits = shares.limits(id);
+        let limits = ledger.limits(id);
         let mut detail = json!({
             "name": &*account.name,
             "id": &*account.name,
-            "memory": shares.used_by(id, Storage::Memory),
-            "storage": shares.used_by(id, Storage::File),
+            "memory": ledger.used_by(id, Storage::Memory),
+            "storage": ledger.used_by(id, Storage::File),
             "reserved_memory": limits.max_memory.cast_unsigned(),
             "reserved_storage": limits.max_storage.cast_unsigned(),
             "accounts": 0,
             "ha_assets": 0,
-            "api": { "level": 0, "total": account.requests, "errors": account.refusals },
+            "api": { "level": 0, "total": account.requests, "errors": account.errors },
         });
         if request.streams {
-            let places = account.streams.values();
-            let streams = places.map(|place| &self.streams[*place as usize]);
+            let stream_slots = account.streams.values();
+            let streams = stream_slots.map(|stream_slot| &self.streams[*stream_slot as usize]);
             detail["stream_detail"] = streams.map(|it| self.stream_detail(it, request)).collect();
         }
         detail
@@ -89,7 +89,7 @@ impl JetStream {
         if request.consumers {
             let consumers = stream.names.values().map(|slot| &stream.consumers[*slot as usize]);
             let info = |consumer: &super::consumer::Consumer| {
-                let is_bound = consumer.push.as_ref().is_some_and(|push| push.is_awake);
+                let is_bound = consumer.push.as_ref().is_some_and(|push| push.is_bound);
                 json!(consumer.info(&self.core, &stream.config.name, is_bound))
             };
             detail["consumer_detail"] = consumers.map(info).collect();

@@ -27,9 +27,9 @@ pub(super) struct Log {
     /// Indexes of the membership changes above `applied`, ascending.
     pub(super) pending_changes: Vec<u64>,
     /// A follower that needs a snapshot.
-    pub(super) behind: Cell<Option<u64>>,
+    pub(super) needs_snapshot: Cell<Option<u64>>,
     /// The follower that last received a snapshot, with its index and term.
-    pub(super) supplied: Option<(u64, (u64, u64))>,
+    pub(super) last_snapshot: Option<(u64, (u64, u64))>,
 }
 
 impl Log {
@@ -49,17 +49,17 @@ impl Log {
     }
 
     fn at(&self, index: u64) -> Option<&Entry> {
-        let place = usize::try_from(index.checked_sub(self.before.0 + 1)?).ok()?;
-        self.entries.get(place)
+        let offset = usize::try_from(index.checked_sub(self.before.0 + 1)?).ok()?;
+        self.entries.get(offset)
     }
 
     /// Appends entries, truncating any conflicting suffix.
     pub(super) fn append(&mut self, entries: &[Entry]) {
         let Some(first) = entries.first() else { return };
         while self.entries.back().is_some_and(|last| last.index >= first.index)
-            && let Some(gone) = self.entries.pop_back()
+            && let Some(removed) = self.entries.pop_back()
         {
-            self.bytes -= size(&gone);
+            self.bytes -= size(&removed);
         }
         self.pending_changes.retain(|change| *change < first.index);
         let changes = entries.iter().filter(|it| it.get_entry_type() != EntryType::EntryNormal);
@@ -68,10 +68,10 @@ impl Log {
         self.entries.extend(entries.iter().cloned());
         while self.bytes > BYTES_MAX
             && self.entries.front().is_some_and(|first| first.index < self.applied)
-            && let Some(gone) = self.entries.pop_front()
+            && let Some(removed) = self.entries.pop_front()
         {
-            self.bytes -= size(&gone);
-            self.before = (gone.index, gone.term);
+            self.bytes -= size(&removed);
+            self.before = (removed.index, removed.term);
         }
     }
 }
@@ -95,12 +95,12 @@ impl Storage for Log {
         if low <= self.before.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
-        let most = max_size.into().unwrap_or(u64::MAX);
+        let max = max_size.into().unwrap_or(u64::MAX);
         let mut bytes = 0;
         let fits = |entry: &&Entry| {
             let is_first = bytes == 0;
             bytes += size(entry) as u64;
-            is_first || bytes <= most
+            is_first || bytes <= max
         };
         let wanted = (low..high).map_while(|index| self.at(index));
         Ok(wanted.take_while(fits).cloned().collect())
@@ -127,8 +127,8 @@ impl Storage for Log {
         // The log may have been compacted past an old snapshot.
         let is_enough =
             |(member, (index, _)): &(u64, (u64, u64))| *member == to && *index >= self.before.0;
-        let Some((_, (index, term))) = self.supplied.filter(is_enough) else {
-            self.behind.set(Some(to));
+        let Some((_, (index, term))) = self.last_snapshot.filter(is_enough) else {
+            self.needs_snapshot.set(Some(to));
             return Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         };
         let mut snapshot = Snapshot::default();
@@ -169,7 +169,7 @@ mod tests {
         log.append(&[entry(1, 1, 9), entry(2, 1, 9), entry(3, 1, 9)]);
         log.append(&[entry(2, 2, 0)]);
         assert_eq!((log.last(), log.bytes), ((2, 2), 2 * ENTRY_BYTES + 9));
-        let all = |most| log.entries(1, 3, most, GetEntriesContext::empty(false)).unwrap().len();
+        let all = |max| log.entries(1, 3, max, GetEntriesContext::empty(false)).unwrap().len();
         assert_eq!((all(None), all(Some(1)), all(Some(u64::MAX))), (2, 1, 2));
     }
 
@@ -177,10 +177,10 @@ mod tests {
     fn a_lagging_follower_is_reported_until_it_has_a_snapshot() {
         let mut log = Log::new(HardState::default(), ConfState::default(), (9, 2));
         assert!(log.snapshot(0, 3).is_err());
-        assert_eq!(log.behind.take(), Some(3));
-        log.supplied = Some((3, (9, 2)));
+        assert_eq!(log.needs_snapshot.take(), Some(3));
+        log.last_snapshot = Some((3, (9, 2)));
         assert_eq!(log.snapshot(0, 3).unwrap().get_metadata().index, 9);
-        log.supplied = Some((3, (8, 2)));
+        log.last_snapshot = Some((3, (8, 2)));
         assert!(log.snapshot(0, 3).is_err());
     }
 }

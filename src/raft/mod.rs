@@ -35,7 +35,7 @@ const HEARTBEAT_TICKS: usize = 3;
 /// The limit on entry bytes per message. A single entry may exceed it.
 const MESSAGE_BYTES: u64 = 1 << 20;
 /// The limit on append messages in flight per follower.
-const MESSAGES_MAX: usize = 64;
+const IN_FLIGHT_MAX: usize = 64;
 
 /// The highest valid term or log index. It keeps arithmetic on untrusted values from overflowing.
 pub const INDEX_MAX: u64 = 1 << 62;
@@ -76,7 +76,7 @@ pub struct LogEntry {
 
 /// The persisted state that a member starts from.
 #[derive(Clone, Debug, Default)]
-pub struct Written {
+pub struct PersistentState {
     /// The member id.
     pub id: u64,
     /// The term and vote.
@@ -93,7 +93,7 @@ pub struct Written {
 
 /// A message to another member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Letter {
+pub struct Outgoing {
     /// The recipient's id.
     pub to: u64,
     /// The encoded message.
@@ -102,7 +102,7 @@ pub struct Letter {
 
 /// A batch of state to persist and messages to send.
 #[derive(Debug, Default)]
-pub struct Work {
+pub struct Ready {
     /// Its number, for [`Member::persisted`].
     pub number: u64,
     /// Entries to apply and persist. They overwrite existing ones with the same indexes.
@@ -110,15 +110,15 @@ pub struct Work {
     /// A changed term or vote to persist.
     pub vote: Option<Vote>,
     /// Messages to send immediately.
-    pub letters: Vec<Letter>,
+    pub messages: Vec<Outgoing>,
     /// Messages to send once this batch is durable.
-    pub later: Vec<Letter>,
+    pub persisted_messages: Vec<Outgoing>,
 }
 
-impl Work {
+impl Ready {
     /// Whether the batch has anything to persist.
     #[must_use]
-    pub const fn is_written(&self) -> bool {
+    pub const fn must_persist(&self) -> bool {
         !self.entries.is_empty() || self.vote.is_some()
     }
 }
@@ -130,7 +130,7 @@ pub struct Member {
     /// A membership change, proposed only when the next batch is taken. Proposing it earlier would
     /// shift the index that the caller expects for its own next entry.
     change: Option<(Vec<u8>, ConfChange)>,
-    luck: fastrand::Rng,
+    rng: fastrand::Rng,
     /// The number of the latest batch that is not durable yet.
     written: u64,
     /// The term and role for which the election timeout was drawn.
@@ -139,13 +139,13 @@ pub struct Member {
 
 /// Why a Raft message was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum StepError {
     /// It is malformed or violates the protocol.
-    Damaged(String),
+    Invalid(String),
     /// It refers to a snapshot that this member has not received.
-    Behind,
+    MissingSnapshot,
     /// This member has lost acknowledged entries, and must not vote until it has caught up.
-    Lost,
+    LogLost,
 }
 
 impl Member {
@@ -153,9 +153,9 @@ impl Member {
     ///
     /// # Errors
     /// If the state is inconsistent.
-    pub fn new(written: Written, seed: u64) -> Result<Self, String> {
+    pub fn new(written: PersistentState, seed: u64) -> Result<Self, String> {
         let last_term = validate::stored_state(&written)?;
-        let Written { id, mut vote, commit, before, entries, peers } = written;
+        let PersistentState { id, mut vote, commit, before, entries, peers } = written;
         if vote.term < last_term {
             // The vote of that term is unknown, so no other candidate may get it.
             vote = Vote { term: last_term, member: id };
@@ -175,7 +175,7 @@ impl Member {
             election_tick: ELECTION_TICKS,
             heartbeat_tick: HEARTBEAT_TICKS,
             max_size_per_msg: MESSAGE_BYTES,
-            max_inflight_msgs: MESSAGES_MAX,
+            max_inflight_msgs: IN_FLIGHT_MAX,
             check_quorum: true,
             pre_vote: true,
             skip_bcast_commit: true,
@@ -183,9 +183,9 @@ impl Member {
         };
         let logger = slog::Logger::root(slog::Discard, slog::o!());
         let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
-        let luck = fastrand::Rng::with_seed(seed);
+        let rng = fastrand::Rng::with_seed(seed);
         let drawn_for = (u64::MAX, StateRole::Follower);
-        let mut member = Self { node, peers, change: None, luck, written: 0, drawn_for };
+        let mut member = Self { node, peers, change: None, rng, written: 0, drawn_for };
         member.draw_timeout();
         if member.is_sole_voter() {
             // A sole voter need not wait for the election timeout.
@@ -207,8 +207,8 @@ impl Member {
     ///
     /// # Errors
     /// If the message is invalid, or shows that this member needs a snapshot.
-    pub fn step(&mut self, letter: &[u8]) -> Result<(), Refused> {
-        let message = wire::decode(letter).map_err(Refused::Damaged)?;
+    pub fn step(&mut self, bytes: &[u8]) -> Result<(), StepError> {
+        let message = wire::decode(bytes).map_err(StepError::Invalid)?;
         validate::message(&self.node.raft, &message)?;
         let may_win_election = match message.get_msg_type() {
             MessageType::MsgRequestVoteResponse => message.term == self.term(),
@@ -267,14 +267,14 @@ impl Member {
     }
 
     /// Transfers leadership to `to` once it has caught up.
-    pub fn hand_over(&mut self, to: u64) {
+    pub fn transfer_leadership(&mut self, to: u64) {
         if self.is_leader() {
             self.node.transfer_leader(to);
         }
     }
 
     /// Takes the output produced since the last call, if any.
-    pub fn take(&mut self) -> Option<Work> {
+    pub fn take(&mut self) -> Option<Ready> {
         if let Some((text, change)) = self.change.take() {
             // If leadership was lost meanwhile, the proposal is dropped.
             let _ = self.node.propose_conf_change(text, change);
@@ -284,20 +284,20 @@ impl Member {
         }
         let mut ready = self.node.ready();
         let entries = ready.take_entries();
-        let mut work = Work { number: ready.number(), ..Work::default() };
+        let mut work = Ready { number: ready.number(), ..Ready::default() };
         let log = self.node.mut_store();
         log.append(&entries);
         if let Some(state) = ready.hs() {
-            let promise = |it: &HardState| Vote { term: it.term, member: it.vote };
-            work.vote = Some(promise(state)).filter(|vote| *vote != promise(&log.state));
+            let vote_of = |it: &HardState| Vote { term: it.term, member: it.vote };
+            work.vote = Some(vote_of(state)).filter(|vote| *vote != vote_of(&log.state));
             log.state = state.clone();
         }
         work.entries = entries.into_iter().map(from_raft).collect();
         for message in ready.take_messages() {
-            self.post(&message, &mut work.letters);
+            self.encode_into(&message, &mut work.messages);
         }
         for message in ready.take_persisted_messages() {
-            self.post(&message, &mut work.later);
+            self.encode_into(&message, &mut work.persisted_messages);
         }
         let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
@@ -307,7 +307,7 @@ impl Member {
         self.node.advance_apply();
         let applied = self.node.raft.raft_log.applied;
         self.node.mut_store().set_applied(applied);
-        if work.is_written() {
+        if work.must_persist() {
             self.written = work.number;
         } else if self.written == 0 {
             // Only with no write pending, since this also marks all earlier batches as persisted.
@@ -316,13 +316,13 @@ impl Member {
         Some(work)
     }
 
-    fn post(&mut self, message: &raft::eraftpb::Message, to: &mut Vec<Letter>) {
+    fn encode_into(&mut self, message: &raft::eraftpb::Message, to: &mut Vec<Outgoing>) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             // The data was transferred out of band. If this message is lost, the next heartbeat
             // triggers another.
             self.node.report_snapshot(message.to, SnapshotStatus::Finish);
         }
-        to.extend(wire::encode(message).map(|body| Letter { to: message.to, body }));
+        to.extend(wire::encode(message).map(|body| Outgoing { to: message.to, body }));
     }
 
     fn apply_change(&mut self, entry: &Entry) {
@@ -364,13 +364,13 @@ impl Member {
     }
 
     /// Takes the id of a follower that needs a snapshot.
-    pub fn take_behind(&mut self) -> Option<u64> {
-        self.node.store().behind.take()
+    pub fn take_snapshot_request(&mut self) -> Option<u64> {
+        self.node.store().needs_snapshot.take()
     }
 
     /// Reports that a follower has received a snapshot up to this index and term.
-    pub fn note_supplied(&mut self, id: u64, entry: (u64, u64)) {
-        self.node.mut_store().supplied = Some((id, entry));
+    pub fn on_snapshot_sent(&mut self, id: u64, entry: (u64, u64)) {
+        self.node.mut_store().last_snapshot = Some((id, entry));
     }
 
     /// Whether this member is the leader.
@@ -406,7 +406,7 @@ impl Member {
 
     /// Whether the log has an uncommitted entry with this index and term.
     #[must_use]
-    pub fn has_early(&self, (index, term): (u64, u64)) -> bool {
+    pub fn has_uncommitted(&self, (index, term): (u64, u64)) -> bool {
         index > self.committed() && self.node.raft.raft_log.match_term(index, term)
     }
 
@@ -435,7 +435,7 @@ impl Member {
     fn draw_timeout(&mut self) {
         let now = (self.node.raft.term, self.node.raft.state);
         if std::mem::replace(&mut self.drawn_for, now) != now {
-            let ticks = self.luck.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
+            let ticks = self.rng.usize(ELECTION_TICKS..2 * ELECTION_TICKS);
             self.node.raft.set_randomized_election_timeout(ticks);
         }
     }

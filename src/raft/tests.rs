@@ -7,16 +7,16 @@ use super::*;
 /// A member with its disk and its writes in flight.
 struct Server {
     member: Option<Member>,
-    disk: Written,
-    writing: Vec<Work>,
+    disk: PersistentState,
+    writing: Vec<Ready>,
     /// The entries that it has applied.
     applied: Vec<LogEntry>,
 }
 
 struct Cluster {
     servers: BTreeMap<u64, Server>,
-    letters: Vec<Letter>,
-    luck: fastrand::Rng,
+    messages: Vec<Outgoing>,
+    rng: fastrand::Rng,
     /// Committed payloads by index, on which all members must agree.
     committed: BTreeMap<u64, Bytes>,
 }
@@ -28,18 +28,18 @@ fn peers(ids: &[u64]) -> Peers {
 impl Cluster {
     fn new(seed: u64, ids: &[u64]) -> Self {
         let servers = ids.iter().map(|id| {
-            let disk = Written {
+            let disk = PersistentState {
                 id: *id,
                 commit: 1,
                 before: (1, 1),
                 peers: peers(ids),
-                ..Written::default()
+                ..PersistentState::default()
             };
             let member = Member::new(disk.clone(), seed ^ id).unwrap();
             (*id, Server { member: Some(member), disk, writing: Vec::new(), applied: Vec::new() })
         });
-        let luck = fastrand::Rng::with_seed(seed);
-        Self { servers: servers.collect(), letters: Vec::new(), luck, committed: BTreeMap::new() }
+        let rng = fastrand::Rng::with_seed(seed);
+        Self { servers: servers.collect(), messages: Vec::new(), rng, committed: BTreeMap::new() }
     }
 
     /// Processes every member's output and completes a random number of writes.
@@ -47,22 +47,24 @@ impl Cluster {
         for server in self.servers.values_mut() {
             let Some(member) = &mut server.member else { continue };
             while let Some(mut work) = member.take() {
-                self.letters.append(&mut work.letters);
+                self.messages.append(&mut work.messages);
                 apply(&mut server.applied, &work);
-                if work.is_written() {
+                if work.must_persist() {
                     server.writing.push(work);
                 } else {
                     // They must wait for all earlier writes.
                     match server.writing.last_mut() {
-                        Some(before) => before.later.append(&mut work.later),
-                        None => self.letters.append(&mut work.later),
+                        Some(before) => {
+                            before.persisted_messages.append(&mut work.persisted_messages)
+                        }
+                        None => self.messages.append(&mut work.persisted_messages),
                     }
                 }
             }
-            let done = self.luck.usize(..=server.writing.len());
+            let done = self.rng.usize(..=server.writing.len());
             for mut work in server.writing.drain(..done) {
                 write(&mut server.disk, &work);
-                self.letters.append(&mut work.later);
+                self.messages.append(&mut work.persisted_messages);
                 member.persisted(work.number);
             }
             server.disk.peers.clone_from(member.peers());
@@ -76,9 +78,9 @@ impl Cluster {
 
     /// Delivers messages, dropping `loss` percent and all to or from the partitioned member `cut`.
     fn deliver(&mut self, loss: u32, cut: u64) {
-        for Letter { to, body } in std::mem::take(&mut self.letters) {
+        for Outgoing { to, body } in std::mem::take(&mut self.messages) {
             let from = wire::decode(&body).unwrap().from;
-            let is_lost = self.luck.u32(..100) < loss || to == cut || from == cut;
+            let is_lost = self.rng.u32(..100) < loss || to == cut || from == cut;
             let server = self.servers.get_mut(&to).filter(|_| !is_lost);
             if let Some(member) = server.and_then(|server| server.member.as_mut()) {
                 assert_eq!(member.step(&body), Ok(()));
@@ -87,7 +89,7 @@ impl Cluster {
     }
 
     fn crash_and_restart(&mut self, id: u64) {
-        let seed = self.luck.u64(..);
+        let seed = self.rng.u64(..);
         let server = self.servers.get_mut(&id).unwrap();
         server.writing.clear();
         server.applied.clone_from(&server.disk.entries);
@@ -112,12 +114,12 @@ impl Cluster {
     }
 }
 
-fn write(disk: &mut Written, work: &Work) {
+fn write(disk: &mut PersistentState, work: &Ready) {
     disk.vote = work.vote.unwrap_or(disk.vote);
     apply(&mut disk.entries, work);
 }
 
-fn apply(entries: &mut Vec<LogEntry>, work: &Work) {
+fn apply(entries: &mut Vec<LogEntry>, work: &Ready) {
     if let Some(first) = work.entries.first() {
         entries.retain(|entry| entry.index < first.index);
         entries.extend(work.entries.iter().cloned());
@@ -153,8 +155,8 @@ fn committed_entries_survive_network_and_disk_faults() {
                 cluster.work();
                 cluster.deliver(10, cut);
             }
-            if cluster.luck.u32(..40) == 0 {
-                let id = cluster.luck.u64(1..=3);
+            if cluster.rng.u32(..40) == 0 {
+                let id = cluster.rng.u64(1..=3);
                 cluster.crash_and_restart(id);
             }
         }
@@ -171,7 +173,8 @@ fn committed_entries_survive_network_and_disk_faults() {
 fn a_learner_is_added_promoted_and_removed() {
     let mut cluster = Cluster::new(5, &[1]);
     cluster.run(1);
-    let newcomer = Written { id: 2, before: (1, 1), commit: 1, ..Written::default() };
+    let newcomer =
+        PersistentState { id: 2, before: (1, 1), commit: 1, ..PersistentState::default() };
     let member = Member::new(newcomer.clone(), 9).unwrap();
     let server =
         Server { member: Some(member), disk: newcomer, writing: Vec::new(), applied: Vec::new() };
@@ -183,7 +186,7 @@ fn a_learner_is_added_promoted_and_removed() {
     assert_eq!((leader.peers()[&2].clone(), leader.lag(2)), (peer.clone(), Some((0, true))));
     assert!(leader.add(2, &Peer { votes: true, ..peer }));
     cluster.run(20);
-    cluster.leader().unwrap().hand_over(2);
+    cluster.leader().unwrap().transfer_leadership(2);
     cluster.run(5);
     let leader = cluster.leader().unwrap();
     assert_eq!(leader.leader(), 2);
@@ -214,10 +217,10 @@ fn contradictory_messages_are_rejected() {
     heartbeat.set_msg_type(MessageType::MsgHeartbeat);
     (heartbeat.to, heartbeat.from, heartbeat.term, heartbeat.commit) = (1, 2, 99, 1 << 40);
     let member = cluster.servers.get_mut(&1).unwrap().member.as_mut().unwrap();
-    assert_eq!(member.step(&wire::encode(&heartbeat).unwrap()), Err(Refused::Lost));
+    assert_eq!(member.step(&wire::encode(&heartbeat).unwrap()), Err(StepError::LogLost));
     heartbeat.to = 3;
-    assert!(matches!(member.step(&wire::encode(&heartbeat).unwrap()), Err(Refused::Damaged(_))));
-    assert!(matches!(member.step(b"?"), Err(Refused::Damaged(_))));
+    assert!(matches!(member.step(&wire::encode(&heartbeat).unwrap()), Err(StepError::Invalid(_))));
+    assert!(matches!(member.step(b"?"), Err(StepError::Invalid(_))));
 }
 
 /// A well-formed message of any type, with terms and indexes close to the member's own.
@@ -252,13 +255,13 @@ fn forged_messages_do_not_panic_in_any_role() {
     let seeds: u64 = std::env::var("REPLICA_SEEDS").map_or(300, |seeds| seeds.parse().unwrap());
     let mut steps_as_leader = 0;
     for seed in 0..seeds {
-        let Cluster { mut servers, luck: mut rng, .. } = Cluster::new(seed, &[1, 2, 3]);
+        let Cluster { mut servers, mut rng, .. } = Cluster::new(seed, &[1, 2, 3]);
         let mut member = servers.remove(&1).unwrap().member.unwrap();
         let mut unpersisted = std::collections::VecDeque::new();
         for _ in 0..1000 {
             match rng.u8(..10) {
                 0 => (0..rng.u8(..12)).for_each(|_| member.tick()),
-                1 | 2 => unpersisted.extend(member.take().filter(Work::is_written)),
+                1 | 2 => unpersisted.extend(member.take().filter(Ready::must_persist)),
                 3 | 4 => unpersisted.pop_front().iter().for_each(|it| member.persisted(it.number)),
                 _ => drop(member.step(&forge(&member, &mut rng))),
             }

@@ -6,10 +6,10 @@ use raft::eraftpb::{Entry, Message, MessageType};
 use raft::{INVALID_ID, Raft, StateRole};
 
 use super::log::Log;
-use super::{INDEX_MAX, Refused, Written};
+use super::{INDEX_MAX, PersistentState, StepError};
 
 /// Checks the state that a member starts from. Returns the term of its last entry.
-pub(super) fn stored_state(state: &Written) -> Result<u64, &'static str> {
+pub(super) fn stored_state(state: &PersistentState) -> Result<u64, &'static str> {
     let (mut index, mut term) = state.before;
     if index == 0 || term == 0 || state.commit < index {
         return Err("the log has no valid start");
@@ -30,7 +30,7 @@ pub(super) fn stored_state(state: &Written) -> Result<u64, &'static str> {
 }
 
 /// Accepts only messages that are possible for the receiver's role, term and log.
-pub(super) fn message(raft: &Raft<Log>, message: &Message) -> Result<(), Refused> {
+pub(super) fn message(raft: &Raft<Log>, message: &Message) -> Result<(), StepError> {
     let Message { to, from, term, index, commit, reject_hint, .. } = *message;
     require(to == raft.id && from != to && from != INVALID_ID, "wrong sender or recipient")?;
     // Term 0 marks a local message, which bypasses the library's own term checks.
@@ -54,7 +54,7 @@ pub(super) fn message(raft: &Raft<Log>, message: &Message) -> Result<(), Refused
     }
 }
 
-fn leader_message(raft: &Raft<Log>, message: &Message) -> Result<(), Refused> {
+fn leader_message(raft: &Raft<Log>, message: &Message) -> Result<(), StepError> {
     if message.term < raft.term {
         // The library only notifies the deposed leader of the current term.
         return Ok(());
@@ -65,12 +65,12 @@ fn leader_message(raft: &Raft<Log>, message: &Message) -> Result<(), Refused> {
     // The library reports term 0 for an index outside the log, so term 0 would match there.
     let terms = 1..=message.term;
     match message.get_msg_type() {
-        MessageType::MsgHeartbeat if message.commit > log.last_index() => Err(Refused::Lost),
+        MessageType::MsgHeartbeat if message.commit > log.last_index() => Err(StepError::LogLost),
         MessageType::MsgSnapshot => {
             let meta = message.get_snapshot().get_metadata();
             require(terms.contains(&meta.term), "invalid snapshot term")?;
             let is_known = meta.index < log.committed || log.match_term(meta.index, meta.term);
-            if is_known { Ok(()) } else { Err(Refused::Behind) }
+            if is_known { Ok(()) } else { Err(StepError::MissingSnapshot) }
         }
         MessageType::MsgAppend => {
             let entries = message.get_entries();
@@ -86,6 +86,6 @@ fn leader_message(raft: &Raft<Log>, message: &Message) -> Result<(), Refused> {
     }
 }
 
-fn require(condition: bool, reason: &str) -> Result<(), Refused> {
-    if condition { Ok(()) } else { Err(Refused::Damaged(reason.into())) }
+fn require(condition: bool, reason: &str) -> Result<(), StepError> {
+    if condition { Ok(()) } else { Err(StepError::Invalid(reason.into())) }
 }

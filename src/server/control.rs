@@ -17,7 +17,7 @@ use crate::base::close::CloseReason;
 use crate::base::files::{self, Ports, PortsFile};
 use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
 use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
-use crate::jetstream::Part;
+use crate::jetstream::Participation;
 use crate::proto::info::ServerInfo;
 use crate::server::events::{self, Answer, ClaimsRequest, ExchangeOptions};
 use crate::server::logging::Logging;
@@ -336,9 +336,9 @@ impl Control {
     /// Has a part in the streams of the cluster from now on, or leaves them to others.
     fn move_streams(&self, place: &BootstrapServer) {
         let part = match place {
-            BootstrapServer::Unknown | BootstrapServer::Foreign(_) => Part::Nothing,
-            BootstrapServer::Here => Part::Founder,
-            BootstrapServer::Member(_) => Part::Copy,
+            BootstrapServer::Unknown | BootstrapServer::Foreign(_) => Participation::Disabled,
+            BootstrapServer::Here => Participation::Bootstrap,
+            BootstrapServer::Member(_) => Participation::Join,
         };
         self.tell_first(ShardCommand::ServeStreams(part));
         if let Some(jetstream) = &self.loaded.borrow().options.jetstream {

@@ -11,7 +11,7 @@ use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 
 use crate::conn::EngineOptions;
-use crate::jetstream::{Home, JetStream};
+use crate::jetstream::{JetStream, StoreDir};
 use crate::server::mesh::BootstrapServer;
 use crate::storage::JournalOptions;
 
@@ -149,7 +149,7 @@ pub(super) fn open(options: &EngineOptions) -> Result<Option<JetStream>, String>
     let seed = fastrand::u64(..);
     let accounts = Arc::clone(&options.accounts);
     let now = super::control::wall_clock();
-    let home = Home {
+    let home = StoreDir {
         disk: Box::new(LocalDisk),
         journal: JournalOptions {
             encryption: jetstream.encryption.clone(),

@@ -16,7 +16,7 @@ use ring_crypto::aead::{self, Aad, LessSafeKey, Nonce, Tag, UnboundKey};
 use ring_crypto::hkdf;
 use ring_crypto::rand::{SecureRandom, SystemRandom};
 
-use super::block::{HEAD, Head};
+use super::block::{BlockHeader, HEADER};
 
 /// The AEAD algorithm. The discriminant is stored in block headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -72,25 +72,25 @@ type Salt = [u8; 16];
 const TAG: usize = 16;
 const SALT: usize = size_of::<Salt>();
 /// The capacity of the derived key cache.
-const REMEMBERED_MAX: usize = 64;
+const CACHED_KEYS_MAX: usize = 64;
 
 /// Encrypts and decrypts blocks. Without a key it passes them through.
 #[derive(Debug, Default)]
 pub(super) struct Cipher {
-    own: Option<Own>,
+    current: Option<CurrentKey>,
     /// Derived keys of recently read epochs.
-    remembered: Vec<Remembered>,
+    cached: Vec<CachedKey>,
 }
 
 #[derive(Debug)]
-struct Own {
+struct CurrentKey {
     encryption: Encryption,
     salt: Salt,
     key: LessSafeKey,
 }
 
 #[derive(Debug)]
-struct Remembered {
+struct CachedKey {
     salt: Salt,
     key: LessSafeKey,
     is_current: bool,
@@ -111,76 +111,82 @@ impl Cipher {
         let mut salt = Salt::default();
         SystemRandom::new().fill(&mut salt).map_err(|_| "the system has no random numbers")?;
         let key = derive(&encryption.key, salt, encryption.algorithm)?;
-        let own = Own { encryption: encryption.clone(), salt, key };
-        Ok(Self { own: Some(own), remembered: Vec::new() })
+        let current = CurrentKey { encryption: encryption.clone(), salt, key };
+        Ok(Self { current: Some(current), cached: Vec::new() })
     }
 
     /// The bytes that encryption adds to a block.
     pub(super) const fn overhead(&self) -> usize {
-        if self.own.is_some() { TAG + SALT } else { 0 }
+        if self.current.is_some() { TAG + SALT } else { 0 }
     }
 
     /// The `cipher` field of new blocks; 0 for plaintext.
     pub(super) fn number(&self) -> u32 {
-        self.own.as_ref().map_or(0, |own| own.encryption.algorithm as u32)
+        self.current.as_ref().map_or(0, |current| current.encryption.algorithm as u32)
     }
 
     /// Encrypts a block's records in place and appends the tag and the salt.
     pub(super) fn seal(&self, number: u64, block: &mut Pages) -> Result<(), &'static str> {
-        let Some(own) = &self.own else { return Ok(()) };
-        let sealed =
-            own.key.seal_in_place_separate_tag(nonce(number), Aad::empty(), &mut block[HEAD..]);
+        let Some(current) = &self.current else { return Ok(()) };
+        let sealed = current.key.seal_in_place_separate_tag(
+            nonce(number),
+            Aad::empty(),
+            &mut block[HEADER..],
+        );
         block
             .extend_from_slice(sealed.map_err(|_| "a block is too long to be encrypted")?.as_ref());
-        block.extend_from_slice(&own.salt);
+        block.extend_from_slice(&current.salt);
         Ok(())
     }
 
     /// Decrypts a block that was read, if it is encrypted.
     pub(super) fn open<'a>(
         &mut self,
-        head: &Head,
+        header: &BlockHeader,
         block: &'a [u8],
     ) -> Result<Opened<'a>, &'static str> {
-        const DAMAGED: &str = "an encrypted block is damaged";
-        if head.cipher == 0 {
-            return Ok(Opened { bytes: Cow::Borrowed(block), is_outdated: self.own.is_some() });
+        const CORRUPT: &str = "an encrypted block is damaged";
+        if header.cipher == 0 {
+            return Ok(Opened { bytes: Cow::Borrowed(block), is_outdated: self.current.is_some() });
         }
-        let algorithm = Algorithm::of(head.cipher).ok_or(DAMAGED)?;
-        let (rest, salt) = block.split_last_chunk::<SALT>().ok_or(DAMAGED)?;
-        let (records, tag) = rest.split_last_chunk::<TAG>().ok_or(DAMAGED)?;
-        if records.len() < HEAD {
-            return Err(DAMAGED);
+        let algorithm = Algorithm::of(header.cipher).ok_or(CORRUPT)?;
+        let (rest, salt) = block.split_last_chunk::<SALT>().ok_or(CORRUPT)?;
+        let (records, tag) = rest.split_last_chunk::<TAG>().ok_or(CORRUPT)?;
+        if records.len() < HEADER {
+            return Err(CORRUPT);
         }
-        let own =
-            self.own.as_ref().ok_or("it is encrypted: give its `key` in the jetstream block")?;
+        let current = self
+            .current
+            .as_ref()
+            .ok_or("it is encrypted: give its `key` in the jetstream block")?;
         let is_known =
-            |it: &&Remembered| it.salt == *salt && it.key.algorithm() == algorithm.implementation();
+            |it: &&CachedKey| it.salt == *salt && it.key.algorithm() == algorithm.implementation();
         let open = |key: &LessSafeKey| {
             let mut bytes = records.to_vec();
             let opened = key.open_in_place_separate_tag(
-                nonce(head.number),
+                nonce(header.number),
                 Aad::empty(),
                 Tag::from(*tag),
-                &mut bytes[HEAD..],
+                &mut bytes[HEADER..],
                 0..,
             );
             opened.is_ok().then_some(bytes)
         };
-        let is_current = |it: &Remembered| it.is_current && algorithm == own.encryption.algorithm;
-        if let Some(known) = self.remembered.iter().find(is_known) {
-            let (bytes, is_outdated) = (open(&known.key).ok_or(DAMAGED)?, !is_current(known));
+        let is_current =
+            |it: &CachedKey| it.is_current && algorithm == current.encryption.algorithm;
+        if let Some(known) = self.cached.iter().find(is_known) {
+            let (bytes, is_outdated) = (open(&known.key).ok_or(CORRUPT)?, !is_current(known));
             return Ok(Opened { bytes: Cow::Owned(bytes), is_outdated });
         }
-        let Encryption { key, previous, .. } = &own.encryption;
+        let Encryption { key, previous, .. } = &current.encryption;
         for (secret, is_current_key) in [(Some(key), true), (previous.as_ref(), false)] {
             let Some(secret) = secret else { continue };
             let key = derive(secret, *salt, algorithm)?;
             if let Some(bytes) = open(&key) {
-                let remembered = Remembered { salt: *salt, key, is_current: is_current_key };
-                let is_outdated = !is_current(&remembered);
-                self.remembered.truncate(REMEMBERED_MAX - 1);
-                self.remembered.insert(0, remembered);
+                let cached = CachedKey { salt: *salt, key, is_current: is_current_key };
+                let is_outdated = !is_current(&cached);
+                self.cached.truncate(CACHED_KEYS_MAX - 1);
+                self.cached.insert(0, cached);
                 return Ok(Opened { bytes: Cow::Owned(bytes), is_outdated });
             }
         }
@@ -213,33 +219,34 @@ mod tests {
     }
 
     /// An encrypted block with one record, and its header.
-    fn sealed(cipher: &Cipher, number: u64) -> (Pages, Head) {
-        let mut bytes = vec![0; HEAD];
+    fn sealed(cipher: &Cipher, number: u64) -> (Pages, BlockHeader) {
+        let mut bytes = vec![0; HEADER];
         block::append(&mut bytes, RecordKind(1), 1, |out| out.extend_from_slice(b"secret"));
         let mut pages = Pages::from(&bytes[..]);
         cipher.seal(number, &mut pages).unwrap();
         let length = u32::try_from(pages.len()).unwrap();
         let (journal, first, cipher) = (1, Position(0), cipher.number());
-        let (durable, before, records, run) = (0, 0, 1, 1);
-        let head = Head { journal, number, first, durable, length, before, records, run, cipher };
-        block::seal(&mut pages, &head);
-        (pages, head)
+        let (durable, before, records, epoch) = (0, 0, 1, 1);
+        let header =
+            BlockHeader { journal, number, first, durable, length, before, records, epoch, cipher };
+        block::seal(&mut pages, &header);
+        (pages, header)
     }
 
     #[test]
     fn decryption_requires_the_right_key() {
         for algorithm in [Algorithm::ChaCha20Poly1305, Algorithm::Aes256Gcm] {
             let mut one = cipher(algorithm, "one", None);
-            let (block, head) = sealed(&one, 7);
+            let (block, header) = sealed(&one, 7);
             assert!(memchr::memmem::find(&block, b"secret").is_none());
             for _ in 0..2 {
-                let opened = one.open(&head, &block).unwrap();
+                let opened = one.open(&header, &block).unwrap();
                 assert!(memchr::memmem::find(&opened.bytes, b"secret").is_some());
                 assert_eq!((opened.bytes.len(), opened.is_outdated), (block.len() - 32, false));
             }
             let mut later = cipher(algorithm, "two", Some("one"));
-            assert!(later.open(&head, &block).unwrap().is_outdated);
-            let refused = |mut it: Cipher| it.open(&head, &block).err();
+            assert!(later.open(&header, &block).unwrap().is_outdated);
+            let refused = |mut it: Cipher| it.open(&header, &block).err();
             assert!(refused(cipher(algorithm, "two", None)).unwrap().contains("another key"));
             assert!(refused(Cipher::default()).unwrap().contains("give its `key`"));
         }
@@ -248,14 +255,16 @@ mod tests {
     #[test]
     fn each_epoch_produces_different_ciphertext() {
         let runs = [0, 1].map(|_| cipher(Algorithm::Aes256Gcm, "one", None));
-        assert_ne!(sealed(&runs[0], 7).0[HEAD..], sealed(&runs[1], 7).0[HEAD..]);
-        assert_ne!(sealed(&runs[0], 7).0[HEAD..], sealed(&runs[0], 8).0[HEAD..]);
+        assert_ne!(sealed(&runs[0], 7).0[HEADER..], sealed(&runs[1], 7).0[HEADER..]);
+        assert_ne!(sealed(&runs[0], 7).0[HEADER..], sealed(&runs[0], 8).0[HEADER..]);
     }
 
     #[test]
     fn plaintext_blocks_are_readable_and_marked_outdated() {
-        let (block, head) = sealed(&Cipher::default(), 7);
-        assert!(!Cipher::default().open(&head, &block).unwrap().is_outdated);
-        assert!(cipher(Algorithm::Aes256Gcm, "one", None).open(&head, &block).unwrap().is_outdated);
+        let (block, header) = sealed(&Cipher::default(), 7);
+        assert!(!Cipher::default().open(&header, &block).unwrap().is_outdated);
+        assert!(
+            cipher(Algorithm::Aes256Gcm, "one", None).open(&header, &block).unwrap().is_outdated
+        );
     }
 }

@@ -9,7 +9,7 @@ use super::Position;
 
 const MAGIC: [u8; 8] = *b"RINGFGT\x01";
 /// Magic, journal and number of ranges.
-const HEAD: usize = 24;
+const HEADER: usize = 24;
 
 /// A set of positions, stored as ranges.
 ///
@@ -64,7 +64,7 @@ impl Freed {
 
     /// Encodes two checksummed copies, so that the file survives corruption of either.
     pub(super) fn encode(&self, journal: u64) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(2 * (HEAD + 16 * self.ranges.len() + 4));
+        let mut bytes = Vec::with_capacity(2 * (HEADER + 16 * self.ranges.len() + 4));
         bytes.extend_from_slice(&MAGIC);
         bytes.extend_from_slice(&journal.to_le_bytes());
         bytes.extend_from_slice(&(self.ranges.len() as u64).to_le_bytes());

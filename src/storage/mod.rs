@@ -11,16 +11,16 @@
 //! - Records become durable in append order.
 //! - At most two blocks are in flight, so a crash tears at most the last two.
 //! - Recovery replays every record of every segment that was not freed, including obsolete ones. A
-//!   tombstone must therefore outlive the record that it deletes; see [`RecordKind::ENDS`].
+//!   tombstone must therefore outlive the record that it deletes; see [`RecordKind::FIRST_TOMBSTONE`].
 
-mod ahead;
-mod beside;
 mod block;
 mod cache;
 mod cipher;
 mod freed;
-mod reading;
+mod prefetch;
+mod read;
 mod recover;
+mod rollback;
 mod segments;
 #[cfg(test)]
 mod tests;
@@ -33,17 +33,19 @@ use ring::file::{Access, Disk, Durable, Pages};
 use ring::{Errno, FileOp, FileOutcome, Op, Time, Token};
 
 use crate::base::fields::Fields;
-pub use beside::{Found, Records};
-use block::{HEAD, Head, RECORD_HEAD};
+use block::{BlockHeader, HEADER, RECORD_HEADER};
 use cache::Cache;
 use cipher::Cipher;
 pub use cipher::{Algorithm, Encryption};
 use freed::Freed;
-use reading::Reading;
-pub use reading::{Block as StoredBlock, Fetched};
-pub use recover::{JournalError, Lost, Recovered, Visit, recover};
+use read::ReadQueue;
+pub use read::{Block as StoredBlock, Fetched};
+pub use recover::{JournalError, Lost, Recovered, Visitor, recover};
+pub use rollback::{Records, ReplayEvent};
 pub use segments::Span;
-use segments::{AGAIN_AFTER, FREE, MAKE, READ, Reclaimable, RecordSize, Segments, WRITE, Written};
+use segments::{
+    CREATE, FREE, READ, RETRY_INTERVAL, Reclaimable, RecordSize, Segments, WRITE, Written,
+};
 
 /// Token indexes below this are reserved for the journal.
 pub const TOKENS: u32 = 16;
@@ -55,7 +57,7 @@ const BLOCK_BYTES: usize = 1 << 20;
 /// A Raft entry larger than this is split across blocks.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// The write buffer size above which messages are rejected.
-const WAITING_MAX: usize = 64 << 20;
+const BUFFERED_MAX: usize = 64 << 20;
 /// Consecutive write failures, each retried in a new segment, before the journal fails for good.
 const FAILURES_MAX: u32 = 3;
 
@@ -68,25 +70,25 @@ pub struct Position(pub u64);
 
 /// The location of a record, for [`Journal::read`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct RecordLocation {
     /// Its position.
     pub at: Position,
     /// Its byte offset within its block.
     pub offset: u32,
 }
 
-/// A caller-defined record type. Kinds from [`ENDS`](Self::ENDS) upwards are tombstones.
+/// A caller-defined record type. Kinds from [`FIRST_TOMBSTONE`](Self::FIRST_TOMBSTONE) upwards are tombstones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordKind(pub u8);
 
 impl RecordKind {
     /// The lowest tombstone kind. Tombstones count as obsolete from the start, but
-    /// [compaction](Journal::next_sparse) must copy one forward as long as the journal
+    /// [compaction](Journal::start_compaction) must copy one forward as long as the journal
     /// [holds](Journal::holds) the record that it deletes.
-    pub const ENDS: u8 = 128;
+    pub const FIRST_TOMBSTONE: u8 = 128;
 
-    const fn ends_others(self) -> bool {
-        self.0 >= Self::ENDS
+    const fn is_tombstone(self) -> bool {
+        self.0 >= Self::FIRST_TOMBSTONE
     }
 }
 
@@ -119,7 +121,7 @@ impl JournalOptions {
 
 /// Why the journal cannot accept a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum AppendError {
     /// The disk is full. Reads and tombstones still work.
     Full,
     /// The record exceeds half a segment.
@@ -127,16 +129,16 @@ pub enum Refusal {
     /// The write buffer is full.
     Busy,
     /// The journal has failed after repeated write errors.
-    Broken(Errno),
+    Failed(Errno),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for AppendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Full => f.write_str("the disk is full"),
             Self::TooLong => f.write_str("the record is too long"),
-            Self::Busy => f.write_str("too much waits for the disk"),
-            Self::Broken(error) => write!(f, "the disk fails: {error}"),
+            Self::Busy => f.write_str("the write buffer is full"),
+            Self::Failed(error) => write!(f, "the disk fails: {error}"),
         }
     }
 }
@@ -146,15 +148,15 @@ impl fmt::Display for Refusal {
 pub struct Journal {
     id: u64,
     /// The epoch, incremented each time the journal is opened.
-    run: u32,
+    epoch: u32,
     durability: Durable,
     segments: Segments,
     /// The write buffer: unsealed blocks, of which the last accepts appends.
-    waiting: VecDeque<Waiting>,
-    waiting_bytes: usize,
+    buffered: VecDeque<BufferedBlock>,
+    buffered_bytes: usize,
     /// Keeps the open block open beyond [`BLOCK_BYTES`].
-    keeps_together: bool,
-    under_way: VecDeque<Block>,
+    is_atomic: bool,
+    in_flight: VecDeque<Block>,
     appended: Position,
     durable: Position,
     /// The last durable block number, the next block number, and the last sealed block's checksum.
@@ -163,7 +165,7 @@ pub struct Journal {
     checksum: u32,
     /// Consecutive write failures.
     failures: u32,
-    broken: Option<Errno>,
+    fatal_error: Option<Errno>,
     /// Segment usage has changed since the last search for a compaction candidate.
     may_be_sparse: bool,
     /// Compaction is so far behind that it no longer yields to other writes.
@@ -173,21 +175,21 @@ pub struct Journal {
     /// The last record that [`discard_all`](Self::discard_all) dropped.
     discarded: Option<Position>,
     /// Records that became obsolete before they were durable.
-    forgotten_early: Vec<Position>,
+    obsolete_unsynced: Vec<Position>,
     /// Set if the journal is replicated.
-    group: Option<Grouped>,
+    group: Option<Replication>,
     freed: Freed,
     freeing: Freeing,
     /// When to retry persisting the freed set on a full disk.
-    free_again_at: Time,
+    free_retry_at: Time,
     /// Pending and in-flight reads.
-    reading: Reading,
+    reads: ReadQueue,
     cache: Cache,
     cipher: Cipher,
     now: Time,
     /// Reusable block buffers.
     spare: Vec<Pages>,
-    spare_waiting: Vec<Vec<u8>>,
+    spare_buffers: Vec<Vec<u8>>,
 }
 
 /// The state machine that persists the freed set before segments are recycled.
@@ -211,27 +213,27 @@ enum Freeing {
 
 /// The state of a replicated journal, whose records can be rolled back until a quorum has them.
 #[derive(Debug, Default)]
-struct Grouped {
+struct Replication {
     /// The commit position.
     committed: Position,
     /// Pairs of a position and a record that becomes obsolete once that position commits.
-    undecided: VecDeque<(Position, Position)>,
+    deferred_obsolete: VecDeque<(Position, Position)>,
     /// The records captured for the next Raft entry.
-    copies: Vec<u8>,
+    captured: Vec<u8>,
     /// Whether appends are captured.
-    copies_all: bool,
+    is_capturing: bool,
     /// The size of the open Raft entry, whose records stay in one block.
     entry: Option<usize>,
 }
 
 #[derive(Debug, Default)]
-struct Waiting {
+struct BufferedBlock {
     /// The position before its first record.
     after: Position,
     /// Space for the header, followed by the records.
     bytes: Vec<u8>,
     records: u32,
-    has_ends: bool,
+    has_tombstones: bool,
 }
 
 /// A block in flight, or written but preceded by one in flight.
@@ -243,9 +245,9 @@ struct Block {
     /// Its length without padding.
     length: u64,
     sizes: Vec<RecordSize>,
-    has_ends: bool,
+    has_tombstones: bool,
     /// Its file and offset.
-    place: (ring::File, u64),
+    target: (ring::File, u64),
     state: State,
 }
 
@@ -262,36 +264,41 @@ impl Journal {
     /// its position.
     ///
     /// This ignores [`accepts`](Self::accepts), because deletions must work on a full disk.
-    pub fn append(&mut self, kind: RecordKind, write: impl FnOnce(&mut Vec<u8>)) -> Place {
+    pub fn append(&mut self, kind: RecordKind, write: impl FnOnce(&mut Vec<u8>)) -> RecordLocation {
         self.appended.0 += 1;
         let at = self.appended;
-        if kind.ends_others() {
-            self.forgotten_early.push(at);
+        if kind.is_tombstone() {
+            self.obsolete_unsynced.push(at);
         }
-        if self.broken.is_some() {
+        if self.fatal_error.is_some() {
             // It could never be written.
-            return Place { at, offset: 0 };
+            return RecordLocation { at, offset: 0 };
         }
-        if self.waiting_bytes > 2 * WAITING_MAX && self.segments.failed.is_some() {
-            self.give_up(Errno::NO_SPACE);
+        if self.buffered_bytes > 2 * BUFFERED_MAX && self.segments.failed.is_some() {
+            self.fail(Errno::NO_SPACE);
         }
         let entry = self.group.as_ref().and_then(|group| group.entry);
-        let keeps_together = self.keeps_together || entry.is_some_and(|it| it < ENTRY_BYTES_MAX);
-        let is_full = |open: &Waiting| open.bytes.len() >= BLOCK_BYTES && !keeps_together;
+        let is_atomic = self.is_atomic || entry.is_some_and(|it| it < ENTRY_BYTES_MAX);
+        let is_full = |open: &BufferedBlock| open.bytes.len() >= BLOCK_BYTES && !is_atomic;
         let after = Position(at.0 - 1);
-        if self.waiting.back().is_none_or(is_full) || self.discarded == Some(after) {
-            let mut bytes = self.spare_waiting.pop().unwrap_or_default();
+        if self.buffered.back().is_none_or(is_full) || self.discarded == Some(after) {
+            let mut bytes = self.spare_buffers.pop().unwrap_or_default();
             bytes.clear();
-            bytes.resize(HEAD, 0);
-            self.waiting.push_back(Waiting { after, bytes, records: 0, has_ends: false });
+            bytes.resize(HEADER, 0);
+            self.buffered.push_back(BufferedBlock {
+                after,
+                bytes,
+                records: 0,
+                has_tombstones: false,
+            });
         }
-        let Some(open) = self.waiting.back_mut() else { return Place { at, offset: 0 } };
+        let Some(open) = self.buffered.back_mut() else { return RecordLocation { at, offset: 0 } };
         let before = open.bytes.len();
         block::append(&mut open.bytes, kind, at.0, write);
         if let Some(group) = &mut self.group {
-            if group.copies_all {
-                let body = &open.bytes[before + RECORD_HEAD..];
-                Fields(&mut group.copies).number(kind.0.into()).bytes(body);
+            if group.is_capturing {
+                let body = &open.bytes[before + RECORD_HEADER..];
+                Fields(&mut group.captured).number(kind.0.into()).bytes(body);
                 group.entry.get_or_insert(0);
             }
             if let Some(bytes) = &mut group.entry {
@@ -299,31 +306,33 @@ impl Journal {
             }
         }
         open.records += 1;
-        open.has_ends |= kind.ends_others();
-        self.waiting_bytes += open.bytes.len() - before;
-        Place { at, offset: u32::try_from(before).unwrap_or(0) }
+        open.has_tombstones |= kind.is_tombstone();
+        self.buffered_bytes += open.bytes.len() - before;
+        RecordLocation { at, offset: u32::try_from(before).unwrap_or(0) }
     }
 
     /// Copies a tombstone forward during compaction. The copy counts as live: otherwise a segment
     /// full of such copies would be compacted again at once, without end.
     pub fn relocate_tombstone(&mut self, kind: RecordKind, body: &[u8]) {
-        let place = self.append(kind, |out| out.extend_from_slice(body));
-        self.forgotten_early.pop_if(|at| *at == place.at);
+        let location = self.append(kind, |out| out.extend_from_slice(body));
+        self.obsolete_unsynced.pop_if(|at| *at == location.at);
     }
 
     /// Undoes the latest [`append`](Self::append), which was in this turn and not a tombstone.
     ///
     /// # Panics
-    /// If `place` is not the last record.
-    pub fn retract(&mut self, place: Place) {
-        assert_eq!(place.at, self.appended, "only the last record can be retracted");
+    /// If `location` is not the last record.
+    pub fn retract(&mut self, location: RecordLocation) {
+        assert_eq!(location.at, self.appended, "only the last record can be retracted");
         self.appended.0 -= 1;
-        let Some(open) = self.waiting.back_mut().filter(|_| self.broken.is_none()) else { return };
-        self.waiting_bytes -= open.bytes.len() - place.offset as usize;
-        open.bytes.truncate(place.offset as usize);
+        let Some(open) = self.buffered.back_mut().filter(|_| self.fatal_error.is_none()) else {
+            return;
+        };
+        self.buffered_bytes -= open.bytes.len() - location.offset as usize;
+        open.bytes.truncate(location.offset as usize);
         open.records -= 1;
         if open.records == 0 {
-            self.waiting.pop_back();
+            self.buffered.pop_back();
         }
     }
 
@@ -342,7 +351,7 @@ impl Journal {
     /// Whether writes have failed so often that nothing more is stored.
     #[must_use]
     pub const fn has_failed(&self) -> bool {
-        self.broken.is_some()
+        self.fatal_error.is_some()
     }
 
     /// Whether a record was rolled back or discarded. Its block may still be readable.
@@ -353,31 +362,31 @@ impl Journal {
 
     /// While set, appends go to one block and are atomic across a crash. Together they must respect
     /// the size limit of a single record.
-    pub const fn keep_together(&mut self, keeps: bool) {
-        self.keeps_together = keeps;
+    pub const fn set_atomic(&mut self, is_atomic: bool) {
+        self.is_atomic = is_atomic;
     }
 
     /// Switches to replicated mode with the given commit position, unless already in it.
     pub fn join_group(&mut self, committed: Position) {
-        self.group.get_or_insert_with(|| Grouped { committed, ..Grouped::default() });
+        self.group.get_or_insert_with(|| Replication { committed, ..Replication::default() });
     }
 
     /// Starts or stops capturing appended records for replication.
-    pub fn copy_records(&mut self, copies_all: bool) {
+    pub fn set_capturing(&mut self, is_capturing: bool) {
         if let Some(group) = &mut self.group {
-            group.copies_all = copies_all;
+            group.is_capturing = is_capturing;
         }
     }
 
     /// The bytes captured since the last Raft entry.
     #[must_use]
-    pub fn copied(&self) -> usize {
-        self.group.as_ref().map_or(0, |group| group.copies.len())
+    pub fn captured_bytes(&self) -> usize {
+        self.group.as_ref().map_or(0, |group| group.captured.len())
     }
 
     /// Takes the captured records, each encoded as its kind and body.
-    pub fn take_copies(&mut self) -> Vec<u8> {
-        self.group.as_mut().map(|group| std::mem::take(&mut group.copies)).unwrap_or_default()
+    pub fn take_captured(&mut self) -> Vec<u8> {
+        self.group.as_mut().map(|group| std::mem::take(&mut group.captured)).unwrap_or_default()
     }
 
     /// Opens a Raft entry. This is implicit while records are captured.
@@ -389,27 +398,33 @@ impl Journal {
 
     /// Appends the record that closes a Raft entry. Entries up to [`ENTRY_BYTES_MAX`] are atomic
     /// across a crash.
-    pub fn end_entry(&mut self, kind: RecordKind, write: impl FnOnce(&mut Vec<u8>)) -> Place {
-        let copies_all = self.group.as_mut().is_some_and(|it| std::mem::take(&mut it.copies_all));
-        let place = self.append(kind, write);
+    pub fn end_entry(
+        &mut self,
+        kind: RecordKind,
+        write: impl FnOnce(&mut Vec<u8>),
+    ) -> RecordLocation {
+        let is_capturing =
+            self.group.as_mut().is_some_and(|it| std::mem::take(&mut it.is_capturing));
+        let location = self.append(kind, write);
         if let Some(group) = &mut self.group {
-            (group.copies_all, group.entry) = (copies_all, None);
+            (group.is_capturing, group.entry) = (is_capturing, None);
         }
-        place
+        location
     }
 
     /// Advances the commit position.
-    pub fn note_committed(&mut self, at: Position) {
+    pub fn commit_to(&mut self, at: Position) {
         let Some(group) = self.group.as_mut().filter(|group| group.committed < at) else { return };
         group.committed = at;
-        let decided = group.undecided.partition_point(|(until, _)| *until <= at);
-        let useless: Vec<Position> = group.undecided.drain(..decided).map(|(_, at)| at).collect();
-        useless.into_iter().for_each(|at| self.forget_for_good(at));
+        let count = group.deferred_obsolete.partition_point(|(until, _)| *until <= at);
+        let obsolete: Vec<Position> =
+            group.deferred_obsolete.drain(..count).map(|(_, at)| at).collect();
+        obsolete.into_iter().for_each(|at| self.release(at));
     }
 
     /// The commit position: durable on a quorum if replicated, otherwise durable locally.
     #[must_use]
-    pub fn safe(&self) -> Position {
+    pub fn committed(&self) -> Position {
         self.group.as_ref().map_or(self.durable, |group| group.committed)
     }
 
@@ -429,47 +444,47 @@ impl Journal {
     ///
     /// # Errors
     /// If the record is too long, the disk or the write buffer is full, or the journal has failed.
-    pub fn accepts(&self, body: usize) -> Result<(), Refusal> {
-        if let Some(error) = self.broken {
-            return Err(Refusal::Broken(error));
+    pub fn accepts(&self, body: usize) -> Result<(), AppendError> {
+        if let Some(error) = self.fatal_error {
+            return Err(AppendError::Failed(error));
         }
-        let length = (body + RECORD_HEAD) as u64;
+        let length = (body + RECORD_HEADER) as u64;
         if length > self.segments.bytes / 2 {
-            return Err(Refusal::TooLong);
+            return Err(AppendError::TooLong);
         }
         // One segment is reserved for tombstones.
-        let needed = self.waiting_bytes as u64 + length + self.segments.bytes;
-        if self.segments.failed.is_some() && self.segments.room() < needed {
-            return Err(Refusal::Full);
+        let needed = self.buffered_bytes as u64 + length + self.segments.bytes;
+        if self.segments.failed.is_some() && self.segments.free_bytes() < needed {
+            return Err(AppendError::Full);
         }
-        if self.waiting_bytes + body > WAITING_MAX { Err(Refusal::Busy) } else { Ok(()) }
+        if self.buffered_bytes + body > BUFFERED_MAX { Err(AppendError::Busy) } else { Ok(()) }
     }
 
     /// Marks a record as obsolete. A segment without live records is recycled.
     ///
     /// The mark is not persisted: recovery replays the record until its segment is freed.
-    pub fn forget(&mut self, at: Position) {
+    pub fn mark_obsolete(&mut self, at: Position) {
         match &mut self.group {
             Some(group) if group.committed < self.appended => {
-                group.undecided.push_back((self.appended, at));
+                group.deferred_obsolete.push_back((self.appended, at));
             }
-            Some(_) | None => self.forget_for_good(at),
+            Some(_) | None => self.release(at),
         }
     }
 
-    fn forget_for_good(&mut self, at: Position) {
+    fn release(&mut self, at: Position) {
         if at > self.durable {
-            self.forgotten_early.push(at);
-        } else if let Some(reclaimable) = self.segments.forget(at) {
+            self.obsolete_unsynced.push(at);
+        } else if let Some(reclaimable) = self.segments.mark_obsolete(at) {
             self.may_be_sparse = true;
             if reclaimable == Reclaimable::Entirely {
-                self.look_for_free_segments();
+                self.schedule_freeing();
             }
         }
     }
 
     /// Schedules a search for reclaimable segments. A round in progress ends with one anyway.
-    fn look_for_free_segments(&mut self) {
+    fn schedule_freeing(&mut self) {
         if matches!(self.freeing, Freeing::Idle) {
             self.freeing = Freeing::Due;
         }
@@ -478,33 +493,33 @@ impl Journal {
     /// Whether no file operation is buffered or in flight.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.under_way.is_empty()
-            && self.waiting.is_empty()
-            && self.reading.is_idle()
-            && self.segments.making.is_none()
+        self.in_flight.is_empty()
+            && self.buffered.is_empty()
+            && self.reads.is_idle()
+            && self.segments.creating.is_none()
             && !matches!(self.freeing, Freeing::Writing)
     }
 
     /// Closes an [idle](Self::is_idle) journal and rolls back the records after `after`, except
-    /// `but`.
+    /// `except`.
     ///
     /// # Errors
     /// If the freed set cannot be read or persisted.
-    fn take_back(
+    fn roll_back(
         self,
         disk: &dyn Disk,
         options: &JournalOptions,
         after: Position,
-        but: Position,
+        except: Position,
     ) -> Result<(), JournalError> {
         for file in self.segments.files() {
             disk.run(FileOp::Close { file });
         }
         let mut freed = recover::read_freed(disk, options)?;
-        if but > after {
-            freed.insert(after, Position(but.0 - 1));
+        if except > after {
+            freed.insert(after, Position(except.0 - 1));
         }
-        freed.insert(after.max(but), self.appended);
+        freed.insert(after.max(except), self.appended);
         let path = options.directory.join(FREED);
         let replace = FileOp::Replace { path: path.clone(), bytes: freed.encode(self.id) };
         match disk.run(replace).error() {
@@ -533,42 +548,43 @@ impl Journal {
 
     /// Whether the write buffer has capacity for background writes.
     #[must_use]
-    pub const fn has_time(&self) -> bool {
-        let limit = if self.has_compaction_backlog { WAITING_MAX / 2 } else { BLOCK_BYTES / 4 };
-        self.waiting_bytes < limit
+    pub const fn has_spare_capacity(&self) -> bool {
+        let limit = if self.has_compaction_backlog { BUFFERED_MAX / 2 } else { BLOCK_BYTES / 4 };
+        self.buffered_bytes < limit
     }
 
-    /// Whether [`next_sparse`](Self::next_sparse) should be called without waiting for an event.
+    /// Whether [`start_compaction`](Self::start_compaction) should be called without waiting for an event.
     #[must_use]
     pub const fn is_compaction_due(&self) -> bool {
         self.may_be_sparse && matches!(self.freeing, Freeing::Idle)
     }
 
     /// Selects a segment to compact, one at a time. The caller appends its live records again and
-    /// then calls [`moved`](Self::moved).
-    pub fn next_sparse(&mut self) -> Option<Span> {
+    /// then calls [`moved`](Self::finish_compaction).
+    pub fn start_compaction(&mut self) -> Option<Span> {
         if !matches!(self.freeing, Freeing::Idle) || !std::mem::take(&mut self.may_be_sparse) {
             return None;
         }
-        let under_way = &self.under_way;
-        self.segments.sparse(|file| under_way.iter().any(|block| block.place.0 == file))
+        let in_flight = &self.in_flight;
+        self.segments
+            .select_for_compaction(|file| in_flight.iter().any(|block| block.target.0 == file))
     }
 
     /// Completes a compaction: all live records of `span` have been appended again.
-    pub fn moved(&mut self, span: Span) {
-        self.segments.moved(span);
-        self.look_for_free_segments();
+    pub fn finish_compaction(&mut self, span: Span) {
+        self.segments.finish_compaction(span);
+        self.schedule_freeing();
         self.may_be_sparse = true;
     }
 
     /// Appends the file operations to submit. Call it at the end of each turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         self.now = now;
-        self.cache.trim(self.durable, &mut self.spare_waiting);
+        self.cache.trim(self.durable, &mut self.spare_buffers);
         self.free_segments(ops);
-        self.reading.take_ops(&self.segments, &mut self.cache, ops);
-        if self.broken.is_none() {
-            self.write_again(ops);
+        self.reads.take_ops(&self.segments, &mut self.cache, ops);
+        if self.fatal_error.is_none() {
+            self.retry_writes(ops);
             while self.may_write() && self.write_next(ops).is_some() {}
             self.segments.replenish(now, ops);
         }
@@ -578,11 +594,11 @@ impl Journal {
     pub fn complete(&mut self, token: Token, outcome: FileOutcome) {
         match (token.index, outcome) {
             (WRITE, FileOutcome::Written { bytes, result }) => {
-                self.written(token.generation, bytes, result);
+                self.on_written(token.generation, bytes, result);
             }
             (READ, FileOutcome::Read { bytes, result }) => {
                 let memory = (&mut self.cache, &mut self.cipher);
-                let corrupt = self.reading.complete(token.generation, bytes, result, memory);
+                let corrupt = self.reads.complete(token.generation, bytes, result, memory);
                 self.corrupt = self.corrupt.max(corrupt);
             }
             (FREE, FileOutcome::Done { result }) => {
@@ -593,11 +609,11 @@ impl Journal {
                     Err(_) => Freeing::Idle,
                 };
             }
-            (MAKE, FileOutcome::Opened { result }) => {
+            (CREATE, FileOutcome::Opened { result }) => {
                 if let Err(error) = result {
-                    tracing::warn!("A segment of the journal cannot be made: {error}");
+                    tracing::warn!("Cannot create a journal segment: {error}");
                 }
-                self.segments.made(self.now, result);
+                self.segments.on_created(self.now, result);
             }
             _ => {}
         }
@@ -605,20 +621,19 @@ impl Journal {
 
     /// Advances the [`Freeing`] state machine.
     fn free_segments(&mut self, ops: &mut Vec<(Token, Op)>) {
-        let (under_way, reading) = (&self.under_way, &self.reading);
-        let is_used = |file| {
-            under_way.iter().any(|block| block.place.0 == file) || reading.is_under_way(file)
-        };
+        let (in_flight, reads) = (&self.in_flight, &self.reads);
+        let is_used =
+            |file| in_flight.iter().any(|block| block.target.0 == file) || reads.is_in_flight(file);
         if matches!(self.freeing, Freeing::Written) {
             self.segments.free_marked(ops, is_used);
             self.may_be_sparse = true;
             // Others may have become free meanwhile.
             self.freeing = Freeing::Due;
         }
-        if matches!(self.freeing, Freeing::Full) && self.now >= self.free_again_at {
+        if matches!(self.freeing, Freeing::Full) && self.now >= self.free_retry_at {
             // Delete a spare segment to make space for the file.
-            self.segments.give_room(ops);
-            self.free_again_at = self.now + AGAIN_AFTER;
+            self.segments.remove_spare(ops);
+            self.free_retry_at = self.now + RETRY_INTERVAL;
             self.freeing = Freeing::Due;
         }
         if matches!(self.freeing, Freeing::Due) {
@@ -628,7 +643,7 @@ impl Journal {
                 Freeing::Idle
             };
         }
-        let committed = self.safe();
+        let committed = self.committed();
         if let Freeing::Waiting(needed, bytes) = &mut self.freeing
             && *needed <= self.durable.min(committed)
         {
@@ -640,12 +655,12 @@ impl Journal {
 
     fn may_write(&self) -> bool {
         let has_failed = |block: &Block| matches!(block.state, State::Failed(_));
-        self.under_way.len() < WRITES_MAX && !self.under_way.iter().any(has_failed)
+        self.in_flight.len() < WRITES_MAX && !self.in_flight.iter().any(has_failed)
     }
 
     /// Seals and submits the next block, if there is one and a segment has space.
     fn write_next(&mut self, ops: &mut Vec<(Token, Op)>) -> Option<()> {
-        let next = self.waiting.front()?;
+        let next = self.buffered.front()?;
         let length = next.bytes.len() + self.cipher.overhead();
         let after = next.after;
         let last = Position(after.0 + u64::from(next.records));
@@ -653,15 +668,15 @@ impl Journal {
         let is_new = self.segments.at == 0;
         if self.discarded == Some(after) && !is_new {
             // Recovery skips a segment that begins with freed blocks.
-            self.segments.turn_over(after)?;
+            self.segments.rotate(after)?;
         }
-        let place = self.segments.place(whole, after)?;
-        if !is_new && place.1 == 0 {
+        let target = self.segments.allocate(whole, after)?;
+        if !is_new && target.1 == 0 {
             self.may_be_sparse = true;
             self.has_compaction_backlog = self.segments.has_compaction_backlog();
         }
-        let Waiting { bytes, records, has_ends, .. } = self.waiting.pop_front()?;
-        let head = Head {
+        let BufferedBlock { bytes, records, has_tombstones, .. } = self.buffered.pop_front()?;
+        let header = BlockHeader {
             journal: self.id,
             number: self.next_block,
             first: after,
@@ -669,54 +684,54 @@ impl Journal {
             length: u32::try_from(length).ok()?,
             before: self.checksum,
             records,
-            run: self.run,
+            epoch: self.epoch,
             cipher: self.cipher.number(),
         };
         self.next_block += 1;
-        self.waiting_bytes -= bytes.len() - HEAD;
+        self.buffered_bytes -= bytes.len() - HEADER;
         let mut pages = self.spare.pop().unwrap_or_default();
         pages.clear();
         pages.extend_from_slice(&bytes);
-        if let Err(error) = self.cipher.seal(head.number, &mut pages) {
-            tracing::error!("The journal is given up: {error}");
-            self.give_up(Errno::IO);
+        if let Err(error) = self.cipher.seal(header.number, &mut pages) {
+            tracing::error!("Cannot encrypt a journal block: {error}");
+            self.fail(Errno::IO);
             return None;
         }
-        self.checksum = block::seal(&mut pages, &head);
+        self.checksum = block::seal(&mut pages, &header);
         pages.pad();
         let mut sizes = Vec::with_capacity(records as usize);
         sizes.extend(block::records(&bytes).flatten().map(|(_, _, body)| RecordSize::of(body)));
-        self.keep(after, last, bytes);
-        let (number, length, state) = (head.number, length as u64, State::Writing);
-        self.under_way.push_back(Block {
+        self.cache_block(after, last, bytes);
+        let (number, length, state) = (header.number, length as u64, State::Writing);
+        self.in_flight.push_back(Block {
             number,
             after,
             last,
             length,
             sizes,
-            has_ends,
-            place,
+            has_tombstones,
+            target,
             state,
         });
-        ops.push(write(head.number, place, pages, self.durability));
+        ops.push(write(header.number, target, pages, self.durability));
         Some(())
     }
 
     /// Caches a written block. A small one is copied, so that it does not pin a large buffer.
-    fn keep(&mut self, after: Position, last: Position, mut bytes: Vec<u8>) {
+    fn cache_block(&mut self, after: Position, last: Position, mut bytes: Vec<u8>) {
         if bytes.len() >= bytes.capacity() / 2 {
             return self.cache.insert(after, last, Some(bytes));
         }
         self.cache.insert(after, last, Some(bytes.clone()));
-        if bytes.capacity() <= 2 * BLOCK_BYTES && self.spare_waiting.len() <= WRITES_MAX {
+        if bytes.capacity() <= 2 * BLOCK_BYTES && self.spare_buffers.len() <= WRITES_MAX {
             bytes.clear();
-            self.spare_waiting.push(bytes);
+            self.spare_buffers.push(bytes);
         }
     }
 
-    fn written(&mut self, generation: u32, bytes: Pages, result: Result<(), Errno>) {
-        let is_it = |block: &&mut Block| write_token(block.number).generation == generation;
-        let Some(block) = self.under_way.iter_mut().find(is_it) else { return };
+    fn on_written(&mut self, generation: u32, bytes: Pages, result: Result<(), Errno>) {
+        let matches = |block: &&mut Block| write_token(block.number).generation == generation;
+        let Some(block) = self.in_flight.iter_mut().find(matches) else { return };
         block.state = match result {
             Ok(()) => State::Written(bytes),
             Err(error) => {
@@ -726,31 +741,39 @@ impl Journal {
             }
         };
         if let (FAILURES_MAX.., Err(error)) = (self.failures, result) {
-            self.give_up(error);
+            self.fail(error);
         }
-        while let Some(Block { state: State::Written(_), .. }) = self.under_way.front() {
-            let Some(block) = self.under_way.pop_front() else { break };
-            self.note_durable(block);
+        while let Some(Block { state: State::Written(_), .. }) = self.in_flight.front() {
+            let Some(block) = self.in_flight.pop_front() else { break };
+            self.on_durable(block);
         }
     }
 
     /// Advances the durable position past `block`, whose predecessors are all durable.
-    fn note_durable(&mut self, block: Block) {
-        let Block { number, after, last, length, sizes, has_ends, place: (file, at), state } =
+    fn on_durable(&mut self, block: Block) {
+        let Block { number, after, last, length, sizes, has_tombstones, target: (file, at), state } =
             block;
         (self.durable, self.durable_block, self.failures) = (last, number, 0);
         if let Some(segment) = self.segments.of_file(file) {
             let is_outdated = false;
-            segment.add(&Written { after, last, at, bytes: length, sizes, has_ends, is_outdated });
+            segment.add(&Written {
+                after,
+                last,
+                at,
+                bytes: length,
+                sizes,
+                has_tombstones,
+                is_outdated,
+            });
         }
         if self.discarded == Some(after) {
             self.freed.insert(Position(0), after);
             self.segments.discard(after);
-            self.look_for_free_segments();
+            self.schedule_freeing();
         }
-        let mut early = std::mem::take(&mut self.forgotten_early);
-        early.extract_if(.., |at| *at <= last).for_each(|at| self.forget(at));
-        self.forgotten_early = early;
+        let mut early = std::mem::take(&mut self.obsolete_unsynced);
+        early.extract_if(.., |at| *at <= last).for_each(|at| self.mark_obsolete(at));
+        self.obsolete_unsynced = early;
         if let State::Written(pages) = state
             && pages.capacity() <= 2 * BLOCK_BYTES
         {
@@ -759,35 +782,35 @@ impl Journal {
     }
 
     /// Fails the journal permanently.
-    fn give_up(&mut self, error: Errno) {
-        tracing::error!("The journal is given up, nothing more is stored: {error}");
-        self.broken = Some(error);
-        self.waiting.clear();
-        self.waiting_bytes = 0;
+    fn fail(&mut self, error: Errno) {
+        tracing::error!("The journal has failed and accepts no more writes: {error}");
+        self.fatal_error = Some(error);
+        self.buffered.clear();
+        self.buffered_bytes = 0;
     }
 
     /// After a failed write, once nothing is in flight, retries all unsynced blocks in a new
     /// segment.
-    fn write_again(&mut self, ops: &mut Vec<(Token, Op)>) {
+    fn retry_writes(&mut self, ops: &mut Vec<(Token, Op)>) {
         let has_failed = |block: &Block| matches!(block.state, State::Failed(_));
         let is_writing = |block: &Block| matches!(block.state, State::Writing);
-        let is_due = self.under_way.iter().any(has_failed);
-        if !is_due || self.under_way.iter().any(is_writing) || self.segments.ready.is_empty() {
+        let is_due = self.in_flight.iter().any(has_failed);
+        if !is_due || self.in_flight.iter().any(is_writing) || self.segments.ready.is_empty() {
             return;
         }
-        for block in &self.under_way {
-            if let Some(segment) = self.segments.of_file(block.place.0) {
-                segment.give_up(self.durable);
+        for block in &self.in_flight {
+            if let Some(segment) = self.segments.of_file(block.target.0) {
+                segment.retire(self.durable);
             }
         }
-        let _ = self.segments.turn_over(self.durable);
-        for block in &mut self.under_way {
+        let _ = self.segments.rotate(self.durable);
+        for block in &mut self.in_flight {
             let state = std::mem::replace(&mut block.state, State::Writing);
             let (State::Written(pages) | State::Failed(pages)) = state else { continue };
-            match self.segments.place(pages.len() as u64, block.after) {
-                Some(place) => {
-                    block.place = place;
-                    ops.push(write(block.number, place, pages, self.durability));
+            match self.segments.allocate(pages.len() as u64, block.after) {
+                Some(target) => {
+                    block.target = target;
+                    ops.push(write(block.number, target, pages, self.durability));
                 }
                 None => block.state = State::Failed(pages),
             }

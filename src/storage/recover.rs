@@ -12,14 +12,16 @@ use std::iter::Peekable;
 use ring::file::{Access, Disk, PAGE, Pages, Preallocation};
 use ring::{Errno, File, FileOp, FileOutcome, Time};
 
-use super::ahead::{Ahead, Content, blocks};
-use super::block::{self, Head};
+use super::block::{self, BlockHeader};
 use super::cache::Cache;
 use super::cipher::Cipher;
 use super::freed::Freed;
-use super::reading::Reading;
+use super::prefetch::{Content, Prefetcher, blocks};
+use super::read::ReadQueue;
 use super::segments::{self, RecordSize, Segment, Segments, Written};
-use super::{FREED, Freeing, Journal, JournalOptions, Place, Position, RecordKind, WRITES_MAX};
+use super::{
+    FREED, Freeing, Journal, JournalOptions, Position, RecordKind, RecordLocation, WRITES_MAX,
+};
 
 /// Why a journal cannot be used: the cause and the file, in one line.
 #[derive(Debug)]
@@ -60,12 +62,17 @@ pub struct Recovered {
 }
 
 /// Receives records and gaps in journal order.
-pub trait Visit {
+pub trait Visitor {
     /// Replays a record, which may be obsolete.
     ///
     /// # Errors
     /// A description of why the record is invalid. It aborts recovery.
-    fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String>;
+    fn record(
+        &mut self,
+        location: RecordLocation,
+        kind: RecordKind,
+        body: &[u8],
+    ) -> Result<(), String>;
 
     /// Reports a gap, before the records that follow it.
     fn lost(&mut self, lost: Lost);
@@ -78,50 +85,50 @@ pub trait Visit {
 pub fn recover(
     disk: &dyn Disk,
     options: &JournalOptions,
-    visit: &mut dyn Visit,
+    visit: &mut dyn Visitor,
 ) -> Result<(Journal, Recovered), JournalError> {
     let mut files = Files { disk, options, access: options.access, next: 0 };
     let freed = read_freed(disk, options)?;
     let mut found = files.open_all(&freed)?;
-    found.sort_by_key(|it| it.first.map(|head| head.number));
+    found.sort_by_key(|it| it.first.map(|header| header.number));
     let journal = found.iter().find_map(|it| it.journal);
     let cipher = Cipher::new(options.encryption.as_ref());
     let cipher = cipher.map_err(|error| JournalError::new(&options.directory, "a key", error))?;
     let mut chain = Chain::new(&freed, visit, cipher);
     let mut blocks = Blocks::new(disk, &found);
     while let Some((candidate, block)) = blocks.next()? {
-        if Some(candidate.head.journal) == journal {
-            let refused = chain.offer(&candidate, block);
+        if Some(candidate.header.journal) == journal {
+            let result = chain.offer(&candidate, block);
             let path = &found[candidate.segment].segment.path;
-            refused.map_err(|error| JournalError::new(path, "it cannot be read", error))?;
+            result.map_err(|error| JournalError::new(path, "it cannot be read", error))?;
         }
     }
-    let Chain { tail, highest, run, written, gone, lost, records, cipher, .. } = chain;
+    let Chain { tail, highest, epoch, written, already_freed, lost, records, cipher, .. } = chain;
     for (number, block) in written {
         found[number].segment.add(&block);
     }
     let last = tail.as_ref().map_or(Position(0), |tail| tail.last).max(freed.end());
     // Start a new segment if later records were freed or the key has changed.
     let is_outdated = |tail: &&Tail| found[tail.segment].segment.is_outdated;
-    let goes_on = tail.as_ref().filter(|tail| tail.last == last && !is_outdated(tail));
+    let resume_at = tail.as_ref().filter(|tail| tail.last == last && !is_outdated(tail));
     // Segments are preallocated, so a short one was truncated. No later block reveals that loss.
     let is_truncated =
         tail.as_ref().is_some_and(|it| found[it.segment].size < options.segment_bytes);
     let corrupt = if is_truncated { Some(last) } else { lost.last().map(|gap| gap.up_to) };
-    let mut segments = files.arrange(found, goes_on, &freed)?;
-    for at in gone {
-        segments.forget(at);
+    let mut segments = files.arrange(found, resume_at, &freed)?;
+    for at in already_freed {
+        segments.mark_obsolete(at);
     }
     let recovered = Recovered { records, lost, access: segments.access };
     let journal = Journal {
         id: journal.unwrap_or(options.seed),
-        run: run + 1,
+        epoch: epoch + 1,
         durability: options.durable,
         segments,
-        waiting: VecDeque::new(),
-        waiting_bytes: 0,
-        keeps_together: false,
-        under_way: VecDeque::new(),
+        buffered: VecDeque::new(),
+        buffered_bytes: 0,
+        is_atomic: false,
+        in_flight: VecDeque::new(),
         appended: last,
         durable: last,
         durable_block: tail.as_ref().map_or(0, |tail| tail.number),
@@ -129,22 +136,22 @@ pub fn recover(
         next_block: highest + 3,
         checksum: tail.as_ref().map_or(0, |tail| tail.checksum),
         failures: 0,
-        broken: None,
+        fatal_error: None,
         may_be_sparse: true,
         has_compaction_backlog: false,
         corrupt,
         discarded: None,
-        forgotten_early: Vec::new(),
+        obsolete_unsynced: Vec::new(),
         group: None,
         freed,
         freeing: Freeing::Due,
-        free_again_at: Time::ZERO,
-        reading: Reading::default(),
+        free_retry_at: Time::ZERO,
+        reads: ReadQueue::default(),
         cache: Cache::default(),
         cipher,
         now: Time::ZERO,
         spare: Vec::new(),
-        spare_waiting: Vec::new(),
+        spare_buffers: Vec::new(),
     };
     Ok((journal, recovered))
 }
@@ -178,12 +185,12 @@ pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Fr
 }
 
 /// A segment file found during recovery.
-struct Found {
+struct SegmentFile {
     /// Lists only the blocks that belong to the chain.
     segment: Segment,
     size: u64,
     /// The first block that was not freed.
-    first: Option<Head>,
+    first: Option<BlockHeader>,
     /// The journal id in its blocks.
     journal: Option<u64>,
 }
@@ -191,7 +198,7 @@ struct Found {
 /// A block with a valid checksum, and its location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Candidate {
-    head: Head,
+    header: BlockHeader,
     checksum: u32,
     /// The index of its segment.
     segment: usize,
@@ -201,7 +208,7 @@ struct Candidate {
 /// Reversed, so that `BinaryHeap` yields the lowest block number first.
 impl Ord for Candidate {
     fn cmp(&self, other: &Self) -> Ordering {
-        let key = |it: &Self| (it.head.number, it.segment, it.at);
+        let key = |it: &Self| (it.header.number, it.segment, it.at);
         key(other).cmp(&key(self))
     }
 }
@@ -215,9 +222,9 @@ impl PartialOrd for Candidate {
 /// Merges the blocks of all segments by number. Segments overlap after a retried write, so each is
 /// loaded as soon as its first block could be next.
 struct Blocks<'a> {
-    contents: Ahead<'a>,
-    segments: Peekable<std::iter::Enumerate<std::slice::Iter<'a, Found>>>,
-    ahead: BinaryHeap<Candidate>,
+    contents: Prefetcher<'a>,
+    segments: Peekable<std::iter::Enumerate<std::slice::Iter<'a, SegmentFile>>>,
+    heap: BinaryHeap<Candidate>,
     /// The segment of the previous block.
     segment: usize,
     /// The loaded segments, each with its number of remaining blocks.
@@ -225,13 +232,13 @@ struct Blocks<'a> {
 }
 
 impl<'a> Blocks<'a> {
-    fn new(disk: &'a dyn Disk, found: &'a [Found]) -> Self {
+    fn new(disk: &'a dyn Disk, found: &'a [SegmentFile]) -> Self {
         let wanted = found.iter().filter(|it| it.first.is_some());
         let wanted = wanted.map(|it| (it.segment.file, it.size)).collect();
         Self {
-            contents: Ahead::new(disk, wanted),
+            contents: Prefetcher::new(disk, wanted),
             segments: found.iter().enumerate().peekable(),
-            ahead: BinaryHeap::new(),
+            heap: BinaryHeap::new(),
             segment: 0,
             bytes: BTreeMap::new(),
         }
@@ -241,30 +248,30 @@ impl<'a> Blocks<'a> {
         let done = |(_, (_, left)): &(&usize, &(Pages, usize))| *left == 0;
         while let Some(segment) = self.bytes.iter().find(done).map(|(segment, _)| *segment) {
             if let Some((bytes, _)) = self.bytes.remove(&segment) {
-                self.contents.give_back(bytes);
+                self.contents.recycle(bytes);
             }
         }
         while let Some((segment, it)) = self.segments.peek().copied()
             && self
-                .ahead
+                .heap
                 .peek()
-                .is_none_or(|next| it.first.is_none_or(|first| first.number <= next.head.number))
+                .is_none_or(|next| it.first.is_none_or(|first| first.number <= next.header.number))
         {
             self.segments.next();
             if it.first.is_some() {
                 self.read(segment, it)?;
             }
         }
-        let Some(mut next) = self.ahead.pop() else { return Ok(None) };
+        let Some(mut next) = self.heap.pop() else { return Ok(None) };
         self.note_used(next.segment);
         // Among duplicates, prefer the previous block's segment, which keeps spans contiguous.
         // Otherwise take the last copy, whose write succeeded.
         let before = self.segment;
         let rank = |it: &Candidate| (it.segment == before, it.segment, it.at);
-        while let Some(copy) = self.ahead.peek().copied()
-            && copy.head.number == next.head.number
+        while let Some(copy) = self.heap.peek().copied()
+            && copy.header.number == next.header.number
         {
-            self.ahead.pop();
+            self.heap.pop();
             self.note_used(copy.segment);
             if rank(&copy) > rank(&next) {
                 next = copy;
@@ -272,7 +279,7 @@ impl<'a> Blocks<'a> {
         }
         self.segment = next.segment;
         let Some((bytes, _)) = self.bytes.get(&next.segment) else { return Ok(None) };
-        Ok(Some((next, &bytes[next.at..next.at + next.head.length as usize])))
+        Ok(Some((next, &bytes[next.at..next.at + next.header.length as usize])))
     }
 
     fn note_used(&mut self, segment: usize) {
@@ -281,14 +288,14 @@ impl<'a> Blocks<'a> {
         }
     }
 
-    fn read(&mut self, segment: usize, it: &Found) -> Result<(), JournalError> {
+    fn read(&mut self, segment: usize, it: &SegmentFile) -> Result<(), JournalError> {
         let content = self.contents.take();
         let content = content
             .map_err(|error| JournalError::new(&it.segment.path, "it cannot be read", error))?;
         let Content { bytes, blocks } = content;
         self.bytes.insert(segment, (bytes, blocks.len()));
-        let candidate = |(at, head, checksum)| Candidate { head, checksum, segment, at };
-        self.ahead.extend(blocks.into_iter().map(candidate));
+        let candidate = |(at, header, checksum)| Candidate { header, checksum, segment, at };
+        self.heap.extend(blocks.into_iter().map(candidate));
         Ok(())
     }
 }
@@ -303,7 +310,7 @@ struct Files<'a> {
 }
 
 impl Files<'_> {
-    fn open_all(&mut self, freed: &Freed) -> Result<Vec<Found>, JournalError> {
+    fn open_all(&mut self, freed: &Freed) -> Result<Vec<SegmentFile>, JournalError> {
         let directory = &self.options.directory;
         let names = self.disk.list(directory);
         let names =
@@ -316,7 +323,7 @@ impl Files<'_> {
             let (file, size) =
                 self.opened(|access| FileOp::Open { path: path.clone(), access }, &path)?;
             let segment = Segment::new(path, file);
-            let mut it = Found { segment, size, first: None, journal: None };
+            let mut it = SegmentFile { segment, size, first: None, journal: None };
             self.find_first_block(&mut it, freed, &mut bytes)?;
             found.push(it);
         }
@@ -344,7 +351,7 @@ impl Files<'_> {
     }
 
     /// Reads the first bytes of a segment.
-    fn read(&self, it: &Found, length: usize, into: &mut Pages) -> Result<(), JournalError> {
+    fn read(&self, it: &SegmentFile, length: usize, into: &mut Pages) -> Result<(), JournalError> {
         let mut bytes = std::mem::take(into);
         // A partly created file may end within a page.
         bytes.grow(length.next_multiple_of(PAGE));
@@ -364,12 +371,12 @@ impl Files<'_> {
     /// may precede it. `bytes` is a scratch buffer.
     fn find_first_block(
         &self,
-        it: &mut Found,
+        it: &mut SegmentFile,
         freed: &Freed,
         bytes: &mut Pages,
     ) -> Result<(), JournalError> {
         self.read(it, PAGE, bytes)?;
-        if block::is_foreign(bytes) {
+        if block::is_other_version(bytes) {
             let remedy = "back its streams up with that version, and restore them with this one";
             return Err(JournalError::new(&it.segment.path, "another version wrote it", remedy));
         }
@@ -378,17 +385,17 @@ impl Files<'_> {
         // The first block usually suffices.
         for length in [block::length(bytes).min(whole), whole] {
             self.read(it, length, bytes)?;
-            let is_freed = |head: &Head| freed.covers(head.first, head.last());
-            let begins_whole = block::parse(bytes).is_some();
-            for (before, (_, head, _)) in blocks(bytes).enumerate() {
-                it.journal = Some(head.journal);
+            let is_freed = |header: &BlockHeader| freed.covers(header.first, header.last());
+            let starts_valid = block::parse(bytes).is_some();
+            for (before, (_, header, _)) in blocks(bytes).enumerate() {
+                it.journal = Some(header.journal);
                 // Freed data must not remain readable either.
-                it.segment.is_outdated |= cipher != 0 && head.cipher != cipher;
-                if !is_freed(&head) {
-                    it.first = Some(head);
+                it.segment.is_outdated |= cipher != 0 && header.cipher != cipher;
+                if !is_freed(&header) {
+                    it.first = Some(header);
                     return Ok(());
                 }
-                if begins_whole && before == WRITES_MAX {
+                if starts_valid && before == WRITES_MAX {
                     return Ok(());
                 }
             }
@@ -399,7 +406,7 @@ impl Files<'_> {
     /// Sorts the segments into current, full and spare. Writing resumes after `tail`.
     fn arrange(
         mut self,
-        found: Vec<Found>,
+        found: Vec<SegmentFile>,
         tail: Option<&Tail>,
         freed: &Freed,
     ) -> Result<Segments, JournalError> {
@@ -432,7 +439,7 @@ impl Files<'_> {
         // After a retried write the tail need not have the highest offset.
         let ends = current.iter().flat_map(|segment| segment.blocks.iter().map(|block| block.end));
         let at = ends.max().unwrap_or(0);
-        let current = current.or_else(|| ready.pop()).map_or_else(|| self.make(), Ok)?;
+        let current = current.or_else(|| ready.pop()).map_or_else(|| self.create(), Ok)?;
         Ok(Segments {
             directory: self.options.directory.clone(),
             bytes: self.options.segment_bytes,
@@ -442,25 +449,25 @@ impl Files<'_> {
             full,
             ready,
             next: self.next,
-            making: None,
-            has_turned: false,
-            turned_at: Time::default(),
+            creating: None,
+            has_rotated: false,
+            rotated_at: Time::default(),
             is_fast: false,
             failed: None,
         })
     }
 
-    fn make(&mut self) -> Result<Segment, JournalError> {
+    fn create(&mut self) -> Result<Segment, JournalError> {
         let path = self.options.directory.join(segments::name(self.next));
         self.next += 1;
         let size = self.options.segment_bytes;
-        let make = |access| FileOp::Create {
+        let create = |access| FileOp::Create {
             path: path.clone(),
             size,
             room: Preallocation::Written,
             access,
         };
-        let (file, _) = self.opened(make, &path)?;
+        let (file, _) = self.opened(create, &path)?;
         Ok(Segment::new(path, file))
     }
 }
@@ -476,32 +483,32 @@ struct Tail {
 /// Verifies the checksum chain and replays the blocks that belong to it.
 struct Chain<'a> {
     freed: &'a Freed,
-    visit: &'a mut dyn Visit,
+    visit: &'a mut dyn Visitor,
     tail: Option<Tail>,
     /// Blocks after a gap, which may be part of a torn tail.
-    doubtful: Vec<(Candidate, Vec<u8>)>,
+    unconfirmed: Vec<(Candidate, Vec<u8>)>,
     highest: u64,
-    run: u32,
+    epoch: u32,
     /// The accepted blocks, with their segment indexes.
     written: Vec<(usize, Written)>,
     /// Their records that are in the freed set.
-    gone: Vec<Position>,
+    already_freed: Vec<Position>,
     lost: Vec<Lost>,
     records: u64,
     cipher: Cipher,
 }
 
 impl<'a> Chain<'a> {
-    const fn new(freed: &'a Freed, visit: &'a mut dyn Visit, cipher: Cipher) -> Self {
+    const fn new(freed: &'a Freed, visit: &'a mut dyn Visitor, cipher: Cipher) -> Self {
         Self {
             freed,
             visit,
             tail: None,
-            doubtful: Vec::new(),
+            unconfirmed: Vec::new(),
             highest: 0,
-            run: 0,
+            epoch: 0,
             written: Vec::new(),
-            gone: Vec::new(),
+            already_freed: Vec::new(),
             lost: Vec::new(),
             records: 0,
             cipher,
@@ -510,26 +517,26 @@ impl<'a> Chain<'a> {
 
     /// Replays a valid block, unless it is stale or may belong to a torn tail.
     fn offer(&mut self, candidate: &Candidate, block: &[u8]) -> Result<(), String> {
-        let head = candidate.head;
-        self.highest = self.highest.max(head.number);
-        self.run = self.run.max(head.run);
+        let header = candidate.header;
+        self.highest = self.highest.max(header.number);
+        self.epoch = self.epoch.max(header.epoch);
         // The very first block has a predecessor checksum of 0.
         let (number, before) = self.tail.as_ref().map_or((0, 0), |it| (it.number, it.checksum));
-        if head.number <= number || self.freed.covers(head.first, head.last()) {
+        if header.number <= number || self.freed.covers(header.first, header.last()) {
             return Ok(());
         }
         // Records that were freed had been durable.
         let last = self.tail.as_ref().map_or(Position(0), |it| it.last);
-        let follows_freed = head.first > last && self.freed.covers(last, head.first);
-        if head.before == before || follows_freed {
-            self.doubtful.clear();
-        } else if head.durable <= number {
-            self.doubtful.push((*candidate, block.to_vec()));
+        let follows_freed = header.first > last && self.freed.covers(last, header.first);
+        if header.before == before || follows_freed {
+            self.unconfirmed.clear();
+        } else if header.durable <= number {
+            self.unconfirmed.push((*candidate, block.to_vec()));
             return Ok(());
         }
         // The gap had been durable, so it is not a torn tail. Replay the held blocks of this epoch.
-        for (it, block) in std::mem::take(&mut self.doubtful) {
-            if it.head.run == head.run && it.head.number < head.number {
+        for (it, block) in std::mem::take(&mut self.unconfirmed) {
+            if it.header.epoch == header.epoch && it.header.number < header.number {
                 self.take(&it, &block)?;
             }
         }
@@ -537,38 +544,38 @@ impl<'a> Chain<'a> {
     }
 
     fn take(&mut self, candidate: &Candidate, block: &[u8]) -> Result<(), String> {
-        let Candidate { head, checksum, segment, at: begin } = *candidate;
+        let Candidate { header, checksum, segment, at: begin } = *candidate;
         let before = self.tail.as_ref().map_or(Position(0), |tail| tail.last);
-        if !self.freed.covers(before, head.first) {
-            let lost = Lost { after: before, up_to: head.first };
+        if !self.freed.covers(before, header.first) {
+            let lost = Lost { after: before, up_to: header.first };
             self.lost.push(lost);
             self.visit.lost(lost);
         }
-        let mut at = head.first;
-        let may_be_freed = self.freed.touches(head.first, head.last());
-        let mut has_ends = false;
+        let mut at = header.first;
+        let may_be_freed = self.freed.touches(header.first, header.last());
+        let mut has_tombstones = false;
         let mut sizes = Vec::new();
-        let opened = self.cipher.open(&head, block)?;
+        let opened = self.cipher.open(&header, block)?;
         for record in block::records(&opened.bytes) {
             let (offset, kind, body) = record.ok_or("a record is longer than its block")?;
             at.0 += 1;
             sizes.push(RecordSize::of(body));
-            has_ends |= kind.ends_others();
+            has_tombstones |= kind.is_tombstone();
             if may_be_freed && self.freed.contains(at) {
-                self.gone.push(at);
+                self.already_freed.push(at);
             } else {
-                self.visit.record(Place { at, offset }, kind, body)?;
+                self.visit.record(RecordLocation { at, offset }, kind, body)?;
                 self.records += 1;
             }
         }
-        if at != head.last() {
+        if at != header.last() {
             return Err("a block's record count does not match its header".into());
         }
-        let (after, last, bytes) = (head.first, head.last(), u64::from(head.length));
+        let (after, last, bytes) = (header.first, header.last(), u64::from(header.length));
         let is_outdated = opened.is_outdated;
         let written =
-            Written { after, last, at: begin as u64, bytes, sizes, has_ends, is_outdated };
-        self.tail = Some(Tail { number: head.number, checksum, last, segment });
+            Written { after, last, at: begin as u64, bytes, sizes, has_tombstones, is_outdated };
+        self.tail = Some(Tail { number: header.number, checksum, last, segment });
         self.written.push((segment, written));
         Ok(())
     }

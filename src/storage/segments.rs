@@ -18,16 +18,16 @@ use super::freed::Freed;
 
 /// Token indexes of the journal's operations.
 pub(super) const WRITE: u32 = 0;
-pub(super) const MAKE: u32 = 1;
+pub(super) const CREATE: u32 = 1;
 /// Closes and removals, whose results are ignored.
-pub(super) const TIDY: u32 = 2;
+pub(super) const CLEANUP: u32 = 2;
 pub(super) const FREE: u32 = 3;
 pub(super) const READ: u32 = 4;
 
 /// The target number of spare segments.
 const READY: usize = 2;
 /// Spare segments held back on a full disk, to make space for the freed set.
-const KEPT: usize = 1;
+const RESERVED: usize = 1;
 /// Spare segments beyond this are deleted.
 const READY_MAX: usize = 3;
 /// Compaction starts when obsolete data exceeds both this many segments and half of the total.
@@ -38,7 +38,7 @@ const OVERLAPPING_MAX: usize = 4;
 /// and large blocks amortize the metadata updates.
 const FAST: Duration = Duration::from_secs(2);
 /// The retry interval on a full disk.
-pub(super) const AGAIN_AFTER: Duration = Duration::from_secs(1);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A segment file and the index of its durable records.
 #[derive(Debug)]
@@ -56,12 +56,12 @@ pub(super) struct Segment {
     /// The sum of `sizes`.
     live_bytes: u64,
     /// It may contain tombstones.
-    pub(super) has_ends: bool,
+    pub(super) has_tombstones: bool,
     /// It has blocks that are not encrypted with the current key, so it is compacted and deleted.
     pub(super) is_outdated: bool,
     /// It is deleted instead of recycled, because a write failed or its size is wrong.
     pub(super) is_bad: bool,
-    pub(super) fate: Fate,
+    pub(super) state: SegmentState,
 }
 
 /// The size of a record in two bytes, because one is kept in memory for every record on disk.
@@ -74,7 +74,7 @@ impl RecordSize {
 
     /// The size of the record with this body, including its header. Never zero.
     pub(super) fn of(body: &[u8]) -> Self {
-        let bytes = super::RECORD_HEAD + body.len();
+        let bytes = super::RECORD_HEADER + body.len();
         match u16::try_from(bytes) {
             Ok(exact) if exact < Self::IN_KIB => Self(exact),
             _ => {
@@ -116,15 +116,15 @@ pub(super) struct BlockStart {
 
 /// The lifecycle of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum SegmentState {
     /// In use.
-    Stays,
+    Live,
     /// Its live records are being copied forward.
-    Moves,
+    Compacting,
     /// All live records have been copied.
-    Moved,
+    Compacted,
     /// It is recycled once the freed set is durable.
-    Going,
+    Freeing,
 }
 
 impl Segment {
@@ -138,10 +138,10 @@ impl Segment {
             blocks: Vec::new(),
             sizes: Vec::new(),
             live_bytes: 0,
-            has_ends: false,
+            has_tombstones: false,
             is_outdated: false,
             is_bad: false,
-            fate: Fate::Stays,
+            state: SegmentState::Live,
         }
     }
 
@@ -152,7 +152,7 @@ impl Segment {
     }
 
     /// Retires the segment after a failed write.
-    pub(super) fn give_up(&mut self, durable: Position) {
+    pub(super) fn retire(&mut self, durable: Position) {
         self.is_bad = true;
         if self.blocks.is_empty() {
             // Keep the segments sorted by position.
@@ -172,12 +172,12 @@ impl Segment {
         assert_eq!(block.sizes.len() as u64, last.0 - after.0, "one size for each record");
         self.sizes.extend_from_slice(&block.sizes);
         self.live_bytes += block.sizes.iter().map(|size| size.bytes()).sum::<u64>();
-        self.has_ends |= block.has_ends;
+        self.has_tombstones |= block.has_tombstones;
         self.is_outdated |= block.is_outdated;
     }
 
     /// Marks a record as obsolete. Returns the bytes released, or `None` if it is not here.
-    fn forget(&mut self, at: Position) -> Option<u64> {
+    fn mark_obsolete(&mut self, at: Position) -> Option<u64> {
         let block = &self.blocks[self.block_with(at)?];
         let index = block.first_record + usize::try_from(at.0 - block.after.0 - 1).ok()?;
         let bytes = std::mem::take(&mut self.sizes[index]).bytes();
@@ -185,7 +185,7 @@ impl Segment {
         Some(bytes)
     }
 
-    const fn is_useless(&self) -> bool {
+    const fn is_obsolete(&self) -> bool {
         self.live_bytes == 0
     }
 
@@ -205,7 +205,7 @@ pub(super) struct Written {
     /// Its length without padding.
     pub(super) bytes: u64,
     pub(super) sizes: Vec<RecordSize>,
-    pub(super) has_ends: bool,
+    pub(super) has_tombstones: bool,
     /// It is not encrypted with the current key.
     pub(super) is_outdated: bool,
 }
@@ -225,10 +225,10 @@ pub(super) struct Segments {
     /// The next file number.
     pub(super) next: u64,
     /// The segment being created.
-    pub(super) making: Option<PathBuf>,
+    pub(super) creating: Option<PathBuf>,
     /// Whether a rotation happened since the last check, and the time of the previous one.
-    pub(super) has_turned: bool,
-    pub(super) turned_at: Time,
+    pub(super) has_rotated: bool,
+    pub(super) rotated_at: Time,
     /// The last segment filled within [`FAST`].
     pub(super) is_fast: bool,
     /// The time and error of the last creation, if it failed.
@@ -237,9 +237,9 @@ pub(super) struct Segments {
 
 impl Segments {
     /// Allocates `length` bytes for a block, rotating if needed. `None` if no segment is spare.
-    pub(super) fn place(&mut self, length: u64, after: Position) -> Option<(File, u64)> {
+    pub(super) fn allocate(&mut self, length: u64, after: Position) -> Option<(File, u64)> {
         if self.at + length > self.bytes {
-            self.turn_over(after)?;
+            self.rotate(after)?;
         }
         let at = self.at;
         if at == 0 {
@@ -250,17 +250,17 @@ impl Segments {
     }
 
     /// Rotates to a spare segment, if there is one.
-    pub(super) fn turn_over(&mut self, after: Position) -> Option<()> {
-        if self.failed.is_some() && self.ready.len() <= KEPT {
+    pub(super) fn rotate(&mut self, after: Position) -> Option<()> {
+        if self.failed.is_some() && self.ready.len() <= RESERVED {
             return None;
         }
         let mut next = self.ready.pop()?;
         next.begin(after);
         let full = std::mem::replace(&mut self.current, next);
-        let place = self.full.partition_point(|segment| segment.after <= full.after);
-        self.full.insert(place, full);
+        let index = self.full.partition_point(|segment| segment.after <= full.after);
+        self.full.insert(index, full);
         self.at = 0;
-        self.has_turned = true;
+        self.has_rotated = true;
         Some(())
     }
 
@@ -303,23 +303,23 @@ impl Segments {
 
     /// Whether the record is in a segment that is not being compacted or freed.
     pub(super) fn holds(&self, at: Position) -> bool {
-        self.find(at).is_some_and(|segment| segment.fate == Fate::Stays)
+        self.find(at).is_some_and(|segment| segment.state == SegmentState::Live)
     }
 
     /// Like [`holds`](Self::holds), for any record of `span`.
     pub(super) fn holds_any(&self, span: Span) -> bool {
         let all = self.full.iter().chain([&self.current]);
-        let mut staying = all.filter(|segment| segment.fate == Fate::Stays);
-        staying.any(|segment| segment.after < span.last && segment.last > span.after)
+        let mut live = all.filter(|segment| segment.state == SegmentState::Live);
+        live.any(|segment| segment.after < span.last && segment.last > span.after)
     }
 
     /// Marks a durable record as obsolete.
-    pub(super) fn forget(&mut self, at: Position) -> Option<Reclaimable> {
-        if self.current.forget(at).is_some() {
+    pub(super) fn mark_obsolete(&mut self, at: Position) -> Option<Reclaimable> {
+        if self.current.mark_obsolete(at).is_some() {
             return None;
         }
         let number = self.find_full(at)?;
-        let released = self.full[number].forget(at)?;
+        let released = self.full[number].mark_obsolete(at)?;
         match self.full[number].live_bytes {
             0 => Some(Reclaimable::Entirely),
             // Choosing a segment scans all of them, so do it only when one has halved.
@@ -329,8 +329,10 @@ impl Segments {
 
     /// Schedules all full segments up to `last` for reuse, whatever they contain.
     pub(super) fn discard(&mut self, last: Position) {
-        for segment in self.full.iter_mut().filter(|it| it.last <= last && it.fate != Fate::Going) {
-            segment.fate = Fate::Moved;
+        for segment in
+            self.full.iter_mut().filter(|it| it.last <= last && it.state != SegmentState::Freeing)
+        {
+            segment.state = SegmentState::Compacted;
         }
     }
 
@@ -340,15 +342,15 @@ impl Segments {
         self.full.len() as u64 * self.bytes > live + 2 * live.max(SPARSE_MIN * self.bytes)
     }
 
-    /// Plans a read of the block containing `at`, plus following blocks up to `most` bytes.
-    pub(super) fn locate(&self, at: Position, most: u64) -> Option<Located> {
+    /// Plans a read of the block containing `at`, plus following blocks up to `max` bytes.
+    pub(super) fn locate(&self, at: Position, max: u64) -> Option<Located> {
         let segment = self.find(at)?;
         let mut blocks = segment.blocks[segment.block_with(at)?..].iter();
         let first = blocks.next()?;
         let mut located =
             Located { file: segment.file, bytes: first.at..first.end, blocks: vec![*first] };
         for block in blocks {
-            if block.at < located.bytes.end || block.end - first.at > most {
+            if block.at < located.bytes.end || block.end - first.at > max {
                 break;
             }
             located.bytes.end = block.end;
@@ -358,48 +360,49 @@ impl Segments {
     }
 
     /// The bytes that can be written without creating a segment.
-    pub(super) fn room(&self) -> u64 {
-        self.bytes - self.at + self.bytes * self.ready.len().saturating_sub(KEPT) as u64
+    pub(super) fn free_bytes(&self) -> u64 {
+        self.bytes - self.at + self.bytes * self.ready.len().saturating_sub(RESERVED) as u64
     }
 
     /// Deletes a spare segment to free disk space.
-    pub(super) fn give_room(&mut self, ops: &mut Vec<(Token, Op)>) {
+    pub(super) fn remove_spare(&mut self, ops: &mut Vec<(Token, Op)>) {
         if let Some(segment) = self.ready.pop() {
             remove(segment, ops);
         }
     }
 
     /// Selects the segment with the fewest live bytes, if compaction is worthwhile.
-    pub(super) fn sparse(&mut self, is_used: impl Fn(File) -> bool) -> Option<Span> {
-        if self.full.iter().any(|segment| segment.fate != Fate::Stays) {
+    pub(super) fn select_for_compaction(&mut self, is_used: impl Fn(File) -> bool) -> Option<Span> {
+        if self.full.iter().any(|segment| segment.state != SegmentState::Live) {
             // Dropping a tombstone is safe only once the previous segment is really gone.
             return None;
         }
-        let stays = |segment: &&Segment| segment.fate == Fate::Stays && !is_used(segment.file);
-        let staying = self.full.iter().filter(stays);
-        let useful: u64 = staying.clone().map(|segment| segment.live_bytes).sum();
-        let all = staying.clone().count() as u64 * self.bytes;
-        let is_worth = all - useful.min(all) > (SPARSE_MIN * self.bytes).max(all / 2);
+        let is_live =
+            |segment: &&Segment| segment.state == SegmentState::Live && !is_used(segment.file);
+        let live = self.full.iter().filter(is_live);
+        let live_bytes: u64 = live.clone().map(|segment| segment.live_bytes).sum();
+        let all = live.clone().count() as u64 * self.bytes;
+        let is_worth = all - live_bytes.min(all) > (SPARSE_MIN * self.bytes).max(all / 2);
         // The copies need space too.
-        let has_room = self.failed.is_none() || self.room() > self.bytes;
+        let has_space = self.failed.is_none() || self.free_bytes() > self.bytes;
         // Key rotation has priority.
         let rank = |segment: &&Segment| (!segment.is_outdated, segment.live_bytes);
-        let sparsest = staying.min_by_key(rank)?;
+        let sparsest = live.min_by_key(rank)?;
         let span = Span { after: sparsest.after, last: sparsest.last };
-        if !has_room || !(is_worth || sparsest.is_useless() || sparsest.is_outdated) {
+        if !has_space || !(is_worth || sparsest.is_obsolete() || sparsest.is_outdated) {
             return None;
         }
         let chosen = self.full.iter_mut().find(|segment| segment.after == span.after)?;
-        chosen.fate = Fate::Moves;
+        chosen.state = SegmentState::Compacting;
         Some(span)
     }
 
     /// Marks the segment of `span` as compacted.
-    pub(super) fn moved(&mut self, span: Span) {
-        let is_it =
+    pub(super) fn finish_compaction(&mut self, span: Span) {
+        let matches =
             |segment: &&mut Segment| segment.after == span.after && segment.last == span.last;
-        if let Some(segment) = self.full.iter_mut().find(is_it) {
-            segment.fate = Fate::Moved;
+        if let Some(segment) = self.full.iter_mut().find(matches) {
+            segment.state = SegmentState::Compacted;
         }
     }
 
@@ -407,14 +410,14 @@ impl Segments {
     /// whether any segment is marked.
     pub(super) fn mark(&mut self, freed: &mut Freed, is_used: impl Fn(File) -> bool) -> bool {
         for segment in &mut self.full {
-            let is_useless = segment.is_useless() && !segment.has_ends;
-            let is_over = is_useless || segment.fate == Fate::Moved;
-            if is_over && segment.fate != Fate::Going && !is_used(segment.file) {
-                segment.fate = Fate::Going;
+            let is_obsolete = segment.is_obsolete() && !segment.has_tombstones;
+            let is_reclaimable = is_obsolete || segment.state == SegmentState::Compacted;
+            if is_reclaimable && segment.state != SegmentState::Freeing && !is_used(segment.file) {
+                segment.state = SegmentState::Freeing;
                 segment.blocks.iter().for_each(|block| freed.insert(block.after, block.last));
             }
         }
-        self.full.iter().any(|segment| segment.fate == Fate::Going)
+        self.full.iter().any(|segment| segment.state == SegmentState::Freeing)
     }
 
     /// Recycles or deletes the marked segments, except those with a read in flight.
@@ -424,14 +427,14 @@ impl Segments {
         is_used: impl Fn(File) -> bool,
     ) {
         let all = std::mem::take(&mut self.full).into_iter();
-        let is_free = |it: &Segment| it.fate == Fate::Going && !is_used(it.file);
-        let (going, staying): (Vec<_>, Vec<_>) = all.partition(is_free);
-        self.full = staying.into();
+        let is_free = |it: &Segment| it.state == SegmentState::Freeing && !is_used(it.file);
+        let (freed, live): (Vec<_>, Vec<_>) = all.partition(is_free);
+        self.full = live.into();
         let is_outdated = |segment: &Segment| segment.is_outdated;
-        if going.iter().any(is_outdated) && !self.full.iter().any(is_outdated) {
+        if freed.iter().any(is_outdated) && !self.full.iter().any(is_outdated) {
             tracing::info!("JetStream: everything stored is encrypted with the current key now");
         }
-        for mut segment in going {
+        for mut segment in freed {
             if !segment.is_bad && !segment.is_outdated && self.ready.len() < READY_MAX {
                 segment.begin(Position(0));
                 self.ready.insert(0, segment);
@@ -443,28 +446,28 @@ impl Segments {
 
     /// Creates a segment if there are too few spares.
     pub(super) fn replenish(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
-        if std::mem::take(&mut self.has_turned) {
-            self.is_fast = now < self.turned_at + FAST;
-            self.turned_at = now;
+        if std::mem::take(&mut self.has_rotated) {
+            self.is_fast = now < self.rotated_at + FAST;
+            self.rotated_at = now;
         }
-        let is_too_early = self.failed.is_some_and(|(at, _)| now < at + AGAIN_AFTER);
+        let is_too_early = self.failed.is_some_and(|(at, _)| now < at + RETRY_INTERVAL);
         // An unused journal needs no spares.
         let is_unused = self.at == 0 && self.full.is_empty();
-        if is_unused || self.ready.len() >= READY || self.making.is_some() || is_too_early {
+        if is_unused || self.ready.len() >= READY || self.creating.is_some() || is_too_early {
             return;
         }
         let path = self.directory.join(name(self.next));
         self.next += 1;
         let room = if self.is_fast { Preallocation::Reserved } else { Preallocation::Written };
         let access = self.access;
-        let make = FileOp::Create { path: path.clone(), size: self.bytes, room, access };
-        self.making = Some(path);
-        ops.push((Token::new(MAKE, 0), Op::File(make)));
+        let create = FileOp::Create { path: path.clone(), size: self.bytes, room, access };
+        self.creating = Some(path);
+        ops.push((Token::new(CREATE, 0), Op::File(create)));
     }
 
     /// Handles the result of creating a segment.
-    pub(super) fn made(&mut self, now: Time, result: Result<(File, u64), Errno>) {
-        let Some(path) = self.making.take() else { return };
+    pub(super) fn on_created(&mut self, now: Time, result: Result<(File, u64), Errno>) {
+        let Some(path) = self.creating.take() else { return };
         self.failed = result.err().map(|error| (now, error));
         if let Ok((file, _)) = result {
             self.ready.push(Segment::new(path, file));
@@ -498,7 +501,7 @@ pub(super) struct Located {
 }
 
 fn remove(segment: Segment, ops: &mut Vec<(Token, Op)>) {
-    let token = Token::new(TIDY, 0);
+    let token = Token::new(CLEANUP, 0);
     ops.push((token, Op::File(FileOp::Close { file: segment.file })));
     ops.push((token, Op::File(FileOp::Remove { path: segment.path })));
 }

@@ -17,15 +17,20 @@ const SEGMENT: u64 = 64 << 10;
 #[derive(Default)]
 struct Seen {
     records: Vec<(u64, Vec<u8>)>,
-    places: Vec<Place>,
+    locations: Vec<RecordLocation>,
     lost: Vec<Lost>,
 }
 
-impl Visit for Seen {
-    fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String> {
+impl Visitor for Seen {
+    fn record(
+        &mut self,
+        location: RecordLocation,
+        kind: RecordKind,
+        body: &[u8],
+    ) -> Result<(), String> {
         assert_eq!(kind, KIND);
-        self.records.push((place.at.0, body.to_vec()));
-        self.places.push(place);
+        self.records.push((location.at.0, body.to_vec()));
+        self.locations.push(location);
         Ok(())
     }
 
@@ -85,8 +90,8 @@ impl Process {
     }
 }
 
-fn index(place: u64) -> usize {
-    usize::try_from(place).expect("an index")
+fn index(location: u64) -> usize {
+    usize::try_from(location).expect("an index")
 }
 
 /// A body that encodes its record number.
@@ -137,26 +142,26 @@ fn records_of_one_turn_share_one_write() {
 
 #[test]
 fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
-    let rooms = |pause: Duration| {
+    let preallocations = |pause: Duration| {
         let world = SimWorld::new(1);
         let (mut process, _) = Process::start(&world);
-        let mut rooms = Vec::new();
+        let mut preallocations = Vec::new();
         for number in 0..8 {
             // One record fills most of a segment.
             process.append(&body(number, index(SEGMENT) / 2 - 100));
             process.journal.take_ops(process.ring.now(), &mut process.ops);
-            rooms.extend(process.ops.iter().filter_map(|(_, op)| match op {
+            preallocations.extend(process.ops.iter().filter_map(|(_, op)| match op {
                 Op::File(FileOp::Create { room, .. }) => Some(*room),
                 _ => None,
             }));
             process.settle();
             world.advance(pause);
         }
-        rooms
+        preallocations
     };
-    let slow = rooms(Duration::from_secs(2));
+    let slow = preallocations(Duration::from_secs(2));
     assert!(slow.len() > 2 && slow.iter().all(|room| *room == Preallocation::Written), "{slow:?}");
-    let fast = rooms(Duration::from_millis(100));
+    let fast = preallocations(Duration::from_millis(100));
     assert_eq!(fast.last(), Some(&Preallocation::Reserved), "{fast:?}");
 }
 
@@ -168,7 +173,7 @@ fn freed_segments_are_recycled_and_not_replayed() {
         process.append(&body(number, 1000));
         process.settle();
         if number > 20 {
-            process.journal.forget(Position(number - 20));
+            process.journal.mark_obsolete(Position(number - 20));
         }
     }
     assert!(files(&process).len() <= 8, "{:?}", files(&process));
@@ -209,13 +214,13 @@ fn a_full_disk_rejects_messages_keeps_a_reserve_and_recovers() {
         process.append(&body(number, 1000));
         process.settle();
     }
-    assert_eq!(process.journal.accepts(1000), Err(Refusal::Full));
+    assert_eq!(process.journal.accepts(1000), Err(AppendError::Full));
     // The reserve for tombstones still accepts records.
     for _ in 0..5 {
         process.append(b"delete");
         process.settle();
     }
-    (1..=process.journal.durable().0).for_each(|at| process.journal.forget(Position(at)));
+    (1..=process.journal.durable().0).for_each(|at| process.journal.mark_obsolete(Position(at)));
     for _ in 0..10 {
         process.turn();
     }
@@ -235,7 +240,7 @@ fn releasing_records_frees_a_disk_that_was_full_at_restart() {
     let (mut process, seen) = Process::start(&world);
     assert!(!seen.records.is_empty());
     process.turn();
-    (1..=process.journal.durable().0).for_each(|at| process.journal.forget(Position(at)));
+    (1..=process.journal.durable().0).for_each(|at| process.journal.mark_obsolete(Position(at)));
     for _ in 0..10 {
         process.turn();
     }
@@ -267,13 +272,13 @@ fn failed_writes_are_retried_in_a_new_segment_until_the_journal_fails() {
         process.turn();
         world.advance(Duration::from_secs(1));
     }
-    assert_eq!(process.journal.accepts(1), Err(Refusal::Broken(Errno::IO)));
+    assert_eq!(process.journal.accepts(1), Err(AppendError::Failed(Errno::IO)));
     assert_eq!(process.journal.durable(), Position(3));
 }
 
 /// Regression seeds: a file closed during a read, and a block overwritten after a failed write and
 /// a restart.
-const FOUND_FAULTS: [u64; 2] = [2654, 2231];
+const REGRESSION_SEEDS: [u64; 2] = [2654, 2231];
 
 /// The number of seeds; override with `JOURNAL_SEEDS`.
 fn seeds() -> u64 {
@@ -282,9 +287,9 @@ fn seeds() -> u64 {
 
 #[test]
 fn no_acknowledged_record_is_lost_or_duplicated_by_a_crash() {
-    for seed in FOUND_FAULTS.into_iter().chain(0..seeds()) {
+    for seed in REGRESSION_SEEDS.into_iter().chain(0..seeds()) {
         let context = Context(seed);
-        live_and_die(seed);
+        run_with_crashes(seed);
         drop(context);
     }
 }
@@ -305,16 +310,16 @@ impl Drop for Context {
 #[derive(Debug)]
 struct Known {
     body: Vec<u8>,
-    place: Place,
-    is_useful: bool,
+    location: RecordLocation,
+    is_live: bool,
 }
 
 /// Repeatedly kills the process or cuts its power at random points.
-fn live_and_die(seed: u64) {
-    let mut luck = Rng::new(seed).fork("journal");
-    let latency_max = Duration::from_micros(luck.below_u64(3000));
-    let error = if luck.happens(3_000) { 100 } else { 0 };
-    let forgets = luck.happens(7_000);
+fn run_with_crashes(seed: u64) {
+    let mut rng = Rng::new(seed).fork("journal");
+    let latency_max = Duration::from_micros(rng.below_u64(3000));
+    let error = if rng.happens(3_000) { 100 } else { 0 };
+    let releases = rng.happens(7_000);
     let disk = DiskFaults { latency_max, error, ..DiskFaults::NONE };
     let faults = Faults { disk, ..Faults::NONE };
     let world = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
@@ -328,67 +333,68 @@ fn live_and_die(seed: u64) {
         assert!(end >= durable, "{durable} were acknowledged, {end} are there");
         assert!(seen.records.is_sorted_by_key(|(at, _)| *at), "they are in order");
         written.truncate(index(end));
-        let places: BTreeMap<_, _> = seen.places.iter().map(|place| (place.at.0, *place)).collect();
+        let locations: BTreeMap<_, _> =
+            seen.locations.iter().map(|location| (location.at.0, *location)).collect();
         let found: BTreeMap<_, _> = seen.records.into_iter().collect();
         for (at, known) in (1..).zip(&mut written) {
             // An obsolete record may or may not be replayed.
-            assert!(!known.is_useful || found.get(&at) == Some(&known.body), "record {at}");
-            known.place = places.get(&at).copied().unwrap_or_default();
+            assert!(!known.is_live || found.get(&at) == Some(&known.body), "record {at}");
+            known.location = locations.get(&at).copied().unwrap_or_default();
         }
-        for at in found.keys().filter(|at| !written[index(**at - 1)].is_useful) {
-            process.journal.forget(Position(*at));
+        for at in found.keys().filter(|at| !written[index(**at - 1)].is_live) {
+            process.journal.mark_obsolete(Position(*at));
         }
-        for _ in 0..luck.below(120) {
-            live(&mut process, &mut luck, &mut written, forgets);
-            world.advance(Duration::from_micros(luck.below_u64(2000)));
+        for _ in 0..rng.below(120) {
+            random_turn(&mut process, &mut rng, &mut written, releases);
+            world.advance(Duration::from_micros(rng.below_u64(2000)));
         }
         durable = process.journal.durable().0;
-        if luck.happens(5_000) { process.ring.kill() } else { process.ring.power_off() }
+        if rng.happens(5_000) { process.ring.kill() } else { process.ring.power_off() }
     }
 }
 
 /// One turn of random appends, releases, compaction and reads.
-fn live(process: &mut Process, luck: &mut Rng, written: &mut Vec<Known>, forgets: bool) {
-    for _ in 0..luck.below(4) {
-        let longest = if luck.happens(500) { 20_000 } else { 300 };
-        append(process, written, body(luck.any(), luck.below(longest)));
+fn random_turn(process: &mut Process, rng: &mut Rng, written: &mut Vec<Known>, releases: bool) {
+    for _ in 0..rng.below(4) {
+        let longest = if rng.happens(500) { 20_000 } else { 300 };
+        append(process, written, body(rng.any(), rng.below(longest)));
     }
-    for _ in 0..luck.below(4) * usize::from(forgets) {
+    for _ in 0..rng.below(4) * usize::from(releases) {
         // Mostly the oldest ones, but some stay for long.
-        let oldest = written.iter().position(|known| known.is_useful).unwrap_or(0);
-        let far = if luck.happens(9_000) { 3 } else { 300 };
-        if let Some(known) = written.get_mut(oldest + luck.below(far)).filter(|it| it.is_useful) {
-            known.is_useful = false;
-            process.journal.forget(known.place.at);
+        let oldest = written.iter().position(|known| known.is_live).unwrap_or(0);
+        let far = if rng.happens(9_000) { 3 } else { 300 };
+        if let Some(known) = written.get_mut(oldest + rng.below(far)).filter(|it| it.is_live) {
+            known.is_live = false;
+            process.journal.mark_obsolete(known.location.at);
         }
     }
-    if let Some(span) = process.journal.next_sparse() {
+    if let Some(span) = process.journal.start_compaction() {
         for at in index(span.after.0)..index(span.last.0) {
-            if std::mem::take(&mut written[at].is_useful) {
-                process.journal.forget(Position(at as u64 + 1));
+            if std::mem::take(&mut written[at].is_live) {
+                process.journal.mark_obsolete(Position(at as u64 + 1));
                 let body = written[at].body.clone();
                 append(process, written, body);
             }
         }
-        process.journal.moved(span);
+        process.journal.finish_compaction(span);
     }
-    let known: Vec<_> = (0..written.len()).filter(|at| written[*at].place.at.0 > 0).collect();
+    let known: Vec<_> = (0..written.len()).filter(|at| written[*at].location.at.0 > 0).collect();
     if !known.is_empty() {
-        let at = known[luck.below(known.len())];
+        let at = known[rng.below(known.len())];
         let known = &written[at];
-        match process.journal.read(known.place) {
-            Fetched::Here(body) => assert!(body == known.body, "record {}", at + 1),
-            Fetched::Later => {}
-            Fetched::Damaged => assert!(!known.is_useful, "record {} is damaged", at + 1),
+        match process.journal.read(known.location) {
+            Fetched::Ready(body) => assert!(body == known.body, "record {}", at + 1),
+            Fetched::Pending => {}
+            Fetched::Corrupt => assert!(!known.is_live, "record {} is damaged", at + 1),
         }
     }
     process.turn();
 }
 
 fn append(process: &mut Process, written: &mut Vec<Known>, body: Vec<u8>) {
-    let place = process.journal.append(KIND, |into| into.extend_from_slice(&body));
-    written.push(Known { body, place, is_useful: true });
-    assert_eq!(place.at.0, written.len() as u64);
+    let location = process.journal.append(KIND, |into| into.extend_from_slice(&body));
+    written.push(Known { body, location, is_live: true });
+    assert_eq!(location.at.0, written.len() as u64);
 }
 
 #[test]
@@ -402,18 +408,18 @@ fn reads_fall_back_to_disk_and_report_corruption() {
     process.ring.power_off();
     let (mut process, seen) = Process::start(&world);
     process.ring.disk().damage(&files(&process)[0], 4096 + 100);
-    for (at, place) in (1..).zip(&seen.places) {
-        assert_eq!(process.journal.read(*place), Fetched::Later, "record {at}");
+    for (at, location) in (1..).zip(&seen.locations) {
+        assert_eq!(process.journal.read(*location), Fetched::Pending, "record {at}");
         let mut loaded = Vec::new();
         while loaded.is_empty() {
             process.turn();
             world.advance(Duration::from_millis(1));
             loaded = process.journal.take_loaded();
         }
-        assert!(loaded.iter().any(|span| span.after < place.at && place.at <= span.last));
-        match process.journal.read(*place) {
-            Fetched::Here(read) => assert!(read == body(at, 3000)),
-            other => assert_eq!((at, other), (2, Fetched::Damaged)),
+        assert!(loaded.iter().any(|span| span.after < location.at && location.at <= span.last));
+        match process.journal.read(*location) {
+            Fetched::Ready(read) => assert!(read == body(at, 3000)),
+            other => assert_eq!((at, other), (2, Fetched::Corrupt)),
         }
         process.journal.cache = Cache::default();
     }
@@ -428,13 +434,13 @@ fn compaction_frees_sparse_segments() {
         append(&mut process, &mut written, body(number, 1000));
         process.settle();
         if number % 16 != 0 {
-            written.last_mut().expect("a record").is_useful = false;
-            process.journal.forget(Position(written.len() as u64));
+            written.last_mut().expect("a record").is_live = false;
+            process.journal.mark_obsolete(Position(written.len() as u64));
         }
-        live(&mut process, &mut Rng::new(number), &mut written, false);
+        random_turn(&mut process, &mut Rng::new(number), &mut written, false);
     }
-    // 125 records of 1,000 bytes are needed, and all that `live` has added.
-    let useful: usize = written.iter().filter(|it| it.is_useful).map(|it| it.body.len()).sum();
-    let most = 2 * useful / index(SEGMENT) + 12;
-    assert!(files(&process).len() <= most, "{useful} bytes in {:?}", files(&process));
+    // 125 records of 1,000 bytes are needed, and all that `random_turn` has added.
+    let useful: usize = written.iter().filter(|it| it.is_live).map(|it| it.body.len()).sum();
+    let max = 2 * useful / index(SEGMENT) + 12;
+    assert!(files(&process).len() <= max, "{useful} bytes in {:?}", files(&process));
 }

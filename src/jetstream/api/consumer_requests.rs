@@ -7,7 +7,7 @@ use crate::base::api::JsOp;
 use crate::jetstream::consumer::Consumer;
 use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
 use crate::jetstream::consumer::pull::{Pull, PullRequest};
-use crate::jetstream::core::{Core, Destination, Outside};
+use crate::jetstream::core::{Core, Destination, MessageBus};
 use crate::jetstream::error::{API_LEVEL, ApiError};
 use crate::jetstream::json;
 use crate::jetstream::quotas::Resource;
@@ -29,10 +29,10 @@ impl JetStream {
         &mut self,
         op: JsOp,
         request: &Request<'_>,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
-        let Ok((place, slot)) = self.consumer_of(request) else { return };
-        let stream = &mut self.streams[place as usize];
+        let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
+        let stream = &mut self.streams[stream_slot as usize];
         let request = request.message;
         let Some(reply) = &request.reply else { return };
         if op == JsOp::ConsumerReset {
@@ -52,7 +52,7 @@ impl JetStream {
     }
 
     /// Strips the domain prefix and dispatches the request.
-    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, out: &mut dyn Outside) {
+    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, out: &mut dyn MessageBus) {
         let prefix = format!("$JS.{}.API.", self.core.options.domain);
         let Some(rest) = request.subject.strip_prefix(prefix.as_bytes()) else { return };
         if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
@@ -64,7 +64,7 @@ impl JetStream {
         self.handle(request, out);
     }
 
-    fn republish(&self, request: &Delivered, out: &mut dyn Outside) {
+    fn republish(&self, request: &Delivered, out: &mut dyn MessageBus) {
         let (subject, reply) = (&request.subject, request.reply.as_deref());
         let len = request.header_len;
         let dest = Destination::new(request.principal, request.account, subject);
@@ -77,7 +77,7 @@ impl Stream {
     pub(crate) fn pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         slot: u32,
         body: &[u8],
         reply: &[u8],
@@ -102,11 +102,11 @@ impl Stream {
                 core.send_status(out, (account, reply), &status, "");
             }
             Ok(request) => {
-                let is_over = request.expires < 0;
+                let is_expired = request.expires < 0;
                 let mut pull = Pull::new(request, reply, core.now);
-                if is_over {
+                if is_expired {
                     let to = (account, reply);
-                    core.send_status(out, to, "408 Request Timeout", &pull.rest());
+                    core.send_status(out, to, "408 Request Timeout", &pull.pending_headers());
                     return;
                 }
                 pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
@@ -117,7 +117,7 @@ impl Stream {
                 consumer.waiting.push_back(pull);
                 if consumer.config.priority_policy == PriorityPolicy::Prioritized {
                     // A request with a higher priority may arrive in the same turn.
-                    consumer.wake(core, self.place, slot as usize);
+                    consumer.wake(core, self.slot, slot as usize);
                 } else {
                     self.serve(slot, core, out);
                 }
@@ -128,7 +128,7 @@ impl Stream {
     fn reset_consumer(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         slot: u32,
         request: &Delivered,
         reply: &[u8],
@@ -141,7 +141,7 @@ impl Stream {
             reset_seq: u64,
         }
         #[derive(Serialize)]
-        struct Refused<'a> {
+        struct ResetError<'a> {
             r#type: &'a str,
             error: ApiError,
             reset_seq: u64,
@@ -149,8 +149,8 @@ impl Stream {
         const KIND: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
         let block = &request.body[..request.header_len as usize];
         let (mut text, mut header_len) = (Vec::new(), 0);
-        let wish = self.consumers[slot as usize].check_reset(request);
-        match wish {
+        let target = self.consumers[slot as usize].check_reset(request);
+        match target {
             Ok(seq) => {
                 if headers::value(block, b"Nats-Stream-Identity").is_some() {
                     text = identity_block(&self.identity());
@@ -159,11 +159,11 @@ impl Stream {
                 let consumer = &mut self.consumers[slot as usize];
                 let reset_seq = consumer.reset(seq, &self.messages);
                 consumer.log_state(core);
-                consumer.wake(core, self.place, slot as usize);
+                consumer.wake(core, self.slot, slot as usize);
                 let info = self.consumer_info(core, out, slot);
                 json::write(&mut text, &Reset { r#type: KIND, info, reset_seq });
             }
-            Err(error) => json::write(&mut text, &Refused { r#type: KIND, error, reset_seq: 0 }),
+            Err(error) => json::write(&mut text, &ResetError { r#type: KIND, error, reset_seq: 0 }),
         }
         text.extend_from_slice(b"\r\n");
         core.reply_with_headers(out, (self.account, reply), header_len, &text);
@@ -194,17 +194,17 @@ impl Consumer {
         self.check_group(core, request)?;
         if request.no_wait {
             core.charge(self.waiting.len() / 8);
-            let asked = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
+            let requested = self.waiting.iter().map(|pull| pull.left).fold(0, u64::saturating_add);
             let available = self.available();
             if available == 0 && request.expires == 0 {
                 return Err("404 No Messages".into());
             }
-            if available > 0 && available < asked {
+            if available > 0 && available < requested {
                 return Err("408 Requests Pending".into());
             }
         }
-        let most = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
-        if self.waiting.len() >= most { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
+        let max = usize::try_from(self.config.max_waiting).unwrap_or(0).min(WAITING_MAX);
+        if self.waiting.len() >= max { Err(EXCEEDED_WAITING.into()) } else { Ok(()) }
     }
 
     fn check_group(&mut self, core: &Core, request: &PullRequest) -> Result<(), String> {
@@ -252,7 +252,7 @@ impl Consumer {
         if !has_level(block, config::LEVEL) {
             return Err(API_LEVEL);
         }
-        let ResetRequest { seq } = json::read_if_any(&body[..body.len() - 2])?;
+        let ResetRequest { seq } = json::read_optional(&body[..body.len() - 2])?;
         match self.config.deliver_policy {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All | DeliverPolicy::ByStartTime => Ok(seq),

@@ -2,15 +2,15 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::streams::{INFOS_A_PAGE, NAMES_A_PAGE};
-use super::{Answer, Page, PageRequest, Request, answer, success};
+use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
+use super::{ApiResult, Page, PageRequest, Request, json_response, success};
 use crate::auth::permissions::Principal;
 use crate::jetstream::cluster::ClusterInfo;
 use crate::jetstream::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy,
 };
-use crate::jetstream::consumer::{Consumer, Place};
-use crate::jetstream::core::{Core, Outside, subscribe};
+use crate::jetstream::consumer::{Consumer, SequencePair};
+use crate::jetstream::core::{Core, MessageBus, subscribe};
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
     CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
@@ -33,8 +33,8 @@ pub(crate) struct ConsumerInfo<'a> {
     config: ConsumerConfig,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster: Option<ClusterInfo<'a>>,
-    delivered: Place,
-    ack_floor: Place,
+    delivered: SequencePair,
+    ack_floor: SequencePair,
     num_ack_pending: usize,
     num_redelivered: usize,
     num_waiting: usize,
@@ -60,14 +60,14 @@ struct GroupInfo<'a> {
 
 /// The advisory for a created or deleted consumer.
 #[derive(Serialize)]
-pub(crate) struct ConsumerNews<'a> {
+pub(crate) struct ConsumerAdvisory<'a> {
     pub(crate) stream: &'a str,
     pub(crate) consumer: &'a str,
     pub(crate) action: &'a str,
 }
 
 #[derive(Serialize)]
-struct PauseNews<'a> {
+struct PauseAdvisory<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     stream: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -130,7 +130,7 @@ impl Consumer {
             stream_name: stream,
             name: &self.name,
             created: Stamp(self.created),
-            config: self.config.shown(),
+            config: self.config.with_server_metadata(),
             cluster: None,
             delivered: self.delivered,
             ack_floor: self.ack_floor,
@@ -147,10 +147,10 @@ impl Consumer {
     }
 
     /// Resumes a push consumer whose deliver subject has interest.
-    pub(crate) fn wake_up(&mut self, core: &mut Core, stream: u32) {
+    pub(crate) fn bind(&mut self, core: &mut Core, stream: u32) {
         if let Some(push) = &mut self.push {
-            push.is_awake = true;
-            push.heard = core.now;
+            push.is_bound = true;
+            push.last_sent = core.now;
         }
         self.wake(core, stream, self.slot as usize);
     }
@@ -203,23 +203,23 @@ impl Stream {
     pub(crate) fn consumer_info<'a>(
         &'a self,
         core: &'a Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         slot: u32,
     ) -> ConsumerInfo<'a> {
         let consumer = &self.consumers[slot as usize];
-        let is_bound = consumer.has_recipient(out, self.account);
+        let is_bound = consumer.has_push_interest(out, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
-        info.num_waiting = waiting.filter(|pull| pull.is_wanted(out, self.account)).count();
+        info.num_waiting = waiting.filter(|pull| pull.has_interest(out, self.account)).count();
         info.cluster = core.options.is_grouped.then(|| core.cluster_info('C', &self.config));
         info
     }
 
     /// Enforces the work queue rules: explicit acks, deliver all, and disjoint filters.
-    fn check_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
-        if self.config.retention != Retention::WorkQueue || config.direct || config.feeds_stream() {
+    fn check_work_queue(&self, config: &ConsumerConfig, own: Option<u32>) -> Result<(), ApiError> {
+        if self.config.retention != Retention::WorkQueue || config.direct || config.is_sourcing() {
             return Ok(());
         }
         if !matches!(config.ack_policy, AckPolicy::Explicit | AckPolicy::FlowControl) {
@@ -232,7 +232,7 @@ impl Stream {
         let index = OverlapIndex::new(&filters);
         let others = self.consumers.iter().map(|(_, it)| it);
         let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
-        for other in others.filter(|it| !it.config.feeds_stream()) {
+        for other in others.filter(|it| !it.config.is_sourcing()) {
             if filters.is_empty() {
                 return Err(WORKQUEUE_UNFILTERED);
             }
@@ -248,14 +248,14 @@ impl Stream {
     }
 
     /// The names and slots of all consumers except direct ones, which are hidden.
-    fn shown_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
+    fn visible_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
         self.messages.charge(self.names.len());
         let names = self.names.iter().map(|(name, slot)| (&**name, *slot));
         names.filter(|(_, slot)| !self.consumers[*slot as usize].config.direct)
     }
 
     pub(crate) fn consumer_count(&self) -> usize {
-        self.consumers.len() - self.feeds
+        self.consumers.len() - self.direct_consumers
     }
 
     /// Adds a new consumer if the limits allow it. It is not subscribed to requests yet.
@@ -267,7 +267,7 @@ impl Stream {
         creator: Principal,
     ) -> Result<u32, ApiError> {
         self.admit_consumer(core, &config, creator)?;
-        self.check_queue(&config, None)?;
+        self.check_work_queue(&config, None)?;
         Ok(self.insert_consumer(core, name, config))
     }
 
@@ -286,19 +286,20 @@ impl Stream {
             core.quotas.charge(self.account, Resource::MetadataBytes, metadata_size(&config));
         let mut consumer =
             Consumer::new(core, (stream, slot), name, config, &self.messages, permit);
-        let is_kept = self.is_kept && !consumer.config.mem_storage && !consumer.config.direct;
-        consumer.kept_in = is_kept.then_some(self.life);
-        self.feeds += usize::from(consumer.config.direct);
+        let is_persisted =
+            self.is_persisted && !consumer.config.mem_storage && !consumer.config.direct;
+        consumer.persisted_in = is_persisted.then_some(self.id);
+        self.direct_consumers += usize::from(consumer.config.direct);
         self.names.insert(std::rc::Rc::clone(&consumer.name), slot);
         entry.insert(consumer);
         slot
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
-    pub(crate) fn open_consumer(&mut self, core: &mut Core, out: &mut dyn Outside, slot: u32) {
+    pub(crate) fn open_consumer(&mut self, core: &mut Core, out: &mut dyn MessageBus, slot: u32) {
         let consumer = &mut self.consumers[slot as usize];
-        let is_asked = !core.options.is_clustered && !consumer.config.direct;
-        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| is_asked) {
+        let serves_requests = !core.options.is_clustered && !consumer.config.direct;
+        for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
             consumer.subscriptions.extend(subscribe(
                 out,
@@ -308,12 +309,12 @@ impl Stream {
                 CONSUMER_ID,
             ));
         }
-        if consumer.has_recipient(out, self.account) {
-            consumer.wake_up(core, self.place);
+        if consumer.has_push_interest(out, self.account) {
+            consumer.bind(core, self.slot);
         } else if consumer.config.is_push() {
-            core.asleep.push((self.place, slot));
+            core.unbound.push((self.slot, slot));
         }
-        consumer.arm(core, self.place);
+        consumer.arm(core, self.slot);
     }
 }
 
@@ -322,16 +323,17 @@ impl JetStream {
         &mut self,
         request: &Request<'_>,
         is_durable_form: bool,
-        out: &mut dyn Outside,
-    ) -> Answer {
-        let body: CreateRequest = json::read_if_any(request.body)?;
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let body: CreateRequest = json::read_optional(request.body)?;
         let (action, pedantic) = (body.action, body.pedantic);
         let mut config = name_consumer(request, body, is_durable_form)?;
-        let place = self.stream_of(request)?;
-        self.prepare_feed(request, place, &mut config)?;
-        let stream = &self.streams[place as usize];
-        self.core.shares.limit_consumer(stream.account, &stream.config, &mut config)?;
-        let asked = config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
+        let stream_slot = self.stream_of(request)?;
+        self.prepare_sourcing(request, stream_slot, &mut config)?;
+        let stream = &self.streams[stream_slot as usize];
+        self.core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
+        let requested_threshold =
+            config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
         let mut config = config.check(&stream.config, pedantic)?;
         let known = stream.names.get(&*config.name).copied();
         if let Some(slot) = known
@@ -345,10 +347,10 @@ impl JetStream {
                 let consumer = &stream.consumers[slot as usize];
                 // For action `create`, a defaulted threshold counts as a different configuration.
                 let is_new = action == Action::Create
-                    && asked == 0
+                    && requested_threshold == 0
                     && consumer.config.inactive_threshold > 0;
                 if *consumer.config == config && !is_new {
-                    return answer(&stream.consumer_info(&self.core, out, slot));
+                    return json_response(&stream.consumer_info(&self.core, out, slot));
                 }
                 if action == Action::Create {
                     return Err(CONSUMER_EXISTS);
@@ -359,49 +361,55 @@ impl JetStream {
                 if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
                     return Err(CONSUMER_NAME_IN_USE);
                 }
-                self.update_consumer(place, slot, config, out)?;
+                self.update_consumer(stream_slot, slot, config, out)?;
                 slot
             }
             None if action == Action::Update => return Err(CONSUMER_MISSING),
-            None => self.new_consumer(place, config, request.message.principal, out)?,
+            None => self.new_consumer(stream_slot, config, request.message.principal, out)?,
         };
-        let stream = &self.streams[place as usize];
-        answer(&stream.consumer_info(&self.core, out, slot))
+        let stream = &self.streams[stream_slot as usize];
+        json_response(&stream.consumer_info(&self.core, out, slot))
     }
 
     fn new_consumer(
         &mut self,
-        place: u32,
+        stream_slot: u32,
         config: ConsumerConfig,
         creator: Principal,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) -> Result<u32, ApiError> {
         let Self { core, streams, .. } = self;
-        let stream = &mut streams[place as usize];
+        let stream = &mut streams[stream_slot as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
         let slot = stream.add_consumer(core, &name, config, creator)?;
         stream.open_consumer(core, out, slot);
         stream.consumers[slot as usize].log_state(core);
-        let news = ConsumerNews { stream: &stream.config.name, consumer: &name, action: "create" };
+        let advisory =
+            ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
         let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
-        core.advise(out, stream.account, (&subject, "advisory.v1.consumer_action"), &news);
+        core.send_advisory(
+            out,
+            stream.account,
+            (&subject, "advisory.v1.consumer_action"),
+            &advisory,
+        );
         Ok(slot)
     }
 
     fn update_consumer(
         &mut self,
-        place: u32,
+        stream_slot: u32,
         slot: u32,
         config: ConsumerConfig,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) -> Result<(), ApiError> {
         let Self { core, streams, .. } = self;
-        let stream = &mut streams[place as usize];
+        let stream = &mut streams[stream_slot as usize];
         let before = &stream.consumers[slot as usize];
         config.check_update(&before.config)?;
-        stream.check_queue(&config, Some(slot))?;
-        let moves = config.deliver_subject != before.config.deliver_subject;
-        if moves && before.has_recipient(out, stream.account) {
+        stream.check_work_queue(&config, Some(slot))?;
+        let changes_subject = config.deliver_subject != before.config.deliver_subject;
+        if changes_subject && before.has_push_interest(out, stream.account) {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let account = stream.account;
@@ -414,122 +422,136 @@ impl JetStream {
             // Redeliver what the sourcing stream has not acknowledged.
             consumer.reset(0, &stream.messages);
         }
-        if moves && consumer.has_recipient(out, account) {
-            consumer.wake_up(core, place);
+        if changes_subject && consumer.has_push_interest(out, account) {
+            consumer.bind(core, stream_slot);
         }
-        consumer.wake(core, place, slot as usize);
+        consumer.wake(core, stream_slot, slot as usize);
         stream.consumers[slot as usize].log_state(core);
         Ok(())
     }
 
     /// The slots of the stream and the consumer named in the subject.
     pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
-        let place = self.stream_of(request)?;
-        let names = &self.streams[place as usize].names;
-        Ok((place, names.get(request.consumer()).copied().ok_or(CONSUMER_NOT_FOUND)?))
+        let stream_slot = self.stream_of(request)?;
+        let names = &self.streams[stream_slot as usize].names;
+        Ok((stream_slot, names.get(request.consumer()).copied().ok_or(CONSUMER_NOT_FOUND)?))
     }
 
-    pub(crate) fn consumer_names(&self, request: &Request<'_>) -> Answer {
+    pub(crate) fn consumer_names(&self, request: &Request<'_>) -> ApiResult {
         #[derive(Serialize)]
         struct Names<'a> {
             #[serde(flatten)]
             page: Page,
             consumers: Vec<&'a str>,
         }
-        let wish: PageRequest = json::read_if_any(request.body)?;
+        let params: PageRequest = json::read_optional(request.body)?;
         let stream = &self.streams[self.stream_of(request)? as usize];
-        let names: Vec<_> = stream.shown_consumers().map(|(name, _)| name).collect();
-        let page = Page::new(names.len(), wish.offset, NAMES_A_PAGE);
+        let names: Vec<_> = stream.visible_consumers().map(|(name, _)| name).collect();
+        let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
         let consumers = page.of(names);
-        answer(&Names { page, consumers })
+        json_response(&Names { page, consumers })
     }
 
-    pub(crate) fn consumer_list(&self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    pub(crate) fn consumer_list(
+        &self,
+        request: &Request<'_>,
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         #[derive(Serialize)]
         struct List<'a> {
             #[serde(flatten)]
             page: Page,
             consumers: Vec<ConsumerInfo<'a>>,
         }
-        let wish: PageRequest = json::read_if_any(request.body)?;
+        let params: PageRequest = json::read_optional(request.body)?;
         let stream = &self.streams[self.stream_of(request)? as usize];
-        let slots: Vec<_> = stream.shown_consumers().map(|(_, slot)| slot).collect();
-        let mut page = Page::new(slots.len(), wish.offset, INFOS_A_PAGE);
+        let slots: Vec<_> = stream.visible_consumers().map(|(_, slot)| slot).collect();
+        let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
         let slots = page.of(slots).into_iter();
         let consumers = slots.map(|slot| ConsumerInfo {
             config: (*stream.consumers[slot as usize].config).clone(),
             ..stream.consumer_info(&self.core, out, slot)
         });
         let consumers = page.fill(consumers, json::encoded_len);
-        answer(&List { page, consumers })
+        json_response(&List { page, consumers })
     }
 
-    pub(crate) fn consumer_info(&self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    pub(crate) fn consumer_info(
+        &self,
+        request: &Request<'_>,
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
-        let (place, slot) = self.consumer_of(request)?;
-        let stream = &self.streams[place as usize];
-        answer(&stream.consumer_info(&self.core, out, slot))
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        let stream = &self.streams[stream_slot as usize];
+        json_response(&stream.consumer_info(&self.core, out, slot))
     }
 
     pub(crate) fn delete_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
-        let (place, slot) = self.consumer_of(request)?;
-        self.remove_consumer(place, slot, out);
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        self.remove_consumer(stream_slot, slot, out);
         success()
     }
 
     pub(crate) fn pause_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
-        let wish: PauseRequest = json::read_if_any(request.body)?;
-        let (place, slot) = self.consumer_of(request)?;
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: PauseRequest = json::read_optional(request.body)?;
+        let (stream_slot, slot) = self.consumer_of(request)?;
         let Self { core, streams, .. } = self;
-        let stream = &mut streams[place as usize];
+        let stream = &mut streams[stream_slot as usize];
         let consumer = &mut stream.consumers[slot as usize];
-        let paused = wish.pause_until.0 > core.now;
-        consumer.config.pause_until = if paused { wish.pause_until } else { Stamp::default() };
+        let paused = params.pause_until.0 > core.now;
+        consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
         let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
         require_level(&mut consumer.config.metadata, u64::from(is_level_1));
-        consumer.wake(core, place, slot as usize);
+        consumer.wake(core, stream_slot, slot as usize);
         stream.consumers[slot as usize].log_state(core);
         let consumer = &stream.consumers[slot as usize];
         let (name, consumer) = (&*stream.config.name, &*consumer.name);
-        let pause_until = wish.pause_until;
-        let news = PauseNews { stream: name, consumer, paused, pause_until, pause_remaining: 0 };
+        let pause_until = params.pause_until;
+        let advisory =
+            PauseAdvisory { stream: name, consumer, paused, pause_until, pause_remaining: 0 };
         let subject = format!("ADVISORY.CONSUMER.PAUSE.{name}.{consumer}");
-        core.advise(out, stream.account, (&subject, "advisory.v1.consumer_pause"), &news);
+        core.send_advisory(
+            out,
+            stream.account,
+            (&subject, "advisory.v1.consumer_pause"),
+            &advisory,
+        );
         let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
-        answer(&PauseNews { stream: "", consumer: "", pause_remaining, ..news })
+        json_response(&PauseAdvisory { stream: "", consumer: "", pause_remaining, ..advisory })
     }
 
     pub(crate) fn unpin_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
-        let wish: UnpinRequest = json::read(request.body)?;
-        let (place, slot) = self.consumer_of(request)?;
-        let stream = &mut self.streams[place as usize];
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let params: UnpinRequest = json::read(request.body)?;
+        let (stream_slot, slot) = self.consumer_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
         let names = (stream.account, &*stream.config.name);
         let consumer = &mut stream.consumers[slot as usize];
-        if !consumer.config.priority_groups.contains(&wish.group) {
+        if !consumer.config.priority_groups.contains(&params.group) {
             return Err(GROUP_UNKNOWN);
         }
         if consumer.config.priority_policy != PriorityPolicy::PinnedClient {
             return Err(BAD_REQUEST);
         }
-        consumer.unpin(&mut self.core, out, names, &wish.group, "admin");
-        consumer.wake(&mut self.core, place, slot as usize);
+        consumer.unpin(&mut self.core, out, names, &params.group, "admin");
+        consumer.wake(&mut self.core, stream_slot, slot as usize);
         Ok(b"{}".to_vec())
     }
 }

@@ -5,20 +5,20 @@ use std::collections::{BTreeSet, VecDeque};
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, Request, answer, success};
+use super::{ApiResult, Request, json_response, success};
 use crate::base::ids::AccountId;
 use crate::base::subject;
 use crate::jetstream::core::{
-    Core, Destination, MESSAGE_VISITS, Outside, VISITS_A_REQUEST, publish,
+    Core, Destination, MESSAGE_VISITS, MessageBus, VISITS_PER_REQUEST, publish,
 };
 use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{Found, Read, Reader};
+use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
 use crate::jetstream::stream::filters::check_scans;
 use crate::jetstream::stream::index::Stored;
-use crate::jetstream::stream::publish::{extend_headers, line, origin_lines};
-use crate::jetstream::{JetStream, READERS};
+use crate::jetstream::stream::publish::{extend_headers, line, write_origin_headers};
+use crate::jetstream::{JetStream, MIRROR_GETS};
 
 /// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -46,17 +46,17 @@ impl GetRequest {
     }
 
     /// Whether it selects a first message.
-    fn has_begin(&self) -> bool {
+    fn has_start(&self) -> bool {
         let by_subject = !self.last_by_subj.is_empty() || !self.next_by_subj.is_empty();
         self.seq > 0 || by_subject || self.start_time != Stamp::default()
     }
 
     /// Whether its selectors can be combined.
-    fn is_possible(&self) -> bool {
+    fn is_valid(&self) -> bool {
         let by_last = !self.last_by_subj.is_empty();
         let by_time = self.start_time != Stamp::default();
         let by_next = !self.next_by_subj.is_empty();
-        self.has_begin()
+        self.has_start()
             && !(by_last && (self.seq > 0 || by_next || by_time))
             && !(by_time && self.seq > 0)
     }
@@ -70,12 +70,12 @@ struct DeleteRequest {
 }
 
 #[derive(Serialize)]
-struct FoundAnswer<'a> {
-    message: FoundMessage<'a>,
+struct GetResponse<'a> {
+    message: MessageInfo<'a>,
 }
 
 #[derive(Serialize)]
-struct FoundMessage<'a> {
+struct MessageInfo<'a> {
     subject: &'a str,
     seq: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -86,7 +86,7 @@ struct FoundMessage<'a> {
 }
 
 /// A direct get in progress.
-pub(crate) struct Reading {
+pub(crate) struct DirectGet {
     to: (AccountId, Box<[u8]>),
     /// The stream's slot and id.
     stream: (u32, u32),
@@ -101,7 +101,7 @@ struct Batch {
     /// Matching messages beyond this batch.
     left: u64,
     /// The last sequence sent.
-    before: u64,
+    last_seq: u64,
     /// The upper bound of a `multi_last` request.
     up_to: Option<u64>,
 }
@@ -114,60 +114,67 @@ const BATCH_MAX: usize = 32_768;
 const BYTES_MAX: usize = 16 << 20;
 
 impl Stream {
-    fn find(&self, wish: &GetRequest) -> Option<(u64, Stored)> {
+    fn find(&self, params: &GetRequest) -> Option<(u64, Stored)> {
         let messages = &self.messages;
-        if !wish.last_by_subj.is_empty() {
-            let seq = messages.last_matching(wish.last_by_subj.as_bytes())?;
+        if !params.last_by_subj.is_empty() {
+            let seq = messages.last_matching(params.last_by_subj.as_bytes())?;
             return Some((seq, messages.get(seq)?));
         }
-        let from =
-            if wish.start_time.0 > 0 { messages.first_at(wish.start_time.0) } else { wish.seq };
-        if !wish.next_by_subj.is_empty() {
-            return messages.next_matching(from, &[wish.next_by_subj.as_bytes().into()]);
+        let from = if params.start_time.0 > 0 {
+            messages.first_at(params.start_time.0)
+        } else {
+            params.seq
+        };
+        if !params.next_by_subj.is_empty() {
+            return messages.next_matching(from, &[params.next_by_subj.as_bytes().into()]);
         }
-        if wish.start_time.0 > 0 {
+        if params.start_time.0 > 0 {
             return messages.from(from).next();
         }
         Some((from, messages.get(from)?))
     }
 
     /// Selects the messages of a direct get. The error is a status line.
-    fn find_all(&self, to: (AccountId, &[u8]), wish: &GetRequest) -> Result<Reading, &'static str> {
-        let (seqs, batch) = if !wish.multi_last.is_empty() {
-            self.find_last(wish)?
-        } else if !wish.has_begin() {
+    fn find_all(
+        &self,
+        to: (AccountId, &[u8]),
+        params: &GetRequest,
+    ) -> Result<DirectGet, &'static str> {
+        let (seqs, batch) = if !params.multi_last.is_empty() {
+            self.find_last(params)?
+        } else if !params.has_start() {
             return Err("408 Empty Request");
-        } else if !wish.is_possible() {
+        } else if !params.is_valid() {
             return Err("408 Bad Request");
-        } else if wish.batch > 0 {
-            self.find_batch(wish)?
+        } else if params.batch > 0 {
+            self.find_batch(params)?
         } else {
-            let (seq, _) = self.find(wish).ok_or("404 Message Not Found")?;
+            let (seq, _) = self.find(params).ok_or("404 Message Not Found")?;
             (VecDeque::from([seq]), None)
         };
-        let (to, stream) = ((to.0, to.1.into()), (self.place, self.life));
-        Ok(Reading { to, stream, seqs, no_headers: wish.no_hdr, batch })
+        let (to, stream) = ((to.0, to.1.into()), (self.slot, self.id));
+        Ok(DirectGet { to, stream, seqs, no_headers: params.no_hdr, batch })
     }
 
     fn find_batch(
         &self,
-        wish: &GetRequest,
+        params: &GetRequest,
     ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
-        let filter = wish.next_by_subj.as_bytes();
+        let filter = params.next_by_subj.as_bytes();
         let filters: Vec<Box<[u8]>> =
             if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
-        let time = wish.start_time.0;
-        let mut next = if time > 0 { self.messages.first_at(time) } else { wish.seq };
+        let time = params.start_time.0;
+        let mut next = if time > 0 { self.messages.first_at(time) } else { params.seq };
         let mut found = VecDeque::new();
-        let (most, mut room) = limits(wish);
+        let (max, mut bytes_left) = limits(params);
         // A short batch is valid: the client continues while `Nats-Num-Pending` is not 0.
-        let visits_max = self.messages.visited.get() + VISITS_A_REQUEST;
-        while found.len() < most
+        let visits_max = self.messages.visited.get() + VISITS_PER_REQUEST;
+        while found.len() < max
             && self.messages.visited.get() < visits_max
-            && room > 0
+            && bytes_left > 0
             && let Some((seq, stored)) = self.messages.next_matching(next, &filters)
         {
-            room = room.saturating_sub(counted(&stored));
+            bytes_left = bytes_left.saturating_sub(counted_size(&stored));
             found.push_back(seq);
             next = seq + 1;
         }
@@ -175,25 +182,28 @@ impl Stream {
             return Err("404 Message Not Found");
         }
         let left = self.messages.count_from(next, &filters);
-        Ok((found, Some(Batch { left, before: 0, up_to: None })))
+        Ok((found, Some(Batch { left, last_seq: 0, up_to: None })))
     }
 
-    fn find_last(&self, wish: &GetRequest) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
-        let time = wish.up_to_time.0;
+    fn find_last(
+        &self,
+        params: &GetRequest,
+    ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
+        let time = params.up_to_time.0;
         let up_to = if time > 0 {
             self.messages.first_at(time).saturating_sub(1)
-        } else if wish.up_to_seq > 0 {
-            wish.up_to_seq
+        } else if params.up_to_seq > 0 {
+            params.up_to_seq
         } else {
             self.messages.last_seq
         };
-        let mut filters: Vec<&String> = wish.multi_last.iter().collect();
+        let mut filters: Vec<&String> = params.multi_last.iter().collect();
         filters.sort_unstable();
         filters.dedup();
         check_scans(&filters).map_err(|_| "408 Too Many Wildcards")?;
         let mut all = BTreeSet::new();
         for (_, seqs) in filters.iter().flat_map(|it| self.messages.matching(it.as_bytes())) {
-            all.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= wish.seq));
+            all.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= params.seq));
             if all.len() > RESULTS_MAX {
                 return Err("413 Too Many Results");
             }
@@ -201,32 +211,38 @@ impl Stream {
         if all.is_empty() {
             return Err("404 No Results");
         }
-        let (most, mut room) = limits(wish);
+        let (max, mut bytes_left) = limits(params);
         let mut found = VecDeque::new();
         for seq in &all {
             let Some(stored) = self.messages.get(*seq) else { continue };
-            if found.len() == most || room == 0 {
+            if found.len() == max || bytes_left == 0 {
                 break;
             }
-            room = room.saturating_sub(counted(&stored));
+            bytes_left = bytes_left.saturating_sub(counted_size(&stored));
             found.push_back(*seq);
         }
         let left = (all.len() - found.len()) as u64;
-        Ok((found, Some(Batch { left, before: 0, up_to: Some(up_to) })))
+        Ok((found, Some(Batch { left, last_seq: 0, up_to: Some(up_to) })))
     }
 
     /// Sends one message with its stream metadata headers.
-    fn send_found(&self, out: &mut dyn Outside, seq: u64, found: Found<'_>, reading: &Reading) {
-        let (stored, (account, reply)) = (found.stored, &reading.to);
+    fn send_message(
+        &self,
+        out: &mut dyn MessageBus,
+        seq: u64,
+        found: LoadedMessage<'_>,
+        get: &DirectGet,
+    ) {
+        let (stored, (account, reply)) = (found.stored, &get.to);
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let mut header_len = 0;
-        if !reading.no_headers {
+        if !get.no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
-                origin_lines(lines, &self.config.name, (&stored.subject, seq, stored.time));
-                if let Some(Batch { left, before, .. }) = reading.batch {
-                    let follow = left + reading.seqs.len() as u64 - 1;
+                write_origin_headers(lines, &self.config.name, (&stored.subject, seq, stored.time));
+                if let Some(Batch { left, last_seq, .. }) = get.batch {
+                    let follow = left + get.seqs.len() as u64 - 1;
                     line(lines, "Nats-Num-Pending", &follow.to_string());
-                    line(lines, "Nats-Last-Sequence", &before.to_string());
+                    line(lines, "Nats-Last-Sequence", &last_seq.to_string());
                 }
             });
         }
@@ -237,7 +253,7 @@ impl Stream {
     }
 }
 
-impl Reading {
+impl DirectGet {
     pub(crate) const fn account(&self) -> AccountId {
         self.to.0
     }
@@ -248,9 +264,9 @@ impl Reading {
     }
 
     /// Sends the end-of-batch status.
-    fn end(&self, core: &mut Core, out: &mut dyn Outside) {
-        let Some(Batch { left, before, up_to }) = self.batch else { return };
-        let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {before}\r\n");
+    fn end(&self, core: &mut Core, out: &mut dyn MessageBus) {
+        let Some(Batch { left, last_seq, up_to }) = self.batch else { return };
+        let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
         if let Some(up_to) = up_to {
             lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
         }
@@ -259,81 +275,81 @@ impl Reading {
 }
 
 /// The size of a message as counted against `max_bytes`.
-fn counted(stored: &Stored) -> usize {
+fn counted_size(stored: &Stored) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
 
-fn limits(wish: &GetRequest) -> (usize, usize) {
+fn limits(params: &GetRequest) -> (usize, usize) {
     let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
-    let most = positive(wish.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
-    (most, positive(wish.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
+    let max = positive(params.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
+    (max, positive(params.max_bytes).unwrap_or(BYTES_MAX).min(BYTES_MAX))
 }
 
 impl JetStream {
     /// Continues a direct get until it completes or blocks on a disk read.
-    pub(crate) fn go_on_reading(&mut self, mut reading: Box<Reading>, out: &mut dyn Outside) {
+    pub(crate) fn resume_direct_get(&mut self, mut get: Box<DirectGet>, out: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
-        let (place, life) = reading.stream;
-        let stream = streams.get(place as usize).filter(|stream| stream.life == life);
+        let (stream_slot, id) = get.stream;
+        let stream = streams.get(stream_slot as usize).filter(|stream| stream.id == id);
         let Some(stream) = stream else { return };
-        while let Some(seq) = reading.seqs.front().copied() {
+        while let Some(seq) = get.seqs.front().copied() {
             if let Some(stored) = stream.messages.get(seq) {
                 match core.read_body(&stream.messages, (seq, &stored)) {
-                    Read::Here => {
-                        let found = Found { stored: &stored, body: &core.body };
-                        stream.send_found(out, seq, found, &reading);
+                    BodyRead::Ready => {
+                        let found = LoadedMessage { stored: &stored, body: &core.body };
+                        stream.send_message(out, seq, found, &get);
                     }
-                    Read::Later if core.may_wait(stream.account) => {
-                        return core.wait_for(&stored, Reader::Direct(reading));
+                    BodyRead::Pending if core.may_wait(stream.account) => {
+                        return core.wait_for(&stored, Reader::Direct(get));
                     }
-                    Read::Later => {
-                        let to = (reading.to.0, &*reading.to.1);
+                    BodyRead::Pending => {
+                        let to = (get.to.0, &*get.to.1);
                         core.send_status(out, to, "429 Too Many Requests", "");
                         return;
                     }
-                    Read::Damaged if reading.batch.is_none() => {
-                        let to = (reading.to.0, &*reading.to.1);
+                    BodyRead::Corrupt if get.batch.is_none() => {
+                        let to = (get.to.0, &*get.to.1);
                         core.send_status(out, to, "500 Message Damaged", "");
                         return;
                     }
-                    Read::Damaged => {}
+                    BodyRead::Corrupt => {}
                 }
             }
             core.charge(MESSAGE_VISITS);
-            reading.seqs.pop_front();
-            if let Some(batch) = &mut reading.batch {
-                batch.before = seq;
+            get.seqs.pop_front();
+            if let Some(batch) = &mut get.batch {
+                batch.last_seq = seq;
             }
         }
-        reading.end(core, out);
+        get.end(core, out);
     }
 
     /// The requested message, if it must first be read from disk.
     pub(crate) fn missing_message(&mut self, request: &Request<'_>) -> Option<Stored> {
-        let wish: GetRequest = json::read(request.body).ok()?;
+        let params: GetRequest = json::read(request.body).ok()?;
         let stream = &self.streams[self.stream_of(request).ok()? as usize];
         let (seq, stored) =
-            stream.find(&wish).filter(|_| wish.is_possible() && wish.is_single())?;
+            stream.find(&params).filter(|_| params.is_valid() && params.is_single())?;
         let read = self.core.read_body(&stream.messages, (seq, &stored));
-        (read == Read::Later && self.core.may_wait(stream.account)).then_some(stored)
+        (read == BodyRead::Pending && self.core.may_wait(stream.account)).then_some(stored)
     }
 
-    pub(crate) fn get_message(&mut self, request: &Request<'_>) -> Answer {
-        let wish: GetRequest = json::read(request.body)?;
+    pub(crate) fn get_message(&mut self, request: &Request<'_>) -> ApiResult {
+        let params: GetRequest = json::read(request.body)?;
         let stream = &self.streams[self.stream_of(request)? as usize];
-        if !wish.is_possible() || !wish.is_single() {
+        if !params.is_valid() || !params.is_single() {
             return Err(BAD_REQUEST);
         }
-        let (seq, stored) = stream.find(&wish).ok_or(NO_MESSAGE)?;
+        let (seq, stored) = stream.find(&params).ok_or(NO_MESSAGE)?;
         match self.core.read_body(&stream.messages, (seq, &stored)) {
-            Read::Here => {}
-            Read::Later => return Err(TOO_MANY_REQUESTS),
-            Read::Damaged => return Err(ApiError::store("the message is damaged on disk")),
+            BodyRead::Ready => {}
+            BodyRead::Pending => return Err(TOO_MANY_REQUESTS),
+            BodyRead::Corrupt => return Err(ApiError::store("the message is damaged on disk")),
         }
-        let found = Found { stored: &stored, body: &self.core.body };
-        let headers = if wish.no_hdr { &[][..] } else { found.headers() };
-        answer(&FoundAnswer {
-            message: FoundMessage {
+        let found = LoadedMessage { stored: &stored, body: &self.core.body };
+        let headers = if params.no_hdr { &[][..] } else { found.headers() };
+        json_response(&GetResponse {
+            message: MessageInfo {
                 subject: &String::from_utf8_lossy(&stored.subject),
                 seq,
                 hdrs: BASE64.encode(headers),
@@ -343,32 +359,32 @@ impl JetStream {
         })
     }
 
-    pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> Answer {
+    pub(crate) fn delete_message(&mut self, request: &Request<'_>) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
         }
-        let wish: DeleteRequest = json::read(request.body)?;
-        let place = self.stream_of(request)?;
-        let stream = &mut self.streams[place as usize];
+        let params: DeleteRequest = json::read(request.body)?;
+        let stream_slot = self.stream_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
         if stream.config.sealed {
             return Err(SEALED);
         }
         if stream.config.deny_delete {
             return Err(ApiError::new(500, 10057, "message delete not permitted"));
         }
-        if wish.seq > stream.messages.last_seq && stream.is_kept {
+        if params.seq > stream.messages.last_seq && stream.is_persisted {
             return Err(ApiError::new(500, 10057, "stream store EOF"));
         }
         // The payload stays in the journal until compaction. Most clients omit `no_erase` from an
         // ordinary delete, so only an explicit request to erase can be rejected.
-        if wish.no_erase == Some(false) && stream.is_kept {
+        if params.no_erase == Some(false) && stream.is_persisted {
             return Err(ApiError::new(500, 10057, "secure erase is not supported, set no_erase"));
         }
-        let taken = stream.take(&mut self.core, wish.seq);
+        let taken = stream.take(&mut self.core, params.seq);
         stream.log_new_first(&mut self.core);
         match taken {
             Some(_) => success(),
-            None => Err(ApiError::new(400, 10043, format!("sequence {} not found", wish.seq))),
+            None => Err(ApiError::new(400, 10043, format!("sequence {} not found", params.seq))),
         }
     }
 
@@ -376,7 +392,7 @@ impl JetStream {
         let named = self.stream_of(request).ok().map(|index| &self.streams[index as usize]);
         named.filter(|stream| stream.config.allow_direct).or_else(|| {
             // The slot may have been reused, even by another account, since the request was queued.
-            let index = request.message.subscription.checked_sub(READERS)?;
+            let index = request.message.subscription.checked_sub(MIRROR_GETS)?;
             self.streams.get(index as usize).filter(|stream| {
                 stream.account == request.message.account
                     && stream.config.mirror_direct
@@ -387,35 +403,37 @@ impl JetStream {
 
     /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's
     /// reads.
-    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn Outside) {
+    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn MessageBus) {
         let Some(reply) = &request.message.reply else { return };
         let Some(stream) = self.direct_get_target(request) else { return };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
-        let wish = json::read::<GetRequest>(body).ok();
+        let params = json::read::<GetRequest>(body).ok();
         let to = (request.message.account, &**reply);
-        let wish = match (key, wish) {
+        let params = match (key, params) {
             (_, None) if !body.is_empty() => {
                 self.core.send_status(out, to, "408 Malformed Request", "");
                 return;
             }
-            (None, wish) if wish.as_ref().is_none_or(|wish| *wish == GetRequest::default()) => {
+            (None, params)
+                if params.as_ref().is_none_or(|params| *params == GetRequest::default()) =>
+            {
                 self.core.send_status(out, to, "408 Empty Request", "");
                 return;
             }
-            (None, wish) => wish.unwrap_or_default(),
-            (Some(key), wish) => {
-                let wish = wish.unwrap_or_default();
-                let plain = GetRequest { no_hdr: wish.no_hdr, ..GetRequest::default() };
-                if wish != plain || !subject::is_valid_filter(key) {
+            (None, params) => params.unwrap_or_default(),
+            (Some(key), params) => {
+                let params = params.unwrap_or_default();
+                let plain = GetRequest { no_hdr: params.no_hdr, ..GetRequest::default() };
+                if params != plain || !subject::is_valid_filter(key) {
                     self.core.send_status(out, to, "408 Bad Request", "");
                     return;
                 }
                 GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
             }
         };
-        match stream.find_all(to, &wish) {
-            Ok(reading) => self.go_on_reading(Box::new(reading), out),
+        match stream.find_all(to, &params) {
+            Ok(get) => self.resume_direct_get(Box::new(get), out),
             Err(status) => {
                 self.core.send_status(out, to, status, "");
             }

@@ -15,7 +15,7 @@ use super::json::{self, is_default};
 use super::stream::bodies::Reader;
 use super::stream::config::{self, Storage};
 use super::stream::headers::number;
-use super::{Account, JetStream, Outside, Stream};
+use super::{Account, JetStream, MessageBus, Stream};
 use crate::auth::account::StorageLimits;
 use crate::base::api::{self, Call, JsOp, Scope};
 use crate::base::ids::AccountId;
@@ -23,7 +23,7 @@ use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
-const JSON_BYTES_A_VISIT: usize = 2;
+const JSON_BYTES_PER_VISIT: usize = 2;
 /// A page ends with the entry that reaches this size.
 const PAGE_BYTES: usize = 4 << 20;
 
@@ -44,8 +44,8 @@ impl Request<'_> {
 
     /// The requesting client, for advisories.
     pub(crate) fn client(&self) -> Client {
-        let asker = self.message.requester.clone().unwrap_or_default();
-        Client { id: asker.cid, user: asker.user, kind: "Client" }
+        let requester = self.message.requester.clone().unwrap_or_default();
+        Client { id: requester.cid, user: requester.user, kind: "Client" }
     }
 
     /// The consumer named in the subject; empty if there is none.
@@ -55,10 +55,10 @@ impl Request<'_> {
 }
 
 /// A JSON response without its `type` field, or an error.
-pub(crate) type Answer = Result<Vec<u8>, ApiError>;
+pub(crate) type ApiResult = Result<Vec<u8>, ApiError>;
 
 /// Serializes a successful response.
-pub(crate) fn answer(value: &impl Serialize) -> Answer {
+pub(crate) fn json_response(value: &impl Serialize) -> ApiResult {
     let mut out = Vec::new();
     json::write(&mut out, value);
     Ok(out)
@@ -69,8 +69,8 @@ struct Success {
     success: bool,
 }
 
-pub(crate) fn success() -> Answer {
-    answer(&Success { success: true })
+pub(crate) fn success() -> ApiResult {
+    json_response(&Success { success: true })
 }
 
 /// The offset and subject filter of a list request.
@@ -128,12 +128,12 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 
 impl JetStream {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
-    pub(crate) fn on_request(&mut self, message: &Delivered, out: &mut dyn Outside) {
+    pub(crate) fn on_request(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
         let Some(call) = api::resolve(message.account, &message.subject) else { return };
         let Some(op) = call.jetstream() else { return };
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let request = Request { message, call, body, identity: RefCell::default() };
-        self.core.charge(body.len() / JSON_BYTES_A_VISIT);
+        self.core.charge(body.len() / JSON_BYTES_PER_VISIT);
         match op {
             JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, out),
             JsOp::DirectGet => self.on_direct_get(&request, out),
@@ -142,36 +142,41 @@ impl JetStream {
         }
     }
 
-    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) {
         let message = request.message;
         let block = &message.body[..message.header_len as usize];
         if !originates_in(block, self.core.accounts.name(AccountId::SYSTEM)) {
             return;
         }
-        let answer = self.call(op, request, out);
+        let result = self.call(op, request, out);
         if let Some(reply) = &message.reply {
-            self.core.reply(out, message.account, reply, &write_answer(response_type(op), &answer));
+            self.core.reply(
+                out,
+                message.account,
+                reply,
+                &encode_response(response_type(op), &result),
+            );
         }
     }
 
-    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) {
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) {
         let message = request.message;
         if op == JsOp::MessageGet
             && let Some(stored) = self.missing_message(request)
         {
             return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
         }
-        let answer = self.admit(request).and_then(|()| self.call(op, request, out));
-        let response = write_answer(response_type(op), &answer);
-        self.core.charge(response.len() / JSON_BYTES_A_VISIT);
-        self.respond(request, answer.is_ok(), &response, out);
+        let result = self.admit(request).and_then(|()| self.call(op, request, out));
+        let response = encode_response(response_type(op), &result);
+        self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
+        self.respond(request, result.is_ok(), &response, out);
         // An audit advisory would disclose the message to subscribers that may not read the stream.
-        if op == JsOp::MessageGet && answer.is_ok() {
+        if op == JsOp::MessageGet && result.is_ok() {
             return;
         }
         if let Some(account) = self.accounts.get_mut(message.account.index()) {
             account.requests += 1;
-            account.refusals += u64::from(answer.is_err());
+            account.errors += u64::from(result.is_err());
         }
         self.audit(request, &response[..response.len() - 2], out);
     }
@@ -186,7 +191,7 @@ impl JetStream {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
-    fn call(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    fn call(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) -> ApiResult {
         match op {
             JsOp::AccountInfo => self.account_info(request),
             JsOp::StreamCreate => self.create_stream(request, out),
@@ -220,7 +225,7 @@ impl JetStream {
         request: &Request<'_>,
         is_ok: bool,
         response: &[u8],
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
         let message = request.message;
         let Some(reply) = &message.reply else { return };
@@ -233,9 +238,9 @@ impl JetStream {
     }
 
     /// Publishes the API audit advisory.
-    fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn Outside) {
+    fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn MessageBus) {
         let message = request.message;
-        if !out.is_wanted(message.account, b"$JS.EVENT.ADVISORY.API", None) {
+        if !out.has_interest(message.account, b"$JS.EVENT.ADVISORY.API", None) {
             return;
         }
         let audit = Audit {
@@ -246,21 +251,21 @@ impl JetStream {
             response: &String::from_utf8_lossy(response),
         };
         let what = ("ADVISORY.API", "advisory.v1.api_audit");
-        self.core.advise(out, message.account, what, &audit);
+        self.core.send_advisory(out, message.account, what, &audit);
     }
 
-    fn account_info(&self, request: &Request<'_>) -> Answer {
+    fn account_info(&self, request: &Request<'_>) -> ApiResult {
         let id = request.message.account;
         let account = &self.accounts[id.index()];
         self.core.charge(self.streams.len());
-        let shares = &self.core.shares;
-        let tiers = shares.tiers(id).into_iter().flatten().map(|(copies, limits)| {
-            let has = |stream: &Stream| stream.config.num_replicas == *copies;
-            (format!("R{copies}"), self.usage(id, *limits, has))
+        let ledger = &self.core.ledger;
+        let tiers = ledger.tiers(id).into_iter().flatten().map(|(replicas, limits)| {
+            let has = |stream: &Stream| stream.config.num_replicas == *replicas;
+            (format!("R{replicas}"), self.usage(id, *limits, has))
         });
         let tiers: BTreeMap<_, _> = tiers.collect();
-        let limits = if tiers.is_empty() { shares.limits(id) } else { StorageLimits::UNTOLD };
-        answer(&AccountInfo {
+        let limits = if tiers.is_empty() { ledger.limits(id) } else { StorageLimits::UNTOLD };
+        json_response(&AccountInfo {
             all: self.usage(id, limits, |_| true),
             tiers,
             domain: &self.core.options.domain,
@@ -273,11 +278,11 @@ impl JetStream {
         &self,
         account: AccountId,
         limits: StorageLimits,
-        is_one: impl Fn(&Stream) -> bool,
+        includes: impl Fn(&Stream) -> bool,
     ) -> Usage {
         let mut usage = Usage::none(limits);
         let streams = self.streams.iter().map(|(_, stream)| stream);
-        for stream in streams.filter(|it| it.account == account && is_one(it)) {
+        for stream in streams.filter(|it| it.account == account && includes(it)) {
             let (used, reserved) = match stream.config.storage {
                 Storage::Memory => (&mut usage.memory, &mut usage.reserved_memory),
                 Storage::File => (&mut usage.storage, &mut usage.reserved_storage),
@@ -298,12 +303,12 @@ pub(crate) fn has_level(block: &[u8], ours: u64) -> bool {
 }
 
 /// Encodes a response with its `type` field and a trailing CR LF.
-pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
+pub(crate) fn encode_response(kind: &str, result: &ApiResult) -> Vec<u8> {
     let mut text = Vec::with_capacity(512);
     text.extend_from_slice(b"{\"type\":\"io.nats.jetstream.api.v1.");
     text.extend_from_slice(kind.as_bytes());
     text.extend_from_slice(b"_response\"");
-    match answer {
+    match result {
         Ok(fields) => {
             if fields.len() > 2 {
                 text.push(b',');
@@ -313,7 +318,7 @@ pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
         Err(error) => {
             text.extend_from_slice(b",\"error\":");
             json::write(&mut text, error);
-            text.extend_from_slice(fields_of_refusal(kind).as_bytes());
+            text.extend_from_slice(error_fields(kind).as_bytes());
         }
     }
     text.extend_from_slice(b"}\r\n");
@@ -321,7 +326,7 @@ pub(crate) fn write_answer(kind: &str, answer: &Answer) -> Vec<u8> {
 }
 
 /// The zero-valued fields that nats-server includes in an error response.
-fn fields_of_refusal(kind: &str) -> &'static str {
+fn error_fields(kind: &str) -> &'static str {
     match kind {
         "stream_purge" => r#","purged":0"#,
         "consumer_pause" => r#","paused":false,"pause_until":"0001-01-01T00:00:00Z""#,
@@ -461,7 +466,7 @@ pub(crate) struct ApiStats {
 
 impl ApiStats {
     fn of(account: &Account) -> Self {
-        Self { level: config::LEVEL, total: account.requests, errors: account.refusals }
+        Self { level: config::LEVEL, total: account.requests, errors: account.errors }
     }
 }
 

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{Answer, Page, PageRequest, Request, answer, success};
+use super::{ApiResult, Page, PageRequest, Request, json_response, success};
 use crate::base::ids::AccountId;
 use crate::base::subject;
 use crate::jetstream::cluster::ClusterInfo;
@@ -18,12 +18,12 @@ use crate::jetstream::mirror::upstream::SourceInfo;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
 use crate::jetstream::stream::filters::OverlapIndex;
 use crate::jetstream::stream::{STREAMS, Stream};
-use crate::jetstream::{JetStream, Outside};
+use crate::jetstream::{JetStream, MessageBus};
 
 /// Page sizes of list responses.
-pub(crate) const NAMES_A_PAGE: usize = 1024;
-pub(crate) const INFOS_A_PAGE: usize = 256;
-const SUBJECTS_A_PAGE: usize = 100_000;
+pub(crate) const NAMES_PER_PAGE: usize = 1024;
+pub(crate) const INFOS_PER_PAGE: usize = 256;
+const SUBJECTS_PER_PAGE: usize = 100_000;
 /// Sequences listed for `deleted_details`; `num_deleted` is always exact.
 const DELETED_MAX: usize = 100_000;
 /// The hard limit on streams per account; each takes a few kilobytes.
@@ -89,7 +89,7 @@ struct Alternate<'a> {
 }
 
 #[derive(Serialize)]
-struct StreamNews<'a> {
+struct StreamAdvisory<'a> {
     stream: &'a str,
     action: &'a str,
 }
@@ -143,7 +143,7 @@ impl Stream {
         };
         StreamInfo {
             page: None,
-            config: self.config.shown(),
+            config: self.config.with_server_metadata(),
             created: Stamp(self.created),
             state: self.state(),
             domain: &core.options.domain,
@@ -165,7 +165,7 @@ impl Stream {
         {
             return Ok(());
         }
-        let is_over = |value: i64, most: i64| most > 0 && value > most;
+        let is_over = |value: i64, max: i64| max > 0 && value > max;
         let consumers = self.consumers.iter().map(|(_, consumer)| consumer);
         let wrong: Vec<&str> = consumers
             .filter(|consumer| {
@@ -173,7 +173,7 @@ impl Stream {
                     || is_over(consumer.config.max_ack_pending, new.max_ack_pending)
             })
             .map(|consumer| &*consumer.name)
-            .take(NAMES_A_PAGE)
+            .take(NAMES_PER_PAGE)
             .collect();
         if wrong.is_empty() {
             return Ok(());
@@ -212,7 +212,11 @@ impl JetStream {
         self.find(request.message.account, request.stream()).ok_or(STREAM_NOT_FOUND)
     }
 
-    pub(crate) fn create_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    pub(crate) fn create_stream(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         let account = request.message.account;
         let (config, pedantic) = read_config(request)?;
         check_name(request, &config)?;
@@ -224,23 +228,23 @@ impl JetStream {
             return Err(ApiError::config("stream configuration for create can not be sealed"));
         }
         self.check_replicas(account, &config)?;
-        if let Some(place) = self.find(account, &config.name) {
-            let stream = &self.streams[place as usize];
+        if let Some(stream_slot) = self.find(account, &config.name) {
+            let stream = &self.streams[stream_slot as usize];
             if stream.config != config {
                 return Err(STREAM_NAME_IN_USE);
             }
-            return answer(&StreamInfo { did_create: true, ..stream.info(&self.core) });
+            return json_response(&StreamInfo { did_create: true, ..stream.info(&self.core) });
         }
         self.check_name(account, &config.name, STREAM_NAME_IN_USE)?;
-        self.check_place(account, &config, 0)?;
+        self.check_resources(account, &config, 0)?;
         let name = config.name.clone();
-        let place = self.insert_stream(account, config)?;
+        let stream_slot = self.insert_stream(account, config)?;
         let account = &mut self.accounts[account.index()];
-        self.streams[place as usize].open(&mut self.core, out, &account.name);
-        account.streams.insert(name.into(), place);
-        self.tell_stream(place, "CREATED", "create", out);
-        let stream = &self.streams[place as usize];
-        answer(&StreamInfo { did_create: true, ..stream.info(&self.core) })
+        self.streams[stream_slot as usize].open(&mut self.core, out, &account.name);
+        account.streams.insert(name.into(), stream_slot);
+        self.send_stream_advisory(stream_slot, "CREATED", "create", out);
+        let stream = &self.streams[stream_slot as usize];
+        json_response(&StreamInfo { did_create: true, ..stream.info(&self.core) })
     }
 
     /// Inserts a stream without making it visible to clients.
@@ -253,15 +257,15 @@ impl JetStream {
             return Err(STREAMS_MAX);
         }
         let entry = self.streams.vacant_entry();
-        let place = u32::try_from(entry.key()).map_err(|_| STREAMS_MAX)?;
-        let stream = entry.insert(Stream::new(&mut self.core, place, account, config));
+        let stream_slot = u32::try_from(entry.key()).map_err(|_| STREAMS_MAX)?;
+        let stream = entry.insert(Stream::new(&mut self.core, stream_slot, account, config));
         stream.log_config(&mut self.core, &self.accounts[account.index()].name);
-        Ok(place)
+        Ok(stream_slot)
     }
 
     /// The stream's info as a response.
-    pub(crate) fn describe_stream(&self, place: u32) -> Answer {
-        answer(&self.streams[place as usize].info(&self.core))
+    pub(crate) fn describe_stream(&self, stream_slot: u32) -> ApiResult {
+        json_response(&self.streams[stream_slot as usize].info(&self.core))
     }
 
     /// The configuration of an account's stream.
@@ -274,13 +278,13 @@ impl JetStream {
 
     /// Checks account limits, subject overlap and the storage reservation. `before` is the number
     /// of bytes that the stream has already reserved.
-    pub(crate) fn check_place(
+    pub(crate) fn check_resources(
         &self,
         account: AccountId,
         config: &StreamConfig,
         before: u64,
     ) -> Result<(), ApiError> {
-        self.check_share(account, config)?;
+        self.check_account_limits(account, config)?;
         let others = self.streams.iter().map(|(_, stream)| stream);
         let others = others.filter(|it| it.account == account && it.config.name != config.name);
         let index = OverlapIndex::new(&config.subjects);
@@ -293,30 +297,45 @@ impl JetStream {
         let same = self.streams.iter().filter(|(_, it)| it.config.storage == config.storage);
         let reserved: u64 = same.map(|(_, it)| it.config.reserved()).sum();
         let options = &self.core.options;
-        let (most, error) = match config.storage {
+        let (max, error) = match config.storage {
             Storage::Memory => (options.max_memory, MEMORY_MAX),
             Storage::File => (options.max_storage, STORAGE_MAX),
         };
-        let is_full = wanted > 0 && reserved.saturating_add(wanted) > most;
-        if is_full || most == 0 { Err(error) } else { Ok(()) }
+        let is_full = wanted > 0 && reserved.saturating_add(wanted) > max;
+        if is_full || max == 0 { Err(error) } else { Ok(()) }
     }
 
-    fn tell_stream(&mut self, place: u32, subject: &str, action: &str, out: &mut dyn Outside) {
-        let stream = &self.streams[place as usize];
+    fn send_stream_advisory(
+        &mut self,
+        stream_slot: u32,
+        subject: &str,
+        action: &str,
+        out: &mut dyn MessageBus,
+    ) {
+        let stream = &self.streams[stream_slot as usize];
         let name = &stream.config.name;
         let subject = format!("ADVISORY.STREAM.{subject}.{name}");
-        let news = StreamNews { stream: name, action };
-        self.core.advise(out, stream.account, (&subject, "advisory.v1.stream_action"), &news);
+        let advisory = StreamAdvisory { stream: name, action };
+        self.core.send_advisory(
+            out,
+            stream.account,
+            (&subject, "advisory.v1.stream_action"),
+            &advisory,
+        );
     }
 
-    pub(crate) fn update_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    pub(crate) fn update_stream(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         let (config, pedantic) = read_config(request)?;
         let account = request.message.account;
         let mut config = config.check(pedantic, &|name| self.config_of(account, name))?;
         check_name(request, &config)?;
-        let place = self.stream_of(request)?;
+        let stream_slot = self.stream_of(request)?;
         self.check_replicas(account, &config)?;
-        let stream = &self.streams[place as usize];
+        let stream = &self.streams[stream_slot as usize];
         // Removing `mirror` is allowed: it promotes the mirror to an ordinary stream.
         if config.mirror.is_some() && config.mirror != stream.config.mirror {
             return Err(MIRROR_CHANGED);
@@ -324,48 +343,52 @@ impl JetStream {
         config.check_update(&stream.config)?;
         stream.check_consumers(&config)?;
         let before = stream.config.reserved();
-        self.check_place(account, &config, before)?;
-        let stream = &mut self.streams[place as usize];
-        let is_heard_elsewhere = stream.config.subjects != config.subjects
+        self.check_resources(account, &config, before)?;
+        let stream = &mut self.streams[stream_slot as usize];
+        let must_resubscribe = stream.config.subjects != config.subjects
             || stream.config.allow_direct != config.allow_direct;
         // A different replica count may move the stream to another tier.
-        stream.give_back_bytes(&mut self.core);
+        stream.release_bytes(&mut self.core);
         stream.configure(&self.core, config);
-        self.core.shares.add(stream.account, &stream.config, stream.messages.bytes);
+        self.core.ledger.add(stream.account, &stream.config, stream.messages.bytes);
         let account = &self.accounts[account.index()].name;
         stream.log_config(&mut self.core, account);
-        if is_heard_elsewhere {
+        if must_resubscribe {
             stream.subscribe(out, self.core.options.is_clustered);
         }
         if !stream.config.mirror_direct || stream.config.mirror.is_none() {
-            stream.read_for_origin(&self.core, out, false);
+            stream.serve_origin_gets(&self.core, out, false);
         }
-        stream.follow(&mut self.core, out, account);
+        stream.start_sourcing(&mut self.core, out, account);
         stream.enforce_all(&mut self.core);
         stream.expire(&mut self.core);
         stream.arm(&mut self.core);
-        self.tell_stream(place, "UPDATED", "modify", out);
-        answer(&self.streams[place as usize].info(&self.core))
+        self.send_stream_advisory(stream_slot, "UPDATED", "modify", out);
+        json_response(&self.streams[stream_slot as usize].info(&self.core))
     }
 
-    pub(crate) fn delete_stream(&mut self, request: &Request<'_>, out: &mut dyn Outside) -> Answer {
+    pub(crate) fn delete_stream(
+        &mut self,
+        request: &Request<'_>,
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
-        let place = self.stream_of(request)?;
-        self.tell_stream(place, "DELETED", "delete", out);
-        self.remove_stream(place, out);
+        let stream_slot = self.stream_of(request)?;
+        self.send_stream_advisory(stream_slot, "DELETED", "delete", out);
+        self.remove_stream(stream_slot, out);
         success()
     }
 
-    pub(crate) fn remove_stream(&mut self, place: u32, out: &mut dyn Outside) {
-        let mut stream = self.streams.remove(place as usize);
+    pub(crate) fn remove_stream(&mut self, stream_slot: u32, out: &mut dyn MessageBus) {
+        let mut stream = self.streams.remove(stream_slot as usize);
         self.accounts[stream.account.index()].streams.remove(&*stream.config.name);
-        stream.give_back_bytes(&mut self.core);
-        stream.log_end(&mut self.core);
-        out.discard_queued(stream.account, STREAMS + stream.place);
+        stream.release_bytes(&mut self.core);
+        stream.log_deleted(&mut self.core);
+        out.discard_queued(stream.account, STREAMS + stream.slot);
         stream.unsubscribe(out);
-        stream.stop_following(&mut self.core, out);
+        stream.stop_sourcing(&mut self.core, out);
         for (_, consumer) in &stream.consumers {
             for pull in &consumer.waiting {
                 let to = (stream.account, &*pull.reply);
@@ -388,41 +411,41 @@ impl JetStream {
             filter.is_empty() || stream.config.subjects.iter().any(overlaps)
         };
         streams
-            .map(|(name, place)| (&**name, &self.streams[*place as usize]))
+            .map(|(name, stream_slot)| (&**name, &self.streams[*stream_slot as usize]))
             .filter(move |(_, stream)| has(stream))
     }
 
-    pub(crate) fn stream_names(&self, request: &Request<'_>) -> Answer {
+    pub(crate) fn stream_names(&self, request: &Request<'_>) -> ApiResult {
         #[derive(Serialize)]
         struct Names<'a> {
             #[serde(flatten)]
             page: Page,
             streams: Option<Vec<&'a str>>,
         }
-        let wish: PageRequest = json::read_if_any(request.body)?;
-        let all = self.streams_with(request.message.account, &wish.subject);
+        let params: PageRequest = json::read_optional(request.body)?;
+        let all = self.streams_with(request.message.account, &params.subject);
         let names: Vec<_> = all.map(|(name, _)| name).collect();
-        let page = Page::new(names.len(), wish.offset, NAMES_A_PAGE);
+        let page = Page::new(names.len(), params.offset, NAMES_PER_PAGE);
         let streams = Some(page.of(names)).filter(|names| !names.is_empty());
-        answer(&Names { page, streams })
+        json_response(&Names { page, streams })
     }
 
-    pub(crate) fn stream_list(&self, request: &Request<'_>) -> Answer {
+    pub(crate) fn stream_list(&self, request: &Request<'_>) -> ApiResult {
         #[derive(Serialize)]
         struct List<'a> {
             #[serde(flatten)]
             page: Page,
             streams: Vec<StreamInfo<'a>>,
         }
-        let wish: PageRequest = json::read_if_any(request.body)?;
+        let params: PageRequest = json::read_optional(request.body)?;
         let all: Vec<_> =
-            self.streams_with(request.message.account, &wish.subject).map(|(_, it)| it).collect();
-        let mut page = Page::new(all.len(), wish.offset, INFOS_A_PAGE);
+            self.streams_with(request.message.account, &params.subject).map(|(_, it)| it).collect();
+        let mut page = Page::new(all.len(), params.offset, INFOS_PER_PAGE);
         let streams = page.of(all).into_iter();
         let streams = streams
             .map(|stream| StreamInfo { config: stream.config.clone(), ..stream.info(&self.core) });
         let streams = page.fill(streams, json::encoded_len);
-        answer(&List { page, streams })
+        json_response(&List { page, streams })
     }
 
     /// The stream and its mirrors. Only reported in a cluster.
@@ -436,49 +459,50 @@ impl JetStream {
         let (domain, cluster) = (&*self.core.options.domain, &*self.core.view.cluster);
         let all: Vec<_> = same
             .map(|it| Alternate { name: &it.name, domain, cluster })
-            .take(NAMES_A_PAGE)
+            .take(NAMES_PER_PAGE)
             .collect();
         if all.len() > 1 { all } else { Vec::new() }
     }
 
-    pub(crate) fn stream_info(&self, request: &Request<'_>) -> Answer {
-        let wish: InfoRequest = json::read_if_any(request.body)?;
+    pub(crate) fn stream_info(&self, request: &Request<'_>) -> ApiResult {
+        let params: InfoRequest = json::read_optional(request.body)?;
         let stream = &self.streams[self.stream_of(request)? as usize];
         let mut info = stream.info(&self.core);
         info.cluster = Some(self.core.cluster_info('S', &stream.config));
         info.alternates = self.alternates(request.message.account, &stream.config.name);
         let mut page = Page { total: 0, offset: 0, limit: 0 };
-        if wish.deleted_details {
+        if params.deleted_details {
             info.state.deleted = stream.deleted();
         }
-        if !wish.subjects_filter.is_empty() {
-            let filter = wish.subjects_filter.as_bytes();
+        if !params.subjects_filter.is_empty() {
+            let filter = params.subjects_filter.as_bytes();
             let found: Vec<_> = stream.messages.matching(filter).collect();
-            if !found.is_empty() && usize::try_from(wish.offset).unwrap_or(0) < found.len() {
-                page = Page::new(found.len(), wish.offset, SUBJECTS_A_PAGE);
+            if !found.is_empty() && usize::try_from(params.offset).unwrap_or(0) < found.len() {
+                page = Page::new(found.len(), params.offset, SUBJECTS_PER_PAGE);
                 let shown =
                     page.of(found).into_iter().map(|(name, seqs)| (name.clone(), seqs.len()));
                 info.state.subjects = page.fill(shown, |(name, _)| name.len());
             }
         }
         info.page = Some(page);
-        answer(&info)
+        json_response(&info)
     }
 
-    pub(crate) fn purge_stream(&mut self, request: &Request<'_>) -> Answer {
-        let wish: PurgeRequest = json::read_if_any(request.body)?;
-        let place = self.stream_of(request)?;
-        let stream = &mut self.streams[place as usize];
+    pub(crate) fn purge_stream(&mut self, request: &Request<'_>) -> ApiResult {
+        let params: PurgeRequest = json::read_optional(request.body)?;
+        let stream_slot = self.stream_of(request)?;
+        let stream = &mut self.streams[stream_slot as usize];
         if stream.config.sealed {
             return Err(SEALED);
         }
         if stream.config.deny_purge {
             return Err(ApiError::new(500, 10110, "stream purge not permitted"));
         }
-        if wish.seq > 0 && wish.keep > 0 {
+        if params.seq > 0 && params.keep > 0 {
             return Err(BAD_REQUEST);
         }
-        let purged = stream.purge(&mut self.core, wish.filter.as_bytes(), wish.seq, wish.keep);
-        answer(&Purged { success: true, purged })
+        let purged =
+            stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
+        json_response(&Purged { success: true, purged })
     }
 }

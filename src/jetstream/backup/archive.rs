@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{Place, Progress};
+use crate::jetstream::consumer::{Progress, SequencePair};
 
 /// A decoded archive entry.
 #[derive(Debug, PartialEq)]
-pub(crate) enum Part {
+pub(crate) enum Entry {
     /// The stream state.
     State(StoredState),
     Consumer(Box<StoredConsumer>),
@@ -20,7 +20,7 @@ pub(crate) enum Part {
     /// A tombstone for this sequence.
     Removed(u64),
     /// The stream's name and creation time.
-    Made {
+    Created {
         name: String,
         created: u64,
     },
@@ -40,7 +40,7 @@ pub(crate) struct StoredState {
 
 impl StoredState {
     /// Whether the sequences and the message count are consistent.
-    pub(crate) const fn is_possible(&self) -> bool {
+    pub(crate) const fn is_valid(&self) -> bool {
         if self.last_seq >= SEQUENCE_MAX {
             return false;
         }
@@ -77,8 +77,8 @@ pub(crate) struct StoredMessage {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct ConsumerState {
-    pub(crate) delivered: Place,
-    pub(crate) ack_floor: Place,
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
     /// Keyed by stream sequence.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending: BTreeMap<u64, PendingState>,
@@ -88,7 +88,7 @@ pub(crate) struct ConsumerState {
 
 impl ConsumerState {
     /// Whether all sequences are in the range that a consumer can reach.
-    pub(crate) fn is_possible(&self) -> bool {
+    pub(crate) fn is_valid(&self) -> bool {
         let cursors = [self.delivered, self.ack_floor];
         let mut seqs = self.pending.keys().chain(self.redelivered.keys());
         cursors.iter().all(|it| it.stream_seq.max(it.consumer_seq) < SEQUENCE_MAX)
@@ -191,9 +191,9 @@ pub(crate) fn write_entry(
 ) {
     // The timestamp is zigzag-encoded.
     let numbers = [name.len() as u64, time << 1, seq, headers.len() as u64, payload.len() as u64];
-    numbers.into_iter().for_each(|number| write_number(out, number));
-    for part in [name, headers, payload] {
-        out.extend_from_slice(part);
+    numbers.into_iter().for_each(|number| write_varint(out, number));
+    for entry in [name, headers, payload] {
+        out.extend_from_slice(entry);
     }
 }
 
@@ -202,7 +202,7 @@ pub(crate) fn end(out: &mut Vec<u8>) {
     write_entry(out, (b"", 0, 0), b"", b"");
 }
 
-fn write_number(out: &mut Vec<u8>, mut number: u64) {
+fn write_varint(out: &mut Vec<u8>, mut number: u64) {
     while number >= 0x80 {
         out.push(number.to_le_bytes()[0] | 0x80);
         number >>= 7;
@@ -211,13 +211,13 @@ fn write_number(out: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Reads a varint; `None` if it is incomplete.
-pub(crate) fn read_number(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
+pub(crate) fn read_varint(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
     let mut number = 0_u64;
-    for (place, byte) in bytes.iter().take(10).enumerate() {
+    for (index, byte) in bytes.iter().take(10).enumerate() {
         number |=
-            u64::from(byte & 0x7f).checked_shl(7 * u32::try_from(place).unwrap_or(0)).unwrap_or(0);
+            u64::from(byte & 0x7f).checked_shl(7 * u32::try_from(index).unwrap_or(0)).unwrap_or(0);
         if byte & 0x80 == 0 {
-            *bytes = &bytes[place + 1..];
+            *bytes = &bytes[index + 1..];
             return Ok(Some(number));
         }
     }
@@ -229,11 +229,11 @@ pub(crate) fn read_number(bytes: &mut &[u8]) -> Result<Option<u64>, String> {
 pub(crate) fn read_entry(
     bytes: &[u8],
     message_max: usize,
-) -> Result<Option<(Part, usize)>, String> {
+) -> Result<Option<(Entry, usize)>, String> {
     let mut rest = bytes;
     let mut numbers = [0; 5];
     for number in &mut numbers {
-        let Some(found) = read_number(&mut rest)? else { return Ok(None) };
+        let Some(found) = read_varint(&mut rest)? else { return Ok(None) };
         *number = found;
     }
     let [name_len, time, seq, header_len, payload_len] = numbers;
@@ -253,26 +253,26 @@ pub(crate) fn read_entry(
     let used = bytes.len() - rest.len() + len;
     let (name, body) = rest[..len].split_at(name_len);
     if numbers == [0; 5] {
-        return Ok(Some((Part::End, used)));
+        return Ok(Some((Entry::End, used)));
     }
-    Ok(Some((part(name, (time >> 1, seq), header_len, body)?, used)))
+    Ok(Some((entry(name, (time >> 1, seq), header_len, body)?, used)))
 }
 
-fn part(
+fn entry(
     name: &[u8],
     (time, seq): (u64, u64),
     header_len: usize,
     body: &[u8],
-) -> Result<Part, String> {
+) -> Result<Entry, String> {
     let bad = |what: &str, error: serde_json::Error| format!("error in {what}: {error}");
     if seq > 0 {
         let header_len = u32::try_from(header_len).map_err(|error| error.to_string())?;
         let subject = name.to_vec();
         let body = [body, b"\r\n"].concat();
-        return Ok(Part::Message(StoredMessage { seq, time, subject, header_len, body }));
+        return Ok(Entry::Message(StoredMessage { seq, time, subject, header_len, body }));
     }
     if name == STATE {
-        return serde_json::from_slice(body).map(Part::State).map_err(|it| bad("state.json", it));
+        return serde_json::from_slice(body).map(Entry::State).map_err(|it| bad("state.json", it));
     }
     let name = String::from_utf8_lossy(name);
     let Some(name) = name.strip_prefix(CONSUMERS) else {
@@ -282,7 +282,7 @@ fn part(
         serde_json::from_slice(body).map_err(|error| bad(&format!("consumer {name}"), error))?;
     let ConsumerBody { config, state } = found;
     let name = name.to_owned();
-    Ok(Part::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
+    Ok(Entry::Consumer(Box::new(StoredConsumer { name, created: 0, config, state })))
 }
 
 #[cfg(test)]
@@ -305,13 +305,13 @@ mod tests {
         let mut next = || {
             let cut = read_entry(&rest[..rest.len().min(3)], 100).unwrap();
             assert!(cut.is_none() || rest.len() <= 5);
-            let (part, used) = read_entry(rest, 100).unwrap().unwrap();
+            let (entry, used) = read_entry(rest, 100).unwrap().unwrap();
             rest = &rest[used..];
-            part
+            entry
         };
-        assert_eq!(next(), Part::State(state));
+        assert_eq!(next(), Entry::State(state));
         let consumer = StoredConsumer { name: "C".into(), created: 0, config, state: progress };
-        assert_eq!(next(), Part::Consumer(Box::new(consumer)));
+        assert_eq!(next(), Entry::Consumer(Box::new(consumer)));
         let message = StoredMessage {
             seq: 7,
             time: 300,
@@ -319,15 +319,15 @@ mod tests {
             header_len: 18,
             body: b"NATS/1.0\r\nA: b\r\n\r\nhello\r\n".to_vec(),
         };
-        assert_eq!(next(), Part::Message(message));
-        assert_eq!(next(), Part::End);
+        assert_eq!(next(), Entry::Message(message));
+        assert_eq!(next(), Entry::End);
     }
 
     #[test]
     fn inconsistent_stream_states_are_rejected() {
         let check = |messages, first_seq, last_seq, expected| {
             let state = StoredState { messages, first_seq, last_seq, ..StoredState::default() };
-            assert_eq!(state.is_possible(), expected, "{state:?}");
+            assert_eq!(state.is_valid(), expected, "{state:?}");
         };
         check(0, 0, 0, true);
         check(0, 5, 4, true);

@@ -6,17 +6,17 @@
 use serde::Deserialize;
 
 use super::archive::{
-    ConsumerState, MESSAGE_TOO_LONG, NAME_MAX, Part, PendingState, StoredConsumer, StoredMessage,
-    read_number,
+    ConsumerState, Entry, MESSAGE_TOO_LONG, NAME_MAX, PendingState, StoredConsumer, StoredMessage,
+    read_varint,
 };
-use crate::jetstream::consumer::Place;
+use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::ConsumerConfig;
 use crate::jetstream::core::SECOND;
 use crate::jetstream::json::Stamp;
 
 /// An incremental parser.
 #[derive(Default)]
-pub(crate) struct OldArchive {
+pub(crate) struct LegacyArchive {
     /// The current file.
     file: File,
     /// The remaining bytes of its content and padding.
@@ -26,7 +26,7 @@ pub(crate) struct OldArchive {
     long_name: Option<String>,
     /// The creation time and configuration of the consumer whose state follows.
     consumer: Option<(u64, ConsumerConfig)>,
-    is_over: bool,
+    is_finished: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -47,7 +47,7 @@ enum File {
 /// The fields that `meta.inf` adds to a configuration.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Made {
+struct Created {
     name: String,
     #[serde(alias = "Created")]
     created: Stamp,
@@ -62,33 +62,33 @@ const HAS_HEADERS: u32 = 1 << 31;
 const ERASED: u64 = 1 << 63;
 const REMOVED: u64 = 1 << 62;
 
-impl OldArchive {
+impl LegacyArchive {
     /// Returns the next entry, if any, and the bytes consumed. `(None, 0)` requests more input.
     pub(crate) fn read(
         &mut self,
         bytes: &[u8],
         message_max: usize,
-    ) -> Result<(Option<Part>, usize), String> {
+    ) -> Result<(Option<Entry>, usize), String> {
         let skips = if self.left > 0 { self.file == File::Other } else { self.padding > 0 };
         if skips {
-            return Ok((None, self.pass_over(bytes)));
+            return Ok((None, self.skip(bytes)));
         }
         if self.left > 0 {
             return self.read_file(bytes, message_max);
         }
-        if self.is_over {
-            return Ok((Some(Part::End), 0));
+        if self.is_finished {
+            return Ok((Some(Entry::End), 0));
         }
         let Some(header) = bytes.first_chunk::<BLOCK>() else { return Ok((None, 0)) };
         if header.iter().all(|byte| *byte == 0) {
-            self.is_over = true;
+            self.is_finished = true;
             return Ok((None, BLOCK));
         }
         self.begin_file(header)?;
         Ok((None, BLOCK))
     }
 
-    fn pass_over(&mut self, bytes: &[u8]) -> usize {
+    fn skip(&mut self, bytes: &[u8]) -> usize {
         let left = if self.left > 0 { &mut self.left } else { &mut self.padding };
         let passed = (*left).min(bytes.len() as u64);
         *left -= passed;
@@ -123,7 +123,7 @@ impl OldArchive {
         &mut self,
         bytes: &[u8],
         message_max: usize,
-    ) -> Result<(Option<Part>, usize), String> {
+    ) -> Result<(Option<Entry>, usize), String> {
         if self.file == File::Messages {
             return self.read_record(bytes, message_max);
         }
@@ -131,36 +131,36 @@ impl OldArchive {
         let Some(body) = bytes.get(..len) else { return Ok((None, 0)) };
         self.left = 0;
         let bad = |error: serde_json::Error| error.to_string();
-        let part = match &self.file {
+        let entry = match &self.file {
             File::Attributes => {
                 self.long_name = path_of(body);
                 None
             }
             File::Stream => {
-                let Made { name, created } = serde_json::from_slice(body).map_err(bad)?;
-                Some(Part::Made { name, created: created.0 })
+                let Created { name, created } = serde_json::from_slice(body).map_err(bad)?;
+                Some(Entry::Created { name, created: created.0 })
             }
             File::Consumer => {
-                let made: Made = serde_json::from_slice(body).map_err(bad)?;
+                let meta: Created = serde_json::from_slice(body).map_err(bad)?;
                 let mut value: serde_json::Value = serde_json::from_slice(body).map_err(bad)?;
                 if let Some(fields) = value.as_object_mut() {
                     let is_config = |name: &str| !matches!(name, "created" | "Created" | "Name");
                     fields.retain(|name, value| is_config(name) && !value.is_null());
                 }
                 let config = serde_json::from_value(value).map_err(bad)?;
-                self.consumer = Some((made.created.0, config));
+                self.consumer = Some((meta.created.0, config));
                 None
             }
             File::Progress(name) => {
                 let state = read_progress(body)?;
                 let (created, config) = self.consumer.take().ok_or("a consumer has no settings")?;
                 let name = name.clone();
-                Some(Part::Consumer(Box::new(StoredConsumer { name, created, config, state })))
+                Some(Entry::Consumer(Box::new(StoredConsumer { name, created, config, state })))
             }
             File::Errors => return Err(String::from_utf8_lossy(body).into_owned()),
             File::None | File::Messages | File::Other => None,
         };
-        Ok((part, len))
+        Ok((entry, len))
     }
 
     /// Reads a message or a tombstone.
@@ -168,7 +168,7 @@ impl OldArchive {
         &mut self,
         bytes: &[u8],
         message_max: usize,
-    ) -> Result<(Option<Part>, usize), String> {
+    ) -> Result<(Option<Entry>, usize), String> {
         let bad = || "a message cannot be read".to_owned();
         let Some((word, _)) = bytes.split_first_chunk() else { return Ok((None, 0)) };
         let word = u32::from_le_bytes(*word);
@@ -186,7 +186,7 @@ impl OldArchive {
         let (subject_len, rest) = rest.split_first_chunk().ok_or_else(bad)?;
         let seq = u64::from_le_bytes(*seq);
         if seq & REMOVED != 0 {
-            return Ok((Some(Part::Removed(seq & !(REMOVED | ERASED))), len));
+            return Ok((Some(Entry::Removed(seq & !(REMOVED | ERASED))), len));
         }
         if seq & ERASED != 0 || seq == 0 {
             return Ok((None, len));
@@ -210,7 +210,7 @@ impl OldArchive {
             header_len,
             body: [body, b"\r\n"].concat(),
         };
-        Ok((Some(Part::Message(message)), len))
+        Ok((Some(Entry::Message(message)), len))
     }
 }
 
@@ -239,11 +239,15 @@ fn path_of(attributes: &[u8]) -> Option<String> {
 fn read_progress(bytes: &[u8]) -> Result<ConsumerState, String> {
     let short = || "a consumer's progress cannot be read".to_owned();
     let mut rest = bytes.strip_prefix(&[0x16, 0x02]).ok_or_else(short)?;
-    let mut number = || read_number(&mut rest)?.ok_or_else(short);
-    let place = |consumer_seq, stream_seq| Place { consumer_seq, stream_seq, ..Place::default() };
+    let mut number = || read_varint(&mut rest)?.ok_or_else(short);
+    let pair = |consumer_seq, stream_seq| SequencePair {
+        consumer_seq,
+        stream_seq,
+        ..SequencePair::default()
+    };
     let mut state = ConsumerState {
-        ack_floor: place(number()?, number()?),
-        delivered: place(number()?, number()?),
+        ack_floor: pair(number()?, number()?),
+        delivered: pair(number()?, number()?),
         ..ConsumerState::default()
     };
     let count = number()?;

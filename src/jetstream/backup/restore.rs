@@ -9,33 +9,33 @@
 use serde::{Deserialize, Serialize};
 
 use super::archive::{
-    MESSAGE_TOO_LONG, Part, SEQUENCE_MAX, StoredConsumer, StoredMessage, StoredState,
+    Entry, MESSAGE_TOO_LONG, SEQUENCE_MAX, StoredConsumer, StoredMessage, StoredState,
 };
-use super::snapshot::Completed;
+use super::snapshot::CompletedAdvisory;
 use super::unpack::{Unpacked, Unpacker};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::Subject;
 use crate::jetstream::JetStream;
-use crate::jetstream::api::{Answer, Client, Request, answer, write_answer};
+use crate::jetstream::api::{ApiResult, Client, Request, encode_response, json_response};
 use crate::jetstream::consumer::Progress;
-use crate::jetstream::core::{Core, Outside, SECOND, subscribe};
+use crate::jetstream::core::{Core, MessageBus, SECOND, subscribe};
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
     STORAGE_MAX, STREAM_NAME_MISMATCH, TOO_MANY_REQUESTS,
 };
-use crate::jetstream::jobs::{Job, Jobs, MESSAGE, PIECE, Step};
+use crate::jetstream::jobs::{Job, Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::limits::Demand;
 use crate::jetstream::mirror::config::read_header;
 use crate::jetstream::quotas::{Permit, Resource, metadata_size};
 use crate::jetstream::stream::config::StreamConfig;
-use crate::jetstream::stream::headers::{Ttl, Wishes, ttl};
+use crate::jetstream::stream::headers::{PublishHeaders, Ttl, ttl};
 use crate::jetstream::stream::index::{Body, Incoming, message_size};
 use crate::jetstream::stream::publish::HEADERS_MAX;
 use crate::jetstream::stream::{NEVER, Stream};
 use crate::routing::router::Delivered;
-use crate::storage::{Place, Position};
+use crate::storage::{Position, RecordLocation};
 
 /// A restore in progress.
 pub(crate) struct Restore {
@@ -58,7 +58,7 @@ pub(crate) struct Restore {
     state: StoredState,
     unpacker: Unpacker,
     /// The message to store next, as soon as the disk accepts it.
-    kept: Option<StoredMessage>,
+    next_message: Option<StoredMessage>,
     /// The reply subjects of unacknowledged chunks.
     replies: Vec<Box<[u8]>>,
     /// The client has sent everything.
@@ -67,7 +67,7 @@ pub(crate) struct Restore {
     is_read: bool,
     bytes: u64,
     started: u64,
-    heard: u64,
+    last_activity: u64,
     pub(crate) armed: u64,
 }
 
@@ -90,20 +90,20 @@ enum Pause {
 }
 
 #[derive(Serialize)]
-struct RestoreAnswer<'a> {
+struct RestoreResponse<'a> {
     deliver_subject: &'a str,
 }
 
 #[derive(Serialize)]
-struct Begun<'a> {
+struct RestoreAdvisory<'a> {
     stream: &'a str,
     client: &'a Client,
 }
 
 /// How long a client may take for the next piece.
-const PATIENCE: u64 = 5 * SECOND;
+const CHUNK_TIMEOUT: u64 = 5 * SECOND;
 /// The retry interval while the journal is busy.
-const REST: u64 = SECOND / 200;
+const RETRY_INTERVAL: u64 = SECOND / 200;
 /// The limit on buffered compressed bytes.
 const WAITING_MAX: usize = 16 << 20;
 /// Chunks that may wait for their responses.
@@ -124,8 +124,8 @@ impl JetStream {
     pub(crate) fn restore_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
         }
@@ -140,8 +140,8 @@ impl JetStream {
         let config = config.check(false, &|name| self.config_of(account, name))?;
         self.check_replicas(account, &config)?;
         self.check_name(account, &config.name, NAME_TAKEN_FOR_RESTORE)?;
-        self.check_place(account, &config, 0)?;
-        if !state.is_possible() {
+        self.check_resources(account, &config, 0)?;
+        if !state.is_valid() {
             return Err(failed("invalid stream state"));
         }
         let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
@@ -158,28 +158,32 @@ impl JetStream {
         error: ApiError,
     ) -> Result<(), ApiError> {
         let restored = self.jobs.restores.iter().map(|(_, restore)| restore.stream as usize);
-        let mut restored = restored.filter_map(|place| self.streams.get(place));
-        let is_it = |it: &Stream| it.account == account && it.config.name == name;
-        if self.find(account, name).is_some() || restored.any(is_it) { Err(error) } else { Ok(()) }
+        let mut restored = restored.filter_map(|stream_slot| self.streams.get(stream_slot));
+        let is_same = |it: &Stream| it.account == account && it.config.name == name;
+        if self.find(account, name).is_some() || restored.any(is_same) {
+            Err(error)
+        } else {
+            Ok(())
+        }
     }
 
     fn begin_restore(
         &mut self,
         client: Client,
-        place: u32,
+        stream_slot: u32,
         state: StoredState,
         permit: Permit,
-        out: &mut dyn Outside,
-    ) -> Answer {
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         let core = &mut self.core;
-        let stream = &mut self.streams[place as usize];
-        stream.is_whole = false;
+        let stream = &mut self.streams[stream_slot as usize];
+        stream.is_complete = false;
         let account = std::mem::take(&mut stream.account_name);
         stream.log_config(core, &account);
         let (account, name) = (stream.account, &stream.config.name);
-        let begun = Begun { stream: name, client: &client };
+        let begun = RestoreAdvisory { stream: name, client: &client };
         let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
-        core.advise(out, account, (&subject, "advisory.v1.restore_create"), &begun);
+        core.send_advisory(out, account, (&subject, "advisory.v1.restore_create"), &begun);
         let entry = self.jobs.restores.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
         let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
@@ -192,23 +196,23 @@ impl JetStream {
             source_bytes: 0,
             reconciled: 0,
             account,
-            stream: place,
+            stream: stream_slot,
             client,
             subscription: subscribe(out, account, &inbox, None, crate::jetstream::RESTORES + slot),
             state,
             // Servers add headers to the messages that they store.
             unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
-            kept: None,
+            next_message: None,
             replies: Vec::new(),
             is_sent: false,
             is_read: false,
             bytes: 0,
             started: core.now,
-            heard: core.now,
+            last_activity: core.now,
             armed: 0,
         });
         self.jobs.wake(Job::Restore(slot));
-        answer(&RestoreAnswer { deliver_subject: &inbox })
+        json_response(&RestoreResponse { deliver_subject: &inbox })
     }
 
     /// The restore that a chunk is for. Its slot may have been reused while the chunk was queued.
@@ -223,7 +227,7 @@ impl JetStream {
         &mut self,
         slot: u32,
         chunk: &Delivered,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
         restore.replies.extend(chunk.reply.clone());
@@ -231,23 +235,28 @@ impl JetStream {
     }
 
     /// Handles a chunk. An empty one ends the upload.
-    pub(crate) fn on_piece(&mut self, slot: u32, message: Delivered, out: &mut dyn Outside) {
+    pub(crate) fn on_restore_chunk(
+        &mut self,
+        slot: u32,
+        message: Delivered,
+        out: &mut dyn MessageBus,
+    ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
-        let piece = &message.body[message.header_len as usize..message.body.len() - 2];
-        restore.heard = self.core.now;
-        restore.bytes += piece.len() as u64;
-        restore.is_sent |= piece.is_empty();
+        let chunk = &message.body[message.header_len as usize..message.body.len() - 2];
+        restore.last_activity = self.core.now;
+        restore.bytes += chunk.len() as u64;
+        restore.is_sent |= chunk.is_empty();
         if !restore.is_read {
-            restore.unpacker.feed(piece);
+            restore.unpacker.feed(chunk);
         }
-        let is_too_much =
+        let is_over_limit =
             restore.unpacker.waiting() > WAITING_MAX || restore.replies.len() >= CHUNKS_MAX;
         match message.reply {
             None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), out),
             Some(reply) => {
                 restore.replies.push(reply);
-                if is_too_much {
-                    let error = failed("chunks come without waiting for answers");
+                if is_over_limit {
+                    let error = failed("too many unacknowledged chunks");
                     return self.end_restore(slot, Err(error), out);
                 }
                 self.jobs.wake(Job::Restore(slot));
@@ -255,50 +264,50 @@ impl JetStream {
         }
     }
 
-    pub(crate) fn go_on_with_restore(&mut self, slot: u32, out: &mut dyn Outside) -> Step {
-        let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Over };
+    pub(crate) fn step_restore(&mut self, slot: u32, out: &mut dyn MessageBus) -> Step {
+        let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Done };
         let stream = &mut self.streams[restore.stream as usize];
         let now = self.core.now;
         if !restore.replies.is_empty() {
             // The client is waiting for the server, so its timeout does not run.
-            restore.heard = now;
+            restore.last_activity = now;
         }
         let result = match restore.read(&mut self.core, stream) {
             Ok(Pause::Turn) => return Step::More,
-            Ok(Pause::Disk) => return Step::Waits(now + REST),
+            Ok(Pause::Disk) => return Step::Blocked(now + RETRY_INTERVAL),
             Ok(Pause::Input) if restore.is_sent && restore.is_read => Ok(()),
             Ok(Pause::Input) if restore.is_sent => Err(failed("EOF")),
-            Ok(Pause::Input) if restore.heard + PATIENCE <= now => {
-                Err(failed("no chunk came for too long"))
+            Ok(Pause::Input) if restore.last_activity + CHUNK_TIMEOUT <= now => {
+                Err(failed("timed out waiting for a chunk"))
             }
             Ok(Pause::Input) => {
                 for reply in restore.replies.drain(..) {
                     self.core.send(out, restore.account, &reply, b"\r\n");
                 }
-                return Step::Waits(restore.heard + PATIENCE);
+                return Step::Blocked(restore.last_activity + CHUNK_TIMEOUT);
             }
             Err(error) => Err(error),
         };
         self.end_restore(slot, result, out);
-        Step::Over
+        Step::Done
     }
 
     /// Makes the stream visible on success, or deletes it on failure.
-    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn Outside) {
+    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn MessageBus) {
         let mut restore = self.jobs.restores.remove(slot as usize);
         if let Some(id) = restore.subscription {
             out.unsubscribe(id);
         }
-        let (place, account) = (restore.stream, restore.account);
-        let name = self.streams[place as usize].config.name.clone();
+        let (stream_slot, account) = (restore.stream, restore.account);
+        let name = self.streams[stream_slot as usize].config.name.clone();
         let text = result.as_ref().err().map_or("", |error| &*error.description).to_owned();
-        let answer = match result {
+        let response = match result {
             Ok(()) => {
                 self.open_restored(&restore, out);
-                self.describe_stream(place)
+                self.describe_stream(stream_slot)
             }
             Err(error) => {
-                self.remove_stream(place, out);
+                self.remove_stream(stream_slot, out);
                 Err(error)
             }
         };
@@ -308,10 +317,10 @@ impl JetStream {
         }
         if let Some(reply) = last {
             // The whole stream must be durable first.
-            self.core.mark = Position(0);
-            self.core.reply(out, account, &reply, &write_answer("stream_create", &answer));
+            self.core.reply_barrier = Position(0);
+            self.core.reply(out, account, &reply, &encode_response("stream_create", &response));
         }
-        let completed = Completed {
+        let completed = CompletedAdvisory {
             stream: &name,
             start: Stamp(restore.started),
             end: Stamp(self.core.now),
@@ -320,15 +329,20 @@ impl JetStream {
             error: &text,
         };
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
-        self.core.advise(out, account, (&subject, "advisory.v1.restore_complete"), &completed);
+        self.core.send_advisory(
+            out,
+            account,
+            (&subject, "advisory.v1.restore_complete"),
+            &completed,
+        );
     }
 
-    fn open_restored(&mut self, restore: &Restore, out: &mut dyn Outside) {
+    fn open_restored(&mut self, restore: &Restore, out: &mut dyn MessageBus) {
         let Self { core, streams, accounts, .. } = self;
         let stream = &mut streams[restore.stream as usize];
         stream.expire(core);
         stream.arm(core);
-        stream.is_whole = true;
+        stream.is_complete = true;
         let account = &mut accounts[restore.account.index()];
         stream.log_config(core, &account.name);
         account.streams.insert(stream.config.name.as_str().into(), restore.stream);
@@ -339,7 +353,7 @@ impl JetStream {
 impl Restore {
     /// Applies buffered entries within one step's budget.
     fn read(&mut self, core: &mut Core, stream: &mut Stream) -> Result<Pause, ApiError> {
-        if core.shares.is_disabled(self.account) {
+        if core.ledger.is_disabled(self.account) {
             return Err(NOT_ENABLED);
         }
         let mut work = 0;
@@ -347,69 +361,74 @@ impl Restore {
             if core.is_blocked(self.account) {
                 return Ok(Pause::Disk);
             }
-            if let Some(message) = self.kept.take() {
+            if let Some(message) = self.next_message.take() {
                 let checked = stream.check_disk(core, stream.size_of(&message));
                 if checked == Err(TOO_MANY_REQUESTS) {
-                    self.kept = Some(message);
+                    self.next_message = Some(message);
                     return Ok(Pause::Disk);
                 }
                 checked?;
-                stream.put_back(core, message, &mut self.source_bytes)?;
+                stream.restore_message(core, message, &mut self.source_bytes)?;
             } else if self.is_read {
                 // No consumer is removed during a restore, so their slots are consecutive.
                 let consumer = stream.consumers.get_mut(self.reconciled);
                 let Some(consumer) = consumer else { return Ok(Pause::Input) };
                 self.reconciled += 1;
                 work += consumer.permit.amount()
-                    + MESSAGE * (consumer.pending.len() + consumer.deliveries.len());
-                consumer.forget_missing(&stream.messages);
+                    + MESSAGE_OVERHEAD * (consumer.pending.len() + consumer.deliveries.len());
+                consumer.drop_missing(&stream.messages);
                 consumer.count_pending(&stream.messages);
                 consumer.log_state(core);
             } else {
                 let step = self.unpacker.step().map_err(failed)?;
-                let Some(Unpacked { part, bytes }) = step else { return Ok(Pause::Input) };
-                work += MESSAGE + bytes;
-                if let Some(part) = part {
-                    self.apply(core, stream, part)?;
+                let Some(Unpacked { entry, bytes }) = step else { return Ok(Pause::Input) };
+                work += MESSAGE_OVERHEAD + bytes;
+                if let Some(entry) = entry {
+                    self.apply(core, stream, entry)?;
                 }
             }
-            if work >= PIECE || core.is_turn_over() {
+            if work >= STEP_BYTES || core.is_budget_spent() {
                 return Ok(Pause::Turn);
             }
         }
     }
 
-    fn apply(&mut self, core: &mut Core, stream: &mut Stream, part: Part) -> Result<(), ApiError> {
-        match part {
-            Part::End => {
+    fn apply(
+        &mut self,
+        core: &mut Core,
+        stream: &mut Stream,
+        entry: Entry,
+    ) -> Result<(), ApiError> {
+        match entry {
+            Entry::End => {
                 self.is_read = true;
                 stream.messages.skip_to(self.state.last_seq);
                 stream.log_last(core);
             }
-            Part::State(state) if !state.is_possible() => {
+            Entry::State(state) if !state.is_valid() => {
                 return Err(failed("invalid stream state"));
             }
-            Part::State(state) => {
+            Entry::State(state) => {
                 self.state = state;
                 stream.messages.skip_to(state.first_seq.saturating_sub(1));
             }
-            Part::Made { name, .. } if name != stream.config.name => {
+            Entry::Created { name, .. } if name != stream.config.name => {
                 return Err(failed("stream names do not match"));
             }
-            Part::Made { created, .. } => {
+            Entry::Created { created, .. } => {
                 stream.created = created;
                 stream.messages.skip_to(self.state.first_seq.saturating_sub(1));
             }
-            Part::Consumer(consumer) => {
+            Entry::Consumer(consumer) => {
                 if !self.memory.try_resize(self.memory.amount() + consumer.state.memory_size()) {
                     return Err(ACCOUNT_MAX);
                 }
-                stream.put_back_consumer(core, *consumer)?;
+                stream.restore_consumer(core, *consumer)?;
             }
-            Part::Removed(seq) => drop(stream.take(core, seq)),
-            Part::Message(message)
+            Entry::Removed(seq) => drop(stream.take(core, seq)),
+            Entry::Message(message)
                 if self.unpacker.has_raw_blocks() && message.seq < self.state.first_seq => {}
-            Part::Message(message) => {
+            Entry::Message(message) => {
                 let len = message.body.len() - 2;
                 if len - message.header_len as usize > self.max_payload {
                     return Err(failed(MESSAGE_TOO_LONG));
@@ -418,7 +437,7 @@ impl Restore {
                     return Err(failed("message sequence or timestamp out of range"));
                 }
                 stream.check_size(message.header_len, len)?;
-                self.kept = Some(message);
+                self.next_message = Some(message);
             }
         }
         Ok(())
@@ -432,7 +451,7 @@ impl Stream {
     }
 
     /// Stores a message with its original sequence and timestamp.
-    fn put_back(
+    fn restore_message(
         &mut self,
         core: &mut Core,
         message: StoredMessage,
@@ -446,8 +465,8 @@ impl Stream {
         if seq <= self.messages.last_seq {
             return Err(failed(format!("message sequence {seq} out of order")));
         }
-        let wishes = Wishes::of(&body[..header_len as usize]);
-        let expires = match wishes.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let expires = match headers.ttl.filter(|_| self.config.allow_msg_ttl).map(ttl) {
             Some(Ok(Ttl::Nanos(nanos))) => time.saturating_add(nanos),
             Some(Ok(Ttl::Never)) => NEVER,
             Some(Err(_)) | None => 0,
@@ -456,20 +475,21 @@ impl Stream {
             self.messages.skip_to(seq);
             return Ok(());
         }
-        if self.config.allow_msg_schedules && wishes.schedule.is_some_and(|it| !it.is_empty()) {
-            self.check_schedule(&wishes, &subject, time.min(core.now))?;
+        if self.config.allow_msg_schedules && headers.schedule.is_some_and(|it| !it.is_empty()) {
+            self.check_schedule(&headers, &subject, time.min(core.now))?;
         }
-        if let Some((key, progress)) = wishes.source.and_then(read_header) {
-            let before = self.progresses.get(&key).map_or(0, |it| key.len() + it.identity.len());
+        if let Some((key, progress)) = headers.source.and_then(read_header) {
+            let before =
+                self.source_tracker.get(&key).map_or(0, |it| key.len() + it.identity.len());
             *source_bytes += (key.len() + progress.identity.len()).saturating_sub(before);
             if *source_bytes > SOURCE_BYTES_MAX {
                 return Err(failed("messages name too many sources"));
             }
             let progress =
-                crate::jetstream::mirror::config::SourceProgress { told_by: seq, ..progress };
-            core.forget(self.progresses.note(&key, progress));
+                crate::jetstream::mirror::config::SourceProgress { recorded_by: seq, ..progress };
+            core.mark_obsolete(self.source_tracker.update(&key, progress));
         }
-        let id = wishes.msg_id.unwrap_or_default();
+        let id = headers.msg_id.unwrap_or_default();
         let window = self.config.duplicate_window.unsigned_abs();
         let tracks_id = !id.is_empty() && window > 0 && time.saturating_add(window) > core.now;
         let mut admission = self
@@ -480,18 +500,19 @@ impl Stream {
         }
         self.last_msg_id = id.into();
         self.messages.skip_to(seq - 1);
-        let is_marker = wishes.marker.is_some();
-        let (subject, body, place) = (&*subject, Body::Borrowed(&body), Place::default());
-        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        let is_marker = headers.marker.is_some();
+        let (subject, body, location) =
+            (&*subject, Body::Borrowed(&body), RecordLocation::default());
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
         self.put(core, message, &mut admission);
         // Messages are restored in order, so no schedule can follow a message that it produced.
-        self.schedules.forget_announced();
+        self.schedules.clear_announced();
         self.enforce(core, subject);
-        self.enforce_sums(core);
+        self.enforce_totals(core);
         Ok(())
     }
 
-    fn put_back_consumer(
+    fn restore_consumer(
         &mut self,
         core: &mut Core,
         consumer: StoredConsumer,
@@ -499,20 +520,20 @@ impl Stream {
         let StoredConsumer { name, created, mut config, state } = consumer;
         let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
         if !crate::jetstream::stream::config::is_name(&name) || self.names.contains_key(&*name) {
-            return Err(bad("its name cannot be"));
+            return Err(bad("invalid or duplicate name"));
         }
-        if !state.is_possible() {
+        if !state.is_valid() {
             return Err(bad("invalid consumer state"));
         }
         if metadata_size(&config) > CONSUMER_CONFIG_MAX {
             return Err(bad("its configuration is too large"));
         }
-        let refused = |error: ApiError| bad(&error.description);
+        let rejected = |error: ApiError| bad(&error.description);
         // The checks of a configuration cover its name, and that `durable_name` agrees with it.
         config.name.clone_from(&name);
-        core.shares.limit_consumer(self.account, &self.config, &mut config).map_err(refused)?;
-        let config = config.check(&self.config, false).map_err(refused)?;
-        let slot = self.add_consumer(core, &name, config, Principal::User).map_err(refused)?;
+        core.ledger.limit_consumer(self.account, &self.config, &mut config).map_err(rejected)?;
+        let config = config.check(&self.config, false).map_err(rejected)?;
+        let slot = self.add_consumer(core, &name, config, Principal::User).map_err(rejected)?;
         let consumer = &mut self.consumers[slot as usize];
         consumer.restore(Progress::from(state));
         if created > 0 {

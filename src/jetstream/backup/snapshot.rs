@@ -13,15 +13,17 @@ use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject;
 use crate::jetstream::JetStream;
 use crate::jetstream::api::streams::StreamState;
-use crate::jetstream::api::{Answer, Client, Request, answer};
+use crate::jetstream::api::{ApiResult, Client, Request, json_response};
 use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::core::{Core, Destination, Outside, SECOND, Sent, publish, subscribe};
+use crate::jetstream::core::{
+    Core, Destination, MessageBus, PublishOutcome, SECOND, publish, subscribe,
+};
 use crate::jetstream::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
-use crate::jetstream::jobs::{Job, MESSAGE, PIECE, Step};
+use crate::jetstream::jobs::{Job, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{Found, Read, Reader};
+use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
 use crate::jetstream::stream::config::StreamConfig;
 use crate::routing::router::Delivered;
 use crate::transport::Level;
@@ -41,27 +43,27 @@ pub(crate) struct Snapshot {
     /// The deliver subject.
     deliver: Box<[u8]>,
     /// The prefix of the chunks' reply subjects.
-    answers: String,
+    ack_prefix: String,
     pub(crate) subscription: Option<SubscriptionId>,
     chunk: usize,
     /// The remaining window, in chunks.
-    room: usize,
+    credits: usize,
     sent: u64,
     consumers: Vec<(Rc<str>, ConsumerConfig, ConsumerState)>,
     /// The next sequence, and the last one.
     next: u64,
     last: u64,
-    is_written: bool,
+    is_encoded: bool,
     fails_on_corruption: bool,
     /// It is blocked on a disk read.
-    waits: bool,
+    is_blocked: bool,
     encoder: Encoder,
     plain: Vec<u8>,
     /// Compressed bytes that were not sent yet.
-    sealed: Vec<u8>,
+    compressed: Vec<u8>,
     started: u64,
     /// When a chunk was last sent or acknowledged.
-    heard: u64,
+    last_activity: u64,
     pub(crate) armed: u64,
 }
 
@@ -77,13 +79,13 @@ struct SnapshotRequest {
 }
 
 #[derive(Serialize)]
-struct SnapshotAnswer<'a> {
+struct SnapshotResponse<'a> {
     config: &'a StreamConfig,
     state: StreamState,
 }
 
 #[derive(Serialize)]
-struct Begun<'a> {
+struct SnapshotAdvisory<'a> {
     stream: &'a str,
     state: StreamState,
     client: &'a Client,
@@ -91,7 +93,7 @@ struct Begun<'a> {
 
 /// The advisory for a completed snapshot or restore.
 #[derive(Serialize)]
-pub(crate) struct Completed<'a> {
+pub(crate) struct CompletedAdvisory<'a> {
     pub(crate) stream: &'a str,
     pub(crate) start: Stamp,
     pub(crate) end: Stamp,
@@ -103,27 +105,27 @@ pub(crate) struct Completed<'a> {
 }
 
 /// How long a client may take to subscribe, and to acknowledge a chunk.
-const INTEREST_PATIENCE: u64 = 2 * SECOND;
-const ANSWER_PATIENCE: u64 = 5 * SECOND;
+const INTEREST_TIMEOUT: u64 = 2 * SECOND;
+const ACK_TIMEOUT: u64 = 5 * SECOND;
 /// The polling interval while the deliver subject has no interest.
-const LOOK_AGAIN: u64 = SECOND / 20;
+const INTEREST_POLL_INTERVAL: u64 = SECOND / 20;
 /// The backoff after sending to a slow subscriber.
-const REST: u64 = SECOND / 500;
-const CHUNK_USUAL: i64 = 128 << 10;
-const WINDOW_USUAL: i64 = 8 << 20;
+const SLOW_BACKOFF: u64 = SECOND / 500;
+const CHUNK_DEFAULT: i64 = 128 << 10;
+const WINDOW_DEFAULT: i64 = 8 << 20;
 
 impl JetStream {
     pub(crate) fn snapshot_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn Outside,
-    ) -> Answer {
+        out: &mut dyn MessageBus,
+    ) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
         }
-        let place = self.stream_of(request)?;
-        let wish: SnapshotRequest = json::read(request.body)?;
-        if !subject::is_valid_literal(wish.deliver_subject.as_bytes()) {
+        let stream_slot = self.stream_of(request)?;
+        let params: SnapshotRequest = json::read(request.body)?;
+        if !subject::is_valid_literal(params.deliver_subject.as_bytes()) {
             return Err(DELIVER_NOT_VALID);
         }
         // The copy of the consumers may overdraw its quota, so that any one stream can be backed
@@ -132,68 +134,76 @@ impl JetStream {
         if !allows(Resource::Snapshots) || !allows(Resource::BackupBytes) {
             return Err(TOO_MANY_REQUESTS);
         }
-        let stream = &self.streams[place as usize];
+        let stream = &self.streams[stream_slot as usize];
         let entry = self.jobs.snapshots.vacant_entry();
         let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
         let client = request.client();
-        let snapshot = Snapshot::new(&mut self.core, out, (slot, stream), &wish, client);
-        let begun =
-            Begun { stream: &stream.config.name, state: stream.state(), client: &snapshot.client };
+        let snapshot = Snapshot::new(&mut self.core, out, (slot, stream), &params, client);
+        let begun = SnapshotAdvisory {
+            stream: &stream.config.name,
+            state: stream.state(),
+            client: &snapshot.client,
+        };
         let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
-        self.core.advise(out, stream.account, (&subject, "advisory.v1.snapshot_create"), &begun);
+        self.core.send_advisory(
+            out,
+            stream.account,
+            (&subject, "advisory.v1.snapshot_create"),
+            &begun,
+        );
         entry.insert(snapshot);
         self.jobs.wake(Job::Snapshot(slot));
-        answer(&SnapshotAnswer { config: &stream.config, state: stream.state() })
+        json_response(&SnapshotResponse { config: &stream.config, state: stream.state() })
     }
 
     /// Handles the acknowledgement of a chunk.
-    pub(crate) fn on_piece_taken(&mut self, slot: u32, message: &Delivered) {
+    pub(crate) fn on_snapshot_ack(&mut self, slot: u32, message: &Delivered) {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return };
-        if message.subject.starts_with(snapshot.answers.as_bytes()) {
-            snapshot.room += 1;
-            snapshot.heard = self.core.now;
+        if message.subject.starts_with(snapshot.ack_prefix.as_bytes()) {
+            snapshot.credits += 1;
+            snapshot.last_activity = self.core.now;
             self.jobs.wake(Job::Snapshot(slot));
         }
     }
 
-    pub(crate) fn go_on_with_snapshot(&mut self, slot: u32, out: &mut dyn Outside) -> Step {
-        let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Over };
-        let (place, life) = snapshot.stream;
-        let stream = self.streams.get(place as usize).filter(|stream| stream.life == life);
+    pub(crate) fn step_snapshot(&mut self, slot: u32, out: &mut dyn MessageBus) -> Step {
+        let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
+        let (stream_slot, id) = snapshot.stream;
+        let stream = self.streams.get(stream_slot as usize).filter(|stream| stream.id == id);
         let result = match stream {
-            Some(_) if self.core.shares.is_disabled(snapshot.account) => {
+            Some(_) if self.core.ledger.is_disabled(snapshot.account) => {
                 Err("503 JetStream not enabled for account")
             }
             Some(stream) => snapshot.step(&mut self.core, out, stream),
             None => Err("500 stream is gone"),
         };
         let status = match result {
-            Ok(Step::Over) if snapshot.sent > 0 => "204",
-            Ok(Step::Over) => "",
+            Ok(Step::Done) if snapshot.sent > 0 => "204",
+            Ok(Step::Done) => "",
             Ok(step) => return step,
             Err(status) => status,
         };
         let snapshot = self.jobs.snapshots.remove(slot as usize);
         snapshot.end(&mut self.core, out, status);
-        Step::Over
+        Step::Done
     }
 }
 
 impl Snapshot {
     fn new(
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (slot, stream): (u32, &Stream),
-        wish: &SnapshotRequest,
+        params: &SnapshotRequest,
         client: Client,
     ) -> Self {
-        let or = |size: i64, usual| if size == 0 { usual } else { size };
-        let chunk = or(wish.chunk_size, CHUNK_USUAL).clamp(1 << 10, 1 << 20);
-        let window = or(wish.window_size, WINDOW_USUAL).clamp(chunk, 32 << 20);
+        let or = |size: i64, default| if size == 0 { default } else { size };
+        let chunk = or(params.chunk_size, CHUNK_DEFAULT).clamp(1 << 10, 1 << 20);
+        let window = or(params.window_size, WINDOW_DEFAULT).clamp(chunk, 32 << 20);
         let name = stream.config.name.clone();
-        let answers = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
-        let subject = format!("{answers}>");
-        let consumers = if wish.no_consumers { Vec::new() } else { stream.stored_consumers() };
+        let ack_prefix = format!("$JS.SNAPSHOT.ACK.{name}.{}.", core.random_name(22));
+        let subject = format!("{ack_prefix}>");
+        let consumers = if params.no_consumers { Vec::new() } else { stream.stored_consumers() };
         let messages = &stream.messages;
         let state = StoredState {
             messages: messages.len(),
@@ -215,11 +225,11 @@ impl Snapshot {
             memory: core.quotas.charge(stream.account, Resource::BackupBytes, copied),
             slot,
             account: stream.account,
-            stream: (stream.place, stream.life),
+            stream: (stream.slot, stream.id),
             name,
             client,
-            deliver: wish.deliver_subject.as_bytes().into(),
-            answers,
+            deliver: params.deliver_subject.as_bytes().into(),
+            ack_prefix,
             subscription: subscribe(
                 out,
                 stream.account,
@@ -227,20 +237,20 @@ impl Snapshot {
                 None,
                 crate::jetstream::SNAPSHOTS + slot,
             ),
-            chunk: usize::try_from(chunk).unwrap_or(PIECE),
-            room: usize::try_from(window / chunk).unwrap_or(1),
+            chunk: usize::try_from(chunk).unwrap_or(STEP_BYTES),
+            credits: usize::try_from(window / chunk).unwrap_or(1),
             sent: 0,
             consumers,
             next: state.first_seq,
             last: state.last_seq,
-            is_written: false,
-            fails_on_corruption: wish.jsck,
-            waits: false,
+            is_encoded: false,
+            fails_on_corruption: params.jsck,
+            is_blocked: false,
             encoder: Encoder::new(),
             plain,
-            sealed: Vec::new(),
+            compressed: Vec::new(),
             started: core.now,
-            heard: core.now,
+            last_activity: core.now,
             armed: 0,
         }
     }
@@ -249,61 +259,61 @@ impl Snapshot {
     fn step(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         stream: &Stream,
     ) -> Result<Step, &'static str> {
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
-        if !out.is_named(self.account, &self.deliver) {
-            let is_late = self.sent > 0 || core.now >= self.started + INTEREST_PATIENCE;
-            let next = core.now + LOOK_AGAIN;
-            return if is_late { Err("408 No Interest") } else { Ok(Step::Waits(next)) };
+        if !out.has_literal_interest(self.account, &self.deliver) {
+            let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
+            let next = core.now + INTEREST_POLL_INTERVAL;
+            return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(next)) };
         }
-        if self.sealed.len() < self.chunk && !self.is_written {
+        if self.compressed.len() < self.chunk && !self.is_encoded {
             self.read(core, stream)?;
         }
         let mut used = 0;
-        while self.sealed.len() - used >= self.chunk && self.room > 0 {
-            let chunk = &self.sealed[used..used + self.chunk];
+        while self.compressed.len() - used >= self.chunk && self.credits > 0 {
+            let chunk = &self.compressed[used..used + self.chunk];
             used += chunk.len();
             self.sent += 1;
-            self.room -= 1;
-            self.heard = core.now;
-            let reply = format!("{}{}.{}", self.answers, chunk.len(), self.sent);
+            self.credits -= 1;
+            self.last_activity = core.now;
+            let reply = format!("{}{}.{}", self.ack_prefix, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
             let to = (self.account, &*self.deliver, Some(reply.as_bytes()));
             let dest = Destination::response(to.0, to.1);
-            if publish(out, dest, to.2, 0, &body) == Sent::Slow {
-                self.sealed.drain(..used);
-                return Ok(Step::Waits(core.now + REST));
+            if publish(out, dest, to.2, 0, &body) == PublishOutcome::Slow {
+                self.compressed.drain(..used);
+                return Ok(Step::Blocked(core.now + SLOW_BACKOFF));
             }
         }
-        self.sealed.drain(..used);
-        if self.sealed.len() >= self.chunk && self.room == 0 {
-            let until = self.heard + ANSWER_PATIENCE;
+        self.compressed.drain(..used);
+        if self.compressed.len() >= self.chunk && self.credits == 0 {
+            let until = self.last_activity + ACK_TIMEOUT;
             let is_late = until <= core.now;
-            return if is_late { Err("408 No Flow Response") } else { Ok(Step::Waits(until)) };
+            return if is_late { Err("408 No Flow Response") } else { Ok(Step::Blocked(until)) };
         }
-        if self.waits && self.sealed.len() < self.chunk {
-            return Ok(Step::Waits(u64::MAX));
+        if self.is_blocked && self.compressed.len() < self.chunk {
+            return Ok(Step::Blocked(u64::MAX));
         }
-        if !self.is_written || self.sealed.len() >= self.chunk {
+        if !self.is_encoded || self.compressed.len() >= self.chunk {
             return Ok(Step::More);
         }
-        if !self.sealed.is_empty() {
-            self.sealed.extend_from_slice(b"\r\n");
-            core.send(out, self.account, &self.deliver, &self.sealed);
+        if !self.compressed.is_empty() {
+            self.compressed.extend_from_slice(b"\r\n");
+            core.send(out, self.account, &self.deliver, &self.compressed);
         }
-        Ok(Step::Over)
+        Ok(Step::Done)
     }
 
     /// Compresses the next consumers and messages.
     fn read(&mut self, core: &mut Core, stream: &Stream) -> Result<(), &'static str> {
         let mut work = 0;
-        self.waits = false;
-        while work < PIECE {
+        self.is_blocked = false;
+        while work < STEP_BYTES {
             if let Some((name, config, state)) = self.consumers.pop() {
                 archive::write_consumer(&mut self.plain, core.now, &name, config, state);
-                work = self.plain.len().max(work + MESSAGE * 4);
+                work = self.plain.len().max(work + MESSAGE_OVERHEAD * 4);
                 continue;
             }
             self.consumers.shrink_to_fit();
@@ -311,35 +321,35 @@ impl Snapshot {
             let next = stream.messages.from(self.next).next();
             let Some((seq, stored)) = next.filter(|(seq, _)| *seq <= self.last) else {
                 archive::end(&mut self.plain);
-                self.is_written = true;
+                self.is_encoded = true;
                 break;
             };
             match core.read_body(&stream.messages, (seq, &stored)) {
-                Read::Here => {
-                    let found = Found { stored: &stored, body: &core.body };
+                BodyRead::Ready => {
+                    let found = LoadedMessage { stored: &stored, body: &core.body };
                     let head = (&*stored.subject, stored.time, seq);
                     archive::write_entry(&mut self.plain, head, found.headers(), found.payload());
                 }
-                Read::Later => {
+                BodyRead::Pending => {
                     core.wait_for(&stored, Reader::Job(Job::Snapshot(self.slot)));
-                    self.waits = true;
+                    self.is_blocked = true;
                     break;
                 }
-                Read::Damaged if self.fails_on_corruption => return Err("500 corrupt message"),
-                Read::Damaged => {}
+                BodyRead::Corrupt if self.fails_on_corruption => return Err("500 corrupt message"),
+                BodyRead::Corrupt => {}
             }
-            work += stored.body_len as usize + MESSAGE;
+            work += stored.body_len as usize + MESSAGE_OVERHEAD;
             self.next = seq + 1;
         }
         if !self.plain.is_empty() {
-            self.encoder.seal(Level::Fast, [&*self.plain], &mut self.sealed);
+            self.encoder.seal(Level::Fast, [&*self.plain], &mut self.compressed);
             self.plain.clear();
         }
         Ok(())
     }
 
     /// Sends the final status and publishes the advisory.
-    fn end(self, core: &mut Core, out: &mut dyn Outside, status: &str) {
+    fn end(self, core: &mut Core, out: &mut dyn MessageBus, status: &str) {
         if let Some(id) = self.subscription {
             out.unsubscribe(id);
         }
@@ -349,7 +359,7 @@ impl Snapshot {
             core.send_status(out, (self.account, &self.deliver), status, "");
         }
         let error = status.split_once(' ').map_or("", |(_, text)| text);
-        let completed = Completed {
+        let completed = CompletedAdvisory {
             stream: &self.name,
             start: Stamp(self.started),
             end: Stamp(core.now),
@@ -358,7 +368,12 @@ impl Snapshot {
             error,
         };
         let subject = format!("ADVISORY.STREAM.SNAPSHOT_COMPLETE.{}", self.name);
-        core.advise(out, self.account, (&subject, "advisory.v1.snapshot_complete"), &completed);
+        core.send_advisory(
+            out,
+            self.account,
+            (&subject, "advisory.v1.snapshot_complete"),
+            &completed,
+        );
     }
 }
 

@@ -3,8 +3,8 @@
 //! A few compressed bytes can stand for gigabytes, so each step either parses one entry or
 //! decompresses at most 5 MiB, and the buffer holds one entry plus one such step.
 
-use super::archive::{MAGIC, Part, read_entry};
-use super::legacy_archive::OldArchive;
+use super::archive::{Entry, MAGIC, read_entry};
+use super::legacy_archive::LegacyArchive;
 use crate::transport::s2::{Decoder, Progress};
 
 /// Turns arbitrarily split chunks into archive entries.
@@ -15,7 +15,7 @@ pub(crate) struct Unpacker {
     plain: Vec<u8>,
     /// Bytes of `plain` already consumed.
     used: usize,
-    form: Form,
+    format: Format,
     /// The longest message, in bytes of headers and payload.
     message_max: usize,
 }
@@ -23,19 +23,19 @@ pub(crate) struct Unpacker {
 /// The result of one [`Unpacker::step`].
 pub(crate) struct Unpacked {
     /// `None` if the step only decompressed or skipped bytes.
-    pub(crate) part: Option<Part>,
+    pub(crate) entry: Option<Entry>,
     /// Uncompressed bytes processed.
     pub(crate) bytes: usize,
 }
 
-enum Form {
+enum Format {
     Unknown,
     Current,
-    Old(Box<OldArchive>),
+    Legacy(Box<LegacyArchive>),
 }
 
 /// Consumed bytes after which the buffer is compacted.
-const MOVED_MIN: usize = 1 << 20;
+const COMPACT_AFTER: usize = 1 << 20;
 
 impl Unpacker {
     pub(crate) fn new(message_max: usize) -> Self {
@@ -45,7 +45,7 @@ impl Unpacker {
             is_paused: false,
             plain: Vec::new(),
             used: 0,
-            form: Form::Unknown,
+            format: Format::Unknown,
             message_max,
         }
     }
@@ -64,52 +64,52 @@ impl Unpacker {
     /// Does a bounded amount of work. Returns `None` when more input is needed.
     pub(crate) fn step(&mut self) -> Result<Option<Unpacked>, String> {
         let before = self.used;
-        let part = self.read()?;
-        if part.is_some() || self.used > before {
-            return Ok(Some(Unpacked { part, bytes: self.used - before }));
+        let entry = self.read()?;
+        if entry.is_some() || self.used > before {
+            return Ok(Some(Unpacked { entry, bytes: self.used - before }));
         }
         if !self.is_paused {
             return Ok(None);
         }
-        if self.used >= MOVED_MIN || self.used == self.plain.len() {
+        if self.used >= COMPACT_AFTER || self.used == self.plain.len() {
             self.plain.drain(..self.used);
             self.used = 0;
         }
         let before = self.plain.len();
         let progress = self.decoder.open(&[], &mut self.plain);
         self.is_paused = progress.map_err(|error| error.to_string())? == Progress::Paused;
-        Ok(Some(Unpacked { part: None, bytes: self.plain.len() - before }))
+        Ok(Some(Unpacked { entry: None, bytes: self.plain.len() - before }))
     }
 
     /// Whether the archive is a copy of storage blocks, which may still contain deleted messages.
     pub(crate) const fn has_raw_blocks(&self) -> bool {
-        matches!(self.form, Form::Old(_))
+        matches!(self.format, Format::Legacy(_))
     }
 
-    fn read(&mut self) -> Result<Option<Part>, String> {
+    fn read(&mut self) -> Result<Option<Entry>, String> {
         let bytes = &self.plain[self.used..];
-        match &mut self.form {
-            Form::Unknown if bytes.len() < MAGIC.len() => Ok(None),
-            Form::Unknown => {
+        match &mut self.format {
+            Format::Unknown if bytes.len() < MAGIC.len() => Ok(None),
+            Format::Unknown => {
                 if bytes.starts_with(MAGIC) {
-                    self.form = Form::Current;
+                    self.format = Format::Current;
                     self.used += MAGIC.len();
                 } else {
-                    self.form = Form::Old(Box::default());
+                    self.format = Format::Legacy(Box::default());
                 }
                 self.read()
             }
-            Form::Current => {
-                let Some((part, used)) = read_entry(bytes, self.message_max)? else {
+            Format::Current => {
+                let Some((entry, used)) = read_entry(bytes, self.message_max)? else {
                     return Ok(None);
                 };
                 self.used += used;
-                Ok(Some(part))
+                Ok(Some(entry))
             }
-            Form::Old(archive) => {
-                let (part, used) = archive.read(bytes, self.message_max)?;
+            Format::Legacy(archive) => {
+                let (entry, used) = archive.read(bytes, self.message_max)?;
                 self.used += used;
-                Ok(part)
+                Ok(entry)
             }
         }
     }
@@ -136,10 +136,10 @@ mod tests {
         let (mut messages, mut is_over) = (0, false);
         for piece in sealed.chunks(7) {
             unpacker.feed(piece);
-            while let Some(Unpacked { part, .. }) = unpacker.step().unwrap() {
-                let Some(part) = part else { continue };
-                messages += usize::from(matches!(part, Part::Message(_)));
-                is_over = part == Part::End;
+            while let Some(Unpacked { entry, .. }) = unpacker.step().unwrap() {
+                let Some(entry) = entry else { continue };
+                messages += usize::from(matches!(entry, Entry::Message(_)));
+                is_over = entry == Entry::End;
             }
         }
         assert_eq!((messages, is_over), (199, true));

@@ -1,22 +1,22 @@
-//! The servers of a cluster that have copies of its streams.
+//! Replication of all streams through one Raft group.
 //!
-//! One of them leads: it alone answers clients and decides what happens. Each turn's changes, as the journal has them, are
-//! an entry of a [log](crate::raft) that all have. An answer leaves when most servers have its entry on disk. If the
-//! leader is lost, another one goes on after a second or two, with everything that was answered.
+//! Only the leader serves clients. The journal records of each turn form one [Raft](crate::raft)
+//! entry, and responses are held until a quorum has persisted it. Failover takes one to two seconds
+//! and preserves everything that was acknowledged.
 //!
-//! The others take changes over as soon as they hear of them. If an entry comes to nothing since another leader knew nothing
-//! of it, its changes are taken back: the streams are read again from the journal, which has forgotten them.
+//! Followers apply entries before they commit. If a new leader overwrites one, the follower rolls
+//! its journal back and rebuilds its streams from it.
 //!
-//! A server without a copy asks for one, and has no vote before it is whole. Letters go by the system account.
+//! A new replica joins as a learner and is promoted once it has caught up.
 //!
-//! Bounds: servers of a group; bytes on their way to one that is given everything; time without a word of it.
+//! The group size, the snapshot bytes in flight and the idle time of a transfer are bounded.
 
-mod letters;
+mod protocol;
 mod records;
 mod roles;
-mod supply;
 #[cfg(test)]
 mod tests;
+mod transfer;
 mod view;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -25,21 +25,21 @@ use bytes::Bytes;
 use ring::Time;
 use sha2::{Digest, Sha256};
 
-use super::core::{Core, Outside, SECOND, subscribe};
+use super::core::{Core, MessageBus, SECOND, subscribe};
 use super::store::records::Kind;
 use super::{GROUP_ID, JetStream};
 use crate::base::fields::Reader;
 use crate::base::ids::{AccountId, SubscriptionId};
-use crate::raft::{self, Member, Peer, Peers, Refused, Vote, Work, Written};
+use crate::raft::{self, Member, Peer, Peers, PersistentState, Ready, StepError, Vote};
 use crate::routing::router::Delivered;
 use crate::storage::{Journal, Position, RecordKind, Span};
-use letters::{Letter, Text};
+use protocol::{Envelope, PeerMessage};
 use records::{EntryRecord, Mark, Marks, Milestones};
-use roles::Rereading;
-use supply::{Receiving, Supply};
+use roles::Rollback;
+use transfer::{IncomingTransfer, OutgoingTransfer};
 
 pub(super) use records::GroupRecords;
-pub use roles::Home;
+pub use roles::StoreDir;
 pub(super) use view::{ClusterInfo, View};
 
 /// Servers that have copies.
@@ -57,15 +57,15 @@ pub(super) const ENTRY_BYTES: usize = 1 << 20;
 /// Entries that a server may lack which gets a vote.
 const LAG_MAX: u64 = 100;
 
-/// The part that a server may have in the streams of its cluster.
+/// How a server takes part in replication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Part {
-    /// None: other servers store, which are no Ringmesh.
-    Nothing,
-    /// It has a copy as soon as there is a group.
-    Copy,
-    /// The same, and it begins the group if there is none.
-    Founder,
+pub enum Participation {
+    /// Not at all, because the cluster's streams are stored by servers that are not Ringmesh.
+    Disabled,
+    /// It joins an existing group.
+    Join,
+    /// It joins an existing group, or bootstraps one.
+    Bootstrap,
 }
 
 /// The part of a server in the group.
@@ -73,11 +73,11 @@ enum Phase {
     /// It has no copy, and asks for one: since when, and when again.
     Asking { since: u64, again: u64 },
     /// It is being given one, and has none meanwhile.
-    Receiving(Receiving),
+    Receiving(IncomingTransfer),
     /// It has one.
     Member(Box<Member>),
     /// It reads its own again, without changes that came to nothing.
-    Reading(Box<Rereading>),
+    Reading(Box<Rollback>),
 }
 
 impl Phase {
@@ -88,10 +88,10 @@ impl Phase {
 }
 
 /// Work that goes on when records are on disk.
-struct Writing {
+struct PendingWrite {
     number: u64,
     until: Position,
-    later: Vec<raft::Letter>,
+    persisted_messages: Vec<raft::Outgoing>,
 }
 
 /// A server that lacks something.
@@ -108,25 +108,26 @@ pub(super) struct Group {
     seed: u64,
     /// The number of the group; 0 while the server belongs to none.
     number: u64,
-    part: Option<Part>,
-    /// Others store the streams of the cluster, and this server has some of its own that are out of reach.
+    part: Option<Participation>,
+    /// Others store the streams of the cluster, and this server has some of its own that are out of
+    /// reach.
     is_left_out: bool,
     /// The replica is corrupt or incomplete, and waits for a full snapshot.
     is_quarantined: bool,
     phase: Phase,
     /// A member is being given what it lacks.
-    catching_up: Option<Receiving>,
+    catching_up: Option<IncomingTransfer>,
     peers: Peers,
     marks: Marks,
     milestones: Milestones,
-    writing: VecDeque<Writing>,
+    writing: VecDeque<PendingWrite>,
     vote: Vote,
     entry_at: Position,
     vote_at: Position,
     /// Records behind this one come to nothing.
     void_after: Option<Position>,
     /// Letters that came in this turn.
-    letters: VecDeque<Box<[u8]>>,
+    messages: VecDeque<Box<[u8]>>,
     subscriptions: Vec<SubscriptionId>,
     /// Servers that have asked for a copy, and were given none yet.
     asking: BTreeMap<u64, Asking>,
@@ -135,8 +136,8 @@ pub(super) struct Group {
     /// When others were heard last.
     heard: BTreeMap<u64, u64>,
     /// The server that is to lead from now on.
-    hand_over_to: Option<u64>,
-    supplies: Vec<Supply>,
+    transferee: Option<u64>,
+    transfers: Vec<OutgoingTransfer>,
     tick_at: u64,
     /// When others were told last that there is a group.
     told_at: u64,
@@ -174,13 +175,13 @@ impl Group {
             entry_at: last_at,
             vote_at,
             void_after,
-            letters: VecDeque::new(),
+            messages: VecDeque::new(),
             subscriptions: Vec::new(),
             asking: BTreeMap::new(),
             known: 0,
             heard: BTreeMap::new(),
-            hand_over_to: None,
-            supplies: Vec::new(),
+            transferee: None,
+            transfers: Vec::new(),
             tick_at: now,
             told_at: 0,
             has_warned: false,
@@ -194,7 +195,7 @@ impl Group {
     /// Begins to take part in the log, which is on disk up to here.
     fn become_member(&mut self, entries: Vec<raft::LogEntry>) {
         let Some(first) = self.marks.0.front() else { return };
-        let written = Written {
+        let written = PersistentState {
             id: self.id,
             vote: self.vote,
             commit: first.index,
@@ -230,12 +231,12 @@ impl Group {
         self.member().is_some_and(Member::is_leader)
     }
 
-    fn send(&self, core: &Core, out: &mut dyn Outside, subject: &str, text: Text<'_>) {
-        let body = Letter { group: self.number, from: self.id, text }.encode();
+    fn send(&self, core: &Core, out: &mut dyn MessageBus, subject: &str, text: PeerMessage<'_>) {
+        let body = Envelope { group: self.number, from: self.id, text }.encode();
         core.replicate(out, subject.as_bytes(), &body);
     }
 
-    fn ask(&self, core: &Core, name: &str, out: &mut dyn Outside) {
+    fn ask(&self, core: &Core, name: &str, out: &mut dyn MessageBus) {
         if core.journal.as_ref().is_none_or(Journal::has_failed) {
             return;
         }
@@ -243,14 +244,14 @@ impl Group {
         self.send(
             core,
             out,
-            &letters::broadcast(&core.options.domain),
-            Text::Ask(name, index, term),
+            &protocol::broadcast(&core.options.domain),
+            PeerMessage::CatchUpRequest(name, index, term),
         );
     }
 
-    fn post(&self, core: &Core, out: &mut dyn Outside, letters: Vec<raft::Letter>) {
-        for letter in letters {
-            self.send(core, out, &letters::subject(letter.to), Text::Log(&letter.body));
+    fn post(&self, core: &Core, out: &mut dyn MessageBus, messages: Vec<raft::Outgoing>) {
+        for letter in messages {
+            self.send(core, out, &protocol::subject(letter.to), PeerMessage::Log(&letter.body));
         }
     }
 
@@ -259,11 +260,11 @@ impl Group {
         let commit = self.member().map_or(index, Member::committed);
         let peers = self.peers.clone();
         let record = EntryRecord { group: self.number, index, term, commit, change, peers };
-        let place = journal.end_entry(RecordKind(Kind::Entry as u8), |out| record.write(out));
-        let mark = Mark { index, term, at: place.at };
+        let location = journal.end_entry(RecordKind(Kind::Entry as u8), |out| record.write(out));
+        let mark = Mark { index, term, at: location.at };
         self.marks.0.push_back(mark);
         self.milestones.note(mark);
-        forget(journal, std::mem::replace(&mut self.entry_at, place.at));
+        forget(journal, std::mem::replace(&mut self.entry_at, location.at));
     }
 
     fn write_vote(&mut self, journal: &mut Journal, vote: Vote) {
@@ -301,28 +302,29 @@ impl Group {
         self.marks.0.clear();
         self.milestones.clear();
         self.mark(journal, (0, 0), Bytes::new());
-        journal.note_committed(journal.appended());
+        journal.commit_to(journal.appended());
     }
 
     /// Makes an entry of the changes that this server has decided since the last one.
-    fn close_entry(&mut self, core: &mut Core, out: &mut dyn Outside) {
-        let Some(journal) = core.journal.as_mut().filter(|journal| journal.copied() > 0) else {
+    fn close_entry(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+        let Some(journal) = core.journal.as_mut().filter(|journal| journal.captured_bytes() > 0)
+        else {
             return;
         };
-        let records = journal.take_copies();
-        for supply in &mut self.supplies {
-            supply.forward(&records);
+        let records = journal.take_captured();
+        for transfer in &mut self.transfers {
+            transfer.forward(&records);
         }
         let entry = self.member_mut().and_then(|member| member.propose(records));
         match entry {
             Some(entry) => self.mark(journal, entry, Bytes::new()),
             None => self.void_after = self.marks.last().map(|mark| mark.at),
         }
-        self.send_supplies(core, out);
+        self.send_transfers(core, out);
     }
 
     /// `has_others` tells that the server has streams which belong to no group.
-    fn pass_time(&mut self, core: &mut Core, has_others: bool, out: &mut dyn Outside) {
+    fn pass_time(&mut self, core: &mut Core, has_others: bool, out: &mut dyn MessageBus) {
         if core.now < self.tick_at {
             return;
         }
@@ -344,7 +346,7 @@ impl Group {
                 }
             }
         }
-        self.give_votes();
+        self.promote_learners();
         self.show(core);
     }
 
@@ -365,9 +367,9 @@ impl Group {
         self.asking.keys().find(|id| self.peers.contains_key(id)).copied()
     }
 
-    /// Has a server vote that has its copy. An even number of votes is no better than one less, so that two get theirs one
-    /// after the other.
-    fn give_votes(&mut self) {
+    /// Has a server vote that has its copy. An even number of votes is no better than one less, so
+    /// that two get theirs one after the other.
+    fn promote_learners(&mut self) {
         let Some(member) = self.member_mut().filter(|member| member.is_leader()) else { return };
         let peers = member.peers();
         let is_ready = |id: &u64| matches!(member.lag(*id), Some((..=LAG_MAX, true)));
@@ -380,15 +382,15 @@ impl Group {
     }
 
     /// Records are on disk: work goes on that waited for them.
-    fn confirm(&mut self, core: &Core, out: &mut dyn Outside) {
+    fn confirm(&mut self, core: &Core, out: &mut dyn MessageBus) {
         let Some(durable) = core.journal.as_ref().map(Journal::durable) else { return };
         while self.writing.front().is_some_and(|writing| writing.until <= durable)
-            && let Some(Writing { number, later, .. }) = self.writing.pop_front()
+            && let Some(PendingWrite { number, persisted_messages, .. }) = self.writing.pop_front()
         {
             if let Some(member) = self.member_mut() {
                 member.persisted(number);
             }
-            self.post(core, out, later);
+            self.post(core, out, persisted_messages);
         }
         if self.receiving().is_some_and(|it| it.whole_at.is_some_and(|at| at <= durable)) {
             self.catching_up = None;
@@ -400,7 +402,7 @@ impl Group {
 
 fn forget(journal: &mut Journal, at: Position) {
     if at > Position(0) {
-        journal.forget(at);
+        journal.mark_obsolete(at);
     }
 }
 
@@ -411,21 +413,21 @@ impl JetStream {
     }
 
     /// Learns which part the server may have in the streams of its cluster.
-    pub fn take_part(&mut self, part: Part, out: &mut dyn Outside) {
+    pub fn take_part(&mut self, part: Participation, out: &mut dyn MessageBus) {
         let Some(group) = &mut self.group else { return };
         group.part = Some(part);
         if let Phase::Asking { since, .. } = &mut group.phase {
             // It was alone before, and no other server could have answered.
             *since = self.core.now;
         }
-        if part == Part::Nothing {
+        if part == Participation::Disabled {
             group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
             if self.replay.is_none() {
                 self.follow(out);
             }
         } else if group.subscriptions.is_empty() {
             for subject in
-                [letters::broadcast(&self.core.options.domain), letters::subject(group.id)]
+                [protocol::broadcast(&self.core.options.domain), protocol::subject(group.id)]
             {
                 let account = AccountId::SYSTEM;
                 group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
@@ -435,7 +437,7 @@ impl JetStream {
 
     /// While the cluster has JetStream members of another domain, the unprefixed API is ambiguous
     /// and this server serves only `$JS.<domain>.API`.
-    pub fn require_domain_prefix(&mut self, is_required: bool, out: &mut dyn Outside) {
+    pub fn require_domain_prefix(&mut self, is_required: bool, out: &mut dyn MessageBus) {
         if self.core.options.is_clustered != is_required {
             let was_serving = self.is_serving;
             self.serve(false, out);
@@ -445,11 +447,11 @@ impl JetStream {
     }
 
     /// Takes a letter of another server, for the end of the turn.
-    pub(super) fn on_letter(&mut self, letter: Delivered) {
+    pub(super) fn on_peer_message(&mut self, letter: Delivered) {
         if let Some(group) = &mut self.group
             && !matches!(group.phase, Phase::Reading(_))
         {
-            group.letters.push_back(letter.body);
+            group.messages.push_back(letter.body);
         }
     }
 
@@ -461,16 +463,16 @@ impl JetStream {
     }
 
     /// Makes an entry of changes if they have at least this many bytes.
-    pub(super) fn close_entry(&mut self, bytes: usize, out: &mut dyn Outside) {
+    pub(super) fn close_entry(&mut self, bytes: usize, out: &mut dyn MessageBus) {
         if let Some(group) = &mut self.group
-            && self.core.journal.as_ref().is_some_and(|journal| journal.copied() >= bytes)
+            && self.core.journal.as_ref().is_some_and(|journal| journal.captured_bytes() >= bytes)
         {
             group.close_entry(&mut self.core, out);
         }
     }
 
     /// At the end of a turn: changes leave for the other servers, and theirs are taken over.
-    pub(super) fn run_group(&mut self, out: &mut dyn Outside) {
+    pub(super) fn run_group(&mut self, out: &mut dyn MessageBus) {
         let Some(mut group) = self.group.take() else { return };
         if matches!(group.phase, Phase::Reading(_)) {
             return self.read_on(group, out);
@@ -479,43 +481,42 @@ impl JetStream {
         if !group.subscriptions.is_empty() {
             group.close_entry(&mut self.core, out);
             if let Some(after) = group.void_after {
-                return self.take_back(group, after, out);
+                return self.roll_back(group, after, out);
             }
             let has_others = group.number == 0 && !self.streams.is_empty();
             group.pass_time(&mut self.core, has_others, out);
             if group.is_leader() && self.core.now >= group.told_at + SECOND {
                 group.told_at = self.core.now;
-                let subject = letters::broadcast(&self.core.options.domain);
-                group.send(&self.core, out, &subject, Text::Exists(self.weight(&group)));
+                let subject = protocol::broadcast(&self.core.options.domain);
+                group.send(&self.core, out, &subject, PeerMessage::Exists(self.weight(&group)));
             }
-            for letter in std::mem::take(&mut group.letters) {
-                match Letter::decode(&letter) {
-                    Ok(letter) => self.on_letter_of(&mut group, letter, out),
-                    Err(error) => tracing::warn!("A letter of a server is damaged: {error}"),
+            for letter in std::mem::take(&mut group.messages) {
+                match Envelope::decode(&letter) {
+                    Ok(letter) => self.on_envelope(&mut group, letter, out),
+                    Err(error) => tracing::warn!("Cannot decode replication message: {error}"),
                 }
             }
             group.confirm(&self.core, out);
-            if let (Some(to), Phase::Member(member)) = (group.hand_over_to.take(), &mut group.phase)
-            {
-                member.hand_over(to);
+            if let (Some(to), Phase::Member(member)) = (group.transferee.take(), &mut group.phase) {
+                member.transfer_leadership(to);
             }
             self.do_work(&mut group, out);
             if let Some(id) = group.admit() {
-                self.begin_supply(&mut group, id, out);
+                self.begin_transfer(&mut group, id, out);
             }
-            self.supply(&mut group, out);
+            self.run_transfers(&mut group, out);
             group.close_entry(&mut self.core, out);
         }
         self.group = Some(group);
     }
 
-    fn on_letter_of(&mut self, group: &mut Group, letter: Letter<'_>, out: &mut dyn Outside) {
-        let Letter { group: number, from, text } = letter;
+    fn on_envelope(&mut self, group: &mut Group, letter: Envelope<'_>, out: &mut dyn MessageBus) {
+        let Envelope { group: number, from, text } = letter;
         if from == group.id {
             return;
         }
         if number != group.number && number != 0 && group.number != 0 {
-            if let Text::Exists(weight) = text {
+            if let PeerMessage::Exists(weight) = text {
                 self.meet_other_group(group, (weight, number), out);
             }
             return;
@@ -525,40 +526,42 @@ impl JetStream {
         }
         let is_replaced = group.is_replaced();
         match text {
-            Text::Ask(name, index, term) => self.on_ask(group, from, (name, (index, term)), out),
-            Text::Exists(_) => self.note_existence(group),
-            Text::Log(body) => {
+            PeerMessage::CatchUpRequest(name, index, term) => {
+                self.on_ask(group, from, (name, (index, term)), out)
+            }
+            PeerMessage::Exists(_) => self.note_existence(group),
+            PeerMessage::Log(body) => {
                 let Some(member) = group.member_mut().filter(|_| !is_replaced) else { return };
                 match member.step(body) {
                     Ok(()) => {}
-                    Err(Refused::Damaged(error)) => {
+                    Err(StepError::Invalid(error)) => {
                         tracing::warn!("A message of server {from:016x} is not taken: {error}");
                     }
-                    Err(Refused::Behind) => group.ask(&self.core, &group.name, out),
-                    Err(Refused::Lost) => {
+                    Err(StepError::MissingSnapshot) => group.ask(&self.core, &group.name, out),
+                    Err(StepError::LogLost) => {
                         group.phase = Phase::asking(self.core.now);
                     }
                 }
             }
-            Text::Behind => {
+            PeerMessage::Behind => {
                 if group.member().is_some() {
                     group.ask(&self.core, &group.name, out);
                 }
             }
-            Text::Begin(supply, term, is_all) => {
+            PeerMessage::CatchUpStart(transfer, term, is_all) => {
                 let known = group.member().map_or(group.vote.term, Member::term);
                 // A server that led before may not know yet that it does no more.
                 if term >= known && !group.is_leader() {
-                    self.begin_receiving(group, number, (from, supply), is_all, out);
+                    self.begin_receiving(group, number, (from, transfer), is_all, out);
                 }
             }
-            Text::Piece(supply, piece, records) => {
-                self.on_piece_of_all(group, (from, supply), piece, records, out);
+            PeerMessage::Chunk(transfer, piece, records) => {
+                self.on_piece_of_all(group, (from, transfer), piece, records, out);
             }
-            Text::End(supply, end) => self.end_receiving(group, (from, supply), end),
-            Text::Taken(supply, piece) => {
+            PeerMessage::End(transfer, end) => self.end_receiving(group, (from, transfer), end),
+            PeerMessage::ChunkAck(transfer, piece) => {
                 let now = self.core.now;
-                group.supplies.iter_mut().for_each(|it| it.note_taken(from, supply, piece, now));
+                group.transfers.iter_mut().for_each(|it| it.note_taken(from, transfer, piece, now));
             }
         }
     }
@@ -569,13 +572,13 @@ impl JetStream {
         group: &mut Group,
         from: u64,
         (name, last): (&str, (u64, u64)),
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
         if group.number == 0 {
             return;
         }
         let weight = self.weight(group);
-        group.send(&self.core, out, &letters::subject(from), Text::Exists(weight));
+        group.send(&self.core, out, &protocol::subject(from), PeerMessage::Exists(weight));
         let has_capacity = group.asking.len() < ASKING_MAX || group.peers.contains_key(&from);
         let is_acceptable = has_capacity && (1..=NAME_MAX).contains(&name.len());
         if group.is_leader() && is_acceptable && group.may_ask_again(from, self.core.now) {
@@ -604,8 +607,9 @@ impl JetStream {
         if self.streams.is_empty() { servers } else { servers + (1 << 32) }
     }
 
-    /// Two parts of a cluster have each begun a group before they met: the one that has less to lose gives way.
-    fn meet_other_group(&mut self, group: &mut Group, other: (u64, u64), out: &mut dyn Outside) {
+    /// Two parts of a cluster have each begun a group before they met: the one that has less to
+    /// lose gives way.
+    fn meet_other_group(&mut self, group: &mut Group, other: (u64, u64), out: &mut dyn MessageBus) {
         if other < (self.weight(group), group.number) {
             return;
         }
@@ -629,13 +633,13 @@ impl JetStream {
             "JetStream is off here: another part of the cluster has begun to store streams, too. This server's own are kept in its \
              store directory. To use them, start it alone, and back them up"
         );
-        (group.part, group.is_left_out) = (Some(Part::Nothing), true);
+        (group.part, group.is_left_out) = (Some(Participation::Disabled), true);
         group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
     }
 
     /// Does what follows from letters and time, and changes roles if it must.
-    fn do_work(&mut self, group: &mut Group, out: &mut dyn Outside) {
-        self.found_if_alone(group);
+    fn do_work(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+        self.bootstrap_if_alone(group);
         if group.is_replaced() {
             return;
         }
@@ -643,7 +647,7 @@ impl JetStream {
         loop {
             if !group.is_leader() && self.replay.is_none() {
                 self.follow(out);
-                group.supplies.clear();
+                group.transfers.clear();
                 group.asking.clear();
             }
             let Phase::Member(member) = &mut group.phase else { break };
@@ -665,7 +669,7 @@ impl JetStream {
         }
         if let (Some(mark), Some(journal)) = (group.marks.commit(committed), &mut self.core.journal)
         {
-            journal.note_committed(mark.at);
+            journal.commit_to(mark.at);
         }
         if leads && self.replay.is_some() {
             self.lead(out);
@@ -674,16 +678,17 @@ impl JetStream {
         }
     }
 
-    /// Writes down and takes over what others have decided. An error is the place behind which records come to nothing.
+    /// Writes down and takes over what others have decided. An error is the place behind which
+    /// records come to nothing.
     fn take_work(
         &mut self,
         group: &mut Group,
-        work: Work,
-        out: &mut dyn Outside,
+        work: Ready,
+        out: &mut dyn MessageBus,
     ) -> Result<(), Position> {
-        let is_written = work.is_written();
-        let Work { number, entries, vote, letters, later } = work;
-        group.post(&self.core, out, letters);
+        let is_written = work.must_persist();
+        let Ready { number, entries, vote, messages, persisted_messages } = work;
+        group.post(&self.core, out, messages);
         if let (Some(vote), Some(journal)) = (vote, &mut self.core.journal) {
             group.write_vote(journal, vote);
         }
@@ -714,22 +719,22 @@ impl JetStream {
         }
         if is_written {
             let until = self.core.journal.as_ref().map_or(Position(0), Journal::appended);
-            group.writing.push_back(Writing { number, until, later });
+            group.writing.push_back(PendingWrite { number, until, persisted_messages });
         } else if let Some(before) = group.writing.back_mut() {
             // Letters keep their order.
-            before.later.extend(later);
+            before.persisted_messages.extend(persisted_messages);
         } else {
-            group.post(&self.core, out, later);
+            group.post(&self.core, out, persisted_messages);
         }
         Ok(())
     }
 
     /// Begins the group, if this server is to and there is none.
-    fn found_if_alone(&mut self, group: &mut Group) {
+    fn bootstrap_if_alone(&mut self, group: &mut Group) {
         let now = self.core.now;
         let Phase::Asking { since, .. } = group.phase else { return };
         let is_time = now >= since + ASK_BEFORE_FOUNDING;
-        if group.part != Some(Part::Founder) || group.number != 0 || !is_time {
+        if group.part != Some(Participation::Bootstrap) || group.number != 0 || !is_time {
             return;
         }
         let Some(journal) = &mut self.core.journal else { return };
@@ -763,18 +768,18 @@ impl JetStream {
     }
 
     /// Begins to read the streams again, without the changes that have come to nothing.
-    fn take_back(&mut self, mut group: Box<Group>, after: Position, out: &mut dyn Outside) {
+    fn roll_back(&mut self, mut group: Box<Group>, after: Position, out: &mut dyn MessageBus) {
         if self.replay.is_none() {
             self.follow(out);
         }
         if self.core.journal.as_ref().is_some_and(Journal::is_idle)
-            && let Some(reading) = self.read_again((after, group.vote_at))
+            && let Some(reading) = self.roll_back_and_replay((after, group.vote_at))
         {
             tracing::info!(
                 "JetStream takes changes back that were not answered, and reads its streams again"
             );
             group.phase = Phase::Reading(Box::new(reading));
-            group.letters.clear();
+            group.messages.clear();
             group.tick_at = self.core.now;
         }
         self.group = Some(group);

@@ -1,4 +1,4 @@
-//! The part of the journal that tells of a group: the entries of its log, and this server's votes.
+//! Raft state in the journal: entry boundaries and votes.
 
 use std::collections::VecDeque;
 
@@ -153,7 +153,8 @@ impl Milestones {
         self.last = None;
     }
 
-    /// The last one before an entry of a server that was away, if that entry is one of this log, too.
+    /// The last one before an entry of a server that was away, if that entry is one of this log,
+    /// too.
     pub(super) fn before(&self, (index, term): (u64, u64)) -> Option<Mark> {
         let next = self.marks.partition_point(|mark| mark.index <= index);
         let before = *self.marks.get(next.checked_sub(1)?)?;
@@ -201,8 +202,8 @@ impl GroupRecords {
         }
     }
 
-    /// The place behind which records are those of an entry that is not whole, if there are any. The first of its blocks
-    /// has more than others would.
+    /// The place behind which records are those of an entry that is not whole, if there are any.
+    /// The first of its blocks has more than others would.
     pub(super) fn torn_after(&self) -> Option<Position> {
         let rest = self.records.as_ref().map_or(0, Vec::len);
         (rest >= ENTRY_BYTES_MAX / 2).then_some(self.last_at)
@@ -222,18 +223,19 @@ impl GroupRecords {
         at: Position,
         kind: Kind,
         body: &[u8],
-        useless: &mut Vec<Position>,
+        obsolete: &mut Vec<Position>,
     ) -> Result<(), String> {
         if kind == Kind::Vote {
             self.vote = read_vote(body)?;
-            useless.push(std::mem::replace(&mut self.vote_at, at));
+            obsolete.push(std::mem::replace(&mut self.vote_at, at));
             return Ok(());
         }
         let entry = EntryRecord::read(body)?;
-        useless.push(std::mem::replace(&mut self.last_at, at));
+        obsolete.push(std::mem::replace(&mut self.last_at, at));
         let data = self.records.as_mut().map(std::mem::take).unwrap_or_default();
         let EntryRecord { index, term, commit, .. } = entry;
-        // The end of an entry is forgotten once the next one is committed: so that one behind a gap is.
+        // The end of an entry is forgotten once the next one is committed: so that one behind a gap
+        // is.
         let follows = self.last.index > 0 && index == self.last.index + 1;
         match self.marks.0.back_mut() {
             // It was written once more, since its segment moved.

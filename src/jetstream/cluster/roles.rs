@@ -1,4 +1,4 @@
-//! How a server begins to lead, and to follow.
+//! Transitions between leader and follower, quarantine and rollback.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -7,7 +7,7 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use ring::Time;
 use ring::file::Disk;
 
-use super::super::core::{Core, Outside};
+use super::super::core::{Core, MessageBus};
 use super::super::{API_ID, JetStream, JetStreamOptions};
 use super::{Group, Phase};
 use crate::auth::account::Accounts;
@@ -16,11 +16,11 @@ use crate::base::ids::AccountId;
 use crate::jetstream::core::subscribe;
 use crate::jetstream::store::records::{Recovery, Replay};
 use crate::storage::{
-    self, Found, Journal, JournalError, JournalOptions, Position, Recovered, Visit,
+    self, Journal, JournalError, JournalOptions, Position, Recovered, ReplayEvent, Visitor,
 };
 
-/// Where streams are written down.
-pub struct Home {
+/// The store directory of a server.
+pub struct StoreDir {
     /// The disk.
     pub disk: Box<dyn Disk>,
     /// The journal.
@@ -30,9 +30,9 @@ pub struct Home {
 }
 
 /// The streams on their way back from the journal, without changes that came to nothing.
-pub(super) struct Rereading {
+pub(super) struct Rollback {
     recovery: Recovery,
-    found: Receiver<Found>,
+    found: Receiver<ReplayEvent>,
 }
 
 /// Delay before requesting another snapshot after one could not be applied, in nanoseconds.
@@ -48,7 +48,7 @@ impl JetStream {
     pub fn open(
         options: Arc<JetStreamOptions>,
         accounts: Arc<Accounts>,
-        home: Rc<Home>,
+        home: Rc<StoreDir>,
         now: Time,
     ) -> Result<(Self, Recovered), JournalError> {
         let seed = home.journal.seed ^ now.nanos();
@@ -60,11 +60,11 @@ impl JetStream {
     }
 
     /// Answers clients from now on, and decides.
-    pub(super) fn lead(&mut self, out: &mut dyn Outside) {
+    pub(super) fn lead(&mut self, out: &mut dyn MessageBus) {
         tracing::info!("JetStream: this server leads the streams of the cluster");
         self.replay = None;
         if let Some(journal) = &mut self.core.journal {
-            journal.copy_records(true);
+            journal.set_capturing(true);
         }
         (self.core.view.since, self.core.view.leader) = (self.core.now, None);
         self.take_over();
@@ -78,24 +78,24 @@ impl JetStream {
     }
 
     /// Leaves clients and decisions to another server. Only what is written down stays.
-    pub(super) fn follow(&mut self, out: &mut dyn Outside) {
+    pub(super) fn follow(&mut self, out: &mut dyn MessageBus) {
         self.serve(false, out);
         std::mem::take(&mut self.jobs).abandon(out);
         let now = Time::from_nanos(self.core.now);
         let fresh = Core::new(Arc::clone(&self.core.options), self.core.random.u64(..), now);
         let before = std::mem::replace(&mut self.core, fresh);
-        self.core.go_on_after(before);
+        self.core.inherit(before);
         for (_, stream) in &mut self.streams {
-            stream.forget_clients(&mut self.core);
+            stream.reset_volatile_state(&mut self.core);
         }
         if let Some(journal) = &mut self.core.journal {
-            journal.copy_records(false);
+            journal.set_capturing(false);
         }
         self.replay = Some(Replay::of(&self.streams));
     }
 
     /// Quarantines the replica if its storage can no longer be trusted.
-    pub(super) fn check_storage(&mut self, group: &mut Group, out: &mut dyn Outside) {
+    pub(super) fn check_storage(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
         let Some(journal) = self.core.journal.as_ref().filter(|_| group.has_log()) else { return };
         if journal.is_corrupt() {
             self.quarantine(group, "the journal is corrupt", out);
@@ -108,7 +108,7 @@ impl JetStream {
 
     /// Leaves Raft until a leader has sent a full snapshot: the replica no longer holds what its
     /// log position claims, so it may not acknowledge, vote or lead. Restarts do not lift this.
-    pub(super) fn quarantine(&mut self, group: &mut Group, cause: &str, out: &mut dyn Outside) {
+    pub(super) fn quarantine(&mut self, group: &mut Group, cause: &str, out: &mut dyn MessageBus) {
         tracing::error!(
             "JetStream replica is quarantined until it has resynced from a leader: {cause}"
         );
@@ -121,44 +121,45 @@ impl JetStream {
         group.is_quarantined = true;
         (group.catching_up, group.void_after) = (None, None);
         group.writing.clear();
-        group.supplies.clear();
+        group.transfers.clear();
         group.asking.clear();
         self.core.view.leader = Some(Box::default());
         if let Some(journal) = &mut self.core.journal {
-            journal.take_copies();
+            journal.take_captured();
             group.reset_log(journal);
         }
     }
 
-    /// Begins to read the streams again, without the records behind a place but for one. None is there meanwhile.
-    pub(super) fn read_again(&mut self, kept: (Position, Position)) -> Option<Rereading> {
+    /// Begins to read the streams again, without the records behind a place but for one. None is
+    /// there meanwhile.
+    pub(super) fn roll_back_and_replay(&mut self, kept: (Position, Position)) -> Option<Rollback> {
         let (home, journal) = (self.home.as_ref()?, self.core.journal.take()?);
-        let found = journal.read_again(&*home.disk, &home.journal, kept);
+        let found = journal.roll_back_and_replay(&*home.disk, &home.journal, kept);
         let (options, accounts) = (Arc::clone(&self.core.options), Arc::clone(&self.core.accounts));
         let (seed, now) = (self.core.random.u64(..), Time::from_nanos(self.core.now));
-        self.core.leaving.extend(self.streams.drain().map(|stream| stream.messages));
+        self.core.purged.extend(self.streams.drain().map(|stream| stream.messages));
         self.accounts.iter_mut().for_each(|account| account.streams.clear());
         self.replay = Some(Replay::default());
-        Some(Rereading { recovery: Recovery::new(options, accounts, seed, now), found })
+        Some(Rollback { recovery: Recovery::new(options, accounts, seed, now), found })
     }
 
     /// Takes some of the records over that were read.
-    pub(super) fn read_on(&mut self, mut group: Box<Group>, out: &mut dyn Outside) {
+    pub(super) fn read_on(&mut self, mut group: Box<Group>, out: &mut dyn MessageBus) {
         let Phase::Reading(reading) = &mut group.phase else { return };
         // What was there before goes first, so that memory holds everything once.
-        let found = if self.core.leaving.is_empty() {
+        let found = if self.core.purged.is_empty() {
             reading.found.try_recv()
         } else {
             Err(TryRecvError::Empty)
         };
         let result = match found {
-            Ok(Found::Records(records)) => records.visit(&mut reading.recovery),
-            Ok(Found::Lost(lost)) => {
+            Ok(ReplayEvent::Records(records)) => records.visit(&mut reading.recovery),
+            Ok(ReplayEvent::Lost(lost)) => {
                 reading.recovery.lost(lost);
                 Ok(())
             }
-            Ok(Found::End(end)) => return self.go_on_with(end.0, group, out),
-            Ok(Found::Failed(error)) => Err(error.to_string()),
+            Ok(ReplayEvent::End(end)) => return self.go_on_with(end.0, group, out),
+            Ok(ReplayEvent::Failed(error)) => Err(error.to_string()),
             Err(TryRecvError::Disconnected) => Err("the journal was not read".to_owned()),
             Err(TryRecvError::Empty) => {
                 group.tick_at = self.core.now + READ_AGAIN_AFTER;
@@ -174,7 +175,7 @@ impl JetStream {
     }
 
     /// Everything was read: the server takes part again.
-    fn go_on_with(&mut self, journal: Journal, group: Box<Group>, out: &mut dyn Outside) {
+    fn go_on_with(&mut self, journal: Journal, group: Box<Group>, out: &mut dyn MessageBus) {
         let Group { phase: Phase::Reading(reading), subscriptions, part, .. } = *group else {
             return;
         };

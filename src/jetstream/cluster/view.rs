@@ -1,15 +1,15 @@
-//! The group as clients and tools see it.
+//! Cluster information in API responses, placement checks and leader step-down.
 //!
-//! nats-server has a Raft group for each stream and consumer. Here they have one together, so that all of them have the same
-//! leader, and a step-down of one is that of all.
+//! nats-server has a Raft group per stream and consumer. Here they share one, so they have the same
+//! leader and step down together.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
 use super::super::JetStream;
-use super::super::api::{Answer, Request, success};
-use super::super::core::{CHARACTERS, Core, SECOND};
+use super::super::api::{ApiResult, Request, success};
+use super::super::core::{BASE62, Core, SECOND};
 use super::super::error::{ApiError, NOT_CLUSTERED, REPLICAS, UNAVAILABLE};
 use super::super::json::{self, Stamp, is_default};
 use super::{Group, LAG_MAX, Peer};
@@ -28,12 +28,12 @@ pub(in super::super) struct View {
     pub(super) leader: Option<Box<str>>,
     /// When this server began to lead.
     pub(super) since: u64,
-    pub(super) others: Vec<Other>,
+    pub(super) others: Vec<Replica>,
 }
 
 /// A server with a copy that does not lead.
 #[derive(Debug)]
-pub(super) struct Other {
+pub(super) struct Replica {
     name: Box<str>,
     heard_at: u64,
     /// Entries that it lacks.
@@ -78,7 +78,7 @@ pub(in super::super) struct PeerInfo<'a> {
 /// The short name by which tools know a server.
 pub(super) fn peer_name(server: &str) -> String {
     let digest = Sha256::digest(server.as_bytes());
-    digest.iter().take(8).map(|byte| char::from(CHARACTERS[usize::from(*byte) % 62])).collect()
+    digest.iter().take(8).map(|byte| char::from(BASE62[usize::from(*byte) % 62])).collect()
 }
 
 impl Core {
@@ -105,7 +105,7 @@ impl Core {
     }
 }
 
-impl Other {
+impl Replica {
     fn info(&self, now: u64) -> PeerInfo<'_> {
         let active = now.saturating_sub(self.heard_at);
         PeerInfo {
@@ -133,8 +133,8 @@ impl Group {
     }
 
     /// Has another server lead from the end of the turn on.
-    pub(in super::super) fn leave_lead(&mut self) {
-        self.hand_over_to = self.successor();
+    pub(in super::super) fn step_down(&mut self) {
+        self.transferee = self.successor();
     }
 
     fn votes(&self) -> usize {
@@ -152,7 +152,7 @@ impl Group {
         }
         core.view.leader = None;
         let others = self.peers.iter().filter(|(id, _)| **id != self.id);
-        let others = others.map(|(id, peer)| Other {
+        let others = others.map(|(id, peer)| Replica {
             name: peer.name.clone(),
             heard_at: self.heard.get(id).copied().unwrap_or(core.view.since),
             lag: member.lag(*id).map_or(0, |(lag, _)| lag),
@@ -190,7 +190,8 @@ impl JetStream {
         view
     }
 
-    /// Why clients cannot use the streams of the cluster now, in the words of nats-server; empty if they can.
+    /// Why clients cannot use the streams of the cluster now, in the words of nats-server; empty if
+    /// they can.
     pub(in super::super) fn group_problem(&self) -> &'static str {
         match self.group.as_ref() {
             Some(group) if group.is_quarantined => {
@@ -199,7 +200,7 @@ impl JetStream {
             Some(group) if group.is_left_out => {
                 "JetStream is off: another part of the cluster stores streams, too"
             }
-            Some(group) if group.part == Some(super::Part::Nothing) => "",
+            Some(group) if group.part == Some(super::Participation::Disabled) => "",
             None => "",
             Some(group) => match group.member() {
                 None => "JetStream is not current with the meta leader",
@@ -211,13 +212,14 @@ impl JetStream {
         }
     }
 
-    /// Refuses a number of copies that the account may not have, or for which there are too few servers.
+    /// Refuses a number of copies that the account may not have, or for which there are too few
+    /// servers.
     pub(in super::super) fn check_replicas(
         &self,
         account: AccountId,
         config: &StreamConfig,
     ) -> Result<(), ApiError> {
-        self.core.shares.limits_of(account, config)?;
+        self.core.ledger.limits_of(account, config)?;
         // A stream that already has the placement stays updatable.
         let current = self.config_of(account, &config.name).and_then(|it| it.placement.as_ref());
         if let Some(placement) = config.placement.as_ref().filter(|it| Some(*it) != current) {
@@ -255,7 +257,7 @@ impl JetStream {
     }
 
     /// Has another server lead, at the end of the turn, if others have copies of the stream.
-    pub(in super::super) fn step_down(&mut self, request: &Request<'_>) -> Answer {
+    pub(in super::super) fn step_down(&mut self, request: &Request<'_>) -> ApiResult {
         if self.group.is_none() {
             return Err(NOT_CLUSTERED);
         }
@@ -264,19 +266,19 @@ impl JetStream {
             self.consumer_of(request)?;
         }
         let has_copies = self.streams[place as usize].config.num_replicas > 1;
-        let wish = json::read_if_any(request.body)?;
-        if has_copies { self.choose_leader(&wish) } else { success() }
+        let params = json::read_optional(request.body)?;
+        if has_copies { self.choose_leader(&params) } else { success() }
     }
 
-    fn choose_leader(&mut self, wish: &StepDown) -> Answer {
-        self.check_placement(&wish.placement)?;
+    fn choose_leader(&mut self, params: &StepDown) -> ApiResult {
+        self.check_placement(&params.placement)?;
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
-        let preferred = &wish.placement.preferred;
+        let preferred = &params.placement.preferred;
         let refused = |text: String| Err(ApiError::new(400, 10005, text));
         if *preferred == *group.name {
             return refused(format!("preferred server {preferred:?} is already leader"));
         }
-        group.hand_over_to = if preferred.is_empty() {
+        group.transferee = if preferred.is_empty() {
             group.successor()
         } else {
             let found = group.others().find(|(_, peer)| *peer.name == **preferred).map(|it| it.0);
@@ -289,15 +291,16 @@ impl JetStream {
     }
 
     /// Handles `META.LEADER.STEPDOWN`.
-    pub(in super::super) fn meta_step_down(&mut self, request: &Request<'_>) -> Answer {
-        self.choose_leader(&json::read_if_any(request.body)?)
+    pub(in super::super) fn meta_step_down(&mut self, request: &Request<'_>) -> ApiResult {
+        self.choose_leader(&json::read_optional(request.body)?)
     }
 
     /// Has a server leave the group that is gone for good, so that it does not count any more.
-    pub(in super::super) fn remove_server(&mut self, request: &Request<'_>) -> Answer {
-        let wish: Removal = json::read_if_any(request.body)?;
+    pub(in super::super) fn remove_server(&mut self, request: &Request<'_>) -> ApiResult {
+        let params: Removal = json::read_optional(request.body)?;
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
-        let is_it = |peer: &Peer| *peer.name == *wish.peer || peer_name(&peer.name) == wish.peer_id;
+        let is_it =
+            |peer: &Peer| *peer.name == *params.peer || peer_name(&peer.name) == params.peer_id;
         let found = group.peers.iter().find(|(id, peer)| **id != group.id && is_it(peer));
         let Some((id, _)) = found.map(|(id, peer)| (*id, peer)) else {
             return Err(ApiError::new(400, 10044, "server is not a member of the cluster"));

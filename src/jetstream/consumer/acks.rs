@@ -2,8 +2,8 @@
 
 use super::Consumer;
 use super::config::AckPolicy;
-use super::deliver::MessageNews;
-use crate::jetstream::core::{Core, Outside};
+use super::deliver::MessageAdvisory;
+use crate::jetstream::core::{Core, MessageBus};
 use crate::jetstream::json::Stamp;
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::headers::duration;
@@ -40,33 +40,33 @@ impl<'a> AckSubject<'a> {
 
 /// The payload of an acknowledgement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict<'a> {
-    Done,
+enum AckKind<'a> {
+    Ack,
     /// `+NXT`: an ACK followed by a pull request.
-    DoneAndNext(&'a [u8]),
+    Next(&'a [u8]),
     /// `-NAK`: redeliver after this many nanoseconds.
-    Again(u64),
+    Nak(u64),
     /// `+WPI`: restart the ack wait.
     InProgress,
     /// `+TERM`: never redeliver, with an optional reason.
-    Never(&'a [u8]),
-    Nothing,
+    Term(&'a [u8]),
+    Unknown,
 }
 
-impl<'a> Verdict<'a> {
+impl<'a> AckKind<'a> {
     fn of(body: &'a [u8]) -> Self {
         match body {
-            b"" | b"+ACK" | b"+OK" => Self::Done,
+            b"" | b"+ACK" | b"+OK" => Self::Ack,
             b"+WPI" => Self::InProgress,
             _ => {
                 if let Some(rest) = body.strip_prefix(b"+NXT") {
-                    Self::DoneAndNext(rest)
+                    Self::Next(rest)
                 } else if let Some(rest) = body.strip_prefix(b"-NAK") {
-                    Self::Again(delay(rest.trim_ascii()))
+                    Self::Nak(delay(rest.trim_ascii()))
                 } else if let Some(rest) = body.strip_prefix(b"+TERM") {
-                    Self::Never(rest.trim_ascii())
+                    Self::Term(rest.trim_ascii())
                 } else {
-                    Self::Nothing
+                    Self::Unknown
                 }
             }
         }
@@ -90,60 +90,65 @@ impl Stream {
     pub(crate) fn on_ack(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         ack: AckSubject<'_>,
         message: &Delivered,
     ) {
         let slot = self.names.get(ack.consumer).copied();
-        let is_heard =
+        let expects_acks =
             |slot: u32| self.consumers[slot as usize].config.ack_policy != AckPolicy::None;
-        let Some(slot) = slot.filter(|slot| is_heard(*slot)) else {
-            return self.say_unheard(core, out, message);
+        let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
+            return self.send_no_responders(core, out, message);
         };
         let consumer = &mut self.consumers[slot as usize];
         let seq = ack.stream_seq;
-        let verdict =
-            Verdict::of(&message.body[message.header_len as usize..message.body.len() - 2]);
+        let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
         let is_unknown = seq > consumer.delivered.stream_seq;
-        let settles = matches!(verdict, Verdict::Done | Verdict::DoneAndNext(_));
-        if is_unknown && settles {
+        let is_ack = matches!(kind, AckKind::Ack | AckKind::Next(_));
+        if is_unknown && is_ack {
             return;
         }
         consumer.active_at = core.now;
-        let is_open = consumer.pending.contains_key(&seq);
+        let is_pending = consumer.pending.contains_key(&seq);
         let names = (self.account, &*self.config.name);
-        let mut settled = Vec::new();
-        match verdict {
-            Verdict::Done | Verdict::DoneAndNext(_) => {
+        let mut acked = Vec::new();
+        match kind {
+            AckKind::Ack | AckKind::Next(_) => {
                 consumer.sample(core, out, names, ack);
-                settled = consumer.acknowledge(seq);
+                acked = consumer.acknowledge(seq);
                 consumer.ack_floor.last_active = Stamp(core.now);
             }
-            Verdict::Again(delay) => {
-                if is_open {
-                    consumer.postpone(seq, core.now, delay);
-                    consumer.tell(core, out, names, ack, ("MSG_NAKED", "nak", ""));
+            AckKind::Nak(delay) => {
+                if is_pending {
+                    consumer.schedule_redelivery(seq, core.now, delay);
+                    consumer.send_ack_advisory(core, out, names, ack, ("MSG_NAKED", "nak", ""));
                 }
             }
-            Verdict::InProgress => consumer.extend(seq, core.now),
-            Verdict::Never(reason) => {
-                consumer.settle(seq);
-                settled.push(seq);
+            AckKind::InProgress => consumer.restart_ack_wait(seq, core.now),
+            AckKind::Term(reason) => {
+                consumer.mark_acked(seq);
+                acked.push(seq);
                 let reason = String::from_utf8_lossy(reason);
-                consumer.tell(core, out, names, ack, ("MSG_TERMINATED", "terminated", &reason));
+                consumer.send_ack_advisory(
+                    core,
+                    out,
+                    names,
+                    ack,
+                    ("MSG_TERMINATED", "terminated", &reason),
+                );
             }
-            Verdict::Nothing => {}
+            AckKind::Unknown => {}
         }
-        if consumer.has_takers() {
-            consumer.wake(core, self.place, slot as usize);
+        if consumer.has_demand() {
+            consumer.wake(core, self.slot, slot as usize);
         }
-        consumer.arm(core, self.place);
-        for seq in &settled {
-            self.consumers[slot as usize].log_settled(core, *seq);
+        consumer.arm(core, self.slot);
+        for seq in &acked {
+            self.consumers[slot as usize].log_acked(core, *seq);
         }
-        self.release(core, &settled);
-        match (verdict, &message.reply) {
-            (Verdict::DoneAndNext(request), Some(reply)) => {
+        self.release(core, &acked);
+        match (kind, &message.reply) {
+            (AckKind::Next(request), Some(reply)) => {
                 self.pull(core, out, slot, request.trim_ascii(), reply);
             }
             (_, Some(reply)) => {
@@ -154,7 +159,7 @@ impl Stream {
     }
 
     /// Sends "no responders", so that a synchronous ack need not time out.
-    fn say_unheard(&self, core: &mut Core, out: &mut dyn Outside, message: &Delivered) {
+    fn send_no_responders(&self, core: &mut Core, out: &mut dyn MessageBus, message: &Delivered) {
         let Some(reply) = &message.reply else { return };
         let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
         core.send_status(out, (self.account, reply), "503", &line);
@@ -164,21 +169,21 @@ impl Stream {
 impl Consumer {
     fn acknowledge(&mut self, seq: u64) -> Vec<u64> {
         if self.config.ack_policy == AckPolicy::All {
-            return self.settle_up_to(seq);
+            return self.ack_up_to(seq);
         }
-        self.settle(seq);
+        self.mark_acked(seq);
         vec![seq]
     }
 
-    fn tell(
+    fn send_ack_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (crate::base::ids::AccountId, &str),
         ack: AckSubject<'_>,
         (subject, kind, reason): (&str, &str, &str),
     ) {
-        let news = MessageNews {
+        let advisory = MessageAdvisory {
             stream,
             consumer: &self.name,
             consumer_seq: ack.consumer_seq,
@@ -188,14 +193,14 @@ impl Consumer {
             reason,
         };
         let subject = format!("ADVISORY.CONSUMER.{subject}.{stream}.{}", self.name);
-        core.advise(out, account, (&subject, &format!("advisory.v1.{kind}")), &news);
+        core.send_advisory(out, account, (&subject, &format!("advisory.v1.{kind}")), &advisory);
     }
 
     /// Publishes the ack latency metric at the configured `sample_freq`.
     fn sample(
         &self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (crate::base::ids::AccountId, &str),
         ack: AckSubject<'_>,
     ) {
@@ -206,7 +211,7 @@ impl Consumer {
         if core.random.u32(..100) >= percent {
             return;
         }
-        let news = MessageNews {
+        let advisory = MessageAdvisory {
             stream,
             consumer: &self.name,
             consumer_seq: ack.consumer_seq,
@@ -216,7 +221,7 @@ impl Consumer {
             reason: "",
         };
         let subject = format!("METRIC.CONSUMER.ACK.{stream}.{}", self.name);
-        core.advise(out, account, (&subject, "metric.v1.consumer_ack"), &news);
+        core.send_advisory(out, account, (&subject, "metric.v1.consumer_ack"), &advisory);
     }
 }
 
@@ -235,12 +240,12 @@ mod tests {
 
     #[test]
     fn ack_payloads_are_parsed() {
-        assert_eq!(Verdict::of(b""), Verdict::Done);
-        assert_eq!(Verdict::of(b"-NAK {\"delay\":5}"), Verdict::Again(5));
-        assert_eq!(Verdict::of(b"-NAK 5s"), Verdict::Again(5_000_000_000));
-        assert_eq!(Verdict::of(b"-NAK soon"), Verdict::Again(0));
-        assert_eq!(Verdict::of(b"+TERM no use"), Verdict::Never(b"no use"));
-        assert_eq!(Verdict::of(b"+NXT 5"), Verdict::DoneAndNext(b" 5"));
-        assert_eq!(Verdict::of(b"hello"), Verdict::Nothing);
+        assert_eq!(AckKind::of(b""), AckKind::Ack);
+        assert_eq!(AckKind::of(b"-NAK {\"delay\":5}"), AckKind::Nak(5));
+        assert_eq!(AckKind::of(b"-NAK 5s"), AckKind::Nak(5_000_000_000));
+        assert_eq!(AckKind::of(b"-NAK soon"), AckKind::Nak(0));
+        assert_eq!(AckKind::of(b"+TERM no use"), AckKind::Term(b"no use"));
+        assert_eq!(AckKind::of(b"+NXT 5"), AckKind::Next(b" 5"));
+        assert_eq!(AckKind::of(b"hello"), AckKind::Unknown);
     }
 }

@@ -158,7 +158,7 @@ impl ConsumerConfig {
     }
 
     /// Whether this is the kind of consumer that a mirror or a source creates on its origin.
-    pub(crate) const fn feeds_stream(&self) -> bool {
+    pub(crate) const fn is_sourcing(&self) -> bool {
         (self.direct || self.sourcing) && self.flow_control
     }
 
@@ -250,7 +250,7 @@ impl ConsumerConfig {
             }
             self.ack_wait = *first;
         }
-        if usize::try_from(self.max_deliver).is_ok_and(|most| most < self.backoff.len()) {
+        if usize::try_from(self.max_deliver).is_ok_and(|max| max < self.backoff.len()) {
             return Err(BACKOFF_LONG);
         }
         match self.ack_policy {
@@ -354,14 +354,14 @@ impl ConsumerConfig {
         if self.max_ack_pending < -1 {
             self.max_ack_pending = -1;
         }
-        let most = limits.max_ack_pending;
-        if most > 0 && (self.max_ack_pending > most || self.max_ack_pending < 0) {
-            return Err(too_many_acks(most));
+        let max = limits.max_ack_pending;
+        if max > 0 && (self.max_ack_pending > max || self.max_ack_pending < 0) {
+            return Err(too_many_acks(max));
         }
         if self.inactive_threshold == 0 {
-            let most = Some(limits.inactive_threshold).filter(|most| *most > 0);
+            let max = Some(limits.inactive_threshold).filter(|max| *max > 0);
             let ephemeral = if self.durable_name.is_empty() { INACTIVE_THRESHOLD } else { 0 };
-            self.inactive_threshold = most.unwrap_or(ephemeral);
+            self.inactive_threshold = max.unwrap_or(ephemeral);
         }
         let longest = limits.inactive_threshold;
         if longest > 0 && self.inactive_threshold > longest {
@@ -396,7 +396,7 @@ impl ConsumerConfig {
     fn check_start(&self) -> Result<(), ApiError> {
         use DeliverPolicy as Policy;
         let (by_seq, by_time) = (self.opt_start_seq != 0, self.opt_start_time.is_some());
-        let says = |policy: &str, what: &str| {
+        let conflict = |policy: &str, what: &str| {
             let text = format!("consumer delivery policy is deliver {policy}, but optional {what}");
             Err(ApiError::policy(text))
         };
@@ -406,27 +406,27 @@ impl ConsumerConfig {
             Policy::New => "new",
             Policy::LastPerSubject => "last per subject",
             Policy::ByStartSequence if !by_seq => {
-                return says("by start sequence", "start sequence is not set");
+                return conflict("by start sequence", "start sequence is not set");
             }
             Policy::ByStartSequence if by_time => {
-                return says("by start sequence", "start time is also set");
+                return conflict("by start sequence", "start time is also set");
             }
             Policy::ByStartTime if !by_time => {
-                return says("by start time", "start time is not set");
+                return conflict("by start time", "start time is not set");
             }
             Policy::ByStartTime if by_seq => {
-                return says("by start time", "start sequence is also set");
+                return conflict("by start time", "start sequence is also set");
             }
             Policy::ByStartSequence | Policy::ByStartTime => return Ok(()),
         };
         if by_seq {
-            return says(name, "start sequence is also set");
+            return conflict(name, "start sequence is also set");
         }
         if by_time {
-            return says(name, "start time is also set");
+            return conflict(name, "start time is also set");
         }
         if self.deliver_policy == Policy::LastPerSubject && self.filters().is_empty() {
-            return says(name, "filter subject is not set");
+            return conflict(name, "filter subject is not set");
         }
         Ok(())
     }
@@ -533,14 +533,14 @@ impl ConsumerConfig {
     }
 
     /// The configuration as reported to clients, with the server's version metadata.
-    pub(crate) fn shown(&self) -> Self {
+    pub(crate) fn with_server_metadata(&self) -> Self {
         let mut shown = self.clone();
         crate::jetstream::stream::config::add_dynamic(&mut shown.metadata);
         shown
     }
 }
 
-pub(crate) fn too_many_acks(most: i64) -> ApiError {
-    let text = format!("consumer max ack pending exceeds system limit of {most}");
+pub(crate) fn too_many_acks(max: i64) -> ApiError {
+    let text = format!("consumer max ack pending exceeds system limit of {max}");
     ApiError::new(400, 10121, text)
 }

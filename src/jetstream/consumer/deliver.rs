@@ -10,30 +10,32 @@ use super::pull::Pin;
 use super::{Consumer, Pick};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
-use crate::jetstream::core::{Core, Destination, MESSAGE_VISITS, Outside, Sent, publish};
+use crate::jetstream::core::{
+    Core, Destination, MESSAGE_VISITS, MessageBus, PublishOutcome, publish,
+};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{Found, Read, Reader};
+use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
 use crate::jetstream::stream::index::Stored;
 use crate::jetstream::stream::publish::{extend_headers, line};
 
 /// Messages that a consumer delivers before yielding.
-const SERVED_A_TURN: usize = 256;
+const DELIVERIES_PER_TURN: usize = 256;
 /// The backoff after delivering to a slow subscriber, in nanoseconds.
-const REST: u64 = 2_000_000;
+const SLOW_BACKOFF: u64 = 2_000_000;
 
 /// Whether the delivery loop continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Went {
+enum Flow {
     /// There may be more.
-    On,
+    Continue,
     /// Nothing can be delivered now.
-    Nowhere,
+    Stop,
 }
 
 /// The next message to deliver.
 struct Next {
     /// The index of the pull request that receives it; `None` for a push consumer.
-    taker: Option<usize>,
+    pull_index: Option<usize>,
     seq: u64,
     deliveries: u32,
     stored: Stored,
@@ -41,7 +43,7 @@ struct Next {
 
 /// The body of NAK, TERM and max-deliveries advisories, and of the ack metric.
 #[derive(Serialize)]
-pub(crate) struct MessageNews<'a> {
+pub(crate) struct MessageAdvisory<'a> {
     pub(crate) stream: &'a str,
     pub(crate) consumer: &'a str,
     #[serde(skip_serializing_if = "crate::jetstream::json::is_default")]
@@ -56,7 +58,7 @@ pub(crate) struct MessageNews<'a> {
 
 /// The body of pinned and unpinned advisories.
 #[derive(Serialize)]
-pub(crate) struct PinNews<'a> {
+pub(crate) struct PinAdvisory<'a> {
     pub(crate) stream: &'a str,
     pub(crate) consumer: &'a str,
     pub(crate) group: &'a str,
@@ -68,32 +70,32 @@ pub(crate) struct PinNews<'a> {
 
 impl Stream {
     /// Delivers a consumer's available messages, within the turn's budget.
-    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, out: &mut dyn Outside) {
-        let place = self.place;
+    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, out: &mut dyn MessageBus) {
+        let stream_slot = self.slot;
         let Some(consumer) = self.consumers.get_mut(slot as usize) else { return };
         consumer.is_ready = false;
-        if core.shares.is_disabled(self.account) {
+        if core.ledger.is_disabled(self.account) {
             return;
         }
-        let mut settled = Vec::new();
-        if !consumer.is_paused(core.now) && consumer.slow_until <= core.now {
+        let mut acked = Vec::new();
+        if !consumer.is_paused(core.now) && consumer.delayed_until <= core.now {
             let mut served = 0;
-            while self.deliver_one(slot, core, out, &mut settled) == Went::On {
+            while self.deliver_one(slot, core, out, &mut acked) == Flow::Continue {
                 served += 1;
                 core.charge(1 + self.consumers[slot as usize].waiting.len() / 32);
-                if served == SERVED_A_TURN || core.is_turn_over() {
-                    self.consumers[slot as usize].wake(core, place, slot as usize);
+                if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
+                    self.consumers[slot as usize].wake(core, stream_slot, slot as usize);
                     break;
                 }
             }
         }
-        if !settled.is_empty() {
-            self.consumers[slot as usize].log_passed(core);
+        if !acked.is_empty() {
+            self.consumers[slot as usize].log_advanced(core);
         }
-        self.release(core, &settled);
+        self.release(core, &acked);
         let consumer = &mut self.consumers[slot as usize];
-        consumer.end_impatient(core, out, self.account);
-        consumer.arm(core, place);
+        consumer.end_no_wait_pulls(core, out, self.account);
+        consumer.arm(core, stream_slot);
     }
 
     /// Selects the next message and reads its body into `core.body`.
@@ -101,49 +103,51 @@ impl Stream {
         &mut self,
         slot: u32,
         core: &mut Core,
-        out: &mut dyn Outside,
-    ) -> Result<Next, Went> {
+        out: &mut dyn MessageBus,
+    ) -> Result<Next, Flow> {
         let consumer = &mut self.consumers[slot as usize];
-        let taker = match &consumer.push {
-            Some(push) if !push.is_awake || push.is_stalled() => return Err(Went::Nowhere),
+        let pull_index = match &consumer.push {
+            Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
-            None => Some(consumer.next_taker().ok_or(Went::Nowhere)?),
+            None => Some(consumer.next_pull().ok_or(Flow::Stop)?),
         };
         // Timers fire up to a millisecond late, when the client has already abandoned the request.
-        if let Some(taker) = taker
-            && consumer.waiting[taker].is_over(core.now)
+        if let Some(pull_index) = pull_index
+            && consumer.waiting[pull_index].is_expired(core.now)
         {
-            consumer.end_pull(core, out, self.account, taker, "408 Request Timeout");
-            return Err(Went::On);
+            consumer.end_pull(core, out, self.account, pull_index, "408 Request Timeout");
+            return Err(Flow::Continue);
         }
         let (seq, deliveries, stored) = match consumer.pick(&self.messages) {
-            Pick::Nothing => return Err(Went::Nowhere),
+            Pick::Nothing => return Err(Flow::Stop),
             Pick::Exhausted { seq, deliveries } => {
                 let names = (self.account, &*self.config.name);
-                consumer.tell_exhausted(core, out, names, seq, deliveries);
-                return Err(Went::On);
+                consumer.send_max_deliveries_advisory(core, out, names, seq, deliveries);
+                return Err(Flow::Continue);
             }
             Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
         };
-        if let Some(at) = consumer.is_early(core.now, stored.time) {
-            consumer.slow_until = at;
-            return Err(Went::Nowhere);
+        if let Some(at) = consumer.paced_until(core.now, stored.time) {
+            consumer.delayed_until = at;
+            return Err(Flow::Stop);
         }
         match core.read_body(&self.messages, (seq, &stored)) {
-            Read::Here => Ok(Next { taker, seq, deliveries, stored }),
-            Read::Later => {
+            BodyRead::Ready => Ok(Next { pull_index, seq, deliveries, stored }),
+            BodyRead::Pending => {
                 // Register only once, although the consumer may run again before the read
                 // completes.
-                if std::mem::replace(&mut consumer.waits_for, stored.place.at) != stored.place.at {
-                    core.wait_for(&stored, Reader::Consumer(self.place, slot));
+                if std::mem::replace(&mut consumer.waits_for, stored.location.at)
+                    != stored.location.at
+                {
+                    core.wait_for(&stored, Reader::Consumer(self.slot, slot));
                 }
-                Err(Went::Nowhere)
+                Err(Flow::Stop)
             }
-            Read::Damaged => {
+            BodyRead::Corrupt => {
                 let (name, reader) = (&self.config.name, &consumer.name);
                 tracing::error!("Message {seq} of stream {name} is damaged: {reader} skips it");
                 consumer.skip(seq);
-                Err(Went::On)
+                Err(Flow::Continue)
             }
         }
     }
@@ -152,62 +156,63 @@ impl Stream {
         &mut self,
         slot: u32,
         core: &mut Core,
-        out: &mut dyn Outside,
-        settled: &mut Vec<u64>,
-    ) -> Went {
-        let Next { taker, seq, deliveries, stored } = match self.find_next(slot, core, out) {
+        out: &mut dyn MessageBus,
+        acked: &mut Vec<u64>,
+    ) -> Flow {
+        let Next { pull_index, seq, deliveries, stored } = match self.find_next(slot, core, out) {
             Ok(next) => next,
-            Err(went) => return went,
+            Err(flow) => return flow,
         };
         let (account, name) = (self.account, &*self.config.name);
         let consumer = &mut self.consumers[slot as usize];
-        if let Some(taker) = taker
-            && consumer.has_lost_pin(taker)
+        if let Some(pull_index) = pull_index
+            && consumer.has_lost_pin(pull_index)
         {
-            consumer.end_pull(core, out, account, taker, "423 Nats-Wrong-Pin-Id");
-            return Went::On;
+            consumer.end_pull(core, out, account, pull_index, "423 Nats-Wrong-Pin-Id");
+            return Flow::Continue;
         }
-        if let Some(taker) = taker
-            && consumer.is_pinned_next(taker)
-            && !consumer.waiting[taker].is_wanted(out, account)
+        if let Some(pull_index) = pull_index
+            && consumer.is_pinned_next(pull_index)
+            && !consumer.waiting[pull_index].has_interest(out, account)
         {
-            return consumer.lose_recipient(core, self.place, Some(taker));
+            return consumer.on_no_interest(core, self.slot, Some(pull_index));
         }
-        let (reply, size) = consumer.address(core, (seq, &stored), deliveries);
-        if let Some(taker) = taker
-            && consumer.waiting[taker].bytes_left.is_some_and(|left| left < size)
+        let (reply, size) = consumer.encode_reply(core, (seq, &stored), deliveries);
+        if let Some(pull_index) = pull_index
+            && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
             core.scratch = reply;
-            consumer.end_pull(core, out, account, taker, "409 Message Size Exceeds MaxBytes");
-            return Went::On;
+            consumer.end_pull(core, out, account, pull_index, "409 Message Size Exceeds MaxBytes");
+            return Flow::Continue;
         }
-        let pin = taker.and_then(|taker| consumer.pin_for(taker, core, out, (account, name)));
-        let to = match taker {
-            Some(taker) => &*consumer.waiting[taker].reply,
+        let pin = pull_index
+            .and_then(|pull_index| consumer.pin_for(pull_index, core, out, (account, name)));
+        let to = match pull_index {
+            Some(pull_index) => &*consumer.waiting[pull_index].reply,
             None => consumer.config.deliver_subject.as_bytes(),
         };
-        let found = Found { stored: &stored, body: &core.body };
+        let found = LoadedMessage { stored: &stored, body: &core.body };
         let sent = consumer.send(out, (account, to, &reply), found, pin.as_deref());
         core.scratch = reply;
-        if sent == Sent::Nobody {
-            return consumer.lose_recipient(core, self.place, taker);
+        if sent == PublishOutcome::NoInterest {
+            return consumer.on_no_interest(core, self.slot, pull_index);
         }
-        consumer.note_delivered(seq, deliveries, core.now);
-        consumer.note_pace(core.now, stored.time, size);
+        consumer.record_delivery(seq, deliveries, core.now);
+        consumer.update_pace(core.now, stored.time, size);
         if consumer.config.ack_policy == AckPolicy::None {
-            settled.push(seq);
+            acked.push(seq);
         } else {
             consumer.log_delivered(core, seq, deliveries);
         }
-        match taker {
-            Some(taker) => consumer.note_taken(core, out, account, taker, size),
-            None => consumer.note_sent(core, out, (account, name), size),
+        match pull_index {
+            Some(pull_index) => consumer.charge_pull(core, out, account, pull_index, size),
+            None => consumer.charge_window(core, out, (account, name), size),
         }
-        if sent == Sent::Slow {
-            consumer.slow_until = core.now + REST;
-            return Went::Nowhere;
+        if sent == PublishOutcome::Slow {
+            consumer.delayed_until = core.now + SLOW_BACKOFF;
+            return Flow::Stop;
         }
-        Went::On
+        Flow::Continue
     }
 }
 
@@ -223,7 +228,7 @@ fn headers_size(stored: &Stored) -> usize {
 impl Consumer {
     /// Builds `<ack subject>@<original subject>` in the scratch buffer, which the caller must put
     /// back. Also returns the delivery's size for byte limits.
-    fn address(
+    fn encode_reply(
         &self,
         core: &mut Core,
         (seq, stored): (u64, &Stored),
@@ -246,11 +251,11 @@ impl Consumer {
     /// Publishes a delivery, applying `headers_only` and the pin id.
     fn send(
         &self,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, to, reply): (AccountId, &[u8], &[u8]),
-        found: Found<'_>,
+        found: LoadedMessage<'_>,
         pin: Option<&str>,
-    ) -> Sent {
+    ) -> PublishOutcome {
         let principal = if self.push.is_some() { Principal::Delivery } else { Principal::Response };
         let dest = Destination::new(principal, account, to);
         let headers_only = self.config.headers_only;
@@ -274,29 +279,29 @@ impl Consumer {
     }
 
     /// Charges a delivery to a pull request, then completes or requeues it.
-    fn note_taken(
+    fn charge_pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         account: AccountId,
-        taker: usize,
+        pull_index: usize,
         size: u64,
     ) {
-        let pull = &mut self.waiting[taker];
+        let pull = &mut self.waiting[pull_index];
         pull.left -= 1;
         pull.sent += 1;
-        pull.heard = core.now;
+        pull.last_sent = core.now;
         if let Some(left) = &mut pull.bytes_left {
             *left -= size;
         }
         if pull.left > 0 {
-            return self.rotate(taker);
+            return self.rotate(pull_index);
         }
         self.active_at = core.now;
         if pull.bytes_left.is_some_and(|left| left > 0) {
-            self.end_pull(core, out, account, taker, "409 Batch Completed");
+            self.end_pull(core, out, account, pull_index, "409 Batch Completed");
         } else {
-            self.waiting.remove(taker);
+            self.waiting.remove(pull_index);
         }
     }
 
@@ -304,74 +309,79 @@ impl Consumer {
     pub(crate) fn end_pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         account: AccountId,
-        taker: usize,
+        pull_index: usize,
         status: &str,
     ) {
-        if let Some(pull) = self.waiting.remove(taker) {
-            core.send_status(out, (account, &pull.reply), status, &pull.rest());
+        if let Some(pull) = self.waiting.remove(pull_index) {
+            core.send_status(out, (account, &pull.reply), status, &pull.pending_headers());
         }
     }
 
     /// Ends `no_wait` requests if no message is available.
-    fn end_impatient(&mut self, core: &mut Core, out: &mut dyn Outside, account: AccountId) {
+    fn end_no_wait_pulls(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: AccountId) {
         if self.available() > 0 || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
         }
         self.waiting.retain(|pull| {
-            if pull.is_impatient() {
+            if pull.ends_when_drained() {
                 core.send_status(out, (account, &pull.reply), "404 No Messages", "");
             }
-            !pull.is_impatient()
+            !pull.ends_when_drained()
         });
     }
 
     /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
-    fn lose_recipient(&mut self, core: &mut Core, stream: u32, taker: Option<usize>) -> Went {
-        match taker {
-            Some(taker) => {
-                self.waiting.remove(taker);
-                Went::On
+    fn on_no_interest(&mut self, core: &mut Core, stream: u32, pull_index: Option<usize>) -> Flow {
+        match pull_index {
+            Some(pull_index) => {
+                self.waiting.remove(pull_index);
+                Flow::Continue
             }
             None => {
-                self.fall_asleep(core, stream);
-                Went::Nowhere
+                self.unbind(core, stream);
+                Flow::Stop
             }
         }
     }
 
     /// Suspends a push consumer until its deliver subject has interest again.
-    pub(crate) fn fall_asleep(&mut self, core: &mut Core, stream: u32) {
+    pub(crate) fn unbind(&mut self, core: &mut Core, stream: u32) {
         if let Some(push) = &mut self.push {
-            push.is_awake = false;
+            push.is_bound = false;
             self.active_at = core.now;
-            core.asleep.push((stream, self.slot));
+            core.unbound.push((stream, self.slot));
         }
     }
 
     /// The pin id for a delivery. If the group is not pinned yet, pins it to this request.
     fn pin_for(
         &mut self,
-        taker: usize,
+        pull_index: usize,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (AccountId, &str),
     ) -> Option<Box<str>> {
         if self.config.priority_policy != PriorityPolicy::PinnedClient {
             return None;
         }
-        let group = self.waiting[taker].group.clone();
+        let group = self.waiting[pull_index].group.clone();
         if let Some(pin) = self.pin_of(&group) {
             return Some(pin.id.clone());
         }
         let id: Box<str> = core.random_name(22).into();
-        self.waiting[taker].id = id.clone();
+        self.waiting[pull_index].id = id.clone();
         let until = core.now + self.config.priority_timeout.unsigned_abs();
-        let news =
-            PinNews { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
+        let advisory =
+            PinAdvisory { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
         let subject = format!("ADVISORY.CONSUMER.PINNED.{stream}.{}", self.name);
-        core.advise(out, account, (&subject, "advisory.v1.consumer_group_pinned"), &news);
+        core.send_advisory(
+            out,
+            account,
+            (&subject, "advisory.v1.consumer_group_pinned"),
+            &advisory,
+        );
         self.pins.push(Pin { group, id: id.clone(), since: core.now, until });
         Some(id)
     }
@@ -380,7 +390,7 @@ impl Consumer {
     pub(crate) fn unpin(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (AccountId, &str),
         group: &str,
         reason: &str,
@@ -390,20 +400,25 @@ impl Consumer {
         if self.pins.len() == before {
             return;
         }
-        let news = PinNews { stream, consumer: &self.name, group, pinned_id: "", reason };
+        let advisory = PinAdvisory { stream, consumer: &self.name, group, pinned_id: "", reason };
         let subject = format!("ADVISORY.CONSUMER.UNPINNED.{stream}.{}", self.name);
-        core.advise(out, account, (&subject, "advisory.v1.consumer_group_unpinned"), &news);
+        core.send_advisory(
+            out,
+            account,
+            (&subject, "advisory.v1.consumer_group_unpinned"),
+            &advisory,
+        );
     }
 
-    fn tell_exhausted(
+    fn send_max_deliveries_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (AccountId, &str),
         stream_seq: u64,
         deliveries: u32,
     ) {
-        let news = MessageNews {
+        let advisory = MessageAdvisory {
             stream,
             consumer: &self.name,
             consumer_seq: 0,
@@ -413,12 +428,12 @@ impl Consumer {
             reason: "",
         };
         let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{stream}.{}", self.name);
-        core.advise(out, account, (&subject, "advisory.v1.max_deliver"), &news);
+        core.send_advisory(out, account, (&subject, "advisory.v1.max_deliver"), &advisory);
     }
 
     /// Schedules the consumer's timer for its earliest deadline.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        let mut at = self.next_due().unwrap_or(u64::MAX).min(self.next_beat());
+        let mut at = self.next_ack_deadline().unwrap_or(u64::MAX).min(self.next_heartbeat());
         core.charge(self.waiting.len() / 8);
         for pull in &self.waiting {
             at = at.min(pull.deadline());
@@ -429,19 +444,19 @@ impl Consumer {
         if self.is_paused(core.now) {
             at = at.min(self.config.pause_until.0);
         }
-        if self.slow_until > core.now {
-            at = at.min(self.slow_until);
+        if self.delayed_until > core.now {
+            at = at.min(self.delayed_until);
         }
-        at = at.min(self.idle_end(core.now));
-        let due = self.due_key(stream);
+        at = at.min(self.inactive_deadline(core.now));
+        let due = self.timer_key(stream);
         core.arm(&mut self.armed, at, due);
     }
 
     /// When the inactivity threshold expires.
-    fn idle_end(&self, now: u64) -> u64 {
+    fn inactive_deadline(&self, now: u64) -> u64 {
         let threshold = self.config.inactive_threshold.unsigned_abs();
         let is_used = match &self.push {
-            Some(push) => push.is_awake,
+            Some(push) => push.is_bound,
             None => !self.waiting.is_empty(),
         };
         if threshold == 0 {
@@ -458,58 +473,60 @@ impl Consumer {
     }
 
     /// Handles the consumer's timer. Returns whether it is inactive and must be deleted.
-    pub(crate) fn on_due(
+    pub(crate) fn on_timer(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         (account, stream): (AccountId, &str),
-        place: u32,
+        stream_slot: u32,
     ) -> bool {
         self.armed = 0;
         self.expire_acks(core.now);
         self.expire_pulls(core, out, account);
-        let over: Vec<Box<str>> = self
+        let expired: Vec<Box<str>> = self
             .pins
             .iter()
             .filter(|pin| pin.until <= core.now)
             .map(|it| it.group.clone())
             .collect();
-        for group in over {
+        for group in expired {
             self.unpin(core, out, (account, stream), &group, "timeout");
         }
-        if self.push.as_ref().is_some_and(|push| push.is_awake) && !self.has_recipient(out, account)
+        if self.push.as_ref().is_some_and(|push| push.is_bound)
+            && !self.has_push_interest(out, account)
         {
-            self.fall_asleep(core, place);
+            self.unbind(core, stream_slot);
         }
-        self.beat(core, out, (account, stream));
-        self.idle_end(core.now) <= core.now
+        self.send_heartbeat(core, out, (account, stream));
+        self.inactive_deadline(core.now) <= core.now
     }
 
     /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
-    fn expire_pulls(&mut self, core: &mut Core, out: &mut dyn Outside, account: AccountId) {
+    fn expire_pulls(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: AccountId) {
         core.charge(self.waiting.len() * MESSAGE_VISITS);
-        let last = self.last_lines();
+        let last = self.last_sequence_headers();
         let active_at = &mut self.active_at;
         // As in nats-server, any request's timer also ends `no_wait` requests that are blocked only
         // by `max_ack_pending`. Clients rely on this.
         let is_due = self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
             let to = (account, &*pull.reply);
-            if pull.is_over(core.now) {
-                core.send_status(out, to, "408 Request Timeout", &pull.rest());
+            if pull.is_expired(core.now) {
+                core.send_status(out, to, "408 Request Timeout", &pull.pending_headers());
                 *active_at = core.now;
                 return false;
             }
-            if is_due && pull.is_impatient() {
+            if is_due && pull.ends_when_drained() {
                 core.send_status(out, to, "404 No Messages", "");
                 *active_at = core.now;
                 return false;
             }
-            if pull.heartbeat > 0 && pull.heard + pull.heartbeat <= core.now {
-                pull.heard = core.now;
-                return core.send_status(out, to, "100 Idle Heartbeat", &last) != Sent::Nobody;
+            if pull.heartbeat > 0 && pull.last_sent + pull.heartbeat <= core.now {
+                pull.last_sent = core.now;
+                return core.send_status(out, to, "100 Idle Heartbeat", &last)
+                    != PublishOutcome::NoInterest;
             }
-            pull.is_wanted(out, account)
+            pull.has_interest(out, account)
         });
     }
 }

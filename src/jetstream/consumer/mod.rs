@@ -1,7 +1,7 @@
 //! Consumer state: the stream cursor, unacknowledged messages and waiting pull requests.
 //!
 //! Invariants: an unacknowledged message is in `pending`, and either in `due` with its ack deadline
-//! or in `again`. `num_pending` counts the matching messages that were never delivered.
+//! or in `redeliveries`. `num_pending` counts the matching messages that were never delivered.
 
 pub(super) mod acks;
 pub(super) mod config;
@@ -16,11 +16,11 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
-use super::core::{Core, Due};
+use super::core::{Core, Timer};
 use super::json::Stamp;
 use super::quotas::{Permit, metadata_size};
 use super::stream::filters::any_matches;
-use super::stream::index::{Messages, Stored};
+use super::stream::index::{MessageIndex, Stored};
 use crate::base::ids::SubscriptionId;
 use crate::storage::Position;
 use config::{AckPolicy, ConsumerConfig, DeliverPolicy};
@@ -31,7 +31,7 @@ use push::Push;
 /// A stream sequence and the corresponding consumer sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Place {
+pub(crate) struct SequencePair {
     pub(crate) consumer_seq: u64,
     pub(crate) stream_seq: u64,
     #[serde(skip_serializing_if = "super::json::is_default")]
@@ -53,7 +53,7 @@ pub(crate) struct Pending {
 pub(crate) struct Consumer {
     /// Its slot in the stream's consumer table.
     pub(crate) slot: u32,
-    pub(crate) life: u32,
+    pub(crate) id: u32,
     pub(crate) name: Rc<str>,
     pub(crate) config: Box<ConsumerConfig>,
     pub(crate) created: u64,
@@ -63,11 +63,11 @@ pub(crate) struct Consumer {
     pub(crate) next: u64,
     /// For `last_per_subject`: sequences below `next` that are delivered first.
     listed: VecDeque<u64>,
-    pub(crate) delivered: Place,
-    pub(crate) ack_floor: Place,
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
     pub(crate) pending: BTreeMap<u64, Pending>,
     due: BTreeSet<(u64, u64)>,
-    again: BTreeSet<u64>,
+    redeliveries: BTreeSet<u64>,
     /// Delivery counts of redelivered messages.
     pub(crate) deliveries: BTreeMap<u64, u32>,
     /// Unacknowledged messages that reached `max_deliver`.
@@ -78,10 +78,10 @@ pub(crate) struct Consumer {
     pub(crate) pins: Vec<Pin>,
     pub(crate) push: Option<Box<Push>>,
     /// `$JS.ACK.<stream>.<consumer>.`
-    pub(crate) ack_head: Box<[u8]>,
+    pub(crate) ack_prefix: Box<[u8]>,
     pub(crate) subscriptions: Vec<SubscriptionId>,
     /// The id of its stream, if the consumer is persisted.
-    pub(crate) kept_in: Option<u32>,
+    pub(crate) persisted_in: Option<u32>,
     /// Its latest state record and the updates that follow it.
     pub(crate) records: Vec<Position>,
     /// Its oldest record.
@@ -93,7 +93,7 @@ pub(crate) struct Consumer {
     /// The time of its last activity.
     pub(crate) active_at: u64,
     /// Delivery is delayed until then, by a slow subscriber or by pacing.
-    pub(crate) slow_until: u64,
+    pub(crate) delayed_until: u64,
     pub(crate) pace: Pace,
     /// Covers its definition.
     pub(crate) permit: Permit,
@@ -104,8 +104,8 @@ pub(crate) struct Consumer {
 pub(crate) struct Progress {
     pub(crate) next: u64,
     pub(crate) listed: Vec<u64>,
-    pub(crate) delivered: Place,
-    pub(crate) ack_floor: Place,
+    pub(crate) delivered: SequencePair,
+    pub(crate) ack_floor: SequencePair,
     /// Stream sequence, first consumer sequence and latest delivery time.
     pub(crate) pending: Vec<(u64, u64, u64)>,
     pub(crate) deliveries: Vec<(u64, u32)>,
@@ -129,48 +129,48 @@ impl Consumer {
         (stream, slot): (&str, u32),
         name: &str,
         config: ConsumerConfig,
-        messages: &Messages,
+        messages: &MessageIndex,
         permit: Permit,
     ) -> Self {
         let mut consumer = Self {
             slot,
-            life: core.next_life(),
+            id: core.next_id(),
             name: name.into(),
             filters: config.filters(),
             created: core.now,
             next: 0,
             listed: VecDeque::new(),
-            delivered: Place::default(),
-            ack_floor: Place::default(),
+            delivered: SequencePair::default(),
+            ack_floor: SequencePair::default(),
             pending: BTreeMap::new(),
             due: BTreeSet::new(),
-            again: BTreeSet::new(),
+            redeliveries: BTreeSet::new(),
             deliveries: BTreeMap::new(),
             exhausted: BTreeSet::new(),
             num_pending: 0,
             waiting: VecDeque::new(),
             pins: Vec::new(),
             push: config.is_push().then(Box::default),
-            ack_head: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
+            ack_prefix: format!("$JS.ACK.{stream}.{name}.").into_bytes().into(),
             subscriptions: Vec::new(),
-            kept_in: None,
+            persisted_in: None,
             records: Vec::new(),
             since: Position(0),
             armed: 0,
             is_ready: false,
             waits_for: Position(0),
             active_at: core.now,
-            slow_until: 0,
+            delayed_until: 0,
             pace: Pace::default(),
             permit,
             config: Box::new(config),
         };
-        consumer.begin(messages);
+        consumer.seek_to_start(messages);
         consumer
     }
 
     /// Positions the cursor according to the deliver policy.
-    fn begin(&mut self, messages: &Messages) {
+    fn seek_to_start(&mut self, messages: &MessageIndex) {
         let first = messages.first_seq().max(1);
         let last = messages.last_seq;
         self.next = match self.config.deliver_policy {
@@ -198,13 +198,13 @@ impl Consumer {
             }
         };
         let start = self.listed.front().copied().unwrap_or(self.next);
-        self.delivered = Place { stream_seq: start - 1, ..Place::default() };
+        self.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };
         self.ack_floor = self.delivered;
         self.count_pending(messages);
     }
 
     /// Recomputes `num_pending`.
-    pub(crate) fn count_pending(&mut self, messages: &Messages) {
+    pub(crate) fn count_pending(&mut self, messages: &MessageIndex) {
         self.num_pending = self.listed.len() as u64 + messages.count_from(self.next, &self.filters);
     }
 
@@ -230,23 +230,23 @@ impl Consumer {
         self.ack_floor = progress.ack_floor;
         self.deliveries = progress.deliveries.into_iter().collect();
         self.exhausted = progress.exhausted.into_iter().collect();
-        self.again.clear();
+        self.redeliveries.clear();
         self.due.clear();
         self.pending.clear();
         for (seq, consumer_seq, delivered) in progress.pending {
             let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
-            let due = delivered.saturating_add(self.wait_for_ack(deliveries));
+            let due = delivered.saturating_add(self.ack_wait(deliveries));
             self.pending.insert(seq, Pending { consumer_seq, delivered, due });
             self.due.insert((due, seq));
         }
     }
 
     /// Applies a validated configuration.
-    pub(crate) fn configure(&mut self, config: ConsumerConfig, messages: &Messages) {
+    pub(crate) fn configure(&mut self, config: ConsumerConfig, messages: &MessageIndex) {
         let filters = config.filters();
         if config.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.
-            (self.pace, self.slow_until) = (Pace::default(), 0);
+            (self.pace, self.delayed_until) = (Pace::default(), 0);
         }
         if *self.config != config {
             self.permit.resize(metadata_size(&config));
@@ -259,27 +259,27 @@ impl Consumer {
     }
 
     /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence.
-    pub(crate) fn reset(&mut self, seq: u64, messages: &Messages) -> u64 {
+    pub(crate) fn reset(&mut self, seq: u64, messages: &MessageIndex) -> u64 {
         self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         self.listed.clear();
         self.pending.clear();
         self.due.clear();
-        self.again.clear();
+        self.redeliveries.clear();
         self.deliveries.clear();
         self.exhausted.clear();
-        self.delivered = Place { stream_seq: self.next - 1, ..Place::default() };
+        self.delivered = SequencePair { stream_seq: self.next - 1, ..SequencePair::default() };
         self.ack_floor = self.delivered;
         self.count_pending(messages);
         self.next
     }
 
-    pub(crate) fn wants(&self, subject: &[u8]) -> bool {
+    pub(crate) fn matches(&self, subject: &[u8]) -> bool {
         self.filters.is_empty() || any_matches(&self.filters, subject)
     }
 
     /// Whether a pull request is waiting or a push subscriber is bound.
-    pub(crate) fn has_takers(&self) -> bool {
-        !self.waiting.is_empty() || self.push.as_ref().is_some_and(|push| push.is_awake)
+    pub(crate) fn has_demand(&self) -> bool {
+        !self.waiting.is_empty() || self.push.as_ref().is_some_and(|push| push.is_bound)
     }
 
     /// Schedules delivery for the end of this turn.
@@ -305,14 +305,14 @@ impl Consumer {
             || self.pending.contains_key(&seq)
             || self.exhausted.contains(&seq)
             || self.listed.binary_search(&seq).is_ok();
-        is_open && self.wants(subject)
+        is_open && self.matches(subject)
     }
 
     /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
     /// case delivery may resume.
-    pub(crate) fn forget(&mut self, seq: u64) -> bool {
-        if let Ok(place) = self.listed.binary_search(&seq) {
-            self.listed.remove(place);
+    pub(crate) fn on_removed(&mut self, seq: u64) -> bool {
+        if let Ok(index) = self.listed.binary_search(&seq) {
+            self.listed.remove(index);
             self.num_pending = self.num_pending.saturating_sub(1);
             return false;
         }
@@ -320,14 +320,14 @@ impl Consumer {
             self.num_pending = self.num_pending.saturating_sub(1);
             return false;
         }
-        self.settle(seq)
+        self.mark_acked(seq)
     }
 
     /// Handles a purge of the whole stream.
-    pub(crate) fn forget_all(&mut self) {
+    pub(crate) fn on_purged(&mut self) {
         let open: Vec<u64> = self.pending.keys().chain(&self.exhausted).copied().collect();
         for seq in open {
-            self.settle(seq);
+            self.mark_acked(seq);
         }
         self.listed.clear();
         self.num_pending = 0;
@@ -336,32 +336,32 @@ impl Consumer {
     /// Skips a corrupt message.
     pub(crate) fn skip(&mut self, seq: u64) {
         let is_new = seq >= self.next;
-        self.forget(seq);
+        self.on_removed(seq);
         if is_new {
             self.next = seq + 1;
         }
     }
 
     /// Drops the state of messages that are no longer in the stream, after recovery or a restore.
-    pub(crate) fn forget_missing(&mut self, messages: &Messages) {
+    pub(crate) fn drop_missing(&mut self, messages: &MessageIndex) {
         let open = self.pending.keys().chain(&self.exhausted).copied();
-        let gone: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
-        for seq in gone {
-            self.settle(seq);
+        let missing: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
+        for seq in missing {
+            self.mark_acked(seq);
         }
         self.listed.retain(|seq| messages.contains(*seq));
     }
 
     /// Selects the next message. Redeliveries have priority.
-    pub(crate) fn pick(&mut self, messages: &Messages) -> Pick {
-        while let Some(seq) = self.again.first().copied() {
+    pub(crate) fn pick(&mut self, messages: &MessageIndex) -> Pick {
+        while let Some(seq) = self.redeliveries.first().copied() {
             let Some(stored) = messages.get(seq) else {
-                self.settle(seq);
+                self.mark_acked(seq);
                 continue;
             };
             let before = self.deliveries.get(&seq).copied().unwrap_or(1);
-            let most = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
-            if before >= most {
+            let max = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
+            if before >= max {
                 self.exhaust(seq);
                 return Pick::Exhausted { seq, deliveries: before };
             }
@@ -388,22 +388,22 @@ impl Consumer {
     /// Stops redelivering a message. It can still be acknowledged.
     fn exhaust(&mut self, seq: u64) {
         self.pending.remove(&seq);
-        self.again.remove(&seq);
+        self.redeliveries.remove(&seq);
         self.exhausted.insert(seq);
     }
 
     /// Advances both the cursor and the ack floor, when replaying a consumer without acks.
-    pub(crate) fn note_passed(&mut self, seq: u64, consumer_seq: u64, now: u64) {
+    pub(crate) fn advance_to(&mut self, seq: u64, consumer_seq: u64, now: u64) {
         while self.listed.front().is_some_and(|listed| *listed <= seq) {
             self.listed.pop_front();
         }
         self.next = self.next.max(seq.saturating_add(1));
-        self.delivered = Place { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
+        self.delivered = SequencePair { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
         self.ack_floor = self.delivered;
     }
 
     /// Records a delivery and starts its ack wait.
-    pub(crate) fn note_delivered(&mut self, seq: u64, deliveries: u32, now: u64) {
+    pub(crate) fn record_delivery(&mut self, seq: u64, deliveries: u32, now: u64) {
         self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
         self.delivered.last_active = Stamp(now);
         let consumer_seq = self.delivered.consumer_seq;
@@ -416,40 +416,40 @@ impl Consumer {
             self.delivered.stream_seq = seq;
             self.num_pending = self.num_pending.saturating_sub(1);
         } else {
-            self.again.remove(&seq);
+            self.redeliveries.remove(&seq);
             self.deliveries.insert(seq, deliveries);
         }
         if self.config.ack_policy == AckPolicy::None {
             self.ack_floor = self.delivered;
             return;
         }
-        let due = now.saturating_add(self.wait_for_ack(deliveries));
+        let due = now.saturating_add(self.ack_wait(deliveries));
         let pending = Pending { consumer_seq, delivered: now, due };
         let entry = self.pending.entry(seq).or_insert(pending);
         (entry.delivered, entry.due) = (now, due);
         self.due.insert((due, seq));
     }
 
-    fn wait_for_ack(&self, deliveries: u32) -> u64 {
+    fn ack_wait(&self, deliveries: u32) -> u64 {
         if self.config.ack_policy == AckPolicy::FlowControl {
             return u64::MAX;
         }
-        let place = (deliveries as usize).saturating_sub(1);
+        let index = (deliveries as usize).saturating_sub(1);
         let backoff = &self.config.backoff;
-        let wait = backoff.get(place).or_else(|| backoff.last()).unwrap_or(&self.config.ack_wait);
+        let wait = backoff.get(index).or_else(|| backoff.last()).unwrap_or(&self.config.ack_wait);
         wait.unsigned_abs()
     }
 
     /// Marks a message as acknowledged. Returns whether it was outstanding.
-    pub(crate) fn settle(&mut self, seq: u64) -> bool {
+    pub(crate) fn mark_acked(&mut self, seq: u64) -> bool {
         self.deliveries.remove(&seq);
         let was_exhausted = self.exhausted.remove(&seq);
         let Some(pending) = self.pending.remove(&seq) else { return was_exhausted };
         self.due.remove(&(pending.due, seq));
-        self.again.remove(&seq);
+        self.redeliveries.remove(&seq);
         if self.pending.is_empty() {
             let last_active = self.ack_floor.last_active;
-            self.ack_floor = Place { last_active, ..self.delivered };
+            self.ack_floor = SequencePair { last_active, ..self.delivered };
         } else if pending.consumer_seq == self.ack_floor.consumer_seq.saturating_add(1)
             && let Some((next, open)) = self.pending.first_key_value()
         {
@@ -462,36 +462,36 @@ impl Consumer {
     /// Whether `max_ack_pending` is reached.
     pub(crate) fn is_full(&self) -> bool {
         usize::try_from(self.config.max_ack_pending)
-            .is_ok_and(|most| most > 0 && self.pending.len() >= most)
+            .is_ok_and(|max| max > 0 && self.pending.len() >= max)
     }
 
     /// Acknowledges all pending messages up to `seq`, and returns their sequences.
-    pub(crate) fn settle_up_to(&mut self, seq: u64) -> Vec<u64> {
+    pub(crate) fn ack_up_to(&mut self, seq: u64) -> Vec<u64> {
         let open: Vec<u64> = self.pending.range(..=seq).map(|(seq, _)| *seq).collect();
         for seq in &open {
-            self.settle(*seq);
+            self.mark_acked(*seq);
         }
         open
     }
 
     /// Schedules a redelivery after `delay` nanoseconds.
-    pub(crate) fn postpone(&mut self, seq: u64, now: u64, delay: u64) {
+    pub(crate) fn schedule_redelivery(&mut self, seq: u64, now: u64, delay: u64) {
         let Some(pending) = self.pending.get_mut(&seq) else { return };
         self.due.remove(&(pending.due, seq));
         if delay == 0 {
             pending.due = 0;
-            self.again.insert(seq);
+            self.redeliveries.insert(seq);
         } else {
-            self.again.remove(&seq);
+            self.redeliveries.remove(&seq);
             pending.due = now.saturating_add(delay);
             self.due.insert((pending.due, seq));
         }
     }
 
     /// Restarts a message's ack wait.
-    pub(crate) fn extend(&mut self, seq: u64, now: u64) {
+    pub(crate) fn restart_ack_wait(&mut self, seq: u64, now: u64) {
         let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
-        self.postpone(seq, now, self.wait_for_ack(deliveries).max(1));
+        self.schedule_redelivery(seq, now, self.ack_wait(deliveries).max(1));
     }
 
     /// Queues the messages whose ack wait has expired for redelivery.
@@ -502,13 +502,13 @@ impl Consumer {
             self.due.pop_first();
             if let Some(pending) = self.pending.get_mut(&seq) {
                 pending.due = 0;
-                self.again.insert(seq);
+                self.redeliveries.insert(seq);
             }
         }
     }
 
     /// The earliest ack deadline.
-    pub(crate) fn next_due(&self) -> Option<u64> {
+    pub(crate) fn next_ack_deadline(&self) -> Option<u64> {
         self.due.first().map(|(at, _)| *at)
     }
 
@@ -519,7 +519,7 @@ impl Consumer {
 
     /// The number of undelivered messages plus queued redeliveries.
     pub(crate) fn available(&self) -> u64 {
-        self.num_pending + self.again.len() as u64
+        self.num_pending + self.redeliveries.len() as u64
     }
 
     /// Appends the acknowledgement subject of the next delivery.
@@ -530,7 +530,7 @@ impl Consumer {
         deliveries: u32,
     ) {
         let decimal = crate::proto::encode::decimal;
-        out.extend_from_slice(&self.ack_head);
+        out.extend_from_slice(&self.ack_prefix);
         decimal(out, deliveries.into());
         let is_new = u64::from(deliveries == 1);
         let numbers = [
@@ -545,7 +545,7 @@ impl Consumer {
         }
     }
 
-    pub(crate) fn due_key(&self, stream: u32) -> Due {
-        Due::Consumer { stream, consumer: self.slot, life: self.life }
+    pub(crate) fn timer_key(&self, stream: u32) -> Timer {
+        Timer::Consumer { stream, consumer: self.slot, id: self.id }
     }
 }

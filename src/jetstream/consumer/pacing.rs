@@ -18,7 +18,7 @@ const CREDIT: u64 = 10_000_000;
 
 impl Consumer {
     /// The earliest delivery time of a message stored at `time`, or `None` if it is due.
-    pub(crate) fn is_early(&self, now: u64, time: u64) -> Option<u64> {
+    pub(crate) fn paced_until(&self, now: u64, time: u64) -> Option<u64> {
         let mut at = if self.config.rate_limit_bps > 0 { self.pace.until } else { 0 };
         // Messages stored after the consumer was created are not delayed.
         if self.config.replay_policy == ReplayPolicy::Original
@@ -31,7 +31,7 @@ impl Consumer {
     }
 
     /// Records the delivery of a message stored at `time`.
-    pub(crate) fn note_pace(&mut self, now: u64, time: u64, bytes: u64) {
+    pub(crate) fn update_pace(&mut self, now: u64, time: u64, bytes: u64) {
         if self.config.replay_policy == ReplayPolicy::Original {
             self.pace.last = Some((time, now));
         }

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::Consumer;
 use super::config::PriorityPolicy;
 use crate::base::ids::AccountId;
-use crate::jetstream::core::Outside;
+use crate::jetstream::core::MessageBus;
 use crate::jetstream::json;
 use crate::jetstream::quotas::Permit;
 
@@ -57,7 +57,7 @@ pub(crate) struct Pull {
     /// Messages remaining in the batch.
     pub(crate) left: u64,
     /// The request had no batch size, which means one message.
-    is_vague: bool,
+    has_default_batch: bool,
     pub(crate) sent: u64,
     /// What remains of `max_bytes`, if set.
     pub(crate) bytes_left: Option<u64>,
@@ -69,7 +69,7 @@ pub(crate) struct Pull {
     pub(crate) at_once: bool,
     pub(crate) heartbeat: u64,
     /// When it last received a message or heartbeat.
-    pub(crate) heard: u64,
+    pub(crate) last_sent: u64,
     pub(crate) group: Box<str>,
     pub(crate) min_pending: u64,
     pub(crate) min_ack_pending: u64,
@@ -86,7 +86,7 @@ impl Pull {
         Self {
             reply: reply.into(),
             left: nanos(request.batch).max(1),
-            is_vague: request.batch <= 0,
+            has_default_batch: request.batch <= 0,
             sent: 0,
             bytes_left: Some(nanos(request.max_bytes)).filter(|bytes| *bytes > 0),
             expires: if expires > 0 { now.saturating_add(expires) } else { 0 },
@@ -96,7 +96,7 @@ impl Pull {
                 0 => 0,
                 interval => interval.max(HEARTBEAT_MIN),
             },
-            heard: now,
+            last_sent: now,
             group: request.group.into(),
             min_pending: request.min_pending,
             min_ack_pending: request.min_ack_pending,
@@ -114,29 +114,32 @@ impl Pull {
     /// The time of its expiry or next heartbeat.
     pub(crate) fn deadline(&self) -> u64 {
         let end = if self.expires > 0 { self.expires } else { u64::MAX };
-        let beat =
-            if self.heartbeat > 0 { self.heard.saturating_add(self.heartbeat) } else { u64::MAX };
+        let beat = if self.heartbeat > 0 {
+            self.last_sent.saturating_add(self.heartbeat)
+        } else {
+            u64::MAX
+        };
         end.min(beat)
     }
 
-    pub(crate) const fn is_over(&self, now: u64) -> bool {
+    pub(crate) const fn is_expired(&self, now: u64) -> bool {
         self.expires > 0 && self.expires <= now
     }
 
     /// Whether it ends when no message is available.
-    pub(crate) const fn is_impatient(&self) -> bool {
+    pub(crate) const fn ends_when_drained(&self) -> bool {
         self.at_once || (self.no_wait && self.sent > 0)
     }
 
     /// Whether its reply subject still has interest.
-    pub(crate) fn is_wanted(&self, out: &mut dyn Outside, account: AccountId) -> bool {
-        out.is_wanted(account, &self.reply, None)
+    pub(crate) fn has_interest(&self, out: &mut dyn MessageBus, account: AccountId) -> bool {
+        out.has_interest(account, &self.reply, None)
     }
 
     /// The `Nats-Pending-*` headers for the unfulfilled part of the request.
-    pub(crate) fn rest(&self) -> String {
+    pub(crate) fn pending_headers(&self) -> String {
         let bytes = self.bytes_left.unwrap_or(0);
-        let left = if self.is_vague { 0 } else { self.left };
+        let left = if self.has_default_batch { 0 } else { self.left };
         format!("Nats-Pending-Messages: {left}\r\nNats-Pending-Bytes: {bytes}\r\n")
     }
 }
@@ -153,7 +156,7 @@ pub(crate) struct Pin {
 
 impl Consumer {
     /// The index of the pull request to serve next.
-    pub(crate) fn next_taker(&self) -> Option<usize> {
+    pub(crate) fn next_pull(&self) -> Option<usize> {
         let open = self.waiting.iter().enumerate();
         match self.config.priority_policy {
             PriorityPolicy::None => (!self.waiting.is_empty()).then_some(0),
@@ -164,30 +167,30 @@ impl Consumer {
                         || (pull.min_pending > 0 && pending >= pull.min_pending)
                         || (pull.min_ack_pending > 0 && open_acks >= pull.min_ack_pending)
                 };
-                open.into_iter().find(|(_, pull)| is_served(pull)).map(|(place, _)| place)
+                open.into_iter().find(|(_, pull)| is_served(pull)).map(|(index, _)| index)
             }
             PriorityPolicy::Prioritized => {
-                open.min_by_key(|(place, pull)| (pull.priority, *place)).map(|(place, _)| place)
+                open.min_by_key(|(index, pull)| (pull.priority, *index)).map(|(index, _)| index)
             }
             PriorityPolicy::PinnedClient => {
                 // A request with a stale pin id is selected so that it gets rejected.
                 let is_next =
                     |pull: &Pull| !pull.id.is_empty() || self.pin_of(&pull.group).is_none();
-                open.into_iter().find(|(_, pull)| is_next(pull)).map(|(place, _)| place)
+                open.into_iter().find(|(_, pull)| is_next(pull)).map(|(index, _)| index)
             }
         }
     }
 
     /// Whether the request carries a stale pin id.
-    pub(crate) fn has_lost_pin(&self, taker: usize) -> bool {
-        let pull = &self.waiting[taker];
+    pub(crate) fn has_lost_pin(&self, pull_index: usize) -> bool {
+        let pull = &self.waiting[pull_index];
         !pull.id.is_empty() && self.pin_of(&pull.group).is_none_or(|pin| pin.id != pull.id)
     }
 
     /// Whether delivering to the request would pin its group.
-    pub(crate) fn is_pinned_next(&self, taker: usize) -> bool {
+    pub(crate) fn is_pinned_next(&self, pull_index: usize) -> bool {
         self.config.priority_policy == PriorityPolicy::PinnedClient
-            && self.pin_of(&self.waiting[taker].group).is_none()
+            && self.pin_of(&self.waiting[pull_index].group).is_none()
     }
 
     pub(crate) fn pin_of(&self, group: &str) -> Option<&Pin> {
@@ -195,9 +198,9 @@ impl Consumer {
     }
 
     /// Moves a request to the back of the queue, for round-robin delivery.
-    pub(crate) fn rotate(&mut self, place: usize) {
+    pub(crate) fn rotate(&mut self, index: usize) {
         if self.config.priority_policy != PriorityPolicy::Prioritized
-            && let Some(pull) = self.waiting.remove(place)
+            && let Some(pull) = self.waiting.remove(index)
         {
             self.waiting.push_back(pull);
         }

@@ -7,7 +7,7 @@
 use super::config::{AckPolicy, ConsumerConfig};
 use crate::jetstream::JetStream;
 use crate::jetstream::api::Request;
-use crate::jetstream::core::{Core, Outside};
+use crate::jetstream::core::{Core, MessageBus};
 use crate::jetstream::error::ApiError;
 use crate::jetstream::json::Stamp;
 use crate::jetstream::mirror::config::hash;
@@ -19,16 +19,16 @@ use crate::routing::router::Delivered;
 
 impl JetStream {
     /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
-    pub(crate) fn prepare_feed(
+    pub(crate) fn prepare_sourcing(
         &mut self,
         request: &Request<'_>,
-        place: u32,
+        stream_slot: u32,
         config: &mut ConsumerConfig,
     ) -> Result<(), ApiError> {
         if !config.direct && !config.sourcing {
             return Ok(());
         }
-        let stream = &self.streams[place as usize];
+        let stream = &self.streams[stream_slot as usize];
         let identity = stream.identity();
         let block = &request.message.body[..request.message.header_len as usize];
         let expected = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
@@ -67,24 +67,24 @@ impl Stream {
     }
 
     /// Handles a flow control response, which may also acknowledge messages.
-    pub(crate) fn on_flow_answer(
+    pub(crate) fn on_flow_response(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         slot: u32,
         message: &Delivered,
     ) {
         let consumer = &mut self.consumers[slot as usize];
-        if !consumer.on_flow_answer(&message.subject) {
+        if !consumer.on_flow_response(&message.subject) {
             return;
         }
         if consumer.config.ack_policy == AckPolicy::FlowControl {
             let block = &message.body[..message.header_len as usize];
             let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-            let settled = consumer.settle_up_to(last);
+            let acked = consumer.ack_up_to(last);
             consumer.ack_floor.last_active = Stamp(core.now);
-            settled.iter().for_each(|seq| consumer.log_settled(core, *seq));
-            self.release(core, &settled);
+            acked.iter().for_each(|seq| consumer.log_acked(core, *seq));
+            self.release(core, &acked);
         }
         self.serve(slot, core, out);
     }

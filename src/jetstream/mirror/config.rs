@@ -155,11 +155,11 @@ impl Source {
             }
         }
         check_scans(&self.filters())?;
-        for (place, rule) in rules.iter().enumerate() {
+        for (index, rule) in rules.iter().enumerate() {
             let overlaps = |other: &SubjectTransform| {
                 subject::overlap(other.src.as_bytes(), rule.src.as_bytes())
             };
-            if rules[place + 1..].iter().any(overlaps) {
+            if rules[index + 1..].iter().any(overlaps) {
                 return Err(overlap);
             }
         }
@@ -198,7 +198,7 @@ impl StreamConfig {
         }
         self.check_prefixes(find)?;
         self.origins().try_for_each(Source::check_composed)?;
-        if self.is_in_circle(find)? {
+        if self.has_cycle(find)? {
             return Err(ApiError::config("detected cycle"));
         }
         Ok(())
@@ -234,7 +234,7 @@ impl StreamConfig {
             return Ok(());
         }
         let Some(origin) = find(&mirror.name) else { return Ok(()) };
-        if self.takes_less(origin) {
+        if self.has_lower_size_limit(origin) {
             return Err(MIRROR_MESSAGE_SIZE);
         }
         if pedantic && self.mirror_direct != origin.allow_direct {
@@ -244,7 +244,7 @@ impl StreamConfig {
         Ok(())
     }
 
-    fn takes_less(&self, origin: &Self) -> bool {
+    fn has_lower_size_limit(&self, origin: &Self) -> bool {
         self.max_msg_size > 0 && origin.max_msg_size > 0 && self.max_msg_size < origin.max_msg_size
     }
 
@@ -260,7 +260,7 @@ impl StreamConfig {
             return Err(SOURCE_CONSUMER);
         }
         let origin = if source.external.is_none() { find(&source.name) } else { None };
-        if origin.is_some_and(|origin| self.takes_less(origin)) {
+        if origin.is_some_and(|origin| self.has_lower_size_limit(origin)) {
             return Err(SOURCE_MESSAGE_SIZE);
         }
         Ok(())
@@ -310,7 +310,7 @@ impl StreamConfig {
     }
 
     /// Detects sourcing cycles with a breadth-first search.
-    fn is_in_circle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
+    fn has_cycle(&self, find: Lookup<'_>) -> Result<bool, ApiError> {
         let budget = Budget::new();
         let mut ahead = VecDeque::from([self]);
         let mut seen = BTreeSet::new();
@@ -355,10 +355,10 @@ const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnop
 
 /// The progress of each source, derived from the stream's own messages where possible.
 #[derive(Debug, Default)]
-pub(crate) struct Progresses {
+pub(crate) struct SourceTracker {
     by_key: BTreeMap<Box<str>, SourceProgress>,
     /// Source keys, by the local sequence of their latest message.
-    told_by: BTreeMap<u64, Box<str>>,
+    recorded_by: BTreeMap<u64, Box<str>>,
 }
 
 /// The progress of one source.
@@ -369,19 +369,19 @@ pub(crate) struct SourceProgress {
     /// Detects that the origin was recreated.
     pub(crate) identity: Box<str>,
     /// The local sequence of the message whose header records this progress; 0 for none.
-    pub(crate) told_by: u64,
+    pub(crate) recorded_by: u64,
     /// Its own journal record, if no message records it.
     pub(crate) at: Position,
 }
 
-impl Progresses {
+impl SourceTracker {
     pub(crate) fn get(&self, key: &str) -> Option<&SourceProgress> {
         self.by_key.get(key)
     }
 
     /// Updates a source's progress. Returns the position of the superseded record.
-    pub(crate) fn note(&mut self, key: &str, progress: SourceProgress) -> Position {
-        let told_by = progress.told_by;
+    pub(crate) fn update(&mut self, key: &str, progress: SourceProgress) -> Position {
+        let recorded_by = progress.recorded_by;
         let before = match self.by_key.get_mut(key) {
             Some(known) => std::mem::replace(known, progress),
             None => {
@@ -389,24 +389,24 @@ impl Progresses {
                 SourceProgress::default()
             }
         };
-        self.told_by.remove(&before.told_by);
-        if told_by > 0 {
-            self.told_by.insert(told_by, key.into());
+        self.recorded_by.remove(&before.recorded_by);
+        if recorded_by > 0 {
+            self.recorded_by.insert(recorded_by, key.into());
         }
         before.at
     }
 
     /// Handles a message's removal. Returns the progress that now needs its own record, if any.
-    pub(crate) fn forget(&mut self, seq: u64) -> Option<(Box<str>, SourceProgress)> {
-        let key = self.told_by.remove(&seq)?;
-        let progress = SourceProgress { told_by: 0, ..self.by_key.get(&key)?.clone() };
+    pub(crate) fn on_removed(&mut self, seq: u64) -> Option<(Box<str>, SourceProgress)> {
+        let key = self.recorded_by.remove(&seq)?;
+        let progress = SourceProgress { recorded_by: 0, ..self.by_key.get(&key)?.clone() };
         Some((key, progress))
     }
 
     /// Handles a purge. Returns all progress that now needs its own record.
-    pub(crate) fn forget_all(&mut self) -> Vec<(Box<str>, SourceProgress)> {
-        let seqs: Vec<u64> = self.told_by.keys().copied().collect();
-        seqs.into_iter().filter_map(|seq| self.forget(seq)).collect()
+    pub(crate) fn on_purged(&mut self) -> Vec<(Box<str>, SourceProgress)> {
+        let seqs: Vec<u64> = self.recorded_by.keys().copied().collect();
+        seqs.into_iter().filter_map(|seq| self.on_removed(seq)).collect()
     }
 
     /// The progress whose records are in `span`.
@@ -463,16 +463,17 @@ mod tests {
 
     #[test]
     fn source_progress_survives_removal_of_its_message() {
-        let mut all = Progresses::default();
-        let progress = |seq, told_by| SourceProgress { seq, told_by, ..SourceProgress::default() };
-        all.note("A > >", progress(1, 10));
-        all.note("A > >", progress(2, 11));
-        assert!(all.forget(10).is_none());
+        let mut all = SourceTracker::default();
+        let progress =
+            |seq, recorded_by| SourceProgress { seq, recorded_by, ..SourceProgress::default() };
+        all.update("A > >", progress(1, 10));
+        all.update("A > >", progress(2, 11));
+        assert!(all.on_removed(10).is_none());
         assert_eq!(
-            all.forget(11).map(|(key, progress)| (key, progress.seq)),
+            all.on_removed(11).map(|(key, progress)| (key, progress.seq)),
             Some(("A > >".into(), 2))
         );
-        assert!(all.forget(11).is_none());
+        assert!(all.on_removed(11).is_none());
         assert_eq!(all.get("A > >").map(|progress| progress.seq), Some(2));
     }
 
@@ -484,10 +485,10 @@ mod tests {
             stream(r#"{"name":"D","sources":[{"name":"E"},{"name":"E"}]}"#),
         ];
         let find = |name: &str| others.iter().find(|other| other.name == name);
-        let is_in_circle = |json: &str| stream(json).is_in_circle(&find).unwrap();
-        assert!(is_in_circle(r#"{"name":"A","sources":[{"name":"B"}]}"#));
-        assert!(is_in_circle(r#"{"name":"A","mirror":{"name":"A"}}"#));
-        assert!(!is_in_circle(r#"{"name":"A","sources":[{"name":"D"}]}"#));
-        assert!(!is_in_circle(r#"{"name":"F","sources":[{"name":"G"}]}"#));
+        let has_cycle = |json: &str| stream(json).has_cycle(&find).unwrap();
+        assert!(has_cycle(r#"{"name":"A","sources":[{"name":"B"}]}"#));
+        assert!(has_cycle(r#"{"name":"A","mirror":{"name":"A"}}"#));
+        assert!(!has_cycle(r#"{"name":"A","sources":[{"name":"D"}]}"#));
+        assert!(!has_cycle(r#"{"name":"F","sources":[{"name":"G"}]}"#));
     }
 }

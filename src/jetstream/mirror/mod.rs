@@ -13,10 +13,10 @@ pub(super) mod upstream;
 use std::collections::BTreeMap;
 
 use super::consumer::config::AckPolicy;
-use super::core::{Core, Destination, Outside, SECOND, Sent, publish};
+use super::core::{Core, Destination, MessageBus, PublishOutcome, SECOND, publish};
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::stream::Stream;
-use super::stream::publish::{Arrival, Way, invalid_subject};
+use super::stream::publish::{Arrival, Origin, invalid_subject};
 use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::subject::{self, Subject};
@@ -24,67 +24,78 @@ use crate::proto::headers;
 use crate::routing::router::Delivered;
 use crate::storage::Position;
 use config::{Source, SourceProgress, hash, write_header};
-use upstream::{CreateAnswer, Delivery, News, Phase, Upstream};
+use upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 
 /// The timeout of a consumer create request.
-const PATIENCE: u64 = 5 * SECOND;
+const REQUEST_TIMEOUT: u64 = 5 * SECOND;
 /// The consumer is considered lost after five missed heartbeats.
-const SILENCE: u64 = 5 * SECOND;
+const HEARTBEAT_TIMEOUT: u64 = 5 * SECOND;
 /// A mirror starts serving direct gets once its lag is below this many messages.
-const LAG_OF_READERS: u64 = 10;
+const DIRECT_GET_LAG_MAX: u64 = 10;
 /// Error codes which indicate that the origin's server lacks the requested API level.
-const TOO_NEW: [u16; 2] = [10185, 10025];
+const UNSUPPORTED_LEVEL: [u16; 2] = [10185, 10025];
 /// The error code for an origin that was recreated.
-const OTHER_IDENTITY: u16 = 10225;
+const IDENTITY_MISMATCH: u16 = 10225;
 /// Bytes that are retained from an origin's response, which any subscriber can forge.
 const RETAINED_BYTES_MAX: usize = 1024;
 
 impl Stream {
     /// Reconciles the upstream links with the configuration. `account` is the account's name.
-    pub(crate) fn follow(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
+    pub(crate) fn start_sourcing(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        account: &str,
+    ) {
         let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
         let sources = self.config.sources.iter().map(|source| (false, source.clone()));
         let wanted: Vec<(bool, Source)> = mirror.chain(sources).collect();
         core.charge(wanted.len() * wanted.len());
         let is_wanted = |it: &Upstream| wanted.iter().any(|(_, source)| *source == it.source);
         let all = std::mem::take(&mut self.upstreams).into_iter();
-        let (kept, gone) = all.partition(|(_, upstream)| is_wanted(upstream));
+        let (kept, removed) = all.partition(|(_, upstream)| is_wanted(upstream));
         self.upstreams = kept;
-        let gone: BTreeMap<u32, Upstream> = gone;
-        for (number, upstream) in gone {
-            self.leave(core, out, number, upstream);
+        let removed: BTreeMap<u32, Upstream> = removed;
+        for (number, upstream) in removed {
+            self.close_upstream(core, out, number, upstream);
         }
         for (is_mirror, source) in wanted {
             if self.upstreams.values().any(|upstream| upstream.source == source) {
                 continue;
             }
-            let wish = self.name_consumer(core, account, is_mirror, &source);
-            let number = u32::try_from(core.numbers.insert(self.place)).unwrap_or(u32::MAX);
-            self.upstreams.insert(number, Upstream::new(number, source, is_mirror, wish));
-            self.ask(core, out, number);
+            let requested_name = self.name_consumer(core, account, is_mirror, &source);
+            let number = u32::try_from(core.upstream_owners.insert(self.slot)).unwrap_or(u32::MAX);
+            self.upstreams.insert(number, Upstream::new(number, source, is_mirror, requested_name));
+            self.request_consumer(core, out, number);
         }
     }
 
     /// Closes all upstream links and deletes their durable consumers.
-    pub(crate) fn stop_following(&mut self, core: &mut Core, out: &mut dyn Outside) {
+    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
-            self.leave(core, out, number, upstream);
+            self.close_upstream(core, out, number, upstream);
         }
-        self.read_for_origin(core, out, false);
+        self.serve_origin_gets(core, out, false);
     }
 
     /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
     /// an origin with interest retention would drop the messages that are not copied yet.
-    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, out: &mut dyn Outside) {
+    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
         for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
-            core.numbers.remove(number as usize);
+            core.upstream_owners.remove(number as usize);
             upstream.stop(out);
         }
-        self.read_for_origin(core, out, false);
+        self.serve_origin_gets(core, out, false);
     }
 
-    fn leave(&self, core: &mut Core, out: &mut dyn Outside, number: u32, mut upstream: Upstream) {
-        core.numbers.remove(number as usize);
+    fn close_upstream(
+        &self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        number: u32,
+        mut upstream: Upstream,
+    ) {
+        core.upstream_owners.remove(number as usize);
         upstream.stop(out);
         if upstream.is_durable() {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
@@ -118,18 +129,18 @@ impl Stream {
     }
 
     /// Requests a consumer on the origin that starts after the last message received.
-    fn ask(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
+    fn request_consumer(&mut self, core: &mut Core, out: &mut dyn MessageBus, number: u32) {
         let (own, last_seq) = (self.account, self.messages.last_seq);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
             upstream.seq = last_seq;
         } else if let Some(progress) =
-            self.progresses.get(&upstream.key).filter(|_| upstream.consumer.is_empty())
+            self.source_tracker.get(&upstream.key).filter(|_| upstream.consumer.is_empty())
         {
             (upstream.seq, upstream.identity) = (progress.seq, progress.identity.clone());
         }
         upstream.inbox = format!("$JSC.R.{}", core.random_name(8));
-        (upstream.phase, upstream.due) = (Phase::Asked, core.now + PATIENCE);
+        (upstream.phase, upstream.due) = (Phase::Requested, core.now + REQUEST_TIMEOUT);
         let mut body = Vec::new();
         upstream.write_headers(&mut body);
         let header_len = u32::try_from(body.len()).unwrap_or(0);
@@ -140,34 +151,39 @@ impl Stream {
         upstream.listen(out);
         let reply = upstream.inbox.as_bytes();
         let dest = Destination::new(Principal::Source, account, &to);
-        if publish(out, dest, Some(reply), header_len, &body) == Sent::Nobody {
+        if publish(out, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
             // Routes may not be connected yet just after startup.
             upstream.fail(core, out, None);
         }
-        upstream.arm(core, self.place);
+        upstream.arm(core, self.slot);
     }
 
     /// Handles a link's timer: retry, request timeout or missed heartbeats.
-    pub(crate) fn on_upstream_due(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32) {
+    pub(crate) fn on_upstream_timer(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        number: u32,
+    ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         upstream.armed = 0;
-        if upstream.phase == Phase::Following {
-            upstream.due = upstream.heard + SILENCE;
+        if upstream.phase == Phase::Active {
+            upstream.due = upstream.last_seen + HEARTBEAT_TIMEOUT;
         }
         if upstream.due <= core.now {
             match upstream.phase {
-                Phase::Waiting | Phase::Following => return self.ask(core, out, number),
-                Phase::Asked => upstream.fail(core, out, None),
+                Phase::Backoff | Phase::Active => return self.request_consumer(core, out, number),
+                Phase::Requested => upstream.fail(core, out, None),
             }
         }
-        upstream.arm(core, self.place);
+        upstream.arm(core, self.slot);
     }
 
     /// Handles a message on a link: the create response, a delivery or a control message.
     pub(crate) fn on_upstream(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         number: u32,
         message: Delivered,
     ) {
@@ -176,80 +192,85 @@ impl Stream {
             // The link's number was reused since the message was queued.
             return;
         }
-        let is_answer = *message.subject == *upstream.inbox.as_bytes();
+        let is_response = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
-            Phase::Asked if is_answer => return self.on_answer(core, out, number, &message),
-            Phase::Following if *message.subject == *upstream.deliver.as_bytes() => {}
-            Phase::Asked if *message.subject == *upstream.deliver.as_bytes() => {
-                return upstream.keep_early(core, self.account, message);
+            Phase::Requested if is_response => {
+                return self.on_create_response(core, out, number, &message);
             }
-            Phase::Waiting | Phase::Asked | Phase::Following => return,
+            Phase::Active if *message.subject == *upstream.deliver.as_bytes() => {}
+            Phase::Requested if *message.subject == *upstream.deliver.as_bytes() => {
+                return upstream.buffer_early(core, self.account, message);
+            }
+            Phase::Backoff | Phase::Requested | Phase::Active => return,
         }
-        upstream.heard = core.now;
+        upstream.last_seen = core.now;
         let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
         match upstream.read(&message, reply) {
-            News::Nothing => {}
-            News::Gap => self.ask(core, out, number),
-            News::Question => self.tell_progress(core, out, number, reply.unwrap_or_default()),
-            News::Message(delivery) => {
+            Event::Ignored => {}
+            Event::Gap => self.request_consumer(core, out, number),
+            Event::FlowControl => {
+                self.respond_to_flow_control(core, out, number, reply.unwrap_or_default())
+            }
+            Event::Message(delivery) => {
                 let copied = self.copy(core, out, number, (delivery, subject, &message));
                 if let Some(upstream) = self.upstreams.get_mut(&number) {
                     match copied {
                         Ok(()) => upstream.lag = delivery.pending.saturating_sub(1),
                         Err(error) => upstream.fail(core, out, Some(error)),
                     }
-                    upstream.arm(core, self.place);
+                    upstream.arm(core, self.slot);
                 }
             }
         }
     }
 
-    fn on_answer(
+    fn on_create_response(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         number: u32,
         message: &Delivered,
     ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         let (block, body) = message.body.split_at(message.header_len as usize);
-        let parsed = serde_json::from_slice::<CreateAnswer>(body).ok().filter(|it| {
+        let parsed = serde_json::from_slice::<CreateResponse>(body).ok().filter(|it| {
             let error_len = it.error.as_ref().map_or(0, |error| error.description.len());
             let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
             it.name.len() + identity.len() + error_len <= RETAINED_BYTES_MAX
         });
-        let Some(answer) = parsed else {
+        let Some(response) = parsed else {
             // No responders, or a malformed response.
             upstream.fail(core, out, None);
-            return upstream.arm(core, self.place);
+            return upstream.arm(core, self.slot);
         };
-        if let Some(error) = answer.error {
-            if TOO_NEW.contains(&error.err_code) && upstream.level > 0 {
+        if let Some(error) = response.error {
+            if UNSUPPORTED_LEVEL.contains(&error.err_code) && upstream.level > 0 {
                 upstream.level = if upstream.level == 5 { 4 } else { 0 };
-                return self.ask(core, out, number);
+                return self.request_consumer(core, out, number);
             }
-            if error.err_code == OTHER_IDENTITY && !upstream.identity.is_empty() {
+            if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
                 (upstream.seq, upstream.identity) = (0, Box::default());
-                return self.ask(core, out, number);
+                return self.request_consumer(core, out, number);
             }
             upstream.fail(core, out, Some(error));
-            return upstream.arm(core, self.place);
+            return upstream.arm(core, self.slot);
         }
-        if upstream.source.consumer.is_some() && answer.config.ack_policy != AckPolicy::FlowControl
+        if upstream.source.consumer.is_some()
+            && response.config.ack_policy != AckPolicy::FlowControl
         {
             let is_mirror = upstream.is_mirror;
             let error =
                 if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };
             upstream.fail(core, out, Some(error));
-            return upstream.arm(core, self.place);
+            return upstream.arm(core, self.slot);
         }
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
         upstream.identity = String::from_utf8_lossy(identity).into();
-        upstream.succeed(core.now, answer.name);
-        let start = answer.delivered.stream_seq;
+        upstream.succeed(core.now, response.name);
+        let start = response.delivered.stream_seq;
         upstream.seq = upstream.seq.max(start);
-        upstream.due = core.now + SILENCE;
-        upstream.arm(core, self.place);
+        upstream.due = core.now + HEARTBEAT_TIMEOUT;
+        upstream.arm(core, self.slot);
         let early = upstream.take_early();
         if upstream.is_mirror {
             self.skip_to(core, start);
@@ -258,14 +279,20 @@ impl Stream {
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
-    fn tell_progress(&mut self, core: &mut Core, out: &mut dyn Outside, number: u32, to: &[u8]) {
+    fn respond_to_flow_control(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        number: u32,
+        to: &[u8],
+    ) {
         let Some(upstream) = self.upstreams.get(&number) else { return };
         let block = format!(
             "NATS/1.0\r\nNats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n\r\n",
             upstream.consumer_seq, upstream.seq
         );
         // Everything acknowledged must be durable first.
-        core.mark = Position(0);
+        core.reply_barrier = Position(0);
         let header_len = u32::try_from(block.len()).unwrap_or(0);
         // The sender chose the reply subject, so it gets no access to the consumer API.
         let is_flow_control = Namespace::of(upstream.account, to) == Namespace::FlowControl;
@@ -279,7 +306,7 @@ impl Stream {
     fn copy(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         number: u32,
         (delivery, subject, message): (Delivery<'_>, &[u8], &Delivered),
     ) -> Result<(), ApiError> {
@@ -301,11 +328,11 @@ impl Stream {
         let mut body = Vec::with_capacity(message.body.len() + 128);
         let header_len = copy_headers(&mut body, block, source.as_deref());
         body.extend_from_slice(payload);
-        let way = if is_mirror { Way::Mirror(seq, delivery.time) } else { Way::Source };
+        let origin = if is_mirror { Origin::Mirror(seq, delivery.time) } else { Origin::Source };
         let arrival =
-            Arrival { subject: stored, header_len, body: body.into(), way, is_probe: false };
+            Arrival { subject: stored, header_len, body: body.into(), origin, is_probe: false };
         let accepted = self.accept(core, out, arrival)?;
-        let is_near = delivery.pending < LAG_OF_READERS;
+        let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
             if !is_mirror && !accepted.is_stored {
@@ -316,7 +343,7 @@ impl Stream {
             }
         }
         if is_mirror && is_near && self.config.mirror_direct {
-            self.read_for_origin(core, out, true);
+            self.serve_origin_gets(core, out, true);
         }
         self.arm(core);
         Ok(())
@@ -326,14 +353,14 @@ impl Stream {
 /// Copies headers, except expectations and batch headers, and sets `Nats-Stream-Source`.
 fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
     let from = out.len();
-    let is_left_out = |line: &[u8]| {
+    let is_stripped = |line: &[u8]| {
         let prefixes = [&b"Nats-Expected-"[..], b"Nats-Batch-"];
         prefixes.iter().any(|prefix| line.starts_with(prefix))
             || (source.is_some() && line.starts_with(b"Nats-Stream-Source:"))
     };
     let mut lines = 0;
     for line in block.split_inclusive(|byte| *byte == b'\n') {
-        if !is_left_out(line) && line != b"\r\n" {
+        if !is_stripped(line) && line != b"\r\n" {
             out.extend_from_slice(line);
             lines += 1;
         }
@@ -393,12 +420,12 @@ mod tests {
         let mut process = Process::start(&sim);
         let mirror = r#"{"name":"M","mirror":{"name":"S","external":{"api":"$JS.absent.API"}}}"#;
         process.send("$JS.API.STREAM.CREATE.M", mirror, 0);
-        assert_eq!(process.unheard(), 1);
+        assert_eq!(process.undeliverable(), 1);
         // Backoffs of 250 ms, 500 ms and 1 s.
         for _ in 0..20 {
             sim.advance(Duration::from_millis(100));
             process.end_turn();
         }
-        assert_eq!(process.unheard(), 4);
+        assert_eq!(process.undeliverable(), 4);
     }
 }

@@ -10,9 +10,9 @@ use crate::auth::account::{Account, Accounts};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject;
 use crate::base::subject::transform::Transform;
-use crate::jetstream::consumer::Place;
+use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use crate::jetstream::core::{Core, Due, Outside, subscribe};
+use crate::jetstream::core::{Core, MessageBus, Timer, subscribe};
 use crate::jetstream::error::ApiError;
 use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::quotas::{Permit, Resource};
@@ -31,7 +31,7 @@ pub(crate) struct Upstream {
     pub(crate) key: String,
     pub(crate) rules: Vec<Transform>,
     /// The consumer name to request.
-    wish: String,
+    requested_name: String,
     /// The consumer name that the origin assigned.
     pub(crate) consumer: String,
     pub(crate) phase: Phase,
@@ -44,7 +44,7 @@ pub(crate) struct Upstream {
     /// Messages pending at the origin.
     pub(crate) lag: u64,
     /// When the origin last sent anything.
-    pub(crate) heard: u64,
+    pub(crate) last_seen: u64,
     pub(crate) error: Option<ApiError>,
     /// The API level to require. It is lowered when the origin's server rejects it.
     pub(crate) level: u64,
@@ -66,11 +66,11 @@ pub(crate) struct Upstream {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
     /// Backing off before the next request.
-    Waiting,
+    Backoff,
     /// Awaiting the create response.
-    Asked,
+    Requested,
     /// Receiving messages.
-    Following,
+    Active,
 }
 
 /// The `mirror` or a `sources` entry of the stream info.
@@ -101,16 +101,16 @@ struct CreateRequest<'a> {
 /// The relevant fields of a consumer create response.
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct CreateAnswer {
+pub(crate) struct CreateResponse {
     pub(crate) error: Option<ApiError>,
     pub(crate) name: String,
-    pub(crate) config: GivenConfig,
-    pub(crate) delivered: Place,
+    pub(crate) config: CreatedConfig,
+    pub(crate) delivered: SequencePair,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct GivenConfig {
+pub(crate) struct CreatedConfig {
     pub(crate) ack_policy: AckPolicy,
 }
 
@@ -127,12 +127,12 @@ pub(crate) struct Delivery<'a> {
 
 /// The classification of a message from the consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum News<'a> {
+pub(crate) enum Event<'a> {
     Message(Delivery<'a>),
     /// A flow control request.
-    Question,
+    FlowControl,
     /// A heartbeat, a duplicate or a stale delivery.
-    Nothing,
+    Ignored,
     /// A delivery was lost.
     Gap,
 }
@@ -144,8 +144,8 @@ const HEARTBEAT: i64 = 1_000_000_000;
 const INACTIVE_THRESHOLD: i64 = 10_000_000_000;
 const ACK_WAIT: i64 = 22 * 3600 * 1_000_000_000;
 /// The initial and maximum retry backoff.
-const PAUSE_FIRST: u64 = 250_000_000;
-const PAUSE_MAX: u64 = 10_000_000_000;
+const BACKOFF_INITIAL: u64 = 250_000_000;
+const BACKOFF_MAX: u64 = 10_000_000_000;
 
 impl<'a> Delivery<'a> {
     /// Parses an acknowledgement subject, with or without the domain and account hash.
@@ -168,21 +168,26 @@ impl<'a> Delivery<'a> {
 }
 
 impl Upstream {
-    pub(crate) fn new(number: u32, source: Source, is_mirror: bool, wish: String) -> Self {
+    pub(crate) fn new(
+        number: u32,
+        source: Source,
+        is_mirror: bool,
+        requested_name: String,
+    ) -> Self {
         Self {
             number,
             is_mirror,
             key: source.key(),
             rules: source.rules(),
             source,
-            wish,
+            requested_name,
             consumer: String::new(),
-            phase: Phase::Waiting,
+            phase: Phase::Backoff,
             seq: 0,
             consumer_seq: 0,
             identity: Box::default(),
             lag: 0,
-            heard: 0,
+            last_seen: 0,
             error: None,
             level: if is_mirror { 4 } else { 5 },
             inbox: String::new(),
@@ -197,15 +202,15 @@ impl Upstream {
     }
 
     pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
-        let since = i64::try_from(now.saturating_sub(self.heard)).unwrap_or(i64::MAX);
+        let since = i64::try_from(now.saturating_sub(self.last_seen)).unwrap_or(i64::MAX);
         // nats-server reports a mirror's filter only once it is connected.
-        let is_new = self.is_mirror && self.heard == 0;
+        let is_new = self.is_mirror && self.last_seen == 0;
         SourceInfo {
             name: &self.source.name,
             external: self.source.external.as_ref(),
             lag: self.lag,
             seq: if self.is_mirror { 0 } else { self.seq },
-            active: if self.heard == 0 { -1 } else { since },
+            active: if self.last_seen == 0 { -1 } else { since },
             error: self.error.as_ref(),
             filter_subject: if is_new { "" } else { &self.source.filter_subject },
             subject_transforms: &self.source.subject_transforms,
@@ -213,7 +218,7 @@ impl Upstream {
     }
 
     /// Replaces the subscriptions with ones to the current inbox and deliver subject.
-    pub(crate) fn listen(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn listen(&mut self, out: &mut dyn MessageBus) {
         self.stop(out);
         for subject in [&self.inbox, &self.deliver] {
             self.subscriptions.extend(subscribe(
@@ -226,15 +231,15 @@ impl Upstream {
         }
     }
 
-    pub(crate) fn stop(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn stop(&mut self, out: &mut dyn MessageBus) {
         self.early = Default::default();
-        for place in self.subscriptions.drain(..) {
-            out.unsubscribe(place);
+        for id in self.subscriptions.drain(..) {
+            out.unsubscribe(id);
         }
     }
 
     /// Buffers a delivery until the create response. Gap detection recovers any overflow.
-    pub(crate) fn keep_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
+    pub(crate) fn buffer_early(&mut self, core: &mut Core, owner: AccountId, message: Delivered) {
         let (messages, permit) = &mut self.early;
         let permit = permit
             .get_or_insert_with(|| core.quotas.charge(owner, Resource::EarlyDeliveryBytes, 0));
@@ -254,30 +259,35 @@ impl Upstream {
     }
 
     /// Records a failure and backs off.
-    pub(crate) fn fail(&mut self, core: &mut Core, out: &mut dyn Outside, error: Option<ApiError>) {
+    pub(crate) fn fail(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        error: Option<ApiError>,
+    ) {
         self.stop(out);
         self.error = error;
-        self.phase = Phase::Waiting;
-        self.due = core.now + (PAUSE_FIRST << self.failures.min(16)).min(PAUSE_MAX);
+        self.phase = Phase::Backoff;
+        self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
         self.failures = self.failures.saturating_add(1);
     }
 
     /// Marks the link as established.
     pub(crate) fn succeed(&mut self, now: u64, consumer: String) {
-        self.phase = Phase::Following;
+        self.phase = Phase::Active;
         self.consumer = consumer;
         (self.consumer_seq, self.failures) = (0, 0);
-        (self.error, self.heard) = (None, now);
+        (self.error, self.last_seen) = (None, now);
     }
 
     /// Whether the origin made the consumer durable, in which case it kept the requested name.
     pub(crate) fn is_durable(&self) -> bool {
-        self.source.consumer.is_none() && self.consumer == self.wish
+        self.source.consumer.is_none() && self.consumer == self.requested_name
     }
 
     /// Schedules the link's timer.
     pub(crate) fn arm(&mut self, core: &mut Core, stream: u32) {
-        let due = Due::Upstream { stream, number: self.number };
+        let due = Timer::Upstream { stream, number: self.number };
         core.arm(&mut self.armed, self.due, due);
     }
 
@@ -358,9 +368,9 @@ impl Upstream {
         let sourcing = self.level > 0;
         // Older servers do not make the name unique.
         let name = if sourcing {
-            self.wish.clone()
+            self.requested_name.clone()
         } else {
-            format!("{}_{}", self.wish, core.random_name(8))
+            format!("{}_{}", self.requested_name, core.random_name(8))
         };
         let source = &self.source;
         let (deliver_policy, opt_start_seq, opt_start_time) = if self.seq > 0 {
@@ -392,26 +402,26 @@ impl Upstream {
     }
 
     /// Classifies a message from the consumer.
-    pub(crate) fn read<'a>(&mut self, message: &Delivered, reply: Option<&'a [u8]>) -> News<'a> {
+    pub(crate) fn read<'a>(&mut self, message: &Delivered, reply: Option<&'a [u8]>) -> Event<'a> {
         let block = &message.body[..message.header_len as usize];
         if block.starts_with(b"NATS/1.0 100") {
             if reply.is_some() {
-                return News::Question;
+                return Event::FlowControl;
             }
             let last = headers::value(block, b"Nats-Last-Consumer");
             let last = last.and_then(crate::jetstream::stream::headers::number).unwrap_or(0);
-            return if last > 0 && last != self.consumer_seq { News::Gap } else { News::Nothing };
+            return if last > 0 && last != self.consumer_seq { Event::Gap } else { Event::Ignored };
         }
-        let Some(delivery) = reply.and_then(Delivery::parse) else { return News::Nothing };
+        let Some(delivery) = reply.and_then(Delivery::parse) else { return Event::Ignored };
         if delivery.consumer != self.consumer || delivery.deliveries > 1 {
-            return News::Nothing;
+            return Event::Ignored;
         }
         let is_next = delivery.consumer_seq == self.consumer_seq + 1;
         if delivery.stream_seq <= self.seq {
             self.consumer_seq += u64::from(is_next);
-            return News::Nothing;
+            return Event::Ignored;
         }
-        if is_next { News::Message(delivery) } else { News::Gap }
+        if is_next { Event::Message(delivery) } else { Event::Gap }
     }
 }
 
@@ -451,16 +461,16 @@ mod tests {
                 traced: None,
             };
             let reply = Some(reply.as_bytes()).filter(|reply| !reply.is_empty());
-            let news = upstream.read(&message, reply);
-            if let News::Message(delivery) = news {
+            let event = upstream.read(&message, reply);
+            if let Event::Message(delivery) = event {
                 (upstream.consumer_seq, upstream.seq) =
                     (delivery.consumer_seq, delivery.stream_seq);
                 return "message";
             }
-            match news {
-                News::Question => "question",
-                News::Gap => "gap",
-                News::Nothing | News::Message(_) => "nothing",
+            match event {
+                Event::FlowControl => "question",
+                Event::Gap => "gap",
+                Event::Ignored | Event::Message(_) => "nothing",
             }
         };
         assert_eq!(read("$JS.ACK.S.C.1.3.1.17.0", ""), "message");

@@ -1,9 +1,9 @@
-//! Records that move to the end of the journal, so that the segment in which they were is free.
+//! Compaction: copies a segment's live records to the end of the journal so that it can be freed.
 //!
-//! The state of streams and consumers is written anew; messages are copied as they are. So are records that end older ones,
-//! as long as a start would find those.
+//! Stream and consumer state is rewritten and messages are copied verbatim. Tombstones are copied
+//! as long as recovery would replay their targets.
 //!
-//! Bound: the records and bytes of a turn.
+//! The records and bytes per turn are bounded.
 
 use std::collections::BTreeMap;
 
@@ -14,8 +14,8 @@ use crate::jetstream::core::Core;
 use crate::jetstream::stream::Stream;
 use crate::storage::{Journal, Position, RecordKind, Span, StoredBlock};
 
-/// A segment whose records are on the move.
-pub(crate) struct Moving {
+/// A segment compaction in progress.
+pub(crate) struct Compaction {
     span: Span,
     /// Places of streams by their numbers.
     places: BTreeMap<u32, u32>,
@@ -28,36 +28,36 @@ pub(crate) struct Moving {
 }
 
 /// Records that are looked at in a turn, and bytes that are copied.
-const RECORDS_A_TURN: usize = 1024;
-const BYTES_A_TURN: usize = 128 << 10;
+const RECORDS_PER_TURN: usize = 1024;
+const BYTES_PER_TURN: usize = 128 << 10;
 
 impl JetStream {
     fn may_compact(&self) -> bool {
-        self.core.journal.as_ref().is_some_and(Journal::has_time)
+        self.core.journal.as_ref().is_some_and(Journal::has_spare_capacity)
             && self.group.as_ref().is_none_or(|group| group.allows_compaction())
     }
 
     /// Whether compaction can make progress without waiting for an event.
     pub(crate) fn is_compaction_ready(&self) -> bool {
-        let is_ready = match &self.moving {
-            Some(moving) => !moving.waits,
+        let is_ready = match &self.compaction {
+            Some(compaction) => !compaction.waits,
             None => self.core.journal.as_ref().is_some_and(Journal::is_compaction_due),
         };
         is_ready && self.may_compact()
     }
 
     /// Moves some records, if that is worth while and the disk has time.
-    pub(crate) fn move_records(&mut self) {
+    pub(crate) fn compact(&mut self) {
         if !self.may_compact() {
             return;
         }
         let Some(journal) = &mut self.core.journal else { return };
         let before = journal.appended();
         // Compaction is local to each replica.
-        journal.copy_records(false);
+        journal.set_capturing(false);
         self.move_some_records();
         if let (Some(group), Some(journal)) = (&mut self.group, &mut self.core.journal) {
-            journal.copy_records(self.replay.is_none());
+            journal.set_capturing(self.replay.is_none());
             if journal.appended() > before {
                 // Relocated records commit with the last entry; there may never be a next one.
                 group.rewrite_last_mark(journal);
@@ -66,34 +66,34 @@ impl JetStream {
     }
 
     fn move_some_records(&mut self) {
-        let Self { core, streams, moving, group, .. } = self;
+        let Self { core, streams, compaction, group, .. } = self;
         let Some(journal) = &mut core.journal else {
             return;
         };
-        if moving.is_none() {
-            let Some(span) = journal.next_sparse() else { return };
+        if compaction.is_none() {
+            let Some(span) = journal.start_compaction() else { return };
             let places = streams
                 .iter()
-                .filter_map(|(place, stream)| Some((stream.life, u32::try_from(place).ok()?)));
+                .filter_map(|(place, stream)| Some((stream.id, u32::try_from(place).ok()?)));
             let places = places.collect();
             if let (Some(group), Some(journal)) = (group, &mut core.journal) {
                 group.log_states_in(journal, span);
             }
             streams.iter_mut().for_each(|(_, stream)| stream.log_states_in(core, span));
             let done = span.after;
-            *moving = Some(Moving { span, places, done, block: None, waits: false });
+            *compaction = Some(Compaction { span, places, done, block: None, waits: false });
         }
-        let Some(it) = moving else { return };
+        let Some(it) = compaction else { return };
         let (mut records, mut bytes) = (0, 0);
-        while it.done < it.span.last && records < RECORDS_A_TURN && bytes < BYTES_A_TURN {
+        while it.done < it.span.last && records < RECORDS_PER_TURN && bytes < BYTES_PER_TURN {
             let Some((block, from)) = it.next_block(core) else { return };
             let mut taken = 0;
             for (at, kind, body) in block.records(from) {
-                let stream = Reader(body).small().ok().and_then(|life| it.places.get(&life));
+                let stream = Reader(body).small().ok().and_then(|id| it.places.get(&id));
                 let stream = stream.and_then(|place| streams.get_mut(*place as usize));
                 bytes += move_record(core, stream, (at, kind, body));
                 taken += 1;
-                if records + taken == RECORDS_A_TURN || bytes >= BYTES_A_TURN {
+                if records + taken == RECORDS_PER_TURN || bytes >= BYTES_PER_TURN {
                     break;
                 }
             }
@@ -106,14 +106,14 @@ impl JetStream {
         }
         if it.done >= it.span.last {
             if let Some(journal) = &mut core.journal {
-                journal.moved(it.span);
+                journal.finish_compaction(it.span);
             }
-            *moving = None;
+            *compaction = None;
         }
     }
 }
 
-impl Moving {
+impl Compaction {
     fn next_block(&mut self, core: &mut Core) -> Option<(StoredBlock, usize)> {
         if let Some(block) = self.block.take() {
             return Some(block);
@@ -143,13 +143,13 @@ fn move_record(
     match Kind::of(kind) {
         Some(Kind::Message) => {
             let Some(stream) = stream else { return 0 };
-            if stream.messages.get(first).is_none_or(|stored| stored.place.at != at) {
+            if stream.messages.get(first).is_none_or(|stored| stored.location.at != at) {
                 return 0;
             }
-            let place = journal.append(kind, |out| out.extend_from_slice(body));
-            journal.forget(at);
-            stream.messages.move_to(first, place);
-            if let Some((key, progress)) = stream.progresses.forget(first) {
+            let location = journal.append(kind, |out| out.extend_from_slice(body));
+            journal.mark_obsolete(at);
+            stream.messages.move_to(first, location);
+            if let Some((key, progress)) = stream.source_tracker.on_removed(first) {
                 stream.log_progress(core, &key, progress);
             }
         }

@@ -15,9 +15,9 @@ use ring::{Completion, Outcome, Ring, Token};
 use crate::auth::account::{Accounts, GLOBAL};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::Step;
-use crate::jetstream::stream::bodies::{Found, Read};
+use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage};
 use crate::jetstream::{
-    ConsumerLimits, Delivered, JetStream, JetStreamOptions, Outside, Recovery, Sent,
+    ConsumerLimits, Delivered, JetStream, JetStreamOptions, MessageBus, PublishOutcome, Recovery,
 };
 use crate::routing::router::InterestKey;
 use crate::routing::router::Message;
@@ -25,16 +25,16 @@ use crate::storage::{Algorithm, Encryption, JournalOptions, recover};
 
 /// A message bus that records subscriptions and responses.
 #[derive(Default)]
-struct World {
+struct TestBus {
     subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
-    answers: Vec<usize>,
+    responses: Vec<usize>,
     /// The highest sequence that a client was sent.
     delivered: u64,
     /// Requests to a domain that is absent.
-    unheard: usize,
+    undeliverable: usize,
 }
 
-impl Outside for World {
+impl MessageBus for TestBus {
     fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId {
         self.subscriptions.push(Some((want.subject.into(), id)));
         SubscriptionId::at(self.subscriptions.len() - 1)
@@ -44,11 +44,11 @@ impl Outside for World {
         self.subscriptions[id.index()] = None;
     }
 
-    fn is_wanted(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+    fn has_interest(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
         subject.starts_with(b"in.")
     }
 
-    fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
         subject.starts_with(b"in.")
     }
 
@@ -56,29 +56,29 @@ impl Outside for World {
         0
     }
 
-    fn publish(&mut self, message: &Message<'_>) -> Sent {
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         let subject = std::str::from_utf8(message.subject).unwrap();
         if subject.starts_with("$JS.absent.") {
-            self.unheard += 1;
-            return Sent::Nobody;
+            self.undeliverable += 1;
+            return PublishOutcome::NoInterest;
         }
         if let Some(number) = subject.strip_prefix("in.answer.") {
-            self.answers.push(number.parse().unwrap());
+            self.responses.push(number.parse().unwrap());
         }
         let ack = message.reply.and_then(|reply| std::str::from_utf8(reply).ok());
         if let Some(seq) = ack.and_then(|ack| ack.strip_prefix("$JS.ACK.")?.split('.').nth(3)) {
             self.delivered = self.delivered.max(seq.parse().unwrap());
         }
-        Sent::Taken
+        PublishOutcome::Queued
     }
 
-    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+    fn record_trace_event(&mut self, _: u32, _: Option<Step>) {}
 }
 
 pub(crate) struct Process {
     pub(crate) ring: SimRing,
     pub(crate) jetstream: JetStream,
-    world: World,
+    bus: TestBus,
     /// For each request the turn in which it changed something; none if it did not.
     changes: Vec<Option<usize>>,
     ops: Vec<(Token, ring::Op)>,
@@ -123,13 +123,13 @@ impl Process {
         let mut process = Self {
             ring,
             jetstream: recovery.finish(journal),
-            world: World::default(),
+            bus: TestBus::default(),
             changes: Vec::new(),
             ops: Vec::new(),
             done: Vec::new(),
         };
-        process.jetstream.set_accounts(accounts, &mut process.world);
-        process.jetstream.serve(true, &mut process.world);
+        process.jetstream.set_accounts(accounts, &mut process.bus);
+        process.jetstream.serve(true, &mut process.bus);
         process
     }
 
@@ -142,8 +142,8 @@ impl Process {
     }
 
     /// The number of requests to the domain `absent`.
-    pub(crate) const fn unheard(&self) -> usize {
-        self.world.unheard
+    pub(crate) const fn undeliverable(&self) -> usize {
+        self.bus.undeliverable
     }
 
     /// Delivers a message to the first matching subscription.
@@ -153,13 +153,13 @@ impl Process {
 
     /// Like [`send`](Self::send), with a header block.
     pub(crate) fn send_with(&mut self, subject: &[u8], headers: &str, body: &str, turn: usize) {
-        let wants = |filter: &[u8]| crate::base::subject::matches(filter, subject);
-        let all = self.world.subscriptions.iter().flatten();
-        let Some((_, id)) = all.clone().find(|(filter, _)| wants(filter)) else { return };
+        let matches = |filter: &[u8]| crate::base::subject::matches(filter, subject);
+        let all = self.bus.subscriptions.iter().flatten();
+        let Some((_, id)) = all.clone().find(|(filter, _)| matches(filter)) else { return };
         // Deliveries do not count as responses.
         let is_pull = subject.starts_with(b"$JS.API.CONSUMER.MSG.NEXT.");
-        let answer = if is_pull { "pull" } else { "answer" };
-        let reply = format!("in.{answer}.{}", self.changes.len());
+        let kind = if is_pull { "pull" } else { "answer" };
+        let reply = format!("in.{kind}.{}", self.changes.len());
         let message = Delivered {
             subscription: *id,
             account: AccountId::GLOBAL,
@@ -173,18 +173,18 @@ impl Process {
         };
         let written = |it: &Self| it.jetstream.core.journal.as_ref().unwrap().appended();
         let before = written(self);
-        self.jetstream.handle(message, &mut self.world);
+        self.jetstream.handle(message, &mut self.bus);
         self.changes.push((written(self) > before).then_some(turn));
     }
 
     /// The last turn with an acknowledged change.
-    fn answered(&self) -> usize {
-        let turns = self.world.answers.iter().filter_map(|number| self.changes[*number]);
+    fn acknowledged(&self) -> usize {
+        let turns = self.bus.responses.iter().filter_map(|number| self.changes[*number]);
         turns.max().unwrap_or(0)
     }
 
     pub(crate) fn end_turn(&mut self) {
-        self.jetstream.end_turn(&mut self.world);
+        self.jetstream.end_turn(&mut self.bus);
         self.use_disk();
         self.jetstream.begin_turn(self.ring.now());
     }
@@ -200,20 +200,20 @@ impl Process {
     }
 
     /// Reads a payload, waiting for the disk if necessary.
-    fn payload(&mut self, place: usize, seq: u64) -> String {
+    fn payload(&mut self, stream_slot: usize, seq: u64) -> String {
         for _ in 0..10_000 {
             let JetStream { streams, core, .. } = &mut self.jetstream;
-            let stored = streams[place].messages.get(seq).expect("a message");
-            match core.read_early(&streams[place].messages, (seq, &stored)) {
-                Read::Here => {
-                    let payload = Found { stored: &stored, body: &core.body }.payload();
+            let stored = streams[stream_slot].messages.get(seq).expect("a message");
+            match core.read_uncommitted(&streams[stream_slot].messages, (seq, &stored)) {
+                BodyRead::Ready => {
+                    let payload = LoadedMessage { stored: &stored, body: &core.body }.payload();
                     return String::from_utf8_lossy(payload).into_owned();
                 }
-                Read::Later => {
+                BodyRead::Pending => {
                     self.use_disk();
                     self.ring.world().advance(Duration::from_millis(1));
                 }
-                Read::Damaged => break,
+                BodyRead::Corrupt => break,
             }
         }
         panic!("message {seq} cannot be read")
@@ -223,19 +223,19 @@ impl Process {
     fn state(&mut self) -> String {
         let mut text = String::new();
         let streams = self.jetstream.streams.iter();
-        let places: BTreeMap<_, _> =
-            streams.map(|(place, it)| (it.config.name.clone(), place)).collect();
-        for (name, place) in places {
-            let messages = &self.jetstream.streams[place].messages;
+        let stream_slots: BTreeMap<_, _> =
+            streams.map(|(stream_slot, it)| (it.config.name.clone(), stream_slot)).collect();
+        for (name, stream_slot) in stream_slots {
+            let messages = &self.jetstream.streams[stream_slot].messages;
             let last = messages.last_seq;
             let all: Vec<_> = messages.from(0).map(|(seq, stored)| (seq, stored.time)).collect();
-            let most = self.jetstream.streams[place].config.max_msgs;
-            writeln!(text, "{name} {most} {last}").unwrap();
+            let max = self.jetstream.streams[stream_slot].config.max_msgs;
+            writeln!(text, "{name} {max} {last}").unwrap();
             for (seq, time) in all {
-                let payload = self.payload(place, seq);
+                let payload = self.payload(stream_slot, seq);
                 writeln!(text, "{name} {seq} {time} {payload}").unwrap();
             }
-            for consumer in self.jetstream.streams[place].names.keys() {
+            for consumer in self.jetstream.streams[stream_slot].names.keys() {
                 writeln!(text, "{name} {consumer}").unwrap();
             }
         }
@@ -244,20 +244,20 @@ impl Process {
 }
 
 /// Sends a random request.
-fn ask(process: &mut Process, luck: &mut Rng, number: usize) {
-    let name = ["A", "B", "C"][luck.below(3)];
-    let subject = format!("{name}.{}", luck.below(5));
-    let length = if luck.happens(500) { 9000 } else { luck.below(200) };
-    let seq = luck.below(60);
+fn send_request(process: &mut Process, rng: &mut Rng, number: usize) {
+    let name = ["A", "B", "C"][rng.below(3)];
+    let subject = format!("{name}.{}", rng.below(5));
+    let length = if rng.happens(500) { 9000 } else { rng.below(200) };
+    let seq = rng.below(60);
     let delete = format!("{{\"seq\":{seq}}}");
-    let most = [-1, 20, 200][luck.below(3)];
+    let max = [-1, 20, 200][rng.below(3)];
     let config = format!(
-        "{{\"name\":\"{name}\",\"subjects\":[\"{name}.*\"],\"max_msgs\":{most},\"allow_direct\":true}}"
+        "{{\"name\":\"{name}\",\"subjects\":[\"{name}.*\"],\"max_msgs\":{max},\"allow_direct\":true}}"
     );
     let consumer = format!(
         "{{\"stream_name\":\"{name}\",\"config\":{{\"durable_name\":\"D\",\"ack_policy\":\"explicit\"}}}}"
     );
-    let (call, body) = match luck.below(100) {
+    let (call, body) = match rng.below(100) {
         0..4 => (format!("$JS.API.STREAM.CREATE.{name}"), config),
         4 => (format!("$JS.API.STREAM.UPDATE.{name}"), config),
         5 => (format!("$JS.API.STREAM.DELETE.{name}"), String::new()),
@@ -279,31 +279,31 @@ fn seeds() -> u64 {
 }
 
 /// Runs a scenario with each seed and reports the one that fails.
-pub(crate) fn play(seeds: u64, scene: fn(u64)) {
+pub(crate) fn run_seeds(seeds: u64, scenario: fn(u64)) {
     for seed in 0..seeds {
-        let played = std::panic::catch_unwind(|| scene(seed));
+        let played = std::panic::catch_unwind(|| scenario(seed));
         assert!(played.is_ok(), "seed {seed} fails");
     }
 }
 
 #[test]
 fn acknowledged_changes_survive_any_crash() {
-    play(seeds(), live_and_die);
+    run_seeds(seeds(), run_with_crashes);
 }
 
-fn live_and_die(seed: u64) {
-    let mut luck = Rng::new(seed).fork("streams");
-    let latency_max = Duration::from_micros(luck.below_u64(3000));
+fn run_with_crashes(seed: u64) {
+    let mut rng = Rng::new(seed).fork("streams");
+    let latency_max = Duration::from_micros(rng.below_u64(3000));
     let disk = DiskFaults { latency_max, ..DiskFaults::NONE };
     let faults = Faults { disk, ..Faults::NONE };
     let sim = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
     // The state after each turn. Requests of a turn have its number.
     let mut states = vec![String::new()];
-    let mut answered = 0;
+    let mut acknowledged = 0;
     for _ in 0..8 {
         let mut process = Process::start(&sim);
         let found = process.state();
-        let known = (answered..states.len()).rev().find(|number| states[*number] == found);
+        let known = (acknowledged..states.len()).rev().find(|number| states[*number] == found);
         let Some(known) = known else {
             // The most similar state shows what is wrong.
             let lines: Vec<_> = found.lines().collect();
@@ -314,22 +314,26 @@ fn live_and_die(seed: u64) {
                 let text = |line: &&str| (*line).to_owned();
                 (ours.map(text).collect::<Vec<_>>(), others.map(text).collect::<Vec<_>>())
             };
-            let all = (answered..states.len()).map(|number| (number, differing(&states[number])));
+            let all =
+                (acknowledged..states.len()).map(|number| (number, differing(&states[number])));
             let nearest = all.min_by_key(|(_, (ours, others))| ours.len() + others.len());
-            panic!("{answered} answered, {} known; found, expected: {nearest:#?}", states.len());
+            panic!(
+                "{acknowledged} answered, {} known; found, expected: {nearest:#?}",
+                states.len()
+            );
         };
         states.truncate(known + 1);
-        for _ in 0..luck.below(200) {
+        for _ in 0..rng.below(200) {
             let number = states.len();
-            for _ in 0..luck.below(4) {
-                ask(&mut process, &mut luck, number);
+            for _ in 0..rng.below(4) {
+                send_request(&mut process, &mut rng, number);
             }
             process.end_turn();
             states.push(process.state());
-            sim.advance(Duration::from_micros(luck.below_u64(2000)));
+            sim.advance(Duration::from_micros(rng.below_u64(2000)));
         }
-        answered = process.answered().max(known);
-        if luck.happens(5_000) { process.ring.kill() } else { process.ring.power_off() }
+        acknowledged = process.acknowledged().max(known);
+        if rng.happens(5_000) { process.ring.kill() } else { process.ring.power_off() }
     }
 }
 
@@ -345,7 +349,7 @@ fn recovered_streams_attach_to_an_account_that_is_added_later() {
     let mut process = Process::start_for(&sim, 64 << 10, &Arc::default());
     let mut accounts = Accounts::default();
     accounts.add(GLOBAL, true);
-    process.jetstream.set_accounts(&Arc::new(accounts), &mut process.world);
+    process.jetstream.set_accounts(&Arc::new(accounts), &mut process.bus);
     assert_eq!(process.state(), before);
     process.send("S", "y", 0);
     process.write_all(&sim);
@@ -356,7 +360,7 @@ fn recovered_streams_attach_to_an_account_that_is_added_later() {
 fn uncommitted_messages_are_never_delivered() {
     let mut delivered = 0;
     for seed in 0..seeds() {
-        let mut luck = Rng::new(seed).fork("deliveries");
+        let mut rng = Rng::new(seed).fork("deliveries");
         let disk = DiskFaults { latency_max: Duration::from_millis(1), ..DiskFaults::NONE };
         let faults = Faults { disk, ..Faults::NONE };
         let sim = SimWorld::with(SimOptions { seed, faults, ..SimOptions::default() });
@@ -364,17 +368,17 @@ fn uncommitted_messages_are_never_delivered() {
         process.send("$JS.API.STREAM.CREATE.S", r#"{"name":"S"}"#, 0);
         let config = r#"{"stream_name":"S","config":{"name":"C","deliver_subject":"in.push"}}"#;
         process.send("$JS.API.CONSUMER.CREATE.S.C", config, 0);
-        for _ in 0..luck.below(100) {
+        for _ in 0..rng.below(100) {
             process.send("S", "x", 0);
             process.end_turn();
-            sim.advance(Duration::from_micros(luck.below_u64(300)));
+            sim.advance(Duration::from_micros(rng.below_u64(300)));
         }
-        if luck.happens(5_000) {
+        if rng.happens(5_000) {
             process.ring.kill()
         } else {
             process.ring.power_off()
         }
-        let seen = process.world.delivered;
+        let seen = process.bus.delivered;
         let process = Process::start(&sim);
         let last =
             process.jetstream.streams.iter().next().map_or(0, |(_, it)| it.messages.last_seq);
@@ -396,7 +400,7 @@ fn a_consumer_without_acks_resumes_after_a_restart() {
     let written = |it: &Process| it.jetstream.core.journal.as_ref().unwrap().appended().0;
     let before = written(&process);
     process.end_turn();
-    assert_eq!(process.world.delivered, 100);
+    assert_eq!(process.bus.delivered, 100);
     assert_eq!(written(&process) - before, 1, "one record for all that a turn delivers");
     process.write_all(&sim);
     process.ring.kill();
@@ -416,10 +420,10 @@ fn an_expired_pull_request_receives_nothing() {
     let config = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
     process.send("$JS.API.CONSUMER.DURABLE.CREATE.S.C", config, 0);
     process.write_all(&sim);
-    let ask = |process: &mut Process| {
+    let send_request = |process: &mut Process| {
         process.send("$JS.API.CONSUMER.MSG.NEXT.S.C", r#"{"expires":2000000}"#, 0);
     };
-    ask(&mut process);
+    send_request(&mut process);
     sim.advance(Duration::from_micros(1900));
     process.end_turn();
     // It becomes durable only after the request has expired.
@@ -428,10 +432,10 @@ fn an_expired_pull_request_receives_nothing() {
     process.end_turn();
     process.write_all(&sim);
     process.end_turn();
-    assert_eq!(process.world.delivered, 0);
-    ask(&mut process);
+    assert_eq!(process.bus.delivered, 0);
+    send_request(&mut process);
     process.end_turn();
-    assert_eq!(process.world.delivered, 1);
+    assert_eq!(process.bus.delivered, 1);
 }
 
 /// The batch is larger than a normal block, so a crash could tear it.
@@ -439,7 +443,7 @@ fn an_expired_pull_request_receives_nothing() {
 fn batches_are_atomic_across_crashes() {
     let mut found = BTreeMap::new();
     for seed in 0..seeds() {
-        let mut luck = Rng::new(seed).fork("batches");
+        let mut rng = Rng::new(seed).fork("batches");
         let latency_max = Duration::from_micros(500);
         let disk = DiskFaults { latency_max, ..DiskFaults::NONE };
         let faults = Faults { disk, ..Faults::NONE };
@@ -453,11 +457,11 @@ fn batches_are_atomic_across_crashes() {
                 format!("NATS/1.0\r\nNats-Batch-Id: x\r\nNats-Batch-Sequence: {seq}\r\n{end}\r\n");
             process.send_with(b"S", &headers, &"x".repeat(700_000), 0);
         }
-        for _ in 0..luck.below(8) {
+        for _ in 0..rng.below(8) {
             process.end_turn();
-            sim.advance(Duration::from_micros(luck.below_u64(500)));
+            sim.advance(Duration::from_micros(rng.below_u64(500)));
         }
-        if luck.happens(5_000) {
+        if rng.happens(5_000) {
             process.ring.kill()
         } else {
             process.ring.power_off()

@@ -28,7 +28,7 @@ impl Losses {
     pub(crate) fn begin(&mut self, records: u64, streams: &Slab<Stream>) {
         self.records += records;
         for (_, stream) in streams {
-            self.open.entry(stream.life).or_insert(stream.messages.last_seq);
+            self.open.entry(stream.id).or_insert(stream.messages.last_seq);
         }
     }
 
@@ -55,12 +55,12 @@ impl Losses {
         }
         tracing::error!("JetStream lost {} stored changes: the journal is damaged", self.records);
         let by_number: BTreeMap<u32, &Stream> =
-            streams.iter().map(|(_, stream)| (stream.life, stream)).collect();
+            streams.iter().map(|(_, stream)| (stream.id, stream)).collect();
         let name = |stream: &Stream| {
             format!("Stream {} of account {}", stream.config.name, stream.account_name)
         };
-        let ranges = self.ranges.iter().filter_map(|(life, first, last)| {
-            let stream = by_number.get(life).filter(|it| *last >= it.messages.first_seq())?;
+        let ranges = self.ranges.iter().filter_map(|(id, first, last)| {
+            let stream = by_number.get(id).filter(|it| *last >= it.messages.first_seq())?;
             let what = if first == last {
                 format!("message {first}")
             } else {
@@ -68,8 +68,8 @@ impl Losses {
             };
             Some(format!("{} has lost {what}", name(stream)))
         });
-        let ends = self.open.iter().filter_map(|(life, last)| {
-            let stream = by_number.get(life)?;
+        let ends = self.open.iter().filter_map(|(id, last)| {
+            let stream = by_number.get(id)?;
             Some(format!("{} may have lost messages after {last}", name(stream)))
         });
         let mut lines = ranges.chain(ends);

@@ -1,9 +1,8 @@
-//! Records of streams in files, and how they become streams again at start.
+//! The journal records of streams and consumers, and their replay on recovery and on followers.
 //!
-//! A record says what has happened, not what was asked for: a sequence, a time, what went. A start finds them in the order
-//! in which they were written, but for two things: messages and states that were [moved](super::compaction) come later than
-//! others that followed them, and some are there that were of no use any more. So the last word on a message, a state or
-//! a number counts, and a record of what went stays as long as what it is about.
+//! Records describe effects, not requests. Replay sees them in journal order, but
+//! [compaction](super::compaction) moves live records past newer ones, and obsolete records may
+//! still be present. So the last record of an object wins, and a tombstone must outlive its target.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -23,10 +22,10 @@ use crate::jetstream::json::Stamp;
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
-use crate::jetstream::stream::headers::Wishes;
+use crate::jetstream::stream::headers::PublishHeaders;
 use crate::jetstream::stream::index::{Body, Incoming};
 use crate::jetstream::{JetStream, JetStreamOptions};
-use crate::storage::{Journal, Lost, Place, Position, RecordKind, Span, Visit};
+use crate::storage::{Journal, Lost, Position, RecordKind, RecordLocation, Span, Visitor};
 
 /// The meaning of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,7 +39,7 @@ pub(crate) enum Kind {
     /// The configuration and the progress of a consumer.
     Consumer,
     Delivered,
-    Settled,
+    Acked,
     /// How far a stream has got with one of its sources.
     Source,
     /// Messages below a sequence are gone.
@@ -50,8 +49,8 @@ pub(crate) enum Kind {
     /// The vote of this server in its group.
     Vote,
     /// How far a consumer is that wants no acknowledgements.
-    Passed,
-    StreamDeleted = RecordKind::ENDS,
+    Advanced,
+    StreamDeleted = RecordKind::FIRST_TOMBSTONE,
     ConsumerDeleted,
     /// A message went.
     Removed,
@@ -68,12 +67,12 @@ impl Kind {
             Self::Consumer,
             Self::ConsumerDeleted,
             Self::Delivered,
-            Self::Settled,
+            Self::Acked,
             Self::Source,
             Self::First,
             Self::Entry,
             Self::Vote,
-            Self::Passed,
+            Self::Advanced,
         ];
         all.into_iter().find(|known| *known as u8 == kind.0)
     }
@@ -97,15 +96,16 @@ pub(crate) fn body_of(record: &[u8], length: u32) -> Option<&[u8]> {
     record.len().checked_sub(length as usize).map(|before| &record[before..])
 }
 
-/// Streams that are made of records: those of the journal at a start, or those of the member of the group that leads.
+/// Streams that are made of records: those of the journal at a start, or those of the member of the
+/// group that leads.
 #[derive(Default)]
 pub(crate) struct Replay {
     /// The places of streams, by their numbers.
     pub(crate) places: BTreeMap<u32, u32>,
     /// Messages that are gone, but for an older record of them: by streams, with their sequences.
     removed_copies: Vec<(u32, u64, Position)>,
-    /// Records of no use: what they tell has come to nothing.
-    pub(crate) useless: Vec<Position>,
+    /// Obsolete records that compaction may drop.
+    pub(crate) obsolete: Vec<Position>,
 }
 
 /// JetStream on its way back from a journal.
@@ -138,17 +138,17 @@ impl Recovery {
     pub fn finish(self, mut journal: Journal) -> JetStream {
         let Self { mut jetstream, replay, group, losses } = self;
         losses.log(&jetstream.streams);
-        let Replay { places, removed_copies, useless } = replay;
+        let Replay { places, removed_copies, obsolete } = replay;
         if !jetstream.core.options.is_grouped {
             group.detach(&mut journal);
         } else if let Some(committed) = group.committed() {
             journal.join_group(committed);
         }
-        for at in useless.into_iter().filter(|at| *at > Position(0)) {
-            journal.forget(at);
+        for at in obsolete.into_iter().filter(|at| *at > Position(0)) {
+            journal.mark_obsolete(at);
         }
-        for (life, seq, copy) in removed_copies {
-            log_removal(&mut journal, life, seq, copy);
+        for (id, seq, copy) in removed_copies {
+            log_removal(&mut journal, id, seq, copy);
         }
         let is_grouped = jetstream.core.options.is_grouped;
         jetstream.core.journal = Some(journal);
@@ -165,70 +165,71 @@ impl Recovery {
 impl Replay {
     /// The state of streams that were served.
     pub(crate) fn of(streams: &slab::Slab<Stream>) -> Self {
-        let places = streams.iter().map(|(_, stream)| (stream.life, stream.place)).collect();
+        let places = streams.iter().map(|(_, stream)| (stream.id, stream.slot)).collect();
         Self { places, ..Self::default() }
     }
 
     pub(crate) fn take(
         &mut self,
         jetstream: &mut JetStream,
-        place: Place,
+        location: RecordLocation,
         kind: Kind,
         body: &[u8],
     ) -> Result<(), String> {
-        let (at, mut fields) = (place.at, Reader(body));
-        let life = fields.small()?;
+        let (at, mut fields) = (location.at, Reader(body));
+        let id = fields.small()?;
         if kind == Kind::StreamDeleted {
-            self.take_end(jetstream, life);
+            self.take_end(jetstream, id);
             return Ok(());
         }
-        let found = self.stream_of(jetstream, life, at)?;
+        let found = self.stream_of(jetstream, id, at)?;
         if kind == Kind::Stream {
             return self.take_stream(jetstream, at, found, &mut fields);
         }
         let JetStream { core, streams, .. } = jetstream;
-        let (stream, useless) = (&mut streams[found as usize], &mut self.useless);
+        let (stream, obsolete) = (&mut streams[found as usize], &mut self.obsolete);
         match kind {
-            Kind::Message => stream.take_message(place, &mut fields, useless)?,
+            Kind::Message => stream.take_message(location, &mut fields, obsolete)?,
             Kind::Removed => {
                 let seq = fields.number()?;
-                stream.take_removed(seq, useless);
-                if let Some(copy) = stream.messages.copies.remove(&seq) {
-                    self.removed_copies.push((life, seq, copy));
+                stream.take_removed(seq, obsolete);
+                if let Some(copy) = stream.messages.superseded.remove(&seq) {
+                    self.removed_copies.push((id, seq, copy));
                 }
             }
             Kind::First => {
                 let first = fields.number()?;
-                useless.push(std::mem::replace(&mut stream.first_at, at));
+                obsolete.push(std::mem::replace(&mut stream.first_at, at));
                 let gone: Vec<u64> =
                     stream.messages.seqs_from(0).take_while(|seq| *seq < first).collect();
-                gone.into_iter().for_each(|seq| stream.take_removed(seq, useless));
+                gone.into_iter().for_each(|seq| stream.take_removed(seq, obsolete));
                 stream.messages.skip_to(first.saturating_sub(1));
             }
             Kind::Last => {
                 stream.messages.skip_to(fields.number()?);
-                useless.push(std::mem::replace(&mut stream.last_at, at));
+                obsolete.push(std::mem::replace(&mut stream.last_at, at));
             }
             Kind::Source => {
                 let (key, seq, identity) = (fields.text()?, fields.number()?, fields.text()?);
-                let progress = SourceProgress { seq, identity: identity.into(), told_by: 0, at };
-                useless.push(stream.progresses.note(key, progress));
+                let progress =
+                    SourceProgress { seq, identity: identity.into(), recorded_by: 0, at };
+                obsolete.push(stream.source_tracker.update(key, progress));
             }
-            Kind::Consumer => stream.take_consumer(core, at, &mut fields, useless)?,
+            Kind::Consumer => stream.take_consumer(core, at, &mut fields, obsolete)?,
             Kind::ConsumerDeleted => {
                 let _since_and_until = (fields.number()?, fields.number()?);
-                stream.take_consumer_end(fields.small()?, useless);
+                stream.take_consumer_end(fields.small()?, obsolete);
             }
-            Kind::Delivered | Kind::Settled | Kind::Passed => {
-                stream.take_change(at, kind, &mut fields, useless)?
+            Kind::Delivered | Kind::Acked | Kind::Advanced => {
+                stream.take_change(at, kind, &mut fields, obsolete)?
             }
             Kind::Stream | Kind::StreamDeleted | Kind::Entry | Kind::Vote => {}
         }
         Ok(())
     }
 
-    /// Takes over a change that another server has decided, and writes it down here. Places in journals are each server's
-    /// own.
+    /// Takes over a change that another server has decided, and writes it down here. Places in
+    /// journals are each server's own.
     pub(crate) fn repeat(
         &mut self,
         jetstream: &mut JetStream,
@@ -236,60 +237,60 @@ impl Replay {
         body: &[u8],
     ) -> Result<(), String> {
         let mut fields = Reader(body);
-        let life = fields.small()?;
+        let id = fields.small()?;
         let JetStream { core, streams, .. } = jetstream;
-        let stream = self.places.get(&life).and_then(|place| streams.get_mut(*place as usize));
+        let stream = self.places.get(&id).and_then(|place| streams.get_mut(*place as usize));
         match (kind, stream) {
             (Kind::Removed, Some(stream)) => {
                 let seq = fields.number()?;
                 if let (Some(stored), Some(journal)) = (stream.messages.get(seq), &mut core.journal)
                 {
-                    let copy = stream.messages.copies.remove(&seq);
-                    for at in copy.into_iter().chain([stored.place.at]) {
-                        log_removal(journal, life, seq, at);
+                    let copy = stream.messages.superseded.remove(&seq);
+                    for at in copy.into_iter().chain([stored.location.at]) {
+                        log_removal(journal, id, seq, at);
                     }
-                    stream.take_removed(seq, &mut self.useless);
+                    stream.take_removed(seq, &mut self.obsolete);
                 }
             }
             (Kind::StreamDeleted, Some(stream)) => {
-                core.log_end_of(kind, life, stream.since, |_| {});
-                self.take_end(jetstream, life);
+                core.log_tombstone(kind, id, stream.since, |_| {});
+                self.take_end(jetstream, id);
             }
             (Kind::ConsumerDeleted, Some(stream)) => {
                 let _since_and_until = (fields.number()?, fields.number()?);
                 let consumer = fields.small()?;
-                let known = stream.consumers.iter().find(|(_, it)| it.life == consumer);
+                let known = stream.consumers.iter().find(|(_, it)| it.id == consumer);
                 if let Some((_, known)) = known {
-                    core.log_end_of(kind, life, known.since, |fields| {
+                    core.log_tombstone(kind, id, known.since, |fields| {
                         fields.number(consumer.into());
                     });
-                    stream.take_consumer_end(consumer, &mut self.useless);
+                    stream.take_consumer_end(consumer, &mut self.obsolete);
                 }
             }
             (Kind::Removed | Kind::StreamDeleted | Kind::ConsumerDeleted, None) => {}
             (Kind::Entry | Kind::Vote, _) => return Err("Raft state is not replicated".into()),
             _ => {
                 let Some(journal) = &mut core.journal else { return Ok(()) };
-                let place =
+                let location =
                     journal.append(RecordKind(kind as u8), |out| out.extend_from_slice(body));
-                let result = self.take(jetstream, place, kind, body);
+                let result = self.take(jetstream, location, kind, body);
                 if let (Err(_), Some(journal)) = (&result, &mut jetstream.core.journal) {
                     // Recovery would fail on it, too.
-                    journal.retract(place);
+                    journal.retract(location);
                 }
                 result?;
             }
         }
-        self.useless.drain(..).for_each(|at| jetstream.core.forget(at));
+        self.obsolete.drain(..).for_each(|at| jetstream.core.mark_obsolete(at));
         Ok(())
     }
 
     /// A stream was deleted.
-    fn take_end(&mut self, jetstream: &mut JetStream, life: u32) {
-        let Some(place) = self.places.remove(&life) else { return };
+    fn take_end(&mut self, jetstream: &mut JetStream, id: u32) {
+        let Some(place) = self.places.remove(&id) else { return };
         let stream = jetstream.streams.remove(place as usize);
-        self.useless.extend(stream.messages.places());
-        self.useless.extend(stream.records());
+        self.obsolete.extend(stream.messages.positions());
+        self.obsolete.extend(stream.records());
         let names = &mut jetstream.accounts[stream.account.index()].streams;
         // The name may belong to a younger stream.
         if names.get(&*stream.config.name) == Some(&place) {
@@ -301,10 +302,10 @@ impl Replay {
     fn stream_of(
         &mut self,
         jetstream: &mut JetStream,
-        life: u32,
+        id: u32,
         at: Position,
     ) -> Result<u32, String> {
-        if let Some(place) = self.places.get(&life) {
+        if let Some(place) = self.places.get(&id) {
             return Ok(*place);
         }
         let JetStream { core, streams, .. } = jetstream;
@@ -312,9 +313,9 @@ impl Replay {
         let place = u32::try_from(entry.key()).map_err(|error| error.to_string())?;
         let config = StreamConfig { storage: Storage::File, ..StreamConfig::default() };
         let stream = entry.insert(Stream::new(core, place, AccountId::SYSTEM, config));
-        (stream.life, stream.since) = (life, at);
-        core.note_life(life);
-        self.places.insert(life, place);
+        (stream.id, stream.since) = (id, at);
+        core.reserve_id(id);
+        self.places.insert(id, place);
         Ok(place)
     }
 
@@ -325,7 +326,7 @@ impl Replay {
         place: u32,
         fields: &mut Reader<'_>,
     ) -> Result<(), String> {
-        let (account, created, is_whole) = (fields.text()?, fields.number()?, fields.number()?);
+        let (account, created, is_complete) = (fields.text()?, fields.number()?, fields.number()?);
         let config: StreamConfig =
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
         let JetStream { core, streams, accounts, .. } = jetstream;
@@ -347,8 +348,8 @@ impl Replay {
         stream.messages.skip_to(config.first_seq.saturating_sub(1));
         stream.configure(core, config);
         (stream.account_name, stream.created) = (account.into(), created);
-        stream.is_whole = is_whole > 0;
-        self.useless.push(std::mem::replace(&mut stream.config_at, at));
+        stream.is_complete = is_complete > 0;
+        self.obsolete.push(std::mem::replace(&mut stream.config_at, at));
         Ok(())
     }
 }
@@ -362,10 +363,10 @@ impl JetStream {
         for (_, stream) in streams {
             let (consumers, messages) = (&mut stream.consumers, &stream.messages);
             for (_, consumer) in consumers {
-                consumer.forget_missing(messages);
+                consumer.drop_missing(messages);
                 consumer.count_pending(messages);
             }
-            stream.forget_unwanted();
+            stream.drop_disabled_state();
             stream.charge_account(core);
             if stream.is_served() {
                 stream.expire(core);
@@ -392,29 +393,34 @@ impl JetStream {
     fn remove_partial_streams(&mut self) {
         let Self { core, streams, accounts, .. } = self;
         streams.retain(|_, stream| {
-            if !stream.is_whole {
-                stream.log_end(core);
+            if !stream.is_complete {
+                stream.log_deleted(core);
                 accounts[stream.account.index()].streams.remove(&*stream.config.name);
             }
-            stream.is_whole
+            stream.is_complete
         });
     }
 }
 
-impl Visit for Recovery {
-    fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String> {
+impl Visitor for Recovery {
+    fn record(
+        &mut self,
+        location: RecordLocation,
+        kind: RecordKind,
+        body: &[u8],
+    ) -> Result<(), String> {
         let known = Kind::of(kind).ok_or_else(|| format!("its kind {} is not known", kind.0))?;
         if matches!(known, Kind::Entry | Kind::Vote) {
-            return self.group.take(place.at, known, body, &mut self.replay.useless);
+            return self.group.take(location.at, known, body, &mut self.replay.obsolete);
         }
         self.group.note(kind, body);
-        self.replay.take(&mut self.jetstream, place, known, body)?;
-        let life = Reader(body).small()?;
-        if self.losses.is_open(life)
-            && let Some(place) = self.replay.places.get(&life)
+        self.replay.take(&mut self.jetstream, location, known, body)?;
+        let id = Reader(body).small()?;
+        if self.losses.is_open(id)
+            && let Some(place) = self.replay.places.get(&id)
         {
             let last_seq = self.jetstream.streams[*place as usize].messages.last_seq;
-            self.losses.note(life, last_seq, known == Kind::Message);
+            self.losses.note(id, last_seq, known == Kind::Message);
         }
         Ok(())
     }
@@ -427,9 +433,9 @@ impl Visit for Recovery {
 impl Stream {
     fn take_message(
         &mut self,
-        place: Place,
+        location: RecordLocation,
         fields: &mut Reader<'_>,
-        useless: &mut Vec<Position>,
+        obsolete: &mut Vec<Position>,
     ) -> Result<(), String> {
         let (seq, time, expires) = (fields.number()?, fields.number()?, fields.number()?);
         let header_len = fields.small()?;
@@ -437,14 +443,14 @@ impl Stream {
         if header_len as usize + 2 > body.len() || !(1..=SEQ_MAX).contains(&seq) {
             return Err(format!("message {seq} of stream {} cannot be", self.config.name));
         }
-        if let Some(before) = self.messages.move_to(seq, place) {
-            useless.push(before);
-            self.messages.copies.insert(seq, before);
+        if let Some(before) = self.messages.move_to(seq, location) {
+            obsolete.push(before);
+            self.messages.superseded.insert(seq, before);
             return Ok(());
         }
-        let is_marker = self.take_headers(time, seq, &body[..header_len as usize], useless);
+        let is_marker = self.take_headers(time, seq, &body[..header_len as usize], obsolete);
         let body = Body::Borrowed(body);
-        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
         self.index(seq, message);
         Ok(())
     }
@@ -454,35 +460,35 @@ impl Stream {
         &mut self,
         time: u64,
         seq: u64,
-        headers: &[u8],
-        useless: &mut Vec<Position>,
+        block: &[u8],
+        obsolete: &mut Vec<Position>,
     ) -> bool {
         let is_newest = seq > self.messages.last_seq;
-        if headers.is_empty() {
+        if block.is_empty() {
             if is_newest && !self.last_msg_id.is_empty() {
                 self.last_msg_id = Box::default();
             }
             return false;
         }
-        let wishes = Wishes::of(headers);
-        let id = wishes.msg_id.unwrap_or_default();
+        let headers = PublishHeaders::of(block);
+        let id = headers.msg_id.unwrap_or_default();
         if !id.is_empty() {
             self.expire_ids(time);
             self.ids.insert(time, id, seq);
         }
         if is_newest {
-            if let Some((key, progress)) = wishes.source.and_then(read_header) {
-                let progress = SourceProgress { told_by: seq, ..progress };
-                useless.push(self.progresses.note(&key, progress));
+            if let Some((key, progress)) = headers.source.and_then(read_header) {
+                let progress = SourceProgress { recorded_by: seq, ..progress };
+                obsolete.push(self.source_tracker.update(&key, progress));
             }
             self.last_msg_id = id.into();
         }
-        wishes.marker.is_some()
+        headers.marker.is_some()
     }
 
     /// A message has gone. How far a source is that only it told stands in another record.
-    fn take_removed(&mut self, seq: u64, useless: &mut Vec<Position>) {
-        useless.extend(self.unindex(seq).map(|stored| stored.place.at));
+    fn take_removed(&mut self, seq: u64, obsolete: &mut Vec<Position>) {
+        obsolete.extend(self.unindex(seq).map(|stored| stored.location.at));
     }
 
     fn take_consumer(
@@ -490,14 +496,14 @@ impl Stream {
         core: &mut Core,
         at: Position,
         fields: &mut Reader<'_>,
-        useless: &mut Vec<Position>,
+        obsolete: &mut Vec<Position>,
     ) -> Result<(), String> {
-        let (life, created, name) = (fields.small()?, fields.number()?, fields.text()?);
+        let (id, created, name) = (fields.small()?, fields.number()?, fields.text()?);
         let config: ConsumerConfig =
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
         let progress: Progress =
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
-        let slot = match self.consumers.iter().find(|(_, it)| it.life == life) {
+        let slot = match self.consumers.iter().find(|(_, it)| it.id == id) {
             Some((slot, _)) => slot,
             None => {
                 let slot = self.insert_consumer(core, name, config.clone()) as usize;
@@ -506,19 +512,19 @@ impl Stream {
             }
         };
         let consumer = &mut self.consumers[slot];
-        (consumer.life, consumer.created) = (life, created);
+        (consumer.id, consumer.created) = (id, created);
         consumer.configure(config, &self.messages);
         consumer.restore(progress);
-        useless.append(&mut consumer.records);
+        obsolete.append(&mut consumer.records);
         consumer.records.push(at);
-        core.note_life(life);
+        core.reserve_id(id);
         Ok(())
     }
 
-    fn take_consumer_end(&mut self, life: u32, useless: &mut Vec<Position>) {
-        let found = self.consumers.iter_mut().find(|(_, consumer)| consumer.life == life);
+    fn take_consumer_end(&mut self, id: u32, obsolete: &mut Vec<Position>) {
+        let found = self.consumers.iter_mut().find(|(_, consumer)| consumer.id == id);
         let Some((slot, consumer)) = found else { return };
-        useless.append(&mut consumer.records);
+        obsolete.append(&mut consumer.records);
         let name = Rc::clone(&consumer.name);
         // The name may belong to a younger consumer.
         if self.names.get(&name).is_some_and(|it| *it as usize == slot) {
@@ -532,24 +538,24 @@ impl Stream {
         at: Position,
         kind: Kind,
         fields: &mut Reader<'_>,
-        useless: &mut Vec<Position>,
+        obsolete: &mut Vec<Position>,
     ) -> Result<(), String> {
-        let life = fields.small()?;
-        let Some((_, consumer)) = self.consumers.iter_mut().find(|(_, it)| it.life == life) else {
-            useless.push(at);
+        let id = fields.small()?;
+        let Some((_, consumer)) = self.consumers.iter_mut().find(|(_, it)| it.id == id) else {
+            obsolete.push(at);
             return Ok(());
         };
         consumer.records.push(at);
         match kind {
             Kind::Delivered => {
                 let (seq, deliveries, at) = (fields.number()?, fields.small()?, fields.number()?);
-                consumer.note_delivered(seq, deliveries, at);
+                consumer.record_delivery(seq, deliveries, at);
             }
-            Kind::Passed => {
-                consumer.note_passed(fields.number()?, fields.number()?, fields.number()?);
+            Kind::Advanced => {
+                consumer.advance_to(fields.number()?, fields.number()?, fields.number()?);
             }
             _ => {
-                consumer.settle(fields.number()?);
+                consumer.mark_acked(fields.number()?);
                 consumer.ack_floor.last_active = Stamp(fields.number()?);
             }
         }
@@ -559,7 +565,7 @@ impl Stream {
     /// Where everything of the stream but its messages is written down.
     fn records(&self) -> Vec<Position> {
         let consumers = self.consumers.iter().flat_map(|(_, it)| it.records.iter().copied());
-        let sources = self.progresses.records();
+        let sources = self.source_tracker.records();
         consumers.chain(sources).chain(self.own_records()).collect()
     }
 
@@ -572,16 +578,16 @@ impl Stream {
         if *self.account_name != *account {
             self.account_name = account.into();
         }
-        if self.is_kept {
-            let at = core.log(Kind::Stream, self.life, |fields| {
+        if self.is_persisted {
+            let at = core.log(Kind::Stream, self.id, |fields| {
                 let config = serde_json::to_vec(&self.config).unwrap_or_default();
                 fields.bytes(self.account_name.as_bytes()).number(self.created);
-                fields.number(self.is_whole.into()).bytes(&config);
+                fields.number(self.is_complete.into()).bytes(&config);
             });
             if self.since == Position(0) {
                 self.since = at;
             }
-            core.forget(std::mem::replace(&mut self.config_at, at));
+            core.mark_obsolete(std::mem::replace(&mut self.config_at, at));
         }
     }
 
@@ -597,7 +603,7 @@ impl Stream {
         if span.contains(self.last_at) {
             self.log_last(core);
         }
-        for (key, progress) in self.progresses.written_in(span) {
+        for (key, progress) in self.source_tracker.written_in(span) {
             self.log_progress(core, &key, progress);
         }
         for (_, consumer) in &mut self.consumers {
@@ -609,12 +615,12 @@ impl Stream {
     }
 
     /// Writes down that the stream is gone, and forgets what it was.
-    pub(crate) fn log_end(&mut self, core: &mut Core) {
-        if self.is_kept {
-            core.log_end_of(Kind::StreamDeleted, self.life, self.since, |_| {});
-            self.records().into_iter().for_each(|at| core.forget(at));
+    pub(crate) fn log_deleted(&mut self, core: &mut Core) {
+        if self.is_persisted {
+            core.log_tombstone(Kind::StreamDeleted, self.id, self.since, |_| {});
+            self.records().into_iter().for_each(|at| core.mark_obsolete(at));
         }
-        core.leaving.push(self.messages.take_all());
+        core.purged.push(self.messages.take_all());
     }
 
     /// Writes down a message. Returns where.
@@ -623,33 +629,34 @@ impl Stream {
         core: &mut Core,
         seq: u64,
         message: &Incoming<'_>,
-    ) -> Option<Place> {
-        let journal = core.journal.as_mut().filter(|_| self.is_kept)?;
+    ) -> Option<RecordLocation> {
+        let journal = core.journal.as_mut().filter(|_| self.is_persisted)?;
         Some(journal.append(RecordKind(Kind::Message as u8), |out| {
             let mut fields = Fields(out);
-            fields.number(self.life.into()).number(seq);
+            fields.number(self.id.into()).number(seq);
             fields.number(message.time).number(message.expires);
             fields.number(message.header_len.into());
             fields.bytes(message.subject).bytes(&message.body);
         }))
     }
 
-    /// Writes down that a message is gone. One that was the first goes with the others before the new first one.
+    /// Writes down that a message is gone. One that was the first goes with the others before the
+    /// new first one.
     pub(crate) fn log_removed(&mut self, core: &mut Core, seq: u64, message: Position) {
-        let Some(journal) = core.journal.as_mut().filter(|_| self.is_kept) else {
+        let Some(journal) = core.journal.as_mut().filter(|_| self.is_persisted) else {
             return;
         };
         if seq < self.messages.first_seq() {
             if !std::mem::replace(&mut self.has_new_first, true) {
-                core.shorter.push(self.place);
+                core.first_seq_dirty.push(self.slot);
             }
         } else {
-            let copy = self.messages.copies.remove(&seq);
+            let copy = self.messages.superseded.remove(&seq);
             for at in copy.into_iter().chain([message]) {
-                log_removal(journal, self.life, seq, at);
+                log_removal(journal, self.id, seq, at);
             }
         }
-        core.forget(message);
+        core.mark_obsolete(message);
         if seq == self.messages.last_seq {
             self.log_last(core);
         }
@@ -663,10 +670,10 @@ impl Stream {
     }
 
     fn log_first(&mut self, core: &mut Core) {
-        let at = core.log(Kind::First, self.life, |fields| {
+        let at = core.log(Kind::First, self.id, |fields| {
             fields.number(self.messages.first_seq().max(1));
         });
-        core.forget(std::mem::replace(&mut self.first_at, at));
+        core.mark_obsolete(std::mem::replace(&mut self.first_at, at));
     }
 
     /// Writes down how far the stream has got with a source, as no message tells it.
@@ -676,22 +683,22 @@ impl Stream {
         key: &str,
         mut progress: SourceProgress,
     ) {
-        if self.is_kept && core.journal.is_some() {
-            progress.at = core.log(Kind::Source, self.life, |fields| {
+        if self.is_persisted && core.journal.is_some() {
+            progress.at = core.log(Kind::Source, self.id, |fields| {
                 fields.bytes(key.as_bytes()).number(progress.seq);
                 fields.bytes(progress.identity.as_bytes());
             });
         }
-        core.forget(self.progresses.note(key, progress));
+        core.mark_obsolete(self.source_tracker.update(key, progress));
     }
 
     /// Writes down the last sequence, as no message tells it.
     pub(crate) fn log_last(&mut self, core: &mut Core) {
-        if self.is_kept && core.journal.is_some() {
-            let at = core.log(Kind::Last, self.life, |fields| {
+        if self.is_persisted && core.journal.is_some() {
+            let at = core.log(Kind::Last, self.id, |fields| {
                 fields.number(self.messages.last_seq);
             });
-            core.forget(std::mem::replace(&mut self.last_at, at));
+            core.mark_obsolete(std::mem::replace(&mut self.last_at, at));
         }
     }
 }
@@ -699,9 +706,9 @@ impl Stream {
 impl Consumer {
     /// Writes down what has changed of a consumer that is kept.
     pub(crate) fn log(&mut self, core: &mut Core, kind: Kind, write: impl FnOnce(&mut Fields<'_>)) {
-        let Some(stream) = self.kept_in else { return };
+        let Some(stream) = self.persisted_in else { return };
         let at = core.log(kind, stream, |fields| {
-            fields.number(self.life.into());
+            fields.number(self.id.into());
             write(fields);
         });
         self.records.push(at);
@@ -720,30 +727,31 @@ impl Consumer {
     }
 
     /// Writes down how far the consumer is, once for all that it delivered in a turn.
-    pub(crate) fn log_passed(&mut self, core: &mut Core) {
+    pub(crate) fn log_advanced(&mut self, core: &mut Core) {
         let at = self.delivered;
-        self.log(core, Kind::Passed, |fields| {
+        self.log(core, Kind::Advanced, |fields| {
             fields.number(at.stream_seq).number(at.consumer_seq).number(at.last_active.0);
         });
     }
 
-    pub(crate) fn log_settled(&mut self, core: &mut Core, seq: u64) {
+    pub(crate) fn log_acked(&mut self, core: &mut Core, seq: u64) {
         let at = self.ack_floor.last_active.0;
-        self.log(core, Kind::Settled, |fields| {
+        self.log(core, Kind::Acked, |fields| {
             fields.number(seq).number(at);
         });
     }
 
-    /// Writes down what the consumer is, and where. Records that were written of it before are forgotten.
+    /// Writes down what the consumer is, and where. Records that were written of it before are
+    /// forgotten.
     pub(crate) fn log_state(&mut self, core: &mut Core) {
-        let Some(stream) = self.kept_in else { return };
+        let Some(stream) = self.persisted_in else { return };
         let at = core.log(Kind::Consumer, stream, |fields| {
             let config = serde_json::to_vec(&*self.config).unwrap_or_default();
             let progress = serde_json::to_vec(&self.progress()).unwrap_or_default();
-            fields.number(self.life.into()).number(self.created).bytes(self.name.as_bytes());
+            fields.number(self.id.into()).number(self.created).bytes(self.name.as_bytes());
             fields.bytes(&config).bytes(&progress);
         });
-        self.records.drain(..).for_each(|at| core.forget(at));
+        self.records.drain(..).for_each(|at| core.mark_obsolete(at));
         self.records.push(at);
         if self.since == Position(0) {
             self.since = at;
@@ -751,11 +759,11 @@ impl Consumer {
     }
 
     /// Writes down that the consumer is gone.
-    pub(crate) fn log_end(&mut self, core: &mut Core) {
-        let Some(stream) = self.kept_in else { return };
-        core.log_end_of(Kind::ConsumerDeleted, stream, self.since, |fields| {
-            fields.number(self.life.into());
+    pub(crate) fn log_deleted(&mut self, core: &mut Core) {
+        let Some(stream) = self.persisted_in else { return };
+        core.log_tombstone(Kind::ConsumerDeleted, stream, self.since, |fields| {
+            fields.number(self.id.into());
         });
-        self.records.drain(..).for_each(|at| core.forget(at));
+        self.records.drain(..).for_each(|at| core.mark_obsolete(at));
     }
 }

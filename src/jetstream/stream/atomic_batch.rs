@@ -13,10 +13,10 @@ use serde::Serialize;
 use super::Stream;
 use super::config::{Discard, LEVEL};
 use super::counters::Count;
-use super::headers::{Wishes, number, with_line};
+use super::headers::{PublishHeaders, number, with_header};
 use super::index::{Body, Incoming, message_size};
-use super::publish::{Effects, Way};
-use crate::jetstream::core::{Core, Outside, SECOND, VISITS_A_REQUEST};
+use super::publish::{Effects, Origin};
+use crate::jetstream::core::{Core, MessageBus, SECOND, VISITS_PER_REQUEST};
 use crate::jetstream::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
     BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
@@ -24,18 +24,18 @@ use crate::jetstream::error::{
 use crate::jetstream::limits::Demand;
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::routing::router::Delivered;
-use crate::storage::Place;
+use crate::storage::RecordLocation;
 
 /// Messages per batch.
 const MESSAGES_MAX: u64 = 1000;
 /// Bytes per batch. It must fit one journal block.
 const BATCH_BYTES_MAX: usize = 7 << 20;
 /// An upper bound on the per-record overhead, in bytes.
-const RECORD: u64 = 100;
+const RECORD_OVERHEAD: u64 = 100;
 /// Open batches per stream.
-const OF_STREAM_MAX: usize = 50;
+const PER_STREAM_MAX: usize = 50;
 /// How long a batch waits for its next message.
-const PATIENCE: u64 = 10 * SECOND;
+const IDLE_TIMEOUT: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
 
 /// A stream's uncommitted batches, by id.
@@ -51,7 +51,7 @@ struct Batch {
     messages: Vec<Staged>,
     bytes: usize,
     /// When its latest message arrived.
-    heard: u64,
+    last_activity: u64,
 }
 
 #[derive(Debug)]
@@ -70,21 +70,21 @@ struct Checked {
 }
 
 /// The batch headers of one message.
-struct Part {
+struct BatchHeaders {
     seq: u64,
     /// The batch size so far, excluding an end-of-batch marker.
     size: u64,
-    end: End,
+    end: CommitMode,
 }
 
 /// The value of `Nats-Batch-Commit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum CommitMode {
     None,
     /// `1`: commit, including this message.
-    Here,
+    Final,
     /// `eob`: commit without storing this message.
-    Behind,
+    EndOfBatch,
     /// Any other value.
     Unknown,
 }
@@ -114,7 +114,7 @@ struct Draft {
 }
 
 #[derive(Serialize)]
-struct Abandoned<'a> {
+struct AbandonedAdvisory<'a> {
     stream: &'a str,
     batch: &'a str,
     reason: &'a str,
@@ -123,14 +123,19 @@ struct Abandoned<'a> {
 impl Batches {
     /// When the next batch times out.
     pub(crate) fn deadline(&self) -> u64 {
-        let ends = self.open.values().map(|batch| batch.heard.saturating_add(PATIENCE));
+        let ends = self.open.values().map(|batch| batch.last_activity.saturating_add(IDLE_TIMEOUT));
         ends.min().unwrap_or(u64::MAX)
     }
 }
 
 impl Stream {
     /// Stages a message. The response is empty until the batch commits or fails.
-    pub(crate) fn stage(&mut self, core: &mut Core, out: &mut dyn Outside, mut message: Delivered) {
+    pub(crate) fn stage(
+        &mut self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        mut message: Delivered,
+    ) {
         let reply = message.reply.take().filter(|_| !self.config.no_ack);
         let outcome = self.stage_one(core, out, message);
         self.arm(core);
@@ -142,7 +147,7 @@ impl Stream {
             Ok(Some(Committed { seq, count, id })) => {
                 self.write_batch_ack(&mut text, (seq, false), &id, count as u64);
             }
-            Err(error) => self.write_refusal(&mut text, &error),
+            Err(error) => self.write_error(&mut text, &error),
         }
         core.reply(out, self.account, &reply, &text);
         core.scratch = text;
@@ -151,34 +156,34 @@ impl Stream {
     fn stage_one(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         message: Delivered,
     ) -> Result<Option<Committed>, ApiError> {
         let Delivered { subject, header_len, body, .. } = message;
-        let wishes = Wishes::of(&body[..header_len as usize]);
-        let id: Box<[u8]> = wishes.batch.unwrap_or_default().into();
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        let id: Box<[u8]> = headers.batch.unwrap_or_default().into();
         self.check_staged(core, (&subject, header_len, &body))?;
         if id.len() > ID_MAX {
             return Err(BATCH_ID);
         }
-        let part = Part::of(&wishes)?;
+        let part = BatchHeaders::of(&headers)?;
         self.open_batch(core, &id, &part)?;
         let mut staged = self.check_part(&id, &part, &body[..header_len as usize]);
-        if staged.is_ok() && part.end != End::Behind {
+        if staged.is_ok() && part.end != CommitMode::EndOfBatch {
             staged = self.add_to_batch(core, &id, Staged { subject, header_len, body });
         }
         if let Err((error, reason)) = staged {
             self.batches.open.remove(&id);
-            self.tell_abandoned(core, out, &id, reason);
+            self.send_abandoned_advisory(core, out, &id, reason);
             return Err(error);
         }
-        if part.end == End::None {
+        if part.end == CommitMode::None {
             return Ok(None);
         }
         let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
-        if let Some(last) = messages.last_mut().filter(|_| part.end == End::Behind) {
+        if let Some(last) = messages.last_mut().filter(|_| part.end == CommitMode::EndOfBatch) {
             let line = ("Nats-Batch-Commit", "1");
-            (last.header_len, last.body) = with_line(&last.body, last.header_len, line);
+            (last.header_len, last.body) = with_header(&last.body, last.header_len, line);
         }
         let count = messages.len();
         let seq = self.commit(core, out, messages)?;
@@ -197,20 +202,25 @@ impl Stream {
             return Err(SEALED);
         }
         self.admit(core, Demand { bytes: size, ids: 0 })?;
-        if usize::try_from(self.config.max_msg_size).is_ok_and(|most| len > most) {
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| len > max) {
             return Err(MESSAGE_TOO_LARGE);
         }
         Ok(())
     }
 
     /// Opens the batch if this is its first message.
-    fn open_batch(&mut self, core: &mut Core, id: &[u8], part: &Part) -> Result<(), ApiError> {
+    fn open_batch(
+        &mut self,
+        core: &mut Core,
+        id: &[u8],
+        part: &BatchHeaders,
+    ) -> Result<(), ApiError> {
         let open = &mut self.batches.open;
         if !open.contains_key(id) {
             if part.seq != 1 {
                 return Err(if part.size > MESSAGES_MAX { too_large() } else { BATCH_INCOMPLETE });
             }
-            if open.len() >= OF_STREAM_MAX {
+            if open.len() >= PER_STREAM_MAX {
                 return Err(BATCHES_MAX);
             }
             let slot = core.quotas.acquire(self.account, Resource::AtomicBatches, 1);
@@ -219,7 +229,7 @@ impl Stream {
                 memory: core.quotas.charge(self.account, Resource::StagedBytes, 0),
                 messages: Vec::new(),
                 bytes: 0,
-                heard: core.now,
+                last_activity: core.now,
             };
             open.insert(id.into(), batch);
         }
@@ -227,9 +237,9 @@ impl Stream {
     }
 
     /// Checks that a message continues its batch. A failure aborts the batch.
-    fn check_part(&self, id: &[u8], part: &Part, headers: &[u8]) -> Result<(), Failure> {
+    fn check_part(&self, id: &[u8], part: &BatchHeaders, headers: &[u8]) -> Result<(), Failure> {
         let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
-        if part.end == End::Unknown {
+        if part.end == CommitMode::Unknown {
             Err((BATCH_COMMIT, None))
         } else if !crate::jetstream::api::has_level(headers, LEVEL) {
             Err((API_LEVEL, Some("unsupported")))
@@ -251,48 +261,53 @@ impl Stream {
             return Err((BATCHES_MAX, Some("large")));
         }
         batch.bytes += bytes;
-        batch.heard = core.now;
+        batch.last_activity = core.now;
         batch.messages.push(staged);
         Ok(())
     }
 
     /// Abandons idle batches.
-    pub(crate) fn expire_batches(&mut self, core: &mut Core, out: &mut dyn Outside) {
-        let is_over = |batch: &Batch| batch.heard.saturating_add(PATIENCE) <= core.now;
-        let over = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
-        let over: Vec<Box<[u8]>> = over.map(|(id, _)| id.clone()).collect();
-        for id in over {
+    pub(crate) fn expire_batches(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+        let is_over = |batch: &Batch| batch.last_activity.saturating_add(IDLE_TIMEOUT) <= core.now;
+        let expired = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
+        let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
+        for id in expired {
             self.batches.open.remove(&id);
-            self.tell_abandoned(core, out, &id, Some("timeout"));
+            self.send_abandoned_advisory(core, out, &id, Some("timeout"));
         }
     }
 
-    fn tell_abandoned(
+    fn send_abandoned_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         id: &[u8],
         reason: Option<&str>,
     ) {
         let Some(reason) = reason else { return };
         let stream = &self.config.name;
-        let news = Abandoned { stream, batch: &String::from_utf8_lossy(id), reason };
+        let advisory = AbandonedAdvisory { stream, batch: &String::from_utf8_lossy(id), reason };
         let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
-        core.advise(out, self.account, (&subject, "advisory.v1.stream_batch_abandoned"), &news);
+        core.send_advisory(
+            out,
+            self.account,
+            (&subject, "advisory.v1.stream_batch_abandoned"),
+            &advisory,
+        );
     }
 
     /// Validates and stores a whole batch. Returns the last sequence.
     fn commit(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         messages: Vec<Staged>,
     ) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
         let mut checked = Vec::with_capacity(messages.len());
         self.expire_ids(core.now);
         let visits_max =
-            core.visited.get() + VISITS_A_REQUEST + self.messages.subject_count() as u64;
+            core.visited.get() + VISITS_PER_REQUEST + self.messages.subject_count() as u64;
         for mut message in messages {
             // Each wildcard in a condition or roll-up scans the subject index.
             if core.visited.get() > visits_max {
@@ -306,20 +321,21 @@ impl Stream {
         let mut admission =
             self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
         // The tombstones of rolled-up messages go into the same block.
-        self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD)?;
+        self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD_OVERHEAD)?;
         if let Some(journal) = &mut core.journal {
-            journal.keep_together(true);
+            journal.set_atomic(true);
         }
         for Checked { message, expires, is_marker, effects } in checked {
             let Staged { subject, header_len, body } = message;
             let (time, subject) = (core.now, &*subject);
-            let (body, place) = (Body::Owned(body), Place::default());
-            let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
-            let admission = self.is_wanted(subject).then_some(&mut admission);
-            self.keep(core, out, self.messages.last_seq + 1, message, effects, admission);
+            let (body, location) = (Body::Owned(body), RecordLocation::default());
+            let message =
+                Incoming { time, subject, header_len, expires, is_marker, body, location };
+            let admission = self.has_interest(subject).then_some(&mut admission);
+            self.store_checked(core, out, self.messages.last_seq + 1, message, effects, admission);
         }
         if let Some(journal) = &mut core.journal {
-            journal.keep_together(false);
+            journal.set_atomic(false);
         }
         Ok(self.messages.last_seq)
     }
@@ -332,42 +348,42 @@ impl Stream {
         message: Staged,
     ) -> Result<Checked, ApiError> {
         let Staged { subject, mut header_len, mut body } = message;
-        let wishes = Wishes::of(&body[..header_len as usize]);
-        if wishes.last_msg_id.is_some() {
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
+        if headers.last_msg_id.is_some() {
             let text = "atomic publish unsupported header used: Nats-Expected-Last-Msg-Id";
             return Err(ApiError::new(400, 10177, text));
         }
         self.check_shape(header_len, body.len() - 2)?;
-        self.check_headers(&wishes, body.len() - 2 > header_len as usize)?;
-        let expires = self.end_of(core.now, &wishes, Way::Publisher)?;
-        if let Some(id) = wishes.msg_id
+        self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+        let expires = self.expiry_of(core.now, &headers, Origin::Publisher)?;
+        if let Some(id) = headers.msg_id
             && (self.ids.find(id).is_some() || !draft.ids.insert(id.into()))
         {
             return Err(BATCH_DUPLICATE);
         }
-        self.check_order(draft, &wishes, &subject)?;
-        self.check_schedule(&wishes, &subject, core.now)?;
-        self.check_rollup(&wishes)?;
+        self.check_order(draft, &headers, &subject)?;
+        self.check_schedule(&headers, &subject, core.now)?;
+        self.check_rollup(&headers)?;
         let failed = |text: &str| Err(ApiError::new(500, 10111, text));
-        match wishes.rollup {
+        match headers.rollup {
             Some(b"sub") if draft.subjects.contains_key(&subject) => {
                 return failed("batch rollup sub invalid");
             }
             Some(b"all") if draft.messages > 0 => return failed("batch rollup all invalid"),
             Some(_) | None => {}
         }
-        let (effects, rolls_up) = (self.effects_of(&wishes), wishes.rollup.is_some());
+        let (effects, rolls_up) = (self.effects_of(&headers), headers.rollup.is_some());
         draft.replaced += self.count_replaced(&subject, &effects);
-        let (before, is_marker) = (draft.counts.get(&subject), wishes.marker.is_some());
-        let finished =
-            self.finish(&wishes, &subject, before, (header_len, &body), Way::Publisher)?;
-        if let Some(finished) = finished {
-            (header_len, body) = (finished.header_len, finished.body);
-            draft.counts.extend(finished.count.map(|count| (subject.clone(), count)));
+        let (before, is_marker) = (draft.counts.get(&subject), headers.marker.is_some());
+        let rewritten =
+            self.rewrite(&headers, &subject, before, (header_len, &body), Origin::Publisher)?;
+        if let Some(rewritten) = rewritten {
+            (header_len, body) = (rewritten.header_len, rewritten.body);
+            draft.counts.extend(rewritten.count.map(|count| (subject.clone(), count)));
         }
         let (storage, len) = (self.config.storage, body.len() - 2);
         draft.add(&subject, message_size(storage, subject.len(), header_len as usize, len));
-        self.check_room_of(draft, &subject, rolls_up)?;
+        self.check_batch_discard_new(draft, &subject, rolls_up)?;
         let message = Staged { subject, header_len, body };
         Ok(Checked { message, expires, is_marker, effects })
     }
@@ -376,24 +392,29 @@ impl Stream {
     fn check_order(
         &self,
         draft: &Draft,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         subject: &[u8],
     ) -> Result<(), ApiError> {
-        let condition = wishes.last_subject.unwrap_or(subject);
+        let condition = headers.last_subject.unwrap_or(subject);
         let is_written =
-            wishes.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
+            headers.last_subject_seq.is_some() && draft.subjects.contains_key(condition);
         let last = self.messages.last_seq + draft.messages;
-        self.check_sequences(wishes, subject, last, is_written)?;
-        if wishes.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
+        self.check_sequences(headers, subject, last, is_written)?;
+        if headers.last_seq.is_some() && draft.messages > 0 { Err(WRONG_SEQUENCE) } else { Ok(()) }
     }
 
     /// Enforces the stream limits under `discard: new`.
-    fn check_room_of(&self, draft: &Draft, subject: &[u8], rolls_up: bool) -> Result<(), ApiError> {
+    fn check_batch_discard_new(
+        &self,
+        draft: &Draft,
+        subject: &[u8],
+        rolls_up: bool,
+    ) -> Result<(), ApiError> {
         let config = &self.config;
         if config.discard == Discard::Old {
             return Ok(());
         }
-        let is_over = |most: i64, sum: u64| u64::try_from(most).is_ok_and(|most| sum > most);
+        let is_over = |max: i64, sum: u64| u64::try_from(max).is_ok_and(|max| sum > max);
         if is_over(config.max_msgs, self.messages.len() + draft.messages) {
             return Err(ApiError::store("maximum messages exceeded"));
         }
@@ -412,16 +433,16 @@ impl Stream {
     }
 }
 
-impl Part {
-    fn of(wishes: &Wishes<'_>) -> Result<Self, ApiError> {
-        let seq = wishes.batch_seq.and_then(number).ok_or(BATCH_SEQUENCE)?;
-        let end = match wishes.batch_commit {
-            None => End::None,
-            Some(b"1") => End::Here,
-            Some(b"eob") => End::Behind,
-            Some(_) => End::Unknown,
+impl BatchHeaders {
+    fn of(headers: &PublishHeaders<'_>) -> Result<Self, ApiError> {
+        let seq = headers.batch_seq.and_then(number).ok_or(BATCH_SEQUENCE)?;
+        let end = match headers.batch_commit {
+            None => CommitMode::None,
+            Some(b"1") => CommitMode::Final,
+            Some(b"eob") => CommitMode::EndOfBatch,
+            Some(_) => CommitMode::Unknown,
         };
-        let size = if end == End::Behind { seq.saturating_sub(1) } else { seq };
+        let size = if end == CommitMode::EndOfBatch { seq.saturating_sub(1) } else { seq };
         Ok(Self { seq, size, end })
     }
 }

@@ -9,11 +9,11 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::index::{Messages, Stored};
+use super::index::{MessageIndex, Stored};
 use crate::base::ids::AccountId;
 use crate::jetstream::JetStream;
-use crate::jetstream::api::messages::Reading;
-use crate::jetstream::core::{Core, Outside};
+use crate::jetstream::api::messages::DirectGet;
+use crate::jetstream::core::{Core, MessageBus};
 use crate::jetstream::jobs::Job;
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::store::records;
@@ -28,7 +28,7 @@ pub(crate) enum Reader {
     /// A request to retry.
     Request(Box<Delivered>),
     /// A partly completed direct get.
-    Direct(Box<Reading>),
+    Direct(Box<DirectGet>),
 }
 
 /// Parked readers, by the record that they need.
@@ -36,7 +36,7 @@ pub(crate) enum Reader {
 pub(crate) struct Readers {
     waiting: BTreeMap<Position, Vec<Waiting>>,
     /// Readers of records that are not committed yet.
-    early: BTreeMap<Position, Vec<Waiting>>,
+    uncommitted: BTreeMap<Position, Vec<Waiting>>,
     /// Readers whose records are available, and that did not fit into their turn.
     ready: VecDeque<Waiting>,
 }
@@ -56,13 +56,13 @@ struct Waiting {
 
 /// A message and its body.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Found<'a> {
+pub(crate) struct LoadedMessage<'a> {
     pub(crate) stored: &'a Stored,
     /// Headers, payload and CR LF.
     pub(crate) body: &'a [u8],
 }
 
-impl<'a> Found<'a> {
+impl<'a> LoadedMessage<'a> {
     pub(crate) fn headers(self) -> &'a [u8] {
         &self.body[..self.stored.header_len as usize]
     }
@@ -74,54 +74,58 @@ impl<'a> Found<'a> {
 
 /// The outcome of reading a body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Read {
-    Here,
+pub(crate) enum BodyRead {
+    Ready,
     /// Retry after disk I/O.
-    Later,
+    Pending,
     /// The record is corrupt or lost. The journal has logged it.
-    Damaged,
+    Corrupt,
 }
 
 /// The least that a waiting request is charged, which also limits the disk reads in flight.
 const REQUEST_BYTES_MIN: usize = 4096;
 /// Bytes of a body that cost as much to copy as one subject visit. The router charges only for
 /// bytes that reach a subscriber.
-const COPIED_BYTES_A_VISIT: usize = 512;
+const COPIED_BYTES_PER_VISIT: usize = 512;
 
 impl Core {
     /// Reads a committed message into `self.body`.
-    pub(crate) fn read_body(&mut self, messages: &Messages, found: (u64, &Stored)) -> Read {
-        if self.is_written(found.1) { self.read_early(messages, found) } else { Read::Later }
+    pub(crate) fn read_body(&mut self, messages: &MessageIndex, found: (u64, &Stored)) -> BodyRead {
+        if self.is_committed(found.1) {
+            self.read_uncommitted(messages, found)
+        } else {
+            BodyRead::Pending
+        }
     }
 
     /// Whether the message would survive a crash.
-    fn is_written(&self, stored: &Stored) -> bool {
-        self.journal.as_ref().is_none_or(|journal| stored.place.at <= journal.safe())
+    fn is_committed(&self, stored: &Stored) -> bool {
+        self.journal.as_ref().is_none_or(|journal| stored.location.at <= journal.committed())
     }
 
     /// Reads a message into `self.body`, even if it is not committed yet.
-    pub(crate) fn read_early(
+    pub(crate) fn read_uncommitted(
         &mut self,
-        messages: &Messages,
+        messages: &MessageIndex,
         (seq, stored): (u64, &Stored),
-    ) -> Read {
+    ) -> BodyRead {
         self.body.clear();
-        self.charge(stored.body_len as usize / COPIED_BYTES_A_VISIT);
-        if stored.place.at == Position(0) {
-            let Some(body) = messages.body(seq) else { return Read::Damaged };
+        self.charge(stored.body_len as usize / COPIED_BYTES_PER_VISIT);
+        if stored.location.at == Position(0) {
+            let Some(body) = messages.body(seq) else { return BodyRead::Corrupt };
             self.body.extend_from_slice(body);
-            return Read::Here;
+            return BodyRead::Ready;
         }
-        let Some(journal) = &mut self.journal else { return Read::Damaged };
-        match journal.read(stored.place) {
-            Fetched::Later => Read::Later,
-            Fetched::Damaged => Read::Damaged,
-            Fetched::Here(record) => match records::body_of(record, stored.body_len) {
+        let Some(journal) = &mut self.journal else { return BodyRead::Corrupt };
+        match journal.read(stored.location) {
+            Fetched::Pending => BodyRead::Pending,
+            Fetched::Corrupt => BodyRead::Corrupt,
+            Fetched::Ready(record) => match records::body_of(record, stored.body_len) {
                 Some(body) => {
                     self.body.extend_from_slice(body);
-                    Read::Here
+                    BodyRead::Ready
                 }
-                None => Read::Damaged,
+                None => BodyRead::Corrupt,
             },
         }
     }
@@ -130,16 +134,16 @@ impl Core {
     pub(crate) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
         let request = match &reader {
             Reader::Request(message) => Some((message.account, message.memory_size())),
-            Reader::Direct(reading) => Some((reading.account(), reading.memory_size())),
+            Reader::Direct(get) => Some((get.account(), get.memory_size())),
             Reader::Consumer(..) | Reader::Job(_) => None,
         };
         let permit = request.map(|(account, size)| {
             self.quotas.charge(account, Resource::ReadBytes, size.max(REQUEST_BYTES_MIN))
         });
-        let is_written = self.is_written(stored);
-        let Readers { waiting, early, .. } = &mut self.readers;
-        let records = if is_written { waiting } else { early };
-        records.entry(stored.place.at).or_default().push(Waiting { reader, permit });
+        let is_committed = self.is_committed(stored);
+        let Readers { waiting, uncommitted, .. } = &mut self.readers;
+        let records = if is_committed { waiting } else { uncommitted };
+        records.entry(stored.location.at).or_default().push(Waiting { reader, permit });
     }
 
     /// Whether one more request may wait for the disk.
@@ -150,12 +154,13 @@ impl Core {
 
 impl JetStream {
     /// Resumes the readers whose records are now available.
-    pub(crate) fn wake_readers(&mut self, out: &mut dyn Outside) {
+    pub(crate) fn wake_readers(&mut self, out: &mut dyn MessageBus) {
         let Some(journal) = &mut self.core.journal else { return };
         let ready = &mut self.core.readers.ready;
-        if !self.core.readers.early.is_empty() {
-            let still_early = self.core.readers.early.split_off(&Position(journal.safe().0 + 1));
-            let written = std::mem::replace(&mut self.core.readers.early, still_early);
+        if !self.core.readers.uncommitted.is_empty() {
+            let still_uncommitted =
+                self.core.readers.uncommitted.split_off(&Position(journal.committed().0 + 1));
+            let written = std::mem::replace(&mut self.core.readers.uncommitted, still_uncommitted);
             ready.extend(written.into_values().flatten());
         }
         for span in journal.take_loaded() {
@@ -167,26 +172,26 @@ impl JetStream {
         }
         // Readers have their own budget, so that they cannot starve deliveries.
         let visited = self.core.visited.take();
-        while !self.core.is_turn_over()
+        while !self.core.is_budget_spent()
             && let Some(Waiting { reader, permit }) = self.core.readers.ready.pop_front()
         {
             // The reader may have to wait again.
             drop(permit);
             match reader {
-                Reader::Consumer(place, slot) => {
-                    let stream = self.streams.get_mut(place as usize);
+                Reader::Consumer(stream_slot, slot) => {
+                    let stream = self.streams.get_mut(stream_slot as usize);
                     let consumer = stream.and_then(|it| it.consumers.get_mut(slot as usize));
                     if let Some(consumer) = consumer {
                         consumer.waits_for = Position(0);
-                        consumer.wake(&mut self.core, place, slot as usize);
+                        consumer.wake(&mut self.core, stream_slot, slot as usize);
                     }
                 }
                 Reader::Job(job) => self.jobs.wake(job),
                 Reader::Request(message) => {
                     self.handle(*message, out);
                 }
-                Reader::Direct(reading) => {
-                    self.go_on_reading(reading, out);
+                Reader::Direct(get) => {
+                    self.resume_direct_get(get, out);
                 }
             }
         }

@@ -301,8 +301,8 @@ impl StreamConfig {
             self.subjects = vec![self.name.clone()];
         }
         let index = OverlapIndex::new(&self.subjects);
-        for (place, subject) in self.subjects.iter().enumerate() {
-            let behind = &self.subjects[place + 1..];
+        for (at, subject) in self.subjects.iter().enumerate() {
+            let rest = &self.subjects[at + 1..];
             if !subject::is_valid_filter(subject.as_bytes()) {
                 return Err(ApiError::config("invalid subject"));
             }
@@ -313,7 +313,7 @@ impl StreamConfig {
             }
             let overlaps = |other: &&String| subject::overlap(other.as_bytes(), subject.as_bytes());
             if index.count(subject.as_bytes())? > 1
-                && let Some(other) = behind.iter().find(overlaps)
+                && let Some(other) = rest.iter().find(overlaps)
             {
                 return Err(ApiError::config(format!(
                     "subject \"{subject}\" overlaps with \"{other}\""
@@ -389,7 +389,7 @@ impl StreamConfig {
     }
 
     /// The configuration as reported to clients, with the server's version metadata.
-    pub(crate) fn shown(&self) -> Self {
+    pub(crate) fn with_server_metadata(&self) -> Self {
         let mut shown = self.clone();
         add_dynamic(&mut shown.metadata);
         shown

@@ -11,9 +11,9 @@ use num_bigint::BigInt;
 use serde::Deserialize;
 
 use super::Stream;
-use super::headers::Wishes;
+use super::headers::PublishHeaders;
 use super::index::Incoming;
-use super::publish::{Finished, Way};
+use super::publish::{Origin, Rewritten};
 use super::sequences::Sequences;
 use crate::jetstream::error::{
     ApiError, COUNTER_BROKEN, COUNTER_DISABLED, COUNTER_INVALID, COUNTER_MISSING, COUNTER_PAYLOAD,
@@ -48,8 +48,8 @@ struct Payload {
 
 impl Count {
     /// Decodes a stored message; `None` if it is not a valid counter message.
-    fn of(wishes: &Wishes<'_>, payload: &[u8]) -> Option<Self> {
-        let sources = wishes.counter_sources.map(serde_json::from_slice).transpose().ok()?;
+    fn of(headers: &PublishHeaders<'_>, payload: &[u8]) -> Option<Self> {
+        let sources = headers.counter_sources.map(serde_json::from_slice).transpose().ok()?;
         Some(Self {
             sum: read_sum(payload)?,
             sources: encode_sources(&sources.unwrap_or_default()),
@@ -89,17 +89,17 @@ impl Stream {
     /// Validates `Nats-Incr` and rejects the headers that conflict with it.
     pub(crate) fn check_increment(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         has_payload: bool,
     ) -> Result<(), ApiError> {
-        let Some(increment) = wishes.increment.filter(|it| !it.is_empty()) else { return Ok(()) };
+        let Some(increment) = headers.increment.filter(|it| !it.is_empty()) else { return Ok(()) };
         let others = [
-            wishes.rollup,
-            wishes.stream,
-            wishes.last_msg_id,
-            wishes.last_subject,
-            wishes.last_seq,
-            wishes.last_subject_seq,
+            headers.rollup,
+            headers.stream,
+            headers.last_msg_id,
+            headers.last_subject,
+            headers.last_seq,
+            headers.last_subject_seq,
         ];
         if parse_integer(increment).is_none() {
             Err(COUNTER_INVALID)
@@ -124,23 +124,23 @@ impl Stream {
     /// within an atomic batch.
     pub(crate) fn count(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         subject: &[u8],
         before: Option<&Count>,
         (header_len, body): (u32, &[u8]),
-        way: Way,
-    ) -> Result<Finished, ApiError> {
-        let (headers, payload) = body[..body.len() - 2].split_at(header_len as usize);
-        let increment = wishes.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
+        origin: Origin,
+    ) -> Result<Rewritten, ApiError> {
+        let (header_block, payload) = body[..body.len() - 2].split_at(header_len as usize);
+        let increment = headers.increment.filter(|it| !it.is_empty()).ok_or(COUNTER_MISSING)?;
         let mut increment = parse_integer(increment).ok_or(COUNTER_INVALID)?;
         let before = before.map_or_else(|| self.last_count(subject), |before| Ok(Some(before)))?;
         let before = before.cloned().unwrap_or_default();
         let mut sources = before.sources;
-        let mut block = headers.to_vec();
-        if let Some(source) = wishes.source.filter(|_| way == Way::Source) {
+        let mut block = header_block.to_vec();
+        if let Some(source) = headers.source.filter(|_| origin == Origin::Source) {
             let sum = read_sum(payload).ok_or(COUNTER_BROKEN)?;
             let mut decoded = serde_json::from_slice(&sources).unwrap_or_default();
-            increment = &sum - note_source(&mut decoded, source, subject, &sum);
+            increment = &sum - update_source(&mut decoded, source, subject, &sum);
             sources = encode_sources(&decoded);
             headers::set(&mut block, "Nats-Incr", increment.to_string().as_bytes());
         }
@@ -155,27 +155,27 @@ impl Stream {
         let header_len = u32::try_from(block.len()).map_err(|_| MESSAGE_TOO_LARGE)?;
         block.extend_from_slice(format!("{{\"val\":\"{sum}\"}}\r\n").as_bytes());
         self.check_shape(header_len, block.len() - 2)?;
-        Ok(Finished { header_len, body: block.into(), count: Some(count) })
+        Ok(Rewritten { header_len, body: block.into(), count: Some(count) })
     }
 
     /// Indexes the counter state of a stored message.
-    pub(crate) fn note_count(&mut self, seq: u64, message: &Incoming<'_>) {
+    pub(crate) fn index_counter(&mut self, seq: u64, message: &Incoming<'_>) {
         let is_known = !self.config.name.is_empty();
         if is_known && !self.config.allow_msg_counter {
             return;
         }
         let body = &message.body[..message.body.len() - 2];
-        let (headers, payload) = body.split_at(message.header_len as usize);
-        let wishes = Wishes::of(headers);
+        let (header_block, payload) = body.split_at(message.header_len as usize);
+        let headers = PublishHeaders::of(header_block);
         // Replay can reach messages before the configuration. Counter messages have `Nats-Incr`.
-        if is_known || wishes.increment.is_some() {
-            self.counters.extend(Count::of(&wishes, payload).map(|count| (seq, count)));
+        if is_known || headers.increment.is_some() {
+            self.counters.extend(Count::of(&headers, payload).map(|count| (seq, count)));
         }
     }
 }
 
 /// Records a source's new total and returns its previous one.
-fn note_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
+fn update_source(sources: &mut Sources, header: &[u8], subject: &[u8], sum: &BigInt) -> BigInt {
     let header = String::from_utf8_lossy(header);
     let mut fields = header.split(' ');
     let stream = fields.next().unwrap_or_default().to_owned();
@@ -194,7 +194,7 @@ mod tests {
     use crate::base::ids::AccountId;
     use crate::jetstream::store::crash_tests::Process;
     use crate::jetstream::stream::index::Body;
-    use crate::storage::Place;
+    use crate::storage::RecordLocation;
 
     #[test]
     fn integers_are_signed_decimals_of_bounded_length() {
@@ -212,18 +212,18 @@ mod tests {
     fn recovery_keeps_totals_only_for_counter_streams() {
         let core = &mut Process::start(&SimWorld::with(SimOptions::default())).jetstream.core;
         let mut stream = Stream::new(core, 0, AccountId::GLOBAL, StreamConfig::default());
-        for (seq, headers) in [(1, ""), (2, "NATS/1.0\r\nNats-Incr: 5\r\n\r\n")] {
-            let body = format!("{headers}{{\"val\":\"5\"}}\r\n").into_bytes();
+        for (seq, header_block) in [(1, ""), (2, "NATS/1.0\r\nNats-Incr: 5\r\n\r\n")] {
+            let body = format!("{header_block}{{\"val\":\"5\"}}\r\n").into_bytes();
             stream.index(
                 seq,
                 Incoming {
                     time: 0,
                     subject: b"s",
-                    header_len: u32::try_from(headers.len()).unwrap(),
+                    header_len: u32::try_from(header_block.len()).unwrap(),
                     expires: 0,
                     is_marker: false,
                     body: Body::Owned(body.into()),
-                    place: Place::default(),
+                    location: RecordLocation::default(),
                 },
             );
         }

@@ -21,13 +21,13 @@ pub(crate) struct Cron {
 struct Field {
     bits: u64,
     /// The field is an unrestricted `*` or `?`.
-    is_open: bool,
+    is_wildcard: bool,
 }
 
 /// The search horizon. An expression without a match in this many days is rejected.
 const DAYS_MAX: usize = 5 * 366;
 /// Time zone transitions to search across.
-const CHANGES_MAX: usize = 32;
+const TRANSITIONS_MAX: usize = 32;
 
 const MONTHS: [&str; 12] =
     ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
@@ -60,7 +60,7 @@ impl Cron {
     pub(crate) fn next(&self, after: u64) -> Option<u64> {
         let after = Timestamp::from_second(i64::try_from(after / 1_000_000_000).ok()?).ok()?;
         let mut from = after.checked_add(1.second()).ok()?;
-        for _ in 0..CHANGES_MAX {
+        for _ in 0..TRANSITIONS_MAX {
             // Search one UTC offset at a time, since a DST transition skips or repeats local times.
             let offset = self.zone.to_offset(from);
             let next = offset.to_timestamp(self.time_from(offset.to_datetime(from))?).ok()?;
@@ -92,9 +92,9 @@ impl Cron {
         let in_month = self.day.has(day.day());
         let in_week = self.weekday.has(day.weekday().to_sunday_zero_offset());
         // If both day fields are restricted, either may match.
-        let is_both = self.day.is_open || self.weekday.is_open;
-        let is_it = if is_both { in_month && in_week } else { in_month || in_week };
-        self.month.has(day.month()) && is_it
+        let is_both = self.day.is_wildcard || self.weekday.is_wildcard;
+        let matches_day = if is_both { in_month && in_week } else { in_month || in_week };
+        self.month.has(day.month()) && matches_day
     }
 
     /// The first match at or after `from` on the same day.
@@ -124,12 +124,12 @@ impl Field {
             };
             let number = |text: &str| {
                 let name = names.iter().position(|name| text.eq_ignore_ascii_case(name));
-                let named = name.and_then(|place| u8::try_from(place).ok()).map(|it| it + min);
+                let named = name.and_then(|index| u8::try_from(index).ok()).map(|it| it + min);
                 named.or_else(|| text.parse().ok())
             };
-            let is_open = matches!(range, "*" | "?");
+            let is_wildcard = matches!(range, "*" | "?");
             let (first, last) = match range.split_once('-') {
-                _ if is_open => (min, max),
+                _ if is_wildcard => (min, max),
                 Some((first, last)) => (number(first)?, number(last)?),
                 None if step.is_some() => (number(range)?, max),
                 None => (number(range)?, number(range)?),
@@ -139,7 +139,7 @@ impl Field {
             }
             let step = step.unwrap_or(1);
             (first..=last).step_by(step.into()).for_each(|number| field.bits |= 1 << number);
-            field.is_open |= is_open && step == 1;
+            field.is_wildcard |= is_wildcard && step == 1;
         }
         Some(field)
     }

@@ -10,14 +10,14 @@ use hashbrown::HashTable;
 
 use crate::jetstream::quotas::Permit;
 
-/// Entries that one call to [`Ids::expire`] removes one by one.
-const EXPIRED_A_CALL: usize = 4096;
+/// Entries that one call to [`DedupWindow::expire`] removes one by one.
+const EXPIRED_PER_CALL: usize = 4096;
 /// Capacity that is not worth giving back.
 const CAPACITY_KEPT: usize = 64;
 
 /// The message ids within a stream's duplicate window.
 #[derive(Debug)]
-pub(crate) struct Ids {
+pub(crate) struct DedupWindow {
     /// One random key for each half of a digest.
     keys: [u64; 2],
     log: Log,
@@ -50,7 +50,7 @@ impl Log {
     }
 }
 
-impl Ids {
+impl DedupWindow {
     pub(crate) fn new(permit: Permit, random: &mut fastrand::Rng) -> Self {
         let keys = [random.u64(..), random.u64(..)];
         let (log, index) = (Log::default(), HashTable::new());
@@ -98,7 +98,7 @@ impl Ids {
         if self.has_expired(self.newest) && self.log.entries.len() > CAPACITY_KEPT {
             (self.log, self.index) = (Log::default(), HashTable::new());
         }
-        for _ in 0..EXPIRED_A_CALL {
+        for _ in 0..EXPIRED_PER_CALL {
             let front = self.log.entries.front().filter(|it| self.has_expired(it.time));
             let Some(front) = front else { break };
             // If the id was used again, the index points to the later entry, which stays.
@@ -128,8 +128,8 @@ mod tests {
     use crate::base::ids::AccountId;
     use crate::jetstream::quotas::{Quotas, Resource};
 
-    fn empty() -> Ids {
-        Ids::new(
+    fn empty() -> DedupWindow {
+        DedupWindow::new(
             Quotas::default().charge(AccountId::GLOBAL, Resource::MessageIds, 0),
             &mut fastrand::Rng::with_seed(1),
         )
@@ -165,7 +165,7 @@ mod tests {
         let mut ids = empty();
         (ids.log.start, ids.log.end) = (u32::MAX - 5, u32::MAX - 5);
         (1..=5000_u64).for_each(|seq| ids.insert(seq, &seq.to_le_bytes(), seq));
-        for left in [5000 - EXPIRED_A_CALL, 1] {
+        for left in [5000 - EXPIRED_PER_CALL, 1] {
             ids.expire(5000, 1);
             assert_eq!((ids.permit.amount(), ids.index.len()), (left, left));
             assert_eq!([4999_u64, 5000].map(|it| ids.find(&it.to_le_bytes())), [None, Some(5000)]);

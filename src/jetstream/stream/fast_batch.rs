@@ -12,8 +12,8 @@ use serde::Serialize;
 
 use super::Stream;
 use super::headers::number;
-use super::publish::{Accepted, Arrival, Way};
-use crate::jetstream::core::{Core, Outside, SECOND};
+use super::publish::{Accepted, Arrival, Origin};
+use crate::jetstream::core::{Core, MessageBus, SECOND};
 use crate::jetstream::error::{
     API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
     FAST_DISABLED,
@@ -24,9 +24,9 @@ use crate::routing::router::Delivered;
 use crate::storage::Position;
 
 /// Open batches per stream.
-const OF_STREAM_MAX: usize = 1000;
+const PER_STREAM_MAX: usize = 1000;
 /// How long a batch waits for its next message.
-const PATIENCE: u64 = 10 * SECOND;
+const IDLE_TIMEOUT: u64 = 10 * SECOND;
 const ID_MAX: usize = 64;
 /// The ack interval in messages, divided among a stream's open batches.
 const FLOW_MAX: u64 = 500;
@@ -51,15 +51,15 @@ struct FastBatch {
     /// The stream sequence of the last message stored.
     stored: u64,
     /// The last batch sequence acknowledged.
-    told: u64,
+    acked: u64,
     /// The current ack interval, and the publisher's maximum.
     flow: u64,
     flow_max: u64,
     /// Gap mode `ok`: missing messages do not end the batch.
-    gaps_are_fine: bool,
-    heard: u64,
+    allows_gaps: bool,
+    last_activity: u64,
     /// The batch consists of one duplicate message.
-    is_old: bool,
+    is_duplicate: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,10 +76,10 @@ enum Operation {
 
 /// A parsed reply subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Part<'a> {
+struct BatchReply<'a> {
     id: &'a [u8],
     flow: u64,
-    gaps_are_fine: bool,
+    allows_gaps: bool,
     seq: u64,
     operation: Operation,
 }
@@ -87,7 +87,7 @@ struct Part<'a> {
 /// Flow messages sent to the publisher before the final PubAck.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
-enum News<'a> {
+enum FlowMessage<'a> {
     Ack { seq: u64, msgs: u64 },
     Gap { last_seq: u64, seq: u64 },
     Err { seq: u64, error: &'a ApiError },
@@ -98,7 +98,7 @@ pub(crate) fn is_fast(reply: Option<&[u8]>) -> bool {
     reply.is_some_and(|reply| reply.ends_with(SUFFIX))
 }
 
-impl<'a> Part<'a> {
+impl<'a> BatchReply<'a> {
     fn parse(reply: &'a [u8]) -> Option<Self> {
         let mut tokens = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.');
         let operation = match tokens.next()? {
@@ -115,7 +115,7 @@ impl<'a> Part<'a> {
             Operation::Append | Operation::End => seq > 1,
             Operation::Commit | Operation::Ping => true,
         };
-        let gaps_are_fine = match tokens.next()? {
+        let allows_gaps = match tokens.next()? {
             b"ok" => true,
             b"fail" => false,
             _ => return None,
@@ -123,7 +123,7 @@ impl<'a> Part<'a> {
         let flow = number(tokens.next()?).filter(|flow| *flow > 0).unwrap_or(FLOW_DEFAULT);
         let (id, _inbox) = (tokens.next()?, tokens.next()?);
         let flow = flow.min(u16::MAX.into());
-        fits.then_some(Self { id, flow, gaps_are_fine, seq, operation })
+        fits.then_some(Self { id, flow, allows_gaps, seq, operation })
     }
 }
 
@@ -141,20 +141,20 @@ impl FastBatches {
 
 impl FastBatch {
     /// Returns an acknowledgement if one is due, and adapts the interval.
-    fn progress(&mut self, share: u64) -> Option<News<'static>> {
-        let steps = (self.last - self.told) / self.flow;
+    fn progress(&mut self, share: u64) -> Option<FlowMessage<'static>> {
+        let steps = (self.last - self.acked) / self.flow;
         if steps == 0 {
             return None;
         }
-        self.told += steps * self.flow;
-        let most = share.min(self.flow_max);
+        self.acked += steps * self.flow;
+        let max = share.min(self.flow_max);
         self.flow =
-            if self.flow < most { (self.flow * 2).min(most) } else { (self.flow / 2).max(most) };
+            if self.flow < max { (self.flow * 2).min(max) } else { (self.flow / 2).max(max) };
         Some(self.ack())
     }
 
-    const fn ack(&self) -> News<'static> {
-        News::Ack { seq: self.told, msgs: self.flow }
+    const fn ack(&self) -> FlowMessage<'static> {
+        FlowMessage::Ack { seq: self.acked, msgs: self.flow }
     }
 }
 
@@ -163,22 +163,22 @@ impl Stream {
     pub(crate) fn ingest_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         mut message: Delivered,
     ) {
         let Some(reply) = message.reply.take() else { return };
-        if let Err(error) = self.take_fast(core, out, &reply, message) {
+        if let Err(error) = self.try_ingest_fast(core, out, &reply, message) {
             let mut text = Vec::new();
-            self.write_refusal(&mut text, &error);
-            self.answer_fast(core, out, &reply, &text);
+            self.write_error(&mut text, &error);
+            self.send_fast_response(core, out, &reply, &text);
         }
         self.arm(core);
     }
 
-    fn take_fast(
+    fn try_ingest_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         reply: &[u8],
         message: Delivered,
     ) -> Result<(), ApiError> {
@@ -186,41 +186,46 @@ impl Stream {
         if !self.config.allow_batched {
             return Err(FAST_DISABLED);
         }
-        let part = Part::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
+        let part = BatchReply::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
         self.open_fast(core, &part)?;
         let headers = &message.body[..message.header_len as usize];
         if !crate::jetstream::api::has_level(headers, super::config::LEVEL) {
             self.fast_batches.open.remove(part.id);
             return Err(API_LEVEL);
         }
-        if !self.goes_on(core, out, reply, &part) {
+        if !self.handle_control(core, out, reply, &part) {
             return Ok(());
         }
         let Delivered { subject, header_len, body, .. } = message;
-        let arrival =
-            Arrival { subject: &subject, header_len, body, way: Way::Publisher, is_probe: false };
+        let arrival = Arrival {
+            subject: &subject,
+            header_len,
+            body,
+            origin: Origin::Publisher,
+            is_probe: false,
+        };
         match self.accept(core, out, arrival) {
-            Ok(accepted) => self.note_fast(core, out, reply, &part, &accepted),
+            Ok(accepted) => self.advance_fast(core, out, reply, &part, &accepted),
             Err(error) => return self.fail_fast(core, out, reply, &part, error),
         }
         Ok(())
     }
 
-    fn open_fast(&mut self, core: &mut Core, part: &Part<'_>) -> Result<(), ApiError> {
+    fn open_fast(&mut self, core: &mut Core, part: &BatchReply<'_>) -> Result<(), ApiError> {
         if part.id.len() > ID_MAX {
             return Err(FAST_BATCH_ID);
         }
         let batches = &mut self.fast_batches;
         let others = batches.open.len();
         if let Some(batch) = batches.open.get_mut(part.id) {
-            batch.heard = core.now;
+            batch.last_activity = core.now;
             return Ok(());
         }
         if part.seq != 1 || part.operation == Operation::Ping {
             return Err(FAST_BATCH_UNKNOWN);
         }
         let slot = core.quotas.acquire(self.account, Resource::FastBatches, 1);
-        if others >= OF_STREAM_MAX || slot.is_none() {
+        if others >= PER_STREAM_MAX || slot.is_none() {
             return Err(FAST_BATCHES_MAX);
         }
         let batch = FastBatch {
@@ -228,22 +233,22 @@ impl Stream {
             // Slow start when other batches are open.
             flow: if others > 0 { 1 } else { part.flow.min(FLOW_MAX) },
             flow_max: part.flow,
-            gaps_are_fine: part.gaps_are_fine,
-            heard: core.now,
+            allows_gaps: part.allows_gaps,
+            last_activity: core.now,
             ..FastBatch::default()
         };
         batches.open.insert(part.id.into(), batch);
-        batches.check_at.get_or_insert_with(|| core.now.saturating_add(PATIENCE));
+        batches.check_at.get_or_insert_with(|| core.now.saturating_add(IDLE_TIMEOUT));
         Ok(())
     }
 
     /// Handles gaps, pings and end markers. Returns whether the message should be stored.
-    fn goes_on(
+    fn handle_control(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         reply: &[u8],
-        part: &Part<'_>,
+        part: &BatchReply<'_>,
     ) -> bool {
         let share = self.fast_batches.share();
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
@@ -252,9 +257,9 @@ impl Stream {
         let is_missing = if is_ping { part.seq >= expected } else { part.seq != expected };
         if is_missing {
             let seq = if is_ping { part.seq + 1 } else { part.seq };
-            let fits = batch.gaps_are_fine && part.seq >= expected;
+            let fits = batch.allows_gaps && part.seq >= expected;
             batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
-            self.tell_fast(core, out, reply, &News::Gap { last_seq: expected, seq });
+            self.send_flow_message(core, out, reply, &FlowMessage::Gap { last_seq: expected, seq });
             if !fits {
                 self.commit_fast(core, out, reply, part.id);
                 return false;
@@ -263,8 +268,8 @@ impl Stream {
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return false };
         match part.operation {
             Operation::Ping => {
-                let news = batch.progress(share).unwrap_or_else(|| batch.ack());
-                self.tell_fast(core, out, reply, &news);
+                let update = batch.progress(share).unwrap_or_else(|| batch.ack());
+                self.send_flow_message(core, out, reply, &update);
                 return false;
             }
             Operation::End => {
@@ -274,33 +279,33 @@ impl Stream {
             Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
         }
         if part.seq == 1 && part.operation != Operation::Commit {
-            let news = batch.ack();
-            self.tell_fast(core, out, reply, &news);
+            let update = batch.ack();
+            self.send_flow_message(core, out, reply, &update);
         }
         true
     }
 
     /// Advances the batch after a message was stored or deduplicated.
-    fn note_fast(
+    fn advance_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         reply: &[u8],
-        part: &Part<'_>,
+        part: &BatchReply<'_>,
         accepted: &Accepted,
     ) {
         let share = self.fast_batches.share();
         let Some(batch) = self.fast_batches.open.get_mut(part.id) else { return };
         let is_last = part.operation == Operation::Commit;
         // nats-server reports a batch of one duplicate message as a duplicate.
-        let is_old = accepted.is_duplicate && part.seq == 1 && !part.gaps_are_fine;
-        if !accepted.is_duplicate || (is_old && is_last) {
+        let is_duplicate = accepted.is_duplicate && part.seq == 1 && !part.allows_gaps;
+        if !accepted.is_duplicate || (is_duplicate && is_last) {
             batch.stored = accepted.seq;
         }
-        batch.is_old = is_old;
-        let news = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
-        if let Some(news) = news {
-            self.tell_fast(core, out, reply, &news);
+        batch.is_duplicate = is_duplicate;
+        let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
+        if let Some(update) = update {
+            self.send_flow_message(core, out, reply, &update);
         }
         if is_last {
             self.commit_fast(core, out, reply, part.id);
@@ -311,17 +316,22 @@ impl Stream {
     fn fail_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         reply: &[u8],
-        part: &Part<'_>,
+        part: &BatchReply<'_>,
         error: ApiError,
     ) -> Result<(), ApiError> {
-        if part.seq == 1 && !part.gaps_are_fine {
+        if part.seq == 1 && !part.allows_gaps {
             self.fast_batches.open.remove(part.id);
             return Err(error);
         }
-        self.tell_fast(core, out, reply, &News::Err { seq: part.seq, error: &error });
-        if part.gaps_are_fine && part.operation != Operation::Commit {
+        self.send_flow_message(
+            core,
+            out,
+            reply,
+            &FlowMessage::Err { seq: part.seq, error: &error },
+        );
+        if part.allows_gaps && part.operation != Operation::Commit {
             return Ok(());
         }
         if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
@@ -332,26 +342,38 @@ impl Stream {
     }
 
     /// Ends a batch and sends the final PubAck.
-    fn commit_fast(&mut self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], id: &[u8]) {
+    fn commit_fast(&mut self, core: &mut Core, out: &mut dyn MessageBus, reply: &[u8], id: &[u8]) {
         if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
-            let seq = (batch.stored, batch.is_old);
+            let seq = (batch.stored, batch.is_duplicate);
             self.write_batch_ack(&mut text, seq, id, batch.last);
-            self.answer_fast(core, out, reply, &text);
+            self.send_fast_response(core, out, reply, &text);
         }
     }
 
-    fn tell_fast(&self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], news: &News<'_>) {
+    fn send_flow_message(
+        &self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        reply: &[u8],
+        update: &FlowMessage<'_>,
+    ) {
         let mut text = Vec::new();
-        json::write(&mut text, news);
+        json::write(&mut text, update);
         text.extend_from_slice(b"\r\n");
-        self.answer_fast(core, out, reply, &text);
+        self.send_fast_response(core, out, reply, &text);
     }
 
-    fn answer_fast(&self, core: &mut Core, out: &mut dyn Outside, reply: &[u8], text: &[u8]) {
+    fn send_fast_response(
+        &self,
+        core: &mut Core,
+        out: &mut dyn MessageBus,
+        reply: &[u8],
+        text: &[u8],
+    ) {
         if !self.config.no_ack {
             // The response also covers earlier messages, which may not be durable yet.
-            core.mark = Position(0);
+            core.reply_barrier = Position(0);
             core.reply(out, self.account, reply, text);
         }
     }
@@ -362,7 +384,7 @@ impl Stream {
         if batches.deadline() > core.now {
             return;
         }
-        let end = |batch: &FastBatch| batch.heard.saturating_add(PATIENCE);
+        let end = |batch: &FastBatch| batch.last_activity.saturating_add(IDLE_TIMEOUT);
         batches.open.retain(|_, batch| end(batch) > core.now);
         batches.check_at = batches.open.values().map(end).min();
     }
@@ -374,12 +396,17 @@ mod tests {
 
     #[test]
     fn reply_subjects_are_parsed() {
-        let parse = |text: &'static str| Part::parse(text.as_bytes());
-        let part =
-            Part { id: b"id", flow: 5, gaps_are_fine: true, seq: 1, operation: Operation::Start };
+        let parse = |text: &'static str| BatchReply::parse(text.as_bytes());
+        let part = BatchReply {
+            id: b"id",
+            flow: 5,
+            allows_gaps: true,
+            seq: 1,
+            operation: Operation::Start,
+        };
         assert_eq!(parse("_INBOX.a.id.5.ok.1.0.$FI"), Some(part));
-        let other = Part { flow: 10, gaps_are_fine: false, seq: 7, ..part };
-        let other = Part { operation: Operation::End, ..other };
+        let other = BatchReply { flow: 10, allows_gaps: false, seq: 7, ..part };
+        let other = BatchReply { operation: Operation::End, ..other };
         assert_eq!(parse("in.id.0.fail.7.3.$FI"), Some(other));
         for text in [
             "in.id.5.ok.1.5.$FI",

@@ -7,7 +7,7 @@ use crate::routing::router::Delivered;
 
 /// The headers that control how a message is stored. The first occurrence of each wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Wishes<'a> {
+pub(crate) struct PublishHeaders<'a> {
     pub(crate) msg_id: Option<&'a [u8]>,
     pub(crate) stream: Option<&'a [u8]>,
     pub(crate) last_seq: Option<&'a [u8]>,
@@ -35,52 +35,52 @@ pub(crate) struct Wishes<'a> {
     pub(crate) marker: Option<&'a [u8]>,
 }
 
-impl<'a> Wishes<'a> {
+impl<'a> PublishHeaders<'a> {
     /// Parses a header block in one pass.
     pub(crate) fn of(block: &'a [u8]) -> Self {
-        let mut wishes = Self::default();
+        let mut headers = Self::default();
         for line in crate::proto::headers::lines(block) {
             if let Some(operation) = line.strip_prefix(b"KV-Operation:") {
                 let purge = Some(operation.trim_ascii_start()).filter(|it| it == b"PURGE");
-                wishes.marker = wishes.marker.or(purge);
+                headers.marker = headers.marker.or(purge);
             }
             let Some(rest) = line.strip_prefix(b"Nats-") else { continue };
             let Some(colon) = rest.iter().position(|byte| *byte == b':') else { continue };
             let value = rest[colon + 1..].trim_ascii_start();
-            let place = match &rest[..colon] {
-                b"Msg-Id" => &mut wishes.msg_id,
-                b"Expected-Stream" => &mut wishes.stream,
-                b"Expected-Last-Sequence" => &mut wishes.last_seq,
-                b"Expected-Last-Subject-Sequence" => &mut wishes.last_subject_seq,
-                b"Expected-Last-Subject-Sequence-Subject" => &mut wishes.last_subject,
-                b"Expected-Last-Msg-Id" => &mut wishes.last_msg_id,
-                b"TTL" => &mut wishes.ttl,
-                b"Rollup" => &mut wishes.rollup,
-                b"Incr" => &mut wishes.increment,
-                b"Counter-Sources" => &mut wishes.counter_sources,
-                b"Batch-Id" => &mut wishes.batch,
-                b"Batch-Sequence" => &mut wishes.batch_seq,
-                b"Batch-Commit" => &mut wishes.batch_commit,
-                b"Schedule" => &mut wishes.schedule,
-                b"Schedule-Time-Zone" => &mut wishes.schedule_zone,
-                b"Schedule-Target" => &mut wishes.schedule_target,
-                b"Schedule-Source" => &mut wishes.schedule_source,
-                b"Schedule-TTL" => &mut wishes.schedule_ttl,
-                b"Schedule-Rollup" => &mut wishes.schedule_rollup,
-                b"Scheduler" => &mut wishes.scheduler,
-                b"Schedule-Next" => &mut wishes.schedule_next,
-                b"Stream-Source" => &mut wishes.source,
-                b"Marker-Reason" => &mut wishes.marker,
+            let field = match &rest[..colon] {
+                b"Msg-Id" => &mut headers.msg_id,
+                b"Expected-Stream" => &mut headers.stream,
+                b"Expected-Last-Sequence" => &mut headers.last_seq,
+                b"Expected-Last-Subject-Sequence" => &mut headers.last_subject_seq,
+                b"Expected-Last-Subject-Sequence-Subject" => &mut headers.last_subject,
+                b"Expected-Last-Msg-Id" => &mut headers.last_msg_id,
+                b"TTL" => &mut headers.ttl,
+                b"Rollup" => &mut headers.rollup,
+                b"Incr" => &mut headers.increment,
+                b"Counter-Sources" => &mut headers.counter_sources,
+                b"Batch-Id" => &mut headers.batch,
+                b"Batch-Sequence" => &mut headers.batch_seq,
+                b"Batch-Commit" => &mut headers.batch_commit,
+                b"Schedule" => &mut headers.schedule,
+                b"Schedule-Time-Zone" => &mut headers.schedule_zone,
+                b"Schedule-Target" => &mut headers.schedule_target,
+                b"Schedule-Source" => &mut headers.schedule_source,
+                b"Schedule-TTL" => &mut headers.schedule_ttl,
+                b"Schedule-Rollup" => &mut headers.schedule_rollup,
+                b"Scheduler" => &mut headers.scheduler,
+                b"Schedule-Next" => &mut headers.schedule_next,
+                b"Stream-Source" => &mut headers.source,
+                b"Marker-Reason" => &mut headers.marker,
                 _ => continue,
             };
-            place.get_or_insert(value);
+            field.get_or_insert(value);
         }
-        wishes
+        headers
     }
 }
 
 /// Removes `Nats-Request-Info`, which service imports add and streams must not store.
-pub(crate) fn forget_asker(message: &mut Delivered) {
+pub(crate) fn strip_request_info(message: &mut Delivered) {
     const BEFORE: &[u8] = b"\r\nNats-Request-Info:";
     const EMPTY: &[u8] = b"NATS/1.0\r\n\r\n";
     let block = &message.body[..message.header_len as usize];
@@ -94,7 +94,7 @@ pub(crate) fn forget_asker(message: &mut Delivered) {
 }
 
 /// Appends a header to a message. Returns the new header length and body.
-pub(crate) fn with_line(
+pub(crate) fn with_header(
     body: &[u8],
     header_len: u32,
     (name, value): (&str, &str),
@@ -169,9 +169,13 @@ mod tests {
     fn header_names_are_case_sensitive_and_the_first_wins() {
         let block = b"NATS/1.0\r\nNats-Msg-Id:  a b \r\nNats-Msg-Id: c\r\nnats-ttl: 1\r\n\
                       Nats-Rollup:sub\r\n\r\n";
-        let expected = Wishes { msg_id: Some(b"a b "), rollup: Some(b"sub"), ..Wishes::default() };
-        assert_eq!(Wishes::of(block), expected);
-        assert_eq!(Wishes::of(b""), Wishes::default());
+        let expected = PublishHeaders {
+            msg_id: Some(b"a b "),
+            rollup: Some(b"sub"),
+            ..PublishHeaders::default()
+        };
+        assert_eq!(PublishHeaders::of(block), expected);
+        assert_eq!(PublishHeaders::of(b""), PublishHeaders::default());
     }
 
     #[test]
@@ -202,7 +206,7 @@ mod tests {
                 principal: crate::auth::permissions::Principal::User,
                 traced: None,
             };
-            forget_asker(&mut message);
+            strip_request_info(&mut message);
             assert_eq!(&*message.body, format!("{expected}hi\r\n").as_bytes());
             assert_eq!(message.header_len as usize, expected.len());
         };

@@ -18,7 +18,7 @@ use super::filters::any_matches;
 use super::matching::Matching;
 use super::sequences::Sequences;
 use crate::base::subject;
-use crate::storage::{Place, Position};
+use crate::storage::{Position, RecordLocation};
 
 /// The metadata of a stored message.
 #[derive(Clone, Debug)]
@@ -35,7 +35,7 @@ pub(crate) struct Stored {
     /// When its TTL expires: 0 without a TTL, [`NEVER`] for `Nats-TTL: never`.
     pub(crate) expires: u64,
     /// Its journal record; position 0 if it has none.
-    pub(crate) place: Place,
+    pub(crate) location: RecordLocation,
 }
 
 impl Stored {
@@ -57,7 +57,7 @@ pub(crate) struct Incoming<'a> {
     pub(crate) is_marker: bool,
     /// Headers, payload and CR LF.
     pub(crate) body: Body<'a>,
-    pub(crate) place: Place,
+    pub(crate) location: RecordLocation,
 }
 
 /// A body that a memory stream can take over if it is owned.
@@ -95,18 +95,18 @@ pub(crate) fn message_size(
 
 /// The message index of one stream.
 #[derive(Debug, Default)]
-pub(crate) struct Messages {
+pub(crate) struct MessageIndex {
     chunks: Chunks,
     len: u64,
     subjects: BTreeMap<Rc<[u8]>, Subject>,
     /// Interned subjects.
     names: Slab<Rc<[u8]>>,
     /// TTL deadlines by sequence.
-    ends: BTreeMap<u64, u64>,
+    expiries: BTreeMap<u64, u64>,
     /// Every message below this sequence has `Nats-TTL: never`.
     aging_from: u64,
     /// Superseded records that an interrupted compaction left behind. Recovery still replays them.
-    pub(crate) copies: BTreeMap<u64, Position>,
+    pub(crate) superseded: BTreeMap<u64, Position>,
     /// The last sequence assigned.
     pub(crate) last_seq: u64,
     /// The sum of [`message_size`] over all messages.
@@ -125,12 +125,12 @@ struct Subject {
 }
 
 /// Chunks or subjects freed per turn after a purge.
-const CHUNKS_A_TURN: usize = 16;
+const CHUNKS_PER_TURN: usize = 16;
 /// Messages scanned linearly before falling back to the subject index.
 const SCANNED_MAX: usize = 32;
 
 /// Binary search within a chunk, with fast paths for appends and for chunks without gaps.
-fn place_of(entries: &VecDeque<Entry>, low: u8) -> Result<usize, usize> {
+fn search(entries: &VecDeque<Entry>, low: u8) -> Result<usize, usize> {
     match entries.back() {
         Some(last) if last.low >= low => {}
         Some(_) | None => return Err(entries.len()),
@@ -147,7 +147,7 @@ const fn split(seq: u64) -> (u64, u8) {
     (seq >> 8, seq.to_le_bytes()[0])
 }
 
-impl Messages {
+impl MessageIndex {
     /// An empty index whose first sequence will be `first`.
     pub(crate) fn new(storage: Storage, first: u64) -> Self {
         let last_seq = first.saturating_sub(1).min(SKIPPED_MAX);
@@ -185,8 +185,8 @@ impl Messages {
     fn find(&self, seq: u64) -> Option<(&Chunk, usize)> {
         let (high, low) = split(seq);
         let chunk = self.chunks.get(high)?;
-        let place = place_of(&chunk.entries, low).ok()?;
-        Some((chunk, place))
+        let index = search(&chunk.entries, low).ok()?;
+        Some((chunk, index))
     }
 
     pub(crate) fn contains(&self, seq: u64) -> bool {
@@ -194,8 +194,8 @@ impl Messages {
     }
 
     pub(crate) fn get(&self, seq: u64) -> Option<Stored> {
-        let (chunk, place) = self.find(seq)?;
-        Some(self.stored(seq, &chunk.entries[place]))
+        let (chunk, index) = self.find(seq)?;
+        Some(self.stored(seq, &chunk.entries[index]))
     }
 
     fn stored(&self, seq: u64, entry: &Entry) -> Stored {
@@ -205,29 +205,29 @@ impl Messages {
             header_len: entry.header_len.into(),
             is_marker: entry.is_marker,
             body_len: entry.body_len,
-            expires: self.ends.get(&seq).copied().unwrap_or(0),
-            place: Place { at: entry.at, offset: entry.offset },
+            expires: self.expiries.get(&seq).copied().unwrap_or(0),
+            location: RecordLocation { at: entry.at, offset: entry.offset },
         }
     }
 
     /// The body of a message that is not in the journal.
     pub(crate) fn body(&self, seq: u64) -> Option<&[u8]> {
-        let (chunk, place) = self.find(seq)?;
-        chunk.bodies.get(place).map(|body| &**body)
+        let (chunk, index) = self.find(seq)?;
+        chunk.bodies.get(index).map(|body| &**body)
     }
 
     /// Inserts a message. Sequences may have gaps, and arrive out of order during replay.
     pub(crate) fn push(&mut self, seq: u64, message: Incoming<'_>) {
-        let Incoming { time, subject, header_len, expires, is_marker, body, place } = message;
+        let Incoming { time, subject, header_len, expires, is_marker, body, location } = message;
         let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
         self.bytes +=
             message_size(self.storage, subject.len(), header_len as usize, body.len() - 2);
-        let subject = self.number_of(subject, seq);
+        let subject = self.intern_subject(subject, seq);
         let (high, low) = split(seq);
         let entry = Entry {
             time,
-            at: place.at,
-            offset: place.offset,
+            at: location.at,
+            offset: location.offset,
             body_len,
             subject,
             header_len: u16::try_from(header_len).unwrap_or(u16::MAX),
@@ -235,21 +235,21 @@ impl Messages {
             is_marker,
         };
         let chunk = self.chunks.get_or_insert(high);
-        let (Ok(place_in) | Err(place_in)) = place_of(&chunk.entries, low);
-        if place_in == chunk.entries.len() {
+        let (Ok(index) | Err(index)) = search(&chunk.entries, low);
+        if index == chunk.entries.len() {
             chunk.entries.push_back(entry);
         } else {
-            chunk.entries.insert(place_in, entry);
+            chunk.entries.insert(index, entry);
         }
-        if place.at == Position(0) {
+        if location.at == Position(0) {
             let body = match body {
                 Body::Owned(body) => body,
                 Body::Borrowed(body) => body.into(),
             };
-            chunk.bodies.insert(place_in, body);
+            chunk.bodies.insert(index, body);
         }
         if expires != 0 {
-            self.ends.insert(seq, expires);
+            self.expiries.insert(seq, expires);
         }
         self.aging_from = self.aging_from.min(seq);
         self.len += 1;
@@ -259,7 +259,7 @@ impl Messages {
     }
 
     /// Adds `seq` to the subject's list and returns the interned subject's number.
-    fn number_of(&mut self, subject: &[u8], seq: u64) -> u32 {
+    fn intern_subject(&mut self, subject: &[u8], seq: u64) -> u32 {
         if let Some(known) = self.subjects.get_mut(subject) {
             known.seqs.insert(seq);
             return known.number;
@@ -272,16 +272,16 @@ impl Messages {
     }
 
     /// Updates a message's location after compaction. Returns its previous position.
-    pub(crate) fn move_to(&mut self, seq: u64, place: Place) -> Option<Position> {
+    pub(crate) fn move_to(&mut self, seq: u64, location: RecordLocation) -> Option<Position> {
         if seq > self.last_seq {
             return None;
         }
         let (high, low) = split(seq);
         let entries = &mut self.chunks.get_mut(high)?.entries;
-        let found = place_of(entries, low).ok()?;
+        let found = search(entries, low).ok()?;
         let entry = &mut entries[found];
-        entry.offset = place.offset;
-        Some(std::mem::replace(&mut entry.at, place.at))
+        entry.offset = location.offset;
+        Some(std::mem::replace(&mut entry.at, location.at))
     }
 
     /// Removes a message.
@@ -289,16 +289,16 @@ impl Messages {
         let stored = self.get(seq)?;
         let (high, low) = split(seq);
         let chunk = self.chunks.get_mut(high)?;
-        let place = place_of(&chunk.entries, low).ok()?;
-        let entry = chunk.entries.remove(place)?;
-        chunk.bodies.remove(place);
+        let index = search(&chunk.entries, low).ok()?;
+        let entry = chunk.entries.remove(index)?;
+        chunk.bodies.remove(index);
         if chunk.entries.is_empty() {
             self.chunks.remove(high);
         }
         self.len -= 1;
         self.bytes -= stored.size(self.storage);
         if stored.expires != 0 {
-            self.ends.remove(&seq);
+            self.expiries.remove(&seq);
         }
         if self.subjects.get_mut(&stored.subject).is_some_and(|known| known.seqs.remove(seq)) {
             self.subjects.remove(&stored.subject);
@@ -308,16 +308,16 @@ impl Messages {
     }
 
     /// The journal positions of all messages.
-    pub(crate) fn places(&self) -> impl Iterator<Item = Position> {
+    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
         self.chunks.from(0).flat_map(|(_, chunk)| &chunk.entries).map(|entry| entry.at)
     }
 
     /// Frees a bounded number of messages, passing their positions to the callback. Returns whether
     /// any remain.
-    pub(crate) fn dismantle(&mut self, mut forget: impl FnMut(Position)) -> bool {
-        for _ in 0..CHUNKS_A_TURN {
+    pub(crate) fn free_some(&mut self, mut release: impl FnMut(Position)) -> bool {
+        for _ in 0..CHUNKS_PER_TURN {
             match self.chunks.pop_first() {
-                Some(chunk) => chunk.entries.iter().for_each(|entry| forget(entry.at)),
+                Some(chunk) => chunk.entries.iter().for_each(|entry| release(entry.at)),
                 None => drop(self.subjects.pop_first()),
             }
         }
@@ -332,7 +332,8 @@ impl Messages {
     /// The messages that `max_age` applies to, oldest first. Exempt messages accumulate at the
     /// front of a stream, so they are skipped once rather than on every publish.
     pub(crate) fn aging(&mut self) -> impl Iterator<Item = (u64, Stored)> {
-        let first = self.seqs_from(self.aging_from).find(|seq| self.ends.get(seq) != Some(&NEVER));
+        let first =
+            self.seqs_from(self.aging_from).find(|seq| self.expiries.get(seq) != Some(&NEVER));
         self.aging_from = first.unwrap_or(self.last_seq);
         Self::from(self, self.aging_from).filter(|(_, stored)| stored.expires != NEVER)
     }
@@ -351,7 +352,7 @@ impl Messages {
     fn entries_from(&self, seq: u64) -> impl DoubleEndedIterator<Item = (u64, &Entry)> {
         let (first, low) = split(seq);
         self.chunks.from(first).flat_map(move |(high, chunk)| {
-            let from = if high == first { place_of(&chunk.entries, low) } else { Ok(0) };
+            let from = if high == first { search(&chunk.entries, low) } else { Ok(0) };
             let (Ok(from) | Err(from)) = from;
             let seq = move |entry: &Entry| high << 8 | u64::from(entry.low);
             chunk.entries.range(from..).map(move |entry| (seq(entry), entry))
@@ -475,8 +476,8 @@ const SKIPPED_MAX: u64 = u64::MAX / 2;
 mod tests {
     use super::*;
 
-    fn messages(subjects: &[&str]) -> Messages {
-        let mut messages = Messages::new(Storage::Memory, 0);
+    fn messages(subjects: &[&str]) -> MessageIndex {
+        let mut messages = MessageIndex::new(Storage::Memory, 0);
         for (seq, subject) in (1..).zip(subjects) {
             let message = Incoming {
                 time: seq * 10,
@@ -485,7 +486,7 @@ mod tests {
                 expires: 0,
                 is_marker: false,
                 body: Body::Borrowed(b"x\r\n"),
-                place: Place::default(),
+                location: RecordLocation::default(),
             };
             messages.push(seq, message);
         }
@@ -499,7 +500,7 @@ mod tests {
     #[test]
     fn messages_are_found_by_filters() {
         let mut all = messages(&["a.1", "b", "a.2", "a.1", "c"]);
-        let next = |all: &Messages, seq, list: &[&str]| {
+        let next = |all: &MessageIndex, seq, list: &[&str]| {
             all.next_matching(seq, &filters(list)).map(|(seq, _)| seq)
         };
         assert_eq!(next(&all, 2, &["a.*"]), Some(3));
@@ -539,7 +540,7 @@ mod tests {
     #[test]
     fn messages_that_never_expire_are_skipped_once() {
         let mut all = messages(&["a"; 6]);
-        all.ends.extend([1, 2, 3, 5].map(|seq| (seq, NEVER)));
+        all.expiries.extend([1, 2, 3, 5].map(|seq| (seq, NEVER)));
         assert_eq!(all.aging().map(|(seq, _)| seq).collect::<Vec<_>>(), [4, 6]);
         assert_eq!(all.aging_from, 4);
         all.remove(4);

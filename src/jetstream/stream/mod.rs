@@ -27,33 +27,33 @@ use std::rc::Rc;
 use slab::Slab;
 
 use super::consumer::Consumer;
-use super::core::{Core, Due, Outside, subscribe};
+use super::core::{Core, MessageBus, Timer, subscribe};
 use super::json;
 use super::limits::{Admission, Demand};
-use super::mirror::config::Progresses;
+use super::mirror::config::SourceTracker;
 use super::mirror::upstream::Upstream;
 use super::quotas::{Permit, Resource, metadata_size};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::transform::Transform;
-use crate::storage::{Place, Position};
+use crate::storage::{Position, RecordLocation};
 use atomic_batch::Batches;
 use config::{Discard, Retention, Storage, StreamConfig};
 use counters::Counters;
-use dedup::Ids;
+use dedup::DedupWindow;
 use fast_batch::FastBatches;
-use index::{Body, Incoming, Messages, Stored, message_size};
+use index::{Body, Incoming, MessageIndex, Stored, message_size};
 use schedules::Schedules;
 
 /// A stream and its consumers.
 pub(crate) struct Stream {
     /// Its slot in the stream table. Slots are reused; ids are not.
-    pub(crate) place: u32,
-    pub(crate) life: u32,
+    pub(crate) slot: u32,
+    pub(crate) id: u32,
     pub(crate) account: AccountId,
     pub(crate) config: StreamConfig,
     pub(crate) created: u64,
-    pub(crate) messages: Messages,
-    pub(crate) ids: Ids,
+    pub(crate) messages: MessageIndex,
+    pub(crate) ids: DedupWindow,
     /// Covers its definition.
     pub(crate) permit: Permit,
     pub(crate) last_msg_id: Box<[u8]>,
@@ -63,17 +63,17 @@ pub(crate) struct Stream {
     pub(crate) schedules: Schedules,
     pub(crate) consumers: Slab<Consumer>,
     /// The number of direct consumers, which are hidden from clients.
-    pub(crate) feeds: usize,
+    pub(crate) direct_consumers: usize,
     /// Consumer slots by name.
     pub(crate) names: BTreeMap<Rc<str>, u32>,
     pub(crate) transform: Option<Transform>,
     pub(crate) republish: Option<Transform>,
     /// The beginning of every PubAck, up to the sequence.
-    pub(crate) ack_head: Box<[u8]>,
+    pub(crate) ack_prefix: Box<[u8]>,
     /// Links to its mirror origin or sources, by link number.
     pub(crate) upstreams: BTreeMap<u32, Upstream>,
     /// The last sequence stored from each source.
-    pub(crate) progresses: Progresses,
+    pub(crate) source_tracker: SourceTracker,
     /// A mirror's subscriptions to direct gets on its origin.
     reads: Vec<SubscriptionId>,
     /// The deadline and sequence of each message with a TTL.
@@ -84,9 +84,9 @@ pub(crate) struct Stream {
     /// The account name in its journal records.
     pub(crate) account_name: Box<str>,
     /// It is journaled, because it is a file stream or replicated.
-    pub(crate) is_kept: bool,
+    pub(crate) is_persisted: bool,
     /// False while a restore is in progress.
-    pub(crate) is_whole: bool,
+    pub(crate) is_complete: bool,
     /// The first sequence has advanced since it was last persisted.
     pub(crate) has_new_first: bool,
     /// The oldest record of the stream.
@@ -99,7 +99,7 @@ pub(crate) struct Stream {
 }
 
 /// The direct get subjects of a stream.
-fn read_subjects(name: &str) -> [String; 2] {
+fn direct_get_subjects(name: &str) -> [String; 2] {
     [format!("$JS.API.DIRECT.GET.{name}"), format!("$JS.API.DIRECT.GET.{name}.>")]
 }
 
@@ -109,22 +109,25 @@ pub(crate) const STREAMS: u32 = super::FIRST_ID + 0x100;
 /// The expiry time of a message with `Nats-TTL: never`.
 pub(crate) const NEVER: u64 = u64::MAX;
 /// Messages expired per turn.
-const ENDED_A_TURN: usize = 4096;
+const EXPIRED_PER_TURN: usize = 4096;
 
 impl Stream {
     pub(crate) fn new(
         core: &mut Core,
-        place: u32,
+        slot: u32,
         account: AccountId,
         config: StreamConfig,
     ) -> Self {
         let mut stream = Self {
-            place,
-            life: core.next_life(),
+            slot,
+            id: core.next_id(),
             account,
             created: core.now,
-            messages: Messages::new(config.storage, config.first_seq),
-            ids: Ids::new(core.quotas.charge(account, Resource::MessageIds, 0), &mut core.random),
+            messages: MessageIndex::new(config.storage, config.first_seq),
+            ids: DedupWindow::new(
+                core.quotas.charge(account, Resource::MessageIds, 0),
+                &mut core.random,
+            ),
             permit: core.quotas.charge(account, Resource::MetadataBytes, 0),
             last_msg_id: Box::default(),
             batches: Batches::default(),
@@ -132,20 +135,20 @@ impl Stream {
             counters: Counters::new(),
             schedules: Schedules::default(),
             consumers: Slab::new(),
-            feeds: 0,
+            direct_consumers: 0,
             names: BTreeMap::new(),
             transform: None,
             republish: None,
-            ack_head: Box::default(),
+            ack_prefix: Box::default(),
             upstreams: BTreeMap::new(),
-            progresses: Progresses::default(),
+            source_tracker: SourceTracker::default(),
             reads: Vec::new(),
             expiring: BTreeSet::new(),
             subscriptions: Vec::new(),
             armed: 0,
             account_name: Box::default(),
-            is_kept: config.storage == Storage::File || core.options.is_grouped,
-            is_whole: true,
+            is_persisted: config.storage == Storage::File || core.options.is_grouped,
+            is_complete: true,
             has_new_first: false,
             since: Position(0),
             config_at: Position(0),
@@ -171,15 +174,15 @@ impl Stream {
             json::write(&mut head, &core.options.domain);
         }
         head.extend_from_slice(b",\"seq\":");
-        self.ack_head = head.into();
+        self.ack_prefix = head.into();
         self.permit.resize(metadata_size(&config));
         self.messages.set_storage(config.storage);
         self.config = config;
     }
 
     /// Starts serving: subscribes the stream and its consumers, and connects its sources.
-    pub(crate) fn open(&mut self, core: &mut Core, out: &mut dyn Outside, account: &str) {
-        if core.shares.is_disabled(self.account) {
+    pub(crate) fn open(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: &str) {
+        if core.ledger.is_disabled(self.account) {
             return;
         }
         self.subscribe(out, core.options.is_clustered);
@@ -187,11 +190,11 @@ impl Stream {
         for slot in slots {
             self.open_consumer(core, out, slot);
         }
-        self.follow(core, out, account);
+        self.start_sourcing(core, out, account);
     }
 
     /// Undoes [`open`](Self::open) because the account has lost JetStream. The data is kept.
-    pub(crate) fn suspend(&mut self, core: &mut Core, out: &mut dyn Outside) {
+    pub(crate) fn suspend(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
         self.unsubscribe(out);
         self.pause_sourcing(core, out);
         for (_, consumer) in &mut self.consumers {
@@ -202,14 +205,14 @@ impl Stream {
     }
 
     /// Subscribes to the stream's subjects and, if allowed, to direct gets.
-    pub(crate) fn subscribe(&mut self, out: &mut dyn Outside, is_clustered: bool) {
+    pub(crate) fn subscribe(&mut self, out: &mut dyn MessageBus, is_clustered: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
         for subject in &self.config.subjects {
-            self.subscriptions.extend(subscribe(out, account, subject, None, STREAMS + self.place));
+            self.subscriptions.extend(subscribe(out, account, subject, None, STREAMS + self.slot));
         }
         if self.config.allow_direct && !is_clustered {
-            for subject in read_subjects(&self.config.name) {
+            for subject in direct_get_subjects(&self.config.name) {
                 let queue = Some(crate::base::subject::RESERVED_QUEUE);
                 self.subscriptions.extend(subscribe(
                     out,
@@ -220,13 +223,13 @@ impl Stream {
                 ));
             }
         }
-        before.into_iter().for_each(|place| out.unsubscribe(place));
+        before.into_iter().for_each(|id| out.unsubscribe(id));
     }
 
     /// Starts or stops serving direct gets for a mirror's origin.
-    pub(crate) fn read_for_origin(&mut self, core: &Core, out: &mut dyn Outside, reads: bool) {
+    pub(crate) fn serve_origin_gets(&mut self, core: &Core, out: &mut dyn MessageBus, reads: bool) {
         if !reads {
-            return self.reads.drain(..).for_each(|place| out.unsubscribe(place));
+            return self.reads.drain(..).for_each(|id| out.unsubscribe(id));
         }
         let Some(mirror) = self.config.mirror.as_ref().filter(|_| self.reads.is_empty()) else {
             return;
@@ -234,49 +237,49 @@ impl Stream {
         if core.options.is_clustered {
             return;
         }
-        for subject in read_subjects(&mirror.name) {
+        for subject in direct_get_subjects(&mirror.name) {
             let queue = Some(crate::base::subject::RESERVED_QUEUE);
             self.reads.extend(subscribe(
                 out,
                 self.account,
                 &subject,
                 queue,
-                super::READERS + self.place,
+                super::MIRROR_GETS + self.slot,
             ));
         }
     }
 
     /// Removes the subscriptions of the stream and its consumers.
-    pub(crate) fn unsubscribe(&mut self, out: &mut dyn Outside) {
-        self.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
+    pub(crate) fn unsubscribe(&mut self, out: &mut dyn MessageBus) {
+        self.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
         for (_, consumer) in &mut self.consumers {
-            consumer.subscriptions.drain(..).for_each(|place| out.unsubscribe(place));
+            consumer.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
         }
     }
 
     /// Discards all state that is not persisted, as a restart would.
-    pub(crate) fn forget_clients(&mut self, core: &mut Core) {
+    pub(crate) fn reset_volatile_state(&mut self, core: &mut Core) {
         let config = std::mem::take(&mut self.config);
-        let fresh = Self::new(core, self.place, self.account, config);
+        let fresh = Self::new(core, self.slot, self.account, config);
         let before = std::mem::replace(self, fresh);
-        (self.life, self.created, self.is_whole) = (before.life, before.created, before.is_whole);
+        (self.id, self.created, self.is_complete) = (before.id, before.created, before.is_complete);
         (self.since, self.config_at) = (before.since, before.config_at);
         (self.first_at, self.last_at) = (before.first_at, before.last_at);
         self.messages = before.messages;
         self.expiring = before.expiring;
         self.counters = before.counters;
         self.schedules = before.schedules;
-        self.progresses = before.progresses;
+        self.source_tracker = before.source_tracker;
         self.account_name = before.account_name;
         (self.ids, self.last_msg_id) = (before.ids, before.last_msg_id);
         for (_, consumer) in before.consumers {
-            if consumer.kept_in.is_none() {
+            if consumer.persisted_in.is_none() {
                 continue;
             }
             let progress = consumer.progress();
             let slot = self.insert_consumer(core, &consumer.name, *consumer.config);
             let fresh = &mut self.consumers[slot as usize];
-            (fresh.life, fresh.created) = (consumer.life, consumer.created);
+            (fresh.id, fresh.created) = (consumer.id, consumer.created);
             (fresh.records, fresh.since) = (consumer.records, consumer.since);
             fresh.restore(progress);
         }
@@ -295,20 +298,20 @@ impl Stream {
         admission: &mut Admission,
     ) -> u64 {
         let seq = self.messages.last_seq + 1;
-        message.place = self.log_message(core, seq, &message).unwrap_or_default();
+        message.location = self.log_message(core, seq, &message).unwrap_or_default();
         for (slot, consumer) in &mut self.consumers {
-            if consumer.wants(message.subject) {
+            if consumer.matches(message.subject) {
                 consumer.num_pending += 1;
-                if consumer.has_takers() {
-                    consumer.wake(core, self.place, slot);
+                if consumer.has_demand() {
+                    consumer.wake(core, self.slot, slot);
                 }
             }
         }
-        let (before, position) = (self.messages.bytes, message.place.at);
+        let (before, position) = (self.messages.bytes, message.location.at);
         self.index(seq, message);
         let size = self.messages.bytes - before;
         admission.spend(core, self, size);
-        if self.is_kept {
+        if self.is_persisted {
             core.unsynced.add(&mut core.quotas, self.account, position, size);
         }
         seq
@@ -320,8 +323,8 @@ impl Stream {
             self.expiring.insert((message.expires, seq));
         }
         self.messages.charge(self.consumers.len() + message.header_len as usize / 16);
-        self.note_count(seq, &message);
-        self.note_schedule(seq, &message);
+        self.index_counter(seq, &message);
+        self.index_schedule(seq, &message);
         self.messages.push(seq, message);
     }
 
@@ -329,7 +332,7 @@ impl Stream {
     pub(crate) fn unindex(&mut self, seq: u64) -> Option<Stored> {
         let stored = self.messages.remove(seq)?;
         self.counters.remove(&seq);
-        self.schedules.forget(&stored.subject, seq);
+        self.schedules.on_removed(&stored.subject, seq);
         if stored.expires != 0 {
             self.expiring.remove(&(stored.expires, seq));
         }
@@ -340,14 +343,17 @@ impl Stream {
     pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Stored> {
         let stored = self.unindex(seq)?;
         core.charge(1 + self.consumers.len());
-        self.log_removed(core, seq, stored.place.at);
-        core.shares.remove(self.account, &self.config, stored.size(self.config.storage));
-        if let Some((key, progress)) = self.progresses.forget(seq) {
+        self.log_removed(core, seq, stored.location.at);
+        core.ledger.remove(self.account, &self.config, stored.size(self.config.storage));
+        if let Some((key, progress)) = self.source_tracker.on_removed(seq) {
             self.log_progress(core, &key, progress);
         }
         for (slot, consumer) in &mut self.consumers {
-            if consumer.wants(&stored.subject) && consumer.forget(seq) && consumer.has_takers() {
-                consumer.wake(core, self.place, slot);
+            if consumer.matches(&stored.subject)
+                && consumer.on_removed(seq)
+                && consumer.has_demand()
+            {
+                consumer.wake(core, self.slot, slot);
             }
         }
         Some(stored)
@@ -360,21 +366,21 @@ impl Stream {
         if count == 0 {
             return 0;
         }
-        core.shares.remove(self.account, &self.config, messages.bytes);
-        core.leaving.push(messages);
+        core.ledger.remove(self.account, &self.config, messages.bytes);
+        core.purged.push(messages);
         self.expiring.clear();
         self.counters.clear();
         self.schedules = Schedules::default();
-        for (key, progress) in self.progresses.forget_all() {
+        for (key, progress) in self.source_tracker.on_purged() {
             self.log_progress(core, &key, progress);
         }
         for (slot, consumer) in &mut self.consumers {
-            consumer.forget_all();
-            if consumer.has_takers() {
-                consumer.wake(core, self.place, slot);
+            consumer.on_purged();
+            if consumer.has_demand() {
+                consumer.wake(core, self.slot, slot);
             }
         }
-        self.has_new_first = self.is_kept;
+        self.has_new_first = self.is_persisted;
         count
     }
 
@@ -388,19 +394,19 @@ impl Stream {
 
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
-        if let Ok(most @ 1..) = usize::try_from(self.config.max_msgs_per_subject) {
-            while let Some(seqs) = self.messages.of_subject(subject).filter(|it| it.len() > most) {
+        if let Ok(max @ 1..) = usize::try_from(self.config.max_msgs_per_subject) {
+            while let Some(seqs) = self.messages.of_subject(subject).filter(|it| it.len() > max) {
                 self.take(core, seqs.first());
             }
         }
         if self.config.discard == Discard::Old {
-            self.enforce_sums(core);
+            self.enforce_totals(core);
         }
     }
 
     /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
-    pub(crate) fn enforce_sums(&mut self, core: &mut Core) {
-        let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|most| sum > most);
+    pub(crate) fn enforce_totals(&mut self, core: &mut Core) {
+        let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|max| sum > max);
         while over(self.config.max_msgs, self.messages.len())
             || over(self.config.max_bytes, self.messages.bytes)
         {
@@ -416,24 +422,24 @@ impl Stream {
                 self.messages.matching(b">").map(|(subject, _)| Rc::clone(subject)).collect();
             subjects.iter().for_each(|subject| self.enforce(core, subject));
         }
-        self.enforce_sums(core);
+        self.enforce_totals(core);
     }
 
     /// Expires messages by `max_age` and by TTL.
     pub(crate) fn expire(&mut self, core: &mut Core) {
         let now = core.now;
-        let mut ended = Vec::new();
+        let mut expired = Vec::new();
         let age = self.config.max_age.unsigned_abs();
         if age > 0 {
             let old =
                 self.messages.aging().take_while(|(_, it)| it.time.saturating_add(age) <= now);
-            ended.extend(old.map(|(seq, _)| seq).take(ENDED_A_TURN));
+            expired.extend(old.map(|(seq, _)| seq).take(EXPIRED_PER_TURN));
         }
         let own = self.expiring.iter().take_while(|(at, _)| *at <= now).map(|(_, seq)| *seq);
-        ended.extend(own.take(ENDED_A_TURN));
-        for seq in ended {
+        expired.extend(own.take(EXPIRED_PER_TURN));
+        for seq in expired {
             if let Some(stored) = self.take(core, seq) {
-                self.mark_end(core, &stored);
+                self.store_delete_marker(core, &stored);
             }
         }
         self.expire_ids(now);
@@ -448,9 +454,9 @@ impl Stream {
     }
 
     /// Stores a subject delete marker, if enabled, when the last message of a subject expires.
-    fn mark_end(&mut self, core: &mut Core, ended: &Stored) {
+    fn store_delete_marker(&mut self, core: &mut Core, expired: &Stored) {
         let ttl = self.config.subject_delete_marker_ttl;
-        if ttl <= 0 || ended.is_marker || self.messages.of_subject(&ended.subject).is_some() {
+        if ttl <= 0 || expired.is_marker || self.messages.of_subject(&expired.subject).is_some() {
             return;
         }
         let seconds = ttl / 1_000_000_000;
@@ -458,24 +464,24 @@ impl Stream {
             "NATS/1.0\r\nNats-Marker-Reason: MaxAge\r\nNats-TTL: {seconds}s\r\nNats-Rollup: sub\r\n\r\n"
         );
         let bytes =
-            message_size(self.config.storage, ended.subject.len(), headers.len(), headers.len());
+            message_size(self.config.storage, expired.subject.len(), headers.len(), headers.len());
         let Ok(mut admission) = self.admit(core, Demand { bytes, ids: 0 }) else { return };
         let header_len = u32::try_from(headers.len()).unwrap_or(u32::MAX);
         let message = Incoming {
             time: core.now,
-            subject: &ended.subject,
+            subject: &expired.subject,
             header_len,
             expires: core.now + seconds.unsigned_abs() * 1_000_000_000,
             is_marker: true,
             body: Body::Owned((headers + "\r\n").into_bytes().into()),
-            place: Place::default(),
+            location: RecordLocation::default(),
         };
         self.put(core, message, &mut admission);
-        self.enforce(core, &ended.subject);
+        self.enforce(core, &expired.subject);
     }
 
     /// Handles the stream's timer.
-    pub(crate) fn on_due(&mut self, core: &mut Core, out: &mut dyn Outside) {
+    pub(crate) fn on_timer(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
         self.armed = 0;
         self.expire(core);
         self.expire_batches(core, out);
@@ -500,7 +506,7 @@ impl Stream {
         if let Some(oldest) = self.ids.oldest() {
             at = at.min(oldest.saturating_add(self.config.duplicate_window.unsigned_abs()));
         }
-        let due = Due::Stream { stream: self.place, life: self.life };
+        let due = Timer::Stream { stream: self.slot, id: self.id };
         core.arm(&mut self.armed, at, due);
     }
 
@@ -540,41 +546,41 @@ impl Stream {
             return count;
         }
         let below = if seq > 0 { seq } else { u64::MAX };
-        let mut gone: Vec<u64> = if matches!(filter, b"" | b">") {
+        let mut purged: Vec<u64> = if matches!(filter, b"" | b">") {
             self.messages.seqs_from(0).take_while(|seq| *seq < below).collect()
         } else {
             let lists = self.messages.matching(filter);
             lists.flat_map(|(_, seqs)| seqs.iter().take_while(|seq| *seq < below)).collect()
         };
-        core.charge(gone.len());
+        core.charge(purged.len());
         if keep > 0 {
-            gone.sort_unstable();
+            purged.sort_unstable();
             let kept = usize::try_from(keep).unwrap_or(usize::MAX);
-            gone.truncate(gone.len().saturating_sub(kept));
+            purged.truncate(purged.len().saturating_sub(kept));
         }
-        for seq in &gone {
+        for seq in &purged {
             self.take(core, *seq);
         }
         if seq > 0 && filter.is_empty() {
             self.skip_to(core, seq - 1);
         }
         self.log_new_first(core);
-        gone.len() as u64
+        purged.len() as u64
     }
 
     /// Drops counter and schedule state that replay built before it knew the configuration.
-    pub(crate) fn forget_unwanted(&mut self) {
+    pub(crate) fn drop_disabled_state(&mut self) {
         if !self.config.allow_msg_counter {
             self.counters.clear();
         }
         if !self.config.allow_msg_schedules {
             self.schedules = Schedules::default();
         }
-        self.schedules.forget_announced();
+        self.schedules.clear_announced();
     }
 
     /// Removes the stream's bytes from the storage ledger.
-    pub(crate) fn give_back_bytes(&self, core: &mut Core) {
-        core.shares.remove(self.account, &self.config, self.messages.bytes);
+    pub(crate) fn release_bytes(&self, core: &mut Core) {
+        core.ledger.remove(self.account, &self.config, self.messages.bytes);
     }
 }

@@ -2,17 +2,17 @@
 //!
 //! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
-use super::bodies::{Found, Read};
+use super::bodies::{BodyRead, LoadedMessage};
 use super::config::{Discard, Retention};
 use super::counters::Count;
 use super::fast_batch::is_fast;
-use super::headers::{Ttl, Wishes, forget_asker, number, ttl, with_line};
+use super::headers::{PublishHeaders, Ttl, number, strip_request_info, ttl, with_header};
 use super::index::{Body, Incoming, message_size};
 use super::sequences::Sequences;
 use super::{NEVER, Stream};
 use crate::auth::permissions::Principal;
 use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
-use crate::jetstream::core::{Core, Destination, Outside, publish};
+use crate::jetstream::core::{Core, Destination, MessageBus, publish};
 use crate::jetstream::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
     OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS, TTL_DISABLED,
@@ -23,7 +23,7 @@ use crate::jetstream::limits::{Admission, Demand};
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
 use crate::proto::encode::single_line;
 use crate::routing::router::Delivered;
-use crate::storage::{Place, Position, Refusal};
+use crate::storage::{AppendError, Position, RecordLocation};
 
 /// A message offered to a stream.
 pub(crate) struct Arrival<'a> {
@@ -32,14 +32,14 @@ pub(crate) struct Arrival<'a> {
     pub(crate) header_len: u32,
     /// Headers, payload and CR LF.
     pub(crate) body: Box<[u8]>,
-    pub(crate) way: Way,
+    pub(crate) origin: Origin,
     /// A trace-only message, which is validated but not stored.
     pub(crate) is_probe: bool,
 }
 
 /// Where a message comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum Origin {
     /// Published by a client.
     Publisher,
     /// Copied from a source.
@@ -66,19 +66,19 @@ pub(crate) struct Effects {
     rollup: Option<bool>,
     source: Option<(String, SourceProgress)>,
     /// The subject of the schedule that it cancels.
-    ended: Option<Box<[u8]>>,
+    cancelled_schedule: Option<Box<[u8]>>,
 }
 
 /// A message that the stream rewrote before storing it.
-pub(crate) struct Finished {
+pub(crate) struct Rewritten {
     pub(crate) header_len: u32,
     pub(crate) body: Box<[u8]>,
     /// The updated counter.
     pub(crate) count: Option<Count>,
 }
 
-fn is_schedule(wishes: &Wishes<'_>) -> bool {
-    wishes.schedule.is_some_and(|pattern| !pattern.is_empty())
+fn is_schedule(headers: &PublishHeaders<'_>) -> bool {
+    headers.schedule.is_some_and(|pattern| !pattern.is_empty())
 }
 
 /// The maximum size of a stored header block.
@@ -105,13 +105,13 @@ impl Stream {
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         mut incoming: Delivered,
     ) {
         if !incoming.principal.may_be_stored() {
             return;
         }
-        forget_asker(&mut incoming);
+        strip_request_info(&mut incoming);
         if let Some(traced) = incoming.traced {
             return self.ingest_traced(core, out, incoming, traced.is_probe);
         }
@@ -122,25 +122,30 @@ impl Stream {
         // Avoid parsing the headers twice for messages outside a batch.
         if self.config.allow_atomic
             && memchr::memmem::find(block, b"\nNats-Batch-Id:").is_some()
-            && Wishes::of(block).batch.is_some_and(|id| !id.is_empty())
+            && PublishHeaders::of(block).batch.is_some_and(|id| !id.is_empty())
         {
             return self.stage(core, out, incoming);
         }
         let Delivered { subject, reply, header_len, body, .. } = incoming;
-        let arrival =
-            Arrival { subject: &subject, header_len, body, way: Way::Publisher, is_probe: false };
+        let arrival = Arrival {
+            subject: &subject,
+            header_len,
+            body,
+            origin: Origin::Publisher,
+            is_probe: false,
+        };
         let accepted = self.accept(core, out, arrival);
         self.arm(core);
         if let Some(reply) = reply {
-            self.answer(core, out, &reply, accepted);
+            self.send_pub_ack(core, out, &reply, accepted);
         }
     }
 
     /// Sends the PubAck or the error, unless the stream has `no_ack`.
-    pub(crate) fn answer(
+    pub(crate) fn send_pub_ack(
         &self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         reply: &[u8],
         accepted: Result<Accepted, ApiError>,
     ) {
@@ -151,14 +156,14 @@ impl Stream {
         text.clear();
         match accepted {
             Ok(accepted) => self.write_ack(&mut text, &accepted),
-            Err(error) => self.write_refusal(&mut text, &error),
+            Err(error) => self.write_error(&mut text, &error),
         }
         core.reply(out, self.account, reply, &text);
         core.scratch = text;
     }
 
     fn write_ack(&self, text: &mut Vec<u8>, accepted: &Accepted) {
-        text.extend_from_slice(&self.ack_head);
+        text.extend_from_slice(&self.ack_prefix);
         crate::proto::encode::decimal(text, accepted.seq);
         if accepted.is_duplicate {
             text.extend_from_slice(b",\"duplicate\": true");
@@ -178,7 +183,7 @@ impl Stream {
         id: &[u8],
         count: u64,
     ) {
-        text.extend_from_slice(&self.ack_head);
+        text.extend_from_slice(&self.ack_prefix);
         crate::proto::encode::decimal(text, seq);
         if is_duplicate {
             text.extend_from_slice(b",\"duplicate\": true");
@@ -190,11 +195,11 @@ impl Stream {
         text.extend_from_slice(b"}\r\n");
     }
 
-    pub(crate) fn write_refusal(&self, text: &mut Vec<u8>, error: &ApiError) {
+    pub(crate) fn write_error(&self, text: &mut Vec<u8>, error: &ApiError) {
         text.extend_from_slice(b"{\"error\":");
         json::write(text, error);
         text.push(b',');
-        text.extend_from_slice(&self.ack_head[1..]);
+        text.extend_from_slice(&self.ack_prefix[1..]);
         text.extend_from_slice(b"0}\r\n");
     }
 
@@ -202,129 +207,135 @@ impl Stream {
     pub(crate) fn accept(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
-        let Arrival { subject, header_len, body, way, is_probe } = arrival;
+        let Arrival { subject, header_len, body, origin, is_probe } = arrival;
         let transformed = self.stored_subject(core, subject)?;
         let subject = transformed.as_deref().map_or(subject, Subject::as_bytes);
-        let wishes = Wishes::of(&body[..header_len as usize]);
+        let headers = PublishHeaders::of(&body[..header_len as usize]);
         self.check_shape(header_len, body.len() - 2)?;
-        if way == Way::Publisher {
-            self.check_headers(&wishes, body.len() - 2 > header_len as usize)?;
-            self.check_sequences(&wishes, subject, self.messages.last_seq, false)?;
-            self.check_schedule(&wishes, subject, core.now)?;
+        if origin == Origin::Publisher {
+            self.check_headers(&headers, body.len() - 2 > header_len as usize)?;
+            self.check_sequences(&headers, subject, self.messages.last_seq, false)?;
+            self.check_schedule(&headers, subject, core.now)?;
         }
-        if let Some(seq) = self.find_duplicate(core, &wishes, way) {
+        if let Some(seq) = self.find_duplicate(core, &headers, origin) {
             return Ok(Accepted { seq, is_duplicate: true, is_stored: false, count: None });
         }
-        if way == Way::Publisher {
-            self.check_last_id(&wishes)?;
-            self.check_rollup(&wishes)?;
+        if origin == Origin::Publisher {
+            self.check_last_id(&headers)?;
+            self.check_rollup(&headers)?;
         }
-        let effects = self.effects_of(&wishes);
-        let finished = self.finish(&wishes, subject, None, (header_len, &body), way)?;
-        let (header_len, len) =
-            finished.as_ref().map_or((header_len, body.len()), |it| (it.header_len, it.body.len()));
+        let effects = self.effects_of(&headers);
+        let rewritten = self.rewrite(&headers, subject, None, (header_len, &body), origin)?;
+        let (header_len, len) = rewritten
+            .as_ref()
+            .map_or((header_len, body.len()), |it| (it.header_len, it.body.len()));
         let size = message_size(self.config.storage, subject.len(), header_len as usize, len - 2);
-        let is_wanted = self.is_wanted(subject);
-        let (bytes, ids) = (if is_wanted { size } else { 0 }, usize::from(effects.id.is_some()));
+        let has_interest = self.has_interest(subject);
+        let (bytes, ids) = (if has_interest { size } else { 0 }, usize::from(effects.id.is_some()));
         let mut admission = self.admit(core, Demand { bytes, ids })?;
         self.check_disk(core, size)?;
-        let (seq, time) = match way {
-            Way::Mirror(seq, time) => (seq, time),
-            Way::Publisher | Way::Source | Way::Schedule => (self.messages.last_seq + 1, core.now),
+        let (seq, time) = match origin {
+            Origin::Mirror(seq, time) => (seq, time),
+            Origin::Publisher | Origin::Source | Origin::Schedule => {
+                (self.messages.last_seq + 1, core.now)
+            }
         };
-        let expires = self.end_of(time, &wishes, way)?;
-        let is_marker = wishes.marker.is_some();
-        if is_wanted {
-            self.check_room(subject, size, effects.rollup.is_some())?;
+        let expires = self.expiry_of(time, &headers, origin)?;
+        let is_marker = headers.marker.is_some();
+        if has_interest {
+            self.check_discard_new(subject, size, effects.rollup.is_some())?;
         }
         if is_probe {
-            return Ok(Accepted { seq, is_duplicate: false, is_stored: is_wanted, count: None });
+            return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
         }
-        let (body, count) = finished.map_or((body, None), |it| (it.body, it.count));
-        let (body, place) = (Body::Owned(body), Place::default());
-        let message = Incoming { time, subject, header_len, expires, is_marker, body, place };
-        let admission = is_wanted.then_some(&mut admission);
-        Ok(Accepted { count, ..self.keep(core, out, seq, message, effects, admission) })
+        let (body, count) = rewritten.map_or((body, None), |it| (it.body, it.count));
+        let (body, location) = (Body::Owned(body), RecordLocation::default());
+        let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
+        let admission = has_interest.then_some(&mut admission);
+        Ok(Accepted { count, ..self.store_checked(core, out, seq, message, effects, admission) })
     }
 
     /// Rewrites counter and schedule messages; `None` for all others. `before` overrides the stored
     /// counter state within an atomic batch.
-    pub(crate) fn finish(
+    pub(crate) fn rewrite(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         subject: &[u8],
         before: Option<&Count>,
         (header_len, body): (u32, &[u8]),
-        way: Way,
-    ) -> Result<Option<Finished>, ApiError> {
+        origin: Origin,
+    ) -> Result<Option<Rewritten>, ApiError> {
         if self.config.allow_msg_counter {
-            return self.count(wishes, subject, before, (header_len, body), way).map(Some);
+            return self.count(headers, subject, before, (header_len, body), origin).map(Some);
         }
-        if way == Way::Publisher && is_schedule(wishes) && wishes.rollup.is_none() {
+        if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
             // A new schedule replaces the previous one on its subject.
-            let (header_len, body) = with_line(body, header_len, ("Nats-Rollup", "sub"));
-            return Ok(Some(Finished { header_len, body, count: None }));
+            let (header_len, body) = with_header(body, header_len, ("Nats-Rollup", "sub"));
+            return Ok(Some(Rewritten { header_len, body, count: None }));
         }
         Ok(None)
     }
 
     /// Derives a message's side effects from its headers.
-    pub(crate) fn effects_of(&self, wishes: &Wishes<'_>) -> Effects {
-        let rollup = wishes.rollup.or_else(|| is_schedule(wishes).then_some(b"sub"));
-        let ended = wishes.scheduler.filter(|_| wishes.schedule_next == Some(b"purge"));
+    pub(crate) fn effects_of(&self, headers: &PublishHeaders<'_>) -> Effects {
+        let rollup = headers.rollup.or_else(|| is_schedule(headers).then_some(b"sub"));
+        let cancelled_schedule =
+            headers.scheduler.filter(|_| headers.schedule_next == Some(b"purge"));
         Effects {
-            id: wishes.msg_id.map(Into::into),
+            id: headers.msg_id.map(Into::into),
             rollup: rollup.filter(|_| self.may_roll_up()).map(|value| value == b"all"),
-            ended: ended.filter(|_| self.config.allow_msg_schedules).map(Into::into),
-            source: wishes.source.and_then(read_header),
+            cancelled_schedule: cancelled_schedule
+                .filter(|_| self.config.allow_msg_schedules)
+                .map(Into::into),
+            source: headers.source.and_then(read_header),
         }
     }
 
-    /// Stores a checked message and applies its effects. One that is not [wanted](Self::is_wanted)
+    /// Stores a checked message and applies its effects. One that is not [wanted](Self::has_interest)
     /// comes without an admission, and only consumes its sequence.
-    pub(crate) fn keep(
+    pub(crate) fn store_checked(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         seq: u64,
         message: Incoming<'_>,
         effects: Effects,
         admission: Option<&mut Admission>,
     ) -> Accepted {
-        let Effects { id, rollup, source, ended } = effects;
+        let Effects { id, rollup, source, cancelled_schedule } = effects;
         let is_stored = admission.is_some();
         if let Some(admission) = admission {
             self.messages.skip_to(seq - 1);
             self.store(core, out, message, rollup, admission);
             if let Some((key, progress)) = source {
-                let progress = SourceProgress { told_by: seq, ..progress };
-                core.forget(self.progresses.note(&key, progress));
+                let progress = SourceProgress { recorded_by: seq, ..progress };
+                core.mark_obsolete(self.source_tracker.update(&key, progress));
             }
         } else {
             self.skip_to(core, seq);
         }
-        if let Some(schedule) = ended {
+        if let Some(schedule) = cancelled_schedule {
             self.purge(core, &schedule, 0, 0);
         }
-        self.note_id(core, id, seq);
+        self.record_id(core, id, seq);
         Accepted { seq, is_duplicate: false, is_stored, count: None }
     }
 
     /// Whether a message on `subject` is retained. Interest retention requires a matching consumer.
-    pub(crate) fn is_wanted(&self, subject: &[u8]) -> bool {
+    pub(crate) fn has_interest(&self, subject: &[u8]) -> bool {
         let mut consumers = self.consumers.iter().inspect(|_| self.messages.charge(1));
         self.config.retention != Retention::Interest
-            || consumers.any(|(_, consumer)| consumer.wants(subject))
+            || consumers.any(|(_, consumer)| consumer.matches(subject))
     }
 
     /// Appends a validated message, then applies rollup, limits and republishing.
     fn store(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         message: Incoming<'_>,
         rollup: Option<bool>,
         admission: &mut Admission,
@@ -335,24 +346,29 @@ impl Stream {
         self.roll_up(core, subject, seq, rollup);
         self.enforce(core, subject);
         if let Some(before) = before {
-            self.send_copy(core, out, seq, before);
+            self.republish_message(core, out, seq, before);
         }
     }
 
     /// The sequence of an earlier message with the same id. Mirrors do not deduplicate.
-    fn find_duplicate(&mut self, core: &mut Core, wishes: &Wishes<'_>, way: Way) -> Option<u64> {
-        let id = wishes.msg_id.filter(|_| !matches!(way, Way::Mirror(..)))?;
+    fn find_duplicate(
+        &mut self,
+        core: &mut Core,
+        headers: &PublishHeaders<'_>,
+        origin: Origin,
+    ) -> Option<u64> {
+        let id = headers.msg_id.filter(|_| !matches!(origin, Origin::Mirror(..)))?;
         self.expire_ids(core.now);
         let found = self.ids.find(id);
         if found.is_some() {
             // The original may not be durable yet.
-            core.mark = Position(0);
+            core.reply_barrier = Position(0);
         }
         found
     }
 
-    fn check_last_id(&self, wishes: &Wishes<'_>) -> Result<(), ApiError> {
-        if wishes.last_msg_id.is_none_or(|id| id == &*self.last_msg_id) {
+    fn check_last_id(&self, headers: &PublishHeaders<'_>) -> Result<(), ApiError> {
+        if headers.last_msg_id.is_none_or(|id| id == &*self.last_msg_id) {
             return Ok(());
         }
         let last = String::from_utf8_lossy(&self.last_msg_id);
@@ -360,7 +376,7 @@ impl Stream {
     }
 
     /// Records the message id for deduplication and `Nats-Expected-Last-Msg-Id`.
-    fn note_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
+    fn record_id(&mut self, core: &Core, id: Option<Box<[u8]>>, seq: u64) {
         if let Some(id) = id {
             if self.config.duplicate_window > 0 {
                 self.ids.insert(core.now, &id, seq);
@@ -380,7 +396,7 @@ impl Stream {
 
     /// Refuses a message whose headers, or whose `size` including them, are too large.
     pub(crate) fn check_size(&self, header_len: u32, size: usize) -> Result<(), ApiError> {
-        if usize::try_from(self.config.max_msg_size).is_ok_and(|most| size > most) {
+        if usize::try_from(self.config.max_msg_size).is_ok_and(|max| size > max) {
             return Err(MESSAGE_TOO_LARGE);
         }
         if header_len > HEADERS_MAX { Err(HEADERS_TOO_LARGE) } else { Ok(()) }
@@ -388,62 +404,60 @@ impl Stream {
 
     pub(crate) fn check_headers(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         has_payload: bool,
     ) -> Result<(), ApiError> {
-        self.check_increment(wishes, has_payload)?;
-        if wishes.batch.is_some() && !self.config.allow_atomic {
+        self.check_increment(headers, has_payload)?;
+        if headers.batch.is_some() && !self.config.allow_atomic {
             return Err(BATCH_DISABLED);
         }
-        if wishes.stream.is_some_and(|name| name != self.config.name.as_bytes()) {
+        if headers.stream.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(OTHER_STREAM);
         }
-        if wishes.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
+        if headers.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
     }
 
-    /// Checks the expected-sequence headers against `last`. `is_moving` means that the current
+    /// Checks the expected-sequence headers against `last`. `is_written_by_batch` means that the current
     /// batch has already written to the expected subject.
     pub(crate) fn check_sequences(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         subject: &[u8],
         last: u64,
-        is_moving: bool,
+        is_written_by_batch: bool,
     ) -> Result<(), ApiError> {
         let wrong =
             |seq: u64| Err(ApiError::new(400, 10071, format!("wrong last sequence: {seq}")));
-        if let Some(expected) = wishes.last_subject_seq {
-            let last = self.last_of(wishes.last_subject.unwrap_or(subject));
-            if is_moving {
+        if let Some(expected) = headers.last_subject_seq {
+            let last = self.last_of(headers.last_subject.unwrap_or(subject));
+            if is_written_by_batch {
                 return Err(WRONG_SEQUENCE);
             }
             if number(expected) != Some(last) {
                 return wrong(last);
             }
-        } else if wishes.last_subject.is_some() {
+        } else if headers.last_subject.is_some() {
             return Err(LAST_SUBJECT_WITHOUT_SEQUENCE);
         }
-        if let Some(expected) = wishes.last_seq
+        if let Some(expected) = headers.last_seq
             && number(expected) != Some(last)
         {
             return wrong(last);
         }
-        if wishes.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
+        if headers.source.is_some() { Err(SOURCE_HEADER) } else { Ok(()) }
     }
 
     /// Checks that the journal can accept `size` bytes.
     pub(crate) fn check_disk(&self, core: &Core, size: u64) -> Result<(), ApiError> {
-        let Some(journal) = core.journal.as_ref().filter(|_| self.is_kept) else {
+        let Some(journal) = core.journal.as_ref().filter(|_| self.is_persisted) else {
             return Ok(());
         };
-        journal.accepts(usize::try_from(size).unwrap_or(usize::MAX)).map_err(
-            |refusal| match refusal {
-                Refusal::Full => STORAGE_MAX,
-                Refusal::Busy => TOO_MANY_REQUESTS,
-                Refusal::TooLong => ApiError::store("message too large"),
-                Refusal::Broken(_) => ApiError::store("the disk fails"),
-            },
-        )
+        journal.accepts(usize::try_from(size).unwrap_or(usize::MAX)).map_err(|error| match error {
+            AppendError::Full => STORAGE_MAX,
+            AppendError::Busy => TOO_MANY_REQUESTS,
+            AppendError::TooLong => ApiError::store("message too large"),
+            AppendError::Failed(_) => ApiError::store("the disk fails"),
+        })
     }
 
     fn last_of(&self, filter: &[u8]) -> u64 {
@@ -454,8 +468,8 @@ impl Stream {
         self.config.allow_rollup_hdrs && !self.config.deny_purge
     }
 
-    pub(crate) fn check_rollup(&self, wishes: &Wishes<'_>) -> Result<(), ApiError> {
-        let Some(value) = wishes.rollup else { return Ok(()) };
+    pub(crate) fn check_rollup(&self, headers: &PublishHeaders<'_>) -> Result<(), ApiError> {
+        let Some(value) = headers.rollup else { return Ok(()) };
         if !self.may_roll_up() {
             return Err(ApiError::new(500, 10111, "rollup not permitted"));
         }
@@ -467,11 +481,16 @@ impl Stream {
     }
 
     /// The expiry time from `Nats-TTL`, or 0 without one.
-    pub(crate) fn end_of(&self, time: u64, wishes: &Wishes<'_>, way: Way) -> Result<u64, ApiError> {
-        if way != Way::Publisher && !self.config.allow_msg_ttl {
+    pub(crate) fn expiry_of(
+        &self,
+        time: u64,
+        headers: &PublishHeaders<'_>,
+        origin: Origin,
+    ) -> Result<u64, ApiError> {
+        if origin != Origin::Publisher && !self.config.allow_msg_ttl {
             return Ok(0);
         }
-        Ok(match wishes.ttl.map(ttl).transpose()? {
+        Ok(match headers.ttl.map(ttl).transpose()? {
             None => 0,
             Some(Ttl::Never) => NEVER,
             Some(Ttl::Nanos(nanos)) => {
@@ -483,28 +502,27 @@ impl Stream {
     }
 
     /// Enforces the stream limits under `discard: new`.
-    fn check_room(&self, subject: &[u8], size: u64, rolls_up: bool) -> Result<(), ApiError> {
+    fn check_discard_new(&self, subject: &[u8], size: u64, rolls_up: bool) -> Result<(), ApiError> {
         let config = &self.config;
         if config.discard == Discard::Old {
             return Ok(());
         }
         let of_subject = self.messages.of_subject(subject);
         let is_over = usize::try_from(config.max_msgs_per_subject)
-            .is_ok_and(|most| of_subject.is_some_and(|seqs| seqs.len() >= most));
+            .is_ok_and(|max| of_subject.is_some_and(|seqs| seqs.len() >= max));
         if is_over && config.discard_new_per_subject && !rolls_up {
             return Err(ApiError::store("maximum messages per subject exceeded"));
         }
         // The per-subject limit evicts the oldest message, which frees capacity.
-        let leaving =
+        let evicted =
             of_subject.and_then(|seqs| self.messages.get(seqs.first())).filter(|_| is_over);
-        let freed = leaving.as_ref().map_or(0, |stored| stored.size(config.storage));
+        let freed = evicted.as_ref().map_or(0, |stored| stored.size(config.storage));
         if u64::try_from(config.max_msgs)
-            .is_ok_and(|most| self.messages.len() >= most && leaving.is_none())
+            .is_ok_and(|max| self.messages.len() >= max && evicted.is_none())
         {
             return Err(ApiError::store("maximum messages exceeded"));
         }
-        if u64::try_from(config.max_bytes)
-            .is_ok_and(|most| self.messages.bytes + size - freed > most)
+        if u64::try_from(config.max_bytes).is_ok_and(|max| self.messages.bytes + size - freed > max)
         {
             return Err(ApiError::store("maximum bytes exceeded"));
         }
@@ -545,7 +563,7 @@ impl Stream {
     }
 
     /// Republishes a stored message if the `republish` rule matches.
-    fn send_copy(&self, core: &mut Core, out: &mut dyn Outside, seq: u64, before: u64) {
+    fn republish_message(&self, core: &mut Core, out: &mut dyn MessageBus, seq: u64, before: u64) {
         let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
         let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
             tracing::debug!(
@@ -555,14 +573,14 @@ impl Stream {
         });
         let Ok(Some(subject)) = subject else { return };
         let headers_only = self.config.republish.as_ref().is_some_and(|it| it.headers_only);
-        if core.read_early(&self.messages, (seq, &stored)) != Read::Here {
+        if core.read_uncommitted(&self.messages, (seq, &stored)) != BodyRead::Ready {
             return;
         }
-        let found = Found { stored: &stored, body: &core.body };
+        let found = LoadedMessage { stored: &stored, body: &core.body };
         let payload = found.payload();
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let header_len = extend_headers(&mut body, found.headers(), |lines| {
-            origin_lines(lines, &self.config.name, (&stored.subject, seq, stored.time));
+            write_origin_headers(lines, &self.config.name, (&stored.subject, seq, stored.time));
             line(lines, "Nats-Last-Sequence", &before.to_string());
             if headers_only {
                 line(lines, "Nats-Msg-Size", &payload.len().to_string());
@@ -597,7 +615,7 @@ pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?S
 }
 
 /// Writes the stream, subject, sequence and timestamp headers.
-pub(crate) fn origin_lines(
+pub(crate) fn write_origin_headers(
     out: &mut Vec<u8>,
     stream: &str,
     (subject, seq, time): (&[u8], u64, u64),

@@ -12,14 +12,14 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 
 use super::Stream;
-use super::bodies::Read;
+use super::bodies::BodyRead;
 use super::cron::Cron;
-use super::headers::{Wishes, duration, ttl};
+use super::headers::{PublishHeaders, duration, ttl};
 use super::index::Incoming;
-use super::publish::{Arrival, Way, extend_headers, line};
+use super::publish::{Arrival, Origin, extend_headers, line};
 use super::sequences::Sequences;
 use crate::base::subject;
-use crate::jetstream::core::{Core, Outside, SECOND};
+use crate::jetstream::core::{Core, MessageBus, SECOND};
 use crate::jetstream::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
@@ -27,10 +27,10 @@ use crate::jetstream::error::{
 use crate::jetstream::json::Stamp;
 
 /// Schedules fired per turn.
-const FIRED_A_TURN: usize = 256;
+const FIRED_PER_TURN: usize = 256;
 
 /// The retry interval while the source message is read from disk.
-const REST: u64 = SECOND / 200;
+const RETRY_INTERVAL: u64 = SECOND / 200;
 
 /// The schedules of a stream.
 #[derive(Debug, Default)]
@@ -52,7 +52,7 @@ struct Schedule {
 }
 
 /// A message that a schedule publishes.
-struct Due {
+struct Firing {
     target: Box<[u8]>,
     header_len: u32,
     body: Box<[u8]>,
@@ -61,7 +61,7 @@ struct Due {
 }
 
 /// The source message must first be read from disk.
-struct Later;
+struct ReadPending;
 
 /// A parsed `Nats-Schedule` header.
 enum Pattern {
@@ -72,13 +72,13 @@ enum Pattern {
 
 impl Pattern {
     /// Parses the schedule headers; `None` if the message is not a schedule.
-    fn of(wishes: &Wishes<'_>) -> Result<Option<Self>, ApiError> {
-        let zone = wishes.schedule_zone.map(|name| {
+    fn of(headers: &PublishHeaders<'_>) -> Result<Option<Self>, ApiError> {
+        let zone = headers.schedule_zone.map(|name| {
             let name = std::str::from_utf8(name).ok().filter(|name| !name.is_empty());
             name.and_then(|name| TimeZone::get(name).ok()).ok_or(SCHEDULE_ZONE)
         });
         let zone = zone.transpose()?;
-        let Some(pattern) = wishes.schedule.filter(|pattern| !pattern.is_empty()) else {
+        let Some(pattern) = headers.schedule.filter(|pattern| !pattern.is_empty()) else {
             return Ok(None);
         };
         let pattern = std::str::from_utf8(pattern).ok();
@@ -92,8 +92,8 @@ impl Pattern {
             return Some(Self::At(Stamp::from(time).0));
         }
         if let Some(text) = text.strip_prefix("@every ") {
-            let pause = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
-            return pause.map(Self::Every);
+            let interval = duration(text).filter(|nanos| *nanos >= SECOND && zone.is_none());
+            return interval.map(Self::Every);
         }
         let cron = Cron::parse(text, zone.unwrap_or(TimeZone::UTC))?;
         Some(Self::Cron(Box::new(cron)))
@@ -104,9 +104,9 @@ impl Pattern {
         let whole = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
         match self {
             Self::At(time) => Some(*time),
-            Self::Every(pause) => {
-                let next = whole(from).saturating_add(*pause);
-                Some(if next < now { whole(now).saturating_add(*pause) } else { next })
+            Self::Every(interval) => {
+                let next = whole(from).saturating_add(*interval);
+                Some(if next < now { whole(now).saturating_add(*interval) } else { next })
             }
             Self::Cron(cron) => {
                 let next = cron.next(from)?;
@@ -138,7 +138,7 @@ impl Schedules {
     }
 
     /// Cancels the schedule, if any, that a removed message defined.
-    pub(crate) fn forget(&mut self, subject: &[u8], seq: u64) {
+    pub(crate) fn on_removed(&mut self, subject: &[u8], seq: u64) {
         if self.by_subject.get(subject).is_some_and(|schedule| schedule.seq == seq) {
             self.remove(subject);
         }
@@ -157,7 +157,7 @@ impl Schedules {
     }
 
     /// Drops the firing times whose schedules were not found by the end of replay.
-    pub(crate) fn forget_announced(&mut self) {
+    pub(crate) fn clear_announced(&mut self) {
         self.announced = BTreeMap::new();
     }
 
@@ -172,43 +172,43 @@ impl Stream {
     /// Validates the schedule headers of a published message.
     pub(crate) fn check_schedule(
         &self,
-        wishes: &Wishes<'_>,
+        headers: &PublishHeaders<'_>,
         subject: &[u8],
         now: u64,
     ) -> Result<(), ApiError> {
-        if wishes.schedule.or(wishes.scheduler).or(wishes.schedule_next).is_none() {
+        if headers.schedule.or(headers.scheduler).or(headers.schedule_next).is_none() {
             return Ok(());
         }
         let config = &self.config;
         self.messages.charge(config.subjects.len());
         let is_ours = |name: &[u8]| {
             // A schedule in a backup may be older than the stream's current subjects.
-            !self.is_whole
+            !self.is_complete
                 || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
-        let times = Pattern::of(wishes);
-        let is_wanted = !matches!(times, Ok(None));
-        if is_wanted && !config.allow_msg_schedules {
+        let times = Pattern::of(headers);
+        let has_schedule = !matches!(times, Ok(None));
+        if has_schedule && !config.allow_msg_schedules {
             return Err(SCHEDULES_DISABLED);
         }
         if let Some(times) = times? {
             times.next(now, now).ok_or(SCHEDULE_PATTERN)?;
-            let own_ttl = wishes.schedule_ttl.filter(|text| !text.is_empty());
+            let own_ttl = headers.schedule_ttl.filter(|text| !text.is_empty());
             if own_ttl.is_some_and(|text| ttl(text).is_err()) {
                 return Err(SCHEDULE_TTL);
             }
-            if !matches!(wishes.schedule_rollup, None | Some(b"" | b"sub")) {
+            if !matches!(headers.schedule_rollup, None | Some(b"" | b"sub")) {
                 return Err(SCHEDULE_ROLLUP);
             }
             if own_ttl.is_some() && !config.allow_msg_ttl {
                 return Err(TTL_DISABLED);
             }
             let is_other = |name: &[u8]| name != subject && subject::is_valid_literal(name);
-            let target = wishes.schedule_target.unwrap_or_default();
+            let target = headers.schedule_target.unwrap_or_default();
             if !is_other(target) {
                 return Err(SCHEDULE_TARGET);
             }
-            let source = wishes.schedule_source.filter(|name| !name.is_empty());
+            let source = headers.schedule_source.filter(|name| !name.is_empty());
             if source.is_some_and(|name| !is_other(name) || name == target) {
                 return Err(SCHEDULE_SOURCE);
             }
@@ -218,17 +218,21 @@ impl Stream {
             if source.is_some_and(|name| !is_ours(name)) {
                 return Err(SCHEDULE_SOURCE);
             }
-            if !matches!(wishes.rollup, None | Some(b"" | b"sub")) {
+            if !matches!(headers.rollup, None | Some(b"" | b"sub")) {
                 return Err(SCHEDULE_ROLLUP);
             }
         }
-        self.check_scheduler(wishes, subject)
+        self.check_scheduler(headers, subject)
     }
 
     /// Publishers may set `Nats-Scheduler` only to cancel a schedule.
-    fn check_scheduler(&self, wishes: &Wishes<'_>, subject: &[u8]) -> Result<(), ApiError> {
-        let name = wishes.scheduler.unwrap_or_default();
-        let next = wishes.schedule_next.unwrap_or_default();
+    fn check_scheduler(
+        &self,
+        headers: &PublishHeaders<'_>,
+        subject: &[u8],
+    ) -> Result<(), ApiError> {
+        let name = headers.scheduler.unwrap_or_default();
+        let next = headers.schedule_next.unwrap_or_default();
         if name.is_empty() && next.is_empty() {
             return Ok(());
         }
@@ -238,23 +242,23 @@ impl Stream {
         if !self.config.allow_msg_schedules {
             return Err(SCHEDULES_DISABLED);
         }
-        let is_there = self.messages.of_subject(name).is_some();
+        let exists = self.messages.of_subject(name).is_some();
         let is_schedule = self.schedules.by_subject.contains_key(name);
-        if is_there && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
+        if exists && !is_schedule { Err(SCHEDULER_INVALID) } else { Ok(()) }
     }
 
     /// Indexes the schedule that a stored message defines or advances.
-    pub(crate) fn note_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
+    pub(crate) fn index_schedule(&mut self, seq: u64, message: &Incoming<'_>) {
         // Replay can reach messages out of order, and before the configuration.
         if !self.config.allow_msg_schedules && !self.config.name.is_empty() {
             return;
         }
         let Incoming { time, subject, header_len, body, .. } = message;
-        let wishes = Wishes::of(&body[..*header_len as usize]);
-        let scheduler = wishes.scheduler.unwrap_or_default();
+        let headers = PublishHeaders::of(&body[..*header_len as usize]);
+        let scheduler = headers.scheduler.unwrap_or_default();
         let before = self.schedules.by_subject.get(*subject);
         let is_newest = before.is_none_or(|schedule| schedule.seq < seq);
-        let times = Pattern::of(&wishes).ok().flatten().filter(|_| is_newest);
+        let times = Pattern::of(&headers).ok().flatten().filter(|_| is_newest);
         if let Some(at) = times.and_then(|times| times.next(*time, *time)) {
             let (header_len, body) = (*header_len, body[..].into());
             let later = self.schedules.announced.remove(*subject);
@@ -263,7 +267,7 @@ impl Stream {
         } else if scheduler.is_empty() && is_newest {
             self.schedules.remove(subject);
         }
-        let next = wishes.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
+        let next = headers.schedule_next.and_then(|text| std::str::from_utf8(text).ok());
         let next = next.and_then(|text| text.parse::<Timestamp>().ok());
         if let Some(next) = next.and_then(|it| u64::try_from(it.as_nanosecond()).ok()) {
             self.schedules.announce(scheduler, seq, next);
@@ -271,23 +275,29 @@ impl Stream {
     }
 
     /// Fires the schedules that are due.
-    pub(crate) fn fire_schedules(&mut self, core: &mut Core, out: &mut dyn Outside) {
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
         let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
         let mut due: Vec<(u64, Box<[u8]>)> = due
-            .take(FIRED_A_TURN)
+            .take(FIRED_PER_TURN)
             .filter_map(|(_, name)| Some((self.schedules.by_subject.get(name)?.seq, name.clone())))
             .collect();
         due.sort_unstable();
         for (index, (_, name)) in due.into_iter().enumerate() {
-            if index > 0 && core.is_turn_over() {
+            if index > 0 && core.is_budget_spent() {
                 break;
             }
-            let Some(Due { target, header_len, body, next }) = self.scheduled(core, &name) else {
+            let Some(Firing { target, header_len, body, next }) = self.scheduled(core, &name)
+            else {
                 continue;
             };
             core.charge(body.len() / 64);
-            let arrival =
-                Arrival { subject: &target, header_len, body, way: Way::Schedule, is_probe: false };
+            let arrival = Arrival {
+                subject: &target,
+                header_len,
+                body,
+                origin: Origin::Schedule,
+                is_probe: false,
+            };
             // Storing the message would advance the schedule, but interest retention may drop it.
             match (self.accept(core, out, arrival), next) {
                 (Ok(_), Some(next)) => self.schedules.postpone(&name, next),
@@ -301,12 +311,12 @@ impl Stream {
     }
 
     /// Builds the message that a due schedule publishes.
-    fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Due> {
+    fn scheduled(&mut self, core: &mut Core, name: &[u8]) -> Option<Firing> {
         let schedule = self.schedules.by_subject.get(name)?;
         let block = &schedule.body[..schedule.header_len as usize];
         core.charge(block.len() / 4);
-        let wishes = Wishes::of(block);
-        let times = Pattern::of(&wishes).ok().flatten();
+        let headers = PublishHeaders::of(block);
+        let times = Pattern::of(&headers).ok().flatten();
         let next = times.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
         if next == Some(None) {
             self.schedules.remove(name);
@@ -314,21 +324,22 @@ impl Stream {
         }
         let next = next.flatten();
         let (len, content) =
-            match self.last_message(core, wishes.schedule_source.unwrap_or_default()) {
+            match self.last_message(core, headers.schedule_source.unwrap_or_default()) {
                 Ok(None) => (schedule.header_len, &*schedule.body),
                 Ok(Some(len)) => (len, &*core.body),
-                Err(Later) => {
-                    self.schedules.postpone(name, core.now + REST);
+                Err(ReadPending) => {
+                    self.schedules.postpone(name, core.now + RETRY_INTERVAL);
                     return None;
                 }
             };
         let (block, payload) = content.split_at(len as usize);
         let mut body = Vec::with_capacity(content.len() + 128);
-        let header_len = extend_headers(&mut body, &without_wishes(block), |lines| {
+        let header_len = extend_headers(&mut body, &strip_schedule_headers(block), |lines| {
             line(lines, "Nats-Scheduler", name);
             let next = next.map_or_else(|| "purge".to_owned(), |next| Stamp(next).to_string());
             line(lines, "Nats-Schedule-Next", &next);
-            let own = [("Nats-TTL", wishes.schedule_ttl), ("Nats-Rollup", wishes.schedule_rollup)];
+            let own =
+                [("Nats-TTL", headers.schedule_ttl), ("Nats-Rollup", headers.schedule_rollup)];
             for (header, value) in own {
                 if let Some(value) = value.filter(|value| !value.is_empty()) {
                     line(lines, header, value);
@@ -336,8 +347,8 @@ impl Stream {
             }
         });
         body.extend_from_slice(payload);
-        Some(Due {
-            target: wishes.schedule_target.unwrap_or_default().into(),
+        Some(Firing {
+            target: headers.schedule_target.unwrap_or_default().into(),
             header_len,
             body: body.into(),
             next,
@@ -345,22 +356,22 @@ impl Stream {
     }
 
     /// Reads the subject's last message into `core.body`. Returns its header length.
-    fn last_message(&self, core: &mut Core, subject: &[u8]) -> Result<Option<u32>, Later> {
+    fn last_message(&self, core: &mut Core, subject: &[u8]) -> Result<Option<u32>, ReadPending> {
         let last = self.messages.of_subject(subject).map(Sequences::last);
         let Some((seq, stored)) = last.and_then(|seq| Some((seq, self.messages.get(seq)?))) else {
             return Ok(None);
         };
         match core.read_body(&self.messages, (seq, &stored)) {
-            Read::Here => Ok(Some(stored.header_len)),
-            Read::Later => Err(Later),
-            Read::Damaged => Ok(None),
+            BodyRead::Ready => Ok(Some(stored.header_len)),
+            BodyRead::Pending => Err(ReadPending),
+            BodyRead::Corrupt => Ok(None),
         }
     }
 }
 
 /// Strips the schedule's own headers, and those that could cause a rejection.
-fn without_wishes(block: &[u8]) -> Vec<u8> {
-    let is_left_out = |text: &&[u8]| {
+fn strip_schedule_headers(block: &[u8]) -> Vec<u8> {
+    let is_stripped = |text: &&[u8]| {
         let prefixes = [
             &b"Nats-Schedule"[..],
             b"Nats-Expected-",
@@ -372,7 +383,7 @@ fn without_wishes(block: &[u8]) -> Vec<u8> {
     };
     block
         .split_inclusive(|byte| *byte == b'\n')
-        .filter(|text| !is_left_out(text))
+        .filter(|text| !is_stripped(text))
         .flatten()
         .copied()
         .collect()
@@ -388,7 +399,7 @@ mod tests {
     use crate::jetstream::store::crash_tests::Process;
 
     /// Simulates ten seconds, a restart, and one more second. Returns both last sequences.
-    fn play(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
+    fn simulate(retention: &str, subject: &[u8], schedule: &str, rest: &str) -> [u64; 2] {
         let sim = SimWorld::with(SimOptions::default());
         let mut process = Process::start(&sim);
         let config = format!(
@@ -417,7 +428,7 @@ mod tests {
     fn a_schedule_fires_exactly_once_per_occurrence() {
         type Expected = [RangeInclusive<u64>; 2];
         let check = |retention, subject: &[u8], schedule, rest, expected: Expected| {
-            let found = play(retention, subject, schedule, rest);
+            let found = simulate(retention, subject, schedule, rest);
             let is_right = expected.iter().zip(&found).all(|(range, seq)| range.contains(seq));
             let subject = String::from_utf8_lossy(subject);
             assert!(is_right, "{retention} {subject} {schedule} {rest:?}: {found:?}");

@@ -69,8 +69,8 @@ impl Sequences {
             return Some(self.first);
         }
         let lists = &self.others.as_ref()?.lists;
-        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
-        let list = lists.get(place)?;
+        let index = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
+        let list = lists.get(index)?;
         list.get(list.partition_point(|it| *it < seq)).copied()
     }
 
@@ -80,8 +80,8 @@ impl Sequences {
             return None;
         }
         let Some(others) = &self.others else { return Some(self.first) };
-        let place = others.lists.partition_point(|list| list[0] <= seq);
-        let Some(list) = place.checked_sub(1).map(|place| &others.lists[place]) else {
+        let index = others.lists.partition_point(|list| list[0] <= seq);
+        let Some(list) = index.checked_sub(1).map(|index| &others.lists[index]) else {
             return Some(self.first);
         };
         list.get(list.partition_point(|it| *it <= seq) - 1).copied()
@@ -101,13 +101,13 @@ impl Sequences {
             list.push_back(seq);
             return;
         }
-        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
-        if let Some(list) = lists.get_mut(place) {
+        let index = lists.partition_point(|list| list.back().is_some_and(|last| *last < seq));
+        if let Some(list) = lists.get_mut(index) {
             let at = list.partition_point(|it| *it < seq);
             list.insert(at, seq);
             if list.len() > 2 * LIST_MAX {
                 let rest = list.split_off(LIST_MAX);
-                lists.insert(place + 1, rest);
+                lists.insert(index + 1, rest);
             }
             return;
         }
@@ -119,13 +119,13 @@ impl Sequences {
         let Some(others) = &mut self.others else { return seq == self.first };
         let wanted = if seq == self.first { others.lists[0][0] } else { seq };
         let lists = &mut others.lists;
-        let place = lists.partition_point(|list| list.back().is_some_and(|last| *last < wanted));
-        let Some(list) = lists.get_mut(place) else { return false };
+        let index = lists.partition_point(|list| list.back().is_some_and(|last| *last < wanted));
+        let Some(list) = lists.get_mut(index) else { return false };
         let Ok(at) = list.binary_search(&wanted) else { return false };
         list.remove(at);
         others.len -= 1;
         if list.is_empty() {
-            lists.remove(place);
+            lists.remove(index);
         }
         if others.len == 0 {
             self.others = None;

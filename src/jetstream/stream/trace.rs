@@ -3,9 +3,9 @@
 use ring::Time;
 
 use super::Stream;
-use super::publish::{Arrival, Way};
+use super::publish::{Arrival, Origin};
 use crate::base::report::Step;
-use crate::jetstream::core::{Core, Outside};
+use crate::jetstream::core::{Core, MessageBus};
 use crate::proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use crate::routing::router::Delivered;
 
@@ -14,7 +14,7 @@ impl Stream {
     pub(crate) fn ingest_traced(
         &mut self,
         core: &mut Core,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
         incoming: Delivered,
         is_probe: bool,
     ) {
@@ -26,7 +26,7 @@ impl Stream {
             subject,
             header_len: *header_len,
             body: body.clone(),
-            way: Way::Publisher,
+            origin: Origin::Publisher,
             is_probe: true,
         };
         let accepted = self.accept(core, out, arrival);
@@ -39,7 +39,7 @@ impl Stream {
         };
         let would_be_stored = error.is_empty();
         let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
-        core.way = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
+        core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
         if !is_probe {
             // Later deliveries to consumers must not be traced.
             let (header_len, body) =
@@ -47,7 +47,7 @@ impl Stream {
             let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
             self.ingest(core, out, incoming);
         } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
-            self.answer(core, out, &reply, accepted);
+            self.send_pub_ack(core, out, &reply, accepted);
         }
     }
 }

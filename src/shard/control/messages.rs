@@ -14,7 +14,7 @@ use crate::conn::gateway::RemoteCluster;
 use crate::conn::leaf::Hub;
 use crate::conn::route::RouteCommand;
 use crate::conn::{self, EngineOptions};
-use crate::jetstream::Part;
+use crate::jetstream::Participation;
 use crate::routing::router::Router;
 use crate::shard::scheduling::backpressure;
 use crate::shard::{CalloutOutcome, HandshakeStepDone, InternalCommand, Rate};
@@ -92,7 +92,7 @@ pub enum ShardCommand {
     /// Tell clients that wait for messages of streams that the server ends. For the shard that has them.
     DismissPulls,
     /// Answer clients that use streams, or leave them to another member of the cluster. For the shard that has them.
-    ServeStreams(Part),
+    ServeStreams(Participation),
     /// Whether JetStream serves its API only under its domain prefix.
     RequireDomainPrefix(bool),
     /// Something about one client.

@@ -12,7 +12,7 @@ use super::inbox::{Inbox, Ingress, PublisherId};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
-use crate::jetstream::{JetStream, Outside, Part, Sent};
+use crate::jetstream::{JetStream, MessageBus, Participation, PublishOutcome};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
 use crate::shard::Engine;
@@ -161,7 +161,7 @@ impl Engine {
     }
 
     /// Learns which part this server may have in the streams of its cluster.
-    pub(crate) fn serve_streams(&mut self, part: Part) {
+    pub(crate) fn serve_streams(&mut self, part: Participation) {
         self.with_jetstream(|jetstream, engine| jetstream.take_part(part, engine));
     }
 
@@ -171,7 +171,7 @@ impl Engine {
 
     /// Tells clients that wait for messages that the server ends.
     pub(crate) fn dismiss_pulls(&mut self) {
-        self.with_jetstream(|jetstream, engine| jetstream.dismiss_pulls(engine));
+        self.with_jetstream(|jetstream, engine| jetstream.shut_down(engine));
     }
 
     /// JetStream sends by way of the engine, so it stands beside it meanwhile.
@@ -221,7 +221,7 @@ impl Engine {
     }
 }
 
-impl Outside for Engine {
+impl MessageBus for Engine {
     fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
         self.announce(key, 1);
         self.subscribe_internal(id, key)
@@ -238,12 +238,12 @@ impl Outside for Engine {
         self.jetstream_host.inbox.discard(account, id);
     }
 
-    fn is_wanted(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
+    fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
         Principal::Delivery.may_address(account, subject)
             && self.router.has_interest_in(account, subject, queue)
     }
 
-    fn is_named(&self, account: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool {
         Principal::Delivery.may_address(account, subject)
             && self.router.has_subscription_to(account, subject)
     }
@@ -252,17 +252,17 @@ impl Outside for Engine {
         self.router.generation(account)
     }
 
-    fn publish(&mut self, message: &Message<'_>) -> Sent {
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.router.load.clear();
         let delivery = self.publish_internal(message);
         let fills_inbox =
             self.router.load.congested.is_some_and(|it| self.jetstream_host.inbox.is_full(it));
         if delivery.has_no_recipient() {
-            Sent::Nobody
+            PublishOutcome::NoInterest
         } else if fills_inbox || self.router.load.all_slow() {
-            Sent::Slow
+            PublishOutcome::Slow
         } else {
-            Sent::Taken
+            PublishOutcome::Queued
         }
     }
 
@@ -270,7 +270,7 @@ impl Outside for Engine {
         self.options.limits.max_payload
     }
 
-    fn tell_way(&mut self, trace: u32, step: Option<Step>) {
+    fn record_trace_event(&mut self, trace: u32, step: Option<Step>) {
         self.add_to_trace(trace, step.into_iter().collect());
     }
 }

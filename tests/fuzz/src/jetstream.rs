@@ -12,7 +12,7 @@ use ringmesh::base::ids::{AccountId, SubscriptionId};
 use ringmesh::base::report::Step;
 use ringmesh::base::subject;
 use ringmesh::jetstream::{
-    ConsumerLimits, InboxLimits, JetStream, JetStreamOptions, Outside, Recovery, Sent,
+    ConsumerLimits, InboxLimits, JetStream, JetStreamOptions, MessageBus, PublishOutcome, Recovery,
 };
 use ringmesh::routing::router::{Delivered, InterestKey, Message};
 use ringmesh::storage::{JournalOptions, recover};
@@ -57,7 +57,7 @@ fn has_client(subject: &[u8]) -> bool {
     subject.starts_with(b"in.") || subject.starts_with(b"$JS.EVENT.")
 }
 
-impl Outside for Bus {
+impl MessageBus for Bus {
     fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
         self.next_id += 1;
         self.generation += 1;
@@ -71,11 +71,11 @@ impl Outside for Bus {
         assert!(self.subscriptions.remove(&id.index()).is_some(), "unsubscribed twice");
     }
 
-    fn is_wanted(&mut self, account: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+    fn has_interest(&mut self, account: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
         has_client(subject) || !self.subscribers(account, subject).is_empty()
     }
 
-    fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
         has_client(subject)
     }
 
@@ -83,7 +83,7 @@ impl Outside for Bus {
         self.generation
     }
 
-    fn publish(&mut self, message: &Message<'_>) -> Sent {
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         let header_len = message.header_len.unwrap_or(0);
         assert!(message.body[header_len as usize..].ends_with(b"\r\n"), "malformed body");
         let message = Delivered {
@@ -102,10 +102,10 @@ impl Outside for Bus {
         if message.subject.starts_with(b"in.") {
             self.received.push(message);
         }
-        if is_taken { Sent::Taken } else { Sent::Nobody }
+        if is_taken { PublishOutcome::Queued } else { PublishOutcome::NoInterest }
     }
 
-    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+    fn record_trace_event(&mut self, _: u32, _: Option<Step>) {}
 }
 
 /// A message from a client.

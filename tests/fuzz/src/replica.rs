@@ -12,9 +12,12 @@ use ringmesh::auth::account::{Accounts, GLOBAL};
 use ringmesh::base::fields::Reader;
 use ringmesh::base::ids::{AccountId, SubscriptionId};
 use ringmesh::base::report::Step;
-use ringmesh::jetstream::{ConsumerLimits, Home, JetStream, JetStreamOptions, Outside, Part, Sent};
+use ringmesh::jetstream::{
+    ConsumerLimits, JetStream, JetStreamOptions, MessageBus, Participation, PublishOutcome,
+    StoreDir,
+};
 use ringmesh::routing::router::{Delivered, InterestKey, Message};
-use ringmesh::storage::{self, JournalOptions, Lost, Place, RecordKind, Visit};
+use ringmesh::storage::{self, JournalOptions, Lost, RecordKind, RecordLocation, Visitor};
 
 const SEGMENT_BYTES: u64 = 64 << 10;
 
@@ -90,12 +93,12 @@ impl Store {
             encryption: None,
         });
         let disk = Box::new(self.0.disk());
-        let home = Rc::new(Home { disk, journal: journal_options(), lock: None });
+        let home = Rc::new(StoreDir { disk, journal: journal_options(), lock: None });
         let (now, mut bus) = (self.0.now(), Bus::default());
         let (mut jetstream, _) =
             JetStream::open(options, Arc::clone(&accounts), Rc::clone(&home), now).ok()?;
         jetstream.set_accounts(&accounts, &mut bus);
-        jetstream.take_part(Part::Copy, &mut bus);
+        jetstream.take_part(Participation::Join, &mut bus);
         jetstream.serve(!is_grouped, &mut bus);
         Some(Replica { jetstream, bus, home, now })
     }
@@ -109,7 +112,7 @@ fn journal_options() -> JournalOptions {
 pub struct Replica {
     jetstream: JetStream,
     bus: Bus,
-    home: Rc<Home>,
+    home: Rc<StoreDir>,
     now: Time,
 }
 
@@ -176,7 +179,7 @@ struct Subscription {
 #[derive(Default)]
 struct Bus(Vec<Option<Subscription>>);
 
-impl Outside for Bus {
+impl MessageBus for Bus {
     fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId {
         self.0.push(Some(Subscription { account: key.account, filter: key.subject.to_vec(), id }));
         SubscriptionId::at(self.0.len() - 1)
@@ -186,11 +189,11 @@ impl Outside for Bus {
         self.0[id.index()] = None;
     }
 
-    fn is_wanted(&mut self, _: AccountId, _: &[u8], _: Option<&[u8]>) -> bool {
+    fn has_interest(&mut self, _: AccountId, _: &[u8], _: Option<&[u8]>) -> bool {
         true
     }
 
-    fn is_named(&self, _: AccountId, _: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, _: &[u8]) -> bool {
         true
     }
 
@@ -198,18 +201,18 @@ impl Outside for Bus {
         0
     }
 
-    fn publish(&mut self, _: &Message<'_>) -> Sent {
-        Sent::Taken
+    fn publish(&mut self, _: &Message<'_>) -> PublishOutcome {
+        PublishOutcome::Queued
     }
 
-    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+    fn record_trace_event(&mut self, _: u32, _: Option<Step>) {}
 }
 
 /// The visitor of a new journal.
 struct Empty;
 
-impl Visit for Empty {
-    fn record(&mut self, _: Place, _: RecordKind, _: &[u8]) -> Result<(), String> {
+impl Visitor for Empty {
+    fn record(&mut self, _: RecordLocation, _: RecordKind, _: &[u8]) -> Result<(), String> {
         Err("a new journal has no records".into())
     }
 

@@ -9,21 +9,26 @@ use ring::file::LocalDisk;
 use ring::uring::{Uring, UringOptions};
 use ring::{Outcome, Ring};
 use ringmesh::storage::{
-    Journal, JournalOptions, Lost, Place, Position, RecordKind, Visit, recover,
+    Journal, JournalOptions, Lost, Position, RecordKind, RecordLocation, Visitor, recover,
 };
 
 /// Names the directory for the process that writes.
 const DIRECTORY: &str = "RINGMESH_TEST_JOURNAL";
 
-/// Checks that records are there in order, each with the content that belongs to its place.
+/// Checks that records are there in order, each with the content that belongs to its position.
 #[derive(Default)]
 struct Check {
     last: u64,
 }
 
-impl Visit for Check {
-    fn record(&mut self, place: Place, _: RecordKind, body: &[u8]) -> Result<(), String> {
-        let at = place.at;
+impl Visitor for Check {
+    fn record(
+        &mut self,
+        location: RecordLocation,
+        _: RecordKind,
+        body: &[u8],
+    ) -> Result<(), String> {
+        let at = location.at;
         assert_eq!(at.0, self.last + 1, "each is there once");
         assert!(body == content(at.0), "record {} has changed", at.0);
         self.last = at.0;
@@ -35,9 +40,9 @@ impl Visit for Check {
     }
 }
 
-fn content(place: u64) -> Vec<u8> {
-    let length = usize::try_from(place * 7919 % 3000).unwrap();
-    place.to_le_bytes().into_iter().cycle().take(length).collect()
+fn content(position: u64) -> Vec<u8> {
+    let length = usize::try_from(position * 7919 % 3000).unwrap();
+    position.to_le_bytes().into_iter().cycle().take(length).collect()
 }
 
 fn open(directory: &Path) -> (Journal, Check) {

@@ -145,14 +145,17 @@ fn an_entry_that_cannot_be_applied_is_not_acknowledged() {
             Fields(&mut append).number(number);
         }
         Fields(&mut append).bytes(&record);
-        let body = Letter { group: group.number, from, text: Text::Log(&append) }.encode();
-        assert!(server.hand(AccountId::SYSTEM, letters::ALL.as_bytes(), None, &body));
+        let body = Envelope { group: group.number, from, text: PeerMessage::Log(&append) }.encode();
+        assert!(server.hand(AccountId::SYSTEM, protocol::ALL.as_bytes(), None, &body));
         for _ in 0..20 {
             server.turn();
             cluster.sim.advance(Duration::from_millis(1));
         }
-        for (_, body) in &server.world.letters {
-            assert!(matches!(Letter::decode(body).unwrap().text, Text::Ask(_, 0, 0)));
+        for (_, body) in &server.world.messages {
+            assert!(matches!(
+                Envelope::decode(body).unwrap().text,
+                PeerMessage::CatchUpRequest(_, 0, 0)
+            ));
         }
         cluster.expect_quarantine_then_resync();
     }
@@ -196,7 +199,7 @@ fn a_step_down_in_the_middle_of_a_segment_does_not_stop_compaction() {
     cluster.ask("$JS.API.STREAM.DELETE.T", "");
     let is_compacting = (0..1000).any(|_| {
         cluster.run(Duration::from_millis(1));
-        cluster.servers[&3].jetstream.moving.is_some()
+        cluster.servers[&3].jetstream.compaction.is_some()
     });
     assert!(is_compacting && cluster.segments(3).len() > 24);
     let server = cluster.servers.get_mut(&3).unwrap();

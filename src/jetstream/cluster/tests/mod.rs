@@ -1,4 +1,4 @@
-//! Servers with copies of the same streams, on a simulated network and on disks that crash.
+//! Replication tests on a simulated network, with disks that crash.
 
 mod faults;
 mod model;
@@ -13,11 +13,13 @@ use std::time::Duration;
 use ring::sim::{DiskFaults, Faults, Rng, SimOptions, SimRing, SimWorld};
 use ring::{Completion, Outcome, Ring, Token};
 
-use super::super::{ConsumerLimits, Home, JetStream, JetStreamOptions, Outside, Sent};
+use super::super::{
+    ConsumerLimits, JetStream, JetStreamOptions, MessageBus, PublishOutcome, StoreDir,
+};
 use super::*;
 use crate::auth::account::{Accounts, GLOBAL};
 use crate::base::report::Step;
-use crate::jetstream::store::crash_tests::play;
+use crate::jetstream::store::crash_tests::run_seeds;
 use crate::routing::router::{InterestKey, Message};
 use crate::storage::JournalOptions;
 
@@ -31,14 +33,14 @@ type Sending = (Box<[u8]>, Box<[u8]>);
 struct World {
     subscriptions: Vec<Option<Subscribed>>,
     /// Letters to other servers.
-    letters: Vec<Sending>,
+    messages: Vec<Sending>,
     /// Answers to clients, by the numbers of their requests.
     answers: BTreeMap<usize, String>,
     /// The ack subjects of delivered messages.
     deliveries: Vec<String>,
 }
 
-impl Outside for World {
+impl MessageBus for World {
     fn subscribe(&mut self, want: InterestKey<'_>, id: u32) -> SubscriptionId {
         self.subscriptions.push(Some((want.account, want.subject.into(), id)));
         SubscriptionId::at(self.subscriptions.len() - 1)
@@ -48,11 +50,11 @@ impl Outside for World {
         self.subscriptions[id.index()] = None;
     }
 
-    fn is_wanted(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+    fn has_interest(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
         subject.starts_with(b"in.")
     }
 
-    fn is_named(&self, _: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
         subject.starts_with(b"in.")
     }
 
@@ -60,10 +62,10 @@ impl Outside for World {
         0
     }
 
-    fn publish(&mut self, message: &Message<'_>) -> Sent {
+    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         let subject = std::str::from_utf8(message.subject).unwrap();
         if message.account == AccountId::SYSTEM {
-            self.letters.push((message.subject.into(), message.body.into()));
+            self.messages.push((message.subject.into(), message.body.into()));
         } else if let Some(number) = subject.strip_prefix("in.") {
             if let Some(reply) = message.reply {
                 let reply = String::from_utf8_lossy(reply);
@@ -72,10 +74,10 @@ impl Outside for World {
             let body = String::from_utf8_lossy(message.body).trim().to_owned();
             self.answers.insert(number.parse().unwrap(), body);
         }
-        Sent::Taken
+        PublishOutcome::Queued
     }
 
-    fn tell_way(&mut self, _: u32, _: Option<Step>) {}
+    fn record_trace_event(&mut self, _: u32, _: Option<Step>) {}
 }
 
 struct Server {
@@ -113,14 +115,14 @@ impl Server {
         };
         let mut journal = JournalOptions::new(PathBuf::from("journal"), ring.random_seed());
         journal.segment_bytes = segment_bytes;
-        let home = Rc::new(Home { disk: Box::new(ring.disk()), journal, lock: None });
+        let home = Rc::new(StoreDir { disk: Box::new(ring.disk()), journal, lock: None });
         let opened = JetStream::open(Arc::new(options), Arc::clone(&accounts), home, ring.now());
         let (jetstream, found) = opened.expect("a journal");
         let lost_records = !found.lost.is_empty();
         let (world, ops, done) = (World::default(), Vec::new(), Vec::new());
         let mut server = Self { ring, jetstream, world, ops, done, lost_records };
         server.jetstream.set_accounts(&accounts, &mut server.world);
-        let part = if number == 1 { Part::Founder } else { Part::Copy };
+        let part = if number == 1 { Participation::Bootstrap } else { Participation::Join };
         server.jetstream.take_part(part, &mut server.world);
         server
     }
@@ -244,7 +246,7 @@ impl Cluster {
     fn run(&mut self, duration: Duration) {
         let step = Duration::from_millis(1);
         for _ in 0..duration.as_millis() {
-            let mut letters = Vec::new();
+            let mut messages = Vec::new();
             for (number, server) in &mut self.servers {
                 server.turn();
                 let is_quarantined = server.jetstream.group_problem().contains("quarantined");
@@ -265,10 +267,10 @@ impl Cluster {
                         self.requests.push(model::Request { subject, payload: String::new() });
                     }
                 }
-                let sent = std::mem::take(&mut server.world.letters);
-                letters.extend(sent.into_iter().map(|letter| (*number, letter)));
+                let sent = std::mem::take(&mut server.world.messages);
+                messages.extend(sent.into_iter().map(|letter| (*number, letter)));
             }
-            for (from, (subject, body)) in letters {
+            for (from, (subject, body)) in messages {
                 for (number, server) in &mut self.servers {
                     if *number != from && ![*number, from].contains(&self.cut) {
                         server.hand(AccountId::SYSTEM, &subject, None, &body);
@@ -322,9 +324,9 @@ impl Cluster {
         panic!("{subject} is not answered");
     }
 
-    fn kill(&mut self, number: u8, luck: &mut Rng) {
+    fn kill(&mut self, number: u8, rng: &mut Rng) {
         let server = self.servers.remove(&number).unwrap();
-        if luck.happens(5_000) { server.ring.kill() } else { server.ring.power_off() }
+        if rng.happens(5_000) { server.ring.kill() } else { server.ring.power_off() }
     }
 
     fn restart(&mut self, number: u8) {
@@ -353,8 +355,8 @@ const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.S.C";
 const STREAM: &str = r#"{"name":"S","subjects":["s.*"],"max_msgs":2000}"#;
 
 #[test]
-fn another_server_goes_on_with_everything_that_was_answered() {
-    let mut luck = Rng::new(1);
+fn failover_preserves_acknowledged_messages() {
+    let mut rng = Rng::new(1);
     let mut cluster = Cluster::new(1, 3, 64 << 10);
     let made = cluster.call("$JS.API.STREAM.CREATE.S", STREAM);
     assert!(made.contains("\"created\""), "{made}");
@@ -362,20 +364,20 @@ fn another_server_goes_on_with_everything_that_was_answered() {
     cluster.run_until("three votes", |it| it.votes() == 3);
     assert!(cluster.call("s.b", "second").contains("\"seq\":2"));
     let first = cluster.leader();
-    cluster.kill(first, &mut luck);
+    cluster.kill(first, &mut rng);
     assert!(cluster.call("s.c", "third").contains("\"seq\":3"));
     assert_ne!(cluster.leader(), first);
     cluster.restart(first);
     assert!(cluster.call("s.c", "fourth").contains("\"seq\":4"));
     cluster.run_until("equal copies", are_equal);
     let second = cluster.leader();
-    cluster.kill(second, &mut luck);
+    cluster.kill(second, &mut rng);
     let read = cluster.call("$JS.API.STREAM.MSG.GET.S", r#"{"seq":2}"#);
     assert!(read.contains("c2Vjb25k"), "{read}");
 }
 
 #[test]
-fn changes_of_a_leader_that_is_cut_off_come_to_nothing() {
+fn a_partitioned_leader_rolls_back_its_changes() {
     let mut cluster = Cluster::new(2, 3, 64 << 10);
     cluster.call("$JS.API.STREAM.CREATE.S", STREAM);
     cluster.run_until("three votes", |it| it.votes() == 3);
@@ -411,7 +413,7 @@ fn takes_nothing_back(cluster: &Cluster) -> bool {
 }
 
 #[test]
-fn a_server_that_joins_late_is_given_everything_while_others_publish() {
+fn a_late_joiner_receives_a_snapshot_under_load() {
     let mut cluster = Cluster::new(3, 3, 64 << 10);
     cluster.call("$JS.API.STREAM.CREATE.S", STREAM);
     let consumer = r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
@@ -437,8 +439,8 @@ fn a_server_that_joins_late_is_given_everything_while_others_publish() {
 
 /// The log keeps fewer entries in memory than are written meanwhile.
 #[test]
-fn a_server_that_was_away_for_long_gets_what_it_lacks_and_no_more() {
-    let mut luck = Rng::new(4);
+fn a_lagging_replica_catches_up_incrementally() {
+    let mut rng = Rng::new(4);
     let mut cluster = Cluster::new(4, 3, 4 << 20);
     cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
     cluster.run_until("three votes", |it| it.votes() == 3);
@@ -454,7 +456,7 @@ fn a_server_that_was_away_for_long_gets_what_it_lacks_and_no_more() {
     };
     publish(&mut cluster, 200);
     let away = if cluster.leader() == 3 { 2 } else { 3 };
-    cluster.kill(away, &mut luck);
+    cluster.kill(away, &mut rng);
     publish(&mut cluster, 800);
     cluster.call("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":100}"#);
     cluster.restart(away);
@@ -466,19 +468,19 @@ fn a_server_that_was_away_for_long_gets_what_it_lacks_and_no_more() {
 }
 
 #[test]
-fn a_server_that_lost_its_disk_has_no_vote_before_it_is_whole() {
-    let mut luck = Rng::new(5);
+fn a_replica_that_lost_its_disk_cannot_vote_until_it_has_caught_up() {
+    let mut rng = Rng::new(5);
     let mut cluster = Cluster::new(5, 3, 64 << 10);
     cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
     cluster.run_until("three votes", |it| it.votes() == 3);
     let first = cluster.leader();
     let [second, third] = [first % 3 + 1, (first + 1) % 3 + 1];
-    cluster.kill(third, &mut luck);
+    cluster.kill(third, &mut rng);
     for number in 1..=50 {
         assert!(cluster.call("s.a", "x").contains(&format!("\"seq\":{number}")));
     }
-    cluster.kill(first, &mut luck);
-    cluster.kill(second, &mut luck);
+    cluster.kill(first, &mut rng);
+    cluster.kill(second, &mut rng);
     cluster.restart(third);
     cluster.restart_empty(second);
     cluster.run(Duration::from_secs(10));
@@ -490,10 +492,10 @@ fn a_server_that_lost_its_disk_has_no_vote_before_it_is_whole() {
 
 /// Each begins a group since it hears of no other one.
 #[test]
-fn of_two_groups_the_one_without_streams_gives_way() {
+fn an_empty_group_merges_into_one_with_streams() {
     let mut cluster = Cluster::new(6, 3, 64 << 10);
     for server in cluster.servers.values_mut() {
-        server.jetstream.take_part(Part::Founder, &mut server.world);
+        server.jetstream.take_part(Participation::Bootstrap, &mut server.world);
     }
     cluster.cut = 3;
     cluster.run_until("two groups", |it| it.servers[&3].leads() && it.votes() > 0);
@@ -506,10 +508,10 @@ fn of_two_groups_the_one_without_streams_gives_way() {
 
 /// Neither can give its streams up: the smaller one must not seem to be well.
 #[test]
-fn of_two_groups_with_streams_the_smaller_one_says_that_it_is_left_out() {
+fn the_smaller_of_two_groups_with_streams_reports_its_exclusion() {
     let mut cluster = Cluster::new(9, 3, 64 << 10);
     for server in cluster.servers.values_mut() {
-        server.jetstream.take_part(Part::Founder, &mut server.world);
+        server.jetstream.take_part(Participation::Bootstrap, &mut server.world);
     }
     cluster.cut = 3;
     cluster.run_until("two groups", |it| it.servers[&3].leads() && it.votes() > 0);
@@ -525,13 +527,13 @@ fn of_two_groups_with_streams_the_smaller_one_says_that_it_is_left_out() {
 }
 
 #[test]
-fn a_leader_that_had_lost_its_disk_needs_a_majority_like_others() {
-    let mut luck = Rng::new(7);
+fn a_leader_that_lost_its_disk_still_needs_a_quorum() {
+    let mut rng = Rng::new(7);
     let mut cluster = Cluster::new(7, 3, 64 << 10);
     cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"],"num_replicas":3}"#);
     cluster.run_until("three votes", |it| it.votes() == 3);
     let first = cluster.leader();
-    cluster.kill(first, &mut luck);
+    cluster.kill(first, &mut rng);
     cluster.restart_empty(first);
     cluster.run_until("equal copies", |it| it.servers.values().any(Server::leads) && are_equal(it));
     cluster.run(Duration::from_secs(2));
@@ -546,7 +548,7 @@ fn a_leader_that_had_lost_its_disk_needs_a_majority_like_others() {
 }
 
 #[test]
-fn the_lead_moves_under_load_and_nothing_is_taken_back() {
+fn leadership_transfer_under_load_needs_no_rollback() {
     let mut cluster = Cluster::with_stream(8);
     for step in 0..3000 {
         if step % 500 == 100 {
@@ -562,24 +564,24 @@ fn the_lead_moves_under_load_and_nothing_is_taken_back() {
 
 /// Servers lose their disks one after the other, and others join.
 #[test]
-fn what_was_answered_stays_while_servers_join_and_begin_anew() {
-    play(seeds(), join_and_begin_anew);
+fn acknowledged_changes_survive_joins_and_restarts() {
+    run_seeds(seeds(), join_and_begin_anew);
 }
 
 fn join_and_begin_anew(seed: u64) {
-    let mut luck = Rng::new(seed).fork("disks");
+    let mut rng = Rng::new(seed).fork("disks");
     let mut cluster = Cluster::with_stream(seed);
     for step in 0..6 {
         cluster.ask(PULL, "10");
-        for number in 0..luck.below(40) {
+        for number in 0..rng.below(40) {
             cluster.ask(&format!("s.{number}"), &format!("{step}.{number}"));
-            cluster.run(Duration::from_millis(luck.below_u64(4)));
+            cluster.run(Duration::from_millis(rng.below_u64(4)));
         }
         match step {
             0 | 1 => {
                 let leader = cluster.leader();
                 let lost = if step == 0 { leader % 3 + 1 } else { leader };
-                cluster.kill(lost, &mut luck);
+                cluster.kill(lost, &mut rng);
                 cluster.restart_empty(lost);
                 cluster.run_until("three copies", |it| {
                     it.servers.values().any(Server::leads) && are_equal(it)
@@ -587,11 +589,11 @@ fn join_and_begin_anew(seed: u64) {
             }
             2 | 3 => cluster.restart(step + 2),
             4 => {
-                cluster.run(Duration::from_millis(luck.below_u64(1500)));
+                cluster.run(Duration::from_millis(rng.below_u64(1500)));
                 if let Some(leader) = cluster.servers.iter().find(|(_, it)| it.leads()) {
                     let leader = *leader.0;
-                    cluster.kill(leader, &mut luck);
-                    cluster.run(Duration::from_millis(luck.below_u64(4000)));
+                    cluster.kill(leader, &mut rng);
+                    cluster.run(Duration::from_millis(rng.below_u64(4000)));
                     cluster.restart(leader);
                 }
             }
@@ -604,11 +606,11 @@ fn join_and_begin_anew(seed: u64) {
 
 /// The purge is so long that its changes have no room in one block of the journal.
 #[test]
-fn a_long_change_is_there_as_a_whole_or_not_at_all() {
+fn a_large_entry_is_atomic() {
     const MESSAGES: usize = 100_000;
     let mut found = [0; 2];
     for seed in 0..6 {
-        let mut luck = Rng::new(seed);
+        let mut rng = Rng::new(seed);
         let mut cluster = Cluster::new(seed, 1, 16 << 20);
         cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
         for number in 0..MESSAGES {
@@ -619,8 +621,8 @@ fn a_long_change_is_there_as_a_whole_or_not_at_all() {
         }
         cluster.run(Duration::from_millis(100));
         cluster.ask("$JS.API.STREAM.PURGE.S", r#"{"filter":"s.b"}"#);
-        cluster.run(Duration::from_millis(luck.below_u64(3)));
-        cluster.kill(1, &mut luck);
+        cluster.run(Duration::from_millis(rng.below_u64(3)));
+        cluster.kill(1, &mut rng);
         cluster.restart(1);
         cluster.run_until("a leader", |it| it.servers[&1].leads());
         let left = cluster.servers[&1].jetstream.streams[0].messages.len();
@@ -636,36 +638,36 @@ fn seeds() -> u64 {
 }
 
 #[test]
-fn what_was_answered_stays_whatever_happens_to_one_server() {
-    play(seeds(), live_and_die);
+fn acknowledged_changes_survive_any_single_failure() {
+    run_seeds(seeds(), run_with_crashes);
 }
 
-fn live_and_die(seed: u64) {
-    let mut luck = Rng::new(seed).fork("group");
+fn run_with_crashes(seed: u64) {
+    let mut rng = Rng::new(seed).fork("group");
     let mut cluster = Cluster::with_stream(seed);
     let mut away = 0;
     for step in 0..600 {
-        for number in 0..luck.below(6) {
-            let text = format!("{step}.{}", "x".repeat(luck.below(300)));
+        for number in 0..rng.below(6) {
+            let text = format!("{step}.{}", "x".repeat(rng.below(300)));
             cluster.ask(&format!("s.{number}"), &text);
         }
-        if luck.happens(2_000) {
+        if rng.happens(2_000) {
             cluster.ask(PULL, "5");
         }
-        if luck.happens(200) {
-            let seq = luck.below(600);
+        if rng.happens(200) {
+            let seq = rng.below(600);
             cluster.ask("$JS.API.STREAM.MSG.DELETE.S", &format!("{{\"seq\":{seq}}}"));
         }
-        cluster.run(Duration::from_millis(luck.below_u64(30)));
-        if luck.happens(100) {
+        cluster.run(Duration::from_millis(rng.below_u64(30)));
+        if rng.happens(100) {
             if away > 0 {
                 cluster.restart(away);
             }
             cluster.cut =
-                if luck.happens(3_000) { u8::try_from(1 + luck.below(3)).unwrap() } else { 0 };
-            away = if cluster.cut == 0 { u8::try_from(1 + luck.below(3)).unwrap() } else { 0 };
+                if rng.happens(3_000) { u8::try_from(1 + rng.below(3)).unwrap() } else { 0 };
+            away = if cluster.cut == 0 { u8::try_from(1 + rng.below(3)).unwrap() } else { 0 };
             if away > 0 {
-                cluster.kill(away, &mut luck);
+                cluster.kill(away, &mut rng);
             }
         }
     }

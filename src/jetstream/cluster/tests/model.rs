@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::jetstream::stream::bodies::Read;
+use crate::jetstream::stream::bodies::BodyRead;
 
 /// A client request, or the message that it stored.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -142,7 +142,7 @@ impl Cluster {
                 &mut self.servers.get_mut(&number).unwrap().jetstream;
             let messages = &streams[slot].messages;
             let stored = messages.get(seq).unwrap();
-            if core.read_early(messages, (seq, &stored)) == Read::Here {
+            if core.read_uncommitted(messages, (seq, &stored)) == BodyRead::Ready {
                 let subject = String::from_utf8_lossy(&stored.subject).into_owned();
                 let payload = core.body.strip_suffix(b"\r\n").unwrap().to_vec();
                 return Request { subject, payload: String::from_utf8(payload).unwrap() };
@@ -175,7 +175,7 @@ fn detects_a_lost_message() {
 #[should_panic(expected = "message 2 was altered")]
 fn detects_a_wrong_payload() {
     check_with_fault(|stream| {
-        stream.messages.move_to(2, stream.messages.get(1).unwrap().place);
+        stream.messages.move_to(2, stream.messages.get(1).unwrap().location);
     });
 }
 

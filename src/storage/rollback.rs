@@ -7,11 +7,13 @@ use std::thread;
 
 use ring::file::Disk;
 
-use super::{Journal, JournalError, JournalOptions, Lost, Place, Position, RecordKind, Recovered};
-use super::{Visit, recover};
+use super::{
+    Journal, JournalError, JournalOptions, Lost, Position, RecordKind, RecordLocation, Recovered,
+};
+use super::{Visitor, recover};
 
 /// The output of a replay, in journal order.
-pub enum Found {
+pub enum ReplayEvent {
     /// A batch of records.
     Records(Records),
     /// A gap in the durable records.
@@ -26,7 +28,7 @@ pub enum Found {
 #[derive(Default)]
 pub struct Records {
     /// Each record's location, kind and end offset in `bodies`.
-    heads: Vec<(Place, RecordKind, usize)>,
+    headers: Vec<(RecordLocation, RecordKind, usize)>,
     bodies: Vec<u8>,
 }
 
@@ -42,10 +44,10 @@ impl Records {
     ///
     /// # Errors
     /// The visitor's first error.
-    pub fn visit(&self, visit: &mut dyn Visit) -> Result<(), String> {
+    pub fn visit(&self, visit: &mut dyn Visitor) -> Result<(), String> {
         let mut from = 0;
-        for (place, kind, until) in &self.heads {
-            visit.record(*place, *kind, &self.bodies[from..*until])?;
+        for (location, kind, until) in &self.headers {
+            visit.record(*location, *kind, &self.bodies[from..*until])?;
             from = *until;
         }
         Ok(())
@@ -58,19 +60,24 @@ struct Sender<F> {
     send: F,
 }
 
-impl<F: FnMut(Found) -> bool> Sender<F> {
+impl<F: FnMut(ReplayEvent) -> bool> Sender<F> {
     fn send_records(&mut self) -> bool {
         let records = std::mem::take(&mut self.records);
-        records.heads.is_empty() || (self.send)(Found::Records(records))
+        records.headers.is_empty() || (self.send)(ReplayEvent::Records(records))
     }
 }
 
-impl<F: FnMut(Found) -> bool> Visit for Sender<F> {
-    fn record(&mut self, place: Place, kind: RecordKind, body: &[u8]) -> Result<(), String> {
-        let Records { heads, bodies } = &mut self.records;
+impl<F: FnMut(ReplayEvent) -> bool> Visitor for Sender<F> {
+    fn record(
+        &mut self,
+        location: RecordLocation,
+        kind: RecordKind,
+        body: &[u8],
+    ) -> Result<(), String> {
+        let Records { headers, bodies } = &mut self.records;
         bodies.extend_from_slice(body);
-        heads.push((place, kind, bodies.len()));
-        let is_full = heads.len() == RECORDS_MAX || bodies.len() > BYTES_MAX;
+        headers.push((location, kind, bodies.len()));
+        let is_full = headers.len() == RECORDS_MAX || bodies.len() > BYTES_MAX;
         if is_full && !self.send_records() {
             return Err("the server ends".to_owned());
         }
@@ -79,50 +86,50 @@ impl<F: FnMut(Found) -> bool> Visit for Sender<F> {
 
     fn lost(&mut self, lost: Lost) {
         self.send_records();
-        (self.send)(Found::Lost(lost));
+        (self.send)(ReplayEvent::Lost(lost));
     }
 }
 
 impl Journal {
-    /// Rolls back the records after `after`, except `but`, and replays the rest. This runs on a
+    /// Rolls back the records after `after`, except `except`, and replays the rest. This runs on a
     /// background thread if the disk supports it.
     #[must_use]
-    pub fn read_again(
+    pub fn roll_back_and_replay(
         self,
         disk: &dyn Disk,
         options: &JournalOptions,
-        (after, but): (Position, Position),
-    ) -> Receiver<Found> {
+        (after, except): (Position, Position),
+    ) -> Receiver<ReplayEvent> {
         if let Some(disk) = disk.beside() {
-            let (sender, found) = sync_channel(AHEAD);
+            let (sender, events) = sync_channel(AHEAD);
             let (options, failed) = (options.clone(), sender.clone());
             let work = move || {
-                self.send_all(&*disk, &options, (after, but), |it| sender.send(it).is_ok());
+                self.send_all(&*disk, &options, (after, except), |it| sender.send(it).is_ok());
             };
             if let Err(error) = thread::Builder::new().name("journal".to_owned()).spawn(work) {
-                let why = JournalError::new("a thread".as_ref(), "it cannot be started", error);
+                let error = JournalError::new("a thread".as_ref(), "it cannot be started", error);
                 // The channel is empty, so this cannot block.
-                drop(failed.send(Found::Failed(why)));
+                drop(failed.send(ReplayEvent::Failed(error)));
             }
-            return found;
+            return events;
         }
-        let (sender, found) = channel();
-        self.send_all(disk, options, (after, but), |it| sender.send(it).is_ok());
-        found
+        let (sender, events) = channel();
+        self.send_all(disk, options, (after, except), |it| sender.send(it).is_ok());
+        events
     }
 
     fn send_all(
         self,
         disk: &dyn Disk,
         options: &JournalOptions,
-        (after, but): (Position, Position),
-        send: impl FnMut(Found) -> bool,
+        (after, except): (Position, Position),
+        send: impl FnMut(ReplayEvent) -> bool,
     ) {
         let mut sender = Sender { records: Records::default(), send };
-        let read = self.take_back(disk, options, after, but);
+        let read = self.roll_back(disk, options, after, except);
         let end = match read.and_then(|()| recover(disk, options, &mut sender)) {
-            Ok(found) => Found::End(Box::new(found)),
-            Err(error) => Found::Failed(error),
+            Ok(events) => ReplayEvent::End(Box::new(events)),
+            Err(error) => ReplayEvent::Failed(error),
         };
         if sender.send_records() {
             (sender.send)(end);
@@ -151,9 +158,14 @@ mod tests {
 
     struct Seen(Vec<(Position, Vec<u8>)>);
 
-    impl Visit for Seen {
-        fn record(&mut self, place: Place, _: RecordKind, body: &[u8]) -> Result<(), String> {
-            self.0.push((place.at, body.to_vec()));
+    impl Visitor for Seen {
+        fn record(
+            &mut self,
+            location: RecordLocation,
+            _: RecordKind,
+            body: &[u8],
+        ) -> Result<(), String> {
+            self.0.push((location.at, body.to_vec()));
             Ok(())
         }
 
@@ -181,13 +193,13 @@ mod tests {
         let kept = (Position(4000), Position(4500));
         expected.retain(|(at, _)| *at <= kept.0 || *at == kept.1);
         let (mut seen, mut batches) = (Seen(Vec::new()), 0);
-        let found = journal.read_again(&LocalDisk, &options, kept);
+        let events = journal.roll_back_and_replay(&LocalDisk, &options, kept);
         let journal = loop {
-            match found.recv().unwrap() {
-                Found::Records(records) => records.visit(&mut seen).unwrap(),
-                Found::Lost(lost) => panic!("{lost:?}"),
-                Found::End(end) => break end.0,
-                Found::Failed(error) => panic!("{error}"),
+            match events.recv().unwrap() {
+                ReplayEvent::Records(records) => records.visit(&mut seen).unwrap(),
+                ReplayEvent::Lost(lost) => panic!("{lost:?}"),
+                ReplayEvent::End(end) => break end.0,
+                ReplayEvent::Failed(error) => panic!("{error}"),
             }
             batches += 1;
         };

@@ -1,17 +1,16 @@
-//! Everything that a server lacks that is new, or was away for long.
+//! Catch-up and snapshot transfer, for replicas that the in-memory Raft log cannot serve.
 //!
-//! One that was away gets all records since then, as the journal of the leader has them, if they are still there. For a new
-//! one, first all streams and consumers are written down once more, as an entry that the newcomer hears of like all others. Then
-//! follow the messages, as the leader's journal has them, and in between what changes meanwhile. So the newcomer has
-//! everything up to an entry, though never was there a moment with that state.
+//! A lagging replica receives the journal suffix that it lacks, if the leader still has it.
+//! Otherwise it receives a fuzzy snapshot: the state of all streams and consumers, then the
+//! messages, interleaved with concurrent changes. It is consistent only once complete.
 //!
-//! Bound: pieces on their way, and how long one may take.
+//! Chunks in flight and their acknowledgement time are bounded.
 
 use std::collections::BTreeMap;
 
-use super::super::core::{Core, Outside, SECOND};
+use super::super::core::{Core, MessageBus, SECOND};
 use super::super::{JetStream, stream::Stream};
-use super::letters::{self, End, Text};
+use super::protocol::{self, End, PeerMessage};
 use super::{Group, Member, Phase};
 use crate::base::fields::{Fields, Reader};
 use crate::jetstream::store::records::Kind;
@@ -22,12 +21,12 @@ use crate::storage::{Journal, Position, RecordKind, Span};
 const PIECE_BYTES: usize = 256 << 10;
 const PIECES_MAX: u64 = 16;
 /// A server that is silent for this time is given nothing more.
-const PATIENCE: u64 = 10 * SECOND;
+const TRANSFER_TIMEOUT: u64 = 10 * SECOND;
 /// Servers that are given everything at the same time.
-const SUPPLIES_MAX: usize = 2;
+const TRANSFERS_MAX: usize = 2;
 
-/// Everything, on its way to a server.
-pub(super) struct Supply {
+/// An outgoing snapshot or catch-up transfer.
+pub(super) struct OutgoingTransfer {
     to: u64,
     number: u64,
     /// The journal was read up to here, and will be up to there.
@@ -45,7 +44,7 @@ pub(super) struct Supply {
     end: Option<(u64, u64)>,
 }
 
-impl Supply {
+impl OutgoingTransfer {
     /// Whether the server has nothing yet, or nothing that can be continued.
     const fn is_all(&self) -> bool {
         self.last.is_none()
@@ -100,14 +99,14 @@ fn is_needed(
     body: &[u8],
 ) -> bool {
     let mut fields = Reader(body);
-    let stream = fields.small().ok().and_then(|life| places.get(&life));
+    let stream = fields.small().ok().and_then(|id| places.get(&id));
     let stream = stream.and_then(|place| streams.get(*place));
     let stored = stream.zip(fields.number().ok()).and_then(|(it, seq)| it.messages.get(seq));
-    stored.is_some_and(|stored| stored.place.at == at)
+    stored.is_some_and(|stored| stored.location.at == at)
 }
 
-/// Everything, on its way to this server.
-pub(super) struct Receiving {
+/// An incoming snapshot or catch-up transfer.
+pub(super) struct IncomingTransfer {
     /// The leader, and its number for this.
     from: (u64, u64),
     pieces: u64,
@@ -118,19 +117,19 @@ pub(super) struct Receiving {
     pub(super) whole_at: Option<Position>,
 }
 
-impl Receiving {
+impl IncomingTransfer {
     fn expects(&self, from: (u64, u64)) -> bool {
         self.from == from && self.whole_at.is_none()
     }
 
     pub(super) const fn is_over(&self, now: u64) -> bool {
-        self.whole_at.is_none() && now > self.heard_at + PATIENCE
+        self.whole_at.is_none() && now > self.heard_at + TRANSFER_TIMEOUT
     }
 }
 
 impl Group {
     /// The way in which this server is being given what it lacks.
-    pub(super) const fn receiving(&mut self) -> Option<&mut Receiving> {
+    pub(super) const fn receiving(&mut self) -> Option<&mut IncomingTransfer> {
         match &mut self.phase {
             Phase::Receiving(receiving) => Some(receiving),
             Phase::Asking { .. } | Phase::Member(_) | Phase::Reading(_) => {
@@ -164,48 +163,48 @@ impl Group {
     /// Compaction would relocate records that an outgoing transfer has yet to read, commit records
     /// that await a rollback or the end of a catch-up, or drop the evidence of corruption.
     pub(in super::super) fn allows_compaction(&self) -> bool {
-        self.supplies.is_empty()
+        self.transfers.is_empty()
             && self.void_after.is_none()
             && self.catching_up.is_none()
             && self.member().is_some()
     }
 
-    /// Whether a server may ask for what it lacks. If it was being given that, it has missed a piece, or its letter was on its
-    /// way when that began.
+    /// Whether a server may ask for what it lacks. If it was being given that, it has missed a
+    /// piece, or its letter was on its way when that began.
     pub(super) fn may_ask_again(&mut self, id: u64, now: u64) -> bool {
-        let place = self.supplies.iter().position(|supply| supply.to == id);
+        let place = self.transfers.iter().position(|transfer| transfer.to == id);
         let Some(place) = place else { return true };
-        if now < self.supplies[place].began_at + SECOND {
+        if now < self.transfers[place].began_at + SECOND {
             return false;
         }
-        self.supplies.remove(place);
+        self.transfers.remove(place);
         true
     }
 
     /// Sends what is there for servers that are given everything.
-    pub(super) fn send_supplies(&mut self, core: &Core, out: &mut dyn Outside) {
-        let mut supplies = std::mem::take(&mut self.supplies);
-        for supply in supplies.iter_mut().filter(|supply| !supply.records.is_empty()) {
-            let text = Text::Piece(supply.number, supply.sent, &supply.records);
-            self.send(core, out, &letters::subject(supply.to), text);
-            supply.records.clear();
-            supply.sent += 1;
+    pub(super) fn send_transfers(&mut self, core: &Core, out: &mut dyn MessageBus) {
+        let mut transfers = std::mem::take(&mut self.transfers);
+        for transfer in transfers.iter_mut().filter(|transfer| !transfer.records.is_empty()) {
+            let text = PeerMessage::Chunk(transfer.number, transfer.sent, &transfer.records);
+            self.send(core, out, &protocol::subject(transfer.to), text);
+            transfer.records.clear();
+            transfer.sent += 1;
         }
-        self.supplies = supplies;
+        self.transfers = transfers;
     }
 }
 
 impl JetStream {
     /// Begins to give a server what it lacks.
-    pub(super) fn begin_supply(&mut self, group: &mut Group, to: u64, out: &mut dyn Outside) {
-        let is_known = group.supplies.iter().any(|supply| supply.to == to);
-        if is_known || group.supplies.len() >= SUPPLIES_MAX {
+    pub(super) fn begin_transfer(&mut self, group: &mut Group, to: u64, out: &mut dyn MessageBus) {
+        let is_known = group.transfers.iter().any(|transfer| transfer.to == to);
+        if is_known || group.transfers.len() >= TRANSFERS_MAX {
             return;
         }
         group.close_entry(&mut self.core, out);
         let committed = group.marks.0.front().copied();
         let Some(last) = group.asking.get(&to).map(|asking| asking.last) else { return };
-        if group.member().is_some_and(|member| member.has_early(last)) {
+        if group.member().is_some_and(|member| member.has_uncommitted(last)) {
             // It may be committed only since that server has it, which must not forget that.
             return;
         }
@@ -223,7 +222,7 @@ impl JetStream {
         };
         let (now, number, is_all) = (self.core.now, self.core.random.u64(..), end.is_none());
         let term = group.member().map_or(0, Member::term);
-        group.supplies.push(Supply {
+        group.transfers.push(OutgoingTransfer {
             to,
             number,
             done,
@@ -236,19 +235,25 @@ impl JetStream {
             last: end,
             end: None,
         });
-        group.send(&self.core, out, &letters::subject(to), Text::Begin(number, term, is_all));
+        group.send(
+            &self.core,
+            out,
+            &protocol::subject(to),
+            PeerMessage::CatchUpStart(number, term, is_all),
+        );
         if is_all {
             self.log_all_states(group, stop, out);
         }
     }
 
     /// Writes down once more what all streams and consumers are, so that the newcomer hears of it.
-    fn log_all_states(&mut self, group: &mut Group, last: Position, out: &mut dyn Outside) {
+    fn log_all_states(&mut self, group: &mut Group, last: Position, out: &mut dyn MessageBus) {
         let span = Span { after: Position(0), last };
         let places: Vec<usize> = self.streams.iter().map(|(place, _)| place).collect();
         for place in places {
             self.streams[place].log_states_in(&mut self.core, span);
-            if self.core.journal.as_ref().is_some_and(|it| it.copied() > super::ENTRY_BYTES) {
+            if self.core.journal.as_ref().is_some_and(|it| it.captured_bytes() > super::ENTRY_BYTES)
+            {
                 group.close_entry(&mut self.core, out);
             }
         }
@@ -256,54 +261,55 @@ impl JetStream {
     }
 
     /// Goes on with giving servers everything.
-    pub(super) fn supply(&mut self, group: &mut Group, out: &mut dyn Outside) {
-        if let Some(id) = group.member_mut().and_then(|member| member.take_behind()) {
-            group.send(&self.core, out, &letters::subject(id), Text::Behind);
+    pub(super) fn run_transfers(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+        if let Some(id) = group.member_mut().and_then(|member| member.take_snapshot_request()) {
+            group.send(&self.core, out, &protocol::subject(id), PeerMessage::Behind);
         }
-        if group.supplies.is_empty() {
+        if group.transfers.is_empty() {
             return;
         }
         let Some(journal) = &mut self.core.journal else { return };
-        let places = self.streams.iter().map(|(place, stream)| (stream.life, place)).collect();
+        let places = self.streams.iter().map(|(place, stream)| (stream.id, place)).collect();
         let now = self.core.now;
-        group.supplies.retain(|supply| now < supply.heard_at + PATIENCE);
+        group.transfers.retain(|transfer| now < transfer.heard_at + TRANSFER_TIMEOUT);
         let last = group.member().map(|member| member.last());
-        for supply in &mut group.supplies {
-            let has_room = supply.sent < supply.taken + PIECES_MAX;
+        for transfer in &mut group.transfers {
+            let has_room = transfer.sent < transfer.taken + PIECES_MAX;
             // Records that are not on disk yet are read when they are.
-            let is_written = journal.durable() >= supply.stop;
-            if supply.end.is_none()
+            let is_written = journal.durable() >= transfer.stop;
+            if transfer.end.is_none()
                 && has_room
                 && is_written
-                && supply.read(journal, &self.streams, &places)
+                && transfer.read(journal, &self.streams, &places)
             {
-                supply.end = supply.last.or(last);
+                transfer.end = transfer.last.or(last);
             }
         }
-        group.send_supplies(&self.core, out);
-        self.end_supplies(group, out);
+        group.send_transfers(&self.core, out);
+        self.end_transfers(group, out);
     }
 
     /// Tells servers that they have everything, once all of it is sure to stay.
-    fn end_supplies(&mut self, group: &mut Group, out: &mut dyn Outside) {
+    fn end_transfers(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
         let Some(member) = group.member() else { return };
         let (committed, term) = (member.committed(), member.term());
-        let is_whole =
-            |supply: &mut Supply| supply.end.is_some_and(|(index, _)| index <= committed);
-        let whole: Vec<_> = group.supplies.extract_if(.., is_whole).collect();
-        for supply in whole {
-            let Some((index, in_term)) = supply.end else { continue };
+        let is_complete = |transfer: &mut OutgoingTransfer| {
+            transfer.end.is_some_and(|(index, _)| index <= committed)
+        };
+        let whole: Vec<_> = group.transfers.extract_if(.., is_complete).collect();
+        for transfer in whole {
+            let Some((index, in_term)) = transfer.end else { continue };
             let vote = Vote { term, member: group.id };
             let peers = group.peers.clone();
-            let end = End { pieces: supply.sent, index, term: in_term, vote, peers };
+            let end = End { pieces: transfer.sent, index, term: in_term, vote, peers };
             group.send(
                 &self.core,
                 out,
-                &letters::subject(supply.to),
-                Text::End(supply.number, end),
+                &protocol::subject(transfer.to),
+                PeerMessage::End(transfer.number, end),
             );
             if let Some(member) = group.member_mut() {
-                member.note_supplied(supply.to, (index, in_term));
+                member.on_snapshot_sent(transfer.to, (index, in_term));
             }
         }
     }
@@ -315,7 +321,7 @@ impl JetStream {
         number: u64,
         from: (u64, u64),
         is_all: bool,
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
         let has_own_streams = group.number == 0 && !self.streams.is_empty();
         if has_own_streams || group.is_replaced() || !(is_all || group.has_log()) {
@@ -325,7 +331,7 @@ impl JetStream {
             self.follow(out);
         }
         let heard_at = self.core.now;
-        let receiving = Receiving { from, pieces: 0, is_all, heard_at, whole_at: None };
+        let receiving = IncomingTransfer { from, pieces: 0, is_all, heard_at, whole_at: None };
         if !is_all && group.member().is_some() {
             // It goes on to vote and to know its leader.
             group.catching_up = Some(receiving);
@@ -342,14 +348,14 @@ impl JetStream {
         journal.join_group(journal.appended());
         // The snapshot replaces everything but the vote, so old corruption is not found again.
         journal.discard_all();
-        self.moving = None;
+        self.compaction = None;
         group.write_vote(journal, group.vote);
         group.reset_log(journal);
-        let lives: Vec<u32> = self.streams.iter().map(|(_, stream)| stream.life).collect();
+        let ids: Vec<u32> = self.streams.iter().map(|(_, stream)| stream.id).collect();
         let mut changes = Vec::new();
-        for life in lives {
+        for id in ids {
             let mut body = Vec::new();
-            Fields(&mut body).number(life.into()).number(0).number(0);
+            Fields(&mut body).number(id.into()).number(0).number(0);
             Fields(&mut changes).number(Kind::StreamDeleted as u64).bytes(&body);
         }
         if let Err(error) = self.apply(&changes) {
@@ -363,7 +369,7 @@ impl JetStream {
         from: (u64, u64),
         piece: u64,
         records: &[u8],
-        out: &mut dyn Outside,
+        out: &mut dyn MessageBus,
     ) {
         let now = self.core.now;
         let Some(receiving) = group.receiving().filter(|it| it.expects(from)) else {
@@ -380,9 +386,14 @@ impl JetStream {
         }
         if let Some(journal) = self.core.journal.as_mut().filter(|_| is_all) {
             // After a crash the server begins anew. One that goes on must find what it had.
-            journal.note_committed(journal.appended());
+            journal.commit_to(journal.appended());
         }
-        group.send(&self.core, out, &letters::subject(from.0), Text::Taken(from.1, piece + 1));
+        group.send(
+            &self.core,
+            out,
+            &protocol::subject(from.0),
+            PeerMessage::ChunkAck(from.1, piece + 1),
+        );
     }
 
     pub(super) fn end_receiving(&mut self, group: &mut Group, from: (u64, u64), end: End) {
@@ -401,7 +412,7 @@ impl JetStream {
             group.write_vote(journal, end.vote);
         }
         group.mark(journal, (end.index, end.term), super::Bytes::new());
-        journal.note_committed(journal.appended());
+        journal.commit_to(journal.appended());
         if let Some(receiving) = group.receiving() {
             receiving.whole_at = Some(journal.appended());
         }

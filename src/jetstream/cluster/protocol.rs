@@ -1,6 +1,6 @@
-//! Letters of the servers of a group to each other.
+//! The replication protocol: Raft messages, discovery and snapshot transfer.
 //!
-//! They are messages of the system account: one subject for each server, and one for all.
+//! Messages travel in the system account, on one subject per server and one broadcast subject.
 
 use crate::base::fields::{Fields, Reader};
 use crate::raft::{Peers, Vote};
@@ -26,25 +26,26 @@ pub(super) fn subject(id: u64) -> String {
 
 /// The text of a letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Text<'a> {
+pub(super) enum PeerMessage<'a> {
     /// A message of the log's own protocol.
     Log(&'a [u8]),
-    /// A server of this name lacks something, and asks for it. It has everything up to the entry of this index and term; of 0,
-    /// nothing. Without a name it only asks whether there is a group.
-    Ask(&'a str, u64, u64),
+    /// A server of this name lacks something, and asks for it. It has everything up to the entry of
+    /// this index and term; of 0, nothing. Without a name it only asks whether there is a group.
+    CatchUpRequest(&'a str, u64, u64),
     /// The server lacks more than the log can give it, and should ask.
     Behind,
-    /// There is a group, though perhaps without a leader now. Of two groups the one of the greater weight stays.
+    /// There is a group, though perhaps without a leader now. Of two groups the one of the greater
+    /// weight stays.
     Exists(u64),
-    /// The missing changes follow under this number, from the leader of this term. If everything follows, the server must
-    /// forget what it has.
-    Begin(u64, u64, bool),
+    /// The missing changes follow under this number, from the leader of this term. If everything
+    /// follows, the server must forget what it has.
+    CatchUpStart(u64, u64, bool),
     /// The next records of that: the number, which piece it is, the records.
-    Piece(u64, u64, &'a [u8]),
+    Chunk(u64, u64, &'a [u8]),
     /// Everything is there.
     End(u64, End),
     /// Pieces up to this one were taken.
-    Taken(u64, u64),
+    ChunkAck(u64, u64),
 }
 
 /// The state of the group to which all pieces together belong.
@@ -62,45 +63,45 @@ pub(super) struct End {
 
 /// A letter, and where it comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Letter<'a> {
+pub(super) struct Envelope<'a> {
     /// The number of the group; 0 for none.
     pub(super) group: u64,
     pub(super) from: u64,
-    pub(super) text: Text<'a>,
+    pub(super) text: PeerMessage<'a>,
 }
 
-impl<'a> Letter<'a> {
+impl<'a> Envelope<'a> {
     /// The body of the message, with its line end.
     pub(super) fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         let mut fields = Fields(&mut out);
         fields.number(self.group).number(self.from);
         match &self.text {
-            Text::Log(message) => {
+            PeerMessage::Log(message) => {
                 fields.number(0).bytes(message);
             }
-            Text::Ask(name, index, term) => {
+            PeerMessage::CatchUpRequest(name, index, term) => {
                 fields.number(1).bytes(name.as_bytes()).number(*index).number(*term);
             }
-            Text::Exists(servers) => {
+            PeerMessage::Exists(servers) => {
                 fields.number(2).number(*servers);
             }
-            Text::Begin(number, term, is_all) => {
+            PeerMessage::CatchUpStart(number, term, is_all) => {
                 fields.number(3).number(*number).number(*term).number((*is_all).into());
             }
-            Text::Piece(number, piece, records) => {
+            PeerMessage::Chunk(number, piece, records) => {
                 fields.number(4).number(*number).number(*piece).bytes(records);
             }
-            Text::End(number, end) => {
+            PeerMessage::End(number, end) => {
                 fields.number(5).number(*number).number(end.pieces);
                 fields.number(end.index).number(end.term);
                 fields.number(end.vote.term).number(end.vote.member);
                 write_peers(&mut fields, &end.peers);
             }
-            Text::Taken(number, piece) => {
+            PeerMessage::ChunkAck(number, piece) => {
                 fields.number(6).number(*number).number(*piece);
             }
-            Text::Behind => {
+            PeerMessage::Behind => {
                 fields.number(7);
             }
         }
@@ -112,24 +113,26 @@ impl<'a> Letter<'a> {
         let mut fields = Reader(body);
         let (group, from) = (fields.number()?, fields.number()?);
         let text = match fields.number()? {
-            0 => Text::Log(fields.bytes()?),
-            1 => Text::Ask(fields.text()?, fields.number()?, fields.number()?),
-            2 => Text::Exists(fields.number()?),
-            3 => Text::Begin(fields.number()?, fields.number()?, fields.number()? != 0),
-            4 => Text::Piece(fields.number()?, fields.number()?, fields.bytes()?),
+            0 => PeerMessage::Log(fields.bytes()?),
+            1 => PeerMessage::CatchUpRequest(fields.text()?, fields.number()?, fields.number()?),
+            2 => PeerMessage::Exists(fields.number()?),
+            3 => {
+                PeerMessage::CatchUpStart(fields.number()?, fields.number()?, fields.number()? != 0)
+            }
+            4 => PeerMessage::Chunk(fields.number()?, fields.number()?, fields.bytes()?),
             5 => {
                 let number = fields.number()?;
                 let pieces = fields.number()?;
                 let (index, term) = (read_index(&mut fields)?, read_index(&mut fields)?);
                 let vote = Vote { term: read_index(&mut fields)?, member: fields.number()? };
                 let peers = read_peers(&mut fields)?;
-                Text::End(number, End { pieces, index, term, vote, peers })
+                PeerMessage::End(number, End { pieces, index, term, vote, peers })
             }
-            6 => Text::Taken(fields.number()?, fields.number()?),
-            7 => Text::Behind,
+            6 => PeerMessage::ChunkAck(fields.number()?, fields.number()?),
+            7 => PeerMessage::Behind,
             kind => return Err(format!("its kind {kind} is not known")),
         };
-        if from == 0 || (group == 0 && !matches!(text, Text::Ask(..))) {
+        if from == 0 || (group == 0 && !matches!(text, PeerMessage::CatchUpRequest(..))) {
             return Err("it has no sender or no group".into());
         }
         Ok(Self { group, from, text })
@@ -142,25 +145,25 @@ mod tests {
     use crate::raft::Peer;
 
     #[test]
-    fn a_letter_is_read_as_it_was_written_and_no_cut_goes_unnoticed() {
+    fn messages_round_trip_and_truncation_is_detected() {
         let peers = Peers::from([(3, Peer { name: "c".into(), votes: true })]);
         let vote = Vote { term: 7, member: 3 };
         let texts = [
-            Text::Log(b"a"),
-            Text::Ask("n1", 5, 2),
-            Text::Behind,
-            Text::Exists(3),
-            Text::Begin(1, 7, true),
-            Text::Piece(1, 2, b"records"),
-            Text::End(1, End { pieces: 9, index: 5, term: 7, vote, peers }),
-            Text::Taken(1, 9),
+            PeerMessage::Log(b"a"),
+            PeerMessage::CatchUpRequest("n1", 5, 2),
+            PeerMessage::Behind,
+            PeerMessage::Exists(3),
+            PeerMessage::CatchUpStart(1, 7, true),
+            PeerMessage::Chunk(1, 2, b"records"),
+            PeerMessage::End(1, End { pieces: 9, index: 5, term: 7, vote, peers }),
+            PeerMessage::ChunkAck(1, 9),
         ];
         for text in texts {
-            let letter = Letter { group: 8, from: 3, text };
+            let letter = Envelope { group: 8, from: 3, text };
             let body = letter.encode();
-            assert_eq!(Letter::decode(&body), Ok(letter));
+            assert_eq!(Envelope::decode(&body), Ok(letter));
             for at in 0..body.len() - 2 {
-                assert!(Letter::decode(&body[..at]).is_err(), "{at}");
+                assert!(Envelope::decode(&body[..at]).is_err(), "{at}");
             }
         }
     }

@@ -9,23 +9,23 @@ use std::thread;
 use ring::file::{Disk, PAGE, Pages};
 use ring::{Errno, File, FileOp, FileOutcome};
 
-use super::block::{self, Head};
+use super::block::{self, BlockHeader};
 
 /// A segment's bytes, and the offset, header and checksum of each valid block.
 pub(super) struct Content {
     pub(super) bytes: Pages,
-    pub(super) blocks: Vec<(usize, Head, u32)>,
+    pub(super) blocks: Vec<(usize, BlockHeader, u32)>,
 }
 
 /// Yields segments in the requested order.
-pub(super) enum Ahead<'a> {
+pub(super) enum Prefetcher<'a> {
     /// Reads on demand.
-    Here { disk: &'a dyn Disk, wanted: VecDeque<(File, u64)>, spare: Vec<Pages> },
+    Inline { disk: &'a dyn Disk, wanted: VecDeque<(File, u64)>, spare: Vec<Pages> },
     /// Reads on a background thread, which reuses returned buffers.
-    Beside { contents: Receiver<Result<Content, Errno>>, spare: Sender<Pages> },
+    Background { contents: Receiver<Result<Content, Errno>>, spare: Sender<Pages> },
 }
 
-impl<'a> Ahead<'a> {
+impl<'a> Prefetcher<'a> {
     /// Starts reading the given files, each with its size.
     pub(super) fn new(disk: &'a dyn Disk, wanted: VecDeque<(File, u64)>) -> Self {
         if wanted.len() > 1
@@ -34,44 +34,44 @@ impl<'a> Ahead<'a> {
         {
             return reader;
         }
-        Self::Here { disk, wanted, spare: Vec::new() }
+        Self::Inline { disk, wanted, spare: Vec::new() }
     }
 
     /// Returns the next segment. Call it once per requested file.
     pub(super) fn take(&mut self) -> Result<Content, Errno> {
         match self {
-            Self::Here { disk, wanted, spare } => {
+            Self::Inline { disk, wanted, spare } => {
                 let next = wanted.pop_front().ok_or(Errno::IO)?;
                 read(*disk, next, spare.pop().unwrap_or_default())
             }
-            Self::Beside { contents, .. } => contents.recv().unwrap_or(Err(Errno::IO)),
+            Self::Background { contents, .. } => contents.recv().unwrap_or(Err(Errno::IO)),
         }
     }
 
     /// Returns a buffer for reuse.
-    pub(super) fn give_back(&mut self, bytes: Pages) {
+    pub(super) fn recycle(&mut self, bytes: Pages) {
         match self {
-            Self::Here { spare, .. } => spare.push(bytes),
+            Self::Inline { spare, .. } => spare.push(bytes),
             // The thread may have finished.
-            Self::Beside { spare, .. } => drop(spare.send(bytes)),
+            Self::Background { spare, .. } => drop(spare.send(bytes)),
         }
     }
 }
 
-fn start<'a>(disk: Box<dyn Disk + Send>, wanted: VecDeque<(File, u64)>) -> Option<Ahead<'a>> {
-    let (spare, given_back) = channel::<Pages>();
+fn start<'a>(disk: Box<dyn Disk + Send>, wanted: VecDeque<(File, u64)>) -> Option<Prefetcher<'a>> {
+    let (spare, recycled) = channel::<Pages>();
     // A rendezvous channel keeps a third segment out of memory.
     let (finish, contents) = sync_channel(0);
     let work = move || {
         for next in wanted {
-            let bytes = given_back.try_recv().unwrap_or_default();
+            let bytes = recycled.try_recv().unwrap_or_default();
             if finish.send(read(&*disk, next, bytes)).is_err() {
                 return;
             }
         }
     };
     thread::Builder::new().name("journal".to_owned()).spawn(work).ok()?;
-    Some(Ahead::Beside { contents, spare })
+    Some(Prefetcher::Background { contents, spare })
 }
 
 /// Reads a whole segment into `bytes` and finds its blocks.
@@ -88,14 +88,14 @@ fn read(disk: &dyn Disk, (file, size): (File, u64), mut bytes: Pages) -> Result<
 }
 
 /// The offset, header and checksum of each valid block.
-pub(super) fn blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, Head, u32)> {
+pub(super) fn blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, BlockHeader, u32)> {
     let mut at = 0;
     std::iter::from_fn(move || {
         while at < bytes.len() {
             let here = at;
-            if let Some((head, checksum, _)) = block::parse(&bytes[here..]) {
-                at += (head.length as usize).next_multiple_of(PAGE);
-                return Some((here, head, checksum));
+            if let Some((header, checksum, _)) = block::parse(&bytes[here..]) {
+                at += (header.length as usize).next_multiple_of(PAGE);
+                return Some((here, header, checksum));
             }
             at += PAGE;
         }
@@ -116,13 +116,23 @@ mod tests {
 
     /// A page with one block.
     fn page(number: u64) -> Vec<u8> {
-        let mut block = vec![0; block::HEAD];
+        let mut block = vec![0; block::HEADER];
         block::append(&mut block, RecordKind(1), number, |into| into.extend_from_slice(b"body"));
         let (first, length) = (Position(number), u32::try_from(block.len()).unwrap());
-        let (journal, durable, before, records, run, cipher) = (1, 0, 0, 1, 1, 0);
+        let (journal, durable, before, records, epoch, cipher) = (1, 0, 0, 1, 1, 0);
         block::seal(
             &mut block,
-            &Head { journal, number, first, durable, length, before, records, run, cipher },
+            &BlockHeader {
+                journal,
+                number,
+                first,
+                durable,
+                length,
+                before,
+                records,
+                epoch,
+                cipher,
+            },
         );
         block.resize(PAGE, 0);
         block
@@ -143,16 +153,17 @@ mod tests {
         // A directory cannot be read.
         let directory = fs::File::open(home.path()).unwrap();
         wanted.push_back((File(directory.as_raw_fd()), size));
-        let mut ahead = Ahead::new(&LocalDisk, wanted.clone());
-        assert!(matches!(ahead, Ahead::Beside { .. }));
-        let mut here = Ahead::Here { disk: &LocalDisk, wanted, spare: Vec::new() };
+        let mut ahead = Prefetcher::new(&LocalDisk, wanted.clone());
+        assert!(matches!(ahead, Prefetcher::Background { .. }));
+        let mut here = Prefetcher::Inline { disk: &LocalDisk, wanted, spare: Vec::new() };
         for number in 1..6 {
             let (one, other) = (ahead.take().unwrap(), here.take().unwrap());
             assert!(one.bytes[..] == other.bytes[..] && one.blocks == other.blocks);
-            let found: Vec<_> = one.blocks.iter().map(|(at, head, _)| (*at, head.number)).collect();
+            let found: Vec<_> =
+                one.blocks.iter().map(|(at, header, _)| (*at, header.number)).collect();
             assert_eq!(found, [(0, number), (PAGE, number), (2 * PAGE, number)]);
-            ahead.give_back(one.bytes);
-            here.give_back(other.bytes);
+            ahead.recycle(one.bytes);
+            here.recycle(other.bytes);
         }
         assert!(ahead.take().is_err() && here.take().is_err());
     }

@@ -12,12 +12,12 @@ use ring::{Errno, File, FileOp, Op, Token};
 use super::cache::Cache;
 use super::cipher::Cipher;
 use super::segments::{BlockStart, Located, READ, Segments, Span};
-use super::{Journal, Place, Position, RecordKind, block};
+use super::{Journal, Position, RecordKind, RecordLocation, block};
 
 /// The limit on reads in flight.
 const READS_MAX: usize = 16;
 /// Read attempts before a block is considered corrupt.
-const TRIES_MAX: u8 = 4;
+const ATTEMPTS_MAX: u8 = 4;
 /// Read buffers kept for reuse.
 const SPARE_MAX: usize = 2;
 /// The read size, unless a single block is larger.
@@ -27,11 +27,11 @@ const READ_BYTES: usize = 512 << 10;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fetched<'a> {
     /// The record's body.
-    Here(&'a [u8]),
+    Ready(&'a [u8]),
     /// A cache miss. Retry once [`Journal::take_loaded`] reports the position.
-    Later,
+    Pending,
     /// The record is corrupt or was freed.
-    Damaged,
+    Corrupt,
 }
 
 /// A copy of a whole block.
@@ -55,12 +55,12 @@ impl Block {
 
 /// The queue of disk reads.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct ReadQueue {
     /// Records that missed the cache.
-    wanted: BTreeSet<Position>,
-    under_way: Vec<Load>,
+    queued: BTreeSet<Position>,
+    in_flight: Vec<Load>,
     /// Failed reads to retry.
-    again: Vec<Load>,
+    retries: Vec<Load>,
     /// The number of the next read.
     next: u32,
     /// Completed reads, successful or not.
@@ -74,28 +74,28 @@ struct Load {
     number: u32,
     located: Located,
     /// Attempts so far.
-    tries: u8,
+    attempts: u8,
 }
 
 impl Journal {
     /// Reads a record's body, scheduling a disk read on a cache miss.
-    pub fn read(&mut self, place: Place) -> Fetched<'_> {
-        let Place { at, offset } = place;
-        let newest = self.waiting.partition_point(|block| block.after < at).checked_sub(1);
-        let block = match newest.map(|place| &self.waiting[place]) {
+    pub fn read(&mut self, location: RecordLocation) -> Fetched<'_> {
+        let RecordLocation { at, offset } = location;
+        let newest = self.buffered.partition_point(|block| block.after < at).checked_sub(1);
+        let block = match newest.map(|index| &self.buffered[index]) {
             Some(open) => &open.bytes[..],
             None => match self.cache.find(at) {
                 Some((_, Some(block))) => block,
-                Some((_, None)) => return Fetched::Damaged,
+                Some((_, None)) => return Fetched::Corrupt,
                 None => {
-                    self.reading.wanted.insert(at);
-                    return Fetched::Later;
+                    self.reads.queued.insert(at);
+                    return Fetched::Pending;
                 }
             },
         };
         match block::record_at(block, offset as usize) {
-            Some((index, body)) if index == at.0 => Fetched::Here(body),
-            Some(_) | None => Fetched::Damaged,
+            Some((index, body)) if index == at.0 => Fetched::Ready(body),
+            Some(_) | None => Fetched::Corrupt,
         }
     }
 
@@ -103,7 +103,7 @@ impl Journal {
     pub fn read_block(&mut self, after: Position) -> Option<Block> {
         let first = Position(after.0 + 1);
         let Some((last, bytes)) = self.cache.find(first) else {
-            self.reading.wanted.insert(first);
+            self.reads.queued.insert(first);
             return None;
         };
         Some(Block { after, last, bytes: bytes.unwrap_or_default().into() })
@@ -120,7 +120,7 @@ impl Journal {
             let end = located.and_then(|mut it| it.blocks.pop()).filter(|_| span.contains(first));
             let Some(end) = end else { return };
             if self.cache.find(first).is_none() {
-                self.reading.wanted.insert(first);
+                self.reads.queued.insert(first);
             }
             span.after = end.last;
         }
@@ -135,23 +135,23 @@ impl Journal {
     /// Whether [`take_loaded`](Self::take_loaded) would return anything.
     #[must_use]
     pub fn has_loaded(&self) -> bool {
-        !self.reading.loaded.is_empty()
+        !self.reads.loaded.is_empty()
     }
 
     /// The spans whose reads have completed since the last call.
     pub fn take_loaded(&mut self) -> Vec<Span> {
-        std::mem::take(&mut self.reading.loaded)
+        std::mem::take(&mut self.reads.loaded)
     }
 }
 
-impl Reading {
-    pub(super) fn is_under_way(&self, file: File) -> bool {
-        let mut all = self.under_way.iter().chain(&self.again);
+impl ReadQueue {
+    pub(super) fn is_in_flight(&self, file: File) -> bool {
+        let mut all = self.in_flight.iter().chain(&self.retries);
         all.any(|load| load.located.file == file)
     }
 
     pub(super) const fn is_idle(&self) -> bool {
-        self.under_way.is_empty() && self.again.is_empty()
+        self.in_flight.is_empty() && self.retries.is_empty()
     }
 
     /// Submits retries and queued reads.
@@ -161,13 +161,13 @@ impl Reading {
         cache: &mut Cache,
         ops: &mut Vec<(Token, Op)>,
     ) {
-        for load in std::mem::take(&mut self.again) {
-            self.start(load.located, load.tries + 1, ops);
+        for load in std::mem::take(&mut self.retries) {
+            self.start(load.located, load.attempts + 1, ops);
         }
-        while self.under_way.len() < READS_MAX
-            && let Some(at) = self.wanted.pop_first()
+        while self.in_flight.len() < READS_MAX
+            && let Some(at) = self.queued.pop_first()
         {
-            let mut loading = self.under_way.iter().flat_map(|load| &load.located.blocks);
+            let mut loading = self.in_flight.iter().flat_map(|load| &load.located.blocks);
             if loading.any(|block| block.after < at && at <= block.last) {
                 continue;
             }
@@ -180,19 +180,19 @@ impl Reading {
                 continue;
             };
             for block in &located.blocks {
-                self.wanted.retain(|at| *at <= block.after || *at > block.last);
+                self.queued.retain(|at| *at <= block.after || *at > block.last);
             }
             self.start(located, 1, ops);
         }
     }
 
-    fn start(&mut self, located: Located, tries: u8, ops: &mut Vec<(Token, Op)>) {
+    fn start(&mut self, located: Located, attempts: u8, ops: &mut Vec<(Token, Op)>) {
         let length = usize::try_from(located.bytes.end - located.bytes.start).unwrap_or_default();
         let mut bytes = self.spare.pop().unwrap_or_default();
         bytes.grow(length.next_multiple_of(PAGE));
         let read = FileOp::Read { file: located.file, at: located.bytes.start, bytes };
         ops.push((Token::new(READ, self.next), Op::File(read)));
-        self.under_way.push(Load { number: self.next, located, tries });
+        self.in_flight.push(Load { number: self.next, located, attempts });
         self.next = self.next.wrapping_add(1);
     }
 
@@ -204,10 +204,10 @@ impl Reading {
         result: Result<(), Errno>,
         (cache, cipher): (&mut Cache, &mut Cipher),
     ) -> Option<Position> {
-        let place = self.under_way.iter().position(|it| it.number == number)?;
-        let load = self.under_way.swap_remove(place);
-        if result.is_err() && load.tries < TRIES_MAX {
-            self.again.push(load);
+        let index = self.in_flight.iter().position(|it| it.number == number)?;
+        let load = self.in_flight.swap_remove(index);
+        if result.is_err() && load.attempts < ATTEMPTS_MAX {
+            self.retries.push(load);
             return None;
         }
         let mut corrupt = None;
@@ -215,14 +215,14 @@ impl Reading {
         for BlockStart { after, last, at, .. } in blocks {
             let at = usize::try_from(at - range.start).unwrap_or(usize::MAX);
             let block = bytes.get(at..).filter(|_| result.is_ok()).and_then(block::parse);
-            let block = block.filter(|(head, ..)| head.first == after);
-            let block = block.and_then(|(head, _, block)| cipher.open(&head, block).ok());
+            let block = block.filter(|(header, ..)| header.first == after);
+            let block = block.and_then(|(header, _, block)| cipher.open(&header, block).ok());
             if block.is_none() {
                 corrupt = Some(last);
                 let error = result.err().unwrap_or(Errno::IO);
                 let first = after.0 + 1;
                 tracing::error!(
-                    "Records {first} to {} of the journal are damaged: {error}",
+                    "Records {first} to {} of the journal are corrupt: {error}",
                     last.0
                 );
             }
