@@ -8,10 +8,10 @@ use super::keys::decode;
 use super::syntax::duration::{self, quote};
 use super::syntax::tree::{ConfigError, Node, Value};
 
-/// Levels that a threshold can stand for.
+/// One threshold per compression level.
 const RTT_THRESHOLDS_MAX: usize = 4;
 
-/// The setting as it stands in the file.
+/// Unvalidated compression settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct CompressionSettings {
     mode: Option<String>,
@@ -20,8 +20,8 @@ pub(super) struct CompressionSettings {
 }
 
 impl CompressionSettings {
-    /// Reads a mode, whether to compress at all, or a map of the mode and its thresholds. Whether there is such a mode
-    /// is checked at start, as the peer does.
+    /// Parses a mode, a boolean, or a map with mode and thresholds. The mode is validated at
+    /// startup, as in nats-server.
     pub(super) fn read(&mut self, node: &Node) -> Result<(), ConfigError> {
         match &node.value {
             Value::Text(mode) => self.mode = Some(mode.clone()),
@@ -48,16 +48,16 @@ impl CompressionSettings {
         Ok(())
     }
 
-    /// Fills in what is `usual`, and checks everything.
-    pub(super) fn checked(&self, usual: Compression) -> Result<Compression, String> {
+    /// Validates the settings, falling back to `defaults`.
+    pub(super) fn validate(&self, defaults: Compression) -> Result<Compression, String> {
         let Some(text) = self.mode.as_ref().filter(|text| !text.is_empty()) else {
-            return Ok(usual);
+            return Ok(defaults);
         };
         let mode =
             text.parse().map_err(|_| format!("unsupported compression mode {}", quote(text)))?;
         let has_own = mode == Mode::Auto && !self.rtt_thresholds.is_empty();
         let thresholds =
-            if has_own { ascending(text, &self.rtt_thresholds)? } else { usual.thresholds };
+            if has_own { ascending(text, &self.rtt_thresholds)? } else { defaults.thresholds };
         Ok(Compression { mode, thresholds })
     }
 }
@@ -73,7 +73,7 @@ fn thresholds(node: &Node) -> Result<Vec<i64>, ConfigError> {
         .collect()
 }
 
-/// Thresholds in ascending order, where zero leaves a level out; zeros at the end say nothing.
+/// Checks that thresholds ascend. Zero skips a level; trailing zeros are dropped.
 fn ascending(mode: &str, given: &[i64]) -> Result<Vec<Duration>, String> {
     let mode = quote(mode);
     let shown = || {

@@ -1,9 +1,8 @@
-//! The command line, in the forms of Go's `flag` package.
+//! Command-line parsing, compatible with Go's `flag` package.
 //!
-//! `-p 1`, `--p 1`, `-p=1` and `--p=1` are one and the same; a boolean takes its value only after
-//! `=`; parsing ends at the first word that is no flag. [`parse`] brings the arguments into one form
-//! (`--name=value`, long names only), finds what Go would find wrong with them, and only then lets
-//! clap take them apart. It knows names and types, not what an option means.
+//! `-p 1`, `--p 1`, `-p=1` and `--p=1` are equivalent. A boolean takes a value only after `=`, and
+//! parsing stops at the first positional argument. [`parse`] normalises arguments to `--name=value`
+//! and reports Go's errors before it passes them to clap.
 
 use clap::{Arg, ArgMatches, Command};
 
@@ -14,9 +13,9 @@ use super::options::{BusyPoll, Shards};
 use super::settings::Settings;
 use super::signal::SignalRequest;
 use super::syntax::duration::quote;
-use super::tls::FromFlags;
+use super::tls::TlsFlags;
 
-/// The settings that the flags gave. Applied over the file at start and again at each reload.
+/// Command-line settings. They override the file at startup and on every reload.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Flags {
     host: Option<String>,
@@ -57,8 +56,8 @@ pub struct Flags {
 }
 
 impl Flags {
-    /// The settings that a file finds set when it is read at start: some of them do not go together
-    /// with accounts.
+    /// Initial settings for parsing the file, so that conflicts between credential flags and
+    /// accounts are detected.
     pub(super) fn credentials(&self) -> Settings {
         Settings {
             user: self.user.clone(),
@@ -68,7 +67,7 @@ impl Flags {
         }
     }
 
-    /// Lets what the flags said win over what the file said.
+    /// Overrides the file's settings.
     pub(super) fn apply(&self, settings: &mut Settings) -> Result<(), String> {
         over(&mut settings.host, &self.host);
         over(&mut settings.port, &self.port);
@@ -98,13 +97,13 @@ impl Flags {
         self.apply_to_cluster(&mut settings.cluster)
     }
 
-    /// `--tls=false` switches TLS off, whatever else is said.
+    /// `--tls=false` overrides every other TLS setting.
     fn apply_tls(&self, settings: &mut Settings) -> Result<(), String> {
         if self.tls == Some(false) {
             settings.tls = None;
             return Ok(());
         }
-        let flags = FromFlags {
+        let flags = TlsFlags {
             cert_file: self.tls_cert.as_deref(),
             key_file: self.tls_key.as_deref(),
             ca_file: self.tls_ca_cert.as_deref(),
@@ -137,17 +136,17 @@ impl Flags {
     fn from_matches(matches: &ArgMatches) -> Self {
         let text = |name: &str| matches.get_one::<String>(name).cloned();
         let number = |name: &str| text(name).and_then(|text| go_integer(&text).ok());
-        let truth = |name: &str| text(name).and_then(|text| go_bool(&text));
+        let boolean = |name: &str| text(name).and_then(|text| go_bool(&text));
         let mut flags = Self {
             host: text("addr"),
             port: number("port"),
             server_name: text("server_name"),
             client_advertise: text("client_advertise"),
-            debug: truth("debug"),
-            trace: truth("trace"),
+            debug: boolean("debug"),
+            trace: boolean("trace"),
             trace_verbose: None,
-            logtime: truth("logtime"),
-            logtime_utc: truth("logtime_utc"),
+            logtime: boolean("logtime"),
+            logtime_utc: boolean("logtime_utc"),
             user: text("user"),
             password: text("pass"),
             token: text("auth"),
@@ -165,24 +164,24 @@ impl Flags {
             cluster_listen: text("cluster_listen"),
             cluster_name: text("cluster_name"),
             cluster_advertise: text("cluster_advertise"),
-            no_advertise: truth("no_advertise"),
+            no_advertise: boolean("no_advertise"),
             connect_retries: number("connect_retries"),
-            jetstream: truth("jetstream"),
+            jetstream: boolean("jetstream"),
             store_dir: text("store_dir"),
-            tls: truth("tls"),
-            tls_verify: truth("tlsverify"),
+            tls: boolean("tls"),
+            tls_verify: boolean("tlsverify"),
             tls_cert: text("tlscert"),
             tls_key: text("tlskey"),
             tls_ca_cert: text("tlscacert"),
         };
         // The combined flags win over the single ones, in Go's order: by name.
-        if let Some(on) = truth("DV") {
+        if let Some(on) = boolean("DV") {
             (flags.debug, flags.trace) = (Some(on), Some(on));
         }
-        if let Some(on) = truth("DVV") {
+        if let Some(on) = boolean("DVV") {
             (flags.debug, flags.trace, flags.trace_verbose) = (Some(on), Some(on), Some(on));
         }
-        if let Some(on) = truth("VV") {
+        if let Some(on) = boolean("VV") {
             (flags.trace, flags.trace_verbose) = (Some(on), Some(on));
         }
         flags
@@ -195,14 +194,14 @@ fn over<T: Clone>(slot: &mut Option<T>, value: &Option<T>) {
     }
 }
 
-/// `--cluster`: an address to listen on, with the user and the password that routes have to give;
-/// without them, those of the file do not hold either. Nothing switches the cluster off.
+/// Applies `--cluster`. The URL replaces the listen address and the route credentials, even if it
+/// has none. An empty value disables clustering.
 fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), String> {
     if text.is_empty() {
         cluster.off = true;
         return Ok(());
     }
-    // A negative port is none in a URL, so any free one is asked for beside it.
+    // Port -1 (ephemeral) is not valid in a URL, so handle it separately.
     let any_port = text.strip_suffix(":-1");
     let url = Url::parse(&any_port.map_or_else(|| text.to_owned(), |text| format!("{text}:0")))?;
     let (host, port) = url.host_and_port()?;
@@ -218,7 +217,7 @@ fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), Strin
     Ok(())
 }
 
-/// `--routes`: URLs with commas between them; an empty text is none.
+/// Parses the comma-separated URLs of `--routes`.
 fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
     let mut routes: Vec<RouteUrl> = Vec::new();
     for url in text.split(',').filter(|_| !text.is_empty()) {
@@ -230,7 +229,7 @@ fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
     Ok(routes)
 }
 
-/// The action that the command line asks for.
+/// The parsed command line.
 #[derive(Debug, PartialEq)]
 pub(super) enum CommandLine {
     /// Start, or with `check` only read the file.
@@ -245,9 +244,9 @@ pub(super) enum CommandLine {
     HelpTls,
     /// `--doctor`.
     Doctor,
-    /// A flag that Go would not take: its text, then the usage, and no error code.
-    Misused(String),
-    /// Anything else that is wrong: its text, and an error code.
+    /// A flag syntax error: print it with the usage and exit with 0, as nats-server does.
+    UsageError(String),
+    /// Any other error: print it and exit with 1.
     Failed(String),
 }
 
@@ -255,25 +254,25 @@ pub(super) enum CommandLine {
 pub(super) fn parse(args: &[String]) -> CommandLine {
     let normal = match normalise(args) {
         Ok(normal) => normal,
-        Err(text) => return CommandLine::Misused(text),
+        Err(text) => return CommandLine::UsageError(text),
     };
     let matches = match command().try_get_matches_from(&normal.flags) {
         Ok(matches) => matches,
-        Err(error) => return CommandLine::Misused(error.to_string().trim_end().to_owned()),
+        Err(error) => return CommandLine::UsageError(error.to_string().trim_end().to_owned()),
     };
-    let asked = |name: &str| {
+    let is_set = |name: &str| {
         matches.get_one::<String>(name).is_some_and(|text| go_bool(text) == Some(true))
     };
-    if asked("version") {
+    if is_set("version") {
         return CommandLine::Version;
     }
-    if asked("help") {
+    if is_set("help") {
         return CommandLine::Help;
     }
-    if asked("help_tls") {
+    if is_set("help_tls") {
         return CommandLine::HelpTls;
     }
-    if asked("doctor") {
+    if is_set("doctor") {
         return CommandLine::Doctor;
     }
     match normal.word.as_deref().map(str::to_lowercase).as_deref() {
@@ -297,11 +296,11 @@ pub(super) fn parse(args: &[String]) -> CommandLine {
     CommandLine::Run {
         flags: Box::new(Flags::from_matches(&matches)),
         config: matches.get_one::<String>("config").filter(|path| !path.is_empty()).cloned(),
-        check: asked("t"),
+        check: is_set("t"),
     }
 }
 
-/// A flag whose function does not exist yet, given with a value that would switch it on.
+/// The error for the first flag that enables an unsupported feature.
 fn refused(matches: &ArgMatches) -> Option<String> {
     FLAGS.iter().find_map(|flag| {
         let remedy = flag.not_yet?;
@@ -315,20 +314,20 @@ fn refused(matches: &ArgMatches) -> Option<String> {
     })
 }
 
-/// The arguments in one form.
-struct Normal {
-    /// Each as `--name=value`, behind the program's name.
+/// Normalised arguments.
+struct Normalised {
+    /// The program name, then `--name=value` for each flag.
     flags: Vec<String>,
-    /// The first word that is no flag.
+    /// The first positional argument.
     word: Option<String>,
 }
 
-fn normalise(args: &[String]) -> Result<Normal, String> {
+fn normalise(args: &[String]) -> Result<Normalised, String> {
     let mut flags = vec![String::from("server")];
     let mut args = args.iter();
     while let Some(arg) = args.next() {
         let Some(name) = arg.strip_prefix('-').filter(|name| !name.is_empty()) else {
-            return Ok(Normal { flags, word: Some(arg.clone()) });
+            return Ok(Normalised { flags, word: Some(arg.clone()) });
         };
         if name == "-" {
             break;
@@ -355,7 +354,7 @@ fn normalise(args: &[String]) -> Result<Normal, String> {
         flag.kind.check(name, value)?;
         flags.push(format!("--{}={value}", flag.id()));
     }
-    Ok(Normal { flags, word: args.next().cloned() })
+    Ok(Normalised { flags, word: args.next().cloned() })
 }
 
 /// The kind of value that a flag takes.
@@ -370,7 +369,7 @@ enum Kind {
 }
 
 impl Kind {
-    /// Refuses a value that is not of this kind, in Go's words.
+    /// Type-checks a value, with Go's error messages.
     fn check(self, name: &str, value: &str) -> Result<(), String> {
         let wrong =
             |why: String| Err(format!("invalid value {} for flag -{name}: {why}", quote(value)));
@@ -424,7 +423,7 @@ fn go_integer(text: &str) -> Result<i64, &'static str> {
     })
 }
 
-/// Underscores stand only between digits.
+/// Whether underscores appear only between digits.
 fn evenly_spaced(digits: &str) -> bool {
     !digits.starts_with('_') && !digits.ends_with('_') && !digits.contains("__")
 }
@@ -432,18 +431,18 @@ fn evenly_spaced(digits: &str) -> bool {
 pub(super) struct Flag {
     names: &'static [&'static str],
     kind: Kind,
-    /// Advice on what to do instead, when we cannot do what the flag asks for.
+    /// The remedy, if the flag is unsupported.
     not_yet: Option<&'static str>,
 }
 
 impl Flag {
-    /// Whether it asks for something that this server does.
+    /// Whether the flag is supported.
     #[cfg(test)]
-    pub(super) const fn acts(&self) -> bool {
+    pub(super) const fn is_supported(&self) -> bool {
         self.not_yet.is_none()
     }
 
-    /// The name it has among ours: the last, which is the long one.
+    /// The canonical name, which is listed last.
     pub(super) fn id(&self) -> &'static str {
         self.names[self.names.len() - 1]
     }
@@ -507,7 +506,7 @@ pub(super) const FLAGS: &[Flag] = &[
     not_yet(&["profile"], Kind::Integer, "leave it out, and use perf"),
 ];
 
-/// The command as clap sees it: long names and values only, the last one given holds.
+/// The clap command: long names only, and the last occurrence wins.
 fn command() -> Command {
     let arg = |flag: &'static Flag| Arg::new(flag.id()).long(flag.id()).allow_hyphen_values(true);
     Command::new("server")
@@ -542,10 +541,10 @@ file, where these are known, too:
     tls {
         cert_file: "./certs/server-cert.pem"
         key_file:  "./certs/server-key.pem"
-        verify_and_map: true        # a client's certificate says which user it is
-        handshake_first: auto       # clients may begin without waiting for INFO
+        verify_and_map: true        # map client certificates to users
+        handshake_first: auto       # allow the TLS handshake before INFO
         min_version: "1.3"
-        connection_rate_limit: 500  # handshakes a second
+        connection_rate_limit: 500  # handshakes per second
     }
 
 "#;
@@ -561,36 +560,36 @@ Server:
     -t                               Check the configuration file and exit
     -sl,--signal <signal>[=<pid>]    Signal a running server: ldm, stop, quit, term, reopen, reload;
                                      <pid> is a number, a file that holds it, or a prefix and '*'
-        --client_advertise <address> Address to tell clients
+        --client_advertise <address> Address to advertise to clients
         --ports_file_dir <dir>       Write <program>_<pid>.ports into this directory
-        --shards <auto|n>            Threads with a ring of their own, 1 to 64 (default: auto)
+        --shards <auto|n>            Number of event loop threads, 1 to 64 (default: auto)
         --busy_poll <when>           Spin before sleeping: auto, off, always or a duration
                                      (default: auto)
-        --io <auto|uring|epoll>      How to reach the sockets (default: io_uring where it works)
-        --doctor                     Say what this machine allows and what it costs, and exit
+        --io <auto|uring|epoll>      I/O backend (default: io_uring if available)
+        --doctor                     Check kernel support and system limits, then exit
 
 Logging:
     -l, --log <file>                 Log to this file (default: standard error)
     -T, --logtime                    Begin log lines with the time (default: true)
         --logtime_utc                In UTC, not in local time
-    -D, --debug                      Log what helps to find a fault
+    -D, --debug                      Enable debug logging
     -V, --trace                      Log every protocol line
-    -VV                              -V, and what the server itself says in the system account
+    -VV                              Like -V, including system account traffic
     -DV, -DVV                        -D with -V, -D with -VV
         --log_size_limit <bytes>     Rotate the log file above this size
-        --max_traced_msg_len <bytes> Cut traced messages to this length
+        --max_traced_msg_len <bytes> Truncate traced messages to this length
 
 Authorization:
-        --user <user>                User that clients have to give
-        --pass <password>            Password that clients have to give
-        --auth <token>               Token that clients have to give
+        --user <user>                User required of clients
+        --pass <password>            Password required of clients
+        --auth <token>               Token required of clients
 
 TLS:
         --tls                        Clients must use TLS; with =false they must not
         --tlscert <file>             The server's certificate
         --tlskey <file>              The certificate's private key
-        --tlsverify                  Clients must show a certificate
-        --tlscacert <file>           The authorities of clients' certificates
+        --tlsverify                  Require client certificates
+        --tlscacert <file>           CA for verifying client certificates
 
 Cluster:
         --routes <url,...>           Servers to connect to: nats://[user:password@]host:port
@@ -599,14 +598,14 @@ Cluster:
                                      (port -1: any free one); empty: no cluster
         --cluster_name <name>        Name of the cluster (default: a generated one)
         --cluster_advertise <address>
-                                     Address to tell other servers: a host, host:port, or a URL
-        --no_advertise               Do not tell clients the addresses of other servers
-        --connect_retries <n>        Dials of a server that others told of, after the first
+                                     Address to advertise to servers: host, host:port or URL
+        --no_advertise               Do not advertise other servers to clients
+        --connect_retries <n>        Connection retries for discovered routes
                                      (default: 0)
 
 JetStream:
-    -js, --jetstream                 Store messages in streams
-    -sd, --store_dir <dir>           Keep files of streams there (default: nats in the
+    -js, --jetstream                 Enable JetStream
+    -sd, --store_dir <dir>           Storage directory (default: nats in the
                                      directory for temporary files)
 
 Common:

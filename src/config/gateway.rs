@@ -1,43 +1,43 @@
-//! The `gateway {}` block: the other clusters that this one is joined to.
+//! The `gateway {}` block.
 
 use std::fmt;
 use std::time::Duration;
 
-use super::authorization::{Of, check_password};
+use super::authorization::{AuthScope, check_password};
 use super::cluster::route_url::{RouteUrl, RouteUrlError};
-use super::keys::{Reading, decode};
-use super::listen_address::OwnAddress;
+use super::keys::{ConfigReader, decode};
+use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::syntax::duration::quote;
 use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 use super::unsupported;
 
-/// The port of a gateway unless its URL names one.
+/// The default port of a gateway URL.
 const GATEWAY_PORT_DEFAULT: u16 = 7222;
 
-/// How this cluster is joined to others.
+/// Gateway options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayOptions {
-    /// `name`: that of this cluster.
+    /// `name`: the local cluster name.
     pub name: String,
     /// `host`, or the host of `listen`.
     pub host: String,
-    /// `port`, or the port of `listen`; 0 lets the system choose.
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port.
     pub port: u16,
-    /// `advertise`: the address told to other clusters instead.
+    /// `advertise`: the address advertised to other clusters.
     pub advertise: Option<Advertise>,
-    /// `authorization`: whom a server of another cluster has to be, and whom this one says it is.
+    /// `authorization`: credentials for inbound and outbound connections.
     pub login: Option<GatewayLogin>,
-    /// `authorization.timeout`: how long it may take to log in.
+    /// `authorization.timeout`: the authentication timeout.
     pub auth_timeout: Option<Duration>,
-    /// `tls`: both sides show certificates.
+    /// `tls`: mutual TLS.
     pub tls: Option<TlsOptions>,
-    /// `connect_retries`: dials of a cluster that others told of, after the first; configured ones never end.
+    /// `connect_retries`: retries for a discovered gateway. Configured gateways retry forever.
     pub connect_retries: u32,
-    /// `connect_backoff`: wait twice as long after each failed dial, from one second up to thirty.
+    /// `connect_backoff`: exponential backoff from 1 to 30 seconds.
     pub connect_backoff: bool,
-    /// `reject_unknown_cluster`: only the clusters below may connect, and only they are dialled.
+    /// `reject_unknown_cluster`: connect only with the clusters in `remotes`.
     pub rejects_unknown: bool,
     /// `gateways`: the clusters to dial.
     pub remotes: Vec<GatewayRemote>,
@@ -52,14 +52,14 @@ pub struct GatewayLogin {
     pub password: String,
 }
 
-/// Without the password.
+/// Redacts the password.
 impl fmt::Debug for GatewayLogin {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("GatewayLogin").field("user", &self.user).finish_non_exhaustive()
     }
 }
 
-/// Another cluster, and where its servers listen.
+/// A remote gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GatewayRemote {
     /// `name`
@@ -68,11 +68,11 @@ pub struct GatewayRemote {
     pub urls: Vec<RouteUrl>,
 }
 
-/// The block as it stands in the file.
+/// Unvalidated gateway settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct GatewaySettings {
     name: String,
-    address: OwnAddress,
+    address: ListenAddress,
     advertise: Option<String>,
     login: Option<GatewayLogin>,
     auth_timeout_seconds: f64,
@@ -81,11 +81,11 @@ pub(super) struct GatewaySettings {
     connect_backoff: bool,
     rejects_unknown: bool,
     remotes: Vec<GatewayRemote>,
-    /// Where the block begins.
+    /// The block's position, for errors.
     position: Option<Position>,
 }
 
-impl Reading {
+impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn gateway(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
@@ -106,7 +106,7 @@ impl Reading {
         match name.as_str() {
             "name" => settings.name = self.gateway_name(node),
             "listen" | "host" | "net" | "port" => {
-                self.own_address(&mut settings.address, &name, node);
+                self.listen_address(&mut settings.address, &name, node);
             }
             "advertise" => settings.advertise = self.take(decode(node)),
             "authorization" => self.gateway_login(settings, node),
@@ -127,7 +127,7 @@ impl Reading {
 
     fn gateway_name(&mut self, node: &Node) -> String {
         let name: String = self.take(decode(node)).unwrap_or_default();
-        // Lines to other servers name it.
+        // The name is an argument in protocol lines.
         if name.contains(|c: char| c.is_whitespace() || c.is_control()) {
             self.errors.push(node.error("gateway name cannot contain spaces"));
         }
@@ -135,7 +135,7 @@ impl Reading {
     }
 
     fn gateway_login(&mut self, settings: &mut GatewaySettings, node: &Node) {
-        let Some(block) = self.authorization_block(node, Of::Routes(node)) else { return };
+        let Some(block) = self.authorization_block(node, AuthScope::Routes(node)) else { return };
         let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
         let refused = if block.users.is_some() {
             Some("Gateway authorization does not allow multiple users")
@@ -187,14 +187,14 @@ impl Reading {
         if self.errors.len() > errors_before {
             return None;
         }
-        let fault = if remote.name.is_empty() {
+        let problem = if remote.name.is_empty() {
             "a gateway in the list has no name".to_owned()
         } else if remote.urls.is_empty() {
             format!("gateway {} has no URL", quote(&remote.name))
         } else {
             return Some(remote);
         };
-        self.errors.push(node.error(fault));
+        self.errors.push(node.error(problem));
         None
     }
 
@@ -224,22 +224,22 @@ impl Reading {
 }
 
 impl GatewaySettings {
-    /// The name of this cluster, where the block says one.
+    /// The local cluster name, if set.
     pub(super) fn name(&self) -> Option<&String> {
         Some(&self.name).filter(|name| !name.is_empty())
     }
 
-    /// Fills in the defaults and checks everything. Errors begin with the place of the block.
+    /// Validates and applies defaults. Errors start with the block's position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<GatewayOptions>, String> {
         let at = self.position.clone();
-        self.checked(options).map_err(|error| match at {
+        self.validate(options).map_err(|error| match at {
             Some(at) => format!("{at}: {error}"),
             None => error,
         })
     }
 
-    fn checked(self, options: &Options) -> Result<Option<GatewayOptions>, String> {
-        let address = self.address.checked(options)?;
+    fn validate(self, options: &Options) -> Result<Option<GatewayOptions>, String> {
+        let address = self.address.validate(options)?;
         let (host, port) = match (self.name.as_str(), address) {
             ("", None) => return Ok(None),
             ("", Some(_)) => return Err("gateway has no name".into()),
@@ -256,7 +256,7 @@ impl GatewaySettings {
                 .map_err(|error| format!("invalid advertise value of {text}, err={error}"))
         };
         let mut remotes: Vec<GatewayRemote> = Vec::with_capacity(self.remotes.len());
-        // All clusters may have the same list, in which each finds itself, too.
+        // Skip the local cluster, so that all clusters can share one list.
         for remote in self.remotes.into_iter().filter(|remote| remote.name != self.name) {
             match remotes.iter_mut().find(|known| known.name == remote.name) {
                 Some(known) => known.urls = remote.urls,

@@ -1,14 +1,14 @@
-//! `io`: the interface of the kernel through which the shards reach their sockets.
+//! The `io` option.
 
 use std::fmt;
 
-/// See the module's documentation.
+/// The I/O backend of the shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Io {
-    /// io_uring where it works, else epoll.
+    /// io_uring if available, otherwise epoll.
     #[default]
     Auto,
-    /// io_uring, or no start.
+    /// io_uring; startup fails without it.
     Uring,
     /// epoll.
     Epoll,

@@ -1,13 +1,13 @@
-//! `jetstream`: whether messages are stored, where, and how much of them.
+//! The `jetstream {}` block.
 
-use super::keys::{Reading, decode};
+use super::keys::{ConfigReader, decode};
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
 use crate::jetstream::InboxLimits;
 use crate::storage::{Algorithm, Encryption};
 
-/// The settings as they were given, unchecked.
+/// Unvalidated JetStream settings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct JetStreamSettings {
     pub(super) enabled: Option<bool>,
@@ -24,14 +24,14 @@ pub(super) struct JetStreamSettings {
     cipher: Algorithm,
 }
 
-/// JetStream of this server.
+/// Server-level JetStream options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct JetStreamConfig {
-    /// `store_dir`, with `jetstream` behind it.
+    /// `store_dir`, with `/jetstream` appended.
     pub store_dir: String,
     /// `max_memory_store`: bytes of messages in memory.
     pub max_memory: u64,
-    /// `max_file_store`: bytes of messages in files; `None` for three quarters of the room on the disk.
+    /// `max_file_store` in bytes; `None` is 75 % of the available disk space.
     pub max_storage: Option<u64>,
     /// `max_buffered_msgs` and `max_buffered_size`.
     pub inbox_limits: InboxLimits,
@@ -39,15 +39,14 @@ pub struct JetStreamConfig {
     pub domain: String,
     /// The server's limit of each consumer's `max_ack_pending`; 0 for none.
     pub max_ack_pending: i64,
-    /// The same of `max_batch`.
+    /// The server's limit of each consumer's `max_batch`; 0 for none.
     pub max_request_batch: i64,
-    /// `key`, `prev_key` and `cipher`: how files are encrypted; `None` for not at all.
+    /// `key`, `prev_key` and `cipher`: encryption at rest.
     pub encryption: Option<Encryption>,
 }
 
 impl JetStreamSettings {
-    /// Returns the configuration that holds on a machine with this much memory; `None` where
-    /// JetStream is off.
+    /// Applies defaults for a machine with `memory_bytes`. `None` if JetStream is disabled.
     pub(super) fn into_config(self, memory_bytes: u64) -> Option<JetStreamConfig> {
         if !self.enabled.unwrap_or(false) {
             return None;
@@ -79,7 +78,7 @@ impl JetStreamSettings {
     }
 }
 
-impl Reading {
+impl ConfigReader {
     /// The top-level keys that concern storage.
     pub(super) fn storage(&mut self, name: &str, node: &Node) -> bool {
         match name {
@@ -92,7 +91,7 @@ impl Reading {
 
     fn server_jetstream(&mut self, node: &Node) {
         let enabled = match &node.value {
-            Value::Bool(truth) => Ok(*truth),
+            Value::Bool(boolean) => Ok(*boolean),
             Value::Text(text) => match text.to_lowercase().as_str() {
                 "enabled" | "enable" => Ok(true),
                 "disabled" | "disable" => Ok(false),
@@ -139,7 +138,7 @@ impl Reading {
                     self.settings.jetstream.cipher = cipher;
                 }
             }
-            // Nothing is acknowledged before it is stored as it was asked for, which is never less.
+            // Writes are durable before they are acknowledged, which satisfies any interval.
             "sync_interval" | "sync" => {}
             "max_buffered_msgs" => self.set(node, |s| &mut s.jetstream.max_buffered_msgs),
             "max_buffered_size" => self.set(node, |s| &mut s.jetstream.max_buffered_size),
@@ -176,7 +175,7 @@ fn domain(node: &Node) -> Result<String, ConfigError> {
     let name: String = decode(node)?;
     let is_token = |byte: u8| !matches!(byte, b'.' | b'*' | b'>' | b' ' | b'\t');
     if !name.bytes().all(is_token) {
-        let text = format!("invalid domain name {}: it is one token of subjects", quote(&name));
+        let text = format!("invalid domain name {}: it must be a single subject token", quote(&name));
         return Err(node.error(text));
     }
     Ok(name)

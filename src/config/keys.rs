@@ -1,7 +1,7 @@
-//! The keys of a configuration file: which option each one sets, and which are refused.
+//! Maps top-level configuration keys to settings.
 //!
-//! Every key is decoded on its own through serde, in the order of the file, so that one wrong value
-//! hides no other. The texts are the peer's; where ours says more, it says so behind them.
+//! Keys are decoded independently, in file order, so that all errors are reported at once. Messages
+//! match nats-server's; any extra detail is appended.
 
 use std::collections::BTreeMap;
 
@@ -16,28 +16,28 @@ use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
 use super::syntax::duration::{self, quote};
 use super::syntax::tree::{ConfigError, Map, Node, Value, in_file_order};
 use super::tls;
-use super::unsupported::{self, Answer, NotYet};
+use super::unsupported::{self, KeyStatus, Unsupported};
 
-/// The settings of a file, and what is wrong with it.
+/// Accumulates the settings, errors and warnings of a file.
 #[derive(Debug, Default)]
-pub(super) struct Reading {
+pub(super) struct ConfigReader {
     pub(super) settings: Settings,
     pub(super) errors: Vec<ConfigError>,
     pub(super) warnings: Vec<ConfigError>,
-    /// Read when all other keys are known.
+    /// Resolved after all other keys.
     pub(super) operator: OperatorKeys,
 }
 
-/// Reads all keys of a file, over what was set before.
-pub(super) fn read(root: &Map, settings: Settings) -> Reading {
-    let mut reading = Reading { settings, ..Reading::default() };
+/// Applies all keys of a file on top of `settings`.
+pub(super) fn read(root: &Map, settings: Settings) -> ConfigReader {
+    let mut reader = ConfigReader { settings, ..ConfigReader::default() };
     for (key, node) in in_file_order(root) {
-        reading.top_level(key, node);
+        reader.top_level(key, node);
     }
-    reading
+    reader
 }
 
-impl Reading {
+impl ConfigReader {
     fn top_level(&mut self, key: &str, node: &Node) {
         let name = key.to_lowercase();
         let known = self.network(&name, node)
@@ -45,10 +45,10 @@ impl Reading {
             || self.limits(&name, key, node)
             || self.timing(&name, node)
             || self.identity(&name, node)
-            || self.sharing(&name, node)
+            || self.blocks(&name, node)
             || self.operator(&name, node)
             || self.storage(&name, node)
-            || self.own(&name, node);
+            || self.extensions(&name, node);
         if !known {
             self.unknown(key, &name, node, unsupported::TOP_LEVEL);
         }
@@ -173,9 +173,8 @@ impl Reading {
         true
     }
 
-    /// Reads the keys that decide which clients may connect, which of them share subjects, and with
-    /// which servers.
-    fn sharing(&mut self, name: &str, node: &Node) -> bool {
+    /// Parses authentication, accounts, TLS and the listener blocks.
+    fn blocks(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "authorization" => self.authorization(node),
             "no_auth_user" => self.set(node, |s| &mut s.no_auth_user),
@@ -203,8 +202,8 @@ impl Reading {
         true
     }
 
-    /// Options that the peer does not have.
-    fn own(&mut self, name: &str, node: &Node) -> bool {
+    /// Parses Ringmesh-only options.
+    fn extensions(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "shards" => self.set(node, |s| &mut s.shards),
             "busy_poll" => self.set(node, |s| &mut s.busy_poll),
@@ -216,7 +215,7 @@ impl Reading {
         true
     }
 
-    /// Decodes one value into its place; an error leaves the place as it was.
+    /// Decodes a value into `slot`, which is unchanged on error.
     pub(super) fn set<'de, T: Deserialize<'de>>(
         &mut self,
         node: &'de Node,
@@ -236,7 +235,7 @@ impl Reading {
         self.take(read)
     }
 
-    /// A duration; a bare number is seconds, and a warning.
+    /// Parses a duration into nanoseconds. A bare number means seconds and produces a warning.
     pub(super) fn duration(&mut self, field: &str, node: &Node) -> Option<i64> {
         if let Value::Text(text) = &node.value {
             let parsed = duration::parse(text);
@@ -249,13 +248,13 @@ impl Reading {
         Some(seconds.saturating_mul(1_000_000_000))
     }
 
-    /// A key that is not for us: refused by name if the peer has it, unknown otherwise.
-    pub(super) fn unknown(&mut self, key: &str, name: &str, node: &Node, list: &[NotYet]) {
-        match unsupported::refusal(list, key, name, node) {
-            Answer::Fine => {}
-            Answer::Refused(error) => self.errors.push(error),
-            Answer::Unknown if node.used => {}
-            Answer::Unknown => {
+    /// Reports a key as unsupported if it is in `list`, otherwise as unknown.
+    pub(super) fn unknown(&mut self, key: &str, name: &str, node: &Node, list: &[Unsupported]) {
+        match unsupported::classify(list, key, name, node) {
+            KeyStatus::Disabled => {}
+            KeyStatus::Refused(error) => self.errors.push(error),
+            KeyStatus::Unknown if node.used => {}
+            KeyStatus::Unknown => {
                 self.errors.push(node.error(format!("unknown field {}", quote(key))));
             }
         }
@@ -266,7 +265,7 @@ pub(super) fn decode<'de, T: Deserialize<'de>>(node: &'de Node) -> Result<T, Con
     T::deserialize(node).map_err(|error| error.or_at(node))
 }
 
-/// A warning about a value that works, but hardly as meant.
+/// A warning about a value that is valid but probably unintended.
 pub(super) fn misused(node: &Node, field: &str, reason: &str) -> ConfigError {
     node.error(format!("invalid use of field {}: {reason}", quote(field)))
 }
@@ -340,7 +339,7 @@ fn lame_duck_grace_period(node: &Node) -> Result<i64, ConfigError> {
     Ok(nanos)
 }
 
-/// Tags in small letters, each once; one text or a list.
+/// Parses a string or an array into unique lowercase tags.
 fn tags(node: &Node) -> Result<Vec<String>, ConfigError> {
     let mut tags = Vec::new();
     let mut add = |text: &str| {
@@ -418,7 +417,7 @@ impl<'de> Deserialize<'de> for Io {
     }
 }
 
-/// Hands a text, a number or a truth value (a bare `off` is one) to a function as text.
+/// Passes a string, number or boolean (such as a bare `off`) to a string parser.
 struct WordOrNumber<T>(fn(&str) -> Result<T, String>);
 
 impl<T> Visitor<'_> for WordOrNumber<T> {
@@ -436,7 +435,7 @@ impl<T> Visitor<'_> for WordOrNumber<T> {
         self.visit_str(&number.to_string())
     }
 
-    fn visit_bool<E: de::Error>(self, truth: bool) -> Result<T, E> {
-        self.visit_str(if truth { "true" } else { "false" })
+    fn visit_bool<E: de::Error>(self, boolean: bool) -> Result<T, E> {
+        self.visit_str(if boolean { "true" } else { "false" })
     }
 }

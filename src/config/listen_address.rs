@@ -1,20 +1,20 @@
-//! The address of a listener beside that of clients.
+//! The listen address of the WebSocket, MQTT, leaf node and gateway blocks.
 
-use super::keys::{Listen, Reading, decode, listen};
+use super::keys::{ConfigReader, Listen, decode, listen};
 use super::options::Options;
 use super::settings::optional_port;
 use super::syntax::tree::Node;
 
-/// `listen`, `host` and `port` as a block has them.
+/// Unvalidated `listen`, `host` and `port`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct OwnAddress {
+pub(super) struct ListenAddress {
     host: Option<String>,
     port: Option<i64>,
 }
 
-impl Reading {
+impl ConfigReader {
     /// Reads one of these keys.
-    pub(super) fn own_address(&mut self, address: &mut OwnAddress, name: &str, node: &Node) {
+    pub(super) fn listen_address(&mut self, address: &mut ListenAddress, name: &str, node: &Node) {
         match name {
             "port" => address.port = self.take(decode(node)),
             "listen" => {
@@ -27,9 +27,10 @@ impl Reading {
     }
 }
 
-impl OwnAddress {
-    /// The host and the port; without a port there is no such listener. The host is that of clients, unless it is named.
-    pub(super) fn checked(&self, options: &Options) -> Result<Option<(String, u16)>, String> {
+impl ListenAddress {
+    /// The host and port, or `None` if the listener is disabled. The host defaults to that of the
+    /// client listener.
+    pub(super) fn validate(&self, options: &Options) -> Result<Option<(String, u16)>, String> {
         let host = self.host.as_ref().filter(|host| !host.is_empty()).unwrap_or(&options.host);
         Ok(optional_port(self.port)?.map(|port| (host.clone(), port)))
     }

@@ -1,10 +1,10 @@
-//! How much memory the process may use: the machine's, or less where a control group limits it.
+//! Detects the memory available to the process.
 
 use rustix::system::sysinfo;
 
 use super::options::MEMORY_BYTES_ASSUMED;
 
-/// The least of the machine's memory and the limits of the control groups around the process.
+/// The minimum of physical memory and all enclosing cgroup limits.
 pub(super) fn usable_bytes() -> u64 {
     let read = |path: &str| std::fs::read_to_string(path).ok();
     let machine = sysinfo();
@@ -14,13 +14,13 @@ pub(super) fn usable_bytes() -> u64 {
     limits.chain(machine).min().unwrap_or(MEMORY_BYTES_ASSUMED)
 }
 
-/// The limit in a control group's file; `max` is none.
+/// Parses a cgroup limit; `max` means unlimited.
 fn limit(content: &str) -> Option<u64> {
     content.trim().parse().ok().filter(|bytes| *bytes > 0)
 }
 
-/// The files that may limit the group of one line of /proc/self/cgroup, from it up to the root. A
-/// container often sees its own group as the root.
+/// The limit files for a line of /proc/self/cgroup, up to the root, because a container often sees
+/// its own cgroup as the root.
 fn group_files(line: &str) -> Vec<String> {
     let mut fields = line.splitn(3, ':').skip(1);
     let (Some(controllers), Some(group)) = (fields.next(), fields.next()) else {
@@ -44,12 +44,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_machine_has_memory_and_says_how_much() {
+    fn detects_usable_memory() {
         assert!(usable_bytes() > 1 << 20);
     }
 
     #[test]
-    fn a_group_and_its_ancestors_may_limit_the_memory() {
+    fn ancestor_cgroups_limit_memory() {
         assert_eq!(
             group_files("0::/a/b"),
             [

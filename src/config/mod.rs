@@ -1,10 +1,8 @@
-//! The command line and the configuration file: from arguments to checked [`Options`].
+//! Loads validated [`Options`] from the command line and the configuration file.
 //!
-//! The steps are lexer → parser → keys → settings → options: text becomes tokens, tokens a tree that
-//! knows its positions, each key sets one thing, and what was set becomes options that have passed
-//! every check.
-//! Flags win over the file. This module reads files and the environment; it prints nothing and ends
-//! no process: it says what to print and how to end.
+//! The stages are lexer → parser → keys → settings → options. Settings are raw values; options are
+//! validated and have defaults applied. This module reads files and the environment, but leaves
+//! printing and exiting to the caller.
 //!
 //! Invariant: defaults < configuration file < command line, at start and at every reload.
 
@@ -38,7 +36,7 @@ use std::path::{Path, PathBuf};
 
 pub use accounts::{AccountOptions, GLOBAL_ACCOUNT, SYSTEM_ACCOUNT_DEFAULT};
 pub use authorization::callout::CalloutOptions;
-pub use authorization::listener::{OwnCredentials, OwnLogIn};
+pub use authorization::listener::{ListenerAuth, ListenerCredentials};
 pub use cluster::permissions::{RoutePermissions, SubjectRules};
 pub use cluster::route_url::RouteUrl;
 pub use cluster::{ClusterOptions, PING_INTERVAL_MAX, RouteAuthorization};
@@ -46,8 +44,8 @@ pub use flags::Flags;
 pub use gateway::{GatewayLogin, GatewayOptions, GatewayRemote};
 pub use io::Io;
 pub use jetstream::JetStreamConfig;
-pub use leafnodes::remotes::{HubKey, LeafRemote};
-pub use leafnodes::{LeafWrites, LeafnodeOptions, LeafnodeUser};
+pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
+pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use mqtt::MqttOptions;
 pub use operator::{AccountDeletion, AccountDirectory, OperatorOptions, ResolvedAccounts};
 pub use options::{
@@ -60,14 +58,14 @@ pub use websocket::WebSocketOptions;
 
 use flags::CommandLine;
 use settings::{Environment, Settings};
-use syntax::parser::World;
+use syntax::parser::Inputs;
 
-/// The action that the command line asks of the program.
+/// The action that the command line selects.
 #[derive(Clone, Debug)]
 pub enum Invocation {
     /// Run a server. Each of the warnings must be printed on standard error first.
     Run(Box<Loaded>),
-    /// Print these and end.
+    /// Print and exit.
     Exit {
         /// For standard output.
         stdout: String,
@@ -76,7 +74,7 @@ pub enum Invocation {
         /// The exit code.
         code: u8,
     },
-    /// Say what this machine allows.
+    /// Run the system checks of `--doctor`.
     Doctor,
     /// Send a signal to a running server.
     Signal(SignalRequest),
@@ -85,13 +83,13 @@ pub enum Invocation {
 /// A configuration that passed all checks.
 #[derive(Clone, Debug)]
 pub struct Loaded {
-    /// The options that hold.
+    /// The effective options.
     pub options: Options,
     /// The flags, which are applied again at each reload.
     pub flags: Flags,
     /// One line each, without a newline.
     pub warnings: Vec<String>,
-    /// Lines to log at start, each of which says how a setting is meant here.
+    /// Notices to log at startup.
     pub notices: Vec<String>,
     /// `sha256:` and the hash of the parsed file.
     pub digest: Option<String>,
@@ -116,13 +114,14 @@ impl Loaded {
     }
 }
 
-/// Reads the arguments, the program's name first, and what they name.
+/// Parses the arguments, starting with the program name, and loads the configuration file.
 pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
     let mut args = args.map(|arg| arg.to_string_lossy().into_owned());
     let program = program_name(args.next().as_deref());
     let mut args: Vec<String> = args.collect();
-    // Containers of the official image may be given the program's name again, in front of the flags.
-    if program == PEER && args.first().is_some_and(|arg| arg == PEER) {
+    // Containers of the official image may be given the program's name again, in front of the
+    // flags.
+    if program == NATS_SERVER && args.first().is_some_and(|arg| arg == NATS_SERVER) {
         args.remove(0);
     }
     match flags::parse(&args) {
@@ -153,8 +152,10 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
             ),
         };
     }
-    let environment =
-        Environment { memory_bytes: memory::usable_bytes(), stands_in: program == PEER };
+    let environment = Environment {
+        memory_bytes: memory::usable_bytes(),
+        as_nats_server: program == NATS_SERVER,
+    };
     let loaded = match config {
         Some(path) => read_file(&path, flags.credentials())
             .and_then(|file| finish_file(&path, file, &flags, environment)),
@@ -166,11 +167,11 @@ fn run(program: &str, flags: Flags, config: Option<String>, check: bool) -> Invo
     }
 }
 
-/// `-t`: reads the file without the checks across options; a warning is an error here.
+/// `-t`: checks the file without cross-option validation. Warnings count as errors.
 fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
-    let found = read_file(path, flags.credentials()).and_then(|file| match file.complaints() {
-        complaints if complaints.is_empty() => Ok(file.digest),
-        complaints => Err(complaints),
+    let found = read_file(path, flags.credentials()).and_then(|file| match file.diagnostics() {
+        diagnostics if diagnostics.is_empty() => Ok(file.digest),
+        diagnostics => Err(diagnostics),
     });
     match found {
         Ok(digest) => Invocation::Exit {
@@ -182,7 +183,7 @@ fn check_file(program: &str, path: &str, flags: &Flags) -> Invocation {
     }
 }
 
-/// Loads the text of a configuration file that includes no other one and knows no environment.
+/// Loads a configuration from memory, without includes or environment variables.
 ///
 /// # Errors
 /// The text that the program would print on standard error.
@@ -192,23 +193,23 @@ pub fn load_text(text: &[u8]) -> Result<Loaded, String> {
         PATH => Ok(text.to_vec()),
         other => Err(format!("open {other}: no such file or directory")),
     };
-    let world = World { read_file: &read_file, variable: &|_name| None };
-    let file = read(PATH, &world, Settings::default())?;
+    let inputs = Inputs { read_file: &read_file, variable: &|_name| None };
+    let file = read(PATH, &inputs, Settings::default())?;
     finish_file(PATH, file, &Flags::default(), Environment::default())
 }
 
-/// Checks what a file says, and applies the flags over it.
+/// Applies the flags to a parsed file and validates the result.
 fn finish_file(
     path: &str,
     file: File,
     flags: &Flags,
     environment: Environment,
 ) -> Result<Loaded, String> {
-    if !file.reading.errors.is_empty() {
-        return Err(file.complaints());
+    if !file.reader.errors.is_empty() {
+        return Err(file.diagnostics());
     }
     let warnings = file.warnings();
-    let loaded = finish(file.reading.settings, flags, environment)?;
+    let loaded = finish(file.reader.settings, flags, environment)?;
     Ok(Loaded {
         warnings,
         digest: Some(file.digest),
@@ -223,7 +224,7 @@ fn finish(
     environment: Environment,
 ) -> Result<Loaded, String> {
     flags.apply(&mut settings)?;
-    let mut notices = settings.cluster.notices(environment.stands_in);
+    let mut notices = settings.cluster.notices(environment.as_nats_server);
     notices.extend(settings.operator.iter().flat_map(|operator| operator.notices.clone()));
     let options = settings.into_options(environment)?;
     Ok(Loaded { flags: flags.clone(), notices, environment, ..Loaded::with_options(options) })
@@ -231,35 +232,37 @@ fn finish(
 
 /// A file that could be parsed.
 struct File {
-    reading: keys::Reading,
+    reader: keys::ConfigReader,
     digest: String,
-    /// The warning about a file that says nothing.
+    /// The warning for an empty file.
     empty: Option<String>,
 }
 
 fn read_file(path: &str, before: Settings) -> Result<File, String> {
-    let world =
-        World { read_file: &syntax::parser::read_file, variable: &|name| std::env::var(name).ok() };
-    read(path, &world, before)
+    let inputs = Inputs {
+        read_file: &syntax::parser::read_file,
+        variable: &|name| std::env::var(name).ok(),
+    };
+    read(path, &inputs, before)
 }
 
-fn read(path: &str, world: &World<'_>, before: Settings) -> Result<File, String> {
-    let tree = syntax::parser::parse_file(path, world)?;
+fn read(path: &str, inputs: &Inputs<'_>, before: Settings) -> Result<File, String> {
+    let tree = syntax::parser::parse_file(path, inputs)?;
     let empty = tree.is_empty().then(|| format!("{path}: config has no values or is empty"));
-    let mut reading = keys::read(&tree, before);
-    reading.trust(world);
-    Ok(File { reading, digest: syntax::tree::digest(&tree), empty })
+    let mut reader = keys::read(&tree, before);
+    reader.load_jwts(inputs);
+    Ok(File { reader, digest: syntax::tree::digest(&tree), empty })
 }
 
 impl File {
     fn warnings(&self) -> Vec<String> {
-        let from_keys = self.reading.warnings.iter().map(ToString::to_string);
+        let from_keys = self.reader.warnings.iter().map(ToString::to_string);
         self.empty.iter().cloned().chain(from_keys).collect()
     }
 
     /// All warnings, then all errors, each on a line with its newline.
-    fn complaints(&self) -> String {
-        let errors = self.reading.errors.iter().map(ToString::to_string);
+    fn diagnostics(&self) -> String {
+        let errors = self.reader.errors.iter().map(ToString::to_string);
         self.warnings().into_iter().chain(errors).map(|line| line + "\n").collect()
     }
 }
@@ -272,18 +275,18 @@ fn failed(program: &str, text: &str) -> Invocation {
     Invocation::Exit { stdout: String::new(), stderr: format!("{program}: {text}\n"), code: 1 }
 }
 
-const PEER: &str = "nats-server";
+const NATS_SERVER: &str = "nats-server";
 
-/// The name under which the program speaks of itself: the peer's where it stands in for it.
+/// The program name for messages: `nats-server` if invoked under that name.
 fn program_name(arg: Option<&str>) -> &'static str {
     let name = arg.and_then(|arg| Path::new(arg).file_name());
-    if name.is_some_and(|name| name == PEER) { PEER } else { env!("CARGO_PKG_NAME") }
+    if name.is_some_and(|name| name == NATS_SERVER) { NATS_SERVER } else { env!("CARGO_PKG_NAME") }
 }
 
-/// Clients' test suites ask for the version under the peer's name, and want the peer's.
+/// Client test suites run `nats-server -v` and expect a nats-server version.
 fn version(program: &str) -> &'static str {
-    if program == PEER { PEER_VERSION } else { env!("CARGO_PKG_VERSION") }
+    if program == NATS_SERVER { NATS_SERVER_VERSION } else { env!("CARGO_PKG_VERSION") }
 }
 
 /// The version of nats-server whose behaviour this server has.
-const PEER_VERSION: &str = "2.15.1";
+const NATS_SERVER_VERSION: &str = "2.15.1";

@@ -2,36 +2,36 @@
 
 use std::time::Duration;
 
-use super::authorization::listener::{OwnLogIn, OwnLogInSettings};
-use super::keys::{Reading, decode, misused};
-use super::listen_address::OwnAddress;
+use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
+use super::keys::{ConfigReader, decode, misused};
+use super::listen_address::ListenAddress;
 use super::options::Options;
 use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 use super::unsupported;
 
-/// How clients connect that speak MQTT.
+/// Options of the MQTT listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MqttOptions {
     /// `host`, or the host of `listen`.
     pub host: String,
-    /// `port`, or the port of `listen`; 0 lets the system choose.
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port.
     pub port: u16,
     /// `tls`.
     pub tls: Option<TlsOptions>,
-    /// `authorization` and `no_auth_user`: how these clients log in, where that is different.
-    pub log_in: OwnLogIn,
-    /// `ack_wait`: how long a client may take to acknowledge a message before it gets it again.
+    /// `authorization` and `no_auth_user` overrides.
+    pub log_in: ListenerAuth,
+    /// `ack_wait`: the redelivery timeout.
     pub ack_wait: Duration,
-    /// `max_ack_pending`: messages of a subscription that may wait for that.
+    /// `max_ack_pending`: maximum unacknowledged messages per subscription.
     pub max_ack_pending: u16,
-    /// `js_api_timeout`: how long an answer of JetStream may take.
+    /// `js_api_timeout`: the timeout of JetStream API requests.
     pub api_timeout: Duration,
-    /// `stream_replicas`: copies of the streams; `None` is as many as there are servers, three at most.
+    /// `stream_replicas`; `None` is the cluster size, at most three.
     pub stream_replicas: Option<u8>,
     /// `consumer_memory_storage`.
     pub keeps_consumers_in_memory: bool,
-    /// `consumer_inactive_threshold`: after how long the subscriptions of absent clients end.
+    /// `consumer_inactive_threshold`: when the consumers of disconnected clients expire.
     pub consumer_inactive_threshold: Duration,
     /// `reject_qos2_publish`.
     pub rejects_qos2: bool,
@@ -44,12 +44,12 @@ const ACK_WAIT: Duration = Duration::from_secs(30);
 const API_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_ACK_PENDING: u16 = 1024;
 
-/// The block as it stands in the file.
+/// Unvalidated MQTT settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MqttSettings {
-    address: OwnAddress,
+    address: ListenAddress,
     tls: Option<TlsOptions>,
-    log_in: OwnLogInSettings,
+    log_in: ListenerAuthSettings,
     ack_wait: Option<i64>,
     max_ack_pending: Option<u16>,
     api_timeout: Option<i64>,
@@ -58,11 +58,11 @@ pub(super) struct MqttSettings {
     consumer_inactive_threshold: Option<i64>,
     rejects_qos2: bool,
     downgrades_qos2: bool,
-    /// Where the block begins.
+    /// The block's position, for errors.
     position: Option<Position>,
 }
 
-impl Reading {
+impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn mqtt(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
@@ -82,11 +82,11 @@ impl Reading {
         let name = key.to_lowercase();
         match name.as_str() {
             "listen" | "host" | "net" | "port" => {
-                self.own_address(&mut settings.address, &name, node);
+                self.listen_address(&mut settings.address, &name, node);
             }
             "tls" => settings.tls = self.tls(node, Side::Clients),
             "authorization" | "authentication" => {
-                self.own_log_in(&mut settings.log_in, "mqtt", node);
+                self.listener_auth(&mut settings.log_in, "mqtt", node);
             }
             "no_auth_user" => {
                 settings.log_in.no_auth_user = self.take(decode(node)).unwrap_or_default();
@@ -128,18 +128,18 @@ impl Reading {
 }
 
 impl MqttSettings {
-    /// Fills in the defaults and checks everything; without a port there is no such listener. Errors begin
-    /// with the place of the block.
+    /// Validates and applies defaults; `None` without a port. Errors start with the block's
+    /// position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<MqttOptions>, String> {
         let at = self.position.clone();
-        self.checked(options).map_err(|error| match at {
+        self.validate(options).map_err(|error| match at {
             Some(at) => format!("{at}: {error}"),
             None => error,
         })
     }
 
-    fn checked(self, options: &Options) -> Result<Option<MqttOptions>, String> {
-        let Some((host, port)) = self.address.checked(options)? else { return Ok(None) };
+    fn validate(self, options: &Options) -> Result<Option<MqttOptions>, String> {
+        let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
         let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
         if options.jetstream.is_none() && !has_routes {
             return Err("mqtt requires JetStream to be enabled if running in standalone mode: \
@@ -149,7 +149,7 @@ impl MqttSettings {
         if options.server_name.is_none() && has_routes {
             return Err("mqtt requires server name to be explicitly set: add server_name".into());
         }
-        let log_in = self.log_in.checked("mqtt", options)?;
+        let log_in = self.log_in.validate("mqtt", options)?;
         let replicas = self.stream_replicas.filter(|number| *number > 0);
         let replicas = replicas.map(u8::try_from).transpose();
         let threshold = self.consumer_inactive_threshold;
@@ -159,10 +159,7 @@ impl MqttSettings {
             tls: self.tls,
             log_in,
             ack_wait: positive(self.ack_wait, ACK_WAIT, "ack wait")?,
-            max_ack_pending: self
-                .max_ack_pending
-                .filter(|most| *most > 0)
-                .unwrap_or(MAX_ACK_PENDING),
+            max_ack_pending: self.max_ack_pending.filter(|max| *max > 0).unwrap_or(MAX_ACK_PENDING),
             api_timeout: positive(self.api_timeout, API_TIMEOUT, "JS API timeout")?,
             stream_replicas: replicas.map_err(|_| "mqtt stream_replicas must be 5 at most")?,
             keeps_consumers_in_memory: self.keeps_consumers_in_memory,

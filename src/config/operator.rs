@@ -1,7 +1,7 @@
 //! Operator mode: accounts that JWTs define (`operator`, `resolver`, `resolver_preload`).
 //!
-//! The JWTs are read when all keys are known. An account whose JWT does not fit stays without users, and is named
-//! in the log; one of the file that asks for something that we do not act on yet stops the start.
+//! JWTs are decoded after all keys are parsed. An account with an invalid JWT is logged and accepts
+//! no users. A preloaded account that uses an unsupported feature fails startup.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use super::accounts::AccountOptions;
 use super::accounts::imports::{Export, Import, Kind, link};
-use super::keys::{Reading, decode};
+use super::keys::{ConfigReader, decode};
 use super::options::Options;
 use super::syntax::duration::quote;
-use super::syntax::parser::World;
+use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
 use crate::auth::JwtAccount;
 use crate::auth::account::imports::Answers;
@@ -22,7 +22,7 @@ use crate::auth::account::{MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
 use crate::base::subject;
 
-/// The keys as the file has them.
+/// The raw operator mode keys.
 #[derive(Debug, Default)]
 pub(super) struct OperatorKeys {
     operators: Vec<Node>,
@@ -33,7 +33,7 @@ pub(super) struct OperatorKeys {
     preload: Vec<(String, Node)>,
 }
 
-/// Where the JWTs of accounts are.
+/// The source of account JWTs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Resolver {
     /// In `resolver_preload`.
@@ -42,12 +42,12 @@ enum Resolver {
     Directory(AccountDirectory),
 }
 
-/// The time between questions to other servers.
+/// The default sync interval.
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(60);
-/// The time for an answer.
+/// The default lookup timeout.
 const TIMEOUT_DEFAULT: Duration = Duration::from_millis(1900);
-/// Less is taken for this.
-const SHORTEST: Duration = Duration::from_millis(10);
+/// The lower bound for the interval and the timeout.
+const DURATION_MIN: Duration = Duration::from_millis(10);
 
 /// `resolver { type: full }`: a directory of accounts' JWTs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,40 +58,40 @@ pub struct AccountDirectory {
     pub accounts_max: Option<usize>,
     /// `allow_delete` and `hard_delete`
     pub deletion: AccountDeletion,
-    /// `interval`: how often other servers of the cluster are asked for accounts.
+    /// `interval`: how often to sync with other servers.
     pub interval: Duration,
-    /// `timeout`: how long one of them may take to answer.
+    /// `timeout`: the account lookup timeout.
     pub timeout: Duration,
 }
 
-/// The answer to an operator that deletes accounts.
+/// How the resolver handles delete requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AccountDeletion {
-    /// They stay.
+    /// Reject the request.
     #[default]
     Refused,
-    /// Their files get another name.
-    Renames,
-    /// Their files are removed.
-    Removes,
+    /// Rename the JWT file.
+    Soft,
+    /// Remove the JWT file.
+    Hard,
 }
 
-/// Facts that operators state, unchecked.
+/// Unvalidated operator settings.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OperatorSettings {
     options: OperatorOptions,
     /// The accounts of `resolver_preload`.
     accounts: Vec<AccountOptions>,
     has_resolver: bool,
-    /// The reason why an operator does not want this server.
-    refusal: Option<String>,
+    /// A deferred error, such as a failed server version assertion.
+    error: Option<String>,
     /// The keys of the system accounts that the operators name.
     system_accounts: Vec<String>,
     /// Lines for the log.
     pub(super) notices: Vec<String>,
 }
 
-/// The operators' part of the options.
+/// Operator mode options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperatorOptions {
     /// Only signing keys may sign.
@@ -125,8 +125,8 @@ struct Resolution<'a> {
     result: ResolvedAccounts,
 }
 
-impl Reading {
-    /// The keys of operator mode. A resolver that we do not have is left to others.
+impl ConfigReader {
+    /// Parses an operator mode key. Returns `false` for other keys and for unsupported resolvers.
     pub(super) fn operator(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "operator" | "operators" | "root" | "roots" | "root_operator" | "root_operators" => {
@@ -193,7 +193,7 @@ impl Reading {
                 name @ ("interval" | "timeout") => {
                     let time = u64::try_from(self.duration(key, node)?).unwrap_or_default();
                     let slot = if name == "interval" { &mut interval } else { &mut timeout };
-                    *slot = Duration::from_nanos(time).max(SHORTEST);
+                    *slot = Duration::from_nanos(time).max(DURATION_MIN);
                 }
                 name => self.unknown(key, name, node, &[]),
             }
@@ -203,8 +203,8 @@ impl Reading {
             return None;
         }
         let deletion = match (may_delete, is_hard) {
-            (true, true) => AccountDeletion::Removes,
-            (true, false) => AccountDeletion::Renames,
+            (true, true) => AccountDeletion::Hard,
+            (true, false) => AccountDeletion::Soft,
             (false, false) => AccountDeletion::Refused,
             (false, true) => {
                 self.errors.push(block.error("hard_delete has no effect without delete"));
@@ -214,11 +214,11 @@ impl Reading {
         Some(AccountDirectory { path: path.into(), accounts_max, deletion, interval, timeout })
     }
 
-    /// Reads the JWTs, now that all keys are known.
-    pub(super) fn trust(&mut self, world: &World<'_>) {
+    /// Decodes the JWTs, after all keys are parsed.
+    pub(super) fn load_jwts(&mut self, inputs: &Inputs<'_>) {
         let keys = std::mem::take(&mut self.operator);
         let operators: Vec<Jwt<Operator>> =
-            keys.operators.iter().filter_map(|node| self.take(operator(node, world))).collect();
+            keys.operators.iter().filter_map(|node| self.take(operator(node, inputs))).collect();
         let accounts: Vec<(&Node, Jwt<jwt::Account>)> = keys
             .preload
             .iter()
@@ -243,11 +243,11 @@ impl Reading {
                 ..OperatorOptions::default()
             },
             has_resolver: keys.resolver.is_some(),
-            refusal: is_both
+            error: is_both
                 .then(|| conflict.to_owned())
-                .or_else(|| operators.iter().find_map(version_refusal)),
+                .or_else(|| operators.iter().find_map(version_error)),
             system_accounts: named.filter(|key| !key.is_empty()).collect(),
-            notices: operators.iter().flat_map(introduction).collect(),
+            notices: operators.iter().flat_map(log_lines).collect(),
             ..OperatorSettings::default()
         };
         for (node, jwt) in &accounts {
@@ -267,7 +267,7 @@ impl Reading {
             settings.options.accounts(jwts, jiff::Timestamp::now().as_second());
         (settings.accounts, settings.options.outdated_at) = (accounts, outdated_at);
         if settings.options.directory.is_none() {
-            // Otherwise the directory tells the same again, and more.
+            // The full resolver logs these itself when it loads its directory.
             settings.notices.extend(notices);
         }
         if self.settings.system_account.is_none() {
@@ -316,7 +316,7 @@ impl Resolution<'_> {
             account.exports.clear();
             self.result
                 .notices
-                .push(format!("Account {} lets no client in: {reason}", account.name));
+                .push(format!("Account {} is disabled: {reason}", account.name));
         }
         self.result.accounts.push(account);
     }
@@ -360,7 +360,7 @@ impl Resolution<'_> {
 }
 
 impl OperatorSettings {
-    /// Checks what the file and the flags say beside the operators, in nats-server's words.
+    /// Rejects options that conflict with operator mode, with nats-server's messages.
     pub(super) fn into_options(self, options: &mut Options) -> Result<(), String> {
         if !self.has_resolver {
             return Err("operators require an account resolver to be configured: set resolver: \
@@ -370,7 +370,7 @@ impl OperatorSettings {
         if !options.accounts.is_empty() {
             return Err("operators do not allow Accounts to be configured directly".into());
         }
-        // A single user or a token is of no use, but no harm either: clients need a JWT.
+        // A single user or token is harmless: clients still need a JWT.
         if options.users().next().is_some() {
             return Err("operators do not allow users to be configured directly".into());
         }
@@ -386,8 +386,8 @@ impl OperatorSettings {
         if !named.is_empty() && !named.contains(&options.system_account) {
             return Err("system_account in config and operator JWT must be identical".into());
         }
-        if let Some(refusal) = self.refusal {
-            return Err(refusal);
+        if let Some(error) = self.error {
+            return Err(error);
         }
         options.operator = Some(self.options);
         options.accounts = self.accounts;
@@ -404,14 +404,14 @@ fn is_of_type(block: &Node, types: &[&str]) -> bool {
     )
 }
 
-/// Reads an operator's JWT, which stands in the configuration or in a file.
-fn operator(node: &Node, world: &World<'_>) -> Result<Jwt<Operator>, ConfigError> {
+/// Decodes an operator JWT, given inline or as a path.
+fn operator(node: &Node, inputs: &Inputs<'_>) -> Result<Jwt<Operator>, ConfigError> {
     let wrong = |reason: &str| node.error(format!("error parsing operator JWT: {reason}"));
     let Value::Text(text) = &node.value else { return Err(wrong("expected a text")) };
     let jwt = if text.starts_with("eyJ") {
         Jwt::decode(text)
     } else {
-        let bytes = (world.read_file)(text).map_err(|error| wrong(&error))?;
+        let bytes = (inputs.read_file)(text).map_err(|error| wrong(&error))?;
         Jwt::decode(&String::from_utf8_lossy(&bytes))
     };
     let jwt = jwt.map_err(|error| wrong(&error.to_string()))?;
@@ -457,8 +457,8 @@ fn signers(operators: &[Jwt<Operator>]) -> impl Iterator<Item = (Box<str>, Valid
     })
 }
 
-/// Lines that tell of an operator, as nats-server has them.
-fn introduction(operator: &Jwt<Operator>) -> [String; 4] {
+/// The startup log lines for an operator, in nats-server's format.
+fn log_lines(operator: &Jwt<Operator>) -> [String; 4] {
     let time = |seconds| match jiff::Timestamp::from_second(seconds) {
         Ok(time) if seconds > 0 => time.strftime("%Y-%m-%d %H:%M:%S %z UTC").to_string(),
         Ok(_) | Err(_) => "Never".to_owned(),
@@ -471,8 +471,8 @@ fn introduction(operator: &Jwt<Operator>) -> [String; 4] {
     ]
 }
 
-/// Why an operator wants a newer server than this one.
-fn version_refusal(operator: &Jwt<Operator>) -> Option<String> {
+/// The error if the server is older than `assert_server_version`.
+fn version_error(operator: &Jwt<Operator>) -> Option<String> {
     let wanted = &operator.claims.assert_server_version;
     let parts = |version: &str| -> Option<Vec<u32>> {
         version.trim_start_matches('v').split('.').map(|part| part.parse().ok()).collect()
@@ -483,7 +483,7 @@ fn version_refusal(operator: &Jwt<Operator>) -> Option<String> {
     let Some(numbers) = parts(wanted).filter(|numbers| numbers.len() == 3) else {
         return Some(format!("operator {} expects version {wanted}", operator.subject));
     };
-    let own = parts(super::PEER_VERSION)?;
+    let own = parts(super::NATS_SERVER_VERSION)?;
     let mut pairs = ["major", "minor", "update"].into_iter().zip(numbers.into_iter().zip(own));
     let (part, (wanted, own)) = pairs.find(|(_, (wanted, own))| wanted != own)?;
     (wanted > own).then(|| {
@@ -494,7 +494,7 @@ fn version_refusal(operator: &Jwt<Operator>) -> Option<String> {
     })
 }
 
-/// Refuses an account that asks for something that we do not act on yet.
+/// Rejects an account that uses an unsupported feature.
 fn check_support(jwt: &Jwt<jwt::Account>) -> Result<(), String> {
     let claims = &jwt.claims;
     let not_yet = |what: &str, remedy: &str| {
@@ -502,7 +502,7 @@ fn check_support(jwt: &Jwt<jwt::Account>) -> Result<(), String> {
         format!("{what} of account {} is not supported yet: {remedy}", quote(account))
     };
     if claims.exports.iter().any(|export| !export.service_latency.is_null()) {
-        return Err(not_yet("the latency of a service", "remove it, and measure it in clients"));
+        return Err(not_yet("service latency tracking", "remove it, and measure it in clients"));
     }
     Ok(())
 }
@@ -519,8 +519,8 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
     let mappings = mappings.collect::<Result<_, _>>();
     let jwt::AccountLimits { jetstream, tiered_limits, .. } = &claims.limits;
     let tiers = tiered_limits.iter().filter_map(|(name, limits)| {
-        let copies = name.strip_prefix('R')?.parse().ok()?;
-        Some((copies, storage_limits(limits)))
+        let replicas = name.strip_prefix('R')?.parse().ok()?;
+        Some((replicas, storage_limits(limits)))
     });
     let has_any = |it: &jwt::JetStreamLimits| it.mem_storage != 0 || it.disk_storage != 0;
     Ok(AccountOptions {
@@ -536,7 +536,7 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
 }
 
 fn storage_limits(limits: &jwt::JetStreamLimits) -> StorageLimits {
-    // Unlike other limits, none at all is meant by nothing here.
+    // For these limits, unlike the others, 0 means unlimited.
     let or_none = |bytes: i64| if bytes == 0 { -1 } else { bytes };
     StorageLimits {
         max_memory: limits.mem_storage,
@@ -577,7 +577,7 @@ fn export(claims: &jwt::Export) -> Export {
         subject: claims.subject.clone(),
         accounts: Vec::new(),
         needs_token: claims.token_req,
-        token_position: Some(claims.account_token_position).filter(|place| *place > 0),
+        token_position: Some(claims.account_token_position).filter(|position| *position > 0),
         allow_trace: claims.allow_trace,
         answers: Answers {
             are_many: ["stream", "chunked"].contains(&&*claims.response_type.to_lowercase()),

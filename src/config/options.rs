@@ -1,10 +1,7 @@
-//! The options a server runs with: checked, typed, with their defaults filled in.
+//! Server options, with defaults applied.
 //!
-//! They know no file and no flag; [`Settings`](super::settings::Settings) is what those said. The
-//! server takes options apart into what each module owns.
-//!
-//! Invariant: an [`Options`] that was loaded has passed every check, also those across options, so
-//! no code checks it again.
+//! They are built from [`Settings`](super::settings::Settings). A loaded [`Options`] is fully
+//! validated, including constraints between options, so no other code repeats the checks.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -22,44 +19,44 @@ use super::gateway::GatewayOptions;
 use super::io::Io;
 use super::jetstream::JetStreamConfig;
 use super::leafnodes::remotes::LeafRemote;
-use super::leafnodes::{LeafWrites, LeafnodeOptions};
+use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
 use super::syntax::duration;
 use super::tls::TlsOptions;
 use super::websocket::WebSocketOptions;
 
-/// Everything the server can be told, in the order in which the peer compares options at reload.
+/// All server options, in the order in which nats-server compares them on reload.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
     /// `server_name`; `None` means the server's id.
     pub server_name: Option<String>,
     /// `host`, `net`, or the host of `listen`: the address to listen on.
     pub host: String,
-    /// `port`, or the port of `listen`; 0 lets the system choose. The server writes the bound
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port. The server writes the bound
     /// port back, so that a reload compares with it.
     pub port: u16,
-    /// `client_advertise`: the address told to clients instead of host and port.
+    /// `client_advertise`: the address advertised to clients.
     pub client_advertise: Option<Advertise>,
     /// `trace`: log every protocol line.
     pub trace: bool,
-    /// `debug`: log what helps to find a fault.
+    /// `debug`: enable debug logging.
     pub debug: bool,
     /// `trace_verbose`: trace the system account too.
     pub trace_verbose: bool,
     /// `trace_headers`: trace messages' headers only, without their payloads.
     pub trace_headers: bool,
-    /// `disable_sublist_cache`: match every subject anew.
+    /// `disable_sublist_cache`: do not cache subject matches.
     pub disable_sublist_cache: bool,
     /// `no_header_support`: refuse message headers.
     pub no_header_support: bool,
-    /// `proxy_protocol`: clients may come by a proxy, which says where they are.
+    /// `proxy_protocol`: accept PROXY protocol headers.
     pub proxy_protocol: bool,
     /// `logtime`: begin log lines with the time.
     pub logtime: bool,
     /// `logtime_utc`: in UTC, not in local time.
     pub logtime_utc: bool,
-    /// `max_connections`: clients at once; 0 turns every client away, as the peer does.
+    /// `max_connections`; 0 rejects every client, as in nats-server.
     pub max_connections: u32,
     /// `max_subscriptions` of one connection.
     pub max_subscriptions: Option<u32>,
@@ -70,16 +67,15 @@ pub struct Options {
     /// `accounts`, in the order of the file. The global account `$G`, to which the users of
     /// `authorization` belong, is not among them; the system account is only if the file has it.
     pub accounts: Vec<AccountOptions>,
-    /// `operator`: the accounts are those of JWTs, and so are their users; `None` without.
+    /// `operator`: set in operator mode, where JWTs define accounts and users.
     pub operator: Option<OperatorOptions>,
     /// `mappings` of the global account.
     pub mappings: Vec<Mapping>,
-    /// `no_auth_user`: who a client is that gives no credentials; a user of any account.
+    /// `no_auth_user`: the user, of any account, for clients without credentials.
     pub no_auth_user: Option<String>,
-    /// `system_account`: the account in which servers speak with each other.
+    /// `system_account`: the account for system events and requests.
     pub system_account: String,
-    /// `no_system_account`: there is none unless it is among the accounts; the name above is then
-    /// merely reserved.
+    /// `no_system_account`: do not create one implicitly. Its name stays reserved.
     pub no_system_account: bool,
     /// `ping_interval`.
     pub ping_interval: Duration,
@@ -87,39 +83,42 @@ pub struct Options {
     pub ping_max: u32,
     /// Host of `http`, else `host`: the address of monitoring.
     pub http_host: String,
-    /// `http_port`, `monitor_port`, or the port of `http`; `None` is off, 0 lets the system choose.
+    /// `http_port`, `monitor_port`, or the port of `http`; `None` is off, 0 picks an ephemeral
+    /// port.
     pub http_port: Option<u16>,
-    /// `https_port`, or the port of `https`: as `http_port`, and by TLS with the certificate of `tls`.
+    /// `https_port`, or the port of `https`: as `http_port`, and by TLS with the certificate of
+    /// `tls`.
     pub https_port: Option<u16>,
-    /// `http_base_path`, cleaned, with a slash in front.
+    /// `http_base_path`, normalised, with a leading slash.
     pub http_base_path: String,
     /// `max_control_line` in bytes.
     pub max_control_line: u32,
     /// `max_payload` in bytes, headers included.
     pub max_payload: u32,
-    /// `max_pending`: bytes that may wait for one client; at least `max_payload`.
+    /// `max_pending`: maximum pending bytes per client; at least `max_payload`.
     pub max_pending: u64,
-    /// `no_fast_producer_stall`: drop for a slow recipient rather than hold the publisher.
+    /// `no_fast_producer_stall`: drop messages for a slow consumer instead of stalling the
+    /// publisher.
     pub no_fast_producer_stall: bool,
-    /// `tls`, and its flags: how clients speak TLS; `None` is plain.
+    /// `tls` and its flags, for the client listener.
     pub tls: Option<TlsOptions>,
-    /// `allow_non_tls`: clients may do without TLS although it is there.
+    /// `allow_non_tls`: make TLS optional for clients.
     pub allow_non_tls: bool,
-    /// `websocket`: where browsers connect; `None` is nowhere.
+    /// `websocket`; `None` disables the listener.
     pub websocket: Option<WebSocketOptions>,
-    /// `mqtt`: where clients connect that speak MQTT; `None` is nowhere.
+    /// `mqtt`; `None` disables the listener.
     pub mqtt: Option<MqttOptions>,
-    /// `leafnodes`: where leaf nodes connect; `None` is nowhere.
+    /// `leafnodes`; `None` disables the listener.
     pub leafnodes: Option<LeafnodeOptions>,
     /// `leafnodes.remotes`: the hubs that this server connects to.
     pub leaf_remotes: Vec<LeafRemote>,
     /// `leafnodes.write_deadline` and `leafnodes.write_timeout`.
-    pub leaf_writes: LeafWrites,
-    /// `gateway`: the other clusters; `None` has none.
+    pub leaf_writes: LeafWriteOptions,
+    /// `gateway`; `None` disables gateways.
     pub gateway: Option<GatewayOptions>,
-    /// `cluster`, and its flags; `None` stands alone.
+    /// `cluster` and its flags; `None` for a standalone server.
     pub cluster: Option<ClusterOptions>,
-    /// `jetstream`; `None` stores nothing.
+    /// `jetstream`; `None` disables it.
     pub jetstream: Option<JetStreamConfig>,
     /// `pid_file`: where to write the process id.
     pub pid_file: Option<String>,
@@ -137,7 +136,7 @@ pub struct Options {
     pub write_timeout: WriteTimeout,
     /// `max_closed_clients`: closed connections that /connz remembers.
     pub max_closed_clients: u32,
-    /// `lame_duck_duration`: time over which a leaving server closes its clients.
+    /// `lame_duck_duration`: the period over which clients are disconnected.
     pub lame_duck_duration: Duration,
     /// `lame_duck_grace_period`: pause before it begins; shorter than the duration.
     pub lame_duck_grace_period: Duration,
@@ -145,21 +144,21 @@ pub struct Options {
     pub max_traced_msg_len: Option<u32>,
     /// `connect_error_reports`: one failed dial in this many is logged.
     pub connect_error_reports: i64,
-    /// `reconnect_error_reports`: the same for links that once stood.
+    /// `reconnect_error_reports`: likewise for reconnects.
     pub reconnect_error_reports: i64,
-    /// `server_tags`, in small letters, each once.
+    /// `server_tags`, lowercase and unique.
     pub server_tags: Vec<String>,
     /// `server_metadata`.
     pub server_metadata: BTreeMap<String, String>,
-    /// `shards`, our own.
+    /// `shards` (Ringmesh only).
     pub shards: Shards,
-    /// `busy_poll`, our own.
+    /// `busy_poll` (Ringmesh only).
     pub busy_poll: BusyPoll,
-    /// `io`, our own.
+    /// `io` (Ringmesh only).
     pub io: Io,
-    /// `max_pending_total`, our own: bytes that may wait for all connections together.
+    /// `max_pending_total` (Ringmesh only): maximum pending bytes over all connections.
     pub max_pending_total: u64,
-    /// `sub_barrier`, our own.
+    /// `sub_barrier` (Ringmesh only).
     pub sub_barrier: SubBarrier,
 }
 
@@ -174,22 +173,22 @@ impl Options {
         global.chain(others)
     }
 
-    /// Whether clients have to give credentials, so far as [`no_auth_user`](Self::no_auth_user) and
-    /// [`lets_anonymous_in`](Self::lets_anonymous_in) do not excuse them.
+    /// Whether authentication is configured. [`no_auth_user`](Self::no_auth_user) and
+    /// [`lets_anonymous_in`](Self::lets_anonymous_in) may still admit clients without credentials.
     #[must_use]
     pub fn auth_required(&self) -> bool {
         self.authorization.required() || self.operator.is_some() || self.users().next().is_some()
     }
 
-    /// Whether there is a system account: `no_system_account` does not undo one that the file has.
+    /// Whether a system account exists. `no_system_account` does not remove a configured one.
     #[must_use]
     pub fn has_system_account(&self) -> bool {
         let named = || self.accounts.iter().any(|account| account.name == self.system_account);
         !self.no_system_account || named()
     }
 
-    /// Whether a password is not hashed, which is worth a warning at start; also one that no client
-    /// is asked for. A token is none, and an empty password counts only as a user's in a list.
+    /// Whether to warn about a plaintext password, even an unused one. Tokens do not count, and an
+    /// empty password counts only in a user list.
     #[must_use]
     pub fn has_plaintext_password(&self) -> bool {
         let alone = self.authorization.password.iter().filter(|password| !password.is_empty());
@@ -224,8 +223,8 @@ impl Options {
         self.mapped_connection_types().intersects(user.connection_types)
     }
 
-    /// Whether clients without credentials belong to the global account although there are users,
-    /// because all of those are the system account's and nothing else was said about clients.
+    /// Whether anonymous clients join the global account: only the system account has users, and
+    /// there is no `authorization` block.
     #[must_use]
     pub fn lets_anonymous_in(&self) -> bool {
         let authorization = &self.authorization;
@@ -238,7 +237,7 @@ impl Options {
 }
 
 impl Default for Options {
-    /// The options that hold when nothing is configured, on a machine with 1 GiB of memory.
+    /// The defaults for a machine with 1 GiB of memory.
     fn default() -> Self {
         Self {
             server_name: None,
@@ -280,7 +279,7 @@ impl Default for Options {
             mqtt: None,
             leafnodes: None,
             leaf_remotes: Vec::new(),
-            leaf_writes: LeafWrites::default(),
+            leaf_writes: LeafWriteOptions::default(),
             gateway: None,
             cluster: None,
             jetstream: None,
@@ -311,13 +310,13 @@ impl Default for Options {
 const DEFAULT_HOST: &str = "0.0.0.0";
 pub(super) const DEFAULT_PORT: u16 = 4222;
 
-/// Memory assumed where the system does not tell: 1 GiB.
+/// The fallback if the memory size cannot be detected.
 pub(super) const MEMORY_BYTES_ASSUMED: u64 = 1 << 30;
 
-/// All queues together may take the memory divided by this number.
+/// `max_pending_total` defaults to the memory size divided by this.
 pub(super) const PENDING_SHARE: u64 = 4;
 
-/// An address given to clients.
+/// An advertised address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Advertise {
     /// As configured.
@@ -328,10 +327,10 @@ pub struct Advertise {
     pub port: Option<u16>,
 }
 
-/// The clients that may connect.
+/// Client authentication options.
 ///
-/// A connection must authenticate when [`required`](Self::required); users of the list are looked
-/// up first, then a token decides if there is one, then the single user.
+/// If authentication is [`required`](Self::required), the precedence is user list, token, single
+/// user.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Authorization {
     /// The single user.
@@ -342,18 +341,18 @@ pub struct Authorization {
     pub token: Option<String>,
     /// The list of users, each name once.
     pub users: Vec<User>,
-    /// `default_permissions`: of a client that is no user of a list.
+    /// `default_permissions`, for clients that are not in a user list.
     pub permissions: Option<Arc<Permissions>>,
     /// How long a client may take to authenticate.
     pub timeout: Duration,
-    /// `auth_callout`: a service decides who may log in.
+    /// `auth_callout`.
     pub callout: Option<CalloutOptions>,
     /// The file has such a block, even if an empty one.
     pub present: bool,
 }
 
 impl Authorization {
-    /// Whether this block alone makes clients give credentials; users of accounts may as well.
+    /// Whether this block requires authentication. Account users may require it too.
     #[must_use]
     pub fn required(&self) -> bool {
         !self.users.is_empty() || self.user.is_some() || self.token.is_some()
@@ -386,7 +385,7 @@ pub struct User {
     pub has_nkey: bool,
     /// `allowed_connection_types`
     pub connection_types: ConnectionTypes,
-    /// `permissions`, or those that its block has for all users.
+    /// `permissions`, or the enclosing block's defaults.
     pub permissions: Option<Arc<Permissions>>,
 }
 
@@ -396,15 +395,15 @@ impl fmt::Debug for User {
     }
 }
 
-/// The fate of a connection whose bytes make no progress for `write_deadline`.
+/// The policy when a write makes no progress for `write_deadline`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum WriteTimeout {
-    /// Clients close, servers' links retry.
+    /// `Close` for clients, `Retry` for server connections.
     #[default]
     Default,
     /// Close the connection.
     Close,
-    /// Keep it if anything left.
+    /// Keep the connection if any bytes were written.
     Retry,
 }
 
@@ -418,18 +417,18 @@ impl fmt::Display for WriteTimeout {
     }
 }
 
-/// How many shards (threads with a ring each) serve clients.
+/// The number of shards (event loop threads).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Shards {
     /// The server chooses.
     #[default]
     Auto,
-    /// So many, from 1 to 64.
+    /// A fixed count, from 1 to 64.
     Count(u8),
 }
 
 impl Shards {
-    /// Most shards one server may have.
+    /// The maximum shard count.
     pub const MAX: u8 = 64;
 
     /// Reads `auto` or a count.
@@ -461,7 +460,7 @@ pub enum BusyPoll {
     Auto,
     /// Never.
     Off,
-    /// Without end: for a core of one's own.
+    /// Never sleep; for dedicated cores.
     Always,
     /// For this long after each arrival.
     For(Duration),
@@ -496,13 +495,13 @@ impl fmt::Display for BusyPoll {
     }
 }
 
-/// The promise of the PONG to a client about the subscriptions before its PING.
+/// The guarantee that a PONG gives for subscriptions made before the PING.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum SubBarrier {
-    /// This server knows them.
+    /// They are active on this server.
     #[default]
     Local,
-    /// Every server of the cluster does.
+    /// They are active on every server of the cluster.
     Cluster,
 }
 

@@ -1,8 +1,7 @@
-//! A reload: the file read anew, the flags applied again, and what differs.
+//! Configuration reload: rereads the file, reapplies the flags and computes the changes.
 //!
-//! All or nothing: one change that needs a restart refuses the whole reload, and nothing has
-//! happened then. Carrying the changes out is the server's business; this module names them, with
-//! the line to log for each.
+//! A reload is atomic: one change that requires a restart rejects all of them. The server applies
+//! and logs the changes.
 
 use std::fmt;
 
@@ -13,10 +12,10 @@ use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
 use super::{AccountDirectory, Loaded, finish_file, read_file};
 
-/// A reload that may be carried out.
+/// A validated reload.
 #[derive(Clone, Debug)]
 pub struct Reloaded {
-    /// The configuration that holds from now on.
+    /// The new configuration.
     pub loaded: Loaded,
     /// The changes, in the order in which to log and apply them.
     pub changes: Vec<Change>,
@@ -33,8 +32,8 @@ pub struct Change {
 
 /// The options that can change while the server runs.
 ///
-/// [`Users`](Self::Users) and [`Accounts`](Self::Accounts) are named at every reload, as the peer
-/// does.
+/// [`Users`](Self::Users) and [`Accounts`](Self::Accounts) are reported on every reload, as in
+/// nats-server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ChangedOption {
     /// `client_advertise`
@@ -69,8 +68,7 @@ pub enum ChangedOption {
     PingMax,
     /// `authorization.timeout`
     AuthTimeout,
-    /// `tls`: on, off, or other certificates. It is named at every reload with TLS, since files may have
-    /// been replaced.
+    /// `tls`. Always reported when TLS is enabled, because files may have been replaced.
     Tls,
     /// `tls.timeout`
     TlsTimeout,
@@ -104,13 +102,13 @@ pub enum ChangedOption {
     ClusterCompression,
     /// `cluster.max_pending`
     ClusterMaxPending,
-    /// `cluster.tls`. It is named at every reload with TLS, since files may have been replaced.
+    /// `cluster.tls`. Always reported when TLS is enabled, because files may have been replaced.
     ClusterTls,
-    /// The interval or the number of pings that holds for routes
+    /// The effective `ping_interval` or `ping_max` of routes
     ClusterPing,
-    /// `write_deadline` or `write_timeout` as they hold for routes
+    /// The effective `write_deadline` or `write_timeout` of routes
     ClusterWriteDeadline,
-    /// Anything in `cluster` but the routes; stands behind all of the above.
+    /// Any `cluster` option except `routes`; follows the individual changes.
     Cluster,
     /// `cluster.routes`
     ClusterRoutes,
@@ -134,8 +132,8 @@ pub enum ChangedOption {
     ServerMetadata,
 }
 
-/// Reads the configuration file again and compares. The error is the text behind `Failed to reload
-/// server configuration: `.
+/// Rereads the configuration file and compares it. The error is logged after
+/// `Failed to reload server configuration: `.
 pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     let Some(path) = &current.config_file else {
         return Err("can only reload config when a file is provided using -c or --config".into());
@@ -143,7 +141,7 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     let mut loaded =
         read_again(current, &path.to_string_lossy()).map_err(|text| text.trim_end().to_owned())?;
     if loaded.options.port == 0 {
-        // Any free port was asked for, and the one that is bound serves.
+        // Keep the ephemeral port that is already bound.
         loaded.options.port = current.options.port;
     }
     let bound = current.options.cluster.as_ref().and_then(|cluster| cluster.port);
@@ -177,10 +175,10 @@ pub fn reload(current: &Loaded) -> Result<Reloaded, String> {
     Ok(Reloaded { loaded, changes })
 }
 
-/// A server that got its name by a flag is to find the same one in the file, or none.
+/// If a flag set the server name, the file must have the same name or none.
 fn read_again(current: &Loaded, path: &str) -> Result<Loaded, String> {
     let file = read_file(path, Settings::default())?;
-    let named = file.reading.settings.server_name.clone().filter(|name| !name.is_empty());
+    let named = file.reader.settings.server_name.clone().filter(|name| !name.is_empty());
     let mut loaded = finish_file(path, file, &current.flags, current.environment)?;
     loaded.options.server_name = named.or(loaded.options.server_name);
     Ok(loaded)
@@ -200,26 +198,26 @@ pub(super) fn compare(old: &Options, new: &Options) -> Result<Vec<Change>, Strin
 
 pub(super) struct Changes(Vec<Change>);
 
-/// The comparison, in the order of the peer's options, because the first refusal is the one told.
+/// Only the first error is reported, so options are compared in nats-server's order.
 impl Changes {
     fn addresses_and_logs(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
-        fixed("ServerName", text(&old.server_name), text(&new.server_name))?;
-        fixed("Host", &old.host, &new.host)?;
-        fixed("Port", old.port, new.port)?;
+        require_unchanged("ServerName", text(&old.server_name), text(&new.server_name))?;
+        require_unchanged("Host", &old.host, &new.host)?;
+        require_unchanged("Port", old.port, new.port)?;
         if old.client_advertise != new.client_advertise {
             let value = new.client_advertise.as_ref().map_or("", |advertise| &advertise.text);
             self.add(O::ClientAdvertise, format!("Reload: client_advertise = {value}"));
         }
-        self.named(O::Trace, "trace", old.trace, new.trace);
-        self.named(O::Debug, "debug", old.debug, new.debug);
-        self.named(O::TraceVerbose, "trace_verbose", old.trace_verbose, new.trace_verbose);
-        self.named(O::TraceHeaders, "trace_headers", old.trace_headers, new.trace_headers);
-        fixed("NoSublistCache", old.disable_sublist_cache, new.disable_sublist_cache)?;
-        fixed("NoHeaderSupport", old.no_header_support, new.no_header_support)?;
-        fixed("ProxyProtocol", old.proxy_protocol, new.proxy_protocol)?;
-        self.named(O::Logtime, "logtime", old.logtime, new.logtime);
-        self.named(O::LogtimeUtc, "logtime_utc", old.logtime_utc, new.logtime_utc);
+        self.record(O::Trace, "trace", old.trace, new.trace);
+        self.record(O::Debug, "debug", old.debug, new.debug);
+        self.record(O::TraceVerbose, "trace_verbose", old.trace_verbose, new.trace_verbose);
+        self.record(O::TraceHeaders, "trace_headers", old.trace_headers, new.trace_headers);
+        require_unchanged("NoSublistCache", old.disable_sublist_cache, new.disable_sublist_cache)?;
+        require_unchanged("NoHeaderSupport", old.no_header_support, new.no_header_support)?;
+        require_unchanged("ProxyProtocol", old.proxy_protocol, new.proxy_protocol)?;
+        self.record(O::Logtime, "logtime", old.logtime, new.logtime);
+        self.record(O::LogtimeUtc, "logtime_utc", old.logtime_utc, new.logtime_utc);
         Ok(())
     }
 
@@ -229,16 +227,16 @@ impl Changes {
             0 => -1,
             max => i64::from(max),
         };
-        self.named(O::MaxConnections, "max_connections", connections(old), connections(new));
+        self.record(O::MaxConnections, "max_connections", connections(old), connections(new));
         let number = |max: Option<u32>| max.unwrap_or(0);
-        fixed("MaxSubs", number(old.max_subscriptions), number(new.max_subscriptions))?;
+        require_unchanged("MaxSubs", number(old.max_subscriptions), number(new.max_subscriptions))?;
         let tokens = |max: Option<u8>| max.unwrap_or(0);
-        fixed("MaxSubTokens", tokens(old.max_sub_tokens), tokens(new.max_sub_tokens))?;
+        require_unchanged("MaxSubTokens", tokens(old.max_sub_tokens), tokens(new.max_sub_tokens))?;
         self.add(O::Users, "Reloaded: authorization users");
         self.add(O::Accounts, "Reloaded: accounts");
         no_auth_user(old, new)?;
         let by_operator = |options: &Options| options.operator.is_some();
-        fixed("TrustedOperators", by_operator(old), by_operator(new))?;
+        require_unchanged("TrustedOperators", by_operator(old), by_operator(new))?;
         let directory = |options: &Options| {
             let directory = options.operator.as_ref().and_then(|it| it.directory.as_ref());
             directory.map_or_else(
@@ -249,20 +247,20 @@ impl Changes {
                 },
             )
         };
-        fixed("AccountResolver", directory(old), directory(new))?;
-        // The name that is there without being said is shown as none.
+        require_unchanged("AccountResolver", directory(old), directory(new))?;
+        // The default name is displayed as empty.
         let system = |options: &Options| match options.system_account.as_str() {
             SYSTEM_ACCOUNT_DEFAULT => String::new(),
             name => name.to_owned(),
         };
-        fixed("SystemAccount", system(old), system(new))?;
-        fixed("NoSystemAccount", old.no_system_account, new.no_system_account)?;
+        require_unchanged("SystemAccount", system(old), system(new))?;
+        require_unchanged("NoSystemAccount", old.no_system_account, new.no_system_account)?;
         let (was, is) = (&old.authorization, &new.authorization);
         let callout = |it: &Authorization| match &it.callout {
             Some(callout) => callout.to_string(),
             None => "<nil>".to_owned(),
         };
-        fixed("AuthCallout", callout(was), callout(is))?;
+        require_unchanged("AuthCallout", callout(was), callout(is))?;
         if was.user != is.user {
             self.add(O::Username, "Reloaded: authorization username");
         }
@@ -273,29 +271,29 @@ impl Changes {
             self.add(O::Token, "Reloaded: authorization token");
         }
         let (was, is) = (show(old.ping_interval), show(new.ping_interval));
-        self.named(O::PingInterval, "ping_interval", was, is);
-        self.named(O::PingMax, "ping_max", old.ping_max, new.ping_max);
+        self.record(O::PingInterval, "ping_interval", was, is);
+        self.record(O::PingMax, "ping_max", old.ping_max, new.ping_max);
         Ok(())
     }
 
     fn monitoring_and_limits(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
-        fixed("HTTPHost", &old.http_host, &new.http_host)?;
+        require_unchanged("HTTPHost", &old.http_host, &new.http_host)?;
         let port = |port: Option<u16>| match port {
             None => 0,
             Some(0) => -1,
             Some(port) => i32::from(port),
         };
-        fixed("HTTPPort", port(old.http_port), port(new.http_port))?;
-        fixed("HTTPSPort", port(old.https_port), port(new.https_port))?;
-        fixed("HTTPBasePath", &old.http_base_path, &new.http_base_path)?;
+        require_unchanged("HTTPPort", port(old.http_port), port(new.http_port))?;
+        require_unchanged("HTTPSPort", port(old.https_port), port(new.https_port))?;
+        require_unchanged("HTTPBasePath", &old.http_base_path, &new.http_base_path)?;
         let seconds = |options: &Options| options.authorization.timeout.as_secs_f64();
-        self.named(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
+        self.record(O::AuthTimeout, "authorization timeout", seconds(old), seconds(new));
         self.tls(old, new)?;
         let (was, is) = (old.max_control_line, new.max_control_line);
-        self.named(O::MaxControlLine, "max_control_line", was, is);
-        self.named(O::MaxPayload, "max_payload", old.max_payload, new.max_payload);
-        fixed("MaxPending", old.max_pending, new.max_pending)?;
+        self.record(O::MaxControlLine, "max_control_line", was, is);
+        self.record(O::MaxPayload, "max_payload", old.max_payload, new.max_payload);
+        require_unchanged("MaxPending", old.max_pending, new.max_pending)?;
         if old.no_fast_producer_stall != new.no_fast_producer_stall {
             let not = if new.no_fast_producer_stall { "not " } else { "" };
             let line = format!("Reloaded: fast producers will {not}be stalled");
@@ -313,14 +311,14 @@ impl Changes {
             self.add(O::Tls, format!("Reloaded: tls = {state}"));
         }
         let seconds = |tls: &TlsOptions| tls.timeout.as_secs_f64();
-        self.named(O::TlsTimeout, "tls timeout", seconds(was), seconds(is));
-        fixed("TLSMap", was.verify_and_map, is.verify_and_map)?;
+        self.record(O::TlsTimeout, "tls timeout", seconds(was), seconds(is));
+        require_unchanged("TLSMap", was.verify_and_map, is.verify_and_map)?;
         if was.pinned_certs != is.pinned_certs {
             let line = format!("Reloaded: {} pinned_certs", is.pinned_certs.len());
             self.add(O::TlsPinnedCerts, line);
         }
-        fixed("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
-        fixed("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;
+        require_unchanged("TLSRateLimit", was.connection_rate_limit, is.connection_rate_limit)?;
+        require_unchanged("AllowNonTLS", old.allow_non_tls, new.allow_non_tls)?;
         let first = |tls: &TlsOptions| tls.handshake_first != HandshakeFirst::No;
         if was.handshake_first != is.handshake_first {
             let line = format!("Reloaded: Client TLS handshake first: {}", first(is));
@@ -336,29 +334,29 @@ impl Changes {
             self.push(O::PidFile, line);
         }
         let (was, is) = (text(&old.ports_file_dir), text(&new.ports_file_dir));
-        self.named(O::PortsFileDir, "ports_file_dir", was, is);
-        self.named(O::LogFile, "log_file", text(&old.log_file), text(&new.log_file));
+        self.record(O::PortsFileDir, "ports_file_dir", was, is);
+        self.record(O::LogFile, "log_file", text(&old.log_file), text(&new.log_file));
         let number = |max: Option<u64>| max.unwrap_or(0);
-        fixed("LogSizeLimit", number(old.log_size_limit), number(new.log_size_limit))?;
-        fixed("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))
+        require_unchanged("LogSizeLimit", number(old.log_size_limit), number(new.log_size_limit))?;
+        require_unchanged("LogMaxFiles", number(old.log_max_num), number(new.log_max_num))
     }
 
     fn rest(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
         let (was, is) = (show(old.write_deadline), show(new.write_deadline));
-        self.named(O::WriteDeadline, "write_deadline", was, is);
-        fixed("WriteTimeout", old.write_timeout, new.write_timeout)?;
-        fixed("MaxClosedClients", old.max_closed_clients, new.max_closed_clients)?;
+        self.record(O::WriteDeadline, "write_deadline", was, is);
+        require_unchanged("WriteTimeout", old.write_timeout, new.write_timeout)?;
+        require_unchanged("MaxClosedClients", old.max_closed_clients, new.max_closed_clients)?;
         let (was, is) = (show(old.lame_duck_duration), show(new.lame_duck_duration));
-        fixed("LameDuckDuration", was, is)?;
+        require_unchanged("LameDuckDuration", was, is)?;
         let (was, is) = (show(old.lame_duck_grace_period), show(new.lame_duck_grace_period));
-        fixed("LameDuckGracePeriod", was, is)?;
+        require_unchanged("LameDuckGracePeriod", was, is)?;
         let length = |options: &Options| options.max_traced_msg_len.unwrap_or(0);
-        self.named(O::MaxTracedMsgLen, "max_traced_msg_len", length(old), length(new));
+        self.record(O::MaxTracedMsgLen, "max_traced_msg_len", length(old), length(new));
         let (was, is) = (old.connect_error_reports, new.connect_error_reports);
-        self.named(O::ConnectErrorReports, "connect_error_reports", was, is);
+        self.record(O::ConnectErrorReports, "connect_error_reports", was, is);
         let (was, is) = (old.reconnect_error_reports, new.reconnect_error_reports);
-        self.named(O::ReconnectErrorReports, "reconnect_error_reports", was, is);
+        self.record(O::ReconnectErrorReports, "reconnect_error_reports", was, is);
         if old.server_tags != new.server_tags {
             self.add(O::ServerTags, "Reloaded: tags");
         }
@@ -366,7 +364,7 @@ impl Changes {
             self.add(O::ServerMetadata, "Reloaded: metadata");
         }
         let jetstream = |options: &Options| format!("{:?}", options.jetstream);
-        fixed("JetStream", jetstream(old), jetstream(new))?;
+        require_unchanged("JetStream", jetstream(old), jetstream(new))?;
         let (was, is) = (old.websocket.as_ref(), new.websocket.as_ref());
         listener("Websocket", was, is, |options| &mut options.tls)?;
         let (was, is) = (old.mqtt.as_ref(), new.mqtt.as_ref());
@@ -378,14 +376,14 @@ impl Changes {
         }
         let (was, is) = (old.gateway.as_ref(), new.gateway.as_ref());
         listener("Gateway", was, is, |options| &mut options.tls)?;
-        fixed("Shards", old.shards, new.shards)?;
-        fixed("BusyPoll", old.busy_poll, new.busy_poll)?;
-        fixed("IO", old.io, new.io)?;
-        fixed("MaxPendingTotal", old.max_pending_total, new.max_pending_total)?;
-        fixed("SubBarrier", old.sub_barrier, new.sub_barrier)
+        require_unchanged("Shards", old.shards, new.shards)?;
+        require_unchanged("BusyPoll", old.busy_poll, new.busy_poll)?;
+        require_unchanged("IO", old.io, new.io)?;
+        require_unchanged("MaxPendingTotal", old.max_pending_total, new.max_pending_total)?;
+        require_unchanged("SubBarrier", old.sub_barrier, new.sub_barrier)
     }
 
-    fn named<T: PartialEq + fmt::Display>(
+    fn record<T: PartialEq + fmt::Display>(
         &mut self,
         option: ChangedOption,
         name: &str,
@@ -411,24 +409,28 @@ impl Changes {
 }
 
 /// An option that only a restart can change.
-fn fixed<T: PartialEq + fmt::Display>(field: &str, old: T, new: T) -> Result<(), String> {
+fn require_unchanged<T: PartialEq + fmt::Display>(
+    field: &str,
+    old: T,
+    new: T,
+) -> Result<(), String> {
     if old == new {
         return Ok(());
     }
     Err(format!("config reload not supported for {field}: old={old}, new={new}"))
 }
 
-/// The user of nameless clients may only go, and only together with its entry.
+/// `no_auth_user` can only be removed, and only together with its user.
 fn no_auth_user(old: &Options, new: &Options) -> Result<(), String> {
     let gone = new.no_auth_user.is_none()
         && !new.users().any(|(_, user)| Some(&user.user) == old.no_auth_user.as_ref());
     if gone {
         return Ok(());
     }
-    fixed("NoAuthUser", text(&old.no_auth_user), text(&new.no_auth_user))
+    require_unchanged("NoAuthUser", text(&old.no_auth_user), text(&new.no_auth_user))
 }
 
-/// Of a listener beside that of clients only the certificates may be others; `tls` finds them.
+/// Allows changes only to a listener's TLS options, which `tls` selects.
 fn listener<T: Clone + PartialEq>(
     name: &str,
     old: Option<&T>,

@@ -1,7 +1,5 @@
-//! The settings in a file and the flags, and how the options follow from them.
-//!
-//! Settings know no key and no flag, only what they set. [`Settings::into_options`] is the one way
-//! from here to [`Options`], and it makes every check that needs more than one key.
+//! Raw settings from the file and the flags. [`Settings::into_options`] applies defaults and
+//! performs all cross-option validation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -10,7 +8,7 @@ use std::time::Duration;
 
 use super::accounts::AccountOptions;
 use super::authorization::callout::{self, CalloutOptions};
-use super::cluster::settings::{Around, ClusterSettings};
+use super::cluster::settings::{ClusterSettings, ParentSettings};
 use super::gateway::GatewaySettings;
 use super::io::Io;
 use super::jetstream::JetStreamSettings;
@@ -28,7 +26,7 @@ use super::websocket::WebSocketSettings;
 use crate::auth::account::mapping::Mapping;
 use crate::auth::permissions::Permissions;
 
-/// The settings as they were given, unchecked; numbers as Go's, where 0 mostly means the default.
+/// Unvalidated settings. As in nats-server, 0 usually selects the default.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Settings {
     pub(super) server_name: Option<String>,
@@ -101,25 +99,24 @@ pub(super) struct Settings {
     pub(super) sub_barrier: Option<SubBarrier>,
 }
 
-/// Facts beside file and flags that the defaults depend on. They are found at start, so that a
-/// reload derives the same.
+/// Process properties that defaults depend on. Captured at startup, so that a reload derives the
+/// same defaults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Environment {
     /// Memory the process may use.
     pub(super) memory_bytes: u64,
-    /// The program was started under the peer's name.
-    pub(super) stands_in: bool,
+    /// The program was invoked as `nats-server`.
+    pub(super) as_nats_server: bool,
 }
 
 impl Default for Environment {
     fn default() -> Self {
-        Self { memory_bytes: MEMORY_BYTES_ASSUMED, stands_in: false }
+        Self { memory_bytes: MEMORY_BYTES_ASSUMED, as_nats_server: false }
     }
 }
 
 impl Settings {
-    /// Fills in the defaults and checks everything. The error is one line without a position: these
-    /// checks come after the file was read.
+    /// Validates and applies defaults. The error is a single line.
     pub(super) fn into_options(mut self, environment: Environment) -> Result<Options, String> {
         let options = Options {
             max_pending_total: environment.memory_bytes / PENDING_SHARE,
@@ -148,12 +145,12 @@ impl Settings {
         }
         validate(&options)?;
         let system = (!options.no_system_account).then_some(options.system_account.as_str());
-        options.cluster = cluster.into_options(&Around {
+        options.cluster = cluster.into_options(&ParentSettings {
             ping_interval: options.ping_interval,
             ping_max: options.ping_max,
             write_deadline: options.write_deadline,
             system_account: system,
-            stands_in: environment.stands_in,
+            as_nats_server: environment.as_nats_server,
         })?;
         let websocket = websocket.map(|websocket| websocket.into_options(&options)).transpose()?;
         options.websocket = websocket.flatten();
@@ -201,7 +198,7 @@ impl Settings {
     fn limits(&self, mut options: Options) -> Result<Options, String> {
         set_number(&mut options.max_control_line, "max_control_line", self.max_control_line)?;
         set_number(&mut options.max_payload, "max_payload", self.max_payload)?;
-        // The peer says this of any max_pending below max_payload, a negative one too.
+        // nats-server uses this error for negative values too.
         if self.max_pending.is_some_and(|max| max < 0) {
             return Err(payload_over_pending(options.max_payload, self.max_pending.unwrap_or(0)));
         }
@@ -302,7 +299,7 @@ impl Settings {
     }
 }
 
-/// The checks across options, in the peer's order and words.
+/// Cross-option validation, with nats-server's order and messages.
 fn validate(options: &Options) -> Result<(), String> {
     if options.lame_duck_grace_period >= options.lame_duck_duration {
         return Err(format!(
@@ -329,7 +326,7 @@ fn validate(options: &Options) -> Result<(), String> {
     validate_no_auth_user(options.no_auth_user.as_ref(), options)
 }
 
-/// Clients without credentials can only be a user that there is.
+/// Checks that `no_auth_user` exists.
 pub(super) fn validate_no_auth_user(
     name: Option<&String>,
     options: &Options,
@@ -347,7 +344,7 @@ pub(super) fn validate_no_auth_user(
     Ok(())
 }
 
-/// A system account that was named has to be one of the accounts.
+/// Checks that an explicit system account exists.
 fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
     let exists = |name: &str| options.accounts.iter().any(|account| account.name == name);
     match named {
@@ -358,10 +355,10 @@ fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(),
     }
 }
 
-/// Accounts have numbers below 65,536; a reload may bring some more.
+/// Account ids are 16 bits wide; leave headroom for reloads.
 const ACCOUNTS_MAX: usize = 50_000;
 
-/// The peer's words for a server name with a space in it.
+/// nats-server's message.
 pub(super) const NAME_HAS_SPACES: &str = "server name cannot contain spaces";
 
 fn payload_over_pending(payload: u32, pending: impl fmt::Display) -> String {
@@ -380,7 +377,7 @@ fn set_number<T: TryFrom<i64>>(slot: &mut T, name: &str, value: Option<i64>) -> 
     Ok(())
 }
 
-/// A limit of which 0 or less means none.
+/// Converts a limit for which 0 or less means unlimited.
 fn positive<T: TryFrom<i64>>(value: Option<i64>) -> Option<T> {
     value.filter(|number| *number > 0).and_then(|number| T::try_from(number).ok())
 }
@@ -394,7 +391,7 @@ pub(super) fn port_number(port: i64) -> Result<u16, String> {
         .map_err(|_| format!("invalid port {port}: use 1 to 65535, or -1 for any free one"))
 }
 
-/// A port that is off unless it is named; 0 lets the system choose.
+/// Unset and 0 disable the listener; -1 yields `Some(0)`, an ephemeral port.
 pub(super) fn optional_port(port: Option<i64>) -> Result<Option<u16>, String> {
     match port {
         None | Some(0) => Ok(None),

@@ -1,10 +1,8 @@
-//! `--signal cmd[=pid]`: which signal to send, and to whom.
-//!
-//! This module only reads the request; finding processes and sending is done elsewhere.
+//! Parses `--signal cmd[=pid]`.
 
 use super::syntax::duration::quote;
 
-/// A signal to a running server, by the word `--signal` has for it.
+/// A `--signal` command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ServerSignal {
     /// `stop`: SIGKILL.
@@ -13,9 +11,9 @@ pub enum ServerSignal {
     Quit,
     /// `term`: SIGTERM.
     Term,
-    /// `reopen`: SIGUSR1, the log file is opened anew.
+    /// `reopen`: SIGUSR1, reopens the log file.
     Reopen,
-    /// `reload`: SIGHUP, the configuration is read anew.
+    /// `reload`: SIGHUP, reloads the configuration.
     Reload,
     /// `ldm`: SIGUSR2, lame duck mode.
     LameDuck,
@@ -92,7 +90,7 @@ impl SignalTarget {
             return Ok(if is_prefix { Self::Prefix(String::new()) } else { Self::Only });
         }
         match digits.parse::<u64>() {
-            // More is no number to the peer, either.
+            // nats-server also parses the pid as an `i64`.
             Ok(pid) if i64::try_from(pid).is_ok() && pid > 0 => {
                 Ok(if is_prefix { Self::Prefix(digits.into()) } else { Self::Process(pid) })
             }

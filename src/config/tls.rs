@@ -1,7 +1,7 @@
 //! The keys of a `tls {}` block.
 //!
-//! This module checks that files can be read and that keys belong to their certificates. Whether a certificate is good
-//! for its purpose shows when it is used.
+//! Checks that files are readable and that keys match their certificates. Certificate validity is
+//! checked during the handshake.
 
 use std::time::Duration;
 
@@ -15,14 +15,14 @@ use super::syntax::parser::read_file;
 use super::syntax::tree::{ConfigError, Node, Value};
 use super::unsupported;
 
-/// How to speak TLS.
+/// TLS options.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TlsOptions {
     /// `cert_file` and `key_file`, or `certs`: the chains to choose from, the first one preferred.
     pub certificates: Vec<CertificateFiles>,
     /// `ca_file`: the roots to trust, as PEM; `None` trusts the system's.
     pub ca_file: Option<String>,
-    /// `verify`: the other side has to show a certificate. A cluster asks for one in any case.
+    /// `verify`: require a peer certificate. Always on for routes.
     pub verify: bool,
     /// `insecure`: do not check the certificate of the server that is dialled.
     pub insecure: bool,
@@ -33,29 +33,29 @@ pub struct TlsOptions {
     /// `pinned_certs`: SHA-256 of the public keys (`SubjectPublicKeyInfo` in DER) that are
     /// accepted, sorted; empty accepts all.
     pub pinned_certs: Vec<[u8; 32]>,
-    /// `verify_and_map`: a client's certificate says which user it is.
+    /// `verify_and_map`: map the client certificate to a user.
     pub verify_and_map: bool,
-    /// `handshake_first`: whether clients and leaf nodes begin, without having seen INFO.
+    /// `handshake_first`: perform the handshake before sending INFO.
     pub handshake_first: HandshakeFirst,
-    /// `connection_rate_limit`: handshakes that may begin in a second; 0 for any number.
+    /// `connection_rate_limit`: handshakes per second; 0 is unlimited.
     pub connection_rate_limit: u32,
-    /// `cipher_suites`, as far as they are spoken; empty offers all.
+    /// The supported entries of `cipher_suites`; empty offers all.
     pub cipher_suites: Vec<String>,
-    /// `curve_preferences`, as far as they are spoken; empty offers all.
+    /// The supported entries of `curve_preferences`; empty offers all.
     pub curve_preferences: Vec<String>,
 }
 
-/// The time that `handshake_first: auto` gives the client.
+/// The fallback delay of `handshake_first: auto`.
 const FALLBACK_DEFAULT: Duration = Duration::from_millis(50);
 
 /// The connections that a block is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Side {
-    /// Clients'.
+    /// Inbound client and leaf node connections.
     Clients,
-    /// Other servers'.
+    /// Routes and gateways.
     Routes,
-    /// Those to hubs, of which this server is a leaf node.
+    /// Leaf node remotes.
     Hubs,
 }
 
@@ -89,7 +89,7 @@ pub struct CertificateFiles {
     pub key_file: String,
 }
 
-/// The oldest version of the protocol to speak.
+/// A TLS protocol version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TlsVersion {
     /// 1.2
@@ -99,8 +99,8 @@ pub enum TlsVersion {
     Tls13,
 }
 
-/// Reads a block, and whether its files can be read. The first error is the one told; what works, but not
-/// as it stands there, is added to the warnings.
+/// Parses a block and checks its files, stopping at the first error. Ignored algorithms are added
+/// to `warnings`.
 pub(super) fn read(
     node: &Node,
     side: Side,
@@ -111,22 +111,22 @@ pub(super) fn read(
     }
     let mut options = TlsOptions::default();
     let mut single = CertificateFiles::default();
-    let mut names = Names::default();
+    let mut names = Algorithms::default();
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
             "cert_file" => single.cert_file = filename("cert_file", value)?,
             "key_file" => single.key_file = filename("key_file", value)?,
             "ca_file" => options.ca_file = Some(filename("ca_file", value)?),
             "certs" | "certificates" => options.certificates = certificates(value)?,
-            "verify" => options.verify = truth("verify", value)?,
-            "insecure" => options.insecure = truth("insecure", value)?,
+            "verify" => options.verify = boolean("verify", value)?,
+            "insecure" => options.insecure = boolean("insecure", value)?,
             "timeout" => options.timeout = timeout(value)?,
             "min_version" => options.min_version = version(value)?,
             "pinned_certs" => options.pinned_certs = pinned(value)?,
             "cipher_suites" => names.read_suites(value, warnings)?,
             "curve_preferences" => names.read_curves(value, warnings)?,
             "allow_insecure_cipher_suites" => {
-                names.insecure_allowed = truth("allow_insecure_cipher_suites", value)?;
+                names.insecure_allowed = boolean("allow_insecure_cipher_suites", value)?;
             }
             "handshake_first" | "first" | "immediate" if side != Side::Routes => {
                 options.handshake_first = handshake_first(key, value)?;
@@ -142,17 +142,17 @@ pub(super) fn read(
     combine(&mut options, single).map_err(|text| node.error(text))?;
     check_files(&options, listed).map_err(|text| node.error(text))?;
     if side == Side::Clients && options.certificates.is_empty() {
-        // The peer starts, and then no client can connect.
+        // No client could connect without a server certificate.
         return Err(node.error("missing 'cert_file' and 'key_file' in TLS configuration"));
     }
     Ok(options)
 }
 
-/// Keys that are about clients alone. Says whether this is one.
+/// Parses a listener-only key. Returns whether `name` is one.
 fn for_clients(options: &mut TlsOptions, name: &str, node: &Node) -> Result<bool, ConfigError> {
     match name {
         "verify_and_map" => {
-            options.verify_and_map = truth("verify_and_map", node)?;
+            options.verify_and_map = boolean("verify_and_map", node)?;
         }
         "connection_rate_limit" => {
             let Value::Integer(rate) = node.value else {
@@ -194,18 +194,18 @@ fn handshake_first(key: &str, node: &Node) -> Result<HandshakeFirst, ConfigError
     }
 }
 
-/// Suites and curves that a block names.
+/// Configured cipher suites and curves.
 #[derive(Default)]
-struct Names {
+struct Algorithms {
     suites: Vec<String>,
     curves: Vec<String>,
     insecure: Vec<String>,
     insecure_allowed: bool,
-    /// Something was named, and nothing of it is spoken.
+    /// The key of a list without any supported algorithm.
     none_left: Option<&'static str>,
 }
 
-impl Names {
+impl Algorithms {
     fn read_suites(
         &mut self,
         node: &Node,
@@ -215,10 +215,10 @@ impl Names {
             let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
             match names::suite(name) {
                 AlgorithmSupport::Known => self.suites.push(name.clone()),
-                AlgorithmSupport::Missing => warnings.push(not_spoken(entry, name)),
+                AlgorithmSupport::Missing => warnings.push(unsupported_algorithm(entry, name)),
                 AlgorithmSupport::Insecure => {
                     self.insecure.push(name.clone());
-                    warnings.push(not_spoken(entry, name));
+                    warnings.push(unsupported_algorithm(entry, name));
                 }
                 AlgorithmSupport::Unknown => {
                     return Err(entry.error(format!("unrecognized cipher {name}")));
@@ -240,7 +240,7 @@ impl Names {
             match names::curve(name) {
                 AlgorithmSupport::Known => self.curves.push(name.clone()),
                 AlgorithmSupport::Missing | AlgorithmSupport::Insecure => {
-                    warnings.push(not_spoken(entry, name))
+                    warnings.push(unsupported_algorithm(entry, name))
                 }
                 AlgorithmSupport::Unknown => {
                     return Err(entry.error(format!("unrecognized curve preference {name}")));
@@ -262,7 +262,7 @@ impl Names {
         }
         if let Some(key) = self.none_left {
             return Err(format!(
-                "error parsing tls config, '{key}' names nothing that this server speaks: remove it, \
+                "error parsing tls config, '{key}' lists no supported algorithm: remove it, \
                  only secure ones are offered"
             ));
         }
@@ -271,8 +271,8 @@ impl Names {
     }
 }
 
-fn not_spoken(node: &Node, name: &str) -> ConfigError {
-    node.error(format!("{name} is not spoken here and left out"))
+fn unsupported_algorithm(node: &Node, name: &str) -> ConfigError {
+    node.error(format!("{name} is not supported and is ignored"))
 }
 
 fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
@@ -286,25 +286,25 @@ fn named<'a>(key: &str, node: &'a Node) -> Result<&'a [Node], ConfigError> {
 }
 
 /// The flags about TLS.
-pub(super) struct FromFlags<'a> {
+pub(super) struct TlsFlags<'a> {
     pub(super) cert_file: Option<&'a str>,
     pub(super) key_file: Option<&'a str>,
     pub(super) ca_file: Option<&'a str>,
     pub(super) verify: Option<bool>,
 }
 
-impl FromFlags<'_> {
-    /// Whether one of them says anything.
+impl TlsFlags<'_> {
+    /// Whether any flag is set.
     pub(super) fn is_any(&self) -> bool {
         let names = [self.cert_file, self.key_file, self.ca_file];
         self.verify.is_some() || names.iter().any(Option::is_some)
     }
 
-    /// The file's block with these in place of its own. Keys that they do not name stay: one does not expect a flag
-    /// for a certificate to take back the oldest version or the pinned keys.
+    /// Merges the flags into the file's block. Other keys are kept, so that a certificate flag does
+    /// not silently drop `min_version` or `pinned_certs`.
     ///
     /// # Errors
-    /// The fault of the files, in the peer's words where it has some.
+    /// A certificate, key or CA file is missing or invalid.
     pub(super) fn over(&self, file: Option<TlsOptions>) -> Result<TlsOptions, String> {
         let given = |text: Option<&str>| text.filter(|text| !text.is_empty()).map(str::to_owned);
         let mut options = file.unwrap_or_default();
@@ -322,13 +322,13 @@ impl FromFlags<'_> {
     }
 }
 
-/// A key that is not read here: refused by name if the peer has it.
+/// Reports an unsupported or unknown key.
 fn other(key: &str, name: &str, node: &Node) -> Result<(), ConfigError> {
-    match unsupported::refusal(unsupported::TLS, key, name, node) {
-        unsupported::Answer::Fine => Ok(()),
-        unsupported::Answer::Refused(error) => Err(error),
-        unsupported::Answer::Unknown if node.used => Ok(()),
-        unsupported::Answer::Unknown => {
+    match unsupported::classify(unsupported::TLS, key, name, node) {
+        unsupported::KeyStatus::Disabled => Ok(()),
+        unsupported::KeyStatus::Refused(error) => Err(error),
+        unsupported::KeyStatus::Unknown if node.used => Ok(()),
+        unsupported::KeyStatus::Unknown => {
             Err(node.error(format!("error parsing tls config, unknown field {}", quote(key))))
         }
     }
@@ -342,12 +342,12 @@ fn filename(name: &str, node: &Node) -> Result<String, ConfigError> {
     Ok(path.clone())
 }
 
-fn truth(name: &str, node: &Node) -> Result<bool, ConfigError> {
-    let Value::Bool(truth) = node.value else {
+fn boolean(name: &str, node: &Node) -> Result<bool, ConfigError> {
+    let Value::Bool(boolean) = node.value else {
         let text = format!("error parsing tls config, expected '{name}' to be a boolean");
         return Err(node.error(text));
     };
-    Ok(truth)
+    Ok(boolean)
 }
 
 fn timeout(node: &Node) -> Result<Duration, ConfigError> {
@@ -442,7 +442,7 @@ fn hash(text: &str) -> Option<[u8; 32]> {
     Some(hash)
 }
 
-/// One certificate or a list, not both; a certificate and its key, never one of them.
+/// Accepts either a complete `cert_file` and `key_file` pair or `certs`.
 fn combine(options: &mut TlsOptions, single: CertificateFiles) -> Result<(), &'static str> {
     let (cert, key) = (!single.cert_file.is_empty(), !single.key_file.is_empty());
     if !options.certificates.is_empty() {

@@ -1,57 +1,56 @@
-//! Keys that nats-server has and this server does not act on yet, with what to do instead.
+//! nats-server keys that Ringmesh does not support, with remedies.
 //!
-//! Such a key is refused by name, because a setting that is silently ignored is worse than one that
-//! is missing. A value that switches the thing off may stand.
+//! They are rejected rather than silently ignored, unless the value disables the feature.
 
 use super::syntax::duration::quote;
 use super::syntax::tree::{ConfigError, Node, Value};
 
-/// The outcome for a key that no other code of the configuration knows.
-pub(super) enum Answer {
-    /// It says nothing, since its value switches off what is not there.
-    Fine,
-    /// It would be needed.
+/// The classification of an unhandled key.
+pub(super) enum KeyStatus {
+    /// The value disables the unsupported feature.
+    Disabled,
+    /// The value enables it.
     Refused(ConfigError),
-    /// The peer has no such key either.
+    /// Unknown to nats-server too.
     Unknown,
 }
 
-/// Looks a key up; `name` is the key in small letters.
-pub(super) fn refusal(list: &[NotYet], key: &str, name: &str, node: &Node) -> Answer {
+/// Classifies a key; `name` is its lowercase form.
+pub(super) fn classify(list: &[Unsupported], key: &str, name: &str, node: &Node) -> KeyStatus {
     match list.iter().find(|refused| refused.keys.contains(&name)) {
-        None => Answer::Unknown,
-        Some(refused) if is_off(&node.value, refused.empty_is_off) => Answer::Fine,
-        Some(refused) if refused.has_switch && is_switched_off(node) => Answer::Fine,
+        None => KeyStatus::Unknown,
+        Some(refused) if is_off(&node.value, refused.empty_is_off) => KeyStatus::Disabled,
+        Some(refused) if refused.has_switch && is_switched_off(node) => KeyStatus::Disabled,
         Some(refused) => {
             let text = format!("{} is not supported yet: {}", quote(key), refused.remedy);
-            Answer::Refused(node.error(text))
+            KeyStatus::Refused(node.error(text))
         }
     }
 }
 
-/// Keys that the peer knows and we do not act on yet, and what to do without them.
-pub(super) struct NotYet {
+/// Unsupported keys and their remedy.
+pub(super) struct Unsupported {
     keys: &'static [&'static str],
     remedy: &'static str,
-    /// An empty block says nothing; of some, the peer takes it as the wish for all that is usual.
+    /// An empty block disables the feature, rather than enabling it with defaults.
     empty_is_off: bool,
-    /// In its block the peer has `enabled`, which switches it off whatever else stands there.
+    /// `enabled: false` in the block disables the feature.
     has_switch: bool,
 }
 
-const fn not_yet(keys: &'static [&'static str], remedy: &'static str) -> NotYet {
-    NotYet { keys, remedy, empty_is_off: true, has_switch: false }
+const fn not_yet(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
+    Unsupported { keys, remedy, empty_is_off: true, has_switch: false }
 }
 
-/// The same for blocks that act even when there is nothing in them.
-const fn not_even_empty(keys: &'static [&'static str], remedy: &'static str) -> NotYet {
-    NotYet { keys, remedy, empty_is_off: false, has_switch: false }
+/// For features that an empty block enables.
+const fn not_yet_even_if_empty(keys: &'static [&'static str], remedy: &'static str) -> Unsupported {
+    Unsupported { keys, remedy, empty_is_off: false, has_switch: false }
 }
 
-/// A value that switches something off can stand, since it is off.
+/// Whether the value disables the feature.
 fn is_off(value: &Value, empty_is_off: bool) -> bool {
     match value {
-        Value::Bool(truth) => !truth,
+        Value::Bool(boolean) => !boolean,
         Value::Integer(number) => *number == 0,
         Value::Text(text) => text.is_empty() || text.eq_ignore_ascii_case("disabled"),
         Value::Array(items) => items.is_empty(),
@@ -67,14 +66,14 @@ fn is_switched_off(node: &Node) -> bool {
     })
 }
 
-pub(super) const TOP_LEVEL: &[NotYet] = &[
+pub(super) const TOP_LEVEL: &[Unsupported] = &[
     not_yet(&["default_js_domain"], "remove it, and name the domain in clients"),
-    not_even_empty(&["ocsp", "ocsp_cache"], "remove it, and renew certificates in time"),
+    not_yet_even_if_empty(&["ocsp", "ocsp_cache"], "remove it, and renew certificates in time"),
     not_yet(
         &["resolver", "account_resolver", "accounts_resolver"],
         "use MEMORY with resolver_preload, or the type full with a directory",
     ),
-    not_yet(&["resolver_tls"], "remove it, accounts stand in resolver_preload"),
+    not_yet(&["resolver_tls"], "remove it, and list accounts in resolver_preload"),
     not_yet(
         &["resolver_pinned_accounts"],
         "remove it, and list only those accounts in resolver_preload",
@@ -85,63 +84,63 @@ pub(super) const TOP_LEVEL: &[NotYet] = &[
         "use log_file, or let the service manager collect standard error",
     ),
     not_yet(&["prof_port", "prof_block_rate"], "remove it, and use perf"),
-    not_yet(&["proxies"], "remove it, clients need not come by a proxy"),
+    not_yet(&["proxies"], "remove it, trusted proxies are not enforced"),
     not_yet(&["feature_flags"], "remove it, no flag has an effect"),
 ];
 
-pub(super) const AUTHORIZATION: &[NotYet] =
+pub(super) const AUTHORIZATION: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
-pub(super) const USER: &[NotYet] =
+pub(super) const USER: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
 /// In an account.
-pub(super) const ACCOUNT: &[NotYet] = &[
+pub(super) const ACCOUNT: &[Unsupported] = &[
     not_yet(&["nkey"], "list users with passwords"),
-    not_yet(&["limits"], "remove it, the server's limits hold"),
+    not_yet(&["limits"], "remove it, the server's limits apply"),
 ];
 
 /// In the `mqtt` block.
-pub(super) const MQTT: &[NotYet] =
-    &[not_yet(&["js_domain"], "remove it, this server's streams or those of its cluster serve")];
+pub(super) const MQTT: &[Unsupported] =
+    &[not_yet(&["js_domain"], "remove it, MQTT uses the local JetStream domain")];
 
 /// In the `gateway` block.
-pub(super) const GATEWAY: &[NotYet] =
-    &[not_yet(&["write_deadline", "write_timeout"], "remove it, those of clients hold")];
+pub(super) const GATEWAY: &[Unsupported] =
+    &[not_yet(&["write_deadline", "write_timeout"], "remove it, the top-level setting applies")];
 
 /// In `gateways` in the `gateway` block.
-pub(super) const GATEWAY_REMOTES: &[NotYet] =
-    &[not_yet(&["tls"], "remove it, the tls of the gateway block holds for all clusters")];
+pub(super) const GATEWAY_REMOTES: &[Unsupported] =
+    &[not_yet(&["tls"], "remove it, gateway.tls applies to all remotes")];
 
 /// In `remotes` in the `leafnodes` block.
-pub(super) const LEAF_REMOTES: &[NotYet] = &[
+pub(super) const LEAF_REMOTES: &[Unsupported] = &[
     not_yet(
         &["jetstream_cluster_migrate", "js_cluster_migrate"],
-        "remove it, all members of a cluster have copies of all streams",
+        "remove it, every cluster member replicates every stream",
     ),
     not_yet(&["proxy"], "remove it, hubs are dialled directly"),
 ];
 
 /// In the `jetstream` block.
-pub(super) const JETSTREAM: &[NotYet] = &[
-    not_yet(&["tpm"], "give the key itself, by a variable of the environment"),
+pub(super) const JETSTREAM: &[Unsupported] = &[
+    not_yet(&["tpm"], "set key from an environment variable"),
     not_yet(&["unique_tag"], "remove it, every member of a cluster stores every stream"),
     not_yet(&["max_outstanding_catchup"], "remove it, the catch-up window is fixed"),
     not_yet(&["extension_hint"], "remove it, no leaf node shares streams"),
-    not_even_empty(&["strict"], "remove it, unknown fields are refused"),
+    not_yet_even_if_empty(&["strict"], "remove it, unknown fields are refused"),
     not_yet(
         &["request_queue_limit", "info_queue_limit"],
         "use max_buffered_msgs, which limits each account's queued requests and messages",
     ),
     not_yet(
         &["meta_compact", "meta_compact_size", "meta_compact_sync", "max_concurrent_io"],
-        "remove it, nothing of that kind needs to be tuned",
+        "remove it, there is no equivalent setting",
     ),
 ];
 
 /// In `limits` in the `jetstream` block.
-pub(super) const JETSTREAM_LIMITS: &[NotYet] = &[
-    not_yet(&["max_ha_assets"], "remove it, all members of a cluster have copies of all streams"),
+pub(super) const JETSTREAM_LIMITS: &[Unsupported] = &[
+    not_yet(&["max_ha_assets"], "remove it, every cluster member replicates every stream"),
     not_yet(
         &["duplicate_window", "default_max_consumers", "batch"],
         "remove it, and limit streams one by one",
@@ -149,11 +148,11 @@ pub(super) const JETSTREAM_LIMITS: &[NotYet] = &[
 ];
 
 /// In the authorization block of a cluster.
-pub(super) const ROUTE_AUTHORIZATION: &[NotYet] =
+pub(super) const ROUTE_AUTHORIZATION: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, servers connect directly")];
 
 /// In a `tls` block.
-pub(super) const TLS: &[NotYet] = &[
+pub(super) const TLS: &[Unsupported] = &[
     not_yet(&["verify_and_map"], "use verify, servers log in by name and password"),
     not_yet(
         &["verify_cert_and_check_known_urls"],
@@ -163,7 +162,7 @@ pub(super) const TLS: &[NotYet] = &[
         &["handshake_first", "first", "immediate"],
         "remove it, between servers the handshake comes first",
     ),
-    not_yet(&["connection_rate_limit"], "remove it, handshakes are not counted"),
+    not_yet(&["connection_rate_limit"], "remove it, only listeners are rate limited"),
     not_yet(&["ocsp_peer"], "remove it, and pin or renew certificates"),
     not_yet(
         &["cert_store", "cert_match_by", "cert_match", "cert_match_skip_invalid", "ca_certs_match"],

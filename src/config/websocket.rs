@@ -4,47 +4,47 @@ use std::time::Duration;
 
 use crate::transport::websocket::upgrade::{CookieNames, Origin};
 
-use super::authorization::listener::{OwnLogIn, OwnLogInSettings};
-use super::keys::{Reading, decode};
-use super::listen_address::OwnAddress;
+use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
+use super::keys::{ConfigReader, decode};
+use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options};
 use super::syntax::duration::{self, quote};
 use super::syntax::tree::{ConfigError, Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 
-/// How clients connect by WebSocket.
+/// Options of the WebSocket listener.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WebSocketOptions {
     /// `host`, or the host of `listen`.
     pub host: String,
-    /// `port`, or the port of `listen`; 0 lets the system choose.
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port.
     pub port: u16,
-    /// `advertise`: the address told to these clients instead.
+    /// `advertise`: the address advertised to WebSocket clients.
     pub advertise: Option<Advertise>,
-    /// `tls`; `None` where `no_tls` says so.
+    /// `tls`; `None` with `no_tls`.
     pub tls: Option<TlsOptions>,
     /// `same_origin`.
     pub same_origin: bool,
     /// `allowed_origins`.
     pub allowed_origins: Vec<Origin>,
-    /// `handshake_timeout`: how long a request may take to come.
+    /// `handshake_timeout`: the timeout for the upgrade request.
     pub handshake_timeout: Option<Duration>,
     /// `compression`.
     pub compression: bool,
     /// `user_cookie`, `pass_cookie`, `token_cookie` and `jwt_cookie`.
     pub cookies: CookieNames,
-    /// `headers`: further lines of the answer to a handshake.
+    /// `headers`: extra headers of the upgrade response.
     pub headers: Vec<(String, String)>,
-    /// `authorization` and `no_auth_user`: how these clients log in, where that is different.
-    pub log_in: OwnLogIn,
+    /// `authorization` and `no_auth_user` overrides.
+    pub log_in: ListenerAuth,
     /// `ping_interval`.
     pub ping_interval: Option<Duration>,
 }
 
-/// The block as it stands in the file.
+/// Unvalidated WebSocket settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct WebSocketSettings {
-    address: OwnAddress,
+    address: ListenAddress,
     advertise: Option<String>,
     no_tls: bool,
     tls: Option<TlsOptions>,
@@ -54,19 +54,19 @@ pub(super) struct WebSocketSettings {
     compression: bool,
     cookies: CookieNames,
     headers: Vec<(String, String)>,
-    log_in: OwnLogInSettings,
+    log_in: ListenerAuthSettings,
     ping_interval: Option<i64>,
-    /// Where `jwt_cookie` stands, and its value.
+    /// The position and value of `jwt_cookie`.
     jwt_cookie: Option<(Position, String)>,
-    /// Where the block begins.
+    /// The block's position, for errors.
     position: Option<Position>,
 }
 
-/// Lines of the answer that only the handshake itself may set.
+/// Response headers that `headers` may not set.
 const RESERVED_HEADERS: &[&str] =
     &["host", "content-length", "connection", "upgrade", "nats-no-masking"];
 
-impl Reading {
+impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn websocket(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
@@ -86,7 +86,7 @@ impl Reading {
         let name = key.to_lowercase();
         match name.as_str() {
             "listen" | "host" | "net" | "port" => {
-                self.own_address(&mut settings.address, &name, node);
+                self.listen_address(&mut settings.address, &name, node);
             }
             "advertise" => settings.advertise = self.take(decode(node)),
             "no_tls" => settings.no_tls = self.take(decode(node)).unwrap_or_default(),
@@ -109,7 +109,7 @@ impl Reading {
                 }
             }
             "authorization" | "authentication" => {
-                self.own_log_in(&mut settings.log_in, "websocket", node);
+                self.listener_auth(&mut settings.log_in, "websocket", node);
             }
             "no_auth_user" => {
                 settings.log_in.no_auth_user = self.take(decode(node)).unwrap_or_default();
@@ -145,15 +145,15 @@ fn timeout(node: &Node) -> Result<Duration, ConfigError> {
 }
 
 impl WebSocketSettings {
-    /// Fills in the defaults and checks everything; without a port there is no such listener. Errors begin
-    /// with the place of the block.
+    /// Validates and applies defaults; `None` without a port. Errors start with the block's
+    /// position.
     pub(super) fn into_options(
         self,
         options: &Options,
     ) -> Result<Option<WebSocketOptions>, String> {
         let (at, cookie) = (self.position.clone(), self.jwt_cookie.clone());
-        let checked = self.checked(options);
-        let placed = |at: Option<Position>, error| match at {
+        let checked = self.validate(options);
+        let with_position = |at: Option<Position>, error| match at {
             Some(at) => format!("{at}: {error}"),
             None => error,
         };
@@ -168,22 +168,22 @@ impl WebSocketSettings {
                      authentication via cookie {}: use user_cookie and pass_cookie, or token_cookie",
                     quote(&name)
                 );
-                Err(placed(Some(at), error))
+                Err(with_position(Some(at), error))
             }
-            (checked, _) => checked.map_err(|error| placed(at, error)),
+            (checked, _) => checked.map_err(|error| with_position(at, error)),
         }
     }
 
-    fn checked(self, options: &Options) -> Result<Option<WebSocketOptions>, String> {
-        let Some((host, port)) = self.address.checked(options)? else { return Ok(None) };
+    fn validate(self, options: &Options) -> Result<Option<WebSocketOptions>, String> {
+        let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
         if self.tls.is_none() && !self.no_tls {
             return Err(
                 "websocket requires TLS configuration: add tls { cert_file, key_file }, or \
-                        no_tls: true behind a proxy that does it"
+                        no_tls: true behind a proxy that terminates TLS"
                     .into(),
             );
         }
-        let log_in = self.log_in.checked("websocket", options)?;
+        let log_in = self.log_in.validate("websocket", options)?;
         for (name, _) in &self.headers {
             let lower = name.to_lowercase();
             if RESERVED_HEADERS.contains(&&*lower) || lower.starts_with("sec-websocket-") {

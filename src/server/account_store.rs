@@ -214,7 +214,7 @@ impl AccountStore {
     fn delete_one(&mut self, account: &str) -> Result<bool, String> {
         let Some(stored) = self.accounts.get(account) else { return Ok(false) };
         let path = self.path(account);
-        if self.directory.deletion == AccountDeletion::Renames {
+        if self.directory.deletion == AccountDeletion::Soft {
             write(&path.with_extension(DELETED), &stored.text)?;
         }
         if let FileOutcome::Done { result: Err(error) } =

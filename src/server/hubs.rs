@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::UserKey;
-use crate::config::{HubKey, LeafRemote, Options, RouteUrl};
+use crate::config::{RemoteCredentials, LeafRemote, Options, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
@@ -224,10 +224,10 @@ pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bo
 }
 
 /// The key to log in with. A file is read each time, as its JWT may have been renewed.
-fn user_key(key: &HubKey) -> Result<UserKey, String> {
+fn user_key(key: &RemoteCredentials) -> Result<UserKey, String> {
     match key {
-        HubKey::Seed(seed) => UserKey::from_seed(seed).map_err(|error| error.to_string()),
-        HubKey::File(path) => {
+        RemoteCredentials::Seed(seed) => UserKey::from_seed(seed).map_err(|error| error.to_string()),
+        RemoteCredentials::File(path) => {
             let failed = |error: &dyn fmt::Display| {
                 format!("Error reading LeafNode Remote Credentials file {path:?}: {error}")
             };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use crate::auth::ConnectionTypes;
 use crate::base::report::LeafnodeSettings;
-use crate::config::{LeafWrites, LeafnodeOptions, Options, WriteTimeout};
+use crate::config::{LeafWriteOptions, LeafnodeOptions, Options, WriteTimeout};
 use crate::conn::WriteLimit;
 use crate::conn::leaf::LeafnodeRules;
 use crate::proto::info::ServerInfo;
@@ -69,7 +69,7 @@ pub(super) fn rules(
 pub(super) fn writes(options: &Options) -> Option<WriteLimit> {
     let own = options.leaf_writes;
     let timeout = own.timeout.unwrap_or(options.write_timeout);
-    (own != LeafWrites::default()).then(|| WriteLimit {
+    (own != LeafWriteOptions::default()).then(|| WriteLimit {
         deadline: own.deadline.unwrap_or(options.write_deadline),
         closes_late: timeout == WriteTimeout::Close,
     })

@@ -8,7 +8,9 @@ use crate::auth::{
     AuthConfig, AuthMethod, Authenticator, CertificatePolicy, ConnectionTypes, Trust, User,
 };
 use crate::base::ids::AccountId;
-use crate::config::{self, GLOBAL_ACCOUNT, LeafnodeOptions, Options, OwnCredentials, OwnLogIn};
+use crate::config::{
+    self, GLOBAL_ACCOUNT, LeafnodeOptions, ListenerAuth, ListenerCredentials, Options,
+};
 
 /// The authenticator for one connection type.
 pub(super) fn authenticator(
@@ -50,7 +52,11 @@ fn for_leafnodes(
 ) -> Authenticator {
     let timeout = leafnodes.auth_timeout;
     if leafnodes.users.is_empty() {
-        return for_clients(options, accounts, Some(&OwnLogIn { timeout, ..OwnLogIn::default() }));
+        return for_clients(
+            options,
+            accounts,
+            Some(&ListenerAuth { timeout, ..ListenerAuth::default() }),
+        );
     }
     let users = leafnodes.users.iter().map(|user| User {
         name: user.name.clone(),
@@ -69,7 +75,11 @@ fn for_leafnodes(
 }
 
 /// The server's users apply to every listener. Without any, a listener may have its `own` credentials.
-fn for_clients(options: &Options, accounts: &Accounts, own: Option<&OwnLogIn>) -> Authenticator {
+fn for_clients(
+    options: &Options,
+    accounts: &Accounts,
+    own: Option<&ListenerAuth>,
+) -> Authenticator {
     let authorization = &options.authorization;
     let no_auth_user = own.and_then(|log_in| log_in.no_auth_user.clone());
     let no_auth_user = no_auth_user.or_else(|| options.no_auth_user.clone());
@@ -77,8 +87,8 @@ fn for_clients(options: &Options, accounts: &Accounts, own: Option<&OwnLogIn>) -
     let method = match own.and_then(|log_in| log_in.credentials.as_ref()) {
         _ if options.operator.is_some() => AuthMethod::Jwts(trust(options, accounts)),
         _ if !users.is_empty() => AuthMethod::Users(users),
-        Some(OwnCredentials::Token(token)) => AuthMethod::Token(token.clone()),
-        Some(OwnCredentials::User(name, password)) => only_user(name, Some(password)),
+        Some(ListenerCredentials::Token(token)) => AuthMethod::Token(token.clone()),
+        Some(ListenerCredentials::User(name, password)) => only_user(name, Some(password)),
         None => match (&authorization.token, &authorization.user) {
             (Some(token), _) => AuthMethod::Token(token.clone()),
             (None, Some(name)) => only_user(name, authorization.password.as_ref()),

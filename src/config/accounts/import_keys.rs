@@ -5,11 +5,11 @@ use std::time::Duration;
 use super::imports::{Export, Import, Kind};
 use crate::auth::account::imports::Answers;
 use crate::base::subject;
-use crate::config::keys::{Reading, decode};
+use crate::config::keys::{ConfigReader, decode};
 use crate::config::syntax::duration::{self, quote};
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-impl Reading {
+impl ConfigReader {
     pub(crate) fn exports(&mut self, node: &Node) -> Vec<Export> {
         let exports = self.shared_items(node, "Export", export);
         exports.into_iter().map(|(_, export)| export).collect()
@@ -18,7 +18,7 @@ impl Reading {
     pub(crate) fn imports(&mut self, node: &Node) -> Vec<Import> {
         let mut imports: Vec<Import> = Vec::new();
         for (item, import) in self.shared_items(node, "Import", import) {
-            match imports.iter().find(|other| import.is_ambiguous_beside(other)) {
+            match imports.iter().find(|other| import.conflicts_with(other)) {
                 None => imports.push(import),
                 Some(Import { account, subject, .. }) => {
                     let (local, account, subject) =
@@ -33,7 +33,7 @@ impl Reading {
         imports
     }
 
-    /// Reads a list. Items that name no subject are left out.
+    /// Parses a list of exports or imports, skipping items without a subject.
     fn shared_items<'a, T>(
         &mut self,
         node: &'a Node,
@@ -113,7 +113,7 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
     Ok(shared.map(export))
 }
 
-/// The name under which errors speak of a key that only services have.
+/// The name that error messages use for a service-only key.
 fn directive_of_services(key: &str) -> Option<&'static str> {
     match key {
         "latency" => Some("latency"),
@@ -124,7 +124,7 @@ fn directive_of_services(key: &str) -> Option<&'static str> {
     }
 }
 
-/// Whether a request has several answers.
+/// Returns whether the response type allows multiple responses per request.
 fn response(node: &Node) -> Result<bool, ConfigError> {
     let kind: String = decode(node)?;
     match kind.to_lowercase().as_str() {
@@ -193,7 +193,7 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
     }))
 }
 
-/// The account and the subject that an import names.
+/// Parses the exporting account and the subject of an import.
 fn origin(name: &str, node: &Node) -> Result<(String, String), ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
         let kind = if name == "stream" { "Stream" } else { "Service" };

@@ -1,6 +1,6 @@
-//! The subjects that accounts share: `exports` of one, `imports` of another.
+//! Resolves account imports against exports.
 //!
-//! They are judged when all accounts are known, so their order in the file does not matter.
+//! Resolution runs after all accounts are parsed, so their order in the file does not matter.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use std::sync::Arc;
 use super::AccountOptions;
 use crate::auth::account::imports::{Answers, ServiceImport, StreamImport};
 use crate::base::subject;
-use crate::config::keys::Reading;
+use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::Node;
 
@@ -16,7 +16,7 @@ use crate::config::syntax::tree::Node;
 /// The budget is per pair, so that an exporter can only exhaust it for imports from itself.
 const CYCLE_SEARCH_MAX: usize = 1 << 20;
 
-/// The kind of a shared subject.
+/// The kind of an import or export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     Stream,
@@ -42,74 +42,74 @@ impl Kind {
 pub(crate) struct Export {
     pub(crate) kind: Kind,
     pub(crate) subject: String,
-    /// The accounts that may; empty for all.
+    /// Authorized importers; empty for a public export.
     pub(crate) accounts: Vec<String>,
     /// Other accounts need an activation token.
     pub(crate) needs_token: bool,
     /// The token that must be the importing account's name, counted from 1.
     pub(crate) token_position: Option<usize>,
-    /// Of a service.
+    /// Response type and threshold. Services only.
     pub(crate) answers: Answers,
     /// `allow_trace` of a service.
     pub(crate) allow_trace: bool,
 }
 
-/// Subjects of another account.
+/// An unresolved import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Import {
     pub(crate) kind: Kind,
     pub(crate) account: String,
     pub(crate) subject: String,
-    /// The name that they have in the importing account.
+    /// The subject in the importing account.
     pub(crate) local: String,
     pub(crate) has_wildcard_prefix: bool,
-    /// `share`: the service is told more about the client that asks.
+    /// `share`: requests carry detailed client information.
     pub(crate) is_informed: bool,
     /// `allow_trace` of a stream.
     pub(crate) allow_trace: bool,
-    /// The exporter has signed that the account may have it.
+    /// The import has a valid activation token.
     pub(crate) is_activated: bool,
 }
 
-impl Reading {
-    /// Finds out what accounts import of each other.
-    pub(crate) fn share(&mut self, node: &Node) {
+impl ConfigReader {
+    /// Resolves all imports and reports errors at `node`.
+    pub(crate) fn resolve_imports(&mut self, node: &Node) {
         let problems = link(&mut self.settings.accounts);
         self.errors.extend(problems.into_iter().map(|(_, text)| node.error(text)));
     }
 }
 
-/// All accounts, to be found by name.
+/// Accounts indexed by name.
 #[derive(Clone, Copy)]
-struct Known<'a> {
+struct AccountIndex<'a> {
     accounts: &'a [AccountOptions],
-    places: &'a BTreeMap<String, usize>,
+    indices: &'a BTreeMap<String, usize>,
 }
 
-impl<'a> Known<'a> {
+impl<'a> AccountIndex<'a> {
     fn find(self, name: &str) -> Option<&'a AccountOptions> {
-        self.places.get(name).map(|place| &self.accounts[*place])
+        self.indices.get(name).map(|index| &self.accounts[*index])
     }
 }
 
-/// Finds the subjects that each import stands for. Returns what is wrong, with the account that has it.
+/// Resolves all imports. Returns the errors as (account name, message).
 pub(crate) fn link(accounts: &mut [AccountOptions]) -> Vec<(String, String)> {
-    let places = accounts.iter().enumerate().map(|(place, it)| (it.name.clone(), place)).collect();
-    let places = &places;
+    let indices = accounts.iter().enumerate().map(|(index, it)| (it.name.clone(), index)).collect();
+    let indices = &indices;
     let mut problems = Vec::new();
     for account in &*accounts {
-        let known = Known { accounts, places };
+        let known = AccountIndex { accounts, indices };
         let wrong = account.exports.iter().filter_map(|export| export.problem(known));
         problems.extend(wrong.map(|text| (account.name.clone(), text)));
     }
-    for place in 0..accounts.len() {
+    for index in 0..accounts.len() {
         let mut budgets = BTreeMap::new();
-        for import in std::mem::take(&mut accounts[place].imports) {
+        for import in std::mem::take(&mut accounts[index].imports) {
             let budget = budgets.entry(import.account.clone()).or_insert(CYCLE_SEARCH_MAX);
-            match import.resolve(Known { accounts, places }, &accounts[place], budget) {
-                Ok(Resolved::Stream(stream)) => accounts[place].streams.push(Arc::new(stream)),
-                Ok(Resolved::Service(service)) => accounts[place].services.push(Arc::new(service)),
-                Err(text) => problems.push((accounts[place].name.clone(), text)),
+            match import.resolve(AccountIndex { accounts, indices }, &accounts[index], budget) {
+                Ok(Resolved::Stream(stream)) => accounts[index].streams.push(Arc::new(stream)),
+                Ok(Resolved::Service(service)) => accounts[index].services.push(Arc::new(service)),
+                Err(text) => problems.push((accounts[index].name.clone(), text)),
             }
         }
     }
@@ -117,19 +117,19 @@ pub(crate) fn link(accounts: &mut [AccountOptions]) -> Vec<(String, String)> {
 }
 
 impl Export {
-    /// The reason why the export makes no sense, if it does not.
-    fn problem(&self, known: Known<'_>) -> Option<String> {
+    /// Returns the validation error, if any.
+    fn problem(&self, known: AccountIndex<'_>) -> Option<String> {
         let (kind, subject) = (self.kind.name(), quote(&self.subject));
         let is_unknown = |name: &&String| known.find(name).is_none();
         if let Some(name) = self.accounts.iter().find(is_unknown) {
             return Some(format!("{} account not defined for {kind} export", quote(name)));
         }
-        let is_open = |place: usize| self.subject.split('.').nth(place - 1) == Some("*");
-        let is_wrong = self.token_position.is_some_and(|place| !is_open(place));
+        let is_open = |index: usize| self.subject.split('.').nth(index - 1) == Some("*");
+        let is_wrong = self.token_position.is_some_and(|index| !is_open(index));
         is_wrong.then(|| format!("Error adding {kind} export {subject}: sublist: invalid subject"))
     }
 
-    /// Whether an account may import these of the subjects.
+    /// Whether `importer` is authorized for this import.
     fn permits(&self, importer: &str, import: &Import) -> bool {
         let is_named =
             |position: usize| import.subject.split('.').nth(position - 1) == Some(importer);
@@ -146,10 +146,10 @@ enum Resolved {
 }
 
 impl Import {
-    /// Finds the subjects that the import stands for.
+    /// Authorizes the import and builds its subject transform.
     fn resolve(
         &self,
-        known: Known<'_>,
+        known: AccountIndex<'_>,
         importer: &AccountOptions,
         budget: &mut usize,
     ) -> Result<Resolved, String> {
@@ -191,15 +191,15 @@ impl Import {
         Ok(import)
     }
 
-    /// The export that the import uses: one of the same subject, or else the first that holds it.
+    /// The export with an identical subject, or else the first one that covers the import.
     fn export_of<'a>(&self, exporter: &'a AccountOptions) -> Option<&'a Export> {
         let exports = || exporter.exports.iter().filter(|export| export.kind == self.kind);
         let covers = |it: &&Export| subject::covers(it.subject.as_bytes(), self.subject.as_bytes());
         exports().find(|export| export.subject == self.subject).or_else(|| exports().find(covers))
     }
 
-    /// Whether requests would not know to which of two services of one account they go.
-    pub(crate) fn is_ambiguous_beside(&self, other: &Self) -> bool {
+    /// Whether both import a service from the same account under the same local subject.
+    pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         let services = self.kind == Kind::Service && other.kind == Kind::Service;
         services && self.account == other.account && self.local == other.local
     }
@@ -208,7 +208,7 @@ impl Import {
     /// each import at most once, however many paths reach it.
     fn check_cycles(
         &self,
-        known: Known<'_>,
+        known: AccountIndex<'_>,
         importer: &AccountOptions,
         budget: &mut usize,
     ) -> Result<(), &'static str> {

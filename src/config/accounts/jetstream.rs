@@ -1,15 +1,15 @@
-//! `jetstream` in an account: whether its clients may store messages, and how much of them.
+//! Per-account JetStream enablement and limits.
 
 use super::AccountOptions;
 use crate::auth::account::StorageLimits;
-use crate::config::keys::Reading;
+use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-impl Reading {
+impl ConfigReader {
     pub(crate) fn account_jetstream(&mut self, account: &mut AccountOptions, node: &Node) {
         let enabled = match &node.value {
-            Value::Bool(truth) => Ok(*truth),
+            Value::Bool(boolean) => Ok(*boolean),
             Value::Text(text) => match text.to_lowercase().as_str() {
                 "enabled" | "enable" => Ok(true),
                 "disabled" | "disable" => Ok(false),
@@ -18,7 +18,7 @@ impl Reading {
                 }
             },
             Value::Map(_) => {
-                // The peer tells the first one of these.
+                // nats-server reports only the first error.
                 let limits = &mut account.storage;
                 let mut wrong = node.entries().into_iter().filter_map(|(k, v)| limit(limits, k, v));
                 self.errors.extend(wrong.next());
@@ -33,15 +33,15 @@ impl Reading {
         };
         match enabled {
             Ok(enabled) => account.jetstream = enabled,
-            Err(text) => self.errors.push(ConfigError::without_place(text)),
+            Err(text) => self.errors.push(ConfigError::without_position(text)),
         }
     }
 }
 
-/// Takes over one limit; the numbers of those that are not given are those of the server.
+/// Parses one limit. Unset limits default to the server's.
 fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigError> {
     let value = &node.value;
-    let place = match key.to_lowercase().as_str() {
+    let field = match key.to_lowercase().as_str() {
         "max_memory" | "max_mem" | "mem" | "memory" => &mut limits.max_memory,
         "max_store" | "max_file" | "max_disk" | "store" | "disk" => &mut limits.max_storage,
         "max_streams" | "streams" => &mut limits.max_streams,
@@ -50,14 +50,14 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
         "disk_max_stream_bytes" | "store_max_stream_bytes" => &mut limits.storage_max_stream_bytes,
         "max_ack_pending" => &mut limits.max_ack_pending,
         "max_bytes_required" | "max_stream_bytes" | "max_bytes" => {
-            let Value::Bool(truth) = value else {
+            let Value::Bool(boolean) = value else {
                 let text = format!("Expected a parseable bool for {}, got {value}", quote(key));
                 return Some(node.error(text));
             };
-            limits.max_bytes_required = *truth;
+            limits.max_bytes_required = *boolean;
             return None;
         }
-        // Streams have no replicas yet whose messages could take another way.
+        // Validated for compatibility; it does not select the account for replication traffic.
         "cluster_traffic" => {
             let fine = matches!(value, Value::Text(text) if text == "system" || text == "owner");
             let text = "Expected 'system' or 'owner' string value for";
@@ -70,6 +70,6 @@ fn limit(limits: &mut StorageLimits, key: &str, node: &Node) -> Option<ConfigErr
         let text = format!("Expected a parseable size for {}, got {value}", quote(key));
         return Some(node.error(text));
     };
-    *place = *number;
+    *field = *number;
     None
 }

@@ -3,11 +3,11 @@
 use crate::auth::account::mapping::{MappedTo, Mapping};
 use crate::base::subject;
 use crate::base::subject::transform::Transform;
-use crate::config::keys::Reading;
+use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-impl Reading {
+impl ConfigReader {
     /// Reads the mappings of an account, in the order of the file.
     pub(crate) fn mappings(&mut self, node: &Node) -> Vec<Mapping> {
         if !matches!(node.value, Value::Map(_)) {

@@ -1,7 +1,7 @@
-//! The accounts: who shares subjects with whom.
+//! The `accounts` block.
 //!
-//! Users of the `authorization` block belong to the global account, those of `accounts` to theirs;
-//! a name stands only once in all of them.
+//! Users of the `authorization` block belong to the global account. User names are unique across
+//! all accounts.
 
 pub(super) mod import_keys;
 pub(super) mod imports;
@@ -12,8 +12,8 @@ pub(super) mod msg_trace;
 use std::sync::Arc;
 
 use super::authorization::Block;
-use super::authorization::permissions::fill_in;
-use super::keys::{Reading, decode};
+use super::authorization::permissions::apply_default_permissions;
+use super::keys::{ConfigReader, decode};
 use super::options::User;
 use super::settings::Settings;
 use super::syntax::duration::quote;
@@ -26,18 +26,18 @@ use crate::auth::account::{MsgTrace, StorageLimits, Tiers};
 use crate::base::subject::Name;
 use imports::{Export, Import};
 
-/// An account of the file. The global account and the system account are there without one.
+/// A configured account. The global and system accounts exist without an entry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountOptions {
     /// The name; never that of the global account.
     pub name: String,
-    /// `users`, each name once over all accounts.
+    /// `users`; names are unique across accounts.
     pub users: Vec<User>,
-    /// `jetstream`: its clients may use the JetStream of this server and of others in the cluster.
+    /// `jetstream`: JetStream is enabled for the account.
     pub jetstream: bool,
-    /// Its share of this server's JetStream.
+    /// JetStream limits.
     pub storage: StorageLimits,
-    /// The same by the number of copies of a stream; where there are some, they hold instead.
+    /// Limits by replica count. If present, they replace `storage`.
     pub tiers: Tiers,
     /// `mappings`, in the order of the file.
     pub mappings: Vec<Mapping>,
@@ -45,12 +45,12 @@ pub struct AccountOptions {
     pub streams: Vec<Arc<StreamImport>>,
     /// `imports` of services.
     pub services: Vec<Arc<ServiceImport>>,
-    /// `msg_trace`: the subscriber for messages that their senders have chosen to be traced.
+    /// `msg_trace`: destination and sampling rate for distributed message tracing.
     pub msg_trace: Option<MsgTrace>,
-    /// The JWT that says who its users are, in operator mode.
+    /// The account JWT, in operator mode.
     pub jwt: Option<Arc<JwtAccount>>,
     pub(super) exports: Vec<Export>,
-    /// Imports that have not been judged yet.
+    /// Imports that are not resolved yet.
     pub(super) imports: Vec<Import>,
 }
 
@@ -60,7 +60,7 @@ pub const GLOBAL_ACCOUNT: &str = "$G";
 /// The system account unless `system_account` names another one.
 pub const SYSTEM_ACCOUNT_DEFAULT: &str = "$SYS";
 
-impl Reading {
+impl ConfigReader {
     pub(super) fn accounts(&mut self, node: &Node) {
         self.settings.accounts.clear();
         match &node.value {
@@ -71,7 +71,7 @@ impl Reading {
             }
             Value::Map(_) => {
                 for (name, entry) in node.entries() {
-                    // A key that only a variable is for is no account.
+                    // A key that is referenced as a variable does not define an account.
                     if !entry.used {
                         self.account(name, entry);
                     }
@@ -84,7 +84,7 @@ impl Reading {
             | Value::Date(_) => self.errors.push(node.not_a("map[string]interface {}")),
         }
         if self.errors.is_empty() {
-            self.share(node);
+            self.resolve_imports(node);
         }
     }
 
@@ -117,7 +117,7 @@ impl Reading {
             match key.to_lowercase().as_str() {
                 "users" => {
                     users_at = value;
-                    account.users = self.users(value, ConfigError::without_place);
+                    account.users = self.users(value, ConfigError::without_position);
                 }
                 "mappings" | "maps" => account.mappings = self.mappings(value),
                 "exports" => account.exports = self.exports(value),
@@ -128,7 +128,7 @@ impl Reading {
                 name => self.unknown(key, name, value, unsupported::ACCOUNT),
             }
         }
-        fill_in(&mut account.users, default.as_ref());
+        apply_default_permissions(&mut account.users, default.as_ref());
         if let Err(error) = self.check_account(&account, users_at) {
             self.errors.push(error);
         }
@@ -153,8 +153,8 @@ impl Reading {
         }
     }
 
-    /// Refuses an authorization block that says what it may not say beside the accounts' users.
-    pub(super) fn check_beside_accounts(
+    /// Rejects an `authorization` block that conflicts with account users.
+    pub(super) fn check_account_conflicts(
         &self,
         block: &Block,
         node: &Node,
@@ -195,7 +195,7 @@ fn check_name(name: &str, node: &Node) -> Result<(), ConfigError> {
     Name::parse(name.as_bytes()).map(drop).map_err(invalid)
 }
 
-/// A user whose name or key stands more than once.
+/// Finds a duplicate user name or nkey.
 fn repeated<'a>(users: impl Iterator<Item = &'a User>) -> Option<&'a User> {
     let mut users: Vec<&User> = users.collect();
     users.sort_unstable_by_key(|user| &user.user);

@@ -1,13 +1,13 @@
-//! `msg_trace` of an account: the subscriber that hears of messages which their senders have chosen to be traced.
+//! An account's `msg_trace`: the destination for distributed tracing events.
 
 use super::AccountOptions;
 use crate::auth::account::MsgTrace;
 use crate::base::subject;
-use crate::config::keys::Reading;
+use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-impl Reading {
+impl ConfigReader {
     pub(crate) fn account_msg_trace(
         &mut self,
         account: &mut AccountOptions,
@@ -61,7 +61,7 @@ fn subject_of(key: &str, node: &Node) -> Result<Box<str>, ConfigError> {
     Ok(text.as_str().into())
 }
 
-/// A number from 1 to 100, with or without a sign of percent.
+/// Parses 1 to 100, with an optional `%`.
 fn percent(key: &str, node: &Node) -> Result<u8, ConfigError> {
     let number = match &node.value {
         Value::Integer(number) => *number,

@@ -1,4 +1,4 @@
-//! `auth_callout`: a service of the operator's own decides who may log in.
+//! `auth_callout`: delegates authentication to an external service.
 
 use std::fmt;
 
@@ -6,27 +6,27 @@ use nkeys::XKey;
 
 use crate::auth::jwt::is_public_key;
 use crate::config::accounts::GLOBAL_ACCOUNT;
-use crate::config::keys::{Reading, decode};
+use crate::config::keys::{ConfigReader, decode};
 use crate::config::options::Options;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-/// The service, and the clients about whom it decides.
+/// Auth callout options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CalloutOptions {
     /// `issuer`: the public key with which the service signs.
     pub issuer: String,
     /// `account`: where the service runs.
     pub account: String,
-    /// `auth_users`: users that log in without it.
+    /// `auth_users`: users that bypass the callout.
     pub users: Vec<String>,
-    /// `xkey`: its public key for sealed requests.
+    /// `xkey`: the service's public key for encrypted requests.
     pub xkey: Option<String>,
-    /// `allowed_accounts`: accounts whose users it decides about; empty for all.
+    /// `allowed_accounts`: accounts that use the callout; empty for all.
     pub accounts: Vec<String>,
 }
 
-impl Reading {
+impl ConfigReader {
     pub(crate) fn callout(&mut self, node: &Node) -> Option<CalloutOptions> {
         if !matches!(node.value, Value::Map(_)) {
             let text =
@@ -75,7 +75,7 @@ impl Reading {
     }
 }
 
-/// The public key of an account, or one for seals.
+/// Parses a public account nkey or xkey.
 fn public_key(node: &Node, kind: &str) -> Result<String, ConfigError> {
     let key: String = decode(node)?;
     let (who, what, is_right) = if kind == "xkey" {
@@ -97,7 +97,7 @@ fn names(node: &Node, field: &str) -> Result<Vec<String>, ConfigError> {
     }
 }
 
-/// The accounts that the service decides about have to be there.
+/// Checks that every allowed account exists.
 pub(crate) fn validate(options: &Options) -> Result<(), String> {
     let Some(callout) = &options.authorization.callout else { return Ok(()) };
     let is_missing = |name: &&String| {
@@ -111,7 +111,7 @@ pub(crate) fn validate(options: &Options) -> Result<(), String> {
 }
 
 impl fmt::Display for CalloutOptions {
-    /// As nats-server names it when a reload would change it.
+    /// The format of nats-server's reload error.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { issuer, account, users, xkey, accounts } = self;
         let (users, accounts) = (users.join(" "), accounts.join(" "));

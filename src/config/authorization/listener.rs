@@ -1,36 +1,36 @@
-//! Log-ins at a listener beside that of clients: a user or a token of its own, and who those are that show none.
+//! Authentication overrides of the WebSocket and MQTT listeners.
 
 use std::fmt;
 use std::time::Duration;
 
 use super::{check_password, timeout_seconds};
-use crate::config::keys::{Reading, decode};
+use crate::config::keys::{ConfigReader, decode};
 use crate::config::options::Options;
 use crate::config::settings::validate_no_auth_user;
 use crate::config::syntax::tree::{Node, Value};
 
-/// See the module's documentation.
+/// A listener's overrides of the server's authentication options.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct OwnLogIn {
-    /// `authorization`: the user or the token that these clients show instead of the server's.
-    pub credentials: Option<OwnCredentials>,
-    /// `authorization.timeout`: how long these clients may take to log in.
+pub struct ListenerAuth {
+    /// `authorization`: replaces the server's credentials.
+    pub credentials: Option<ListenerCredentials>,
+    /// `authorization.timeout`: the authentication timeout.
     pub timeout: Option<Duration>,
-    /// `no_auth_user`: who one of these clients is that gives no credentials.
+    /// `no_auth_user`: the user for clients without credentials.
     pub no_auth_user: Option<String>,
 }
 
-/// Credentials that clients of a listener must show.
+/// The credentials that a listener requires.
 #[derive(Clone, PartialEq, Eq)]
-pub enum OwnCredentials {
+pub enum ListenerCredentials {
     /// The name and the password of the only user.
     User(String, String),
     /// A token.
     Token(String),
 }
 
-/// Without the secrets.
-impl fmt::Debug for OwnCredentials {
+/// Redacts secrets.
+impl fmt::Debug for ListenerCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::User(name, _) => f.debug_tuple("User").field(name).finish_non_exhaustive(),
@@ -39,9 +39,9 @@ impl fmt::Debug for OwnCredentials {
     }
 }
 
-/// The same as it stands in the file.
+/// The unvalidated form of [`ListenerAuth`].
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(crate) struct OwnLogInSettings {
+pub(crate) struct ListenerAuthSettings {
     user: String,
     password: String,
     token: String,
@@ -49,11 +49,12 @@ pub(crate) struct OwnLogInSettings {
     pub(crate) no_auth_user: String,
 }
 
-impl Reading {
-    /// Reads the `authorization` of the block `within`, which has one user or a token; lists of users are the server's.
-    pub(crate) fn own_log_in(
+impl ConfigReader {
+    /// Parses `authorization` in the block `within`. It takes a single user or a token, but no user
+    /// list.
+    pub(crate) fn listener_auth(
         &mut self,
-        settings: &mut OwnLogInSettings,
+        settings: &mut ListenerAuthSettings,
         within: &str,
         node: &Node,
     ) {
@@ -74,7 +75,7 @@ impl Reading {
                 }
                 "users" => self.errors.push(value.error(format!(
                     "{within} authorization has one user or a token: list users in the server's \
-                     authorization or accounts, they hold here, too",
+                     authorization or accounts, which also apply here",
                 ))),
                 name => self.unknown(key, name, value, &[]),
             }
@@ -82,9 +83,9 @@ impl Reading {
     }
 }
 
-impl OwnLogInSettings {
-    /// Checks them against the log-ins of the server.
-    pub(crate) fn checked(self, within: &str, options: &Options) -> Result<OwnLogIn, String> {
+impl ListenerAuthSettings {
+    /// Validates the overrides against the server's users.
+    pub(crate) fn validate(self, within: &str, options: &Options) -> Result<ListenerAuth, String> {
         let no_auth_user = Some(self.no_auth_user).filter(|name| !name.is_empty());
         validate_no_auth_user(no_auth_user.as_ref(), options)?;
         let has_users = options.operator.is_some() || options.users().next().is_some();
@@ -92,20 +93,20 @@ impl OwnLogInSettings {
             if has_users && !text.is_empty() {
                 return Err(format!(
                     "{within} authentication {what} not compatible with presence of users/nkeys: \
-                     remove it, the users of the server hold here, too"
+                     remove it, the server's users also apply here"
                 ));
             }
         }
-        // As with nats-server, a token counts more than a user.
+        // A token takes precedence over a user, as in nats-server.
         let credentials = if !self.token.is_empty() {
-            Some(OwnCredentials::Token(self.token))
+            Some(ListenerCredentials::Token(self.token))
         } else {
             check_password(within, &self.user, &self.password)?;
             let has_user = !self.user.is_empty();
-            has_user.then_some(OwnCredentials::User(self.user, self.password))
+            has_user.then_some(ListenerCredentials::User(self.user, self.password))
         };
         let timeout = Duration::try_from_secs_f64(self.timeout_seconds);
         let timeout = timeout.ok().filter(|timeout| !timeout.is_zero());
-        Ok(OwnLogIn { credentials, timeout, no_auth_user })
+        Ok(ListenerAuth { credentials, timeout, no_auth_user })
     }
 }

@@ -1,4 +1,4 @@
-//! The authorization block of clients, and that of a cluster's routes.
+//! The `authorization` block for clients, routes and gateways.
 
 pub(super) mod callout;
 pub(super) mod listener;
@@ -7,7 +7,7 @@ pub(super) mod permissions;
 use std::sync::Arc;
 
 use super::cluster::permissions::{RoutePermissions, route_permissions};
-use super::keys::{Reading, decode, misused};
+use super::keys::{ConfigReader, decode, misused};
 use super::options::User;
 use super::syntax::duration;
 use super::syntax::tree::{ConfigError, Node, Value};
@@ -15,9 +15,9 @@ use super::unsupported;
 use crate::auth::permissions::Permissions;
 use crate::auth::{ConnectionTypes, is_public_user_key};
 use callout::CalloutOptions;
-use permissions::fill_in;
+use permissions::apply_default_permissions;
 
-/// The contents of such a block.
+/// A parsed `authorization` block.
 #[derive(Default)]
 pub(super) struct Block {
     pub(super) user: Option<String>,
@@ -31,26 +31,26 @@ pub(super) struct Block {
     pub(super) permissions: Option<RoutePermissions>,
     /// `auth_callout` of clients.
     pub(super) callout: Option<CalloutOptions>,
-    /// The same of routes, which have none.
+    /// A route block contains `auth_callout`, which is an error.
     pub(super) has_callout: bool,
 }
 
 /// The connections that a block is for.
 #[derive(Clone, Copy)]
-pub(super) enum Of<'a> {
+pub(super) enum AuthScope<'a> {
     Clients,
-    /// The routes of the cluster whose block this is.
+    /// Routes or gateways, with the node at which to report errors.
     Routes(&'a Node),
 }
 
-impl Reading {
+impl ConfigReader {
     /// The authorization of clients.
     pub(super) fn authorization(&mut self, node: &Node) {
         let errors_before = self.errors.len();
-        let Some(block) = self.authorization_block(node, Of::Clients) else { return };
+        let Some(block) = self.authorization_block(node, AuthScope::Clients) else { return };
         self.settings.has_authorization = true;
         if self.errors.len() == errors_before
-            && let Err(error) = self.check_beside_accounts(&block, node)
+            && let Err(error) = self.check_account_conflicts(&block, node)
         {
             self.errors.push(error);
         }
@@ -61,7 +61,7 @@ impl Reading {
         s.auth_timeout_seconds = block.timeout_seconds.or(s.auth_timeout_seconds);
     }
 
-    pub(super) fn authorization_block(&mut self, node: &Node, of: Of<'_>) -> Option<Block> {
+    pub(super) fn authorization_block(&mut self, node: &Node, of: AuthScope<'_>) -> Option<Block> {
         if !matches!(node.value, Value::Map(_)) {
             self.errors.push(node.not_a("map[string]interface {}"));
             return None;
@@ -70,11 +70,14 @@ impl Reading {
         for (key, value) in node.entries() {
             self.authorization_key(&mut block, of, key, value);
         }
-        fill_in(block.users.as_deref_mut().unwrap_or_default(), block.default_permissions.as_ref());
+        apply_default_permissions(
+            block.users.as_deref_mut().unwrap_or_default(),
+            block.default_permissions.as_ref(),
+        );
         Some(block)
     }
 
-    fn authorization_key(&mut self, block: &mut Block, of: Of<'_>, key: &str, node: &Node) {
+    fn authorization_key(&mut self, block: &mut Block, of: AuthScope<'_>, key: &str, node: &Node) {
         let name = key.to_lowercase();
         match (name.as_str(), of) {
             ("user" | "username", _) => block.user = self.take(decode(node)),
@@ -82,16 +85,21 @@ impl Reading {
             ("token", _) => block.token = self.take(decode(node)),
             ("timeout", _) => block.timeout_seconds = self.auth_timeout(key, node),
             ("users", _) => block.users = Some(self.users(node, |text| node.error(text))),
-            ("default_permission" | "default_permissions" | "permissions", Of::Routes(cluster)) => {
+            (
+                "default_permission" | "default_permissions" | "permissions",
+                AuthScope::Routes(cluster),
+            ) => {
                 block.permissions = route_permissions(self, node, cluster);
             }
-            ("default_permission" | "default_permissions" | "permissions", Of::Clients) => {
+            ("default_permission" | "default_permissions" | "permissions", AuthScope::Clients) => {
                 block.default_permissions = self.user_permissions(node);
             }
-            ("auth_callout" | "auth_hook", Of::Routes(_)) => block.has_callout = true,
-            ("auth_callout" | "auth_hook", Of::Clients) => block.callout = self.callout(node),
-            (name, Of::Clients) => self.unknown(key, name, node, unsupported::AUTHORIZATION),
-            (name, Of::Routes(_)) => {
+            ("auth_callout" | "auth_hook", AuthScope::Routes(_)) => block.has_callout = true,
+            ("auth_callout" | "auth_hook", AuthScope::Clients) => {
+                block.callout = self.callout(node)
+            }
+            (name, AuthScope::Clients) => self.unknown(key, name, node, unsupported::AUTHORIZATION),
+            (name, AuthScope::Routes(_)) => {
                 self.unknown(key, name, node, unsupported::ROUTE_AUTHORIZATION)
             }
         }
@@ -111,7 +119,7 @@ impl Reading {
         Some(seconds)
     }
 
-    /// A list of users; `wrong` makes the error of a value that is no list.
+    /// Parses a user list. `wrong` builds the error for a value that is not an array.
     pub(super) fn users(
         &mut self,
         node: &Node,
@@ -182,7 +190,7 @@ pub(super) fn check_password(block: &str, user: &str, password: &str) -> Result<
     Ok(())
 }
 
-/// A user with a key has no name and no password.
+/// An nkey user must not have a name or password.
 pub(super) fn check_nkey(nkey: &str, name: &str, password: &str) -> Result<(), &'static str> {
     if !is_public_user_key(nkey) {
         return Err("Not a valid public nkey for a user");
@@ -193,7 +201,7 @@ pub(super) fn check_nkey(nkey: &str, name: &str, password: &str) -> Result<(), &
     Ok(())
 }
 
-/// Kinds of connections, in any case; an empty list allows all.
+/// Parses case-insensitive connection types; an empty list allows all.
 fn connection_types(node: &Node) -> Result<ConnectionTypes, ConfigError> {
     const CONTEXT: &str = "error parsing allowed connection types: unsupported type";
     let name = |node: &Node| match &node.value {

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use crate::auth::permissions::{Lists, Permissions, Responses, Rules};
 use crate::config::cluster::permissions::{Side, SubjectRules, rules};
-use crate::config::keys::{Reading, decode};
+use crate::config::keys::{ConfigReader, decode};
 use crate::config::options::User;
 use crate::config::syntax::duration::{self, quote};
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
-impl Reading {
-    /// The block of a user, or of all users around it.
+impl ConfigReader {
+    /// Parses `permissions` or `default_permissions`.
     pub(crate) fn user_permissions(&mut self, node: &Node) -> Option<Arc<Permissions>> {
         if !matches!(node.value, Value::Map(_)) {
             let text = format!("Expected permissions to be a map/struct, got {}", node.value);
@@ -40,8 +40,8 @@ impl Reading {
     }
 }
 
-/// Users without permissions of their own have those of their block.
-pub(crate) fn fill_in(users: &mut [User], default: Option<&Arc<Permissions>>) {
+/// Applies the default permissions to users that have none.
+pub(crate) fn apply_default_permissions(users: &mut [User], default: Option<&Arc<Permissions>>) {
     for user in users {
         user.permissions = user.permissions.take().or_else(|| default.cloned());
     }
@@ -52,7 +52,7 @@ fn lists(rules: Option<SubjectRules>) -> Lists {
     Lists { allow, deny }
 }
 
-/// Whether and how a user may answer requests.
+/// Parses `allow_responses`.
 fn responses(node: &Node) -> Result<Option<Responses>, ConfigError> {
     if let Value::Bool(may) = node.value {
         return Ok(may.then_some(Responses::DEFAULT));

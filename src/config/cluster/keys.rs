@@ -6,13 +6,13 @@ use super::PING_INTERVAL_MAX;
 use super::permissions::route_permissions;
 use super::route_url::RouteUrl;
 use super::settings::{ClusterSettings, check_name};
-use crate::config::authorization::Of;
-use crate::config::keys::{Listen, Reading, decode, listen, misused};
+use crate::config::authorization::AuthScope;
+use crate::config::keys::{ConfigReader, Listen, decode, listen, misused};
 use crate::config::syntax::duration::{self, quote};
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 use crate::config::tls;
 
-impl Reading {
+impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(crate) fn cluster(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
@@ -23,18 +23,18 @@ impl Reading {
         self.settings.cluster = ClusterSettings::default();
         for (key, value) in node.entries() {
             let name = key.to_lowercase();
-            let known = self.cluster_place(&name, value)
-                || self.cluster_trust(&name, key, value)
+            let known = self.cluster_addresses(&name, value)
+                || self.cluster_security(&name, key, value)
                 || self.cluster_links(&name, value)
-                || self.cluster_times(&name, value);
+                || self.cluster_timeouts(&name, value);
             if !known && !value.used {
                 self.errors.push(value.error(format!("unknown field {}", quote(key))));
             }
         }
     }
 
-    /// Where the cluster listens, and whom it dials.
-    fn cluster_place(&mut self, name: &str, node: &Node) -> bool {
+    /// Parses the name, listen address and route URLs.
+    fn cluster_addresses(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "name" => {
                 let name = decode::<String>(node)
@@ -59,16 +59,16 @@ impl Reading {
         true
     }
 
-    /// Reads the keys that decide which servers may join, and what may cross.
-    fn cluster_trust(&mut self, name: &str, key: &str, node: &Node) -> bool {
+    /// Parses authorization, permissions and TLS.
+    fn cluster_security(&mut self, name: &str, key: &str, node: &Node) -> bool {
         match name {
-            // The peer has these two in the authorization block only.
+            // nats-server accepts these two only inside `authorization`.
             "user" | "username" => self.set_in_cluster(node, |c| &mut c.user),
             "pass" | "password" => self.set_in_cluster(node, |c| &mut c.password),
             "authorization" => self.cluster_authorization(key, node),
             "permissions" => {
                 if let Some(permissions) = route_permissions(self, node, node) {
-                    // These win over those of the authorization block, wherever that stands.
+                    // Overrides the permissions inside `authorization`, regardless of order.
                     self.settings.cluster.permissions = Some(permissions);
                 }
             }
@@ -83,7 +83,7 @@ impl Reading {
     }
 
     fn cluster_authorization(&mut self, key: &str, node: &Node) {
-        let Some(block) = self.authorization_block(node, Of::Routes(node)) else { return };
+        let Some(block) = self.authorization_block(node, AuthScope::Routes(node)) else { return };
         let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
         let refused = if block.users.is_some() {
             Some("Cluster authorization does not allow multiple users")
@@ -111,7 +111,7 @@ impl Reading {
         }
     }
 
-    /// The connections to each other server.
+    /// Parses retry, pooling, compression and buffer options.
     fn cluster_links(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "connect_retries" => self.set_in_cluster(node, |c| &mut c.connect_retries),
@@ -133,7 +133,7 @@ impl Reading {
         true
     }
 
-    fn cluster_times(&mut self, name: &str, node: &Node) -> bool {
+    fn cluster_timeouts(&mut self, name: &str, node: &Node) -> bool {
         match name {
             "ping_interval" => {
                 let nanos = self.duration("ping_interval", node);

@@ -1,9 +1,5 @@
-//! The cluster's options: checked, typed, with their defaults filled in.
-//!
-//! They know no key and no flag.
-//!
-//! Invariant: a [`ClusterOptions`] that was loaded has passed every check, also those across
-//! options.
+//! Cluster options, with defaults applied. A loaded [`ClusterOptions`] is fully validated,
+//! including constraints between options.
 
 pub(super) mod keys;
 pub(super) mod permissions;
@@ -26,33 +22,32 @@ pub struct ClusterOptions {
     pub name: Option<String>,
     /// `host`, `net` or the host of `listen`: the address to listen on.
     pub host: String,
-    /// `port` or the port of `listen`; 0 lets the system choose. `None`: no route is accepted and
-    /// none is dialled, there is only a name. The server writes the bound port back, so that a
-    /// reload compares with it.
+    /// `port` or the port of `listen`; 0 picks an ephemeral port. `None` disables routes, leaving
+    /// only the name. The server stores the bound port here for comparison on reload.
     pub port: Option<u16>,
-    /// `advertise`, `cluster_advertise`: the address told to other servers.
+    /// `advertise`, `cluster_advertise`: the address advertised to other servers.
     pub advertise: Option<Advertise>,
-    /// `no_advertise`: clients are told no other server's address.
+    /// `no_advertise`: do not advertise other servers' URLs to clients.
     pub no_advertise: bool,
     /// `routes`: the servers to dial, each once, in the order given; one may be this server.
     pub routes: Vec<RouteUrl>,
-    /// `authorization`, or `user` and `password` in the block: whom a route has to be.
+    /// `authorization`, or `user` and `password`: the credentials required of routes.
     pub authorization: Option<RouteAuthorization>,
     /// `authorization.timeout`: how long a route may take to authenticate.
     pub auth_timeout: Duration,
-    /// `connect_retries`: dials of a gossiped address after the first; configured ones never end.
+    /// `connect_retries`: retries for a discovered route. Configured routes retry forever.
     pub connect_retries: u32,
-    /// `connect_backoff`: wait twice as long after each failed dial, from one second up to thirty.
+    /// `connect_backoff`: exponential backoff from 1 to 30 seconds.
     pub connect_backoff: bool,
-    /// `pool_size`: connections that the accounts share; `None` is no pooling, as old peers have.
+    /// `pool_size`: pooled connections per server; `None` disables pooling.
     pub pool_size: Option<u16>,
-    /// `accounts` with connections of their own, each once. The system account is among them, if
-    /// there is one and connections are pooled.
+    /// `accounts`: pinned accounts, which have dedicated routes. Includes the system account when
+    /// pooling is enabled.
     pub accounts: Vec<String>,
     /// `compression`.
     pub compression: Mode,
-    /// `compression.rtt_thresholds`: the round trips up to which `s2_auto` takes uncompressed, fast
-    /// and better; zero leaves that level out. One to four of them.
+    /// `compression.rtt_thresholds`: one to four RTT limits for the levels of `s2_auto`
+    /// (uncompressed, fast, better). Zero skips a level.
     pub rtt_thresholds: Vec<Duration>,
     /// `ping_interval`, at most [`PING_INTERVAL_MAX`].
     pub ping_interval: Duration,
@@ -62,15 +57,15 @@ pub struct ClusterOptions {
     pub write_deadline: Duration,
     /// `write_timeout`: what happens at the deadline.
     pub write_timeout: WriteTimeout,
-    /// `permissions`: what interest and messages may cross; `None` is everything.
+    /// `permissions`; `None` allows everything.
     pub permissions: Option<RoutePermissions>,
-    /// `tls`: both sides show certificates; `None` speaks plainly.
+    /// `tls`: mutual TLS; `None` is plaintext.
     pub tls: Option<TlsOptions>,
-    /// `max_pending`, our own: bytes that may wait for one route.
+    /// `max_pending` (Ringmesh only): maximum pending bytes per route.
     pub max_pending: u64,
 }
 
-/// Shows no password.
+/// Redacts the password.
 impl std::fmt::Debug for ClusterOptions {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("ClusterOptions")
@@ -83,7 +78,7 @@ impl std::fmt::Debug for ClusterOptions {
 }
 
 impl Default for ClusterOptions {
-    /// A cluster that listens on its usual port and dials no server.
+    /// Listens on the default port, with no routes.
     fn default() -> Self {
         Self {
             name: None,
@@ -129,12 +124,10 @@ impl std::fmt::Debug for RouteAuthorization {
 /// Routes are pinged at least this often.
 pub const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
 
-/// Pooled connections unless `pool_size` says otherwise: the peer's number, because both ends of
-/// a route have to agree on it.
+/// Must equal nats-server's default, because both ends of a route have to agree.
 pub(super) const POOL_SIZE_DEFAULT: u16 = 3;
 
-/// Bytes that may wait for one route: four times what may wait for one client, because a route
-/// carries the traffic of many.
+/// Four times the client default, because a route carries the traffic of many clients.
 pub(super) const MAX_PENDING_DEFAULT: u64 = 256 << 20;
 
 pub(super) const AUTH_TIMEOUT_DEFAULT: Duration = Duration::from_secs(2);

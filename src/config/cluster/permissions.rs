@@ -1,22 +1,21 @@
-//! Which subjects may cross between servers: `permissions { import, export }`. Those of users are read
-//! with the same rules.
+//! Route permissions, and the allow/deny syntax that they share with user permissions.
 
 use crate::base::subject::is_valid_filter;
-use crate::config::keys::Reading;
+use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 
 /// The subjects that may cross the cluster's routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RoutePermissions {
-    /// `import`: the interest that is announced to others, and the messages taken from them.
-    /// `None` is everything.
+    /// `import`: limits interest sent to other servers and messages received from them. `None`
+    /// allows everything.
     pub import: Option<SubjectRules>,
     /// `export`: the interest that is accepted from others. `None` is everything.
     pub export: Option<SubjectRules>,
 }
 
-/// Subjects that are allowed and subjects that are not.
+/// Allow and deny lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubjectRules {
     /// Filters, one of which has to match; empty allows everything.
@@ -25,7 +24,7 @@ pub struct SubjectRules {
     pub deny: Vec<String>,
 }
 
-/// The name that errors give to the subjects of one side.
+/// The direction that a rule applies to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Import,
@@ -37,22 +36,21 @@ pub(crate) enum Side {
 }
 
 impl Side {
-    /// Whether a queue group may stand behind a subject.
+    /// Whether a queue group may follow the subject.
     const fn takes_queue(self) -> bool {
         matches!(self, Self::Export | Self::Subscribe)
     }
 }
 
-/// Reads the block `permissions` of a cluster; `block` is where the peer places errors about its
-/// subjects.
+/// Parses a cluster's `permissions`. Subject errors are reported at `block`, as in nats-server.
 pub(crate) fn route_permissions(
-    reading: &mut Reading,
+    reader: &mut ConfigReader,
     node: &Node,
     block: &Node,
 ) -> Option<RoutePermissions> {
     if !matches!(node.value, Value::Map(_)) {
         let text = format!("Expected permissions to be a map/struct, got {}", node.value);
-        reading.errors.push(ConfigError::without_place(text));
+        reader.errors.push(ConfigError::without_position(text));
         return None;
     }
     let mut permissions = RoutePermissions::default();
@@ -60,10 +58,10 @@ pub(crate) fn route_permissions(
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
             "pub" | "publish" | "import" => {
-                permissions.import = rules(reading, value, Side::Import);
+                permissions.import = rules(reader, value, Side::Import);
             }
             "sub" | "subscribe" | "export" => {
-                permissions.export = rules(reading, value, Side::Export);
+                permissions.export = rules(reader, value, Side::Export);
             }
             "publish_allow_responses" | "allow_responses" => {
                 responses |= !matches!(value.value, Value::Bool(false));
@@ -71,27 +69,27 @@ pub(crate) fn route_permissions(
             _ if value.used => {}
             _ => {
                 let text = format!("Unknown field {} parsing permissions", quote(key));
-                reading.errors.push(value.error(text));
+                reader.errors.push(value.error(text));
             }
         }
     }
     if responses {
-        reading.errors.push(block.error("Cluster permissions do not support dynamic responses"));
+        reader.errors.push(block.error("Cluster permissions do not support dynamic responses"));
         return None;
     }
     if let Err(text) = check_queues(permissions.export.as_ref()) {
-        reading.errors.push(block.error(text));
+        reader.errors.push(block.error(text));
         return None;
     }
     Some(permissions)
 }
 
 /// One subject, a list, or a map of both kinds of rules.
-pub(crate) fn rules(reading: &mut Reading, node: &Node, side: Side) -> Option<SubjectRules> {
+pub(crate) fn rules(reader: &mut ConfigReader, node: &Node, side: Side) -> Option<SubjectRules> {
     if !matches!(node.value, Value::Map(_)) {
-        // The peer has lost the place of a value here, but not that of a list's entries.
-        let allow = reading.take(subjects(node, side, |text| match side {
-            Side::Import | Side::Export => ConfigError::without_place(text),
+        // nats-server reports a position for array entries here, but not for the value itself.
+        let allow = reader.take(subjects(node, side, |text| match side {
+            Side::Import | Side::Export => ConfigError::without_position(text),
             Side::Publish | Side::Subscribe => node.error(text),
         }))?;
         return Some(SubjectRules { allow, deny: Vec::new() });
@@ -105,11 +103,11 @@ pub(crate) fn rules(reading: &mut Reading, node: &Node, side: Side) -> Option<Su
         match key.to_lowercase().as_str() {
             "allow" => {
                 rules.allow =
-                    reading.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
+                    reader.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
             }
             "deny" => {
                 rules.deny =
-                    reading.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
+                    reader.take(subjects(value, side, |e| value.error(e))).unwrap_or_default();
             }
             _ if value.used => {}
             _ => {
@@ -118,7 +116,7 @@ pub(crate) fn rules(reading: &mut Reading, node: &Node, side: Side) -> Option<Su
                      are permitted",
                     quote(key)
                 );
-                reading.errors.push(value.error(text));
+                reader.errors.push(value.error(text));
             }
         }
     }
@@ -157,7 +155,7 @@ fn subjects(
     Ok(subjects)
 }
 
-/// In the export the peer's reader still takes a queue behind the subject, and refuses it later.
+/// Like nats-server, accepts a queue group in an export here; [`check_queues`] rejects it later.
 fn check(subject: &str, side: Side) -> Result<(), String> {
     if is_valid_filter(subject.as_bytes()) {
         return Ok(());

@@ -1,7 +1,7 @@
-//! The part of a reload that compares clusters.
+//! Compares cluster options on reload.
 //!
-//! The peer says one line for the whole block; which of its options changed is named beside it,
-//! without lines, so that each can be carried out on its own.
+//! nats-server logs one line for the whole block. Individual options are also recorded, without log
+//! lines, so that each can be applied separately.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use crate::config::reload::{ChangedOption, Changes};
 use crate::config::syntax::duration::quote;
 
 impl Changes {
-    /// Everything but the routes, which the peer compares later.
+    /// Compares everything except route URLs, which come later in nats-server's order.
     pub(crate) fn cluster(&mut self, old: &Options, new: &Options) -> Result<(), String> {
         use ChangedOption as O;
         fixed_address(old.cluster.as_ref(), new.cluster.as_ref())?;
@@ -31,7 +31,7 @@ impl Changes {
         Ok(())
     }
 
-    /// Notes changes of options that only the cluster's block sets; returns whether there were any.
+    /// Records changes to cluster-only options. Returns whether there were any.
     fn cluster_own(&mut self, old: &ClusterOptions, new: &ClusterOptions) -> bool {
         use ChangedOption as O;
         let before = self.count();
@@ -51,13 +51,13 @@ impl Changes {
                 && old.rtt_thresholds != new.rtt_thresholds);
         self.silent(O::ClusterCompression, compression);
         self.silent(O::ClusterMaxPending, old.max_pending != new.max_pending);
-        // Files may have other contents under the same names.
+        // Certificate files may have been replaced.
         self.silent(O::ClusterTls, new.tls.is_some() || old.tls.is_some());
         self.count() > before
     }
 
-    /// Notes changes of options that the block takes over from the top level where it says nothing.
-    /// The peer has a line for them only if the block itself changed.
+    /// Records changes to options inherited from the top level. nats-server logs them only if the
+    /// cluster block itself changed.
     fn cluster_inherited(
         &mut self,
         old: &Options,
@@ -99,7 +99,7 @@ impl Changes {
         }
     }
 
-    /// A change that has no line of its own.
+    /// Records a change without a log line.
     fn silent(&mut self, option: ChangedOption, changed: bool) {
         if changed {
             self.push(option, None);
@@ -110,7 +110,7 @@ impl Changes {
 /// An option of the cluster that defaults to one of the server.
 struct Inherited {
     changed: bool,
-    /// The cluster has, or had, another value than the server.
+    /// The cluster overrides the server's value, before or after the reload.
     own: bool,
 }
 
@@ -130,7 +130,7 @@ fn system_account(options: &Options) -> Option<String> {
     (!options.no_system_account).then(|| options.system_account.clone())
 }
 
-/// Where the cluster listens can only a restart change, and so whether it does.
+/// Changing, adding or removing the cluster listener requires a restart.
 fn fixed_address(old: Option<&ClusterOptions>, new: Option<&ClusterOptions>) -> Result<(), String> {
     let address = |cluster: Option<&ClusterOptions>| {
         let listening = cluster.and_then(|cluster| Some((cluster.host.clone(), cluster.port?)));
@@ -150,7 +150,7 @@ fn fixed_address(old: Option<&ClusterOptions>, new: Option<&ClusterOptions>) -> 
     Ok(())
 }
 
-/// An account can get connections of its own only if there is one of that name.
+/// Only existing accounts can be pinned.
 fn check_added_accounts(
     old: &ClusterOptions,
     new: &ClusterOptions,

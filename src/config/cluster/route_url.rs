@@ -1,22 +1,20 @@
-//! Where another server's routes listen, as a URL: `nats://user:password@host:6222`.
+//! URLs of routes, gateways and leaf node remotes: `nats://user:password@host:6222`.
 //!
-//! The reading follows Go's `net/url` as far as its verdicts are seen: what it refuses is refused,
-//! and in its words, because the command line shows them. A route needs a host; a URL without a
-//! port means the port on which clusters usually listen.
+//! Validation and error messages follow Go's `net/url`, because the command line exposes them. The
+//! host is required and the port optional.
 
 use std::fmt;
 
 use crate::config::settings::split_host_port;
 use crate::config::syntax::duration::quote;
 
-/// The port of a cluster unless one is given.
+/// The default cluster port.
 pub(crate) const CLUSTER_PORT_DEFAULT: u16 = 6222;
 
 /// The URL of a route.
 #[derive(Clone, PartialEq, Eq)]
 pub struct RouteUrl {
-    /// `nats`, `nats-route`, `tls` or another word, in small letters: nothing depends on it, since
-    /// the cluster's `tls` decides what is spoken.
+    /// The lowercase scheme. Routes ignore it: `cluster.tls` enables TLS.
     pub scheme: String,
     /// A name or an address, without brackets; never empty.
     pub host: String,
@@ -24,19 +22,19 @@ pub struct RouteUrl {
     pub port: u16,
     /// The user to log in as.
     pub user: Option<String>,
-    /// The password that belongs to the user, in plain.
+    /// The plaintext password.
     pub password: Option<String>,
-    /// The path, which only WebSocket has a use for.
+    /// The path; WebSocket only.
     pub path: String,
 }
 
 impl RouteUrl {
-    /// Reads a URL; the error tells what a route needs beyond being a URL.
+    /// Parses a URL, defaulting to the cluster port.
     pub(crate) fn parse(text: &str) -> Result<Self, RouteUrlError> {
         Self::parse_with_port(text, CLUSTER_PORT_DEFAULT)
     }
 
-    /// The same where a URL without a port means another one.
+    /// Parses a URL, defaulting to `port`.
     pub(crate) fn parse_with_port(text: &str, port: u16) -> Result<Self, RouteUrlError> {
         let url = Url::parse(text.trim()).map_err(RouteUrlError::Malformed)?;
         let (host, port) = match url.host_and_port() {
@@ -45,7 +43,7 @@ impl RouteUrl {
                 let named = named.parse().ok().filter(|port| *port != 0);
                 (host, named.ok_or(RouteUrlError::Port)?)
             }
-            // The only thing that a checked host can lack.
+            // After host validation, the only possible error is a missing port.
             Err(_) => (unbracketed(&url.host), port),
         };
         if host.is_empty() {
@@ -60,13 +58,13 @@ impl RouteUrl {
         Ok(read)
     }
 
-    /// The URL of an address, without a log-in; `None` where it is none.
+    /// A URL without credentials; `None` if `address` is invalid.
     #[must_use]
     pub fn of_address(address: &str) -> Option<Self> {
         Self::parse_with_port(&format!("nats://{address}"), CLUSTER_PORT_DEFAULT).ok()
     }
 
-    /// The same log-in at another address; `None` where that is none.
+    /// This URL with another host and port; `None` if `address` is invalid.
     #[must_use]
     pub fn at(&self, address: &str) -> Option<Self> {
         let (host, port) = split_host_port(address).ok()?;
@@ -91,7 +89,7 @@ impl RouteUrl {
     }
 }
 
-/// Shows no password.
+/// Redacts the password.
 impl fmt::Display for RouteUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let scheme = if self.scheme.is_empty() { "nats" } else { &self.scheme };
@@ -110,19 +108,19 @@ impl fmt::Debug for RouteUrl {
     }
 }
 
-/// Why a text is no URL of a route.
+/// An invalid route URL.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum RouteUrlError {
-    /// It is no URL; Go's text.
+    /// A syntax error, with Go's message.
     Malformed(String),
-    /// It is one without a host, such as `host:6222`.
+    /// The host is missing, as in `host:6222`, which parses as a scheme.
     NoHost,
-    /// Its port is none.
+    /// The port is out of range.
     Port,
 }
 
 impl RouteUrlError {
-    /// The peer's text, and behind it what ours knows better.
+    /// nats-server's message, followed by a remedy where there is one.
     pub(crate) fn describe(&self, text: &str) -> String {
         let base = format!("error parsing route url [{}]", quote(text.trim()));
         match self {
@@ -133,7 +131,7 @@ impl RouteUrlError {
     }
 }
 
-/// The parts of a URL that matter here; the host still holds its port.
+/// URL components. `host` includes the port.
 pub(crate) struct Url {
     pub(crate) scheme: String,
     pub(crate) host: String,
@@ -143,12 +141,12 @@ pub(crate) struct Url {
 }
 
 impl Url {
-    /// Takes a URL apart as Go does; the error is Go's.
+    /// Parses a URL with Go's rules and error messages.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        Self::take_apart(text).map_err(|why| format!("parse {}: {why}", quote(text)))
+        Self::parse_components(text).map_err(|why| format!("parse {}: {why}", quote(text)))
     }
 
-    fn take_apart(text: &str) -> Result<Self, String> {
+    fn parse_components(text: &str) -> Result<Self, String> {
         if text.bytes().any(|byte| byte < b' ' || byte == 0x7f) {
             return Err("net/url: invalid control character in URL".into());
         }
@@ -191,7 +189,7 @@ impl Url {
     }
 }
 
-/// Splits off the scheme, in small letters; empty when there is none.
+/// Splits off the lowercase scheme; empty if absent.
 fn scheme(text: &str) -> Result<(String, &str), String> {
     for (at, c) in text.char_indices() {
         match c {
@@ -216,7 +214,7 @@ fn user_info(info: &str) -> Result<(String, Option<String>), String> {
     }
 }
 
-/// Resolves `%41` and the like.
+/// Percent-decodes `text`.
 fn unescaped(text: &str) -> Result<String, String> {
     let mut bytes = Vec::with_capacity(text.len());
     let mut rest = text.as_bytes();
@@ -238,7 +236,7 @@ fn unescaped(text: &str) -> Result<String, String> {
     Ok(String::from_utf8_lossy(&bytes).into_owned())
 }
 
-/// A host with or without a port, as Go lets it stand in a URL.
+/// Validates `host[:port]` with Go's rules.
 fn checked_host(host: &str) -> Result<String, String> {
     let port = if host.starts_with('[') {
         let end = host.rfind(']').ok_or("missing ']' in host")?;
@@ -250,15 +248,16 @@ fn checked_host(host: &str) -> Result<String, String> {
     if !digits.bytes().all(|digit| digit.is_ascii_digit()) {
         return Err(format!("invalid port {} after host", quote(port)));
     }
-    let wrong = |c: &char| c.is_ascii() && !c.is_ascii_alphanumeric() && !HOST_MARKS.contains(*c);
+    let wrong =
+        |c: &char| c.is_ascii() && !c.is_ascii_alphanumeric() && !HOST_PUNCTUATION.contains(*c);
     if let Some(c) = host.chars().find(wrong) {
         return Err(format!("invalid character {} in host name", quote(&c.to_string())));
     }
     unescaped(host)
 }
 
-/// Characters that may stand in a host beside letters and digits.
-const HOST_MARKS: &str = "-._~!$&'()*+,;=:[]<>\"%";
+/// Punctuation allowed in a host.
+const HOST_PUNCTUATION: &str = "-._~!$&'()*+,;=:[]<>\"%";
 
 fn unbracketed(host: &str) -> &str {
     host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)

@@ -1,4 +1,4 @@
-//! The cluster's settings in a file and the flags, and how its options follow from them.
+//! Validates cluster settings and applies defaults.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::config::syntax::duration;
 use crate::config::tls::TlsOptions;
 use crate::transport::Compression;
 
-/// The settings of the cluster as they were given, unchecked.
+/// Unvalidated cluster settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct ClusterSettings {
     pub(crate) name: Option<String>,
@@ -43,28 +43,28 @@ pub(crate) struct ClusterSettings {
     pub(crate) off: bool,
 }
 
-/// Values beside the cluster's block that the cluster's options depend on.
-pub(crate) struct Around<'a> {
+/// Server-level values that cluster options depend on.
+pub(crate) struct ParentSettings<'a> {
     pub(crate) ping_interval: Duration,
     pub(crate) ping_max: u32,
     pub(crate) write_deadline: Duration,
     /// `None` when there is no system account.
     pub(crate) system_account: Option<&'a str>,
-    /// -1 is no pooling, as for the peer.
-    pub(crate) stands_in: bool,
+    /// Running as `nats-server`, where `pool_size: -1` disables pooling.
+    pub(crate) as_nats_server: bool,
 }
 
 impl ClusterSettings {
-    /// Whether a cluster was asked for, by an address or by routes; a name alone does not.
+    /// Whether an address or routes enable clustering. A name alone does not.
     pub(crate) fn listens(&self) -> bool {
         let host = self.host.as_ref().is_some_and(|host| !host.is_empty());
         let routes = self.routes.as_ref().is_some_and(|routes| !routes.is_empty());
         !self.off && (host || routes || self.port.is_some_and(|port| port != 0))
     }
 
-    /// Lines for the log about settings that deserve one although they are no mistake.
-    pub(crate) fn notices(&self, stands_in: bool) -> Vec<String> {
-        if self.pool_size == Some(-1) && !stands_in {
+    /// Log lines about valid but surprising settings.
+    pub(crate) fn notices(&self, as_nats_server: bool) -> Vec<String> {
+        if self.pool_size == Some(-1) && !as_nats_server {
             vec![format!(
                 "cluster pool_size -1 means automatic here, which is {POOL_SIZE_DEFAULT} \
                  connections; -2 switches pooling off"
@@ -74,10 +74,10 @@ impl ClusterSettings {
         }
     }
 
-    /// Fills in the defaults and checks everything. `None` when nothing asks for a cluster.
+    /// Validates and applies defaults. `None` if no cluster is configured.
     pub(crate) fn into_options(
         self,
-        around: &Around<'_>,
+        parent: &ParentSettings<'_>,
     ) -> Result<Option<ClusterOptions>, String> {
         let named = self.name.as_ref().is_some_and(|name| !name.is_empty());
         if !named && !self.listens() {
@@ -87,10 +87,10 @@ impl ClusterSettings {
             check_name(name)?;
         }
         let options = self.addresses(ClusterOptions::default())?;
-        let options = self.timing(options, around)?;
-        let options = self.pool(options, around)?;
-        let usual = Compression::of(options.compression);
-        let Compression { mode, thresholds } = self.compression.checked(usual)?;
+        let options = self.timing(options, parent)?;
+        let options = self.pool(options, parent)?;
+        let defaults = Compression::of(options.compression);
+        let Compression { mode, thresholds } = self.compression.validate(defaults)?;
         let options = ClusterOptions { compression: mode, rtt_thresholds: thresholds, ..options };
         Ok(Some(self.rest(options)?))
     }
@@ -117,7 +117,7 @@ impl ClusterSettings {
     fn timing(
         &self,
         mut options: ClusterOptions,
-        around: &Around<'_>,
+        parent: &ParentSettings<'_>,
     ) -> Result<ClusterOptions, String> {
         let time = |name: &str, nanos: Option<i64>, default: Duration| match nanos {
             None | Some(0) => Ok(default),
@@ -125,11 +125,11 @@ impl ClusterSettings {
                 .map(Duration::from_nanos)
                 .map_err(|_| format!("cluster {name} can not be negative")),
         };
-        options.ping_interval = time("ping_interval", self.ping_interval, around.ping_interval)?;
+        options.ping_interval = time("ping_interval", self.ping_interval, parent.ping_interval)?;
         options.ping_interval = options.ping_interval.min(PING_INTERVAL_MAX);
-        options.ping_max = count("ping_max", self.ping_max)?.unwrap_or(around.ping_max);
+        options.ping_max = count("ping_max", self.ping_max)?.unwrap_or(parent.ping_max);
         options.write_deadline =
-            time("write_deadline", self.write_deadline, around.write_deadline)?;
+            time("write_deadline", self.write_deadline, parent.write_deadline)?;
         options.write_timeout = self.write_timeout.unwrap_or_default();
         let tls_timeout = self.tls.as_ref().map(|tls| tls.timeout + Duration::from_secs(1));
         options.auth_timeout = match self.auth_timeout_seconds {
@@ -144,11 +144,11 @@ impl ClusterSettings {
     fn pool(
         &self,
         mut options: ClusterOptions,
-        around: &Around<'_>,
+        parent: &ParentSettings<'_>,
     ) -> Result<ClusterOptions, String> {
         options.pool_size = match self.pool_size.unwrap_or(0) {
             0 => Some(POOL_SIZE_DEFAULT),
-            -1 if !around.stands_in => Some(POOL_SIZE_DEFAULT),
+            -1 if !parent.as_nats_server => Some(POOL_SIZE_DEFAULT),
             ..=-1 => None,
             size => Some(u16::try_from(size).map_err(|_| "cluster pool_size value is too big")?),
         };
@@ -156,7 +156,7 @@ impl ClusterSettings {
         if options.pool_size.is_none() && !options.accounts.is_empty() {
             return Err("pool_size cannot be negative if pinned accounts are specified".into());
         }
-        if let Some(system) = around.system_account
+        if let Some(system) = parent.system_account
             && options.pool_size.is_some()
             && !options.accounts.iter().any(|name| name == system)
         {
@@ -174,7 +174,7 @@ impl ClusterSettings {
 
     fn rest(self, mut options: ClusterOptions) -> Result<ClusterOptions, String> {
         options.connect_retries = match self.connect_retries {
-            // Less than none is none, as for the peer.
+            // Negative means zero, as in nats-server.
             Some(..=-1) => 0,
             retries => count("connect_retries", retries)?.unwrap_or(0),
         };
@@ -195,7 +195,7 @@ impl ClusterSettings {
     }
 }
 
-/// Refuses a name that a cluster may not have.
+/// Validates a cluster name.
 pub(crate) fn check_name(name: &str) -> Result<(), &'static str> {
     if name.contains(' ') {
         return Err("cluster name cannot contain spaces");
@@ -210,7 +210,7 @@ fn repeated(names: &[String]) -> Option<&String> {
     names.iter().enumerate().find(|(at, name)| names[..*at].contains(name)).map(|(_, name)| name)
 }
 
-/// A number of which nothing and 0 mean the default.
+/// Parses a count. Unset and 0 yield `None`, for the default.
 fn count(name: &str, number: Option<i64>) -> Result<Option<u32>, String> {
     match number {
         None | Some(0) => Ok(None),
@@ -221,7 +221,7 @@ fn count(name: &str, number: Option<i64>) -> Result<Option<u32>, String> {
     }
 }
 
-/// An address told to other servers: a host, a host and a port, or a URL that holds them.
+/// Parses an advertised address: `host`, `host:port` or a URL.
 fn advertise(text: &str) -> Result<Advertise, String> {
     let parsed = if text.contains("://") {
         Url::parse(text).and_then(|url| Advertise::parse(&url.host))

@@ -11,38 +11,38 @@ use crate::transport::{Compression, Mode};
 use super::accounts::GLOBAL_ACCOUNT;
 use super::authorization::{check_nkey, check_password, timeout_seconds};
 use super::compression::CompressionSettings;
-use super::keys::{Reading, decode};
-use super::listen_address::OwnAddress;
+use super::keys::{ConfigReader, decode};
+use super::listen_address::ListenAddress;
 use super::options::{Advertise, Options, WriteTimeout};
 use super::syntax::duration::quote;
 use super::syntax::tree::{Node, Position, Value};
 use super::tls::{Side, TlsOptions};
 use super::unsupported;
-use remotes::{Around, LeafRemote, RemoteSettings, into_remotes, positive};
+use remotes::{LeafRemote, ParentSettings, RemoteSettings, into_remotes, positive};
 
-/// Leaf nodes before this version cannot be told why they are refused.
-const LEAST_VERSION: Version = Version([2, 8, 0]);
+/// Older leaf nodes do not understand the minimum version error.
+const MIN_VERSION: Version = Version([2, 8, 0]);
 
-/// How leaf nodes connect.
+/// Options of the leaf node listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafnodeOptions {
     /// `host`, or the host of `listen`.
     pub host: String,
-    /// `port`, or the port of `listen`; 0 lets the system choose.
+    /// `port`, or the port of `listen`; 0 picks an ephemeral port.
     pub port: u16,
-    /// `advertise`: the address told to leaf nodes instead.
+    /// `advertise`: the address advertised to leaf nodes.
     pub advertise: Option<Advertise>,
-    /// `no_advertise`: they are told no address.
+    /// `no_advertise`: advertise no URLs.
     pub no_advertise: bool,
     /// `tls`
     pub tls: Option<TlsOptions>,
-    /// `authorization`: the users that leaf nodes log in as. Where there are none, the server's are.
+    /// `authorization`: leaf node users. If empty, the server's users apply.
     pub users: Vec<LeafnodeUser>,
-    /// `authorization.account`: the account of leaf nodes where neither they nor clients need to log in.
+    /// `authorization.account`: the account to bind to when no authentication is required.
     pub account: Option<String>,
-    /// `isolate_leafnode_interest`: none of them hears of the others' interest.
+    /// `isolate_leafnode_interest`: do not propagate interest between leaf nodes.
     pub are_isolated: bool,
-    /// `authorization.timeout`: how long they may take to log in.
+    /// `authorization.timeout`: the authentication timeout.
     pub auth_timeout: Option<Duration>,
     /// `compression`.
     pub compression: Compression,
@@ -50,9 +50,9 @@ pub struct LeafnodeOptions {
     pub min_version: Option<Version>,
 }
 
-/// How long bytes may wait for leaf nodes and hubs, where that is not as for clients.
+/// Write timeout overrides for leaf node connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct LeafWrites {
+pub struct LeafWriteOptions {
     /// `write_deadline`
     pub deadline: Option<Duration>,
     /// `write_timeout`
@@ -66,23 +66,23 @@ pub struct LeafnodeUser {
     pub name: String,
     /// The password, plain or bcrypt.
     pub password: String,
-    /// The name is a key, and there is no password.
+    /// `name` is a public nkey, and there is no password.
     pub has_nkey: bool,
-    /// The account that they join.
+    /// The account that the connection binds to.
     pub account: String,
 }
 
-/// Without the password.
+/// Redacts the password.
 impl fmt::Debug for LeafnodeUser {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("LeafnodeUser").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
-/// The block as it stands in the file.
+/// Unvalidated leaf node settings.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct LeafnodeSettings {
-    address: OwnAddress,
+    address: ListenAddress,
     advertise: Option<String>,
     no_advertise: bool,
     tls: Option<TlsOptions>,
@@ -98,11 +98,11 @@ pub(super) struct LeafnodeSettings {
     write_deadline: Option<i64>,
     write_timeout: Option<WriteTimeout>,
     min_version: Option<Version>,
-    /// Where the block begins.
+    /// The block's position, for errors.
     position: Option<Position>,
 }
 
-impl Reading {
+impl ConfigReader {
     /// Reads the block into the settings; a later block replaces an earlier one.
     pub(super) fn leafnodes(&mut self, node: &Node) {
         if !matches!(node.value, Value::Map(_)) {
@@ -122,7 +122,7 @@ impl Reading {
         let name = key.to_lowercase();
         match name.as_str() {
             "listen" | "host" | "net" | "port" => {
-                self.own_address(&mut settings.address, &name, node);
+                self.listen_address(&mut settings.address, &name, node);
             }
             "advertise" | "leafnode_advertise" => settings.advertise = self.take(decode(node)),
             "no_advertise" => settings.no_advertise = self.take(decode(node)).unwrap_or_default(),
@@ -149,14 +149,14 @@ impl Reading {
 
     fn min_version(&mut self, node: &Node) -> Option<Version> {
         let text: String = self.take(decode(node))?;
-        let fault = match Version::parse(&text) {
+        let problem = match Version::parse(&text) {
             None => "invalid leafnode's minimum version: invalid semver".to_owned(),
-            Some(version) if version < LEAST_VERSION => {
-                format!("the minimum version should be at least {LEAST_VERSION}")
+            Some(version) if version < MIN_VERSION => {
+                format!("the minimum version should be at least {MIN_VERSION}")
             }
             version => return version,
         };
-        self.errors.push(node.error(fault));
+        self.errors.push(node.error(problem));
         None
     }
 
@@ -164,7 +164,7 @@ impl Reading {
         if !matches!(node.value, Value::Map(_)) {
             return self.errors.push(node.not_a("map[string]interface {}"));
         }
-        // The block may stand there under both of its names.
+        // Both aliases of the block may be present; the last one wins.
         (settings.user, settings.users) = (LeafnodeUser::default(), Vec::new());
         let mut nkey = None;
         for (key, value) in node.entries() {
@@ -191,8 +191,8 @@ impl Reading {
             }
         }
         self.leafnode_nkey(&mut settings.user, nkey);
-        let alone = &settings.user;
-        if !alone.name.is_empty() && !settings.users.is_empty() {
+        let single = &settings.user;
+        if !single.name.is_empty() && !settings.users.is_empty() {
             let text = "can not have a single user/pass and a users array";
             self.errors.push(node.error(text));
         }
@@ -231,7 +231,7 @@ impl Reading {
         }
     }
 
-    /// Gives a user its key, now that all else is known of it.
+    /// Applies `nkey` after the user's other keys, to detect conflicts.
     fn leafnode_nkey(&mut self, user: &mut LeafnodeUser, node: Option<&Node>) {
         let Some(node) = node else { return };
         let nkey: String = self.take(decode(node)).unwrap_or_default();
@@ -246,31 +246,31 @@ impl LeafnodeSettings {
     /// The hubs that this server connects to.
     pub(super) fn take_remotes(&mut self, options: &Options) -> Result<Vec<LeafRemote>, String> {
         let remotes = std::mem::take(&mut self.remotes);
-        let around = Around {
+        let parent = ParentSettings {
             reconnect: self.reconnect,
             dial_timeout: self.dial_timeout,
             are_isolated: self.are_isolated,
         };
-        into_remotes(remotes, &around, options)
+        into_remotes(remotes, &parent, options)
     }
 
-    /// How long bytes may wait for leaf nodes and hubs.
-    pub(super) fn writes(&self) -> LeafWrites {
-        LeafWrites { deadline: positive(self.write_deadline), timeout: self.write_timeout }
+    /// The write timeout overrides.
+    pub(super) fn writes(&self) -> LeafWriteOptions {
+        LeafWriteOptions { deadline: positive(self.write_deadline), timeout: self.write_timeout }
     }
 
-    /// Fills in the defaults and checks everything; without a port there is no such listener. Errors begin
-    /// with the place of the block.
+    /// Validates and applies defaults; `None` without a port. Errors start with the block's
+    /// position.
     pub(super) fn into_options(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
         let at = self.position.clone();
-        self.checked(options).map_err(|error| match at {
+        self.validate(options).map_err(|error| match at {
             Some(at) => format!("{at}: {error}"),
             None => error,
         })
     }
 
-    fn checked(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
-        let Some((host, port)) = self.address.checked(options)? else { return Ok(None) };
+    fn validate(self, options: &Options) -> Result<Option<LeafnodeOptions>, String> {
+        let Some((host, port)) = self.address.validate(options)? else { return Ok(None) };
         let advertise = |text: String| {
             Advertise::parse(&text).map_err(|error| format!("Unable to get leafnode URLs: {error}"))
         };
@@ -279,8 +279,8 @@ impl LeafnodeSettings {
         let mut users = self.users;
         users.extend(Some(self.user).filter(|user| !user.name.is_empty()));
         if options.operator.is_some() {
-            // Leaf nodes log in by JWT, too, and the accounts may change.
-            check_nobody_named(&users, account.as_deref())?;
+            // Leaf nodes authenticate by JWT, and accounts may change at runtime.
+            check_operator_mode(&users, account.as_deref())?;
         } else {
             check_users(&mut users, options)?;
             check_account(account.as_deref(), options)?;
@@ -298,14 +298,14 @@ impl LeafnodeSettings {
             auth_timeout: Duration::try_from_secs_f64(self.auth_timeout_seconds)
                 .ok()
                 .filter(|timeout| !timeout.is_zero()),
-            compression: self.compression.checked(Compression::of(Mode::Auto))?,
+            compression: self.compression.validate(Compression::of(Mode::Auto))?,
             min_version: self.min_version,
         }))
     }
 }
 
-/// Beside an operator, only JWTs say who may log in, and where.
-fn check_nobody_named(users: &[LeafnodeUser], account: Option<&str>) -> Result<(), String> {
+/// In operator mode, only JWTs define users and their accounts.
+fn check_operator_mode(users: &[LeafnodeUser], account: Option<&str>) -> Result<(), String> {
     if !users.is_empty() {
         return Err("operator mode does not allow specifying users in leafnode config".into());
     }
@@ -318,7 +318,7 @@ fn check_nobody_named(users: &[LeafnodeUser], account: Option<&str>) -> Result<(
     }
 }
 
-/// Each user is there once, in an account that there is.
+/// Checks that users are unique and that their accounts exist.
 fn check_users(users: &mut [LeafnodeUser], options: &Options) -> Result<(), String> {
     for at in 0..users.len() {
         let name = users[at].name.clone();
@@ -334,7 +334,7 @@ fn check_users(users: &mut [LeafnodeUser], options: &Options) -> Result<(), Stri
     Ok(())
 }
 
-/// Leaf nodes do not get the streams that their account imports, so they may not be in such an account.
+/// Rejects accounts with stream imports, which are not delivered to leaf nodes.
 fn check_streams(
     users: &[LeafnodeUser],
     account: Option<&str>,
@@ -366,7 +366,7 @@ fn check_account(account: Option<&str>, options: &Options) -> Result<(), String>
     }
 }
 
-/// Whether there is such an account.
+/// Whether the account exists.
 pub(super) fn is_account(name: &str, options: &Options) -> bool {
     name == GLOBAL_ACCOUNT
         || name == options.system_account

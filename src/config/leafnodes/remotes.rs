@@ -12,74 +12,75 @@ use crate::config::accounts::GLOBAL_ACCOUNT;
 use crate::config::cluster::permissions::plain_subjects;
 use crate::config::cluster::route_url::{RouteUrl, RouteUrlError};
 use crate::config::compression::CompressionSettings;
-use crate::config::keys::{Reading, decode};
+use crate::config::keys::{ConfigReader, decode};
 use crate::config::options::Options;
 use crate::config::syntax::duration::quote;
 use crate::config::syntax::tree::{Node, Position, Value};
 use crate::config::tls::{Side, TlsOptions};
 use crate::config::unsupported;
 
-/// The port of a hub unless its URL names one.
+/// The default port of a remote URL.
 const HUB_PORT_DEFAULT: u16 = 7422;
-/// Answers to services of other accounts have such subjects. They always cross.
-const ANSWERS: &[u8] = b"_R_.x.y";
-/// A hub must speak within this time.
+/// A sample service reply subject. These cannot be denied.
+const SERVICE_REPLY: &[u8] = b"_R_.x.y";
+/// The default timeout for the hub's first INFO.
 const FIRST_INFO_DEFAULT: Duration = Duration::from_secs(1);
-/// A dial to it may take this long.
+/// The default connect timeout.
 const DIAL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(1);
-/// The time before a hub is dialled again.
+/// The default reconnect delay.
 const RECONNECT_DEFAULT: Duration = Duration::from_secs(1);
 
-/// A hub, and how this server connects to it.
+/// An outbound leaf node connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafRemote {
-    /// `urls`, or `url`: where the hub listens, with the user to log in as.
+    /// `urls` or `url`, which may include credentials.
     pub urls: Vec<RouteUrl>,
-    /// `account`: the local account that is joined to that of the user.
+    /// `account`: the local account to bind to.
     pub account: String,
     /// `no_randomize`: the URLs are tried in their order.
     pub no_randomize: bool,
-    /// `credentials`, or `nkey`: the key to log in with, beside the user of the URL.
-    pub key: Option<HubKey>,
-    /// `deny_imports`: subjects of which nothing comes from the hub, nor goes there.
+    /// `credentials` or `nkey`.
+    pub key: Option<RemoteCredentials>,
+    /// `deny_imports`: subjects that are blocked in both directions.
     pub deny_imports: Vec<String>,
-    /// `deny_exports`: subjects of which nothing goes there.
+    /// `deny_exports`: subjects that are not sent to the hub.
     pub deny_exports: Vec<String>,
-    /// `tls`: the certificates; without, TLS is spoken where the hub or the URL asks for it.
+    /// `tls`. Without it, TLS is still used if the hub or the URL requires it.
     pub tls: Option<TlsOptions>,
-    /// `request_isolation`: the hub is not to tell of other leaf nodes' interest.
+    /// `request_isolation`: request that the hub withhold other leaf nodes' interest.
     pub requests_isolation: bool,
-    /// `isolate_leafnode_interest`, also that of the block around it: the hub hears of none of other leaf nodes.
+    /// `isolate_leafnode_interest`, here or in `leafnodes`: withhold other leaf nodes' interest
+    /// from the hub.
     pub is_isolated: bool,
-    /// `ignore_discovered_servers`: only these URLs are dialled, not those that the hub tells.
+    /// `ignore_discovered_servers`: ignore URLs that the hub advertises.
     pub ignores_discovered: bool,
-    /// `first_info_timeout`: the time within which the hub must speak.
+    /// `first_info_timeout`: the timeout for the hub's first INFO.
     pub first_info_timeout: Duration,
     /// `compression`.
     pub compression: Compression,
-    /// `hub`: the other server is a leaf node of this one, although this one dials.
+    /// `hub`: this server acts as the hub although it initiates the connection.
     pub is_below: bool,
     /// `ws_compression`: messages by WebSocket may be compressed.
     pub ws_compression: bool,
     /// `ws_no_masking`: frames need no mask, if the hub agrees.
     pub ws_no_masking: bool,
-    /// `dial_timeout`, also that of the block around it.
+    /// `dial_timeout`, here or in `leafnodes`.
     pub dial_timeout: Duration,
-    /// `reconnect` of the block around it.
+    /// `leafnodes.reconnect`.
     pub reconnect: Duration,
 }
 
-/// The key to log in with at a hub.
+/// The nkey credentials of a remote.
 #[derive(Clone, PartialEq, Eq)]
-pub enum HubKey {
+pub enum RemoteCredentials {
     /// `credentials`: the path of a file with a JWT and a seed, which is read for each connection.
     File(String),
     /// `nkey`: the seed itself.
     Seed(String),
 }
 
-/// Without the seed.
-impl fmt::Debug for HubKey {
+/// Redacts the seed.
+impl fmt::Debug for RemoteCredentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::File(path) => f.debug_tuple("File").field(path).finish(),
@@ -88,20 +89,20 @@ impl fmt::Debug for HubKey {
     }
 }
 
-/// Options of the block around the remotes that hold for them, too. Times are in nanoseconds.
-pub(crate) struct Around {
+/// Settings inherited from the `leafnodes` block. Durations are in nanoseconds.
+pub(crate) struct ParentSettings {
     pub(crate) reconnect: Option<i64>,
     pub(crate) dial_timeout: Option<i64>,
     pub(crate) are_isolated: bool,
 }
 
-/// A hub as it stands in the file.
+/// Unvalidated settings of a remote.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RemoteSettings {
     urls: Vec<RouteUrl>,
     account: Option<String>,
     no_randomize: bool,
-    key: Option<HubKey>,
+    key: Option<RemoteCredentials>,
     deny_imports: Vec<String>,
     deny_exports: Vec<String>,
     tls: Option<TlsOptions>,
@@ -120,7 +121,7 @@ pub(crate) struct RemoteSettings {
     position: Position,
 }
 
-impl Reading {
+impl ConfigReader {
     /// Reads `remotes`.
     pub(crate) fn leaf_remotes(&mut self, node: &Node) -> Vec<RemoteSettings> {
         let Value::Array(entries) = &node.value else {
@@ -172,7 +173,7 @@ impl Reading {
                 "url" | "urls" => remote.urls = self.hub_urls(value),
                 "account" | "local" => remote.account = self.take(decode(value)),
                 "credentials" | "creds" => {
-                    remote.key = self.take(decode(value)).map(HubKey::File);
+                    remote.key = self.take(decode(value)).map(RemoteCredentials::File);
                 }
                 "nkey" | "seed" => remote.key = self.hub_seed(value),
                 "deny_imports" | "deny_import" => remote.deny_imports = self.hub_denials(value),
@@ -188,22 +189,22 @@ impl Reading {
         (!is_disabled).then_some(remote)
     }
 
-    fn hub_seed(&mut self, node: &Node) -> Option<HubKey> {
+    fn hub_seed(&mut self, node: &Node) -> Option<RemoteCredentials> {
         let seed: String = self.take(decode(node))?;
         if UserKey::from_seed(&seed).is_err() {
-            // The peer shows it, and a typing error leaves most of a secret.
+            // Do not echo the value: a mistyped seed still reveals most of the secret.
             self.errors.push(node.error("Remote leafnode nkey is not a valid seed"));
             return None;
         }
-        Some(HubKey::Seed(seed))
+        Some(RemoteCredentials::Seed(seed))
     }
 
     fn hub_denials(&mut self, node: &Node) -> Vec<String> {
         let subjects = plain_subjects(node).and_then(|subjects| {
-            let covers = |filter: &&String| subject::covers(filter.as_bytes(), ANSWERS);
+            let covers = |filter: &&String| subject::covers(filter.as_bytes(), SERVICE_REPLY);
             match subjects.iter().find(covers) {
                 Some(all) => Err(node.error(format!(
-                    "to deny {} is not supported yet, because it covers answers to services: name the subjects",
+                    "to deny {} is not supported yet, because it covers service replies: name the subjects",
                     quote(all)
                 ))),
                 None => Ok(subjects),
@@ -245,13 +246,13 @@ impl Reading {
     }
 }
 
-/// The peer's words.
+/// nats-server's message.
 const ACCOUNT_KEY_NEEDED: &str = "operator mode requires account nkeys in remotes. Please add an `account` key to each \
                                   remote in your `leafnodes` section, to assign it to an account. Each account value \
                                   should be a 56 character public key, starting with the letter 'A'";
 
 impl RemoteSettings {
-    /// The option of a key that says yes or no.
+    /// The field for a boolean key.
     fn flag(&mut self, name: &str) -> Option<&mut bool> {
         Some(match name {
             "no_randomize" | "dont_randomize" => &mut self.no_randomize,
@@ -267,12 +268,12 @@ impl RemoteSettings {
         })
     }
 
-    /// Checks everything beside the other options. The error begins with the place of the block.
-    fn checked(self, around: &Around, options: &Options) -> Result<LeafRemote, String> {
+    /// Validates the remote. Errors start with its position.
+    fn validate(self, parent: &ParentSettings, options: &Options) -> Result<LeafRemote, String> {
         let at = self.position.clone();
         let account = self.account.filter(|it| !it.is_empty());
         let account = account.unwrap_or_else(|| GLOBAL_ACCOUNT.into());
-        let fault = if self.urls.is_empty() {
+        let problem = if self.urls.is_empty() {
             Some("a remote needs a url".to_owned())
         } else if self.urls.iter().any(|url| url.is_websocket() != self.urls[0].is_websocket()) {
             let urls: Vec<_> = self.urls.iter().map(|url| quote(&url.to_string())).collect();
@@ -281,7 +282,7 @@ impl RemoteSettings {
                 urls.join(" ")
             ))
         } else if options.operator.is_some() {
-            // A resolver may bring the account later.
+            // The resolver may load the account later.
             (!is_public_key(&account, &['A'])).then(|| ACCOUNT_KEY_NEEDED.to_owned())
         } else if !super::is_account(&account, options) {
             let name = quote(&account);
@@ -294,9 +295,9 @@ impl RemoteSettings {
         } else {
             None
         };
-        let compression = self.compression.checked(Compression::of(Mode::Auto));
+        let compression = self.compression.validate(Compression::of(Mode::Auto));
         let compression = compression.map_err(|text| format!("{at}: {text}"))?;
-        match fault {
+        match problem {
             Some(text) => Err(format!("{at}: {text}")),
             None => Ok(LeafRemote {
                 compression,
@@ -311,28 +312,28 @@ impl RemoteSettings {
                 deny_exports: self.deny_exports,
                 tls: self.tls,
                 requests_isolation: self.requests_isolation,
-                is_isolated: self.is_isolated || around.are_isolated,
+                is_isolated: self.is_isolated || parent.are_isolated,
                 ignores_discovered: self.ignores_discovered,
                 first_info_timeout: positive(self.first_info_timeout).unwrap_or(FIRST_INFO_DEFAULT),
                 dial_timeout: positive(self.dial_timeout)
-                    .or_else(|| positive(around.dial_timeout))
+                    .or_else(|| positive(parent.dial_timeout))
                     .unwrap_or(DIAL_TIMEOUT_DEFAULT),
-                reconnect: positive(around.reconnect).unwrap_or(RECONNECT_DEFAULT),
+                reconnect: positive(parent.reconnect).unwrap_or(RECONNECT_DEFAULT),
             }),
         }
     }
 }
 
-/// Fills in the defaults and checks everything.
+/// Validates the remotes and applies defaults.
 pub(crate) fn into_remotes(
     remotes: Vec<RemoteSettings>,
-    around: &Around,
+    parent: &ParentSettings,
     options: &Options,
 ) -> Result<Vec<LeafRemote>, String> {
     let mut checked: Vec<LeafRemote> = Vec::with_capacity(remotes.len());
     for remote in remotes {
         let at = remote.position.clone();
-        let remote = remote.checked(around, options)?;
+        let remote = remote.validate(parent, options)?;
         let is_same = |other: &LeafRemote| {
             (&other.account, &other.urls, &other.key)
                 == (&remote.account, &remote.urls, &remote.key)
@@ -347,7 +348,7 @@ pub(crate) fn into_remotes(
     Ok(checked)
 }
 
-/// A time above zero.
+/// Converts nanoseconds to a duration, if positive.
 pub(crate) fn positive(nanos: Option<i64>) -> Option<Duration> {
     let nanos = u64::try_from(nanos?).ok().filter(|nanos| *nanos > 0)?;
     Some(Duration::from_nanos(nanos))

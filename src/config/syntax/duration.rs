@@ -88,7 +88,7 @@ fn split_first(text: &str) -> Option<(Decimal<'_>, &str, &str)> {
     Some((Decimal { whole, fraction }, unit, rest))
 }
 
-/// A text in quotes, as Go's `%q` writes plain ones.
+/// Quotes a string like Go's `%q`.
 pub(crate) fn quote(text: &str) -> String {
     let mut quoted = String::from("\"");
     for c in text.chars() {
@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_as_go_reads_them() {
+    fn parses_like_go() {
         for (text, nanos) in [
             ("0", 0),
             ("1s", 1_000_000_000),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_shown_as_go_shows_them() {
+    fn formats_like_go() {
         for (nanos, text) in [
             (0, "0s"),
             (7, "7ns"),

@@ -1,14 +1,13 @@
-//! Configuration text cut into tokens.
+//! The configuration lexer.
 //!
-//! The grammar is NATS's own: JSON made lax, with comments, bare words, sizes, dates, block texts,
-//! variables and includes. The lexer does not know what keys mean. It follows the peer also where
-//! the peer is odd (a lone `/` ends a value), because files in use rely on it, and its error texts
-//! are what people search for.
+//! The NATS grammar is relaxed JSON with comments, bare strings, sizes, dates, block strings,
+//! variables and includes. The lexer reproduces nats-server's quirks (a lone `/` ends a value),
+//! because existing files rely on them, and its error messages, because users search for them.
 //!
 //! Invariant: each [`Lexer::next`] consumes input, ends or fails, so the work is bounded by the
 //! length of the text; nesting lives in `outer`, on the heap, never on the call stack.
 
-/// A token that the lexer found; the texts are as written, still uninterpreted.
+/// A token with its uninterpreted text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Token {
     Key(String),
@@ -26,27 +25,27 @@ pub(crate) enum Token {
     End,
 }
 
-/// A token with its place: lines count from 1; columns from 0 on the first line and from 1 below
-/// it, because they count from the newline character, as the peer's do.
+/// A token with its position. As in nats-server, lines are 1-based, and columns are 0-based on the
+/// first line and 1-based after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Placed {
+pub(crate) struct Spanned {
     pub(crate) token: Token,
     pub(crate) line: u32,
     pub(crate) column: u32,
 }
 
-/// Why the text could not be cut, with the line it happened on.
+/// A lexical error and its line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LexError {
     pub(crate) line: u32,
     pub(crate) text: String,
 }
 
-type Step = Result<Option<Placed>, LexError>;
+type Step = Result<Option<Spanned>, LexError>;
 
-/// Where the lexer stands between two tokens.
+/// The lexer state between tokens.
 ///
-/// `Block` is the inside of a brace that stands where a key would: the outermost one of JSON.
+/// `Block` is inside a brace in key position, such as the outermost brace of JSON.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
     Top,
@@ -66,7 +65,7 @@ enum State {
     Done,
 }
 
-/// Cuts one text into tokens.
+/// Tokenizes one source.
 pub(crate) struct Lexer<'a> {
     input: &'a [u8],
     at: usize,
@@ -97,8 +96,8 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// The next token; [`Token::End`] for ever once the text is over.
-    pub(crate) fn next(&mut self) -> Result<Placed, LexError> {
+    /// Returns the next token, or [`Token::End`] repeatedly at EOF.
+    pub(crate) fn next(&mut self) -> Result<Spanned, LexError> {
         loop {
             if let Some(token) = self.step()? {
                 return Ok(token);
@@ -122,7 +121,7 @@ impl<'a> Lexer<'a> {
             State::MapKeyEnd => self.map_key_end(),
             State::MapValue => self.map_value(),
             State::MapValueEnd => self.map_value_end(),
-            State::Done => Ok(Some(self.placed(Token::End))),
+            State::Done => Ok(Some(self.spanned(Token::End))),
         }
     }
 }
@@ -224,7 +223,7 @@ impl Lexer<'_> {
             '}' => self.close(Token::MapEnd),
             '#' => self.comment(State::MapKey),
             '/' if self.second_slash() => self.comment(State::MapKey),
-            // A lone slash before a key is dropped, as the peer drops it.
+            // nats-server ignores a lone slash before a key.
             '/' => self.bare_key(State::MapKeyEnd),
             _ => {
                 self.back();
@@ -272,7 +271,7 @@ impl Lexer<'_> {
         key
     }
 
-    /// A bare key that white space follows is the include directive when it says so.
+    /// A bare `include` followed by whitespace is a directive, not a key.
     fn key_or_include(&mut self, then: State) -> Step {
         if !self.marked().eq_ignore_ascii_case(b"include") {
             return self.emit_key(then);
@@ -428,18 +427,18 @@ impl Lexer<'_> {
     fn open(&mut self, token: Token, state: State) -> Step {
         self.mark_here();
         self.state = state;
-        Ok(Some(self.placed(token)))
+        Ok(Some(self.spanned(token)))
     }
 
     fn close(&mut self, token: Token) -> Step {
         self.mark_here();
-        let placed = self.placed(token);
+        let spanned = self.spanned(token);
         self.leave()?;
-        Ok(Some(placed))
+        Ok(Some(spanned))
     }
 }
 
-/// Texts, with their escapes resolved.
+/// Strings and escapes.
 impl Lexer<'_> {
     fn single_quoted(&mut self) -> Step {
         self.mark_here();
@@ -459,9 +458,9 @@ impl Lexer<'_> {
             match self.peek() {
                 '\\' => self.escape(&mut text)?,
                 '"' => {
-                    let placed = self.emit_text(&text)?;
+                    let spanned = self.emit_text(&text)?;
                     self.skip_quote();
-                    return Ok(placed);
+                    return Ok(spanned);
                 }
                 END => return self.unexpected_end(),
                 _ => self.copy(&mut text),
@@ -469,8 +468,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// A word without quotes: a truth value, a variable or a text. Marked text already belongs to
-    /// it.
+    /// Lexes an unquoted boolean, variable or string, starting at the mark.
     fn bare_text(&mut self) -> Step {
         let mut text = self.marked().to_vec();
         let mut escaped = false;
@@ -482,9 +480,9 @@ impl Lexer<'_> {
                 }
                 '\n' | '\r' | END | ';' | ',' | ']' | '}' | ' ' | '\t' => break,
                 '\'' => {
-                    let placed = self.emit_text(&text)?;
+                    let spanned = self.emit_text(&text)?;
                     self.skip_quote();
-                    return Ok(placed);
+                    return Ok(spanned);
                 }
                 _ => self.copy(&mut text),
             }
@@ -517,7 +515,7 @@ impl Lexer<'_> {
             }
         };
         text.push(byte);
-        // A text that ends in the middle of nothing counts from here.
+        // Unexpected EOF is detected relative to the last escape.
         self.mark = self.at;
         Ok(())
     }
@@ -548,8 +546,8 @@ impl Lexer<'_> {
             match self.bump() {
                 END => return self.fail("Unexpected EOF processing block.".into()),
                 ')' if self.input[self.at - 2] == b'\n' => {
-                    // At the very end of a file the parenthesis is part of the text: the peer has
-                    // it so, and values and digests have to agree.
+                    // At EOF nats-server includes the parenthesis in the string, and digests must
+                    // match.
                     if self.at == self.input.len() {
                         return self.emit(Token::Text);
                     }
@@ -564,7 +562,7 @@ impl Lexer<'_> {
     }
 }
 
-/// Numbers, and what begins like one.
+/// Numbers, and other tokens that start with a digit.
 impl Lexer<'_> {
     /// The first digit is consumed.
     fn number(&mut self) -> Step {
@@ -659,7 +657,7 @@ impl Lexer<'_> {
 
 /// The cursor.
 impl<'a> Lexer<'a> {
-    /// Reads one character; [`END`] at the end, which a zero byte in the text looks like too.
+    /// Consumes one character. Returns [`END`] at EOF and for a NUL byte.
     fn bump(&mut self) -> char {
         let (c, width) = decode(&self.input[self.at..]);
         if c == '\n' {
@@ -719,7 +717,7 @@ impl<'a> Lexer<'a> {
         Ok(None)
     }
 
-    /// Gives the character read last to another state.
+    /// Pushes back the last character and switches state.
     fn again(&mut self, state: State) -> Step {
         self.back();
         self.state = state;
@@ -747,42 +745,42 @@ impl<'a> Lexer<'a> {
     }
 
     fn emit_key(&mut self, then: State) -> Step {
-        let placed = self.placed(Token::Key(utf8(self.marked())));
+        let spanned = self.spanned(Token::Key(utf8(self.marked())));
         self.goto(then)?;
-        Ok(Some(placed))
+        Ok(Some(spanned))
     }
 
     fn emit(&mut self, token: impl FnOnce(String) -> Token) -> Step {
-        let placed = self.placed(token(utf8(self.marked())));
+        let spanned = self.spanned(token(utf8(self.marked())));
         self.leave()?;
-        Ok(Some(placed))
+        Ok(Some(spanned))
     }
 
     /// As [`emit`](Self::emit), and consumes the closing quote or parenthesis.
     fn emit_and_close(&mut self, token: impl FnOnce(String) -> Token) -> Step {
-        let placed = self.emit(token)?;
+        let spanned = self.emit(token)?;
         self.skip_quote();
-        Ok(placed)
+        Ok(spanned)
     }
 
-    /// Emits a text whose escapes are resolved; its column counts back from its end, as the peer's.
+    /// Emits an unescaped string. Its column is computed from its end, as in nats-server.
     fn emit_text(&mut self, text: &[u8]) -> Step {
         let column = (self.at - self.mark_line_start).saturating_sub(text.len());
-        let placed = Placed {
+        let spanned = Spanned {
             token: Token::Text(utf8(text)),
             line: self.line,
             column: u32::try_from(column).unwrap_or(u32::MAX),
         };
         self.leave()?;
-        Ok(Some(placed))
+        Ok(Some(spanned))
     }
 
-    fn placed(&self, token: Token) -> Placed {
+    fn spanned(&self, token: Token) -> Spanned {
         let column = u32::try_from(self.mark - self.mark_line_start).unwrap_or(u32::MAX);
-        Placed { token, line: self.line, column }
+        Spanned { token, line: self.line, column }
     }
 
-    /// The end of the text: fine where nothing was begun, else an error.
+    /// Handles EOF, which is an error inside a token.
     fn unexpected_end(&mut self) -> Step {
         if self.mark < self.input.len() {
             return self.fail("Unexpected EOF.".into());
@@ -792,7 +790,7 @@ impl<'a> Lexer<'a> {
 
     fn finish(&mut self) -> Step {
         self.state = State::Done;
-        Ok(Some(self.placed(Token::End)))
+        Ok(Some(self.spanned(Token::End)))
     }
 
     fn fail(&self, text: String) -> Step {
@@ -827,7 +825,7 @@ fn decode(input: &[u8]) -> (char, usize) {
     }
 }
 
-/// Text as UTF-8; each byte that is not becomes one replacement character, as in Go.
+/// Decodes UTF-8 with one replacement character per invalid byte, as Go does.
 pub(crate) fn utf8(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for chunk in bytes.utf8_chunks() {

@@ -1,10 +1,9 @@
-//! Tokens made into a tree: nesting, numbers, variables and includes.
+//! Parses tokens into a tree, resolving variables and includes.
 //!
-//! The parser knows no option. It reads included files and the environment through [`World`], so
-//! that tests give it theirs.
+//! Files and the environment are read through [`Inputs`], which tests substitute.
 //!
-//! Invariant: whatever the text, the tree has at most [`DEPTH_MAX`] levels and [`NODES_MAX`] nodes;
-//! a variable that multiplies itself or a file that includes itself ends in an error.
+//! Invariant: the tree has at most [`DEPTH_MAX`] levels and [`NODES_MAX`] nodes. Exponential
+//! variable expansion and recursive includes fail with an error.
 
 use std::fmt;
 use std::io::Read as _;
@@ -12,29 +11,29 @@ use std::sync::Arc;
 
 use jiff::civil::DateTime;
 
-use super::lexer::{Lexer, Placed, Token};
+use super::lexer::{Lexer, Spanned, Token};
 use super::tree::{Map, Node, Position, Value};
 use crate::base::files::os_error;
 
-/// Levels a configuration may nest; the deepest known use is below ten.
+/// Maximum nesting depth. Real configurations stay below ten.
 pub(crate) const DEPTH_MAX: usize = 100;
 
-/// Nodes of one configuration, so that variables cannot multiply without end.
+/// Maximum node count, which bounds variable expansion.
 const NODES_MAX: usize = 1_000_000;
 
-/// Files and environment variables that may be open within each other.
+/// Maximum nesting of includes and environment variables.
 const SOURCES_MAX: usize = 32;
 
 /// Largest configuration file, in bytes.
 const FILE_SIZE_MAX: u64 = 256 << 20;
 
-/// The outside that a configuration can refer to.
-pub(crate) struct World<'a> {
+/// Access to files and environment variables.
+pub(crate) struct Inputs<'a> {
     pub(crate) read_file: &'a dyn Fn(&str) -> Result<Vec<u8>, String>,
     pub(crate) variable: &'a dyn Fn(&str) -> Option<String>,
 }
 
-impl fmt::Debug for World<'_> {
+impl fmt::Debug for Inputs<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("World")
     }
@@ -54,13 +53,13 @@ pub(crate) fn read_file(path: &str) -> Result<Vec<u8>, String> {
 }
 
 /// Parses the file `path` and all it includes.
-pub(crate) fn parse_file(path: &str, world: &World<'_>) -> Result<Map, String> {
-    let mut budget = Budget { nodes: 0, sources: 0, variables: Vec::new(), world };
+pub(crate) fn parse_file(path: &str, inputs: &Inputs<'_>) -> Result<Map, String> {
+    let mut budget = Budget { nodes: 0, sources: 0, variables: Vec::new(), inputs };
     parse_included(path, &mut budget, 0)
 }
 
 fn parse_included(path: &str, budget: &mut Budget<'_>, depth: usize) -> Result<Map, String> {
-    let text = (budget.world.read_file)(path)?;
+    let text = (budget.inputs.read_file)(path)?;
     budget.enter_source(|budget| Parser::new(&text, path, depth, budget).run())
 }
 
@@ -70,7 +69,7 @@ struct Budget<'a> {
     sources: usize,
     /// Environment variables that are being resolved, to find cycles.
     variables: Vec<String>,
-    world: &'a World<'a>,
+    inputs: &'a Inputs<'a>,
 }
 
 impl Budget<'_> {
@@ -116,10 +115,10 @@ struct Parser<'t, 'b, 'w> {
     lexer: Lexer<'t>,
     file: Arc<str>,
     contexts: Vec<Context>,
-    /// Keys that wait for a value. A key whose value came to nothing stays here, and its map is
-    /// stored under it: the peer does so, and digests have to agree.
+    /// Keys that await a value. A key whose value is skipped stays on the stack and ends up naming
+    /// the enclosing map. This nats-server quirk affects the digest.
     keys: Vec<Key>,
-    /// Levels around the text.
+    /// The nesting depth at which this source is included.
     depth: usize,
     budget: &'b mut Budget<'w>,
 }
@@ -139,20 +138,20 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
     fn run(mut self) -> Result<Map, String> {
         let mut key_is_last = false;
         loop {
-            let placed = self
+            let spanned = self
                 .lexer
                 .next()
                 .map_err(|e| format!("Parse error on line {}: '{}'", e.line, e.text))?;
-            if placed.token == Token::End {
+            if spanned.token == Token::End {
                 if key_is_last {
-                    let Placed { line, column, .. } = placed;
+                    let Spanned { line, column, .. } = spanned;
                     return Err(format!("config is invalid ({}:{line}:{column})", self.file));
                 }
                 return Ok(self.into_root());
             }
-            // A brace that is left over at the end may stand: it closes a JSON file.
-            key_is_last = matches!(&placed.token, Token::Key(name) if name != "}");
-            self.take(placed)?;
+            // A trailing brace is allowed: it closes a JSON file.
+            key_is_last = matches!(&spanned.token, Token::Key(name) if name != "}");
+            self.take(spanned)?;
         }
     }
 
@@ -163,8 +162,8 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         }
     }
 
-    fn take(&mut self, placed: Placed) -> Result<(), String> {
-        let Placed { token, line, column } = placed;
+    fn take(&mut self, spanned: Spanned) -> Result<(), String> {
+        let Spanned { token, line, column } = spanned;
         let value = match token {
             Token::Key(name) => {
                 self.keys.push(Key { name, line, column });
@@ -180,7 +179,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 None => return Ok(()),
             },
             Token::Text(text) => Value::Text(text),
-            Token::Bool(word) => Value::Bool(truth(&word)),
+            Token::Bool(word) => Value::Bool(boolean(&word)),
             Token::Integer(text) => match integer(&text)? {
                 Some(number) => Value::Integer(number),
                 None => return Ok(()),
@@ -220,7 +219,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
                 node.position.column = key.column;
                 map.insert(key.name, node);
             }
-            None => return Err("a value outside of everything".into()),
+            None => return Err("a value outside any map or array".into()),
         }
         Ok(())
     }
@@ -267,7 +266,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
             }
         }
         let Some(mut node) = self.environment(name)? else { return Ok(None) };
-        node.place(&position);
+        node.set_position(&position);
         Ok(Some(node))
     }
 
@@ -276,7 +275,7 @@ impl<'t, 'b, 'w> Parser<'t, 'b, 'w> {
         if self.budget.variables.iter().any(|open| open == name) {
             return Err(format!("variable reference cycle for '{name}'"));
         }
-        let Some(text) = (self.budget.world.variable)(name) else { return Ok(None) };
+        let Some(text) = (self.budget.inputs.variable)(name) else { return Ok(None) };
         self.budget.variables.push(name.to_owned());
         let text = format!("{ENVIRONMENT_KEY}={text}");
         let depth = self.depth + self.contexts.len();
@@ -294,11 +293,11 @@ const BCRYPT_PREFIX: &str = "2a$";
 /// The key under which an environment variable's text is parsed.
 const ENVIRONMENT_KEY: &str = "pk";
 
-fn truth(word: &str) -> bool {
+fn boolean(word: &str) -> bool {
     ["true", "yes", "on"].iter().any(|yes| word.eq_ignore_ascii_case(yes))
 }
 
-/// A number and its size suffix. `None`: an unknown suffix, which the peer passes over.
+/// Parses an integer with a size suffix. `None` for an unknown suffix, which nats-server skips.
 fn integer(text: &str) -> Result<Option<i64>, String> {
     let digits_end = text.find(|c: char| !c.is_ascii_digit() && c != '-').unwrap_or(text.len());
     let (digits, suffix) = text.split_at(digits_end);
@@ -345,8 +344,7 @@ fn directory(path: &str) -> &str {
     }
 }
 
-/// Two paths joined and cleaned without asking the file system, as Go's `filepath.Join`. An
-/// absolute `path` is taken below `directory` too.
+/// Joins paths lexically, like Go's `filepath.Join`: an absolute `path` is also appended.
 fn join(directory: &str, path: &str) -> String {
     clean(&format!("{directory}/{path}"))
 }

@@ -1,7 +1,7 @@
-//! The parsed configuration: values that know where they stand.
+//! The configuration syntax tree, with source positions.
 //!
-//! The tree knows no option. It offers two views of itself: a serde deserializer, whose errors say
-//! what the peer's do and carry the position, and the digest that `-t` and /varz show.
+//! It provides a serde deserializer with nats-server's error messages, and the digest that `-t` and
+//! /varz report.
 //!
 //! Invariant: a tree is at most [`DEPTH_MAX`](super::parser::DEPTH_MAX) levels deep, so recursion
 //! over it is bounded.
@@ -15,7 +15,7 @@ use jiff::civil::DateTime;
 use serde::de::{self, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Unexpected, Visitor};
 use sha2::{Digest as _, Sha256};
 
-/// Where a value stands: at its key in a map, at itself in an array.
+/// A source position. A map entry has the position of its key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Position {
     pub(crate) file: Arc<str>,
@@ -36,11 +36,11 @@ pub(crate) struct Node {
     pub(crate) position: Position,
     /// Rank in the order of definition, so that a walk can follow the file.
     pub(crate) order: usize,
-    /// A variable reference named this key, so it is no unknown field.
+    /// Referenced as a variable, so not reported as an unknown field.
     pub(crate) used: bool,
 }
 
-/// A map by key, in the order of the bytes of its keys.
+/// A map sorted by key.
 pub(crate) type Map = BTreeMap<String, Node>;
 
 /// A value that a configuration can hold.
@@ -77,7 +77,7 @@ impl fmt::Display for Value {
             Self::Text(text) => f.write_str(text),
             Self::Integer(number) => write!(f, "{number}"),
             Self::Float(number) => write!(f, "{number}"),
-            Self::Bool(truth) => write!(f, "{truth}"),
+            Self::Bool(boolean) => write!(f, "{boolean}"),
             Self::Date(date) => write!(f, "{} {} +0000 UTC", date.date(), date.time()),
             Self::Array(_) | Self::Map(_) => {
                 let mut json = String::new();
@@ -97,22 +97,22 @@ impl Node {
         }
     }
 
-    /// An error that stands at this value.
+    /// An error at this node's position.
     pub(crate) fn error(&self, text: impl Into<String>) -> ConfigError {
         ConfigError { position: Some(self.position.clone()), text: text.into() }
     }
 
-    /// The error of a value that is not of the type its option has.
+    /// A type mismatch error.
     pub(crate) fn not_a(&self, expected: &str) -> ConfigError {
         self.error(conversion(self.value.go_type(), expected))
     }
 
-    /// Gives this value and all below it one position.
-    pub(crate) fn place(&mut self, position: &Position) {
+    /// Sets the position recursively.
+    pub(crate) fn set_position(&mut self, position: &Position) {
         self.position.clone_from(position);
         match &mut self.value {
-            Value::Array(items) => items.iter_mut().for_each(|item| item.place(position)),
-            Value::Map(map) => map.values_mut().for_each(|item| item.place(position)),
+            Value::Array(items) => items.iter_mut().for_each(|item| item.set_position(position)),
+            Value::Map(map) => map.values_mut().for_each(|item| item.set_position(position)),
             Value::Text(_)
             | Value::Integer(_)
             | Value::Float(_)
@@ -163,12 +163,12 @@ pub(crate) struct ConfigError {
 }
 
 impl ConfigError {
-    /// An error that tells no place, because the peer's does not.
-    pub(crate) fn without_place(text: impl Into<String>) -> Self {
+    /// An error without a position, for cases where nats-server reports none.
+    pub(crate) fn without_position(text: impl Into<String>) -> Self {
         Self { position: None, text: text.into() }
     }
 
-    /// The same error, placed at `node` unless a deeper place is known.
+    /// Sets the position to that of `node` unless there is one already.
     pub(crate) fn or_at(mut self, node: &Node) -> Self {
         self.position.get_or_insert_with(|| node.position.clone());
         self
@@ -230,7 +230,7 @@ impl<'de> Deserializer<'de> for &'de Node {
             Value::Text(text) => visitor.visit_borrowed_str(text),
             Value::Integer(number) => visitor.visit_i64(*number),
             Value::Float(number) => visitor.visit_f64(*number),
-            Value::Bool(truth) => visitor.visit_bool(*truth),
+            Value::Bool(boolean) => visitor.visit_bool(*boolean),
             Value::Date(date) => visitor.visit_string(date.to_string()),
             Value::Array(items) => visitor.visit_seq(Items(items.iter())),
             Value::Map(map) => {
@@ -345,7 +345,7 @@ fn write_json(value: &Value, json: &mut String) {
         Value::Text(text) => write_text(text, json),
         Value::Integer(number) => push(json, format_args!("{number}")),
         Value::Float(number) => write_float(*number, json),
-        Value::Bool(truth) => push(json, format_args!("{truth}")),
+        Value::Bool(boolean) => push(json, format_args!("{boolean}")),
         Value::Date(date) => push(json, format_args!("\"{}T{}Z\"", date.date(), date.time())),
         Value::Array(items) => {
             json.push('[');
@@ -385,7 +385,7 @@ fn write_text(text: &str, json: &mut String) {
             '\t' => json.push_str("\\t"),
             '\u{8}' => json.push_str("\\b"),
             '\u{c}' => json.push_str("\\f"),
-            // Bytes that were no UTF-8 became replacement characters, which Go writes as an escape.
+            // Go escapes the replacement characters that stand for invalid UTF-8.
             '\0'..='\u{1f}' | '<' | '>' | '&' | '\u{2028}' | '\u{2029}' | '\u{fffd}' => {
                 push(json, format_args!("\\u{:04x}", u32::from(c)));
             }

@@ -4,10 +4,12 @@ use super::*;
 use crate::auth::account::StorageLimits;
 
 #[test]
-fn a_wrong_account_is_told_in_the_peer_s_words_with_its_place() {
-    let said = WRONG_VALUES.iter().map(|(text, _)| (*text, complaints(text)));
-    let wrong: Vec<_> =
-        said.zip(WRONG_VALUES).filter(|((_, said), (_, expected))| said != expected).collect();
+fn account_errors_match_nats_server() {
+    let output = WRONG_VALUES.iter().map(|(text, _)| (*text, diagnostics(text)));
+    let wrong: Vec<_> = output
+        .zip(WRONG_VALUES)
+        .filter(|((_, output), (_, expected))| output != expected)
+        .collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -44,7 +46,7 @@ fn users_of_the_authorization_block_belong_to_the_global_account() {
 }
 
 #[test]
-fn users_of_accounts_make_clients_give_credentials() {
+fn account_users_require_authentication() {
     check("accounts { A { users: [{user: a}] } }", Options::auth_required, true);
     assert!(!options("accounts: [A]").unwrap().auth_required());
 }
@@ -79,7 +81,7 @@ fn jetstream_in_an_account_is_on_or_off_or_has_limits() {
 }
 
 #[test]
-fn the_system_account_has_a_name_of_its_own_or_the_usual_one() {
+fn system_account_name_is_configurable() {
     let system = |o: &Options| (o.system_account.clone(), o.no_system_account);
     assert_eq!(system(&Options::default()), ("$SYS".into(), false));
     check("system_account: X\naccounts: [X]", system, ("X".into(), false));
@@ -101,7 +103,7 @@ fn the_system_account_has_a_name_of_its_own_or_the_usual_one() {
 }
 
 #[test]
-fn clients_without_a_name_stay_out_once_anything_is_said_about_clients() {
+fn authorization_block_disables_anonymous_access() {
     for (text, anonymous) in [
         ("accounts { \"$SYS\" { users: [{user: s}] } }", true),
         ("accounts { \"$SYS\" { users: [{user: s}] } }\nauthorization {}", false),
@@ -134,7 +136,7 @@ fn a_password_that_is_not_hashed_is_plaintext() {
 }
 
 #[test]
-fn accounts_that_contradict_the_rest_are_refused_at_start() {
+fn conflicting_accounts_are_rejected() {
     let missing = "error resolving system account: account missing";
     for (text, error) in [
         ("system_account: X", missing),
@@ -155,20 +157,20 @@ fn accounts_that_contradict_the_rest_are_refused_at_start() {
 }
 
 #[test]
-fn what_an_account_cannot_do_yet_is_refused_by_name() {
+fn unsupported_account_keys_are_rejected() {
     for key in ["nkey: AX", "limits { max_conn: 1 }"] {
         let name = key.split([':', ' ']).next().unwrap();
         let start = format!("x.conf:1:15: \"{name}\" is not supported yet: ");
-        let said = complaints(&format!("accounts {{ A {{ {key} }} }}"));
-        assert!(said.starts_with(&start), "{key}: {said}");
+        let output = diagnostics(&format!("accounts {{ A {{ {key} }} }}"));
+        assert!(output.starts_with(&start), "{key}: {output}");
     }
-    assert_eq!(complaints("accounts { A { imports: [], exports: [] } }"), "");
-    let user = complaints("accounts { A { users: [{proxy_required: true}] } }");
+    assert_eq!(diagnostics("accounts { A { imports: [], exports: [] } }"), "");
+    let user = diagnostics("accounts { A { users: [{proxy_required: true}] } }");
     assert!(user.starts_with("x.conf:1:24: \"proxy_required\" is not supported yet: "), "{user}");
 }
 
 #[test]
-fn an_account_says_who_hears_of_traced_messages() {
+fn parses_msg_trace() {
     let account = |rule: &str| options(&format!("accounts {{ A {{ {rule} }} }}"));
     for (rule, dest, sampling) in [
         ("msg_trace: a.b", "a.b", 100),
@@ -197,25 +199,25 @@ fn an_account_says_who_hears_of_traced_messages() {
             "15: Expected account message trace \"msg_trace\" to be a string or a map/struct, got int64",
         ),
     ] {
-        let said = complaints(&format!("accounts {{ A {{ {rule} }} }}"));
-        assert_eq!(said, format!("x.conf:1:{error}"), "{rule}");
+        let output = diagnostics(&format!("accounts {{ A {{ {rule} }} }}"));
+        assert_eq!(output, format!("x.conf:1:{error}"), "{rule}");
     }
 }
 
 #[test]
-fn a_name_stands_once_in_all_accounts_and_the_later_one_is_told() {
+fn duplicate_users_are_reported_at_the_second_entry() {
     assert_eq!(
-        complaints("accounts { A { users: [{user: a}] }\n B { users: [{user: a}] } }"),
+        diagnostics("accounts { A { users: [{user: a}] }\n B { users: [{user: a}] } }"),
         "x.conf:2:6: Duplicate user \"a\" detected"
     );
     assert_eq!(
-        complaints("accounts: 5"),
+        diagnostics("accounts: 5"),
         "x.conf:1:0: interface conversion: interface {} is int64, not map[string]interface {}"
     );
 }
 
 #[test]
-fn a_reload_takes_other_accounts_and_keeps_the_system_account() {
+fn reload_changes_accounts_but_not_the_system_account() {
     let old = "accounts { A { users: [{user: a}] } }\n";
     assert_eq!(reloaded(&[], old, "accounts { B { users: [{user: b}] } }\n"), Ok(Vec::new()));
     for (old, new, change) in [
@@ -232,7 +234,7 @@ fn a_reload_takes_other_accounts_and_keeps_the_system_account() {
 }
 
 #[test]
-fn the_user_of_nameless_clients_may_be_an_account_s() {
+fn no_auth_user_may_belong_to_an_account() {
     let users = "accounts { A { users: [{user: a}] } }";
     let both = format!("no_auth_user: a\n{users}");
     assert_eq!(
@@ -242,7 +244,7 @@ fn the_user_of_nameless_clients_may_be_an_account_s() {
     assert_eq!(reloaded(&[], &both, "accounts: [A]"), Ok(Vec::new()));
 }
 
-/// A text, and what nats-server 2.15.1 says of it with `-t`; nothing where it is valid.
+/// Configurations and their `-t` errors in nats-server 2.15.1; empty if valid.
 const WRONG_VALUES: &[(&str, &str)] = &[
     ("accounts: [A, A]", "x.conf:1:14: Duplicate Account Entry: A"),
     ("accounts: [\"$G\"]", "x.conf:1:12: \"$G\" is a Reserved Account"),

@@ -1,12 +1,12 @@
-//! `auth_callout`, and what nats-server says of it.
+//! The `auth_callout` block.
 
-use super::{complaints, options};
+use super::{diagnostics, options};
 
 const ISSUER: &str = "ACFIRY65OQE7DFP5KLNS2PF2LVZMUZYJX4OZIEQ36N2IQANUB5XVYYOU";
 const XKEY: &str = "XDRELFMNUWC7RQBNVCGQPT7VJZFQH44JPCAP2POPIZFK4RGZIDGU6HWF";
 
 #[test]
-fn a_service_has_a_key_an_account_and_users() {
+fn parses_auth_callout() {
     let text = format!(
         "accounts {{ A {{}}, B {{}} }}\nauthorization {{ auth_callout {{ issuer: {ISSUER}, account: A, \
          auth_users: [a, b], xkey: {XKEY}, allowed_accounts: [B] }} }}"
@@ -20,7 +20,7 @@ fn a_service_has_a_key_an_account_and_users() {
 }
 
 #[test]
-fn what_is_missing_or_wrong_is_named_with_its_place() {
+fn callout_errors_have_positions() {
     let missing = "Authorization callouts require";
     for (callout, expected) in [
         ("{ }", format!("x.conf:1:16: {missing} an issuer to be specified")),
@@ -49,7 +49,7 @@ fn what_is_missing_or_wrong_is_named_with_its_place() {
         ),
     ] {
         let text = format!("authorization {{ auth_callout {callout} }}");
-        assert_eq!(complaints(&text.replace('I', ISSUER)), expected, "{callout}");
+        assert_eq!(diagnostics(&text.replace('I', ISSUER)), expected, "{callout}");
     }
     let text = format!(
         "authorization {{ auth_callout {{ issuer: {ISSUER}, users: [a], allowed_accounts: [Z] }} }}"

@@ -4,10 +4,12 @@ use super::*;
 use crate::config::cluster::settings::ClusterSettings;
 
 #[test]
-fn a_wrong_cluster_is_told_in_the_peer_s_words_with_its_place() {
-    let said = WRONG_VALUES.iter().map(|(text, _)| (*text, complaints(text)));
-    let wrong: Vec<_> =
-        said.zip(WRONG_VALUES).filter(|((_, said), (_, expected))| said != expected).collect();
+fn cluster_errors_match_nats_server() {
+    let output = WRONG_VALUES.iter().map(|(text, _)| (*text, diagnostics(text)));
+    let wrong: Vec<_> = output
+        .zip(WRONG_VALUES)
+        .filter(|((_, output), (_, expected))| output != expected)
+        .collect();
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
@@ -27,7 +29,7 @@ fn sets<T: PartialEq + Debug>(line: &str, option: impl Fn(&ClusterOptions) -> T,
 }
 
 #[test]
-fn a_cluster_listens_where_it_is_told_or_on_its_usual_port() {
+fn parses_listen_address() {
     let at = |text: &str| cluster(text).port.map(|port| (cluster(text).host, port));
     let any = |port| Some((String::from("0.0.0.0"), port));
     for (text, expected) in [
@@ -49,13 +51,13 @@ fn a_cluster_listens_where_it_is_told_or_on_its_usual_port() {
 }
 
 #[test]
-fn a_cluster_that_says_nothing_has_the_defaults() {
+fn applies_defaults() {
     let expected = ClusterOptions { port: Some(0), ..ClusterOptions::default() };
     assert_eq!(cluster("cluster { port: -1 }"), expected);
 }
 
 #[test]
-fn every_option_about_addresses_lands_where_it_belongs() {
+fn parses_address_options() {
     sets("name: n", |c| c.name.clone(), Some("n".into()));
     for key in ["advertise", "cluster_advertise"] {
         for (text, host, port) in [
@@ -79,7 +81,7 @@ fn every_option_about_addresses_lands_where_it_belongs() {
 }
 
 #[test]
-fn routes_are_urls_with_a_host_and_the_usual_port_unless_they_have_one() {
+fn route_urls_default_the_port() {
     let check =
         |url: &str, scheme: &str, host: &str, port, user: Option<&str>, pass: Option<&str>| {
             let routes = cluster(&listening(&format!("routes: [\"{url}\"]"))).routes;
@@ -108,7 +110,7 @@ fn routes_are_urls_with_a_host_and_the_usual_port_unless_they_have_one() {
 }
 
 #[test]
-fn a_route_without_a_host_is_refused_with_the_form_that_has_one() {
+fn route_without_host_is_rejected_with_a_remedy() {
     for (url, rest) in [
         ("h:6222", ": no host, write it as nats://host:6222"),
         ("nats://:5", ": no host, write it as nats://host:6222"),
@@ -119,8 +121,8 @@ fn a_route_without_a_host_is_refused_with_the_form_that_has_one() {
         ("nats://h:x", ""),
         ("nats://a b:1", ""),
     ] {
-        let said = complaints(&format!("cluster {{ routes: [\"{url}\"] }}"));
-        assert_eq!(said, format!("x.conf:1:20: error parsing route url [\"{url}\"]{rest}"));
+        let output = diagnostics(&format!("cluster {{ routes: [\"{url}\"] }}"));
+        assert_eq!(output, format!("x.conf:1:20: error parsing route url [\"{url}\"]{rest}"));
     }
 }
 
@@ -140,7 +142,7 @@ fn a_route_is_shown_without_its_password() {
 }
 
 #[test]
-fn both_spellings_of_the_routes_credentials_act() {
+fn parses_both_forms_of_route_credentials() {
     let authorization = |user: &str, password: &str| {
         Some(RouteAuthorization { user: user.into(), password: password.into() })
     };
@@ -159,7 +161,7 @@ fn both_spellings_of_the_routes_credentials_act() {
 }
 
 #[test]
-fn a_pool_has_three_connections_unless_a_number_says_otherwise() {
+fn pool_size_defaults_to_three() {
     for (line, size) in [
         ("", Some(3)),
         ("pool_size: 0", Some(3)),
@@ -175,7 +177,7 @@ fn a_pool_has_three_connections_unless_a_number_says_otherwise() {
 }
 
 #[test]
-fn under_the_peer_s_name_minus_one_is_no_pool_and_otherwise_a_line_says_what_it_is() {
+fn pool_size_minus_one_depends_on_the_program_name() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().display().to_string();
     std::fs::write(&path, listening("pool_size: -1")).unwrap();
@@ -193,11 +195,11 @@ fn under_the_peer_s_name_minus_one_is_no_pool_and_otherwise_a_line_says_what_it_
         ["cluster pool_size -1 means automatic here, which is 3 connections; -2 switches pooling \
           off"]
     );
-    let again = reload(&peer_of(&path)).unwrap();
+    let again = reload(&load_as_nats_server(&path)).unwrap();
     assert_eq!(again.loaded.options.cluster.unwrap().pool_size, None, "a reload reads it the same");
 }
 
-pub(super) fn peer_of(path: &str) -> Loaded {
+pub(super) fn load_as_nats_server(path: &str) -> Loaded {
     match run(&["-c", path]) {
         Invocation::Run(loaded) => *loaded,
         other => panic!("{other:?}"),
@@ -205,7 +207,7 @@ pub(super) fn peer_of(path: &str) -> Loaded {
 }
 
 #[test]
-fn the_system_account_has_connections_of_its_own() {
+fn system_account_is_pinned() {
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     for (text, expected) in [
         (listening(""), names(&["$SYS"])),
@@ -220,7 +222,7 @@ fn the_system_account_has_connections_of_its_own() {
 }
 
 #[test]
-fn compression_is_a_word_a_truth_or_a_map() {
+fn compression_is_a_string_boolean_or_map() {
     for (line, mode) in [
         ("compression: s2_fast", Mode::Fast),
         ("compression: on", Mode::Fast),
@@ -252,7 +254,7 @@ fn compression_is_a_word_a_truth_or_a_map() {
 }
 
 #[test]
-fn times_are_the_server_s_unless_the_cluster_has_its_own() {
+fn timeouts_are_inherited_from_the_server() {
     let seconds = Duration::from_secs;
     sets("ping_interval: 5s", |c| c.ping_interval, seconds(5));
     sets("ping_interval: 5", |c| c.ping_interval, seconds(5));
@@ -268,7 +270,7 @@ fn times_are_the_server_s_unless_the_cluster_has_its_own() {
 }
 
 #[test]
-fn permissions_say_what_is_imported_and_exported() {
+fn parses_route_permissions() {
     let list = |subjects: &[&str]| subjects.iter().map(|s| (*s).to_owned()).collect::<Vec<_>>();
     let rules =
         |allow: &[&str], deny: &[&str]| Some(SubjectRules { allow: list(allow), deny: list(deny) });
@@ -297,7 +299,7 @@ fn permissions_say_what_is_imported_and_exported() {
 }
 
 #[test]
-fn tls_names_files_that_can_be_read() {
+fn tls_files_must_be_readable() {
     let pem = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(pem.path(), certificate_and_key()).unwrap();
     let path = pem.path().display().to_string();
@@ -325,9 +327,9 @@ fn tls_names_files_that_can_be_read() {
     let key_at = one.find("-----BEGIN PRIVATE KEY").unwrap();
     let (_, other_key) = other.split_at(other.find("-----BEGIN PRIVATE KEY").unwrap());
     std::fs::write(pem.path(), one[..key_at].to_owned() + other_key).unwrap();
-    let said = complaints(&format!("cluster {{ tls {{ {pair} }} }}"));
+    let output = diagnostics(&format!("cluster {{ tls {{ {pair} }} }}"));
     let reason = "tls: private key does not match public key";
-    assert_eq!(said, format!("x.conf:1:10: error parsing X509 certificate/key pair: {reason}"));
+    assert_eq!(output, format!("x.conf:1:10: error parsing X509 certificate/key pair: {reason}"));
     std::fs::write(pem.path(), "no certificate").unwrap();
     for (inside, error) in [
         (
@@ -337,13 +339,13 @@ fn tls_names_files_that_can_be_read() {
         ),
         (format!("tls {{ ca_file: \"{path}\" }}"), "failed to parse root ca certificate"),
     ] {
-        let said = complaints(&format!("cluster {{ {inside} }}"));
-        assert_eq!(said, format!("x.conf:1:10: {error}"));
+        let output = diagnostics(&format!("cluster {{ {inside} }}"));
+        assert_eq!(output, format!("x.conf:1:10: {error}"));
     }
 }
 
 #[test]
-fn what_tls_cannot_do_yet_is_refused_by_name() {
+fn unsupported_tls_keys_are_rejected() {
     for key in [
         "verify_and_map: true",
         "verify_cert_and_check_known_urls: true",
@@ -353,17 +355,20 @@ fn what_tls_cannot_do_yet_is_refused_by_name() {
         "cert_store: a",
     ] {
         let name = key.split(':').next().unwrap();
-        let said = complaints(&format!("cluster {{ tls {{ {key} }} }}"));
+        let output = diagnostics(&format!("cluster {{ tls {{ {key} }} }}"));
         let start = format!("x.conf:1:16: \"{name}\" is not supported yet: ");
-        assert!(said.starts_with(&start), "{key}: {said}");
+        assert!(output.starts_with(&start), "{key}: {output}");
     }
-    assert_eq!(complaints("cluster { tls { verify_and_map: false, first: off } }"), "");
+    assert_eq!(diagnostics("cluster { tls { verify_and_map: false, first: off } }"), "");
     let callout = "cluster { authorization { auth_callout { issuer: a } } }";
-    assert_eq!(complaints(callout), "x.conf:1:10: Cluster authorization does not support callouts");
+    assert_eq!(
+        diagnostics(callout),
+        "x.conf:1:10: Cluster authorization does not support callouts"
+    );
 }
 
 #[test]
-fn a_cluster_that_contradicts_itself_is_refused_at_start() {
+fn conflicting_cluster_options_are_rejected() {
     for (line, error) in [
         ("compression: foo", "unsupported compression mode \"foo\""),
         ("compression: s2_uncompressed", "unsupported compression mode \"s2_uncompressed\""),
@@ -407,16 +412,16 @@ fn a_cluster_that_contradicts_itself_is_refused_at_start() {
 fn sub_barrier_is_local_or_cluster() {
     check("sub_barrier: cluster", |o| o.sub_barrier, SubBarrier::Cluster);
     assert_eq!(options("sub_barrier: local"), Ok(Options::default()));
-    let said = "x.conf:1:0: sub_barrier must be 'local' or 'cluster'";
-    assert_eq!(complaints("sub_barrier: x"), said);
+    let output = "x.conf:1:0: sub_barrier must be 'local' or 'cluster'";
+    assert_eq!(diagnostics("sub_barrier: x"), output);
 }
 
 #[test]
-fn nothing_said_is_no_cluster() {
+fn clustering_is_off_by_default() {
     assert!(!ClusterSettings::default().listens());
 }
 
-/// A text, and what nats-server 2.15.1 says of it with `-t`; nothing where it is valid.
+/// Configurations and their `-t` errors in nats-server 2.15.1; empty if valid.
 const WRONG_VALUES: &[(&str, &str)] = &[
     ("cluster: 5", "x.conf:1:0: Expected map to define cluster, got int64"),
     ("cluster {}", ""),

@@ -20,7 +20,7 @@ fn started(args: &[&str], text: Option<&str>) -> Result<Options, String> {
 }
 
 #[test]
-fn every_flag_of_the_cluster_lands_where_it_belongs() {
+fn parses_cluster_flags() {
     let line = "--cluster nats://u:p@h:5 --routes nats://a:1,nats://b:2 --cluster_name n \
                 --cluster_advertise c:7 --no_advertise --connect_retries 9";
     let args: Vec<_> = line.split_whitespace().collect();
@@ -56,7 +56,7 @@ fn the_cluster_flag_replaces_address_and_credentials_or_switches_the_cluster_off
 }
 
 #[test]
-fn flags_of_the_cluster_fail_in_the_peer_s_words() {
+fn cluster_flag_errors_match_nats_server() {
     let listen = ["--cluster", "nats://127.0.0.1:-1"];
     let with = |more: &[&'static str]| [&listen[..], more].concat();
     for (args, error) in [

@@ -1,10 +1,10 @@
 //! Reloads of the cluster. The lines come from nats-server 2.15.1.
 
-use super::cluster::peer_of;
+use super::cluster::load_as_nats_server;
 use super::*;
 
 #[test]
-fn a_reload_of_the_cluster_has_the_peer_s_lines() {
+fn reload_log_matches_nats_server() {
     let tail = "\naccounts: [A, B]";
     let old = format!("cluster {{ port: -1, host: h, name: c }}{tail}");
     for line in [
@@ -76,7 +76,7 @@ fn a_reload_of_the_cluster_has_the_peer_s_lines() {
 }
 
 #[test]
-fn where_a_cluster_listens_only_a_restart_changes() {
+fn listen_address_requires_a_restart() {
     let fixed = |rest: &str| Err(format!("config reload not supported for cluster {rest}"));
     for (old, new, change) in [
         ("cluster { listen: \"h:5\" }", "cluster { listen: \"i:5\" }", "host: old=h, new=i"),
@@ -95,18 +95,18 @@ fn where_a_cluster_listens_only_a_restart_changes() {
 }
 
 #[test]
-fn a_reload_keeps_the_port_that_the_system_chose() {
+fn reload_keeps_the_ephemeral_port() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().display().to_string();
     std::fs::write(&path, "cluster { port: -1 }").unwrap();
-    let mut loaded = peer_of(&path);
+    let mut loaded = load_as_nats_server(&path);
     loaded.options.cluster.as_mut().unwrap().port = Some(4711);
     let again = reload(&loaded).unwrap();
     assert_eq!(again.loaded.options.cluster.unwrap().port, Some(4711));
 }
 
 #[test]
-fn each_change_of_the_cluster_is_named_beside_the_line() {
+fn reload_reports_each_changed_option() {
     let changed = |line: &str| {
         let old = options("cluster { port: 1 }").unwrap();
         let new = options(&format!("cluster {{ port: 1\n{line}\n}}")).unwrap();

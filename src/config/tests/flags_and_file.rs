@@ -1,12 +1,12 @@
-//! Every flag does what its key in the file does: an option that acts from one of them only would leave a server
-//! open that was meant to be closed.
+//! Flags and configuration keys must be equivalent; an ignored one could leave a server
+//! unprotected.
 
 use std::path::Path;
 
 use super::*;
 use crate::config::flags::FLAGS;
 
-/// Flags, and a file that says the same.
+/// Flags and the equivalent configuration.
 const PAIRS: &[(&str, &str)] = &[
     ("--addr h", "host: h"),
     ("--port 5", "port: 5"),
@@ -55,8 +55,8 @@ const PAIRS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Flags that the server does not run with.
-const ENDING: &[&str] = &["config", "t", "signal", "help", "version", "help_tls", "doctor"];
+/// Flags without a configuration key.
+const WITHOUT_KEY: &[&str] = &["config", "t", "signal", "help", "version", "help_tls", "doctor"];
 
 /// A directory with a file for certificates and keys.
 fn home() -> tempfile::TempDir {
@@ -65,7 +65,7 @@ fn home() -> tempfile::TempDir {
     home
 }
 
-/// A text with its files named.
+/// Substitutes file paths for the placeholders.
 fn named(text: &str, home: &Path) -> String {
     let pem = home.join("pem").display().to_string();
     let pair = format!("cert_file: \"{pem}\", key_file: \"{pem}\"");
@@ -98,7 +98,7 @@ fn every_flag_does_what_its_key_does() {
     }
     let missing: Vec<_> = FLAGS
         .iter()
-        .filter(|flag| flag.acts() && !ENDING.contains(&flag.id()))
+        .filter(|flag| flag.is_supported() && !WITHOUT_KEY.contains(&flag.id()))
         .map(|flag| flag.id())
         .filter(|id| !PAIRS.iter().any(|(flags, _)| is_in(id, flags)))
         .collect();
@@ -110,10 +110,9 @@ fn is_in(id: &str, flags: &str) -> bool {
     names.map(|word| word.trim_start_matches('-')).any(|word| word.split('=').next() == Some(id))
 }
 
-/// nats-server puts what the flags say in place of the whole block: its oldest version, its suites and its pins
-/// hold no more.
+/// A deliberate difference: in nats-server, TLS flags replace the whole block.
 #[test]
-fn a_flag_for_tls_takes_back_nothing_that_the_file_says() {
+fn tls_flags_preserve_other_tls_options() {
     let home = home();
     let pin = "a".repeat(64);
     let strict = format!(

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_gateway_says_which_clusters_are_joined() {
+fn parses_gateway_block() {
     let text = "gateway { name: A, listen: \"127.0.0.1:7222\", reject_unknown_cluster: true
         advertise: \"a.example.com\", connect_retries: 5
         authorization { user: g, password: p, timeout: 3 }
@@ -22,7 +22,7 @@ fn a_gateway_says_which_clusters_are_joined() {
 }
 
 #[test]
-fn a_gateway_that_cannot_work_is_refused_with_its_place() {
+fn gateway_errors_have_positions() {
     for (text, error) in [
         ("gateway: 1", "x.conf:1:0: Expected gateway to be a map, got int64"),
         ("gateway { name: \"a b\", port: 1 }", "x.conf:1:10: gateway name cannot contain spaces"),
@@ -37,10 +37,10 @@ fn a_gateway_that_cannot_work_is_refused_with_its_place() {
         ("gateway { gateways: [ { name: B } ] }", "x.conf:1:33: gateway \"B\" has no URL"),
         (
             "gateway { gateways: [ { name: B, tls { insecure: true } } ] }",
-            "x.conf:1:33: \"tls\" is not supported yet: remove it, the tls of the gateway block holds for all clusters",
+            "x.conf:1:33: \"tls\" is not supported yet: remove it, gateway.tls applies to all remotes",
         ),
     ] {
-        assert_eq!(complaints(text), error, "{text}");
+        assert_eq!(diagnostics(text), error, "{text}");
     }
     for (text, error) in [
         ("gateway { port: 1 }", "x.conf:1:0: gateway has no name"),

@@ -3,9 +3,9 @@ use super::*;
 const KEY: &str = "UBEAOWSZPZZBUFLOFYDZTXS4YDCTETOG47VPDTOUMJIINDWFGIK52DYE";
 const NOT_BOTH: &str = "Nkey users do not take usernames or passwords";
 
-/// A leaf node that only names such a user would be let in without a signature.
+/// Otherwise the user name alone would authenticate, without a signature.
 #[test]
-fn a_leaf_node_s_user_with_a_key_has_no_name_and_no_password() {
+fn nkey_user_rejects_name_and_password() {
     for user in [
         format!("nkey: {KEY}, user: bob"),
         format!("user: bob, nkey: {KEY}"),
@@ -14,14 +14,18 @@ fn a_leaf_node_s_user_with_a_key_has_no_name_and_no_password() {
         for (before, after) in [("", ""), ("users: [{", "}]")] {
             let config =
                 format!("leafnodes {{ port: 1, authorization {{ {before}{user}{after} }} }}");
-            let place = config.find("nkey").unwrap();
-            assert_eq!(complaints(&config), format!("x.conf:1:{place}: {NOT_BOTH}"), "{config}");
+            let position = config.find("nkey").unwrap();
+            assert_eq!(
+                diagnostics(&config),
+                format!("x.conf:1:{position}: {NOT_BOTH}"),
+                "{config}"
+            );
         }
     }
 }
 
 #[test]
-fn a_leaf_node_may_log_in_with_a_key() {
+fn parses_nkey_user() {
     for user in [format!("nkey: {KEY}"), format!("users: [{{nkey: {KEY}}}]")] {
         let text = format!("leafnodes {{ port: 1, authorization {{ {user} }} }}");
         let leafnodes = options(&text).unwrap().leafnodes.unwrap();
@@ -31,7 +35,7 @@ fn a_leaf_node_may_log_in_with_a_key() {
 }
 
 #[test]
-fn a_remote_says_how_a_hub_is_reached() {
+fn parses_remotes() {
     let text = "accounts { L {} }\nleafnodes { reconnect: \"3s\", remotes: [
         { url: \"nats-leaf://a:p@hub\", account: L, deny_imports: \"in.>\" }
         { url: \"nats-leaf://x\", disabled: true }
@@ -53,7 +57,7 @@ fn a_remote_says_how_a_hub_is_reached() {
 }
 
 #[test]
-fn a_remote_that_cannot_work_is_refused_with_its_place() {
+fn remote_errors_have_positions() {
     let url = "url: \"nats-leaf://h\"";
     for (remotes, error) in [
         ("{}".into(), "Expected remotes field to be an array, got map[string]interface {}".into()),
@@ -87,10 +91,10 @@ fn a_remote_that_cannot_work_is_refused_with_its_place() {
         ),
     ] {
         let text = format!("leafnodes {{ remotes: {remotes} }}");
-        let mut told = complaints(&text);
-        if told.is_empty() {
-            told = options(&text).unwrap_err();
+        let mut actual = diagnostics(&text);
+        if actual.is_empty() {
+            actual = options(&text).unwrap_err();
         }
-        assert!(told.starts_with("x.conf:1:") && told.contains(&error), "{remotes}: {told}");
+        assert!(actual.starts_with("x.conf:1:") && actual.contains(&error), "{remotes}: {actual}");
     }
 }

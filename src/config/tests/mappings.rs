@@ -13,7 +13,7 @@ fn mappings_are_read_in_every_form() {
         "mappings { foo: [ {dest: bar, weight: 60, cluster: a}, {dest: baz, weight: 60} ] }",
         "accounts { A { mappings { \"foo.*\": \"foo.$1\" } } }",
     ] {
-        assert_eq!(complaints(text), "", "{text}");
+        assert_eq!(diagnostics(text), "", "{text}");
         let options = options(text).unwrap();
         let accounts = options.accounts.iter().map(|account| account.mappings.len());
         assert_eq!(options.mappings.len() + accounts.sum::<usize>(), 1, "{text}");
@@ -21,7 +21,7 @@ fn mappings_are_read_in_every_form() {
 }
 
 #[test]
-fn a_wrong_mapping_is_told_in_the_peer_s_words_with_its_place() {
+fn mapping_errors_match_nats_server() {
     let wrong = "invalid mapping destination:";
     for (text, expected) in [
         ("{ \"a..b\": c }", "0: Subject \"a..b\" is not a valid subject".to_owned()),
@@ -69,7 +69,7 @@ fn a_wrong_mapping_is_told_in_the_peer_s_words_with_its_place() {
             "0: interface conversion: interface {} is int64, not map[string]interface {}".into(),
         ),
     ] {
-        let said = complaints(&format!("mappings {text}"));
-        assert_eq!(said, format!("x.conf:1:{expected}"), "{text}");
+        let output = diagnostics(&format!("mappings {text}"));
+        assert_eq!(output, format!("x.conf:1:{expected}"), "{text}");
     }
 }

@@ -3,16 +3,16 @@
 mod accounts;
 mod callout;
 mod cluster;
+mod cluster_examples;
 mod cluster_flags;
 mod cluster_reload;
 mod flags_and_file;
 mod gateway;
+mod imports;
 mod leafnodes;
 mod mappings;
 mod mqtt;
 mod operator;
-mod page;
-mod sharing;
 mod tables;
 mod user_permissions;
 mod websocket;
@@ -23,16 +23,16 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use super::syntax::parser::{World, parse_file};
+use super::syntax::parser::{Inputs, parse_file};
 use super::syntax::tree::{self, Map};
 use super::*;
 use crate::storage::{Algorithm, Encryption};
 use crate::transport::Mode;
-use tables::{PIECES, SYNTAX_ERRORS, VALUES, WRONG_VALUES};
+use tables::{FRAGMENTS, SYNTAX_ERRORS, VALUES, WRONG_VALUES};
 
 /// Parses a text as the file `x.conf`, beside two files it may include.
 fn parse(text: &[u8]) -> Result<Map, String> {
-    let world = World {
+    let inputs = Inputs {
         read_file: &|path| match path {
             "x.conf" => Ok(text.to_vec()),
             "inc.conf" => Ok(b"debug: true\nport: x\n".to_vec()),
@@ -50,33 +50,33 @@ fn parse(text: &[u8]) -> Result<Map, String> {
             _ => None,
         },
     };
-    parse_file("x.conf", &world)
+    parse_file("x.conf", &inputs)
 }
 
-fn reading(text: &str) -> keys::Reading {
+fn reader(text: &str) -> keys::ConfigReader {
     keys::read(&parse(text.as_bytes()).unwrap(), Settings::default())
 }
 
 /// The output of `-t` for a text, without the program's name.
-fn complaints(text: &str) -> String {
+fn diagnostics(text: &str) -> String {
     match parse(text.as_bytes()) {
         Err(error) => error,
         Ok(tree) => {
             let empty = tree.is_empty().then(|| "x.conf: config has no values or is empty".into());
             let file = File {
-                reading: keys::read(&tree, Settings::default()),
+                reader: keys::read(&tree, Settings::default()),
                 digest: tree::digest(&tree),
                 empty,
             };
-            file.complaints().trim_end().to_owned()
+            file.diagnostics().trim_end().to_owned()
         }
     }
 }
 
 fn options(text: &str) -> Result<Options, String> {
-    let reading = reading(text);
-    assert!(reading.errors.is_empty(), "{text:?}: {:?}", reading.errors);
-    reading.settings.into_options(Environment::default())
+    let reader = reader(text);
+    assert!(reader.errors.is_empty(), "{text:?}: {:?}", reader.errors);
+    reader.settings.into_options(Environment::default())
 }
 
 /// A certificate and its key, as one file may hold them.
@@ -86,7 +86,7 @@ fn certificate_and_key() -> String {
 }
 
 #[test]
-fn every_notation_gives_the_value_it_gives_the_peer() {
+fn values_match_nats_server() {
     for (text, json) in VALUES.iter().copied() {
         assert_eq!(
             parse(text.as_bytes()).map(|tree| tree::json(&tree)).as_deref(),
@@ -97,21 +97,21 @@ fn every_notation_gives_the_value_it_gives_the_peer() {
 }
 
 #[test]
-fn a_text_that_is_no_configuration_fails_in_the_peer_s_words() {
+fn syntax_errors_match_nats_server() {
     for (text, error) in SYNTAX_ERRORS.iter().copied() {
         assert_eq!(parse(text.as_bytes()).map(|_| ()), Err(error.into()), "{text:?}");
     }
 }
 
 #[test]
-fn a_wrong_value_is_told_in_the_peer_s_words_with_its_place() {
+fn value_errors_match_nats_server() {
     for (text, expected) in WRONG_VALUES.iter().copied() {
-        assert_eq!(complaints(text), expected, "{text:?}");
+        assert_eq!(diagnostics(text), expected, "{text:?}");
     }
 }
 
 #[test]
-fn the_digest_is_the_peer_s() {
+fn digest_matches_nats_server() {
     for (text, digest) in [
         (
             "max_payload: 2MB\nmax_pending: 1MB",
@@ -128,10 +128,10 @@ fn the_digest_is_the_peer_s() {
 }
 
 #[test]
-fn all_errors_of_a_file_are_told_at_once_and_warnings_first() {
+fn reports_all_warnings_then_all_errors() {
     let text = "port: x\nnosuch: 1\nping_interval: 5\nauthorization {\n  users: [{user: 5 }]\n}\n";
     assert_eq!(
-        complaints(text).lines().collect::<Vec<_>>(),
+        diagnostics(text).lines().collect::<Vec<_>>(),
         [
             "x.conf:3:1: invalid use of field \"ping_interval\": ping_interval should be converted \
              to a duration",
@@ -143,22 +143,22 @@ fn all_errors_of_a_file_are_told_at_once_and_warnings_first() {
 }
 
 #[test]
-fn a_key_that_a_variable_names_is_no_unknown_field() {
-    assert_eq!(complaints("mine: 5\nport: $mine"), "");
+fn referenced_variable_is_not_an_unknown_field() {
+    assert_eq!(diagnostics("mine: 5\nport: $mine"), "");
     assert_eq!(options("mine: 5\nport: $mine").unwrap().port, 5);
-    assert_eq!(complaints("authorization { mine: joe, user: $mine }"), "");
+    assert_eq!(diagnostics("authorization { mine: joe, user: $mine }"), "");
 }
 
 #[test]
 fn the_environment_is_parsed_as_a_value_is() {
     assert_eq!(options("port: $EV").unwrap().port, 12);
     assert_eq!(
-        complaints("port: $TEXT"),
+        diagnostics("port: $TEXT"),
         "x.conf:1:0: interface conversion: interface {} is string, not int64"
     );
     assert_eq!(tree::json(&parse(b"m: $MAP").unwrap()), "{\"m\":{\"user\":12}}");
     assert_eq!(
-        complaints("port: $CYCLE"),
+        diagnostics("port: $CYCLE"),
         "variable reference for 'CYCLE' on line 1 could not be parsed: variable reference for \
          'CYCLE' on line 1 could not be parsed: variable reference cycle for 'CYCLE'"
     );
@@ -190,7 +190,7 @@ fn nesting_includes_and_variables_are_bounded() {
 }
 
 #[test]
-fn what_is_not_supported_yet_is_refused_by_name() {
+fn unsupported_keys_are_rejected() {
     for (text, start) in [
         (
             "gateway { write_deadline: 1s }",
@@ -200,9 +200,9 @@ fn what_is_not_supported_yet_is_refused_by_name() {
         ("ocsp: always", "x.conf:1:0: \"ocsp\" is not supported yet: "),
         ("system_account: \"$G\"", "x.conf:1:0: system_account \"$G\" is not supported yet: "),
     ] {
-        assert!(complaints(text).starts_with(start), "{text:?}: {}", complaints(text));
+        assert!(diagnostics(text).starts_with(start), "{text:?}: {}", diagnostics(text));
     }
-    assert_eq!(complaints("jetstream: disabled\nsyslog: off\nprof_port: 0\n"), "");
+    assert_eq!(diagnostics("jetstream: disabled\nsyslog: off\nprof_port: 0\n"), "");
 }
 
 #[test]
@@ -231,17 +231,17 @@ fn jetstream_is_on_or_off_and_has_limits() {
         }),
     };
     assert_eq!(jetstream(text), Some(expected));
-    let wrong = complaints("jetstream { domain: a.b }");
+    let wrong = diagnostics("jetstream { domain: a.b }");
     assert!(wrong.contains("invalid domain name \"a.b\""), "{wrong}");
     assert_eq!(
-        complaints("jetstream { key: a, cipher: x }"),
+        diagnostics("jetstream { key: a, cipher: x }"),
         "x.conf:1:20: Unknown cipher type: \"x\""
     );
     let clustered = "cluster { name: c, listen: -1 }\njetstream";
     for kind in [": true", " { domain: hub }"] {
         assert!(options(&format!("{clustered}{kind}")).is_ok(), "{kind}");
     }
-    assert!(complaints("jetstream: 5").contains("expected map, bool or string"));
+    assert!(diagnostics("jetstream: 5").contains("expected map, bool or string"));
 }
 
 #[track_caller]
@@ -251,7 +251,7 @@ fn check<T: PartialEq + Debug>(text: &str, option: impl Fn(&Options) -> T, expec
 }
 
 #[test]
-fn every_network_option_lands_where_it_belongs() {
+fn parses_network_options() {
     check("listen: \"h:5\"", |o| (o.host.clone(), o.port), ("h".into(), 5));
     check("listen: 5", |o| o.port, 5);
     check("listen: 127.0.0.1:-1", |o| (o.host.clone(), o.port), ("127.0.0.1".into(), 0));
@@ -269,8 +269,8 @@ fn every_network_option_lands_where_it_belongs() {
 }
 
 #[test]
-fn a_tls_block_for_clients_says_what_is_wrong_with_it() {
-    for (inside, said) in [
+fn reports_client_tls_errors() {
+    for (inside, output) in [
         ("", "x.conf:1:0: missing 'cert_file' and 'key_file' in TLS configuration"),
         ("first: maybe", "x.conf:1:6: field \"first\"'s value \"maybe\" is invalid"),
         ("first: 5", "x.conf:1:6: field \"first\" should be a boolean or a string, got int64"),
@@ -285,17 +285,17 @@ fn a_tls_block_for_clients_says_what_is_wrong_with_it() {
             "x.conf:1:6: verify_cert_and_check_known_urls not supported in this context",
         ),
     ] {
-        assert_eq!(complaints(&format!("tls {{ {inside} }}")).trim_end(), said, "{inside}");
+        assert_eq!(diagnostics(&format!("tls {{ {inside} }}")).trim_end(), output, "{inside}");
     }
-    let insecure = complaints("tls { cipher_suites: [TLS_RSA_WITH_RC4_128_SHA] }");
+    let insecure = diagnostics("tls { cipher_suites: [TLS_RSA_WITH_RC4_128_SHA] }");
     assert!(insecure.contains("without 'allow_insecure_cipher_suites' option set"), "{insecure}");
     let none =
         "tls { allow_insecure_cipher_suites: on, cipher_suites: [TLS_RSA_WITH_RC4_128_SHA] }";
-    assert!(complaints(none).contains("names nothing that this server speaks"));
+    assert!(diagnostics(none).contains("lists no supported algorithm"));
 }
 
 #[test]
-fn every_log_option_lands_where_it_belongs() {
+fn parses_log_options() {
     check("debug: on", |o| o.debug, true);
     check("trace: on", |o| o.trace, true);
     check("trace_verbose: on", |o| (o.trace, o.trace_verbose), (true, true));
@@ -321,7 +321,7 @@ fn every_log_option_lands_where_it_belongs() {
 }
 
 #[test]
-fn every_limit_lands_where_it_belongs() {
+fn parses_limits() {
     for key in ["max_connections", "max_conn"] {
         check(&format!("{key}: 5"), |o| o.max_connections, 5);
         check(&format!("{key}: 0"), |o| o.max_connections, 0);
@@ -347,7 +347,7 @@ fn every_limit_lands_where_it_belongs() {
 }
 
 #[test]
-fn every_time_lands_where_it_belongs() {
+fn parses_durations() {
     let seconds = Duration::from_secs;
     check("ping_interval: 30s", |o| o.ping_interval, seconds(30));
     check("ping_interval: 30", |o| o.ping_interval, seconds(30));
@@ -366,7 +366,7 @@ fn every_time_lands_where_it_belongs() {
 }
 
 #[test]
-fn every_identity_lands_where_it_belongs() {
+fn parses_identity_options() {
     check("server_name: n", |o| o.server_name.clone(), Some("n".into()));
     check("server_tags: \" A\"", |o| o.server_tags.clone(), vec!["a".into()]);
     let tags = vec!["a".into(), "b".into()];
@@ -393,7 +393,7 @@ fn every_identity_lands_where_it_belongs() {
 }
 
 #[test]
-fn what_holds_without_a_configuration_is_the_default() {
+fn empty_configuration_yields_defaults() {
     assert_eq!(options("x: 1\nport: $x\n").map(|o| o.port), Ok(1));
     assert_eq!(options("port: 0\nmax_payload: 0\nmax_pending: 0\n"), Ok(Options::default()));
 }
@@ -427,7 +427,7 @@ fn options_that_contradict_each_other_are_refused_at_start() {
     }
 }
 
-/// Runs a command line under the peer's name.
+/// Runs a command line as `nats-server`.
 fn run(args: &[&str]) -> Invocation {
     command_line(std::iter::once(&"/usr/bin/nats-server").chain(args).map(OsString::from))
 }
@@ -442,7 +442,7 @@ fn ended(args: &[&str]) -> (String, u8) {
 }
 
 #[test]
-fn flags_fail_in_go_s_words() {
+fn flag_errors_match_go() {
     for (args, text, code) in [
         (&["-nosuch"][..], "flag provided but not defined: -nosuch|+ usage", 0),
         (&["-p", "abc"], "invalid value \"abc\" for flag -p: parse error|+ usage", 0),
@@ -502,7 +502,7 @@ fn every_flag_form_means_the_same() {
 }
 
 #[test]
-fn a_signal_request_says_what_and_to_whom() {
+fn parses_signal_requests() {
     let pid_file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(pid_file.path(), "77\n").unwrap();
     let from_file = format!("term={}", pid_file.path().display());
@@ -523,17 +523,17 @@ fn a_signal_request_says_what_and_to_whom() {
 }
 
 #[test]
-fn the_program_speaks_under_its_own_name_unless_it_stands_in_for_the_peer() {
-    let said = |name: &str| match command_line([name, "-v"].into_iter().map(OsString::from)) {
+fn program_name_follows_argv0() {
+    let output = |name: &str| match command_line([name, "-v"].into_iter().map(OsString::from)) {
         Invocation::Exit { stdout, .. } => stdout,
         other => panic!("{other:?}"),
     };
-    assert_eq!(said("nats-server"), "nats-server: v2.15.1\n");
-    assert_eq!(said("./ringmesh"), format!("ringmesh: v{}\n", env!("CARGO_PKG_VERSION")));
+    assert_eq!(output("nats-server"), "nats-server: v2.15.1\n");
+    assert_eq!(output("./ringmesh"), format!("ringmesh: v{}\n", env!("CARGO_PKG_VERSION")));
 }
 
 #[test]
-fn a_checked_file_is_valid_or_told_what_is_wrong_and_a_warning_is_wrong() {
+fn config_check_treats_warnings_as_errors() {
     let file = tempfile::NamedTempFile::new().unwrap();
     let path = file.path().display().to_string();
     std::fs::write(&path, "max_payload: 2MB\nmax_pending: 1MB").unwrap();
@@ -560,13 +560,13 @@ fn reloaded(args: &[&str], old: &str, new: &str) -> Result<Vec<String>, String> 
     std::fs::write(&path, new).unwrap();
     let reloaded = reload(&loaded).map_err(|error| error.replace(&path, "x.conf"))?;
     let lines = reloaded.changes.into_iter().filter_map(|change| change.line);
-    // These two stand in every reload.
+    // Every reload logs these two.
     let always = ["Reloaded: authorization users", "Reloaded: accounts"];
     Ok(lines.filter(|line| !always.contains(&line.as_str())).collect())
 }
 
 #[test]
-fn a_reload_names_each_change_as_the_peer_does() {
+fn reload_log_matches_nats_server() {
     for (new, line) in [
         ("debug: true", "Reloaded: debug = true"),
         ("trace: true", "Reloaded: trace = true"),
@@ -638,7 +638,7 @@ fn one_change_that_needs_a_restart_refuses_the_whole_reload() {
 }
 
 #[test]
-fn the_user_of_nameless_clients_may_go_only_with_its_entry() {
+fn no_auth_user_is_removable_only_with_its_user() {
     let users = "authorization { users: [{user: a}] }";
     let both = format!("no_auth_user: a\n{users}");
     assert_eq!(reloaded(&[], &both, "debug: off"), Ok(Vec::new()));
@@ -664,8 +664,8 @@ fn flags_win_over_the_file_at_every_reload() {
 /// Parses, and if that works reads all keys; neither may panic.
 fn digest_bytes(bytes: &[u8]) {
     if let Ok(tree) = parse(bytes) {
-        let reading = keys::read(&tree, Settings::default());
-        let _ = (tree::digest(&tree), reading.settings.into_options(Environment::default()));
+        let reader = keys::read(&tree, Settings::default());
+        let _ = (tree::digest(&tree), reader.settings.into_options(Environment::default()));
     }
 }
 
@@ -673,13 +673,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn no_bytes_make_the_parser_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
         digest_bytes(&bytes);
     }
 
     #[test]
-    fn no_pieces_make_the_parser_panic(
-        pieces in proptest::collection::vec(proptest::sample::select(PIECES), 0..30),
+    fn arbitrary_fragments_do_not_panic(
+        pieces in proptest::collection::vec(proptest::sample::select(FRAGMENTS), 0..30),
     ) {
         digest_bytes(pieces.concat().as_bytes());
     }

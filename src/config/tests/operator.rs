@@ -1,4 +1,5 @@
-//! Operator mode. The real server runs on such configurations in `tests/integration/auth/operator.rs`.
+//! Operator mode. The real server runs on such configurations in
+//! `tests/integration/auth/operator.rs`.
 
 use nkeys::{KeyPair, KeyPairType};
 use serde_json::{Value, json};
@@ -16,17 +17,17 @@ fn jwt(issuer: &KeyPair, subject: &KeyPair, nats: &Value) -> String {
 }
 
 /// An operator with these claims beside the usual ones.
-fn operator(further: &Value) -> String {
+fn operator(extra: &Value) -> String {
     let mut claims = json!({"type": "operator", "version": 2});
-    claims.as_object_mut().unwrap().extend(further.as_object().unwrap().clone());
+    claims.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     let operator = key(KeyPairType::Operator);
     format!("operator: {}\n", jwt(&operator, &operator, &claims))
 }
 
 /// One account with these claims beside the usual ones.
-fn preload(issuer: &KeyPair, further: &Value) -> String {
+fn preload(issuer: &KeyPair, extra: &Value) -> String {
     let mut claims = json!({"type": "account", "version": 2});
-    claims.as_object_mut().unwrap().extend(further.as_object().unwrap().clone());
+    claims.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     let account = key(KeyPairType::Account);
     let jwt = jwt(issuer, &account, &claims);
     format!("resolver: MEMORY\nresolver_preload: {{\n {}: {jwt}\n}}\n", account.public_key())
@@ -67,7 +68,7 @@ fn an_operator_may_be_known_by_its_key_alone() {
 }
 
 #[test]
-fn an_account_whose_jwt_makes_no_sense_lets_no_client_in() {
+fn invalid_account_jwt_accepts_no_users() {
     let signer = key(KeyPairType::Operator);
     let to = |subject: &str| json!({"subject": subject, "weight": 60});
     for (claims, expected) in [
@@ -83,7 +84,7 @@ fn an_account_whose_jwt_makes_no_sense_lets_no_client_in() {
 }
 
 #[test]
-fn a_resolver_in_memory_may_be_a_block_and_a_password_may_stand_beside_it() {
+fn accepts_memory_resolver_block_with_a_password() {
     let signer = key(KeyPairType::Operator);
     let accounts = preload(&signer, &json!({})).replace("MEMORY", "{ type: mem }");
     let text = operator(&json!({})) + &accounts + "authorization { user: a, password: b }";
@@ -92,26 +93,26 @@ fn a_resolver_in_memory_may_be_a_block_and_a_password_may_stand_beside_it() {
 }
 
 #[test]
-fn what_does_not_go_with_an_operator_is_refused() {
+fn options_conflicting_with_operator_mode_are_rejected() {
     let signer = key(KeyPairType::Operator);
-    let usual = || preload(&signer, &json!({}));
+    let defaults = || preload(&signer, &json!({}));
     let plain = || operator(&json!({}));
     let with = |claims: Value| plain() + &preload(&signer, &claims);
     let mut wrong = Vec::new();
     for (text, expected) in [
         (plain(), "operators require an account resolver to be configured"),
-        (plain() + &usual() + "accounts { A {} }", "operators do not allow Accounts to be conf"),
+        (plain() + &defaults() + "accounts { A {} }", "operators do not allow Accounts to be conf"),
         (
-            plain() + &usual() + "authorization { users: [ {user: a, password: b} ] }",
+            plain() + &defaults() + "authorization { users: [ {user: a, password: b} ] }",
             "operators do not allow users to be configured directly",
         ),
-        (plain() + &usual() + "no_auth_user: a", "no_auth_user not compatible with Trusted"),
+        (plain() + &defaults() + "no_auth_user: a", "no_auth_user not compatible with Trusted"),
         (
-            operator(&json!({"system_account": "AB"})) + &usual() + "system_account: AC",
+            operator(&json!({"system_account": "AB"})) + &defaults() + "system_account: AC",
             "system_account in config and operator JWT must be identical",
         ),
         (
-            operator(&json!({"assert_server_version": "2.16.0"})) + &usual(),
+            operator(&json!({"assert_server_version": "2.16.0"})) + &defaults(),
             "expected minor version 16 > server minor version 15",
         ),
         ("operator: eyJ".into(), "text:1:0: error parsing operator JWT: expected 3 chunks"),
@@ -120,11 +121,11 @@ fn what_does_not_go_with_an_operator_is_refused() {
         (
             format!("trusted: {}\n", key(KeyPairType::Operator).public_key())
                 + &operator(&json!({}))
-                + &usual(),
+                + &defaults(),
             "conflicting options for 'TrustedKeys' and 'TrustedOperators'",
         ),
         ("operator: 5".into(), "text:1:0: error parsing operators: unsupported type int64"),
-        (usual(), "text:3:2: resolver_preload has no effect without an operator"),
+        (defaults(), "text:3:2: resolver_preload has no effect without an operator"),
         (plain() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
         (plain() + "resolver: URL(\"http://h\")", "text:2:1: \"resolver\" is not supported yet"),
         (
@@ -138,7 +139,7 @@ fn what_does_not_go_with_an_operator_is_refused() {
         ),
         (
             with(json!({"exports": [{"subject": "s", "service_latency": {"sampling": 5}}]})),
-            "text:4:2: the latency of a service of account \"N\" is not supported yet: ",
+            "text:4:2: service latency tracking of account \"N\" is not supported yet: ",
         ),
     ] {
         let error = load_text(text.as_bytes()).unwrap_err();

@@ -1,7 +1,7 @@
-//! Texts of configurations, and what comes of them.
+//! Test vectors for the parser.
 
-/// Pieces from which odd configurations are made.
-pub(super) const PIECES: &[&str] = &[
+/// Fragments for generating random configurations.
+pub(super) const FRAGMENTS: &[&str] = &[
     "a",
     "foo",
     "\"q k\"",
@@ -130,7 +130,7 @@ pub(super) const VALUES: &[(&str, &str)] = &[
     ),
 ];
 
-/// A text, and why it is no configuration.
+/// Inputs and their syntax errors.
 pub(super) const SYNTAX_ERRORS: &[(&str, &str)] = &[
     ("a", "config is invalid (x.conf:1:1)"),
     (
@@ -238,7 +238,7 @@ pub(super) const SYNTAX_ERRORS: &[(&str, &str)] = &[
     ),
 ];
 
-/// A text, and what `-t` says of it.
+/// Inputs and their `-t` errors.
 pub(super) const WRONG_VALUES: &[(&str, &str)] = &[
     ("nosuch: 5", "x.conf:1:0: unknown field \"nosuch\""),
     ("port: 1\n  nosuch: 5", "x.conf:2:3: unknown field \"nosuch\""),

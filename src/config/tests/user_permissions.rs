@@ -1,5 +1,4 @@
-//! Permissions of users. The texts come from nats-server 2.15.1, which does not always say where the
-//! mistake is.
+//! User permissions. Error messages are those of nats-server 2.15.1, which omits some positions.
 
 use super::*;
 use crate::auth::permissions::{Lists, Responses, Rules};
@@ -17,7 +16,7 @@ fn rules_of(text: &str) -> Option<Rules> {
 }
 
 #[test]
-fn every_form_of_permissions_says_what_it_says_to_the_peer() {
+fn parses_every_form_of_permissions() {
     let publish = |publish| Rules { publish, ..Rules::default() };
     let subscribe = |subscribe| Rules { subscribe, ..Rules::default() };
     let answers = |max, seconds: i64| Rules {
@@ -48,7 +47,7 @@ fn every_form_of_permissions_says_what_it_says_to_the_peer() {
 }
 
 #[test]
-fn a_user_without_permissions_has_those_of_its_block() {
+fn users_inherit_default_permissions() {
     let a = Some(Rules { publish: lists(&["a"], &[]), ..Rules::default() });
     for (text, expected) in [
         ("authorization { users: [{user: a}] }", None),
@@ -69,7 +68,7 @@ fn a_user_without_permissions_has_those_of_its_block() {
 }
 
 #[test]
-fn permissions_beside_a_single_user_or_a_token_are_its_own() {
+fn default_permissions_apply_to_single_user_and_token() {
     for text in ["user: a, password: p", "token: t", ""] {
         let text = format!("authorization {{ {text}, permissions {{ publish: a }} }}");
         let options = options(&text.replace("{ ,", "{ ")).unwrap();
@@ -79,9 +78,9 @@ fn permissions_beside_a_single_user_or_a_token_are_its_own() {
 }
 
 #[test]
-fn wrong_permissions_are_told_with_their_place() {
+fn permission_errors_have_positions() {
     let expected = "Expected subject permissions to be a subject, or array of subjects, got";
-    for (permissions, place, text) in [
+    for (permissions, position, text) in [
         ("5", 34, "Expected permissions to be a map/struct, got 5".to_owned()),
         ("{ publish: 5 }", 49, format!("{expected} int64")),
         ("{ publish: \"a b\" }", 49, "subject \"a b\" is not a valid subject".to_owned()),
@@ -116,7 +115,7 @@ fn wrong_permissions_are_told_with_their_place() {
     ] {
         let config =
             format!("authorization {{ users: [{{user: a, permissions: {permissions} }}] }}");
-        assert_eq!(complaints(&config), format!("x.conf:1:{place}: {text}"), "{permissions}");
+        assert_eq!(diagnostics(&config), format!("x.conf:1:{position}: {text}"), "{permissions}");
     }
 }
 
@@ -150,9 +149,9 @@ fn connection_types_are_named_in_any_case() {
 }
 
 #[test]
-fn a_wrong_key_or_connection_type_is_told_in_the_peer_s_words_with_its_place() {
+fn nkey_and_connection_type_errors_match_nats_server() {
     let types = "error parsing allowed connection types: unsupported type";
-    for (user, place, text) in [
+    for (user, position, text) in [
         ("nkey: UA", 25, "Not a valid public nkey for a user".to_owned()),
         (&format!("nkey: {KEY}, user: x"), 89, NOT_BOTH.to_owned()),
         (&format!("user: x, nkey: {KEY}"), 34, NOT_BOTH.to_owned()),
@@ -163,10 +162,10 @@ fn a_wrong_key_or_connection_type_is_told_in_the_peer_s_words_with_its_place() {
         ("user: a, clients: [B, a, STANDARD]", 34, INVALID_TYPES.to_owned()),
     ] {
         let config = format!("authorization {{ users: [{{{user} }}] }}");
-        assert_eq!(complaints(&config), format!("x.conf:1:{place}: {text}"), "{user}");
+        assert_eq!(diagnostics(&config), format!("x.conf:1:{position}: {text}"), "{user}");
     }
     let twice = format!("authorization {{ users: [{{nkey: {KEY}}}, {{nkey: {KEY}}}] }}");
-    assert_eq!(complaints(&twice), format!("x.conf:1:0: Duplicate nkey \"{KEY}\" detected"));
+    assert_eq!(diagnostics(&twice), format!("x.conf:1:0: Duplicate nkey \"{KEY}\" detected"));
 }
 
 const NOT_BOTH: &str = "Nkey users do not take usernames or passwords";

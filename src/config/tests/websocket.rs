@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn who_may_connect_by_websocket_is_checked_whole() {
+fn validates_websocket_options() {
     let refused =
         |inside: &str| options(&format!("websocket {{ port: 1, {inside} }}")).unwrap_err();
     let insecure = "x.conf:1:0: websocket requires TLS configuration: ";
@@ -12,9 +12,9 @@ fn who_may_connect_by_websocket_is_checked_whole() {
     assert_eq!(refused("no_tls: true, headers { Host: a }"), reserved);
     let origin = "x.conf:1:0: unable to parse allowed origin: parse \"a\": invalid URI for request";
     assert_eq!(refused("no_tls: true, origins: [a]"), origin);
-    let told = "websocket { listen: \"h:5\", no_tls: true, compress: on, same_origin: on, \
+    let actual = "websocket { listen: \"h:5\", no_tls: true, compress: on, same_origin: on, \
                 user_cookie: u, handshake_timeout: 3, headers { a: b }, advertise: \"x:1\" }";
-    let websocket = options(told).unwrap().websocket.unwrap();
+    let websocket = options(actual).unwrap().websocket.unwrap();
     assert_eq!((&*websocket.host, websocket.port), ("h", 5));
     assert!(websocket.compression && websocket.same_origin && websocket.tls.is_none());
     assert_eq!((&*websocket.cookies.user, websocket.headers.len()), ("u", 1));
@@ -24,20 +24,20 @@ fn who_may_connect_by_websocket_is_checked_whole() {
 }
 
 #[test]
-fn clients_by_websocket_may_have_credentials_of_their_own() {
+fn parses_authentication_overrides() {
     let websocket = |inside: &str, behind: &str| {
         let text = format!("websocket {{ port: 1, no_tls: true, {inside} }}\n{behind}");
         options(&text).map(|options| options.websocket.unwrap())
     };
     let one = websocket("authorization { user: u, pass: secret, timeout: 3 }", "").unwrap();
-    let user = OwnCredentials::User("u".into(), "secret".into());
+    let user = ListenerCredentials::User("u".into(), "secret".into());
     assert_eq!(
         (&one.log_in.credentials, one.log_in.timeout),
         (&Some(user), Some(Duration::from_secs(3)))
     );
     assert!(!format!("{one:?}").contains("secret"));
     let both = websocket("authorization { user: u, token: t }", "").unwrap();
-    assert_eq!(both.log_in.credentials, Some(OwnCredentials::Token("t".into())));
+    assert_eq!(both.log_in.credentials, Some(ListenerCredentials::Token("t".into())));
     let often = websocket("ping_interval: \"5s\"", "").unwrap();
     assert_eq!(often.ping_interval, Some(Duration::from_secs(5)));
     let users = "authorization { users: [ { user: a } ] }";
@@ -65,7 +65,7 @@ fn clients_by_websocket_may_have_credentials_of_their_own() {
     let refused = websocket("jwt_cookie: j", "").unwrap_err();
     let reason = "x.conf:1:35: trusted operators or trusted keys configuration is required";
     assert!(refused.starts_with(reason), "{refused}");
-    let wrong = complaints("websocket { authorization { users: [] } }");
+    let wrong = diagnostics("websocket { authorization { users: [] } }");
     assert!(
         wrong.starts_with("x.conf:1:28: websocket authorization has one user or a token: list")
     );

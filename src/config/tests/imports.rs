@@ -1,4 +1,4 @@
-//! Subjects that accounts share. The texts come from nats-server 2.15.1.
+//! Imports and exports. Error messages are those of nats-server 2.15.1.
 
 use super::*;
 
@@ -11,7 +11,7 @@ fn importing(imports: &str) -> String {
 }
 
 #[test]
-fn an_account_may_import_the_streams_that_are_open_to_it() {
+fn resolves_authorized_stream_imports() {
     for (imports, expected) in [
         ("{stream: {account: E, subject: \"a.*\"}}", "a.* a.*"),
         ("{stream: {account: E, subject: \"a.1\"}, prefix: p}", "a.1 p.a.1"),
@@ -21,7 +21,7 @@ fn an_account_may_import_the_streams_that_are_open_to_it() {
         ("{prefix: x}", ""),
     ] {
         let text = importing(imports);
-        assert_eq!(complaints(&text), "", "{text}");
+        assert_eq!(diagnostics(&text), "", "{text}");
         let accounts = options(&text).unwrap().accounts;
         let streams = accounts.iter().flat_map(|account| &account.streams);
         let found: Vec<_> = streams.map(|it| format!("{} {}", it.subject(), it.local())).collect();
@@ -30,7 +30,7 @@ fn an_account_may_import_the_streams_that_are_open_to_it() {
 }
 
 #[test]
-fn a_wrong_import_is_told_in_the_peer_s_words_with_its_place() {
+fn import_errors_match_nats_server() {
     let all = "{stream: {account: E, subject: \"a.*\"}";
     let adding = "1:0: Error adding stream import";
     let mapping = "failed to create mapping transform for stream import subject from \"a.*\" to";
@@ -79,12 +79,12 @@ fn a_wrong_import_is_told_in_the_peer_s_words_with_its_place() {
         ("3".into(), "2:17: Import Items should be a map with type entry, got int64".into()),
         (format!("{all}, zz: 1}}"), "2:56: unknown field \"zz\"".into()),
     ] {
-        assert_eq!(complaints(&importing(&imports)), format!("x.conf:{expected}"), "{imports}");
+        assert_eq!(diagnostics(&importing(&imports)), format!("x.conf:{expected}"), "{imports}");
     }
 }
 
 #[test]
-fn a_wrong_export_is_told_in_the_peer_s_words_with_its_place() {
+fn export_errors_match_nats_server() {
     for (exports, expected) in [
         ("{stream: a}", "15: Exports should be an array, got map[string]interface {}"),
         ("[ 3 ]", "26: Export Items should be a map with type entry, got int64"),
@@ -100,13 +100,13 @@ fn a_wrong_export_is_told_in_the_peer_s_words_with_its_place() {
             "0: Error adding stream export \"a.b\": sublist: invalid subject",
         ),
     ] {
-        let said = complaints(&format!("accounts {{ E {{ exports: {exports} }} }}"));
-        assert_eq!(said, format!("x.conf:1:{expected}"), "{exports}");
+        let output = diagnostics(&format!("accounts {{ E {{ exports: {exports} }} }}"));
+        assert_eq!(output, format!("x.conf:1:{expected}"), "{exports}");
     }
 }
 
 #[test]
-fn streams_that_lead_back_to_where_they_come_from_are_refused() {
+fn import_cycles_are_rejected() {
     let account = |name: &str, from: &str| {
         format!(
             "{name} {{ exports: [ {{stream: a}} ], imports: [ {{stream: {{account: {from}, subject: a}}}} ] }}"
@@ -114,11 +114,11 @@ fn streams_that_lead_back_to_where_they_come_from_are_refused() {
     };
     let text = format!("accounts {{ {}, {} }}", account("A", "B"), account("B", "A"));
     let cycle = "x.conf:1:0: Error adding stream import \"a\": import forms a cycle";
-    assert_eq!(complaints(&text), cycle);
+    assert_eq!(diagnostics(&text), cycle);
 }
 
 #[test]
-fn services_are_shared_like_streams() {
+fn resolves_service_imports() {
     let with = |imports: &str| {
         format!(
             "accounts {{ E {{ exports: [ {{service: \"sv.*\", response: stream, threshold: \"5s\"}}, \
@@ -130,20 +130,20 @@ fn services_are_shared_like_streams() {
     };
     for (subject, to, expected) in [("sv.*", "x.*", (true, 5)), ("one", "two", (false, 120))] {
         let text = with(&service(subject, to));
-        assert_eq!(complaints(&text), "", "{text}");
+        assert_eq!(diagnostics(&text), "", "{text}");
         let accounts = options(&text).unwrap().accounts;
         let [found] = &accounts[1].services[..] else { panic!("{accounts:?}") };
         let answers = (found.answers.are_many, found.answers.threshold.as_secs());
         assert_eq!((found.subject(), found.local(), answers), (subject, to, expected));
     }
     let adding = "x.conf:1:0: Error adding service import";
-    let said = |imports: &str| complaints(&with(imports));
+    let output = |imports: &str| diagnostics(&with(imports));
     assert_eq!(
-        said(&service("no", "x")),
+        output(&service("no", "x")),
         format!("{adding} \"no\": service import not authorized")
     );
     assert_eq!(
-        said(&service("sv.*", "x")),
+        output(&service("sv.*", "x")),
         format!(
             "{adding} \"sv.*\": failed to create mapping transform for service import subject from \
              \"x\" to \"sv.*\": invalid mapping destination: not using all of the token wildcard(s) \
@@ -153,11 +153,11 @@ fn services_are_shared_like_streams() {
     let twice = format!("{}, {}", service("sv.a", "x"), service("sv.b", "x"));
     let repeated = "Duplicate service import subject \"x\", previously used in import for account \
                     \"E\", subject \"sv.a\"";
-    assert!(said(&twice).ends_with(repeated), "{}", said(&twice));
+    assert!(output(&twice).ends_with(repeated), "{}", output(&twice));
 }
 
 #[test]
-fn a_wrong_service_is_told_in_the_peer_s_words_with_its_place() {
+fn service_errors_match_nats_server() {
     for (export, expected) in [
         ("service: a, response: x", "39: Unknown response type: \"x\""),
         (
@@ -176,7 +176,7 @@ fn a_wrong_service_is_told_in_the_peer_s_words_with_its_place() {
         ("stream: a, service: b", "38: Detected service \"b\" but already saw a stream"),
         ("service: b, stream: a", "39: Detected stream \"a\" but already saw a service"),
     ] {
-        let said = complaints(&format!("accounts {{ E {{ exports: [ {{{export}}} ] }} }}"));
-        assert_eq!(said, format!("x.conf:1:{expected}"), "{export}");
+        let output = diagnostics(&format!("accounts {{ E {{ exports: [ {{{export}}} ] }} }}"));
+        assert_eq!(output, format!("x.conf:1:{expected}"), "{export}");
     }
 }

@@ -1,4 +1,4 @@
-//! The page that users come from: every flag, option and example on it, as written there.
+//! Every flag, option and example of the NATS clustering documentation.
 
 use super::*;
 
@@ -10,7 +10,7 @@ fn runs(args: &[&str]) -> Options {
 }
 
 fn cluster_of(text: &str) -> ClusterOptions {
-    assert_eq!(complaints(text), "", "{text}");
+    assert_eq!(diagnostics(text), "", "{text}");
     options(text).unwrap().cluster.unwrap_or_else(|| panic!("no cluster in {text}"))
 }
 
@@ -19,7 +19,7 @@ fn route(text: &str) -> RouteUrl {
 }
 
 #[test]
-fn every_flag_of_the_page_works_as_written() {
+fn documented_flags() {
     for flag in ["--cluster", "--cluster_listen"] {
         let cluster = runs(&[flag, "nats://0.0.0.0:6222"]).cluster.unwrap();
         assert_eq!((cluster.host.as_str(), cluster.port), ("0.0.0.0", Some(6222)));
@@ -39,7 +39,7 @@ fn every_flag_of_the_page_works_as_written() {
 }
 
 #[test]
-fn every_option_of_the_page_works_as_written() {
+fn documented_options() {
     let c = cluster_of("cluster {\n  name: \"production-cluster\"\n}");
     assert_eq!(c.name.as_deref(), Some("production-cluster"));
     assert_eq!(cluster_of("cluster {\n  host: \"0.0.0.0\"\n}").port, Some(6222));
@@ -81,7 +81,7 @@ fn every_option_of_the_page_works_as_written() {
 }
 
 #[test]
-fn the_three_nodes_of_the_page_are_read() {
+fn three_node_example() {
     for (name, one, other) in [
         ("nats-1", "nats-2", "nats-3"),
         ("nats-2", "nats-1", "nats-3"),
@@ -111,7 +111,7 @@ cluster {
 "#;
 
 #[test]
-fn the_cluster_with_authentication_of_the_page_is_read() {
+fn authentication_example() {
     let c = cluster_of(AUTHENTICATION);
     let authorization = c.authorization.unwrap();
     assert_eq!(authorization.user, "cluster_route");
@@ -144,7 +144,7 @@ cluster {
 "#;
 
 #[test]
-fn the_cluster_behind_nat_of_the_page_is_read() {
+fn nat_example() {
     let c = cluster_of(BEHIND_NAT);
     let advertise = Advertise {
         text: "nats://public-ip-1.example.com:6222".into(),
@@ -171,7 +171,7 @@ cluster {
 "#;
 
 #[test]
-fn the_cluster_with_compression_of_the_page_is_read() {
+fn compression_example() {
     let c = cluster_of(COMPRESSION);
     let thresholds = [10, 50, 100].map(Duration::from_millis);
     assert_eq!((c.compression, c.rtt_thresholds), (Mode::Auto, thresholds.to_vec()));
@@ -196,7 +196,7 @@ cluster {
 "#;
 
 #[test]
-fn the_growing_cluster_of_the_page_is_read() {
+fn cluster_expansion_example() {
     let c = cluster_of(
         "cluster {\n  name: \"production-cluster\"\n  listen: \"0.0.0.0:6222\"\n  \n  # Only need to \
          route to one existing member\n  routes: [\n    \"nats://nats-1:6222\"\n  ]\n}\n",
