@@ -175,7 +175,8 @@ fn domain(node: &Node) -> Result<String, ConfigError> {
     let name: String = decode(node)?;
     let is_token = |byte: u8| !matches!(byte, b'.' | b'*' | b'>' | b' ' | b'\t');
     if !name.bytes().all(is_token) {
-        let text = format!("invalid domain name {}: it must be a single subject token", quote(&name));
+        let text =
+            format!("invalid domain name {}: it must be a single subject token", quote(&name));
         return Err(node.error(text));
     }
     Ok(name)

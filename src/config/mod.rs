@@ -137,7 +137,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
             Invocation::Exit { stdout: flags::TLS_HELP.to_owned(), stderr: String::new(), code: 0 }
         }
         CommandLine::Doctor => Invocation::Doctor,
-        CommandLine::Misused(text) => help(program, format!("{text}\n")),
+        CommandLine::UsageError(text) => help(program, format!("{text}\n")),
         CommandLine::Failed(text) => failed(program, &text),
     }
 }

@@ -20,7 +20,7 @@ pub struct MqttOptions {
     /// `tls`.
     pub tls: Option<TlsOptions>,
     /// `authorization` and `no_auth_user` overrides.
-    pub log_in: ListenerAuth,
+    pub auth: ListenerAuth,
     /// `ack_wait`: the redelivery timeout.
     pub ack_wait: Duration,
     /// `max_ack_pending`: maximum unacknowledged messages per subscription.
@@ -49,7 +49,7 @@ const MAX_ACK_PENDING: u16 = 1024;
 pub(super) struct MqttSettings {
     address: ListenAddress,
     tls: Option<TlsOptions>,
-    log_in: ListenerAuthSettings,
+    auth: ListenerAuthSettings,
     ack_wait: Option<i64>,
     max_ack_pending: Option<u16>,
     api_timeout: Option<i64>,
@@ -86,10 +86,10 @@ impl ConfigReader {
             }
             "tls" => settings.tls = self.tls(node, Side::Clients),
             "authorization" | "authentication" => {
-                self.listener_auth(&mut settings.log_in, "mqtt", node);
+                self.listener_auth(&mut settings.auth, "mqtt", node);
             }
             "no_auth_user" => {
-                settings.log_in.no_auth_user = self.take(decode(node)).unwrap_or_default();
+                settings.auth.no_auth_user = self.take(decode(node)).unwrap_or_default();
             }
             "ack_wait" | "ackwait" => settings.ack_wait = self.duration("ack_wait", node),
             "js_api_timeout" | "api_timeout" => {
@@ -149,7 +149,7 @@ impl MqttSettings {
         if options.server_name.is_none() && has_routes {
             return Err("mqtt requires server name to be explicitly set: add server_name".into());
         }
-        let log_in = self.log_in.validate("mqtt", options)?;
+        let auth = self.auth.validate("mqtt", options)?;
         let replicas = self.stream_replicas.filter(|number| *number > 0);
         let replicas = replicas.map(u8::try_from).transpose();
         let threshold = self.consumer_inactive_threshold;
@@ -157,7 +157,7 @@ impl MqttSettings {
             host,
             port,
             tls: self.tls,
-            log_in,
+            auth,
             ack_wait: positive(self.ack_wait, ACK_WAIT, "ack wait")?,
             max_ack_pending: self.max_ack_pending.filter(|max| *max > 0).unwrap_or(MAX_ACK_PENDING),
             api_timeout: positive(self.api_timeout, API_TIMEOUT, "JS API timeout")?,

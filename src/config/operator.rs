@@ -314,9 +314,7 @@ impl Resolution<'_> {
         let mut account = options_of(jwt).unwrap_or(bare);
         if let Err(reason) = self.enable(&mut account, jwt) {
             account.exports.clear();
-            self.result
-                .notices
-                .push(format!("Account {} is disabled: {reason}", account.name));
+            self.result.notices.push(format!("Account {} is disabled: {reason}", account.name));
         }
         self.result.accounts.push(account);
     }
@@ -445,7 +443,7 @@ fn account(name: &str, node: &Node) -> Result<Jwt<jwt::Account>, ConfigError> {
     if *jwt.subject == *name {
         return Ok(jwt);
     }
-    Err(node.error(format!("invalid account JWT: it is that of {}", jwt.subject)))
+    Err(node.error(format!("invalid account JWT: its subject is {}", jwt.subject)))
 }
 
 /// The keys that may sign accounts.

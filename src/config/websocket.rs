@@ -36,7 +36,7 @@ pub struct WebSocketOptions {
     /// `headers`: extra headers of the upgrade response.
     pub headers: Vec<(String, String)>,
     /// `authorization` and `no_auth_user` overrides.
-    pub log_in: ListenerAuth,
+    pub auth: ListenerAuth,
     /// `ping_interval`.
     pub ping_interval: Option<Duration>,
 }
@@ -54,7 +54,7 @@ pub(super) struct WebSocketSettings {
     compression: bool,
     cookies: CookieNames,
     headers: Vec<(String, String)>,
-    log_in: ListenerAuthSettings,
+    auth: ListenerAuthSettings,
     ping_interval: Option<i64>,
     /// The position and value of `jwt_cookie`.
     jwt_cookie: Option<(Position, String)>,
@@ -109,10 +109,10 @@ impl ConfigReader {
                 }
             }
             "authorization" | "authentication" => {
-                self.listener_auth(&mut settings.log_in, "websocket", node);
+                self.listener_auth(&mut settings.auth, "websocket", node);
             }
             "no_auth_user" => {
-                settings.log_in.no_auth_user = self.take(decode(node)).unwrap_or_default();
+                settings.auth.no_auth_user = self.take(decode(node)).unwrap_or_default();
             }
             "jwt_cookie" => {
                 let name = self.take(decode::<String>(node)).filter(|name| !name.is_empty());
@@ -183,7 +183,7 @@ impl WebSocketSettings {
                     .into(),
             );
         }
-        let log_in = self.log_in.validate("websocket", options)?;
+        let auth = self.auth.validate("websocket", options)?;
         for (name, _) in &self.headers {
             let lower = name.to_lowercase();
             if RESERVED_HEADERS.contains(&&*lower) || lower.starts_with("sec-websocket-") {
@@ -220,7 +220,7 @@ impl WebSocketSettings {
             compression: self.compression,
             cookies: self.cookies,
             headers: self.headers,
-            log_in,
+            auth,
             ping_interval: self
                 .ping_interval
                 .and_then(|nanos| u64::try_from(nanos).ok())

@@ -1,6 +1,6 @@
-//! The directory of accounts' JWTs (`resolver { type: full }`): `nsc push` changes it while the server runs.
+//! The full account resolver (`resolver { type: full }`), which `nsc push` updates at runtime.
 //!
-//! Each account has a file of its own, `<public key>.jwt`. Of two JWTs of an account the one issued later counts.
+//! Each account is stored as `<public key>.jwt`. The most recently issued JWT wins.
 
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -15,28 +15,29 @@ use sha2::{Digest as _, Sha256};
 use crate::auth::jwt::{self, Jwt};
 use crate::base::files;
 use crate::config::{AccountDeletion, AccountDirectory, OperatorOptions, Options};
-use crate::server::events::{ClaimsAnswer, ClaimsRequest, ExchangeOptions};
+use crate::server::events::{ClaimsRequest, ClaimsResponse, ResolverSyncOptions};
 
 use super::control::wall_clock;
 
-/// The ending of an account's file.
+/// The extension of an account's file.
 const EXTENSION: &str = "jwt";
-/// The same once it was deleted.
+/// The extension after a soft delete.
 const DELETED: &str = "jwt.deleted";
 
-/// See the module's documentation.
+/// A directory of account JWTs and its in-memory copy.
 #[derive(Debug)]
 pub(super) struct AccountStore {
     directory: AccountDirectory,
     /// By public key.
     accounts: BTreeMap<Box<str>, Stored>,
-    /// When the JWTs of accounts were issued that have been deleted: other servers may still have them.
+    /// Tombstones with the issue time of each deleted JWT, so that a sync cannot restore it.
     deleted: BTreeMap<Box<str>, i64>,
-    /// Accounts that were deleted since the start, with a time that is over: so their clients hear why they must go.
-    ended: BTreeMap<Box<str>, Jwt<jwt::Account>>,
+    /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
+    /// error.
+    expired: BTreeMap<Box<str>, Jwt<jwt::Account>>,
 }
 
-/// An account's JWT, as text and read.
+/// An account JWT, encoded and decoded.
 #[derive(Debug)]
 struct Stored {
     text: Box<str>,
@@ -44,8 +45,7 @@ struct Stored {
 }
 
 impl AccountStore {
-    /// Reads the directory that the options name, and puts the accounts of `resolver_preload` there. A file that
-    /// holds no JWT of its account is named in the log and left alone.
+    /// Loads the directory and adds `resolver_preload` to it. Invalid files are logged and skipped.
     ///
     /// # Errors
     /// The directory cannot be read or written.
@@ -59,18 +59,18 @@ impl AccountStore {
         for entry in fs::read_dir(path).map_err(|it| failed(&it))? {
             let path = entry.map_err(|it| failed(&it))?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            let Some((account, ending @ (EXTENSION | DELETED))) = name.split_once('.') else {
+            let Some((account, extension @ (EXTENSION | DELETED))) = name.split_once('.') else {
                 continue;
             };
             match read(&path, account) {
-                Ok(stored) if ending == DELETED => {
+                Ok(stored) if extension == DELETED => {
                     deleted.insert(account.into(), stored.jwt.issued_at);
                 }
                 Ok(stored) => drop(accounts.insert(account.into(), stored)),
                 Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
             }
         }
-        let mut store = Self { directory, accounts, deleted, ended: BTreeMap::new() };
+        let mut store = Self { directory, accounts, deleted, expired: BTreeMap::new() };
         for text in &operator.preload {
             store.preload(operator, text)?;
         }
@@ -93,59 +93,59 @@ impl AccountStore {
         self.deleted.get(&jwt.subject).is_some_and(|at| *at >= jwt.issued_at)
     }
 
-    /// Carries out a request. Says also whether accounts have changed.
-    pub(super) fn answer(
+    /// Handles a request. Returns the response and whether any account changed.
+    pub(super) fn handle(
         &mut self,
         operator: &OperatorOptions,
         system_account: &str,
         request: ClaimsRequest,
-    ) -> (ClaimsAnswer, bool) {
-        let answer = match request {
+    ) -> (ClaimsResponse, bool) {
+        let response = match request {
             ClaimsRequest::Lookup { account } => {
                 let text = self.accounts.get(&*account).map(|it| it.text.as_bytes().to_vec());
-                ClaimsAnswer::Texts(vec![text.unwrap_or_default()])
+                ClaimsResponse::Payloads(vec![text.unwrap_or_default()])
             }
             ClaimsRequest::List => {
-                ClaimsAnswer::Accounts(self.accounts.keys().map(ToString::to_string).collect())
+                ClaimsResponse::Accounts(self.accounts.keys().map(ToString::to_string).collect())
             }
             ClaimsRequest::Pack { digest } => {
                 let line =
                     |(account, it): (_, &Stored)| format!("{account}|{}", it.text).into_bytes();
                 let has_all = digest == self.digest();
                 let missing = self.accounts.iter().filter(|_| !has_all).map(line);
-                // The empty one is the last.
-                ClaimsAnswer::Texts(missing.chain([Vec::new()]).collect())
+                // An empty message terminates the pack.
+                ClaimsResponse::Payloads(missing.chain([Vec::new()]).collect())
             }
             ClaimsRequest::Delete { jwt } => {
                 let result = self.delete(operator, system_account, &jwt);
                 let has_changed = result.as_ref().is_ok_and(|count| *count > 0);
-                return (ClaimsAnswer::Deleted(result), has_changed);
+                return (ClaimsResponse::Deleted(result), has_changed);
             }
-            ClaimsRequest::Digest => ClaimsAnswer::Texts(vec![self.digest().to_vec()]),
+            ClaimsRequest::Digest => ClaimsResponse::Payloads(vec![self.digest().to_vec()]),
             ClaimsRequest::Merge { accounts } => {
                 let mut has_changed = false;
                 for packed in &accounts {
                     match self.merge(operator, packed) {
                         Ok(is_new) => has_changed |= is_new,
                         Err(reason) => {
-                            tracing::warn!("An account of another server is not kept: {reason}");
+                            tracing::warn!("Cannot store a synchronized account JWT: {reason}");
                         }
                     }
                 }
-                return (ClaimsAnswer::Texts(Vec::new()), has_changed);
+                return (ClaimsResponse::Payloads(Vec::new()), has_changed);
             }
             ClaimsRequest::Update { account, jwt } => {
                 let (subject, result) = self.update(operator, account.as_deref(), &jwt);
                 let has_changed = matches!(result, Ok(true));
                 let result = result.map(|_| "jwt updated");
                 let account = subject.map_or_else(|| "n/a".to_owned(), String::from);
-                return (ClaimsAnswer::Updated { account, result }, has_changed);
+                return (ClaimsResponse::Updated { account, result }, has_changed);
             }
         };
-        (answer, false)
+        (response, false)
     }
 
-    /// Keeps the JWT of a request, and returns whose it is.
+    /// Stores a pushed JWT. Returns its subject and whether it changed the store.
     fn update(
         &mut self,
         operator: &OperatorOptions,
@@ -163,14 +163,14 @@ impl AccountStore {
         (Some(account), self.save(operator, jwt, text))
     }
 
-    /// Keeps an account of another server if it is newer.
+    /// Stores a JWT from another server if it is newer.
     fn merge(&mut self, operator: &OperatorOptions, packed: &str) -> Result<bool, String> {
         let (account, text) = packed.split_once('|').ok_or("its name is missing")?;
         let jwt = Jwt::<jwt::Account>::decode(text).map_err(|error| error.to_string())?;
         if *account != *jwt.subject {
             return Err("subject does not match jwt content".into());
         }
-        // All servers keep the same one of two that were issued in the same second.
+        // Break ties in issue time by content, so that all servers converge.
         let is_known = |it: &Stored| (it.jwt.issued_at, &*it.text) >= (jwt.issued_at, text.trim());
         if self.is_deleted(&jwt) || self.accounts.get(account).is_some_and(is_known) {
             return Ok(false);
@@ -178,7 +178,7 @@ impl AccountStore {
         self.save(operator, jwt, text)
     }
 
-    /// Forgets the accounts that an operator names. Returns how many there were.
+    /// Deletes the accounts listed in an operator-signed request. Returns how many existed.
     fn delete(
         &mut self,
         operator: &OperatorOptions,
@@ -224,20 +224,20 @@ impl AccountStore {
         }
         if let Some((account, Stored { mut jwt, .. })) = self.accounts.remove_entry(account) {
             self.deleted.insert(account.clone(), jwt.issued_at);
-            // No shard may take it for the one that it was.
+            // Clear the signature so that shards see the JWT as changed.
             (jwt.validity.expires_at, jwt.signature) = (Some(1), Box::default());
-            self.ended.insert(account, jwt);
+            self.expired.insert(account, jwt);
         }
         Ok(true)
     }
 
-    /// How its accounts and those of other servers are made equal.
-    pub(super) const fn exchange_options(&self) -> ExchangeOptions {
+    /// The timing of synchronization with other servers.
+    pub(super) const fn resolver_sync_options(&self) -> ResolverSyncOptions {
         let AccountDirectory { interval, timeout, .. } = self.directory;
-        ExchangeOptions { interval, timeout }
+        ResolverSyncOptions { interval, timeout }
     }
 
-    /// Opens the directory that the options name, if they do, and has its accounts hold.
+    /// Opens the configured directory, if any, and loads its accounts into `options`.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -249,15 +249,15 @@ impl AccountStore {
         Ok(store)
     }
 
-    /// Sets the options' accounts to those of the directory, and logs which of them let no client in.
+    /// Replaces the accounts in `options` with the stored ones, and logs those that are invalid.
     pub(super) fn define_accounts(&self, options: &mut Options) {
-        define(options, self.accounts.values().map(|it| &it.jwt).chain(self.ended.values()));
+        define(options, self.accounts.values().map(|it| &it.jwt).chain(self.expired.values()));
     }
 
-    /// Keeps an account's JWT, on disk before all else, unless a newer one is there. Returns whether it did.
+    /// Persists a JWT and then caches it, unless it is stale. Returns whether it was stored.
     ///
     /// # Errors
-    /// Why it cannot be kept.
+    /// The JWT is invalid, the store is full, or the write failed.
     fn save(
         &mut self,
         operator: &OperatorOptions,
@@ -272,13 +272,13 @@ impl AccountStore {
         if before.is_some_and(is_known) {
             return Ok(false);
         }
-        let is_full = self.directory.accounts_max.is_some_and(|most| self.accounts.len() >= most);
+        let is_full = self.directory.accounts_max.is_some_and(|max| self.accounts.len() >= max);
         if before.is_none() && is_full {
             return Err("jwt store is full".into());
         }
         let text = text.trim();
         write(&self.path(&jwt.subject), text)?;
-        self.ended.remove(&jwt.subject);
+        self.expired.remove(&jwt.subject);
         self.accounts.insert(jwt.subject.clone(), Stored { text: text.into(), jwt });
         Ok(true)
     }
@@ -287,7 +287,7 @@ impl AccountStore {
         self.directory.path.join(account).with_extension(EXTENSION)
     }
 
-    /// A hash of all JWTs, the same on each server that has the same.
+    /// An order-independent hash of all JWTs.
     fn digest(&self) -> [u8; 32] {
         let mut all = [0; 32];
         for stored in self.accounts.values() {
@@ -344,7 +344,7 @@ fn read(path: &Path, account: &str) -> Result<Stored, String> {
     if *account == *jwt.subject {
         Ok(Stored { text: text.trim().into(), jwt })
     } else {
-        Err(format!("it is that of {}", jwt.subject))
+        Err(format!("its subject is {}", jwt.subject))
     }
 }
 
@@ -369,7 +369,7 @@ mod tests {
     }
 
     #[test]
-    fn accounts_are_there_after_a_restart_and_only_those_of_the_operator() {
+    fn persists_only_accounts_of_the_trusted_operator() {
         let home = tempfile::tempdir().unwrap();
         let [ours, theirs] = [1, 2].map(|number| key(KeyPairType::Operator, number));
         let directory = AccountDirectory {

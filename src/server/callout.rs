@@ -1,7 +1,7 @@
-//! Asks the service that decides about log-ins, and passes its word on to the shard of the client.
+//! Runs auth callout requests and returns the results to the clients' shards.
 //!
-//! Requests leave by the first shard, as all messages of the server's own. Answers come to an inbox in the service's
-//! account. Keys are used on threads beside the control loop, a few at a time.
+//! Requests are published through the first shard, and responses arrive on an inbox in the
+//! service's account. Signing and verification run on blocking threads with bounded concurrency.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,16 +24,16 @@ use crate::shard::{
 
 use super::control::{Control, wall_clock};
 
-/// Threads that sign and check at one time.
-const AT_WORK: usize = 2;
+/// Maximum concurrent signing and verification tasks.
+const CRYPTO_TASKS_MAX: usize = 2;
 
-/// Requests whose answers have not come.
+/// Pending callout requests.
 pub(super) struct Callouts {
-    /// Where answers come, up to the name of the request.
+    /// The inbox prefix, to which the request id is appended.
     inbox: String,
     waiting: RefCell<BTreeMap<String, oneshot::Sender<Box<[u8]>>>>,
-    /// Accounts in which the server listens for answers.
-    heard_in: RefCell<BTreeSet<AccountId>>,
+    /// Accounts in which the inbox is subscribed.
+    subscribed: RefCell<BTreeSet<AccountId>>,
     work: Arc<Semaphore>,
 }
 
@@ -42,33 +42,33 @@ impl Callouts {
         Self {
             inbox: format!("$SYS._INBOX.{}.", name(random)),
             waiting: RefCell::default(),
-            heard_in: RefCell::default(),
-            work: Arc::new(Semaphore::new(AT_WORK)),
+            subscribed: RefCell::default(),
+            work: Arc::new(Semaphore::new(CRYPTO_TASKS_MAX)),
         }
     }
 
-    /// Takes the answers out of messages for the server.
-    pub(super) fn take_answers(&self, messages: &mut Vec<Delivered>) {
-        for answer in messages.extract_if(.., |it| it.subscription == CALLOUT_ANSWERS) {
-            let request = std::str::from_utf8(&answer.subject).ok();
+    /// Removes callout responses from `messages` and completes their requests.
+    pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
+        for response in messages.extract_if(.., |it| it.subscription == CALLOUT_ANSWERS) {
+            let request = std::str::from_utf8(&response.subject).ok();
             let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
             let waiting = request.and_then(|name| self.waiting.borrow_mut().remove(name));
             if let Some(waiting) = waiting {
-                let payload = answer.body.get(answer.header_len as usize..).unwrap_or_default();
-                // The time for it may be over.
+                let payload = response.body.get(response.header_len as usize..).unwrap_or_default();
+                // The request may have timed out.
                 let _ = waiting.send(payload.into());
             }
         }
     }
 }
 
-/// The last part of a subject for answers.
+/// A random subject token.
 fn name(random: &mut fastrand::Rng) -> String {
     const LEN: usize = 8;
     (0..LEN).map(|_| random.alphanumeric()).collect()
 }
 
-/// Names what is missing for a service that decides about log-ins.
+/// Logs callout accounts and users that do not exist.
 pub(super) fn warn(options: &Options) {
     let Some(callout) = &options.authorization.callout else { return };
     if !has_account(options, &callout.account) {
@@ -89,12 +89,12 @@ fn has_account(options: &Options, name: &str) -> bool {
 }
 
 impl Control {
-    /// Listens for answers in the account of a service.
-    fn await_answers(&self, account: AccountId) {
-        if !self.callouts.heard_in.borrow_mut().insert(account) {
+    /// Subscribes to the inbox in `account`, once.
+    fn subscribe_inbox(&self, account: AccountId) {
+        if !self.callouts.subscribed.borrow_mut().insert(account) {
             return;
         }
-        self.tell_first(ShardCommand::Internal(InternalCommand::Subscribe {
+        self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
             id: CALLOUT_ANSWERS,
             account,
             subject: format!("{}*", self.callouts.inbox).into_bytes().into(),
@@ -103,26 +103,26 @@ impl Control {
         }));
     }
 
-    /// Has the service decide about a client, without keeping the loop.
+    /// Spawns the callout for a client.
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
         tokio::task::spawn_local(async move {
             let (shard, token) = (request.shard, request.token);
-            let admission = control.decide(request).await;
+            let admission = control.authorize(request).await;
             let outcome = Box::new(CalloutOutcome { token, admission });
-            control.tell(shard, ShardCommand::Callout(outcome));
+            control.send_to(shard, ShardCommand::Callout(outcome));
         });
     }
 
-    /// The place of a client, if the service gives it one in time.
-    async fn decide(self: &Rc<Self>, request: CalloutRequest) -> Option<(AccountId, Admission)> {
+    /// Returns the client's account and grant; `None` on denial or timeout.
+    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Option<(AccountId, Admission)> {
         let callout = self.service(request.account)?;
         let account = callout.account.clone();
-        self.await_answers(request.account);
-        let (name, most) = (name(&mut self.random()), self.options().authorization.timeout);
-        let answered = timeout(most, self.ask_service(callout, &name, request)).await;
+        self.subscribe_inbox(request.account);
+        let (name, auth_timeout) = (name(&mut self.random()), self.options().authorization.timeout);
+        let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
         self.callouts.waiting.borrow_mut().remove(&name);
-        answered.unwrap_or_else(|_| {
+        result.unwrap_or_else(|_| {
             tracing::debug!(
                 "Authorization callout response not received in time on account {account:?}"
             );
@@ -130,18 +130,18 @@ impl Control {
         })
     }
 
-    /// The service of an account.
+    /// The callout configuration of an account.
     fn service(self: &Rc<Self>, account: AccountId) -> Option<Callout> {
-        let (options, known) = (self.options(), self.known());
-        let facts = Source::details(self);
+        let (options, derived) = (self.options(), self.derived());
+        let details = Source::details(self);
         let server = ServerDetails {
-            name: facts.server_name.clone(),
-            host: facts.host.clone(),
-            version: facts.version.clone(),
-            cluster: known.cluster.name.clone(),
-            tags: facts.tags.clone(),
+            name: details.server_name.clone(),
+            host: details.host.clone(),
+            version: details.version.clone(),
+            cluster: derived.cluster.name.clone(),
+            tags: details.tags.clone(),
         };
-        let (name, keys) = (known.accounts.name(account), self.keys());
+        let (name, keys) = (derived.accounts.name(account), self.keys());
         if let Some(callout) = &options.authorization.callout {
             return Some(Callout {
                 account: callout.account.clone(),
@@ -167,7 +167,7 @@ impl Control {
         })
     }
 
-    async fn ask_service(
+    async fn call_service(
         &self,
         callout: Callout,
         name: &str,
@@ -175,45 +175,50 @@ impl Control {
     ) -> Option<(AccountId, Admission)> {
         let CalloutRequest { account, applicant, .. } = request;
         let service = callout.account.clone();
-        let most = self.options().authorization.timeout;
+        let auth_timeout = self.options().authorization.timeout;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
-        let asked = spawn_blocking(move || {
-            let question = callout.ask(&applicant, wall_clock(), most);
+        let signed = spawn_blocking(move || {
+            let pending = callout.ask(&applicant, wall_clock(), auth_timeout);
             drop(work);
-            (callout, applicant, question)
+            (callout, applicant, pending)
         });
-        let (callout, applicant, question) = asked.await.ok()?;
-        let mut question = question
+        let (callout, applicant, pending) = signed.await.ok()?;
+        let mut pending = pending
             .inspect_err(|error| tracing::error!("Auth callout request cannot be made: {error}"))
             .ok()?;
-        let (answer, answered) = oneshot::channel();
-        self.callouts.waiting.borrow_mut().insert(name.to_owned(), answer);
-        let mut body = std::mem::take(&mut question.body);
+        let (sender, receiver) = oneshot::channel();
+        self.callouts.waiting.borrow_mut().insert(name.to_owned(), sender);
+        let mut body = std::mem::take(&mut pending.body);
         body.extend_from_slice(b"\r\n");
-        self.tell_first(ShardCommand::Internal(InternalCommand::Publish {
+        self.send_to_first(ShardCommand::Internal(InternalCommand::Publish {
             principal: Principal::Server,
             account,
             subject: SUBJECT.into(),
             reply: Some(format!("{}{name}", self.callouts.inbox).into_bytes()),
-            header_len: question.header_len,
+            header_len: pending.header_len,
             body,
         }));
-        let answer = answered.await.ok()?;
+        let response = receiver.await.ok()?;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
-        let judged = spawn_blocking(move || {
-            let judged = callout.judge(&question, &applicant, &answer, wall_clock());
+        let verified = spawn_blocking(move || {
+            let verified = callout.judge(&pending, &applicant, &response, wall_clock());
             drop(work);
-            judged.map_err(|denial| callout.explain(&denial))
+            verified.map_err(|denial| callout.explain(&denial))
         });
-        let admission = judged.await.ok()?.inspect_err(|reason| tracing::warn!("{reason}")).ok()?;
-        self.place(&service, admission)
+        let admission =
+            verified.await.ok()?.inspect_err(|reason| tracing::warn!("{reason}")).ok()?;
+        self.assigned_account(&service, admission)
     }
 
-    /// The account in which the service wants a client.
-    fn place(&self, service: &str, admission: Admission) -> Option<(AccountId, Admission)> {
-        let (options, known) = (self.options(), self.known());
+    /// Looks up the account that the service assigned.
+    fn assigned_account(
+        &self,
+        service: &str,
+        admission: Admission,
+    ) -> Option<(AccountId, Admission)> {
+        let (options, derived) = (self.options(), self.derived());
         let name = &*admission.account;
-        let found = known.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
+        let found = derived.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
         if found.is_none() {
             tracing::warn!(
                 "No valid account {name:?} for auth callout response on account {service:?}: account missing"

@@ -1,7 +1,5 @@
-//! Carries out what the mesh decides: its actions go to shards, names are resolved, time is kept.
-//!
-//! The mesh itself knows no socket and no clock; what shards see of routes comes here as notices and
-//! goes to it as events.
+//! Drives the sans-io [`Mesh`]: feeds it route events and timeouts, forwards its commands to
+//! shards, and runs its DNS lookups and password checks.
 
 use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
@@ -25,51 +23,51 @@ use crate::server::mesh::{
 use crate::server::monitor::{Member, MeshView, RouteRules};
 use crate::shard::ShardCommand;
 
-use super::facts::Identity;
+use super::derived::Identity;
 use super::listener::address;
 use super::streams;
 
-/// Facts about the cluster that clients are told.
+/// Cluster information advertised to clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct ClusterFacts {
+pub(super) struct ClusterInfo {
     /// Its name; empty where there is none.
     pub(super) name: String,
     /// Where its servers can be reached, this one first.
     pub(super) urls: ClientUrls,
 }
 
-/// A task for the control loop after the mesh has spoken.
+/// Work that the mesh delegates to the control loop.
 pub(super) enum Outcome {
-    /// Tell a shard something.
-    Tell(ShardId, ShardCommand),
-    /// Clients must be told of the cluster.
-    Facts,
+    /// Send a command to a shard.
+    Send(ShardId, ShardCommand),
+    /// The cluster name or URLs changed.
+    InfoChanged,
     /// Another server is connected now.
     Joined,
     /// The last connection to a server is gone.
     Left(String),
-    /// A member has told where another cluster listens: its name, and the URLs for gateways.
+    /// A member gossiped a remote gateway's name and URLs.
     Gateway(String, Vec<String>),
-    /// The streams of the cluster are there from now on.
+    /// The JetStream bootstrap server changed.
     Streams(BootstrapServer),
     /// See [`Action::OtherDomains`].
     OtherDomains(bool),
 }
 
-/// See the module's documentation.
+/// The mesh and its driver state.
 pub(super) struct Cluster {
     mesh: RefCell<Mesh>,
-    /// Answers to what takes a while.
-    answers: mpsc::UnboundedSender<Event>,
-    facts: RefCell<ClusterFacts>,
+    /// Results of DNS lookups and password checks.
+    results: mpsc::UnboundedSender<Event>,
+    info: RefCell<ClusterInfo>,
     thresholds: RefCell<Vec<Duration>>,
     shards: u16,
-    /// The last password that was right.
-    proven: Arc<Mutex<Option<HashJob>>>,
+    /// The last verified password.
+    verified: Arc<Mutex<Option<HashJob>>>,
 }
 
 impl Cluster {
-    /// A mesh of this server alone, and where answers to what takes a while come out.
+    /// Creates a single-server mesh and the receiver for its asynchronous results.
     pub(super) fn new(
         options: &Options,
         cluster: &ClusterOptions,
@@ -77,24 +75,24 @@ impl Cluster {
         shards: u16,
         now: Time,
     ) -> (Self, mpsc::UnboundedReceiver<Event>) {
-        let (answers, answered) = mpsc::unbounded_channel();
+        let (results, receiver) = mpsc::unbounded_channel();
         let mesh = Mesh::new(mesh_options(options, cluster, identity), now.nanos(), now);
         let name = mesh.cluster_name().to_owned();
-        let facts = ClusterFacts { name, ..ClusterFacts::default() };
+        let info = ClusterInfo { name, ..ClusterInfo::default() };
         let cluster = Self {
             mesh: RefCell::new(mesh),
-            answers,
-            facts: RefCell::new(facts),
+            results,
+            info: RefCell::new(info),
             thresholds: RefCell::new(cluster.rtt_thresholds.clone()),
             shards,
-            proven: Arc::default(),
+            verified: Arc::default(),
         };
-        (cluster, answered)
+        (cluster, receiver)
     }
 
-    /// Facts about the cluster that clients are told.
-    pub(super) fn facts(&self) -> ClusterFacts {
-        self.facts.borrow().clone()
+    /// Cluster information advertised to clients.
+    pub(super) fn info(&self) -> ClusterInfo {
+        self.info.borrow().clone()
     }
 
     /// The cluster as this server sees it.
@@ -124,18 +122,18 @@ impl Cluster {
         }
     }
 
-    /// When the mesh wants to be asked next.
+    /// The mesh's next timer deadline.
     pub(super) fn deadline(&self) -> Option<Time> {
         self.mesh.borrow().deadline()
     }
 
-    /// Something happened, or it is time.
+    /// Handles an event, or a timeout for `None`.
     pub(super) fn handle(&self, now: Time, event: Option<Event>) -> Vec<Outcome> {
         let actions = self.mesh.borrow_mut().step(now, event);
-        actions.into_iter().filter_map(|action| self.carry_out(action)).collect()
+        actions.into_iter().filter_map(|action| self.execute(action)).collect()
     }
 
-    /// The configuration was read again.
+    /// Applies reloaded options.
     pub(super) fn reload(&self, now: Time, options: &Options, identity: &Identity) -> Vec<Outcome> {
         let Some(cluster) = &options.cluster else { return Vec::new() };
         self.thresholds.borrow_mut().clone_from(&cluster.rtt_thresholds);
@@ -143,9 +141,11 @@ impl Cluster {
         self.handle(now, Some(Event::Options(Box::new(options))))
     }
 
-    fn carry_out(&self, action: Action) -> Option<Outcome> {
+    fn execute(&self, action: Action) -> Option<Outcome> {
         match action.task(self.shards, &self.thresholds.borrow())? {
-            Task::Command(shard, order) => Some(Outcome::Tell(shard, ShardCommand::Route(order))),
+            Task::Command(shard, command) => {
+                Some(Outcome::Send(shard, ShardCommand::Route(command)))
+            }
             Task::Resolve { lookup, host, port } => {
                 self.resolve(lookup, host, port);
                 None
@@ -155,54 +155,54 @@ impl Cluster {
                 None
             }
             Task::ClientUrls(urls) => {
-                self.facts.borrow_mut().urls = urls;
-                Some(Outcome::Facts)
+                self.info.borrow_mut().urls = urls;
+                Some(Outcome::InfoChanged)
             }
             Task::ClusterName(name) => {
-                self.facts.borrow_mut().name = name;
-                Some(Outcome::Facts)
+                self.info.borrow_mut().name = name;
+                Some(Outcome::InfoChanged)
             }
             Task::Joined => Some(Outcome::Joined),
             Task::Left(id) => Some(Outcome::Left(id)),
             Task::Gateway(name, urls) => Some(Outcome::Gateway(name, urls)),
             Task::OtherDomains(exist) => Some(Outcome::OtherDomains(exist)),
-            Task::Streams(place) => Some(Outcome::Streams(place)),
+            Task::Streams(bootstrap) => Some(Outcome::Streams(bootstrap)),
         }
     }
 
-    /// Compares a password with its hash, on another thread. A pool's connections show the same one:
-    /// what was right once is so again without the work.
+    /// Runs bcrypt on a blocking thread. The last success is cached, because all routes of a pool
+    /// present the same password.
     fn check_password(&self, conn: ConnId, job: HashJob) {
-        let (answers, proven) = (self.answers.clone(), Arc::clone(&self.proven));
+        let (results, verified) = (self.results.clone(), Arc::clone(&self.verified));
         tokio::task::spawn_blocking(move || {
-            // One after the other: they would only take each other's time.
-            let mut proven = proven.lock().unwrap_or_else(PoisonError::into_inner);
-            let accepted = proven.as_ref().is_some_and(|known| job.is_same(known)) || {
+            // Serialize the checks, so that later ones hit the cache.
+            let mut verified = verified.lock().unwrap_or_else(PoisonError::into_inner);
+            let accepted = verified.as_ref().is_some_and(|known| job.is_same(known)) || {
                 let is_right = job.is_right();
-                *proven = is_right.then_some(job).or_else(|| proven.take());
+                *verified = is_right.then_some(job).or_else(|| verified.take());
                 is_right
             };
-            // The server may have ended meanwhile.
-            let _ = answers.send(Event::Verdict { conn, accepted });
+            // The server may have shut down.
+            let _ = results.send(Event::Verdict { conn, accepted });
         });
     }
 
-    /// Asks for the addresses of a name, without waiting.
+    /// Starts a DNS lookup.
     fn resolve(&self, lookup: u64, host: String, port: u16) {
-        let answers = self.answers.clone();
+        let results = self.results.clone();
         tokio::task::spawn_local(async move {
             let found = tokio::net::lookup_host((host.as_str(), port)).await;
             let addresses = match found {
                 Ok(addresses) => Ok(addresses.collect::<Vec<SocketAddr>>()),
                 Err(error) => Err(format!("lookup {host}: {error}")),
             };
-            // The server may have ended meanwhile.
-            let _ = answers.send(Event::Resolved { lookup, addresses });
+            // The server may have shut down.
+            let _ = results.send(Event::Resolved { lookup, addresses });
         });
     }
 }
 
-/// The mesh's share of the options.
+/// Derives the mesh options.
 fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity) -> MeshOptions {
     let auth = |user: &str, password: &str| mesh::RouteAuth {
         user: user.to_owned(),
@@ -257,13 +257,17 @@ fn mesh_options(options: &Options, cluster: &ClusterOptions, identity: &Identity
         headers: !options.no_header_support,
         max_payload: options.max_payload,
         streams: options.jetstream.as_ref().map(|it| {
-            streams::member_before(Path::new(&it.store_dir), &it.domain, &identity.info.server_name)
+            streams::load_bootstrap_server(
+                Path::new(&it.store_dir),
+                &it.domain,
+                &identity.info.server_name,
+            )
         }),
         domain: options.jetstream.as_ref().map(|it| it.domain.clone()).unwrap_or_default(),
     }
 }
 
-/// Subjects that may cross the routes by this server's configuration.
+/// The locally configured route permissions.
 fn own_rules(cluster: &ClusterOptions) -> RouteRules {
     let rules = |rules: &crate::config::SubjectRules| route_info::SubjectRules {
         allow: rules.allow.clone(),
@@ -276,7 +280,7 @@ fn own_rules(cluster: &ClusterOptions) -> RouteRules {
     }
 }
 
-/// The number of failures of which one is told; with a number that is of no use, each is.
+/// One failure in `every` is logged; an out-of-range value logs all.
 fn reports(every: i64) -> u32 {
     u32::try_from(every).unwrap_or(1)
 }
@@ -285,33 +289,37 @@ fn reports(every: i64) -> u32 {
 pub(super) fn client_urls(options: &Options) -> ClientUrls {
     let websocket = options.websocket.as_ref();
     ClientUrls {
-        plain: reached_at(options.client_advertise.as_ref(), &options.host, options.port),
+        plain: advertised_addresses(options.client_advertise.as_ref(), &options.host, options.port),
         websocket: websocket
-            .map(|it| reached_at(it.advertise.as_ref(), &it.host, it.port))
+            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
             .unwrap_or_default(),
         leafnodes: options
             .leafnodes
             .as_ref()
             .filter(|leafnodes| !leafnodes.no_advertise)
-            .map(|it| reached_at(it.advertise.as_ref(), &it.host, it.port))
+            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
             .unwrap_or_default(),
         gateways: options
             .gateway
             .as_ref()
-            .map(|it| reached_at(it.advertise.as_ref(), &it.host, it.port))
+            .map(|it| advertised_addresses(it.advertise.as_ref(), &it.host, it.port))
             .unwrap_or_default(),
     }
 }
 
-/// Where other hosts reach a listener.
-pub(super) fn reached_at(advertise: Option<&Advertise>, host: &str, port: u16) -> Vec<String> {
+/// The advertised addresses of a listener.
+pub(super) fn advertised_addresses(
+    advertise: Option<&Advertise>,
+    host: &str,
+    port: u16,
+) -> Vec<String> {
     if let Some(advertise) = advertise {
         return vec![address(&advertise.host, advertise.port.unwrap_or(port))];
     }
     if !host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
         return vec![address(host, port)];
     }
-    // A wildcard stands for the addresses by which other hosts reach this one, of both families.
+    // Expand a wildcard to all routable IPv4 and IPv6 addresses.
     files::local_addresses()
         .into_iter()
         .filter(|ip| is_reachable(*ip))
@@ -319,8 +327,7 @@ pub(super) fn reached_at(advertise: Option<&Advertise>, host: &str, port: u16) -
         .collect()
 }
 
-/// Whether other hosts can use this address as it stands: a link-local one needs the name of an
-/// interface, which differs from host to host.
+/// Excludes loopback addresses, and link-local ones, whose zone differs between hosts.
 fn is_reachable(ip: IpAddr) -> bool {
     let is_link_local = match ip {
         IpAddr::V4(ip) => ip.is_link_local(),
@@ -329,15 +336,15 @@ fn is_reachable(ip: IpAddr) -> bool {
     !ip.is_loopback() && !is_link_local
 }
 
-/// How the shards tell the control loop what happens.
-pub(super) type Notices = mpsc::UnboundedReceiver<crate::shard::ShardEvent>;
+/// Receives shard events in the control loop.
+pub(super) type ShardEvents = mpsc::UnboundedReceiver<crate::shard::ShardEvent>;
 
-/// One end for each shard, and the one that the control loop reads.
-pub(super) fn notices() -> (mpsc::UnboundedSender<crate::shard::ShardEvent>, Notices) {
+/// Creates the shard event channel.
+pub(super) fn shard_events() -> (mpsc::UnboundedSender<crate::shard::ShardEvent>, ShardEvents) {
     mpsc::unbounded_channel()
 }
 
-/// Waits until the mesh wants to be asked; for ever, when there is none or it wants nothing.
+/// Sleeps until the mesh's deadline; forever if there is none.
 pub(super) async fn due(cluster: Option<&Rc<Cluster>>, now: impl Fn() -> Time) {
     match cluster.and_then(|cluster| cluster.deadline()) {
         Some(at) => tokio::time::sleep(at - now()).await,
@@ -345,15 +352,15 @@ pub(super) async fn due(cluster: Option<&Rc<Cluster>>, now: impl Fn() -> Time) {
     }
 }
 
-/// A shared handle, as the control loop keeps it.
+/// The cluster, if routes are enabled.
 pub(super) type Handle = Option<Rc<Cluster>>;
 
-/// Facts for clients. A server without routes has no more of a cluster than its configured name; one that is a leaf
-/// node is a cluster of its own name, so that hubs can tell it from others.
-pub(super) fn facts_of(cluster: &Handle, options: &Options, server_name: &str) -> ClusterFacts {
+/// The current cluster information. Without routes there is only the configured name. A standalone
+/// leaf node uses its server name, so that hubs can distinguish it.
+pub(super) fn info_of(cluster: &Handle, options: &Options, server_name: &str) -> ClusterInfo {
     let configured = || options.cluster.as_ref().and_then(|cluster| cluster.name.clone());
     let own = || (!options.leaf_remotes.is_empty()).then(|| server_name.to_owned());
     let name = || configured().or_else(own).unwrap_or_default();
-    let alone = || ClusterFacts { name: name(), ..ClusterFacts::default() };
-    cluster.as_ref().map_or_else(alone, |cluster| cluster.facts())
+    let alone = || ClusterInfo { name: name(), ..ClusterInfo::default() };
+    cluster.as_ref().map_or_else(alone, |cluster| cluster.info())
 }

@@ -1,4 +1,4 @@
-//! The control loop: signals, reloads, the lame duck's clock, and what the monitor asks.
+//! The control loop: signals, reloads, lame duck mode and monitoring queries.
 
 use crate::base::ids::ShardId;
 use std::cell::{Cell, OnceCell, Ref, RefCell};
@@ -19,7 +19,7 @@ use crate::base::report::{ReportRequest, ServerDetails, ShardReport};
 use crate::config::{self, ChangedOption, Loaded, Options, Reloaded};
 use crate::jetstream::Participation;
 use crate::proto::info::ServerInfo;
-use crate::server::events::{self, Answer, ClaimsRequest, ExchangeOptions};
+use crate::server::events::{self, ClaimsRequest, QueryResult, ResolverSyncOptions};
 use crate::server::logging::Logging;
 use crate::server::mesh::{BootstrapServer, Event};
 use crate::server::monitor::{MeshView, Monitor, Source};
@@ -30,31 +30,31 @@ use crate::transport::tls::TlsAcceptor;
 use super::Shared;
 use super::account_store::{self, AccountStore};
 use super::callout::Callouts;
-use super::cluster::{self, ClusterFacts, Outcome};
-use super::facts::{self, DerivedOptions, Identity};
+use super::cluster::{self, ClusterInfo, Outcome};
+use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
-use super::hubs::Hubs;
-use super::presence::{self, Presence, Told};
+use super::leaf_remotes::LeafRemotes;
 use super::shards::Shards;
 use super::streams;
+use super::system::{self, QueryMessage, SystemEvents};
 use super::tls::Certificates;
 
-/// See the module's documentation.
+/// The state of the control plane.
 pub(super) struct Control {
     loaded: RefCell<Loaded>,
     identity: Identity,
-    known: RefCell<DerivedOptions>,
+    derived: RefCell<DerivedOptions>,
     cluster: cluster::Handle,
     accounts: RefCell<Option<AccountStore>>,
-    /// The server's messages in the system account; nothing where there is no such account.
-    pub(super) presence: Option<Presence>,
-    hubs: Hubs,
+    /// System events; `None` without a system account.
+    pub(super) system: Option<SystemEvents>,
+    hubs: LeafRemotes,
     pub(super) gateways: Gateways,
     pub(super) callouts: Callouts,
     monitor: OnceCell<Weak<Monitor<Rc<Self>>>>,
     shards: RefCell<Shards>,
     files: Files,
-    facts: Shared<ServerDetails>,
+    details: Shared<ServerDetails>,
     lame_duck: Cell<bool>,
     random: RefCell<fastrand::Rng>,
 }
@@ -63,15 +63,15 @@ pub(super) struct Control {
 pub(super) struct Channels {
     /// Signals of this process.
     pub(super) signals: mpsc::UnboundedReceiver<Signal>,
-    /// Notices of the shards.
-    pub(super) notices: cluster::Notices,
-    /// Answers for the mesh.
-    pub(super) answers: mpsc::UnboundedReceiver<Event>,
-    /// Facts that were found out for the events.
-    pub(super) told: mpsc::UnboundedReceiver<Told>,
+    /// Events from the shards.
+    pub(super) shard_events: cluster::ShardEvents,
+    /// Asynchronous results for the mesh.
+    pub(super) mesh_results: mpsc::UnboundedReceiver<Event>,
+    /// Messages from system query tasks.
+    pub(super) queries: mpsc::UnboundedReceiver<QueryMessage>,
 }
 
-/// The files that say where the server is.
+/// Owns the ports file.
 pub(super) struct Files {
     program: String,
     ports: Ports,
@@ -83,8 +83,7 @@ impl Files {
         Self { program, ports, ports_file: RefCell::default() }
     }
 
-    /// Writes the ports file, if the options name its directory; one written before goes away. The server
-    /// runs without, too.
+    /// Replaces the ports file, if one is configured. Failure is not fatal.
     pub(super) fn write_ports(&self, options: &Options) {
         *self.ports_file.borrow_mut() = None;
         let Some(directory) = &options.ports_file_dir else { return };
@@ -95,11 +94,11 @@ impl Files {
     }
 }
 
-/// Whether the control loop goes on.
+/// Whether the control loop continues.
 pub(super) enum Next {
-    /// It waits for what comes next.
+    /// Wait for the next event.
     Wait,
-    /// The server must end.
+    /// Shut down.
     End,
 }
 
@@ -107,40 +106,42 @@ impl Control {
     pub(super) fn new(
         loaded: Loaded,
         identity: Identity,
-        (known, cluster, accounts): (DerivedOptions, cluster::Handle, Option<AccountStore>),
+        derived: DerivedOptions,
+        cluster: cluster::Handle,
+        accounts: Option<AccountStore>,
         shards: Shards,
         files: Files,
-    ) -> (Self, mpsc::UnboundedReceiver<Told>) {
+    ) -> (Self, mpsc::UnboundedReceiver<QueryMessage>) {
         let now = wall_clock();
-        let facts = ServerDetails {
+        let details = ServerDetails {
             start: now,
             config_load_time: now,
-            ..facts::monitoring(&loaded, &identity, &known, shards.count())
+            ..derived::monitoring(&loaded, &identity, &derived, shards.count())
         };
-        let (presence, told) =
-            Presence::new(&loaded.options, &facts, &known.cluster.name, &known.accounts);
+        let (system, queries) =
+            SystemEvents::new(&loaded.options, &details, &derived.cluster.name, &derived.accounts);
         let mut random = fastrand::Rng::with_seed(now.nanos());
         let control = Self {
             loaded: RefCell::new(loaded),
             identity,
-            known: RefCell::new(known),
+            derived: RefCell::new(derived),
             cluster,
             accounts: RefCell::new(accounts),
-            presence,
-            hubs: Hubs::default(),
+            system,
+            hubs: LeafRemotes::default(),
             gateways: Gateways::default(),
             callouts: Callouts::new(&mut random),
             monitor: OnceCell::new(),
             shards: RefCell::new(shards),
             files,
-            facts: RefCell::new(Arc::new(facts)),
+            details: RefCell::new(Arc::new(details)),
             lame_duck: Cell::new(false),
             random: RefCell::new(random),
         };
-        (control, told)
+        (control, queries)
     }
 
-    /// Learns who tells what the monitor tells.
+    /// Sets the monitor, which also serves system requests.
     pub(super) fn set_monitor(&self, monitor: &Rc<Monitor<Rc<Self>>>) {
         self.monitor.get_or_init(|| Rc::downgrade(monitor));
     }
@@ -149,42 +150,42 @@ impl Control {
         self.monitor.get()?.upgrade()
     }
 
-    /// Says something to the shard that speaks for the server.
-    pub(super) fn tell_first(&self, say: ShardCommand) {
-        self.tell(ShardId::FIRST, say);
+    /// Sends a command to the first shard, which publishes the server's own messages.
+    pub(super) fn send_to_first(&self, command: ShardCommand) {
+        self.send_to(ShardId::FIRST, command);
     }
 
-    /// Says something to one shard.
-    pub(super) fn tell(&self, shard: ShardId, say: ShardCommand) {
-        self.shards.borrow().tell(shard, say);
+    /// Sends a command to one shard.
+    pub(super) fn send_to(&self, shard: ShardId, command: ShardCommand) {
+        self.shards.borrow().send_to(shard, command);
     }
 
-    /// Says something to every shard, in the order of their numbers.
-    pub(super) fn tell_each(&self, mut say: impl FnMut() -> ShardCommand) {
+    /// Sends a command to every shard, in id order.
+    pub(super) fn send_to_each(&self, mut command: impl FnMut() -> ShardCommand) {
         let shards = self.shards.borrow();
         for shard in ShardId::first(shards.count()) {
-            shards.tell(shard, say());
+            shards.send_to(shard, command());
         }
     }
 
-    /// Whether the server is leaving.
+    /// Whether the server is in lame duck mode.
     pub(super) fn is_lame_duck(&self) -> bool {
         self.lame_duck.get()
     }
 
-    /// The options that hold now.
+    /// The current options.
     pub(super) fn options(&self) -> Ref<'_, Options> {
         Ref::map(self.loaded.borrow(), |loaded| &loaded.options)
     }
 
-    /// Numbers of its own for a task.
+    /// Forks an RNG for a task.
     pub(super) fn random(&self) -> fastrand::Rng {
         self.random.borrow_mut().fork()
     }
 
-    /// Facts that hold beside the options.
-    pub(super) fn known(&self) -> Ref<'_, DerivedOptions> {
-        self.known.borrow()
+    /// Runtime state derived from the options.
+    pub(super) fn derived(&self) -> Ref<'_, DerivedOptions> {
+        self.derived.borrow()
     }
 
     /// Fields of INFO that never change.
@@ -192,38 +193,38 @@ impl Control {
         &self.identity.info
     }
 
-    /// The keys by which others know this server.
+    /// The server's nkey and xkey.
     pub(super) fn keys(&self) -> Arc<ServerKeys> {
         Arc::clone(&self.identity.keys)
     }
 
-    /// Renews the monitor's facts, which may have changed.
-    fn renew_facts(&self, config_load_time: Time) {
-        let before = Arc::clone(&self.facts.borrow());
-        let (loaded, known) = (self.loaded.borrow(), self.known.borrow());
-        let facts = ServerDetails {
+    /// Rebuilds the server details for monitoring.
+    fn refresh_details(&self, config_load_time: Time) {
+        let before = Arc::clone(&self.details.borrow());
+        let (loaded, derived) = (self.loaded.borrow(), self.derived.borrow());
+        let details = ServerDetails {
             start: before.start,
             http_port: before.http_port,
             https_port: before.https_port,
             config_load_time,
-            ..facts::monitoring(&loaded, &self.identity, &known, before.shards)
+            ..derived::monitoring(&loaded, &self.identity, &derived, before.shards)
         };
-        *self.facts.borrow_mut() = Arc::new(facts);
+        *self.details.borrow_mut() = Arc::new(details);
     }
 
-    /// Learns where the monitor really listens.
+    /// Records the bound monitoring port.
     pub(super) fn set_monitor_port(&self, port: u16) {
-        let mut facts = (**self.facts.borrow()).clone();
+        let mut details = (**self.details.borrow()).clone();
         let is_secure = self.loaded.borrow().options.https_port.is_some();
-        *(if is_secure { &mut facts.https_port } else { &mut facts.http_port }) = port;
-        *self.facts.borrow_mut() = Arc::new(facts);
+        *(if is_secure { &mut details.https_port } else { &mut details.http_port }) = port;
+        *self.details.borrow_mut() = Arc::new(details);
     }
 
-    /// Runs until the server has ended.
+    /// Runs until shutdown.
     pub(super) async fn run(self: &Rc<Self>, mut channels: Channels, logging: &Logging) {
-        let (done, mut duck_is_done) = mpsc::unbounded_channel();
-        self.ask_mesh(None);
-        self.begin_presence().await;
+        let (done, mut lame_duck_done) = mpsc::unbounded_channel();
+        self.step_mesh(None);
+        self.start_system_events().await;
         tracing::info!("Server is ready");
         self.hubs.dial(self);
         self.dial_gateways();
@@ -231,16 +232,16 @@ impl Control {
             let outdated_at = self.options().operator.as_ref().and_then(|it| it.outdated_at);
             let next = tokio::select! {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
-                Some(notice) = channels.notices.recv() => self.on_notice(notice),
-                Some(event) = channels.answers.recv() => self.ask_mesh(Some(event)),
-                Some(told) = channels.told.recv() => self.on_told(told, logging),
-                () = cluster::due(self.cluster.as_ref(), wall_clock) => self.ask_mesh(None),
-                () = Presence::due(self.presence.as_ref()) => self.ask_events(None),
+                Some(notice) = channels.shard_events.recv() => self.on_shard_event(notice),
+                Some(event) = channels.mesh_results.recv() => self.step_mesh(Some(event)),
+                Some(message) = channels.queries.recv() => self.on_query_message(message, logging),
+                () = cluster::due(self.cluster.as_ref(), wall_clock) => self.step_mesh(None),
+                () = SystemEvents::due(self.system.as_ref()) => self.step_events(None),
                 () = account_store::outdated(outdated_at) => {
                     self.resolve_accounts();
                     Next::Wait
                 }
-                Some(()) = duck_is_done.recv() => Next::End,
+                Some(()) = lame_duck_done.recv() => Next::End,
                 else => Next::End,
             };
             if matches!(next, Next::End) {
@@ -248,17 +249,17 @@ impl Control {
             }
         }
         tracing::info!("Initiating Shutdown...");
-        self.say_goodbye().await;
+        self.publish_shutdown().await;
         self.shards.borrow_mut().end();
         *self.files.ports_file.borrow_mut() = None;
     }
 
-    /// A shard has something to tell.
-    fn on_notice(self: &Rc<Self>, notice: ShardEvent) -> Next {
+    /// Dispatches a shard event.
+    fn on_shard_event(self: &Rc<Self>, notice: ShardEvent) -> Next {
         let event = match notice {
-            ShardEvent::Route(seen) => return self.ask_mesh(Some(seen.into())),
+            ShardEvent::Route(seen) => return self.step_mesh(Some(seen.into())),
             ShardEvent::Hub { index, event } => {
-                self.hubs.note(index, event);
+                self.hubs.on_event(index, event);
                 return Next::Wait;
             }
             ShardEvent::Gateway(event) => {
@@ -271,82 +272,82 @@ impl Control {
             }
             ShardEvent::Deliveries(deliveries) => {
                 let mut deliveries = deliveries.take();
-                self.callouts.take_answers(&mut deliveries);
+                self.callouts.take_responses(&mut deliveries);
                 events::Event::Deliveries(deliveries)
             }
             ShardEvent::Accounts(accounts) => events::Event::Changed(accounts),
-            ShardEvent::Clients(news) => events::Event::Clients(news.take()),
+            ShardEvent::Clients(batch) => events::Event::Clients(batch.take()),
             ShardEvent::Traces(traces) => events::Event::Traces(traces.take()),
         };
-        self.ask_events(Some(event))
+        self.step_events(Some(event))
     }
 
-    /// Something was found out for the events.
-    fn on_told(self: &Rc<Self>, told: Told, logging: &Logging) -> Next {
-        let (question, answer) = match told {
-            Told::Answer(question, answer) => (question, answer),
-            Told::Reload(question) => (question, Answer::Done(self.reload(logging))),
-            Told::Claims(question, request) => (question, self.answer_claims(request)),
+    /// Completes a system query.
+    fn on_query_message(self: &Rc<Self>, message: QueryMessage, logging: &Logging) -> Next {
+        let (query_id, response) = match message {
+            QueryMessage::QueryResult(query_id, response) => (query_id, response),
+            QueryMessage::Reload(query_id) => (query_id, QueryResult::Done(self.reload(logging))),
+            QueryMessage::Claims(query_id, request) => (query_id, self.handle_claims(request)),
         };
-        self.ask_events(Some(events::Event::Answer { question, answer }))
+        self.step_events(Some(events::Event::QueryResult { query_id, response }))
     }
 
-    /// Passes on the facts that the server's messages name, as they may have changed.
-    fn tell_facts(self: &Rc<Self>) {
-        let facts = presence::facts_of(&self.details(), &self.known.borrow().cluster.name);
-        self.ask_events(Some(events::Event::Facts(Box::new(facts))));
+    /// Updates the server metadata in system events.
+    fn update_event_metadata(self: &Rc<Self>) {
+        let details = system::metadata_of(&self.details(), &self.derived.borrow().cluster.name);
+        self.step_events(Some(events::Event::ServerMetadata(Box::new(details))));
     }
 
-    /// Something happened to the mesh, or it is time; what it decides is carried out.
-    pub(super) fn ask_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
+    /// Passes an event, or a timeout for `None`, to the mesh and executes its actions.
+    pub(super) fn step_mesh(self: &Rc<Self>, event: Option<Event>) -> Next {
         if let Some(cluster) = &self.cluster {
             let outcomes = cluster.handle(wall_clock(), event);
-            self.carry_out(outcomes);
+            self.execute(outcomes);
         }
         Next::Wait
     }
 
-    fn carry_out(self: &Rc<Self>, outcomes: Vec<Outcome>) {
+    fn execute(self: &Rc<Self>, outcomes: Vec<Outcome>) {
         for outcome in outcomes {
             match outcome {
-                Outcome::Tell(shard, say) => self.shards.borrow().tell(shard, say),
-                Outcome::Facts => {
-                    let facts = self.cluster_facts(&self.loaded.borrow().options);
-                    self.known.borrow_mut().cluster = facts;
-                    let loaded_at = self.facts.borrow().config_load_time;
-                    self.renew_facts(loaded_at);
-                    self.tell_options(false, true);
-                    self.tell_facts();
+                Outcome::Send(shard, command) => self.shards.borrow().send_to(shard, command),
+                Outcome::InfoChanged => {
+                    let details = self.cluster_info(&self.loaded.borrow().options);
+                    self.derived.borrow_mut().cluster = details;
+                    let loaded_at = self.details.borrow().config_load_time;
+                    self.refresh_details(loaded_at);
+                    self.broadcast_options(false, true);
+                    self.update_event_metadata();
                 }
-                Outcome::Joined => drop(self.ask_events(Some(events::Event::Joined))),
-                Outcome::Left(id) => drop(self.ask_events(Some(events::Event::Left { id }))),
-                Outcome::Gateway(name, urls) => self.hear_of_cluster(&name, &urls, false),
+                Outcome::Joined => drop(self.step_events(Some(events::Event::Joined))),
+                Outcome::Left(id) => drop(self.step_events(Some(events::Event::Left { id }))),
+                Outcome::Gateway(name, urls) => self.on_gateway_gossip(&name, &urls, false),
                 Outcome::OtherDomains(exist) => {
-                    self.tell_first(ShardCommand::RequireDomainPrefix(exist));
+                    self.send_to_first(ShardCommand::RequireDomainPrefix(exist));
                 }
-                Outcome::Streams(place) => self.move_streams(&place),
+                Outcome::Streams(bootstrap) => self.set_jetstream_role(&bootstrap),
             }
         }
     }
 
-    fn cluster_facts(&self, options: &Options) -> ClusterFacts {
-        cluster::facts_of(&self.cluster, options, &self.info().server_name)
+    fn cluster_info(&self, options: &Options) -> ClusterInfo {
+        cluster::info_of(&self.cluster, options, &self.info().server_name)
     }
 
-    /// Has a part in the streams of the cluster from now on, or leaves them to others.
-    fn move_streams(&self, place: &BootstrapServer) {
-        let part = match place {
+    /// Sets this server's JetStream role and persists the bootstrap server.
+    fn set_jetstream_role(&self, bootstrap: &BootstrapServer) {
+        let part = match bootstrap {
             BootstrapServer::Unknown | BootstrapServer::Foreign(_) => Participation::Disabled,
             BootstrapServer::Here => Participation::Bootstrap,
             BootstrapServer::Member(_) => Participation::Join,
         };
-        self.tell_first(ShardCommand::ServeStreams(part));
+        self.send_to_first(ShardCommand::ServeStreams(part));
         if let Some(jetstream) = &self.loaded.borrow().options.jetstream {
-            streams::note_member(
+            streams::persist_bootstrap_server(
                 Path::new(&jetstream.store_dir),
                 &jetstream.domain,
-                place,
-                &self.facts.borrow().server_name,
+                bootstrap,
+                &self.details.borrow().server_name,
             );
         }
     }
@@ -362,13 +363,13 @@ impl Control {
             Signal::Interrupt => return Next::End,
             Signal::Terminate if !self.lame_duck.get() => return Next::End,
             Signal::Terminate => {}
-            // Errors stand in the log.
+            // Errors are already logged.
             Signal::Reload => drop(self.reload(logging)),
             Signal::ReopenLog => logging.reopen(),
             Signal::LameDuck if !self.lame_duck.replace(true) => {
                 let (control, done) = (Rc::clone(self), done.clone());
                 tokio::task::spawn_local(async move {
-                    control.retire().await;
+                    control.run_lame_duck().await;
                     // The loop may have ended before.
                     let _ = done.send(());
                 });
@@ -378,17 +379,17 @@ impl Control {
         Next::Wait
     }
 
-    /// Lame duck mode: no newcomers, a warning to those who are there, then they go one by one.
-    async fn retire(self: &Rc<Self>) {
+    /// Lame duck mode: stops accepting, notifies clients, then disconnects them gradually.
+    async fn run_lame_duck(self: &Rc<Self>) {
         let (closed, listener_is_closed) = oneshot::channel();
         // The receiver may be gone by then.
-        let told = Box::new(|| closed.send(()).unwrap_or_default());
-        self.shards.borrow().tell(ShardId::FIRST, ShardCommand::StopAccepting(told));
+        let on_closed = Box::new(|| closed.send(()).unwrap_or_default());
+        self.shards.borrow().send_to(ShardId::FIRST, ShardCommand::StopAccepting(on_closed));
         // An error means that the shard has ended, and the listener with it.
         let _ = listener_is_closed.await;
         tracing::info!("Entering lame duck mode, stop accepting new clients");
-        self.ask_mesh(Some(Event::LameDuck));
-        self.ask_events(Some(events::Event::LameDuck));
+        self.step_mesh(Some(Event::LameDuck));
+        self.step_events(Some(events::Event::LameDuck));
         let (duration, grace) = {
             let loaded = self.loaded.borrow();
             (loaded.options.lame_duck_duration, loaded.options.lame_duck_grace_period)
@@ -396,66 +397,66 @@ impl Control {
         if self.shards.borrow().clients() == 0 {
             return;
         }
-        self.tell_options(false, true);
+        self.broadcast_options(false, true);
         tokio::time::sleep(grace).await;
         let clients = self.shards.borrow().clients();
         tracing::info!("Closing existing clients");
-        /// Gaps are no longer: with few clients, the last would wait for nothing.
+        /// Keeps a server with few clients from waiting for the whole duration.
         const GAP_MAX: Duration = Duration::from_secs(1);
-        /// A timer's gap; with many clients several are closed at once.
+        /// The timer resolution. Below it, clients are closed in batches.
         const GAP_MIN: Duration = Duration::from_millis(1);
         let every = (duration.saturating_sub(grace) / count(clients)).min(GAP_MAX);
-        let at_once =
+        let batch_size =
             if every < GAP_MIN { GAP_MIN.as_nanos() / every.as_nanos().max(1) } else { 1 };
-        let at_once = usize::try_from(at_once).unwrap_or(1);
+        let batch_size = usize::try_from(batch_size).unwrap_or(1);
         while self.shards.borrow().clients() > 0 {
-            self.close_some(at_once, CloseReason::ServerShutdown);
-            let share = 0.5 + self.random.borrow_mut().f64() / 2.0;
-            tokio::time::sleep(every.max(GAP_MIN).mul_f64(share)).await;
+            self.close_some(batch_size, CloseReason::ServerShutdown);
+            let jitter = 0.5 + self.random.borrow_mut().f64() / 2.0;
+            tokio::time::sleep(every.max(GAP_MIN).mul_f64(jitter)).await;
         }
     }
 
-    /// Closes this many clients, wherever they are.
-    fn close_some(&self, how_many: usize, reason: CloseReason) {
-        let left = Arc::new(AtomicUsize::new(how_many));
+    /// Closes `count` clients across all shards.
+    fn close_some(&self, count: usize, reason: CloseReason) {
+        let left = Arc::new(AtomicUsize::new(count));
         self.shards
             .borrow()
-            .tell_all(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
+            .broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
     }
 
-    fn tell_options(&self, recheck: bool, announce: bool) {
-        let engine = facts::engine(
+    fn broadcast_options(&self, recheck: bool, announce: bool) {
+        let engine = derived::engine(
             &self.loaded.borrow().options,
             &self.identity,
-            &self.known.borrow(),
+            &self.derived.borrow(),
             self.lame_duck.get(),
         );
         let options = Arc::new(engine);
-        self.shards.borrow().tell_all(|| ShardCommand::Options {
+        self.shards.borrow().broadcast(|| ShardCommand::Options {
             options: Arc::clone(&options),
             recheck,
             announce,
         });
     }
 
-    /// How a server with a directory of accounts keeps it equal to those of others.
-    pub(super) fn exchange_options(&self) -> Option<ExchangeOptions> {
-        self.accounts.borrow().as_ref().map(AccountStore::exchange_options)
+    /// The sync options of the full resolver, if there is one.
+    pub(super) fn resolver_sync_options(&self) -> Option<ResolverSyncOptions> {
+        self.accounts.borrow().as_ref().map(AccountStore::resolver_sync_options)
     }
 
-    /// Tells or changes the JWTs of accounts. A change holds at once.
-    fn answer_claims(self: &Rc<Self>, request: ClaimsRequest) -> Answer {
-        let (answer, has_changed) = {
+    /// Handles a resolver request. Changes take effect immediately.
+    fn handle_claims(self: &Rc<Self>, request: ClaimsRequest) -> QueryResult {
+        let (response, has_changed) = {
             let (mut store, loaded) = (self.accounts.borrow_mut(), self.loaded.borrow());
             let (Some(store), Some(operator)) = (&mut *store, &loaded.options.operator) else {
-                return Answer::Nothing;
+                return QueryResult::Nothing;
             };
-            store.answer(operator, &loaded.options.system_account, request)
+            store.handle(operator, &loaded.options.system_account, request)
         };
         if has_changed {
             self.resolve_accounts();
         }
-        Answer::Claims(answer)
+        QueryResult::Claims(response)
     }
 
     /// Rebuilds the accounts because a JWT has changed, expired or become valid.
@@ -464,25 +465,25 @@ impl Control {
             Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
             None => account_store::define_preloaded_accounts(&mut self.loaded.borrow_mut().options),
         }
-        let accounts = facts::accounts_after(&self.options(), &self.known.borrow().accounts);
+        let accounts = derived::accounts_after(&self.options(), &self.derived.borrow().accounts);
         match accounts {
-            Ok(accounts) => self.renew_accounts(accounts),
-            Err(reason) => tracing::error!("Accounts stay as they were: {reason}"),
+            Ok(accounts) => self.apply_accounts(accounts),
+            Err(reason) => tracing::error!("Cannot update accounts: {reason}"),
         }
     }
 
-    /// Has all parts know the accounts that there are now, and checks the clients again.
-    fn renew_accounts(self: &Rc<Self>, accounts: Accounts) {
+    /// Distributes the new accounts and reauthenticates clients.
+    fn apply_accounts(self: &Rc<Self>, accounts: Accounts) {
         let accounts = Arc::new(accounts);
-        self.known.borrow_mut().accounts = Arc::clone(&accounts);
-        self.tell_options(true, false);
-        self.ask_events(Some(events::Event::Accounts(accounts)));
+        self.derived.borrow_mut().accounts = Arc::clone(&accounts);
+        self.broadcast_options(true, false);
+        self.step_events(Some(events::Event::Accounts(accounts)));
     }
 
-    /// Reads the configuration again.
+    /// Reloads the configuration.
     ///
     /// # Errors
-    /// Why the one before still holds.
+    /// The new configuration is rejected, and the old one stays in effect.
     fn reload(self: &Rc<Self>, logging: &Logging) -> Result<(), String> {
         let reloaded = config::reload(&self.loaded.borrow()).and_then(|mut reloaded| {
             let options = &mut reloaded.loaded.options;
@@ -490,18 +491,18 @@ impl Control {
                 *self.accounts.borrow_mut() = Some(store);
             }
             let tls = Certificates::read(options)?;
-            let accounts = facts::accounts_after(options, &self.known.borrow().accounts)?;
+            let accounts = derived::accounts_after(options, &self.derived.borrow().accounts)?;
             Ok((reloaded, tls, accounts))
         });
         let (reloaded, tls, accounts) = reloaded.inspect_err(|text| {
             tracing::error!("Failed to reload server configuration: {text}");
         })?;
-        self.take_over(reloaded, tls, accounts, logging);
+        self.apply_reload(reloaded, tls, accounts, logging);
         Ok(())
     }
 
-    /// The new configuration holds from now on.
-    fn take_over(
+    /// Applies a validated reload.
+    fn apply_reload(
         self: &Rc<Self>,
         reloaded: Reloaded,
         tls: Certificates,
@@ -515,9 +516,9 @@ impl Control {
         }
         let loaded = self.loaded.borrow();
         super::warn_of_insecure_routes(&loaded.options);
-        self.known.borrow_mut().accounts = Arc::new(accounts);
-        self.known.borrow_mut().tls = tls;
-        self.known.borrow_mut().cluster = self.cluster_facts(&loaded.options);
+        self.derived.borrow_mut().accounts = Arc::new(accounts);
+        self.derived.borrow_mut().tls = tls;
+        self.derived.borrow_mut().cluster = self.cluster_info(&loaded.options);
         logging.reconfigure(super::log_options(&loaded.options));
         if changed(ChangedOption::PidFile)
             && let Some(path) = &loaded.options.pid_file
@@ -528,23 +529,23 @@ impl Control {
         if changed(ChangedOption::PortsFileDir) {
             self.files.write_ports(&loaded.options);
         }
-        self.renew_facts(wall_clock());
-        self.tell_options(true, changed(ChangedOption::ClientAdvertise));
+        self.refresh_details(wall_clock());
+        self.broadcast_options(true, changed(ChangedOption::ClientAdvertise));
         self.close_excess(&loaded.options);
         if let Some(cluster) = &self.cluster {
-            self.carry_out(cluster.reload(wall_clock(), &loaded.options, &self.identity));
+            self.execute(cluster.reload(wall_clock(), &loaded.options, &self.identity));
         }
-        let accounts = Arc::clone(&self.known.borrow().accounts);
-        self.ask_events(Some(events::Event::Accounts(accounts)));
-        self.tell_facts();
+        let accounts = Arc::clone(&self.derived.borrow().accounts);
+        self.step_events(Some(events::Event::Accounts(accounts)));
+        self.update_event_metadata();
         let digest = loaded.digest.as_deref().unwrap_or_default();
         tracing::info!("Reloaded server configuration ({digest})");
     }
 
     /// More clients may be connected than the new limit allows.
     fn close_excess(&self, options: &Options) {
-        let most = usize::try_from(options.max_connections).unwrap_or(usize::MAX);
-        let excess = self.shards.borrow().clients().saturating_sub(most);
+        let max = usize::try_from(options.max_connections).unwrap_or(usize::MAX);
+        let excess = self.shards.borrow().clients().saturating_sub(max);
         if excess > 0 {
             tracing::info!("Closed {excess} connections to fall within max_connections");
             self.close_some(excess, CloseReason::MaxConnectionsExceeded);
@@ -558,21 +559,21 @@ impl Source for Rc<Control> {
     }
 
     fn tls(&self) -> Option<Arc<rustls::ServerConfig>> {
-        self.known.borrow().tls.monitor.as_ref().map(TlsAcceptor::config)
+        self.derived.borrow().tls.monitor.as_ref().map(TlsAcceptor::config)
     }
 
     fn details(&self) -> Arc<ServerDetails> {
-        Arc::clone(&self.facts.borrow())
+        Arc::clone(&self.details.borrow())
     }
 
     fn readiness_error(&self) -> Option<String> {
-        // The peer's words: it listens no more.
+        // nats-server's message for a closed listener.
         let text = "failed to be ready for connections after 1ms: server";
         self.lame_duck.get().then(|| text.to_owned())
     }
 
     fn accounts(&self) -> Arc<Accounts> {
-        Arc::clone(&self.known.borrow().accounts)
+        Arc::clone(&self.derived.borrow().accounts)
     }
 
     fn mesh(&self) -> Option<MeshView> {
@@ -581,7 +582,11 @@ impl Source for Rc<Control> {
     }
 
     async fn reports(&self, request: ReportRequest) -> Vec<ShardReport> {
-        self.ask_each(|answer| ShardCommand::Report { request: request.clone(), answer }).await
+        self.query_shards(|response| ShardCommand::Report {
+            request: request.clone(),
+            answer: response,
+        })
+        .await
     }
 }
 

@@ -1,7 +1,8 @@
-//! Other clusters: one server of each is dialled, and again when the connection has ended.
+//! Gateway discovery and outbound connections.
 //!
-//! A task for each cluster takes turns with the first shard: it finds an address, and the shard dials it and reports the
-//! end. Clusters that the configuration does not name are told by their own servers, or by others.
+//! One task per remote cluster resolves an address, has the first shard connect to it, and
+//! reconnects when the connection closes. Explicit gateways are configured; implicit ones are
+//! discovered by gossip.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -26,90 +27,90 @@ use crate::shard::ShardCommand;
 
 use super::cluster::client_urls;
 use super::control::Control;
-use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
-use super::hubs::{is_reported, resolve};
+use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
+use super::leaf_remotes::{is_reported, resolve};
 use super::listener::address;
 
-/// The other members of the cluster have this time to come before others are dialled.
+/// Delays the first connection so that the local cluster can form.
 const FIRST_DIAL_AFTER: Duration = Duration::from_secs(1);
-/// The pause before a cluster is dialled again.
-const PAUSE: Duration = Duration::from_secs(1);
-/// With `connect_backoff`, the longest one.
-const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A part of the pause that is left to chance, so that many servers do not come at once.
-const SPREAD: Duration = Duration::from_millis(100);
-/// Clusters that are known by hearsay.
-const HEARD_MAX: usize = 64;
-/// URLs of a cluster.
+/// The reconnect delay.
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
+/// The maximum delay with `connect_backoff`.
+const RECONNECT_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum jitter, which prevents synchronized reconnects.
+const JITTER: Duration = Duration::from_millis(100);
+/// Maximum implicit gateways.
+const IMPLICIT_MAX: usize = 64;
+/// Maximum discovered URLs per cluster.
 const URLS_MAX: usize = 128;
 
-/// The clusters that this server knows, by their names.
+/// Remote clusters by name.
 #[derive(Default)]
 pub(super) struct Gateways {
-    known: RefCell<BTreeMap<String, Known>>,
-    /// How many servers of each are connected here.
+    known: RefCell<BTreeMap<String, Remote>>,
+    /// Inbound connections per cluster.
     inbound: RefCell<BTreeMap<String, usize>>,
     dials: Cell<u64>,
 }
 
-struct Known {
-    /// Its URLs of the configuration; none where that does not name it.
+struct Remote {
+    /// Configured URLs; empty for an implicit gateway.
     configured: Vec<RouteUrl>,
-    /// Those that servers have told.
-    told: Vec<RouteUrl>,
+    /// URLs discovered by gossip.
+    discovered: Vec<RouteUrl>,
     reports: mpsc::UnboundedSender<GatewayEvent>,
 }
 
-impl Known {
+impl Remote {
     fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
-        self.configured.iter().chain(&self.told)
+        self.configured.iter().chain(&self.discovered)
     }
 
-    /// Learns where servers of the cluster listen: all of them, or some. Says whether that is news.
-    fn learn(&mut self, addresses: &[String], are_all: bool) -> bool {
-        let before = self.told.clone();
-        if are_all {
-            self.told.clear();
+    /// Adds discovered URLs, or replaces them if `replace`. Returns whether they changed.
+    fn learn(&mut self, addresses: &[String], replace: bool) -> bool {
+        let before = self.discovered.clone();
+        if replace {
+            self.discovered.clear();
         }
         for address in addresses {
-            // The credentials are the same at each of them.
+            // Discovered URLs inherit the configured credentials.
             let url = match self.configured.first() {
                 Some(known) => known.at(address),
                 None => RouteUrl::of_address(address),
             };
             let Some(url) = url else { continue };
             let is_new = self.urls().all(|known| known.address() != url.address());
-            if is_new && self.told.len() < URLS_MAX {
-                self.told.push(url);
+            if is_new && self.discovered.len() < URLS_MAX {
+                self.discovered.push(url);
             }
         }
-        self.told != before
+        self.discovered != before
     }
 }
 
 impl Gateways {
-    /// Where others are told that the clusters listen.
-    fn places(&self) -> RemoteGateways {
+    /// The addresses to gossip.
+    fn addresses(&self) -> RemoteGateways {
         let known = self.known.borrow();
-        let urls = |known: &Known| known.urls().map(RouteUrl::address).collect();
+        let urls = |known: &Remote| known.urls().map(RouteUrl::address).collect();
         known.iter().map(|(name, known)| (name.clone(), urls(known))).collect()
     }
 
-    /// Where a cluster listens.
+    /// All URLs of a cluster.
     fn urls_of(&self, name: &str) -> Vec<RouteUrl> {
-        self.known.borrow().get(name).into_iter().flat_map(Known::urls).cloned().collect()
+        self.known.borrow().get(name).into_iter().flat_map(Remote::urls).cloned().collect()
     }
 
-    /// Whether one more cluster may be known by hearsay.
-    fn has_room(&self) -> bool {
+    /// Whether another implicit gateway may be added.
+    fn has_capacity(&self) -> bool {
         let known = self.known.borrow();
-        known.values().filter(|known| known.configured.is_empty()).count() < HEARD_MAX
+        known.values().filter(|known| known.configured.is_empty()).count() < IMPLICIT_MAX
     }
 
-    /// Something happened to the connection that was dialled.
+    /// Forwards an outbound connection's event to its task.
     fn report(&self, name: &str, event: GatewayEvent) {
         if let Some(known) = self.known.borrow().get(name) {
-            // Its task may have ended: a server that leaves dials no more.
+            // The task exits in lame duck mode.
             let _ = known.reports.send(event);
         }
     }
@@ -121,28 +122,33 @@ impl Gateways {
 }
 
 impl Control {
-    /// Dials all clusters that the configuration names, and goes on for as long as the server runs.
+    /// Starts a connection task for each explicit gateway.
     pub(super) fn dial_gateways(self: &Rc<Self>) {
         let remotes = self.options().gateway.as_ref().map(|gateway| gateway.remotes.clone());
         for remote in remotes.into_iter().flatten() {
-            self.meet(remote.name, remote.urls, &[]);
+            self.add_gateway(remote.name, remote.urls, &[]);
         }
-        self.tell_members_of_gateways();
+        self.gossip_gateways();
     }
 
-    /// A cluster is known, and dialled from now on.
-    fn meet(self: &Rc<Self>, name: String, configured: Vec<RouteUrl>, told: &[String]) {
+    /// Registers a remote cluster and starts its connection task.
+    fn add_gateway(
+        self: &Rc<Self>,
+        name: String,
+        configured: Vec<RouteUrl>,
+        discovered: &[String],
+    ) {
         let (reports, events) = mpsc::unbounded_channel();
         let is_configured = !configured.is_empty();
-        let mut known = Known { configured, told: Vec::new(), reports };
-        known.learn(told, true);
+        let mut known = Remote { configured, discovered: Vec::new(), reports };
+        known.learn(discovered, true);
         self.gateways.known.borrow_mut().insert(name.clone(), known);
         let (control, random) = (Rc::clone(self), self.random());
         let dialler = Dialler { control, name, is_configured, random, events };
         tokio::task::spawn_local(dialler.run());
     }
 
-    /// Something happened to a gateway.
+    /// Handles a gateway event from the shard.
     pub(super) fn on_gateway(self: &Rc<Self>, event: GatewayEvent) {
         match event {
             GatewayEvent::Failed { ref name, .. } | GatewayEvent::OutboundClosed { ref name } => {
@@ -151,12 +157,12 @@ impl Control {
             GatewayEvent::InboundRegistered { name, conn } => {
                 let id = &self.info().server_id;
                 let mut bytes = Vec::new();
-                for (other, urls) in self.gateways.places() {
+                for (other, urls) in self.gateways.addresses() {
                     if other != name {
                         GatewayInfo::gossip(id, &other, urls).encode(&mut bytes);
                     }
                 }
-                self.tell_first(ShardCommand::Route(RouteCommand::Send { token: conn, bytes }));
+                self.send_to_first(ShardCommand::Route(RouteCommand::Send { token: conn, bytes }));
                 *self.gateways.inbound.borrow_mut().entry(name).or_default() += 1;
             }
             GatewayEvent::InboundClosed { name } => {
@@ -170,14 +176,19 @@ impl Control {
             }
             GatewayEvent::Discovered(list) => {
                 for GatewayUrls { name, urls, is_complete } in list.take() {
-                    self.hear_of_cluster(&name, &urls, is_complete);
+                    self.on_gateway_gossip(&name, &urls, is_complete);
                 }
             }
         }
     }
 
-    /// A server has told where a cluster listens: all of its servers, or some. One that is new is dialled.
-    pub(super) fn hear_of_cluster(self: &Rc<Self>, name: &str, told: &[String], is_complete: bool) {
+    /// Handles gossip with all or some URLs of a cluster, and connects to it if it is new.
+    pub(super) fn on_gateway_gossip(
+        self: &Rc<Self>,
+        name: &str,
+        discovered: &[String],
+        is_complete: bool,
+    ) {
         let is_refused = self.options().gateway.as_ref().is_none_or(|gateway| {
             let is_configured = gateway.remotes.iter().any(|remote| remote.name == name);
             gateway.name == name || (gateway.rejects_unknown && !is_configured)
@@ -185,27 +196,27 @@ impl Control {
         if is_refused {
             return;
         }
-        let learn = |known: &mut Known| known.learn(told, is_complete);
-        let is_news = self.gateways.known.borrow_mut().get_mut(name).map(learn);
-        if is_news.is_none() && self.gateways.has_room() {
-            self.meet(name.to_owned(), Vec::new(), told);
+        let learn = |known: &mut Remote| known.learn(discovered, is_complete);
+        let changed = self.gateways.known.borrow_mut().get_mut(name).map(learn);
+        if changed.is_none() && self.gateways.has_capacity() {
+            self.add_gateway(name.to_owned(), Vec::new(), discovered);
         }
-        if is_news != Some(false) {
-            self.tell_members_of_gateways();
-        }
-    }
-
-    /// Other members of this server's cluster dial the same clusters.
-    fn tell_members_of_gateways(self: &Rc<Self>) {
-        let places = self.gateways.places();
-        if !places.is_empty() {
-            self.ask_mesh(Some(Event::Gateways(places)));
+        if changed != Some(false) {
+            self.gossip_gateways();
         }
     }
 
-    /// The cluster as the shard that dials it must know it.
-    fn introduction(&self, name: &str, url: &RouteUrl, is_configured: bool) -> RemoteCluster {
-        let (options, known) = (self.options(), self.known());
+    /// Gossips the remote gateways to the local cluster.
+    fn gossip_gateways(self: &Rc<Self>) {
+        let addresses = self.gateways.addresses();
+        if !addresses.is_empty() {
+            self.step_mesh(Some(Event::Gateways(addresses)));
+        }
+    }
+
+    /// The parameters of an outbound connection.
+    fn outbound_gateway(&self, name: &str, url: &RouteUrl, is_configured: bool) -> RemoteCluster {
+        let (options, derived) = (self.options(), self.derived());
         let gateway = options.gateway.as_ref();
         let login = gateway.and_then(|gateway| gateway.login.as_ref());
         let (user, pass) = match (&url.user, login) {
@@ -213,7 +224,7 @@ impl Control {
             (None, Some(login)) => (login.user.clone(), login.password.clone()),
             (None, None) => Default::default(),
         };
-        let tls = known.tls.gateways.as_ref();
+        let tls = derived.tls.gateways.as_ref();
         RemoteCluster {
             name: name.to_owned(),
             is_configured,
@@ -226,15 +237,14 @@ impl Control {
                 ..RouteConnect::default()
             },
             tls: tls.map(|(_, tls)| OutboundTls {
-                name: self.certified_name(name, url),
+                name: self.tls_server_name(name, url),
                 ..tls.clone()
             }),
         }
     }
 
-    /// The name that a server's certificate must show. Servers that were told of have an address alone: a name that the
-    /// configuration has for their cluster stands for it.
-    fn certified_name(&self, cluster: &str, url: &RouteUrl) -> String {
+    /// The TLS server name. A discovered IP address is verified against a host name of its cluster.
+    fn tls_server_name(&self, cluster: &str, url: &RouteUrl) -> String {
         let is_name = |url: &&RouteUrl| url.host.parse::<IpAddr>().is_err();
         let urls = self.gateways.urls_of(cluster);
         let named = Some(url).filter(is_name).or_else(|| urls.iter().find(is_name));
@@ -253,35 +263,36 @@ struct Dialler {
 
 impl Dialler {
     async fn run(mut self) {
-        let (mut attempt, mut is_first, mut pause) = (0, true, PAUSE);
+        let (mut attempt, mut is_first, mut delay) = (0, true, RECONNECT_DELAY);
         if self.is_configured {
             tokio::time::sleep(FIRST_DIAL_AFTER).await;
         }
         while !self.control.is_lame_duck() {
             attempt += 1;
             if self.dial(attempt, is_first).await {
-                (attempt, is_first, pause) = (0, false, PAUSE);
+                (attempt, is_first, delay) = (0, false, RECONNECT_DELAY);
             } else if self.gives_up(attempt) {
                 self.control.gateways.known.borrow_mut().remove(&self.name);
                 return;
             }
-            tokio::time::sleep(pause + SPREAD.mul_f64(self.random.f64())).await;
+            tokio::time::sleep(delay + JITTER.mul_f64(self.random.f64())).await;
             let options = self.control.options();
             if attempt > 0 && options.gateway.as_ref().is_some_and(|it| it.connect_backoff) {
-                pause = (pause * 2).min(PAUSE_MAX);
+                delay = (delay * 2).min(RECONNECT_DELAY_MAX);
             }
         }
     }
 
-    /// Whether a cluster that others told of is not dialled again: it does not answer, and none of its servers is here.
+    /// An implicit gateway is dropped once its retries are exhausted and it has no inbound
+    /// connection.
     fn gives_up(&self, attempt: u32) -> bool {
         let options = self.control.options();
         let retries = options.gateway.as_ref().map_or(0, |gateway| gateway.connect_retries);
-        let is_here = self.control.gateways.inbound.borrow().contains_key(&self.name);
-        !self.is_configured && attempt > retries && !is_here
+        let has_inbound = self.control.gateways.inbound.borrow().contains_key(&self.name);
+        !self.is_configured && attempt > retries && !has_inbound
     }
 
-    /// Tries all URLs until a connection is made, and waits for its end. Says whether there was one.
+    /// Tries each URL until one connects, then waits for the close. Returns whether it connected.
     async fn dial(&mut self, attempt: u32, is_first: bool) -> bool {
         let mut urls = self.control.gateways.urls_of(&self.name);
         self.random.shuffle(&mut urls);
@@ -302,9 +313,9 @@ impl Dialler {
             } else {
                 tracing::debug!("Connecting to {what}");
             }
-            let cluster = self.control.introduction(&self.name, &url, self.is_configured);
+            let cluster = self.control.outbound_gateway(&self.name, &url, self.is_configured);
             let (dial, cluster) = (self.control.gateways.next_dial(), Arc::new(cluster));
-            self.control.tell_first(ShardCommand::DialGateway { dial, address, cluster });
+            self.control.send_to_first(ShardCommand::DialGateway { dial, address, cluster });
             match self.events.recv().await {
                 Some(GatewayEvent::Failed { error, .. }) if is_reported => {
                     tracing::error!("Error connecting to {what}: {error}");
@@ -319,16 +330,16 @@ impl Dialler {
     }
 }
 
-/// How servers of other clusters connect, and what they are told. `info` is that for clients.
+/// Derives the gateway options of the shard. `info` is the client INFO.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
 ) -> Option<Arc<GatewayRules>> {
     let gateway = options.gateway.as_ref()?;
     let (host, port) = advertised(gateway.advertise.as_ref(), &gateway.host, gateway.port);
     let own = client_urls(options).gateways;
-    let of_cluster = &known.cluster.urls.gateways;
+    let of_cluster = &derived.cluster.urls.gateways;
     let is_secure = gateway.tls.is_some();
     let info = GatewayInfo {
         server_id: info.server_id.clone(),
@@ -347,15 +358,15 @@ pub(super) fn rules(
     };
     let names = || gateway.remotes.iter().map(|remote| remote.name.clone()).collect();
     Some(Arc::new(GatewayRules {
-        auth: Arc::new(log_ins(gateway)),
-        tls: known.tls.gateways.as_ref().map(|(tls, _)| Arc::clone(tls)),
+        auth: Arc::new(authenticator(gateway)),
+        tls: derived.tls.gateways.as_ref().map(|(tls, _)| Arc::clone(tls)),
         info,
         known: gateway.rejects_unknown.then(names),
     }))
 }
 
-/// The same for the monitor.
-pub(super) fn settings(gateway: &GatewayOptions, known: &DerivedOptions) -> GatewaySettings {
+/// Gateway settings for /varz.
+pub(super) fn settings(gateway: &GatewayOptions, derived: &DerivedOptions) -> GatewaySettings {
     let tls = gateway.tls.as_ref();
     let advertise = gateway.advertise.as_ref();
     GatewaySettings {
@@ -375,19 +386,19 @@ pub(super) fn settings(gateway: &GatewayOptions, known: &DerivedOptions) -> Gate
             .iter()
             .map(|it| (it.name.clone(), it.urls.iter().map(RouteUrl::address).collect()))
             .collect(),
-        tls_cert_not_after: known.tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
+        tls_cert_not_after: derived.tls.gateways.as_ref().and_then(|(tls, _)| tls.not_after),
     }
 }
 
-/// How long a server may take to log in.
+/// The effective authentication timeout.
 fn auth_timeout(gateway: &GatewayOptions) -> Duration {
     let tls = gateway.tls.as_ref();
-    let usual = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64() + 1.0);
-    gateway.auth_timeout.unwrap_or_else(|| Duration::from_secs_f64(usual))
+    let default = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64() + 1.0);
+    gateway.auth_timeout.unwrap_or_else(|| Duration::from_secs_f64(default))
 }
 
-/// Decides which servers of other clusters may log in.
-fn log_ins(gateway: &GatewayOptions) -> Authenticator {
+/// The authenticator for inbound gateways.
+fn authenticator(gateway: &GatewayOptions) -> Authenticator {
     let method = match &gateway.login {
         Some(login) => AuthMethod::User(User {
             name: login.user.clone(),

@@ -1,7 +1,7 @@
-//! Threads that do the cryptography of clients' TLS handshakes.
+//! Worker threads for TLS handshake cryptography.
 //!
-//! They stand back for the shards, so a storm of connections takes what messages leave over. Where messages
-//! leave nothing over, the steps that wait go to one more thread, which insists on a share.
+//! Workers run at low priority, so that a connection storm uses only the CPU time that shards leave
+//! idle. A starved worker passes steps to a fallback thread of higher priority.
 
 use crate::base::ids::ShardId;
 use std::sync::mpsc::{self, Receiver, Sender};
@@ -13,101 +13,101 @@ use crate::shard::{HandshakeStep, HandshakeStepDone};
 
 use super::shards::lock;
 
-/// The most threads; a step takes one of them for 0.1 to 1 ms.
+/// Maximum workers. A step takes 0.1 to 1 ms.
 const THREADS_MAX: usize = 4;
-/// So low a priority that a shard that wakes up has the processor at once: with 5 it waited for up to 2 ms.
+/// Low enough that a waking shard preempts a worker immediately; at 5 it waited up to 2 ms.
 const NICE: i32 = 15;
-/// The priority of the thread that insists: a quarter of a processor that a shard wants, too.
-const NICE_INSISTENT: i32 = 5;
-/// A thread that gets no further for this long has no processor; a step takes 5 ms at most.
-const HELD_UP_AFTER: Duration = Duration::from_millis(20);
+/// Gives the fallback thread a quarter of a CPU that it shares with a shard.
+const NICE_FALLBACK: i32 = 5;
+/// A worker without progress for this long is starved; a step takes at most 5 ms.
+const STARVED_AFTER: Duration = Duration::from_millis(20);
 
-/// A step that a worker does.
-struct Asked {
+/// A queued handshake step.
+struct Job {
     shard: ShardId,
     step: HandshakeStep,
     since: Instant,
 }
 
-/// The way to the threads. There are never more steps on it than clients.
+/// The work queue. It holds at most one step per client.
 #[derive(Clone)]
-pub(super) struct Handshakers(Sender<Asked>);
+pub(super) struct Handshakers(Sender<Job>);
 
 impl Handshakers {
-    /// The way, and its end for [`start`].
+    /// Creates the queue and its receiver, for [`start`].
     pub(super) fn new() -> (Self, Steps) {
         let (sender, steps) = mpsc::channel();
         (Self(sender), Steps(steps))
     }
 
-    /// Has a step done for a shard.
-    pub(super) fn ask(&self, shard: ShardId, step: HandshakeStep) {
-        // When the threads are gone, so is the server.
-        let _ = self.0.send(Asked { shard, step, since: now() });
+    /// Queues a step for a shard.
+    pub(super) fn submit(&self, shard: ShardId, step: HandshakeStep) {
+        // Workers exit only at shutdown.
+        let _ = self.0.send(Job { shard, step, since: now() });
     }
 }
 
-/// The steps that shards ask for.
-pub(super) struct Steps(Receiver<Asked>);
+/// The receiver of the work queue.
+pub(super) struct Steps(Receiver<Job>);
 
-/// Starts the threads; they end when the shards have.
+/// Starts the workers, which exit after the shards.
 ///
 /// # Errors
-/// When the system gives no thread.
+/// A thread cannot be spawned.
 pub(super) fn start(
     steps: Steps,
-    tell: impl Fn(ShardId, HandshakeStepDone) + Clone + Send + 'static,
+    on_done: impl Fn(ShardId, HandshakeStepDone) + Clone + Send + 'static,
 ) -> Result<(), String> {
     let steps = Arc::new(Mutex::new(steps.0));
-    let (insist, late_steps) = mpsc::channel();
+    let (fallback, late_steps) = mpsc::channel();
     let count = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     for number in 0..count {
-        let (steps, insist, tell) = (Arc::clone(&steps), insist.clone(), tell.clone());
-        spawn(format!("handshaker-{number}"), NICE, move || work(&steps, &insist, &tell))?;
+        let (steps, fallback, on_done) = (Arc::clone(&steps), fallback.clone(), on_done.clone());
+        spawn(format!("handshaker-{number}"), NICE, move || work(&steps, &fallback, &on_done))?;
     }
-    spawn("handshaker-late".to_owned(), NICE_INSISTENT, move || {
-        late_steps.into_iter().for_each(|asked| carry_out(asked, &tell));
+    spawn("handshaker-late".to_owned(), NICE_FALLBACK, move || {
+        late_steps.into_iter().for_each(|job| execute(job, &on_done));
     })
 }
 
 fn spawn(name: String, nice: i32, work: impl FnOnce() + Send + 'static) -> Result<(), String> {
     let work = move || {
-        // Without this right messages wait a little in a storm.
+        // Failure only costs message latency during a connection storm.
         let _ = rustix::process::setpriority_process(None, nice);
         work();
     };
     let spawned = thread::Builder::new().name(name).spawn(work);
-    spawned.map(drop).map_err(|error| format!("A thread cannot start: {error}"))
+    spawned.map(drop).map_err(|error| format!("Cannot start thread: {error}"))
 }
 
-/// Does steps until the shards have ended.
+/// Runs steps until the queue closes.
 fn work(
-    steps: &Mutex<Receiver<Asked>>,
-    insist: &Sender<Asked>,
-    tell: &impl Fn(ShardId, HandshakeStepDone),
+    steps: &Mutex<Receiver<Job>>,
+    fallback: &Sender<Job>,
+    on_done: &impl Fn(ShardId, HandshakeStepDone),
 ) {
     let mut began = now();
     loop {
         let next = lock(steps).recv();
-        let Ok(asked) = next else { return };
-        if is_held_up(now(), began, asked.since) {
-            // The thread that insists ends after this one.
-            let _ = insist.send(asked);
+        let Ok(job) = next else { return };
+        if is_starved(now(), began, job.since) {
+            // The fallback thread outlives this one.
+            let _ = fallback.send(job);
         } else {
             began = now();
-            carry_out(asked, tell);
+            execute(job, on_done);
         }
     }
 }
 
-/// Whether a thread that began its last step then has had no processor for one that is asked for since. A long
-/// queue is no reason: it is worked off as fast as messages allow.
-fn is_held_up(now: Instant, began: Instant, since: Instant) -> bool {
-    now - began.max(since) > HELD_UP_AFTER
+/// Whether a worker that `began` its last step then has been starved while a step was queued
+/// `since`. A long queue alone is not starvation.
+fn is_starved(now: Instant, began: Instant, since: Instant) -> bool {
+    now - began.max(since) > STARVED_AFTER
 }
 
-fn carry_out(Asked { shard, step, since }: Asked, tell: &impl Fn(ShardId, HandshakeStepDone)) {
-    tell(shard, step.run(since.elapsed()));
+fn execute(Job { shard, step, since }: Job, on_done: &impl Fn(ShardId, HandshakeStepDone)) {
+    on_done(shard, step.run(since.elapsed()));
 }
 
 #[expect(clippy::disallowed_methods, reason = "the threads are not simulated")]
@@ -122,10 +122,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_step_is_late_when_its_thread_had_no_processor_and_not_when_others_came_first() {
+    fn queueing_delay_is_not_starvation() {
         let start = now();
         let at = |millis| start + Duration::from_millis(millis);
-        // The time, when the last step began, since when this one waits.
+        // Now, start of the last step, enqueue time.
         for (case, is_late) in [
             ((1000, 999, 0), false),
             ((1000, 0, 999), false),
@@ -133,12 +133,12 @@ mod tests {
             ((1000, 970, 0), true),
         ] {
             let (now, began, since) = case;
-            assert_eq!(is_held_up(at(now), at(began), at(since)), is_late, "{case:?}");
+            assert_eq!(is_starved(at(now), at(began), at(since)), is_late, "{case:?}");
         }
     }
 
     #[test]
-    fn all_threads_stand_back_and_one_less_than_the_others() {
+    fn workers_run_at_lower_priority_than_the_fallback() {
         let (handshakers, steps) = Handshakers::new();
         let (ended, all_ended) = mpsc::channel::<()>();
         start(steps, move |_, _| drop(ended.clone())).unwrap();
@@ -148,7 +148,7 @@ mod tests {
                 tasks.filter_map(|task| fs::read_to_string(task.ok()?.path().join("stat")).ok());
             stats.into_iter().find_map(|stat| {
                 let (head, rest) = stat.rsplit_once(") ")?;
-                // Its number is the 19th field, the 17th behind the name.
+                // The nice value is field 19, the 17th after the name.
                 head.ends_with(wanted).then(|| rest.split(' ').nth(16)?.parse::<i32>().ok())?
             })
         };

@@ -1,8 +1,7 @@
-//! Threads that hash passwords, and who has the next turn.
+//! bcrypt worker threads with fair scheduling.
 //!
-//! A hash takes a tenth of a second and more, so a client that asks for many must not keep others waiting:
-//! clients that have left are skipped, and addresses and users that have had much done for them come after
-//! those that have not.
+//! A hash takes 100 ms or more, so one client must not monopolize the workers. Disconnected clients
+//! are skipped, and recently served addresses and users get lower priority.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -11,64 +10,64 @@ use std::thread;
 
 use crate::shard::HashRequest;
 
-/// Threads that hash.
+/// The number of workers.
 const HASHERS: usize = 2;
-/// Passwords that shards may hand over while both threads are busy.
-pub(super) const HANDED_OVER_MAX: usize = 1024;
-/// Clients of one address whose passwords may wait; those beyond run into the timeout of their log-in.
-const WAITING_OF_ADDRESS_MAX: usize = 512;
-/// The number of last hashes that are remembered, to tell which clients have had their share.
-const SERVED_REMEMBERED: usize = 64;
+/// The capacity of the request channel.
+pub(super) const CHANNEL_CAPACITY: usize = 1024;
+/// Maximum queued requests per address. Further clients hit their authentication timeout.
+const PENDING_PER_ADDRESS_MAX: usize = 512;
+/// The length of the history used for fairness.
+const HISTORY_LEN: usize = 64;
 
-/// Starts the threads; they end when the shards have. `answer` gets each request, and whether its password
-/// is right.
+/// Starts the workers, which exit after the shards. `on_done` receives each request and whether its
+/// password matched.
 pub(super) fn start(
-    asked: mpsc::Receiver<HashRequest>,
-    answer: impl Fn(HashRequest, bool) + Clone + Send + 'static,
+    requests: mpsc::Receiver<HashRequest>,
+    on_done: impl Fn(HashRequest, bool) + Clone + Send + 'static,
 ) -> Result<(), String> {
-    let queue = Arc::new(Mutex::new(Queue::new(asked)));
+    let queue = Arc::new(Mutex::new(Queue::new(requests)));
     for number in 0..HASHERS {
-        let (queue, answer) = (Arc::clone(&queue), answer.clone());
+        let (queue, on_done) = (Arc::clone(&queue), on_done.clone());
         let hash = move || {
             loop {
                 let next = super::shards::lock(&queue).next();
                 let Some(request) = next else { return };
                 let HashRequest { job, .. } = &request;
                 let is_right = job.is_right();
-                answer(request, is_right);
+                on_done(request, is_right);
             }
         };
         let spawned = thread::Builder::new().name(format!("hasher-{number}")).spawn(hash);
-        spawned.map_err(|error| format!("A thread cannot start: {error}"))?;
+        spawned.map_err(|error| format!("Cannot start thread: {error}"))?;
     }
     Ok(())
 }
 
-/// Passwords that wait to be hashed.
+/// Pending hash requests.
 struct Queue {
-    asked: mpsc::Receiver<HashRequest>,
+    requests: mpsc::Receiver<HashRequest>,
     waiting: VecDeque<HashRequest>,
-    /// For whom the last hashes were.
-    served: VecDeque<Customer>,
+    /// The most recently served requesters.
+    served: VecDeque<Requester>,
 }
 
-/// An address, and the user as whom it logs in.
-type Customer = (Option<IpAddr>, Option<Box<str>>);
+/// A client address and user name.
+type Requester = (Option<IpAddr>, Option<Box<str>>);
 
 impl Queue {
-    fn new(asked: mpsc::Receiver<HashRequest>) -> Self {
-        Self { asked, waiting: VecDeque::new(), served: VecDeque::new() }
+    fn new(requests: mpsc::Receiver<HashRequest>) -> Self {
+        Self { requests, waiting: VecDeque::new(), served: VecDeque::new() }
     }
 
-    /// Waits for something to hash; `None` when the shards have ended.
+    /// Blocks for the next request; `None` at shutdown.
     fn next(&mut self) -> Option<HashRequest> {
         loop {
             self.waiting.retain(|HashRequest { waiter, .. }| !waiter.is_gone());
             if self.waiting.is_empty() {
-                let first = self.asked.recv().ok()?;
+                let first = self.requests.recv().ok()?;
                 self.waiting.push_back(first);
             }
-            while let Ok(request) = self.asked.try_recv() {
+            while let Ok(request) = self.requests.try_recv() {
                 self.add(request);
             }
             let best = (0..self.waiting.len()).min_by_key(|at| self.rank(&self.waiting[*at]));
@@ -78,7 +77,7 @@ impl Queue {
                 continue;
             }
             self.served.push_back((waiter.address(), job.user().map(Into::into)));
-            if self.served.len() > SERVED_REMEMBERED {
+            if self.served.len() > HISTORY_LEN {
                 self.served.pop_front();
             }
             return Some(next);
@@ -89,13 +88,13 @@ impl Queue {
         let HashRequest { waiter, .. } = &request;
         let address = waiter.address();
         let is_same = |HashRequest { waiter, .. }: &&HashRequest| waiter.address() == address;
-        let is_much = || self.waiting.iter().filter(is_same).count() >= WAITING_OF_ADDRESS_MAX;
-        if address.is_none() || !is_much() {
+        let is_full = || self.waiting.iter().filter(is_same).count() >= PENDING_PER_ADDRESS_MAX;
+        if address.is_none() || !is_full() {
             self.waiting.push_back(request);
         }
     }
 
-    /// Late turns have clients that have sent their last byte, and those for whom much was done.
+    /// Lower ranks run first. Half-closed and recently served clients rank higher.
     fn rank(&self, HashRequest { waiter, job, .. }: &HashRequest) -> (bool, usize) {
         let (address, user) = (waiter.address(), job.user());
         let done = self.served.iter().map(|(served, name)| {
@@ -112,8 +111,8 @@ mod tests {
     use crate::base::ids::ShardId;
     use crate::shard::HashWaiter;
 
-    /// Hashes to compute for clients, by the last byte of their address and their user.
-    fn asked(clients: &[(u8, &str)]) -> (Queue, Vec<Arc<HashWaiter>>) {
+    /// Queues a request for each (last address byte, user).
+    fn queue_of(clients: &[(u8, &str)]) -> (Queue, Vec<Arc<HashWaiter>>) {
         let hash = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
         let user = |name: &str| User {
             name: name.to_owned(),
@@ -127,19 +126,19 @@ mod tests {
             permissions: None,
             timeout: <_>::default(),
         });
-        let (ask, asked) = mpsc::sync_channel(clients.len());
+        let (sender, requests) = mpsc::sync_channel(clients.len());
         let mut waiters = Vec::new();
         for (address, user) in clients {
             let waiter = Arc::new(HashWaiter::new(IpAddr::from([127, 0, 0, *address])));
             waiters.push(Arc::clone(&waiter));
             let shown = Credentials { user: Some(user), pass: Some("x"), ..Credentials::default() };
             let Verdict::Hash(job) = auth.check(&shown) else { panic!("a hash is to be computed") };
-            ask.send(HashRequest { shard: ShardId(0), token: None, waiter, job }).unwrap();
+            sender.send(HashRequest { shard: ShardId(0), token: None, waiter, job }).unwrap();
         }
-        (Queue::new(asked), waiters)
+        (Queue::new(requests), waiters)
     }
 
-    /// In which order they have their turns.
+    /// The order in which requests are served.
     fn order(mut queue: Queue) -> Vec<(u8, String)> {
         let served =
             std::iter::from_fn(|| queue.next()).map(|HashRequest { waiter, job, .. }| {
@@ -150,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn clients_that_have_left_are_skipped_and_those_that_have_ended_come_last() {
-        let (queue, waiters) = asked(&[(1, "ann"), (2, "ann"), (3, "ann"), (4, "ann")]);
+    fn skips_closed_clients_and_serves_half_closed_ones_last() {
+        let (queue, waiters) = queue_of(&[(1, "ann"), (2, "ann"), (3, "ann"), (4, "ann")]);
         waiters[0].note_end();
         waiters[2].note_gone();
         let order: Vec<u8> = order(queue).into_iter().map(|(address, _)| address).collect();
@@ -159,15 +158,15 @@ mod tests {
     }
 
     #[test]
-    fn neither_an_address_nor_a_user_keeps_others_waiting() {
+    fn scheduling_is_fair_across_addresses_and_users() {
         let mut clients = vec![(1, "ann"); 500];
         clients.extend([(2, "ann"), (1, "bob"), (3, "bob")]);
         clients.extend([(1, "ann"); 100]);
-        let order = order(asked(&clients).0);
-        let place = |who: (u8, &str)| order.iter().position(|it| (it.0, &*it.1) == who).unwrap();
+        let order = order(queue_of(&clients).0);
+        let position = |who: (u8, &str)| order.iter().position(|it| (it.0, &*it.1) == who).unwrap();
         for other in [(2, "ann"), (1, "bob"), (3, "bob")] {
-            assert!(place(other) < 6, "{other:?} has turn {}", place(other));
+            assert!(position(other) < 6, "{other:?} has turn {}", position(other));
         }
-        assert_eq!(order.len(), WAITING_OF_ADDRESS_MAX + 2, "those beyond are not hashed");
+        assert_eq!(order.len(), PENDING_PER_ADDRESS_MAX + 2, "those beyond are not hashed");
     }
 }

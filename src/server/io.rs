@@ -4,22 +4,22 @@ use ring::uring;
 
 use crate::config::Io;
 
-/// See the module's documentation.
+/// The selected I/O backend.
 #[derive(Clone, Debug, Default)]
 pub(super) struct IoChoice {
-    /// epoll serves, not io_uring.
+    /// Use epoll instead of io_uring.
     pub(super) is_epoll: bool,
     /// A shard may fall back to epoll when its own ring cannot start.
     pub(super) may_fall_back: bool,
-    /// Why it is this one.
+    /// The reason for the choice, for the log and /varz.
     pub(super) reason: String,
 }
 
 impl IoChoice {
-    /// Tries what the option asks for.
+    /// Probes the kernel and selects a backend.
     ///
     /// # Errors
-    /// The cause and the remedy, when io_uring is asked for and does not work.
+    /// io_uring is required but unavailable. The message includes a remedy.
     pub(super) fn make(option: Io) -> Result<Self, String> {
         let configured = "as configured".to_owned();
         match option {

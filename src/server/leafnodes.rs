@@ -1,4 +1,4 @@
-//! The options of leaf nodes, made into what shards need.
+//! Derives leaf node options for shards and monitoring.
 
 use std::sync::Arc;
 
@@ -10,32 +10,32 @@ use crate::conn::leaf::LeafnodeRules;
 use crate::proto::info::ServerInfo;
 use crate::proto::leaf_handshake::LeafInfo;
 
+use super::authenticators::authenticator;
 use super::cluster::client_urls;
-use super::facts::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
-use super::log_ins::authenticator;
+use super::derived::{DerivedOptions, TLS_TIMEOUT_DEFAULT, advertised};
 
 /// Seconds that a leaf node has to authenticate unless configured otherwise.
 const AUTH_TIMEOUT_DEFAULT: f64 = 2.0;
 
-/// How leaf nodes connect, and what they are told. `info` is that for clients.
+/// Derives the listener options of the shard. `info` is the client INFO.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
 ) -> Option<Arc<LeafnodeRules>> {
     let leafnodes = options.leafnodes.as_ref()?;
-    let tls = known.tls.leafnodes.clone();
-    let auth = Arc::new(authenticator(options, &known.accounts, ConnectionTypes::LEAFNODE));
-    // It holds only where clients need not log in.
+    let tls = derived.tls.leafnodes.clone();
+    let auth = Arc::new(authenticator(options, &derived.accounts, ConnectionTypes::LEAFNODE));
+    // Applies only when no authentication is required.
     let account = leafnodes.account.as_ref().filter(|_| !auth.required());
-    let account = account.and_then(|name| known.accounts.find(name.as_bytes()));
+    let account = account.and_then(|name| derived.accounts.find(name.as_bytes()));
     let advertise = leafnodes.advertise.as_ref();
     let (host, port) = advertised(advertise, &leafnodes.host, leafnodes.port);
-    let of_cluster = &known.cluster.urls.leafnodes;
+    let of_cluster = &derived.cluster.urls.leafnodes;
     let urls =
         if of_cluster.is_empty() { client_urls(options).leafnodes } else { of_cluster.clone() };
     let own = client_urls(options).websocket;
-    let by_websocket = &known.cluster.urls.websocket;
+    let by_websocket = &derived.cluster.urls.websocket;
     let ws_urls = if by_websocket.is_empty() { own } else { by_websocket.clone() };
     let info = LeafInfo {
         server_id: info.server_id.clone(),
@@ -48,7 +48,7 @@ pub(super) fn rules(
         tls_verify: leafnodes.tls.as_ref().is_some_and(|tls| tls.verify),
         max_payload: info.max_payload,
         jetstream: info.jetstream,
-        cluster: known.cluster.name.clone(),
+        cluster: derived.cluster.name.clone(),
         domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
         leafnode_urls: urls,
         ws_connect_urls: ws_urls,
@@ -65,7 +65,7 @@ pub(super) fn rules(
     }))
 }
 
-/// How long bytes may wait for leaf nodes and hubs, where that is not as for clients.
+/// The write limits of leaf connections, if they differ from those of clients.
 pub(super) fn writes(options: &Options) -> Option<WriteLimit> {
     let own = options.leaf_writes;
     let timeout = own.timeout.unwrap_or(options.write_timeout);
@@ -75,8 +75,8 @@ pub(super) fn writes(options: &Options) -> Option<WriteLimit> {
     })
 }
 
-/// The same for the monitor.
-pub(super) fn settings(leafnodes: &LeafnodeOptions, known: &DerivedOptions) -> LeafnodeSettings {
+/// Leaf node settings for /varz.
+pub(super) fn settings(leafnodes: &LeafnodeOptions, derived: &DerivedOptions) -> LeafnodeSettings {
     let tls = leafnodes.tls.as_ref();
     let tls_timeout = tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64());
     let auth_timeout = tls.map_or(AUTH_TIMEOUT_DEFAULT, |_| tls_timeout + 1.0);
@@ -87,6 +87,6 @@ pub(super) fn settings(leafnodes: &LeafnodeOptions, known: &DerivedOptions) -> L
         tls_timeout,
         tls_required: tls.is_some(),
         tls_verify: tls.is_some_and(|tls| tls.verify),
-        tls_cert_not_after: known.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
+        tls_cert_not_after: derived.tls.leafnodes.as_ref().and_then(|tls| tls.not_after),
     }
 }

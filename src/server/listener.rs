@@ -1,7 +1,7 @@
-//! Where the server listens.
+//! Binds the server's listeners.
 //!
-//! Addresses are taken at the start. Connections are refused until the shards run and streams have been read, so that
-//! clients go to another server meanwhile; then [`announce`] tells of them in the log.
+//! Sockets are bound at startup but listen only after the shards have started and JetStream has
+//! recovered, so that clients fail over in the meantime. [`announce`] then logs the addresses.
 
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, ToSocketAddrs};
@@ -12,12 +12,12 @@ use ring::{OwnedSocket, socket};
 use crate::base::files::os_error;
 use crate::config::{GatewayOptions, HandshakeFirst, Options};
 
-use super::cluster::reached_at;
+use super::cluster::advertised_addresses;
 
-/// Takes the address for clients, and writes the port back.
+/// Binds the client listener and stores the bound port in `options`.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn clients(options: &mut Options) -> Result<(OwnedSocket, SocketAddr), String> {
     let failed = |error: String| {
         let address = address(&options.host, options.port);
@@ -31,9 +31,9 @@ pub(super) fn clients(options: &mut Options) -> Result<(OwnedSocket, SocketAddr)
 fn bind_to(host: &str, port: u16) -> Result<(OwnedSocket, SocketAddr), String> {
     let address = resolve(host, port)?;
     if address.ip() == IpAddr::V4(Ipv4Addr::UNSPECIFIED) {
-        // The wildcard means both families; a host without IPv6 has only the one.
+        // The wildcard is dual-stack, with a fallback to IPv4.
         let both = SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
-        match bind_soon(both) {
+        match bind_with_retry(both) {
             Ok(bound) => return Ok(bound),
             Err(error) if error.kind() == ErrorKind::AddrInUse => {
                 return Err(cannot_bind(address, &error));
@@ -41,22 +41,22 @@ fn bind_to(host: &str, port: u16) -> Result<(OwnedSocket, SocketAddr), String> {
             Err(_) => {}
         }
     }
-    bind_soon(address).map_err(|error| cannot_bind(address, &error))
+    bind_with_retry(address).map_err(|error| cannot_bind(address, &error))
 }
 
-/// As Go says it.
+/// Formats a bind error like Go.
 fn cannot_bind(address: SocketAddr, error: &std::io::Error) -> String {
     format!("listen tcp {address}: bind: {}", os_error(error))
 }
 
-/// Takes an address; when it is in use but no broker answers there, tries again for a moment: the
-/// kernel closes the sockets of a killed server's rings up to 40 ms after the process has ended.
-fn bind_soon(address: SocketAddr) -> std::io::Result<(OwnedSocket, SocketAddr)> {
+/// Binds, retrying briefly if the address is in use but no broker responds: the kernel releases a
+/// killed server's io_uring sockets up to 40 ms after exit.
+fn bind_with_retry(address: SocketAddr) -> std::io::Result<(OwnedSocket, SocketAddr)> {
     const STEP: Duration = Duration::from_millis(10);
     const TRIES: u32 = 20;
     for _ in 1..TRIES {
         match socket::bind(address) {
-            Err(error) if error.kind() == ErrorKind::AddrInUse && !greets(address) => {
+            Err(error) if error.kind() == ErrorKind::AddrInUse && !is_broker_listening(address) => {
                 std::thread::park_timeout(STEP);
             }
             bound => return bound,
@@ -66,16 +66,16 @@ fn bind_soon(address: SocketAddr) -> std::io::Result<(OwnedSocket, SocketAddr)> 
 }
 
 /// Whether a running broker listens at this address: it sends its INFO at once.
-fn greets(address: SocketAddr) -> bool {
-    const PATIENCE: Duration = Duration::from_millis(20);
-    let Ok(mut peer) = TcpStream::connect_timeout(&address, PATIENCE) else { return false };
-    peer.set_read_timeout(Some(PATIENCE)).is_ok() && matches!(peer.read(&mut [0]), Ok(1))
+fn is_broker_listening(address: SocketAddr) -> bool {
+    const TIMEOUT: Duration = Duration::from_millis(20);
+    let Ok(mut peer) = TcpStream::connect_timeout(&address, TIMEOUT) else { return false };
+    peer.set_read_timeout(Some(TIMEOUT)).is_ok() && matches!(peer.read(&mut [0]), Ok(1))
 }
 
-/// Takes the address for other servers, if this one will be part of a cluster, and writes the port back.
+/// Binds the route listener, if configured, and stores the bound port.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
     let Some(cluster) = &mut options.cluster else { return Ok(None) };
     let Some(port) = cluster.port else { return Ok(None) };
@@ -86,10 +86,10 @@ pub(super) fn routes(options: &mut Options) -> Result<Option<(OwnedSocket, Socke
     Ok(Some((socket, bound)))
 }
 
-/// The same for clients that come by WebSocket, if they may.
+/// Binds the WebSocket listener, if configured, and stores the bound port.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn websockets(
     options: &mut Options,
 ) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
@@ -100,10 +100,10 @@ pub(super) fn websockets(
     Ok(Some((socket, bound)))
 }
 
-/// The same for clients that speak MQTT, if they may connect.
+/// Binds the MQTT listener, if configured, and stores the bound port.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn mqtt(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
     let Some(mqtt) = &mut options.mqtt else { return Ok(None) };
     let (socket, bound) = bind_to(&mqtt.host, mqtt.port)
@@ -112,10 +112,10 @@ pub(super) fn mqtt(options: &mut Options) -> Result<Option<(OwnedSocket, SocketA
     Ok(Some((socket, bound)))
 }
 
-/// The same for leaf nodes, if they may connect.
+/// Binds the leaf node listener, if configured, and stores the bound port.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn leafnodes(
     options: &mut Options,
 ) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
@@ -127,10 +127,10 @@ pub(super) fn leafnodes(
     Ok(Some((socket, bound)))
 }
 
-/// The same for other clusters, if there are gateways.
+/// Binds the gateway listener, if configured, and stores the bound port.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn gateways(options: &mut Options) -> Result<Option<(OwnedSocket, SocketAddr)>, String> {
     let Some(gateway) = &mut options.gateway else { return Ok(None) };
     let port = gateway.port;
@@ -140,7 +140,7 @@ pub(super) fn gateways(options: &mut Options) -> Result<Option<(OwnedSocket, Soc
     Ok(Some((socket, bound)))
 }
 
-/// Tells where the server listens now, in lines that tools wait for.
+/// Logs the listen addresses. Tools wait for these lines.
 pub(super) fn announce(options: &Options) {
     if let Some(websocket) = &options.websocket {
         let scheme = if websocket.tls.is_some() { "wss" } else { "ws" };
@@ -171,7 +171,7 @@ pub(super) fn announce(options: &Options) {
     }
 }
 
-/// Says whether clients must speak TLS.
+/// Logs whether clients must use TLS.
 fn announce_tls(options: &Options) {
     let Some(tls) = &options.tls else { return };
     let state = if options.allow_non_tls { "available" } else { "required" };
@@ -188,7 +188,7 @@ fn announce_gateway(gateway: &GatewayOptions) {
     tracing::info!("Gateway name is {name}");
     let at = address(&gateway.host, gateway.port);
     tracing::info!("Listening for gateways connections on {at}");
-    let urls = reached_at(gateway.advertise.as_ref(), &gateway.host, gateway.port);
+    let urls = advertised_addresses(gateway.advertise.as_ref(), &gateway.host, gateway.port);
     match (&gateway.advertise, urls.first()) {
         (Some(_), Some(url)) => {
             tracing::info!("Advertise address for gateway {name:?} is set to {url}");
@@ -201,10 +201,10 @@ fn announce_gateway(gateway: &GatewayOptions) {
     }
 }
 
-/// Listens for the monitor, if it is on.
+/// Opens the monitoring listener, if configured.
 ///
 /// # Errors
-/// The line to log before the server ends.
+/// The address cannot be resolved or bound.
 pub(super) fn monitor(options: &Options) -> Result<Option<TcpListener>, String> {
     if let (Some(plain), Some(secure)) = (options.http_port, options.https_port) {
         let shown = |port: u16| if port == 0 { -1 } else { i32::from(port) };
@@ -235,7 +235,7 @@ pub(super) const fn monitor_scheme(options: &Options) -> &'static str {
     if options.https_port.is_some() { "https" } else { "http" }
 }
 
-/// A host and a port as one word; an IPv6 address stands in brackets.
+/// Formats `host:port`, with brackets for IPv6.
 pub(super) fn address(host: &str, port: u16) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }

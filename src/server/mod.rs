@@ -1,32 +1,31 @@
-//! The server: builds everything from the checked options, runs it, and takes it down.
+//! Server startup, control plane and shutdown.
 //!
-//! It takes the options apart into what each module owns. Shards run on threads of their own; the
-//! control plane (signals, monitoring, reloads, the lame duck's clock) runs on the calling thread, in
-//! a tokio runtime of its own.
+//! Each shard runs on its own thread. The control plane (signals, monitoring, reloads, lame duck
+//! mode) runs on the calling thread in a single-threaded tokio runtime.
 
 mod account_store;
+mod authenticators;
 mod callout;
 mod cluster;
 mod control;
+mod derived;
 pub mod doctor;
 pub mod events;
-mod facts;
 mod gateways;
 mod handshakers;
 mod hashing;
-mod hubs;
 mod io;
+mod leaf_remotes;
 mod leafnodes;
 mod listener;
-mod log_ins;
 pub mod logging;
 pub mod mesh;
 pub mod monitor;
 mod mqtt;
-mod presence;
 mod shards;
 pub mod signals;
 mod streams;
+mod system;
 mod tls;
 mod websocket;
 
@@ -46,7 +45,7 @@ use crate::server::signals::{Signal, SignalListener};
 use account_store::AccountStore;
 use cluster::Cluster;
 use control::{Channels, Control};
-use facts::{DerivedOptions, Identity};
+use derived::{DerivedOptions, Identity};
 use io::IoChoice;
 use shards::{Listeners, Shards};
 use tls::Certificates;
@@ -54,10 +53,10 @@ use tls::Certificates;
 /// The name under which tools look for the program.
 pub const PEER_NAME: &str = "nats-server";
 
-/// Runs a server until it is told to end. Returns the exit code.
+/// Runs a server until shutdown. Returns the exit code.
 ///
 /// # Errors
-/// The text to print on standard error when there is no log to say it in; the exit code is 1 then.
+/// Logging cannot be set up. The caller prints the message and exits with 1.
 pub fn run(loaded: Loaded, program: &str) -> Result<u8, String> {
     let logging = Logging::install(log_options(&loaded.options))?;
     let ended = serve(loaded, program, &logging);
@@ -89,11 +88,11 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     let routes = listener::routes(&mut loaded.options)?;
     let routes_at = routes.as_ref().map(|(_, at)| *at);
     let files = files_of(&loaded.options, program, bound, routes_at, monitor.as_ref());
-    let (notices, noticed) = cluster::notices();
-    let (mesh, answers) = start_mesh(&loaded.options, &identity);
-    let known = DerivedOptions {
-        accounts: Arc::new(facts::accounts(&loaded.options, None)),
-        cluster: cluster::facts_of(&mesh, &loaded.options, &identity.info.server_name),
+    let (shard_events, receiver) = cluster::shard_events();
+    let (mesh, mesh_results) = start_mesh(&loaded.options, &identity);
+    let derived = DerivedOptions {
+        accounts: Arc::new(derived::accounts(&loaded.options, None)),
+        cluster: cluster::info_of(&mesh, &loaded.options, &identity.info.server_name),
         tls: Certificates::read(&loaded.options)?,
     };
     let listeners = Listeners {
@@ -104,7 +103,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
         gateways: gateways.map(|(socket, _)| socket),
         mqtt: mqtt.map(|(socket, _)| socket),
     };
-    let shards = Shards::start(&loaded.options, &identity, &known, listeners, &notices)?;
+    let shards = Shards::start(&loaded.options, &identity, &derived, listeners, &shard_events)?;
     listener::announce(&loaded.options);
     warn_of_insecure_routes(&loaded.options);
     callout::warn(&loaded.options);
@@ -112,15 +111,16 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| format!("The control thread cannot start: {error}"))?;
     LocalSet::new().block_on(&runtime, async {
-        let (control, told) =
-            Control::new(loaded, identity, (known, mesh, accounts), shards, files);
-        let channels = Channels { signals: signals.events, notices: noticed, answers, told };
+        let (control, queries) =
+            Control::new(loaded, identity, derived, mesh, accounts, shards, files);
+        let channels =
+            Channels { signals: signals.events, shard_events: receiver, mesh_results, queries };
         let control = Rc::new(control);
-        let teller = Monitor::new(Rc::clone(&control), MonitorLimits::default());
-        control.set_monitor(&teller);
+        let service = Monitor::new(Rc::clone(&control), MonitorLimits::default());
+        control.set_monitor(&service);
         if let Some(socket) = monitor {
             control.set_monitor_port(socket.local_addr().map_or(0, |at| at.port()));
-            let monitor = Rc::clone(&teller);
+            let monitor = Rc::clone(&service);
             match tokio::net::TcpListener::from_std(socket) {
                 Ok(listener) => drop(tokio::task::spawn_local(monitor.serve(listener))),
                 Err(error) => tracing::error!("Monitoring does not run: {error}"),
@@ -133,7 +133,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
     Ok(())
 }
 
-/// The mesh of a server that will be part of a cluster, and where its answers come out.
+/// Creates the mesh, if routes are enabled, and the receiver for its asynchronous results.
 fn start_mesh(
     options: &Options,
     identity: &Identity,
@@ -149,8 +149,8 @@ fn start_mesh(
                     || options.gateway.is_some(),
             );
             let now = control::wall_clock();
-            let (mesh, answers) = Cluster::new(options, cluster, identity, shards, now);
-            (Some(Rc::new(mesh)), answers)
+            let (mesh, mesh_results) = Cluster::new(options, cluster, identity, shards, now);
+            (Some(Rc::new(mesh)), mesh_results)
         }
         None => (None, mpsc::unbounded_channel().1),
     }
@@ -174,19 +174,19 @@ impl Signals {
     }
 }
 
-/// Says what starts, in the lines that tools look for.
+/// Logs the startup banner, which tools parse.
 fn announce(loaded: &Loaded, identity: &Identity) {
-    let facts = &identity.info;
+    let details = &identity.info;
     tracing::info!("Starting nats-server");
     tracing::info!("  Version:  {}", crate::proto::info::COMPATIBLE_VERSION);
     tracing::info!("  Git:      [{}]", crate::proto::info::GIT_COMMIT);
     tracing::info!("  Ringmesh: {}", crate::proto::info::OWN_VERSION);
-    // A generated one is told when the servers of the cluster have agreed on it.
+    // A generated name is logged once the cluster agrees on it.
     if let Some(cluster) = loaded.options.cluster.as_ref().and_then(|it| it.name.as_ref()) {
         tracing::info!("  Cluster:  {cluster}");
     }
-    tracing::info!("  Name:     {}", facts.server_name);
-    tracing::info!("  ID:       {}", facts.server_id);
+    tracing::info!("  Name:     {}", details.server_name);
+    tracing::info!("  ID:       {}", details.server_id);
     if let (Some(file), Some(digest)) = (&loaded.config_file, &loaded.digest) {
         tracing::info!("Using configuration file: {} ({digest})", file.display());
     }
@@ -220,7 +220,7 @@ fn warn_of_insecure_routes(options: &Options) {
     }
 }
 
-/// The files by which others find the server, with where it listens.
+/// Collects the listen URLs for the ports file.
 fn files_of(
     options: &Options,
     program: &str,
@@ -244,7 +244,7 @@ fn files_of(
     control::Files::new(program.to_owned(), ports)
 }
 
-/// The log's share of the options.
+/// Derives the logging options.
 fn log_options(options: &Options) -> LogOptions {
     LogOptions {
         file: options.log_file.as_ref().map(Into::into),
@@ -253,9 +253,9 @@ fn log_options(options: &Options) -> LogOptions {
         debug: options.debug,
         trace: options.trace,
         file_bytes_max: options.log_size_limit.unwrap_or(0),
-        files_max: options.log_max_num.map_or(0, |most| usize::try_from(most).unwrap_or(0)),
+        files_max: options.log_max_num.map_or(0, |max| usize::try_from(max).unwrap_or(0)),
     }
 }
 
-/// A shared flag or fact that the monitor and the control loop both see.
+/// A replaceable snapshot that the control loop shares with the monitor.
 type Shared<T> = std::cell::RefCell<Arc<T>>;

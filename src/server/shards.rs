@@ -1,4 +1,4 @@
-//! The shards' threads, and what the control plane says to them.
+//! Starts the shard threads and sends them commands.
 
 use crate::base::ids::ShardId;
 use std::sync::mpsc;
@@ -16,7 +16,7 @@ use crate::routing::mailbox::{self, ListenerKind, Mailboxes};
 use crate::shard::event_loop::Shard;
 use crate::shard::{Engine, HashRequest, ShardCommand, ShardEvent, Shared};
 
-use super::facts::{self, DerivedOptions, Identity};
+use super::derived::{self, DerivedOptions, Identity};
 use super::handshakers::{self, Handshakers};
 use super::hashing;
 use super::io::IoChoice;
@@ -25,31 +25,31 @@ use super::streams;
 /// The shard on which streams live.
 const STREAMS_SHARD: ShardId = ShardId::FIRST;
 
-/// See the module's documentation.
+/// The running shards.
 pub(super) struct Shards {
     handles: ShardHandles,
     shared: Arc<Shared>,
     threads: Vec<JoinHandle<()>>,
 }
 
-/// Where connections come in.
+/// The bound listener sockets.
 pub(super) struct Listeners {
-    /// Clients'.
+    /// NATS clients.
     pub(super) clients: OwnedSocket,
-    /// Other servers', where there are any.
+    /// Routes.
     pub(super) routes: Option<OwnedSocket>,
-    /// Clients' that speak MQTT, where they may.
+    /// MQTT clients.
     pub(super) mqtt: Option<OwnedSocket>,
-    /// Clients' that come by WebSocket, where they may.
+    /// WebSocket clients.
     pub(super) websockets: Option<OwnedSocket>,
-    /// Leaf nodes', where they may.
+    /// Leaf nodes.
     pub(super) leafnodes: Option<OwnedSocket>,
-    /// Other clusters', where there are gateways.
+    /// Gateways.
     pub(super) gateways: Option<OwnedSocket>,
 }
 
 impl Listeners {
-    /// Lets connections come.
+    /// Starts listening on all sockets.
     fn open(&self) -> std::io::Result<()> {
         let Self { clients, routes, mqtt, websockets, leafnodes, gateways } = self;
         let others = [routes, mqtt, websockets, leafnodes, gateways].into_iter().flatten();
@@ -57,21 +57,21 @@ impl Listeners {
     }
 }
 
-/// How to speak to each shard.
+/// The command channel and doorbell of each shard.
 #[derive(Clone)]
 struct ShardHandles(Arc<[(mpsc::Sender<ShardCommand>, Doorbell)]>);
 
 impl ShardHandles {
-    fn tell(&self, shard: ShardId, control: ShardCommand) {
+    fn send_to(&self, shard: ShardId, control: ShardCommand) {
         if let Some((sender, bell)) = self.0.get(shard.index()) {
-            // A shard that has ended needs to be told nothing.
+            // The shard may have stopped.
             let _ = sender.send(control);
             bell.ring();
         }
     }
 }
 
-/// The values that every shard's thread starts from.
+/// Startup state shared by the shard threads.
 struct Start {
     options: Arc<EngineOptions>,
     shared: Arc<Shared>,
@@ -79,14 +79,14 @@ struct Start {
     handshakes: Handshakers,
     busy_poll: BusyPoll,
     io: IoChoice,
-    /// Doorbells by shard; whole once all threads have passed `gate`.
+    /// Doorbells by shard; complete once all threads have passed `gate`.
     bells: Mutex<Vec<(ShardId, Doorbell)>>,
     failure: Mutex<Option<String>>,
     gate: Barrier,
 }
 
 impl Start {
-    /// A shard cannot start, and so the server cannot.
+    /// Records a startup failure and joins the barrier.
     fn fail(&self, error: String) {
         *lock(&self.failure) = Some(error);
         self.gate.wait();
@@ -97,20 +97,20 @@ impl Shards {
     /// Starts the shards; the first one accepts.
     ///
     /// # Errors
-    /// Why a ring cannot be made, with the cure.
+    /// A thread, ring or listener cannot start, or JetStream recovery fails.
     pub(super) fn start(
         options: &Options,
         identity: &Identity,
-        known: &DerivedOptions,
+        derived: &DerivedOptions,
         listeners: Listeners,
-        notices: &UnboundedSender<ShardEvent>,
+        shard_events: &UnboundedSender<ShardEvent>,
     ) -> Result<Self, String> {
         let count = shard_count(options.shards);
         let (boxes, controls) = mailbox::connect(count);
-        let (hash_requests, asked) = mpsc::sync_channel(hashing::HANDED_OVER_MAX);
+        let (hash_requests, hash_receiver) = mpsc::sync_channel(hashing::CHANNEL_CAPACITY);
         let (handshakes, steps) = Handshakers::new();
         let start = Arc::new(Start {
-            options: Arc::new(facts::engine(options, identity, known, false)),
+            options: Arc::new(derived::engine(options, identity, derived, false)),
             shared: Arc::new(Shared::default()),
             hash_requests,
             handshakes,
@@ -126,8 +126,8 @@ impl Shards {
         for mail in boxes {
             let (start, name) = (Arc::clone(&start), format!("shard-{}", mail.shard));
             // The first shard accepts for all.
-            let (notices, listeners) = (notices.clone(), listeners.take());
-            let run = move || open_ring(&start, mail, listeners, count, notices);
+            let (shard_events, listeners) = (shard_events.clone(), listeners.take());
+            let run = move || open_ring(&start, mail, listeners, count, shard_events);
             let spawned = thread::Builder::new().name(name).spawn(run);
             threads.push(spawned.map_err(|error| format!("A shard cannot start: {error}"))?);
         }
@@ -140,17 +140,17 @@ impl Shards {
         let handles = controls.into_iter().zip(bells.into_iter().map(|(_, bell)| bell)).collect();
         let handles = ShardHandles(handles);
         let hashers = handles.clone();
-        hashing::start(asked, move |HashRequest { shard, token, job, .. }, is_right| {
-            hashers.tell(shard, ShardCommand::Verdict { token, job, is_right });
+        hashing::start(hash_receiver, move |HashRequest { shard, token, job, .. }, is_right| {
+            hashers.send_to(shard, ShardCommand::Verdict { token, job, is_right });
         })?;
-        let speak = handles.clone();
+        let handshakers = handles.clone();
         handshakers::start(steps, move |shard, done| {
-            speak.tell(shard, ShardCommand::Handshake(Box::new(done)));
+            handshakers.send_to(shard, ShardCommand::Handshake(Box::new(done)));
         })?;
         Ok(Self { handles, shared: Arc::clone(&start.shared), threads })
     }
 
-    /// How many there are.
+    /// The number of shards.
     pub(super) fn count(&self) -> u16 {
         u16::try_from(self.handles.0.len()).unwrap_or(u16::MAX)
     }
@@ -160,21 +160,21 @@ impl Shards {
         self.shared.clients.load(std::sync::atomic::Ordering::Relaxed)
     }
 
-    /// Says something to one shard.
-    pub(super) fn tell(&self, shard: ShardId, control: ShardCommand) {
-        self.handles.tell(shard, control);
+    /// Sends a command to one shard.
+    pub(super) fn send_to(&self, shard: ShardId, control: ShardCommand) {
+        self.handles.send_to(shard, control);
     }
 
-    /// Says something to all shards.
-    pub(super) fn tell_all(&self, control: impl Fn() -> ShardCommand) {
+    /// Sends a command to all shards.
+    pub(super) fn broadcast(&self, control: impl Fn() -> ShardCommand) {
         for shard in ShardId::first(self.count()) {
-            self.tell(shard, control());
+            self.send_to(shard, control());
         }
     }
 
-    /// Ends all shards, and waits until they have ended.
+    /// Stops all shards and joins their threads.
     pub(super) fn end(&mut self) {
-        self.tell_all(|| ShardCommand::End);
+        self.broadcast(|| ShardCommand::End);
         for thread in self.threads.drain(..) {
             // Its panic was reported when it happened.
             let _ = thread.join();
@@ -188,12 +188,12 @@ fn open_ring(
     mail: Mailboxes<ShardCommand>,
     listeners: Option<Listeners>,
     shards: u16,
-    notices: UnboundedSender<ShardEvent>,
+    shard_events: UnboundedSender<ShardEvent>,
 ) {
     if !start.io.is_epoll {
         match Uring::new(UringOptions { busy_poll: start.busy_poll }) {
-            Ok(ring) => return run_shard(start, ring, mail, listeners, shards, notices),
-            // One ring has worked; the limit of locked memory may be too small for all.
+            Ok(ring) => return run_shard(start, ring, mail, listeners, shards, shard_events),
+            // The probe succeeded, but the locked memory limit may not cover all rings.
             Err(error) if start.io.may_fall_back => {
                 tracing::warn!("Using epoll for shard {}: {error}", mail.shard);
             }
@@ -201,7 +201,7 @@ fn open_ring(
         }
     }
     match Epoll::new(start.busy_poll) {
-        Ok(ring) => run_shard(start, ring, mail, listeners, shards, notices),
+        Ok(ring) => run_shard(start, ring, mail, listeners, shards, shard_events),
         Err(error) => start.fail(format!("epoll cannot be started: {error}")),
     }
 }
@@ -212,7 +212,7 @@ fn run_shard<R: Ring>(
     mut mail: Mailboxes<ShardCommand>,
     listeners: Option<Listeners>,
     shards: u16,
-    notices: UnboundedSender<ShardEvent>,
+    shard_events: UnboundedSender<ShardEvent>,
 ) {
     lock(&start.bells).push((mail.shard, ring.doorbell()));
     let mut jetstream = None;
@@ -238,10 +238,10 @@ fn run_shard<R: Ring>(
     let mut engine = Engine::new(options, shared, mail, start.hash_requests.clone(), seed, now);
     engine.set_event_sink(Box::new(move |notice| {
         // The receiver is gone once the server ends.
-        let _ = notices.send(notice);
+        let _ = shard_events.send(notice);
     }));
     let handshakes = start.handshakes.clone();
-    engine.set_shake_hands(Box::new(move |step| handshakes.ask(shard, step)));
+    engine.set_shake_hands(Box::new(move |step| handshakes.submit(shard, step)));
     if let Some(jetstream) = jetstream {
         engine.store(jetstream);
     }
@@ -258,7 +258,7 @@ fn run_shard<R: Ring>(
             loop_.listen(websockets, ListenerKind::WebSockets, shards);
         }
         if let Some(mqtt) = listeners.mqtt {
-            // Sessions are known to the shard that has them, and the first one has the streams.
+            // MQTT sessions are shard-local and use the first shard's streams.
             loop_.listen(mqtt, ListenerKind::Mqtt, 1);
         }
         if let Some(leafnodes) = listeners.leafnodes {
@@ -266,29 +266,29 @@ fn run_shard<R: Ring>(
             loop_.listen(leafnodes, ListenerKind::Leafnodes, 1);
         }
         if let Some(gateways) = listeners.gateways {
-            // The same holds for servers of other clusters.
+            // Gateways also run on the first shard.
             loop_.listen(gateways, ListenerKind::Gateways, 1);
         }
     }
     if let Err(error) = loop_.run() {
-        // Its clients are lost; better that all of them notice and go elsewhere.
+        // Abort so that all clients fail over, rather than leave this shard's clients hanging.
         tracing::error!(target: crate::server::logging::FATAL, "The ring of shard {shard} is broken: {error}");
         std::process::abort();
     }
 }
 
-/// A lock whose other holders do not panic while they hold it.
+/// Locks a mutex, ignoring poisoning.
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How many shards have routes: the first one alone beside leaf nodes, hubs or gateways, so that what these must not get
-/// twice is decided in one place.
+/// The number of shards that serve routes. With leaf nodes or gateways it is one, so that a single
+/// shard prevents duplicate delivery.
 pub(super) const fn route_shards(shards: u16, has_neighbours: bool) -> u16 {
     if has_neighbours { 1 } else { shards }
 }
 
-/// How many shards; the choice for `auto` stands with its reason in ARCHITECTURE.md.
+/// The shard count. ARCHITECTURE.md explains the choice for `auto`.
 pub(super) fn shard_count(shards: config::Shards) -> u16 {
     match shards {
         config::Shards::Count(count) => u16::from(count),

@@ -1,4 +1,4 @@
-//! The streams of a server at start: read again from the journal, before any client is served.
+//! Locks the JetStream store directory and recovers it before clients are accepted.
 
 use std::fs::File;
 use std::io::Write;
@@ -17,59 +17,66 @@ use crate::storage::JournalOptions;
 
 /// The directory of the journal.
 pub(super) const JOURNAL: &str = "journal";
-/// The file with the name of the member that stores the streams of the cluster.
+/// The file that records the bootstrap server's name.
 const MEMBER: &str = "member";
 
-/// The file that only one server at a time can lock; it holds the domain of that server.
+/// The lock file, which contains the owner's domain.
 const LOCK: &str = "lock";
-/// The directory with parts for servers of other domains.
+/// The parent of per-domain subdirectories.
 const DOMAINS: &str = "domains";
 
-/// Why a directory cannot be used for streams.
-fn refused(path: &Path, error: &dyn std::fmt::Display) -> String {
+/// Formats a startup error for `path`.
+fn startup_error(path: &Path, error: &dyn std::fmt::Display) -> String {
     format!("JetStream cannot start: {}: {error}", path.display())
 }
 
-/// Keeps other servers out of a directory, as long as the file stays open. Tells the domain of the server that is there, if one is.
+/// Locks a directory while the returned file is open. If it is already locked, the inner error is
+/// the owner's domain.
 fn lock(directory: &Path, domain: &str) -> Result<Result<File, String>, String> {
     let path = directory.join(LOCK);
-    let said = |error: std::io::Error| refused(&path, &error);
+    let io_error = |error: std::io::Error| startup_error(&path, &error);
     std::fs::create_dir_all(directory)
         .map_err(|error| format!("could not create storage directory - {error}"))?;
     let mut options = File::options();
-    let mut file =
-        options.create(true).truncate(false).read(true).write(true).open(&path).map_err(said)?;
+    let mut file = options
+        .create(true)
+        .truncate(false)
+        .read(true)
+        .write(true)
+        .open(&path)
+        .map_err(io_error)?;
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
-            file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(said)?;
+            file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(io_error)?;
             Ok(Ok(file))
         }
-        Err(Errno::WOULDBLOCK) => Ok(Err(std::io::read_to_string(file).map_err(said)?)),
-        Err(error) => Err(said(error.into())),
+        Err(Errno::WOULDBLOCK) => Ok(Err(std::io::read_to_string(file).map_err(io_error)?)),
+        Err(error) => Err(io_error(error.into())),
     }
 }
 
-/// The directory that this server has for itself, and the file that keeps others out.
+/// Selects and locks this server's directory.
 ///
-/// Servers of different domains may be given the same `store_dir`, as nats-server allows it. The first has it all, the others a
-/// part with the name of their domain, which is theirs at every later start.
-fn take(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
+/// As with nats-server, servers of different domains may share a `store_dir`. The first uses the
+/// directory itself. Each other one gets a subdirectory for its domain, which it keeps across
+/// restarts.
+fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
     let is_name = Path::new(domain).components().eq([Component::Normal(domain.as_ref())]);
-    let part = is_name.then(|| store_dir.join(DOMAINS).join(domain));
-    let other = match part.as_ref().filter(|part| part.exists()) {
+    let subdir = is_name.then(|| store_dir.join(DOMAINS).join(domain));
+    let other = match subdir.as_ref().filter(|subdir| subdir.exists()) {
         Some(_) => String::new(),
         None => match lock(store_dir, domain)? {
             Ok(file) => return Ok((store_dir.to_owned(), file)),
             Err(other) => other,
         },
     };
-    let part = part.filter(|_| other != domain);
-    if let Some(part) = part
-        && let Ok(file) = lock(&part, domain)?
+    let subdir = subdir.filter(|_| other != domain);
+    if let Some(subdir) = subdir
+        && let Ok(file) = lock(&subdir, domain)?
     {
-        return Ok((part, file));
+        return Ok((subdir, file));
     }
-    Err(refused(store_dir, &"another server stores there: give each its own store_dir"))
+    Err(startup_error(store_dir, &"another server stores there: give each its own store_dir"))
 }
 
 /// Servers of different domains may share a `store_dir`, so each domain has its own file.
@@ -87,7 +94,7 @@ fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
                 // A domain may have such a name, too.
                 Ok(mut entries) => entries.next().is_some() && !path.join(LOCK).is_file(),
                 Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => {
-                    return Err(refused(&path, &error));
+                    return Err(startup_error(&path, &error));
                 }
                 Err(_) => false,
             };
@@ -95,16 +102,16 @@ fn reject_nats_server_store(store_dir: &Path) -> Result<(), String> {
                 let remedy = "this is a nats-server store, which Ringmesh cannot read. Back up each \
                     stream from nats-server (`nats backup stream`), start Ringmesh with an empty \
                     store_dir, and restore there (`nats backup restore stream`)";
-                return Err(refused(&path, &remedy));
+                return Err(startup_error(&path, &remedy));
             }
         }
     }
     Ok(())
 }
 
-/// The name of the member that stored the streams of the cluster when this server ran last; empty for none. A server that
-/// had streams for itself alone goes on with them.
-pub(super) fn member_before(store_dir: &Path, domain: &str, own: &str) -> String {
+/// The persisted bootstrap server name, or empty. A formerly standalone server with a journal is
+/// its own bootstrap server.
+pub(super) fn load_bootstrap_server(store_dir: &Path, domain: &str, own: &str) -> String {
     match std::fs::read_to_string(member_file(store_dir, domain)) {
         Ok(name) if !name.trim().is_empty() => name.trim().to_owned(),
         _ if store_dir.join(JOURNAL).exists() => own.to_owned(),
@@ -112,9 +119,14 @@ pub(super) fn member_before(store_dir: &Path, domain: &str, own: &str) -> String
     }
 }
 
-/// Notes which member began to store the streams of the cluster, and tells the operator if this server has no part in that.
-pub(super) fn note_member(store_dir: &Path, domain: &str, place: &BootstrapServer, own: &str) {
-    let name = match place {
+/// Persists the bootstrap server name, and warns if JetStream is disabled here as a result.
+pub(super) fn persist_bootstrap_server(
+    store_dir: &Path,
+    domain: &str,
+    bootstrap: &BootstrapServer,
+    own: &str,
+) {
+    let name = match bootstrap {
         BootstrapServer::Unknown => return,
         BootstrapServer::Here => own,
         BootstrapServer::Member(name) => name,
@@ -133,15 +145,15 @@ pub(super) fn note_member(store_dir: &Path, domain: &str, place: &BootstrapServe
     }
 }
 
-/// Reads what was stored; nothing where JetStream is off.
+/// Recovers JetStream; `None` if it is disabled.
 ///
 /// # Errors
-/// Why files cannot be read or made.
+/// The store is locked, incompatible or inaccessible.
 pub(super) fn open(options: &EngineOptions) -> Result<Option<JetStream>, String> {
     let Some(jetstream) = &options.jetstream else { return Ok(None) };
     tracing::info!("Starting JetStream");
     reject_nats_server_store(&jetstream.store_dir)?;
-    let (directory, lock) = take(&jetstream.store_dir, &jetstream.domain)?;
+    let (directory, lock) = acquire(&jetstream.store_dir, &jetstream.domain)?;
     tracing::info!("  Store Directory: \"{}\"", directory.display());
     if let Some(encryption) = &jetstream.encryption {
         tracing::info!("  Encryption:      {}", encryption.algorithm);
@@ -159,7 +171,7 @@ pub(super) fn open(options: &EngineOptions) -> Result<Option<JetStream>, String>
     };
     let (jetstream, found) = JetStream::open(Arc::clone(jetstream), accounts, Rc::new(home), now)
         .map_err(|error| format!("JetStream cannot start: {error}"))?;
-    tracing::info!("  Changes read again: {}", found.records);
+    tracing::info!("  Records replayed: {}", found.records);
     Ok(Some(jetstream))
 }
 
@@ -168,44 +180,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_server_stores_in_a_directory() {
+    fn store_directory_is_exclusive() {
         let home = tempfile::tempdir().unwrap();
         for domain in ["", "hub", "a/b"] {
-            let first = take(home.path(), domain).unwrap();
-            let error = take(home.path(), domain).unwrap_err();
+            let first = acquire(home.path(), domain).unwrap();
+            let error = acquire(home.path(), domain).unwrap_err();
             assert!(error.contains("another server stores there"), "{error}");
             drop(first);
         }
-        assert_eq!(take(home.path(), "hub").unwrap().0, home.path());
+        assert_eq!(acquire(home.path(), "hub").unwrap().0, home.path());
     }
 
     #[test]
-    fn servers_of_different_domains_have_parts_of_a_directory() {
+    fn domains_share_a_store_directory() {
         let home = tempfile::tempdir().unwrap();
-        let hub = take(home.path(), "hub").unwrap();
-        let leaf = take(home.path(), "leaf").unwrap();
+        let hub = acquire(home.path(), "hub").unwrap();
+        let leaf = acquire(home.path(), "leaf").unwrap();
         assert_eq!((hub.0.as_path(), &leaf.0), (home.path(), &home.path().join("domains/leaf")));
-        take(home.path(), "leaf").unwrap_err();
-        take(home.path(), "").unwrap_err();
+        acquire(home.path(), "leaf").unwrap_err();
+        acquire(home.path(), "").unwrap_err();
         // Each finds its own again, whichever starts first.
-        let places = [hub.0.clone(), leaf.0.clone()];
+        let paths = [hub.0.clone(), leaf.0.clone()];
         drop((hub, leaf));
-        let leaf = take(home.path(), "leaf").unwrap();
-        let hub = take(home.path(), "hub").unwrap();
-        assert_eq!([hub.0, leaf.0], places);
+        let leaf = acquire(home.path(), "leaf").unwrap();
+        let hub = acquire(home.path(), "hub").unwrap();
+        assert_eq!([hub.0, leaf.0], paths);
     }
 
     #[test]
-    fn a_file_that_lost_its_text_names_no_other_member() {
+    fn empty_member_file_is_ignored() {
         let home = tempfile::tempdir().unwrap();
         let store_dir = home.path().join("new");
-        assert_eq!(member_before(&store_dir, "", "A"), "");
-        note_member(&store_dir, "", &BootstrapServer::Member("B".into()), "A");
-        assert_eq!(member_before(&store_dir, "", "A"), "B");
+        assert_eq!(load_bootstrap_server(&store_dir, "", "A"), "");
+        persist_bootstrap_server(&store_dir, "", &BootstrapServer::Member("B".into()), "A");
+        assert_eq!(load_bootstrap_server(&store_dir, "", "A"), "B");
         std::fs::create_dir(store_dir.join(JOURNAL)).unwrap();
         std::fs::write(store_dir.join(MEMBER), "").unwrap();
         assert_eq!(
-            member_before(&store_dir, "", "A"),
+            load_bootstrap_server(&store_dir, "", "A"),
             "A",
             "its journal is the one of the cluster"
         );

@@ -1,4 +1,4 @@
-//! Certificates and keys, read from the files that the options name.
+//! Loads the configured certificates and keys.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,21 +12,21 @@ use crate::transport::tls::{self, TlsAcceptor, TlsConnector, TlsFileError};
 /// Certificates, by kind of connection.
 #[derive(Clone, Default)]
 pub(super) struct Certificates {
-    /// Those to other servers.
+    /// Routes.
     pub(super) routes: Option<Arc<RouteTls>>,
-    /// Clients'.
+    /// NATS clients.
     pub(super) clients: Option<Arc<ClientTls>>,
-    /// Those of clients that come by WebSocket.
+    /// WebSocket clients.
     pub(super) websockets: Option<Arc<ClientTls>>,
-    /// Those of clients that speak MQTT.
+    /// MQTT clients.
     pub(super) mqtt: Option<Arc<ClientTls>>,
-    /// Leaf nodes'.
+    /// Inbound leaf nodes.
     pub(super) leafnodes: Option<Arc<ClientTls>>,
-    /// Those to other clusters: for servers that dial, and for those that are dialled.
+    /// Inbound and outbound gateways.
     pub(super) gateways: Option<(Arc<ClientTls>, OutboundTls)>,
-    /// Those to hubs, in the order of the remotes.
+    /// Leaf node remotes, in configuration order.
     pub(super) hubs: Vec<OutboundTls>,
-    /// The monitor's, where it speaks HTTPS. It asks for no certificate.
+    /// HTTPS monitoring, which requests no client certificate.
     pub(super) monitor: Option<TlsAcceptor>,
 }
 
@@ -34,7 +34,7 @@ impl Certificates {
     /// Reads the files that the options name.
     ///
     /// # Errors
-    /// The error of a file that is wrong.
+    /// A file is missing or invalid.
     pub(super) fn read(options: &Options) -> Result<Self, String> {
         let websocket = options.websocket.as_ref().and_then(|websocket| websocket.tls.as_ref());
         let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
@@ -91,7 +91,7 @@ fn routes(options: &Options) -> Result<Option<Arc<RouteTls>>, String> {
     })))
 }
 
-/// How TLS is spoken with other clusters: at once, and both ends show certificates.
+/// Gateways use mutual TLS, with the handshake first.
 fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, OutboundTls)>, String> {
     let tls = options.gateway.as_ref().and_then(|gateway| gateway.tls.as_ref());
     let Some(tls) = tls else { return Ok(None) };
@@ -117,8 +117,8 @@ fn gateways(options: &Options) -> Result<Option<(Arc<ClientTls>, OutboundTls)>, 
     Ok(Some((Arc::new(inbound), outbound)))
 }
 
-/// How TLS is spoken with a hub. Without a block for it the system's authorities are trusted; a server that needs none
-/// starts without them.
+/// TLS for a leaf node remote. Without a `tls` block the system CAs are used, and a failure to load
+/// them is deferred until TLS is needed.
 fn hub(remote: &LeafRemote) -> Result<OutboundTls, String> {
     let tls = remote.tls.clone().unwrap_or_default();
     let connector = TlsConnector::new(&files(&tls)).map_err(|error| error.to_string());
@@ -134,12 +134,12 @@ fn hub(remote: &LeafRemote) -> Result<OutboundTls, String> {
     })
 }
 
-/// A block as the transport wants it; nothing where no certificate is named.
+/// Converts to transport options; `None` without a certificate.
 fn for_transport(tls: &TlsOptions) -> Option<tls::TlsOptions> {
     (!tls.certificates.is_empty()).then(|| files(tls))
 }
 
-/// The same where there may be no certificate: then its path is empty.
+/// Converts to transport options, with empty paths if there is no certificate.
 fn files(tls: &TlsOptions) -> tls::TlsOptions {
     let mut files = tls
         .certificates

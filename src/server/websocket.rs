@@ -1,4 +1,4 @@
-//! The options of WebSockets, made into what shards and the monitor need.
+//! Derives WebSocket options for shards and monitoring.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,33 +10,33 @@ use crate::conn::WebSocketRules;
 use crate::proto::info::{InfoTemplate, ServerInfo};
 use crate::transport::websocket::upgrade::Rules;
 
+use super::authenticators::authenticator;
 use super::cluster::client_urls;
-use super::facts::{DerivedOptions, advertised, without};
-use super::log_ins::authenticator;
+use super::derived::{DerivedOptions, advertised, without};
 
-/// A request that takes longer is none: a silent client must not hold a connection for ever.
+/// The default upgrade timeout, which keeps idle clients from holding a connection.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How clients connect by WebSocket, and what they are told. `info` is that for clients by TCP.
+/// Derives the listener options of the shards. `info` is the INFO for TCP clients.
 pub(super) fn rules(
     options: &Options,
     info: &ServerInfo,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
 ) -> Option<Arc<WebSocketRules>> {
     let websocket = options.websocket.as_ref()?;
-    let tls = known.tls.websockets.clone();
-    let auth_for = |connection| Arc::new(authenticator(options, &known.accounts, connection));
+    let tls = derived.tls.websockets.clone();
+    let auth_for = |connection| Arc::new(authenticator(options, &derived.accounts, connection));
     let auth = auth_for(ConnectionTypes::WEBSOCKET);
     let (host, port) = advertised(websocket.advertise.as_ref(), &websocket.host, websocket.port);
     let own = if info.lame_duck { client_urls(options).websocket } else { Vec::new() };
     let info = ServerInfo {
         host,
         port,
-        // As with nats-server, also where a client may do without credentials.
+        // Set even if anonymous clients are admitted, as in nats-server.
         auth_required: auth.required(),
         tls_required: tls.is_some(),
         tls_available: tls.is_some(),
-        connect_urls: without(&known.cluster.urls.websocket, &own),
+        connect_urls: without(&derived.cluster.urls.websocket, &own),
         ..info.clone()
     };
     Some(Arc::new(WebSocketRules {
@@ -60,16 +60,19 @@ pub(super) fn rules(
     }))
 }
 
-/// The same for the monitor.
-pub(super) fn settings(websocket: &WebSocketOptions, known: &DerivedOptions) -> WebSocketSettings {
-    let tls = known.tls.websockets.as_deref();
+/// WebSocket settings for /varz.
+pub(super) fn settings(
+    websocket: &WebSocketOptions,
+    derived: &DerivedOptions,
+) -> WebSocketSettings {
+    let tls = derived.tls.websockets.as_deref();
     WebSocketSettings {
         host: websocket.host.clone(),
         port: websocket.port,
         advertise: websocket.advertise.as_ref().map_or_else(String::new, |it| it.text.clone()),
-        no_auth_user: websocket.log_in.no_auth_user.clone().unwrap_or_default(),
+        no_auth_user: websocket.auth.no_auth_user.clone().unwrap_or_default(),
         handshake_timeout: websocket.handshake_timeout.unwrap_or_default(),
-        auth_timeout: websocket.log_in.timeout.unwrap_or_default().as_secs_f64(),
+        auth_timeout: websocket.auth.timeout.unwrap_or_default().as_secs_f64(),
         no_tls: websocket.tls.is_none(),
         tls_map: tls.is_some_and(|tls| tls.maps_users),
         tls_pinned_certs: tls.map_or_else(Vec::new, |tls| tls.pins.clone()),

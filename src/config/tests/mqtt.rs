@@ -24,7 +24,7 @@ fn defaults_match_nats_server() {
     assert!(actual.keeps_consumers_in_memory && actual.rejects_qos2 && actual.downgrades_qos2);
     let own = mqtt("authorization { user: u, pass: secret }", "").unwrap();
     let user = ListenerCredentials::User("u".into(), "secret".into());
-    assert_eq!(own.log_in.credentials, Some(user));
+    assert_eq!(own.auth.credentials, Some(user));
     assert_eq!(options("mqtt {}").unwrap().mqtt, None);
 }
 

@@ -32,17 +32,17 @@ fn parses_authentication_overrides() {
     let one = websocket("authorization { user: u, pass: secret, timeout: 3 }", "").unwrap();
     let user = ListenerCredentials::User("u".into(), "secret".into());
     assert_eq!(
-        (&one.log_in.credentials, one.log_in.timeout),
+        (&one.auth.credentials, one.auth.timeout),
         (&Some(user), Some(Duration::from_secs(3)))
     );
     assert!(!format!("{one:?}").contains("secret"));
     let both = websocket("authorization { user: u, token: t }", "").unwrap();
-    assert_eq!(both.log_in.credentials, Some(ListenerCredentials::Token("t".into())));
+    assert_eq!(both.auth.credentials, Some(ListenerCredentials::Token("t".into())));
     let often = websocket("ping_interval: \"5s\"", "").unwrap();
     assert_eq!(often.ping_interval, Some(Duration::from_secs(5)));
     let users = "authorization { users: [ { user: a } ] }";
     assert_eq!(
-        websocket("no_auth_user: a", users).unwrap().log_in.no_auth_user.as_deref(),
+        websocket("no_auth_user: a", users).unwrap().auth.no_auth_user.as_deref(),
         Some("a")
     );
     for (inside, behind, reason) in [

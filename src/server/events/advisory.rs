@@ -1,4 +1,4 @@
-//! News of one client.
+//! Client connect and disconnect advisories.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ pub(super) struct Connected<'a> {
     client: Client<'a>,
 }
 
-/// A client is gone, or was refused.
+/// A client disconnected or failed to authenticate.
 #[derive(Debug, Serialize)]
 pub(super) struct Disconnected<'a> {
     #[serde(flatten)]
@@ -28,7 +28,7 @@ pub(super) struct Disconnected<'a> {
     reason: &'static str,
 }
 
-/// The client, in the peer's order.
+/// Client information, in nats-server's field order.
 #[derive(Debug, Serialize)]
 struct Client<'a> {
     start: String,
@@ -92,7 +92,7 @@ impl<'a> Client<'a> {
             name: &client.name,
             lang: &client.lang,
             ver: &client.version,
-            // Told when it goes, if it is known.
+            // Reported only on disconnect.
             rtt: client.end.and_then(|_| nanos(client.rtt)),
             stop: client.end.map(|end| time(end.at)),
             name_tag: client.account_tag(),
@@ -102,7 +102,7 @@ impl<'a> Client<'a> {
     }
 }
 
-/// Nothing, if that is not known.
+/// `None` for zero, which means not measured.
 fn nanos(span: Duration) -> Option<u64> {
     (!span.is_zero()).then(|| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX))
 }

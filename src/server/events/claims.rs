@@ -4,16 +4,16 @@ use ring::Time;
 use serde::Serialize;
 use serde_json::json;
 
-use super::event::{Action, ClaimsAnswer, ClaimsRequest, Question};
-use super::exchange;
-use super::presence::{Events, publish};
-use super::questions::Purpose;
+use super::event::{Action, ClaimsRequest, ClaimsResponse, Query};
+use super::queries::Purpose;
 use super::request::{Content, Envelope, json};
-use super::requests::SENSELESS;
+use super::requests::INTERNAL_ERROR;
+use super::resolver_sync;
+use super::state::{Events, publish};
 use super::topic::ClaimsTopic;
 use crate::routing::router::Delivered;
 
-/// Why an account's JWT was not kept.
+/// The error of a resolver request.
 #[derive(Debug, Serialize)]
 struct Failure<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -23,7 +23,7 @@ struct Failure<'a> {
 }
 
 impl Events {
-    /// A request about the JWTs of accounts.
+    /// Handles a resolver request.
     pub(super) fn on_claims_request(
         &mut self,
         now: Time,
@@ -32,7 +32,7 @@ impl Events {
         out: &mut Vec<Action>,
     ) {
         let body = message.body.get(message.header_len as usize..).unwrap_or_default();
-        // Older tools have a shorter form of the subject; the account stands behind the same word.
+        // Older tools use a shorter subject. In both forms the account follows `ACCOUNT`.
         let tokens = message.subject.split(|byte| *byte == b'.');
         let account = tokens.skip_while(|token| *token != b"ACCOUNT").nth(1);
         let account = account.map(|name| String::from_utf8_lossy(name).into_owned());
@@ -44,11 +44,11 @@ impl Events {
             }
             ClaimsTopic::List => ClaimsRequest::List,
             ClaimsTopic::Pack => {
-                let own = self.inbox(exchange::INBOX);
-                if let Some(exchange) = &mut self.exchange
+                let own = self.inbox(resolver_sync::INBOX);
+                if let Some(resolver_sync) = &mut self.resolver_sync
                     && message.reply.as_deref() == Some(&*own)
                 {
-                    return exchange.meet_itself(now);
+                    return resolver_sync.on_own_request(now);
                 }
                 ClaimsRequest::Pack { digest: body.to_vec() }
             }
@@ -57,43 +57,43 @@ impl Events {
             }
         };
         let purpose = Purpose::Claims(message.reply.clone());
-        self.questions.ask(Question::Claims(request), purpose, out);
+        self.queries.submit(Query::Claims(request), purpose, out);
     }
 
-    /// Tells what became of a request about the JWTs of accounts.
-    pub(super) fn tell_claims(
+    /// Publishes the response to a resolver request.
+    pub(super) fn respond_claims(
         &mut self,
         now: Time,
         reply: &[u8],
-        answer: ClaimsAnswer,
+        response: ClaimsResponse,
         out: &mut Vec<Action>,
     ) {
-        match answer {
-            ClaimsAnswer::Texts(texts) => {
+        match response {
+            ClaimsResponse::Payloads(texts) => {
                 texts.into_iter().for_each(|text| publish(reply, text, out));
             }
-            ClaimsAnswer::Accounts(accounts) => self.tell(now, reply, &accounts, out),
-            ClaimsAnswer::Updated { account, result: Ok(message) } => {
+            ClaimsResponse::Accounts(accounts) => self.respond(now, reply, &accounts, out),
+            ClaimsResponse::Updated { account, result: Ok(message) } => {
                 let data = json!({ "account": account, "code": 200, "message": message });
-                self.tell(now, reply, &data, out);
+                self.respond(now, reply, &data, out);
             }
-            ClaimsAnswer::Updated { account, result: Err(reason) } => {
+            ClaimsResponse::Updated { account, result: Err(reason) } => {
                 let description = format!("jwt update resulted in error - {reason}");
-                let error = Failure { account: &account, code: SENSELESS, description };
-                self.tell_failure(now, reply, &error, out);
+                let error = Failure { account: &account, code: INTERNAL_ERROR, description };
+                self.respond_claims_error(now, reply, &error, out);
             }
-            ClaimsAnswer::Deleted(Ok(count)) => {
+            ClaimsResponse::Deleted(Ok(count)) => {
                 let data = json!({ "code": 200, "message": format!("deleted {count} accounts") });
-                self.tell(now, reply, &data, out);
+                self.respond(now, reply, &data, out);
             }
-            ClaimsAnswer::Deleted(Err(description)) => {
-                let error = Failure { account: "", code: SENSELESS, description };
-                self.tell_failure(now, reply, &error, out);
+            ClaimsResponse::Deleted(Err(description)) => {
+                let error = Failure { account: "", code: INTERNAL_ERROR, description };
+                self.respond_claims_error(now, reply, &error, out);
             }
         }
     }
 
-    fn tell_failure(
+    fn respond_claims_error(
         &mut self,
         now: Time,
         reply: &[u8],
@@ -101,6 +101,6 @@ impl Events {
         out: &mut Vec<Action>,
     ) {
         let content: Content<()> = Content::Failed { error: json!(error) };
-        publish(reply, json(&Envelope { server: self.signer.sign(now), content }), out);
+        publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
     }
 }

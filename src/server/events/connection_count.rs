@@ -1,11 +1,11 @@
-//! How many clients an account has, as servers tell each other.
+//! The account connections advisory.
 
 use serde::Serialize;
 
 use super::server_info::ServerInfo;
 use crate::server::monitor::AccountStats;
 
-/// The number of clients of an account has changed, or is told again.
+/// An account's connection count, published on change and periodically.
 #[derive(Debug, Serialize)]
 pub(super) struct ConnectionCount<'a> {
     pub(super) r#type: &'static str,

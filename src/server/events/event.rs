@@ -1,4 +1,4 @@
-//! The events that go into the system account's side of the server, and the actions that come out.
+//! Inputs and outputs of the system events state machine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,20 +15,20 @@ use crate::routing::router::Delivered;
 use crate::server::monitor::{Body, Refused};
 use crate::shard::{ClientCommand, ClientEvent, Scope};
 
-/// The facts about the server that its messages name.
+/// Server metadata included in system events.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Facts {
+pub struct ServerMetadata {
     /// The server's id.
     pub id: String,
     /// Its name.
     pub name: String,
     /// Where it listens.
     pub host: String,
-    /// The version that it stands for.
+    /// The compatible nats-server version.
     pub version: String,
     /// Its cluster; empty where there is none.
     pub cluster: String,
-    /// Whether it stores streams.
+    /// Whether JetStream is enabled.
     pub jetstream: bool,
     /// `server_tags`.
     pub tags: Vec<String>,
@@ -38,20 +38,20 @@ pub struct Facts {
     pub start: Time,
 }
 
-/// Something that happened.
+/// An input event.
 #[derive(Debug)]
 pub enum Event {
-    /// Messages that were subscribed to.
+    /// Messages for internal subscriptions.
     Deliveries(Vec<Delivered>),
-    /// The accounts that there are now.
+    /// The account table changed.
     Accounts(Arc<Accounts>),
-    /// Something about the server itself changed.
-    Facts(Box<Facts>),
-    /// These accounts have more clients now, or fewer.
+    /// The server metadata changed.
+    ServerMetadata(Box<ServerMetadata>),
+    /// The connection counts of these accounts changed.
     Changed(BTreeSet<AccountId>),
-    /// Clients came and went.
+    /// Client connects and disconnects.
     Clients(Vec<ClientEvent>),
-    /// Ways of messages that subscribers want to hear of.
+    /// Message traces to publish.
     Traces(Vec<MessageTrace>),
     /// Another server is connected now.
     Joined,
@@ -60,25 +60,25 @@ pub enum Event {
         /// The server's id.
         id: String,
     },
-    /// The answer to a question.
-    Answer {
-        /// Which one.
-        question: u64,
-        /// The answer.
-        answer: Answer,
+    /// A query completed.
+    QueryResult {
+        /// The query id.
+        query_id: u64,
+        /// The result.
+        response: QueryResult,
     },
-    /// The server is about to stop.
+    /// The server entered lame duck mode.
     LameDuck,
     /// The server stops now.
     Shutdown,
 }
 
-/// Something to be done, in this order.
+/// An output action. Actions must be executed in order.
 #[derive(Debug)]
 pub enum Action {
     /// Subscribe.
     Subscribe {
-        /// The number that deliveries must carry.
+        /// The subscription id that deliveries carry.
         id: u32,
         /// The account.
         account: AccountId,
@@ -86,7 +86,7 @@ pub enum Action {
         subject: String,
         /// The queue group to join.
         queue: Option<&'static str>,
-        /// The clients whose messages are wanted; those of each shard's clients on that shard.
+        /// Whether the subscription is cluster-wide or local to each shard.
         scope: Scope,
     },
     /// Publish.
@@ -97,135 +97,135 @@ pub enum Action {
         account: AccountId,
         /// The subject.
         subject: Vec<u8>,
-        /// Where answers go.
+        /// The reply subject.
         reply: Option<Vec<u8>>,
         /// How many bytes of the body are headers.
         header_len: u32,
         /// Headers and payload.
         body: Vec<u8>,
     },
-    /// Another server said that it stops.
-    PeerLeaves {
+    /// Another server announced shutdown or lame duck mode.
+    PeerShutdown {
         /// Its id.
         id: String,
     },
-    /// Find something out, or have it done; exactly one [answer](Event::Answer) must come.
-    Ask {
-        /// Names the question.
-        question: u64,
-        /// What is asked.
-        what: Question,
+    /// Run a query, which must produce exactly one [`Event::QueryResult`].
+    Query {
+        /// The query id.
+        query_id: u64,
+        /// The query.
+        query: Query,
     },
 }
 
-/// What is asked.
+/// A query or command for the control plane.
 #[derive(Clone, Debug, PartialEq)]
-pub enum Question {
-    /// How the server is.
+pub enum Query {
+    /// Server statistics.
     Statistics,
-    /// The activity of each account's clients.
+    /// Per-account statistics.
     Accounts,
-    /// A body that the monitor has.
+    /// A monitoring endpoint's response.
     Body {
-        /// Which of its bodies.
+        /// The endpoint.
         body: Body,
-        /// The options, as its requests name them.
+        /// The request options.
         options: Value,
     },
-    /// Read the configuration again.
+    /// Reload the configuration.
     Reload,
-    /// Tell or change the JWTs of accounts.
+    /// An account resolver request.
     Claims(ClaimsRequest),
-    /// Do something with a client.
+    /// A command for one client.
     Client {
-        /// Its number.
+        /// The connection id.
         cid: u64,
-        /// What.
+        /// The command.
         command: ClientCommand,
     },
 }
 
-/// An answer.
+/// The result of a query.
 #[derive(Debug)]
-pub enum Answer {
-    /// To [`Question::Statistics`].
+pub enum QueryResult {
+    /// To [`Query::Statistics`].
     Statistics(Box<Statistics>),
-    /// To [`Question::Accounts`], each account once.
+    /// To [`Query::Accounts`], each account once.
     Accounts(Vec<AccountReport>),
-    /// To [`Question::Body`].
+    /// To [`Query::Body`].
     Body(Result<Value, Refused>),
-    /// To [`Question::Reload`] and [`Question::Client`]: why it was not done, if it was not.
+    /// To [`Query::Reload`] and [`Query::Client`].
     Done(Result<(), String>),
-    /// To [`Question::Claims`].
-    Claims(ClaimsAnswer),
-    /// There is none.
+    /// To [`Query::Claims`].
+    Claims(ClaimsResponse),
+    /// The query timed out or cannot be served.
     Nothing,
 }
 
-/// A request about the JWTs of accounts.
+/// An account resolver request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClaimsRequest {
-    /// Tell an account's JWT.
+    /// Look up an account's JWT.
     Lookup {
         /// Its public key.
         account: String,
     },
-    /// Keep an account's JWT.
+    /// Store an account's JWT.
     Update {
-        /// The public key that the JWT must be of, where the request says so.
+        /// The expected JWT subject, if the request has one.
         account: Option<String>,
         /// The JWT.
         jwt: String,
     },
-    /// Tell which accounts have one.
+    /// List the stored accounts.
     List,
-    /// Tell all, unless those that ask have the same.
+    /// Return all JWTs, unless the requester's digest matches.
     Pack {
-        /// The hash of theirs; empty if they have none.
+        /// The requester's digest; may be empty.
         digest: Vec<u8>,
     },
-    /// Forget accounts.
+    /// Delete accounts.
     Delete {
         /// The operator's JWT that names them.
         jwt: String,
     },
-    /// Tell the hash of all.
+    /// Return the digest of all JWTs.
     Digest,
-    /// Keep those that are newer than what is there.
+    /// Store those JWTs that are newer than the local ones.
     Merge {
-        /// An account's public key, a bar, and its JWT.
+        /// Entries of the form `<public key>|<JWT>`.
         accounts: Vec<String>,
     },
 }
 
-/// The answer to a [`ClaimsRequest`].
+/// The response to a [`ClaimsRequest`].
 #[derive(Debug)]
-pub enum ClaimsAnswer {
-    /// Messages as they are.
-    Texts(Vec<Vec<u8>>),
+pub enum ClaimsResponse {
+    /// Raw payloads, one per message.
+    Payloads(Vec<Vec<u8>>),
     /// The public keys of accounts.
     Accounts(Vec<String>),
-    /// An account's JWT was kept, or not.
+    /// The result of an update.
     Updated {
         /// The account's public key, as far as it is known.
         account: String,
         /// The outcome, or the reason why the JWT was refused.
         result: Result<&'static str, String>,
     },
-    /// So many accounts were forgotten, or none for this reason.
+    /// The number of deleted accounts, or the error.
     Deleted(Result<usize, String>),
 }
 
-/// How the server is.
+/// Server statistics.
 #[derive(Clone, Debug, Default)]
 pub struct Statistics {
-    /// Bytes of memory in core.
+    /// Resident memory in bytes.
     pub memory_bytes: u64,
     /// Cores that it may use.
     pub cores: u64,
     /// Percent of a core that it uses.
     pub cpu_percent: f64,
-    /// Threads that carry messages.
+    /// The number of shards.
     pub shards: u16,
     /// Clients.
     pub connections: u64,
@@ -233,18 +233,18 @@ pub struct Statistics {
     pub active_accounts: usize,
     /// Clients' subscriptions.
     pub subscriptions: u64,
-    /// What was counted.
+    /// Counters summed over all shards.
     pub counters: Counters,
     /// Connections to other servers.
-    pub routes: Vec<TrafficOfRoute>,
+    pub routes: Vec<RouteTraffic>,
     /// The traffic with other clusters.
-    pub gateways: Vec<TrafficOfGateway>,
+    pub gateways: Vec<GatewayTraffic>,
 }
 
 /// The traffic with another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TrafficOfGateway {
-    /// The number of the connection that goes there.
+pub struct GatewayTraffic {
+    /// The id of the outbound connection.
     pub gwid: u64,
     /// The cluster's name.
     pub name: String,
@@ -256,14 +256,14 @@ pub struct TrafficOfGateway {
     pub in_msgs: u64,
     /// Bytes received.
     pub in_bytes: u64,
-    /// Connections that come from there.
+    /// The number of inbound connections.
     pub inbound: usize,
 }
 
 /// The traffic on a connection to another server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TrafficOfRoute {
-    /// The connection's number.
+pub struct RouteTraffic {
+    /// The route id.
     pub rid: u64,
     /// The other server's name.
     pub name: String,
@@ -275,6 +275,6 @@ pub struct TrafficOfRoute {
     pub in_msgs: u64,
     /// Bytes received.
     pub in_bytes: u64,
-    /// Bytes that wait.
+    /// Pending bytes.
     pub pending_bytes: u64,
 }

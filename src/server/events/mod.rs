@@ -1,30 +1,29 @@
-//! Messages from servers to each other and to their operators: the system account.
+//! The system account: `$SYS` events and requests.
 //!
-//! [`Events`] is told what happens ([`Event`]) and answers with what must be done ([`Action`]): it
-//! tells how the server is, that it leaves, which clients its accounts have, which came and went, and
-//! answers requests. Numbers it does not have: it asks for them and goes on when the answer comes.
-//! It knows no shard, no socket and no clock.
+//! [`Events`] is a sans-io state machine from [`Event`]s to [`Action`]s. It publishes heartbeats,
+//! shutdown events, connection counts and client advisories, and serves system requests. It obtains
+//! data by issuing queries and resumes when their results arrive.
 //!
 //! ```text
-//!  Deliveries ─▶ Topic ─▶ Request ─▶ Ask ┄┄▶ Answer ─▶ Publish
+//!  Deliveries ─▶ Topic ─▶ Request ─▶ Query ┄┄▶ Result ─▶ Publish
 //!                   └▶ peers, relays    └▶ Publish
 //! ```
 //!
-//! Invariant: every message that carries [`ServerInfo`](server_info) has a greater number than the
-//! one before; whatever peers send, the numbers of waiting questions and of known peers are bounded.
+//! Invariants: the sequence in [`ServerInfo`](server_info) strictly increases, and pending queries
+//! and known peers are bounded for any input.
 
 mod advisory;
 mod claims;
 mod connection_count;
 mod event;
-mod exchange;
-mod expected;
 mod peers;
-mod presence;
-mod questions;
+mod pending;
+mod queries;
 mod request;
 mod requests;
+mod resolver_sync;
 mod server_info;
+mod state;
 mod statsz;
 mod topic;
 mod traces;
@@ -33,8 +32,8 @@ mod traces;
 mod tests;
 
 pub use event::{
-    Action, Answer, ClaimsAnswer, ClaimsRequest, Event, Facts, Question, Statistics,
-    TrafficOfGateway, TrafficOfRoute,
+    Action, ClaimsRequest, ClaimsResponse, Event, GatewayTraffic, Query, QueryResult, RouteTraffic,
+    ServerMetadata, Statistics,
 };
-pub use exchange::ExchangeOptions;
-pub use presence::Events;
+pub use resolver_sync::ResolverSyncOptions;
+pub use state::Events;

@@ -1,52 +1,52 @@
-//! The servers of the cluster that were heard of.
+//! Tracks live servers by their heartbeats.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use ring::Time;
 
-/// Servers that are remembered: some times more than a full mesh can have.
+/// Several times the size of any practical full mesh.
 const PEERS_MAX: usize = 1024;
-/// A server that was not heard of for this long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(150);
+/// A server expires after this long without a heartbeat.
+const PEER_TIMEOUT: Duration = Duration::from_secs(150);
 
-/// See the module's documentation.
+/// The other live servers.
 #[derive(Debug, Default)]
 pub(super) struct Peers {
-    /// When each was last heard of, by id.
-    heard: BTreeMap<String, Time>,
+    /// The last heartbeat, by server id.
+    last_seen: BTreeMap<String, Time>,
 }
 
 impl Peers {
-    /// A server was heard of; says whether it is new.
-    pub(super) fn hear(&mut self, id: &str, now: Time) -> bool {
-        if let Some(at) = self.heard.get_mut(id) {
+    /// Records a heartbeat. Returns whether the server was added.
+    pub(super) fn record_heartbeat(&mut self, id: &str, now: Time) -> bool {
+        if let Some(at) = self.last_seen.get_mut(id) {
             *at = now;
             return false;
         }
-        if self.heard.len() >= PEERS_MAX {
-            self.forget_silent(now);
+        if self.last_seen.len() >= PEERS_MAX {
+            self.expire(now);
         }
-        if self.heard.len() >= PEERS_MAX {
+        if self.last_seen.len() >= PEERS_MAX {
             return false;
         }
-        self.heard.insert(id.to_owned(), now);
+        self.last_seen.insert(id.to_owned(), now);
         true
     }
 
-    /// A server is gone.
-    pub(super) fn leave(&mut self, id: &str) {
-        self.heard.remove(id);
+    /// Removes a server.
+    pub(super) fn remove(&mut self, id: &str) {
+        self.last_seen.remove(id);
     }
 
-    /// Servers that are silent for long are gone, too.
-    pub(super) fn forget_silent(&mut self, now: Time) {
-        self.heard.retain(|_, at| now.since(*at) < SILENCE_MAX);
+    /// Removes servers whose heartbeats have timed out.
+    pub(super) fn expire(&mut self, now: Time) {
+        self.last_seen.retain(|_, at| now.since(*at) < PEER_TIMEOUT);
     }
 
     /// How many others there are.
     pub(super) fn len(&self) -> usize {
-        self.heard.len()
+        self.last_seen.len()
     }
 }
 
@@ -55,21 +55,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_server_that_is_silent_for_long_is_gone() {
+    fn silent_peers_expire() {
         let mut peers = Peers::default();
         let at = |seconds| Time::ZERO + Duration::from_secs(seconds);
-        assert!(peers.hear("A", at(0)) && peers.hear("B", at(0)) && !peers.hear("A", at(100)));
-        peers.forget_silent(at(200));
+        assert!(
+            peers.record_heartbeat("A", at(0))
+                && peers.record_heartbeat("B", at(0))
+                && !peers.record_heartbeat("A", at(100))
+        );
+        peers.expire(at(200));
         assert_eq!(peers.len(), 1);
-        peers.leave("A");
+        peers.remove("A");
         assert_eq!(peers.len(), 0);
     }
 
     #[test]
-    fn so_many_servers_are_remembered_and_no_more() {
+    fn peer_count_is_bounded() {
         let mut peers = Peers::default();
         for number in 0..2 * PEERS_MAX {
-            peers.hear(&number.to_string(), Time::ZERO);
+            peers.record_heartbeat(&number.to_string(), Time::ZERO);
         }
         assert_eq!(peers.len(), PEERS_MAX);
     }

@@ -1,42 +1,42 @@
-//! The content of a request, and the form of its answer.
+//! Request options and response envelopes.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::event::Facts;
+use super::event::ServerMetadata;
 use super::server_info::ServerInfo;
 use crate::auth::permissions::{Lists, Permissions, Responses, Rules};
 use crate::routing::router::Delivered;
 
-/// The longest options of a request, in bytes: no tool sends a hundredth.
+/// Maximum size of request options; far more than any tool sends.
 const OPTIONS_BYTES_MAX: usize = 64 << 10;
 
-/// Which servers are meant.
+/// Selects the servers that respond.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Filter {
     server_name: String,
     cluster: String,
     host: String,
-    /// Names are whole; otherwise a part is enough.
+    /// Match whole names instead of substrings.
     exact_match: bool,
     tags: Vec<String>,
     domain: String,
 }
 
 impl Filter {
-    /// Whether a server is meant.
-    pub(super) fn means(&self, facts: &Facts) -> bool {
+    /// Whether the filter selects this server.
+    pub(super) fn matches(&self, server: &ServerMetadata) -> bool {
         let fits = |wanted: &str, own: &str| {
             wanted.is_empty() || if self.exact_match { own == wanted } else { own.contains(wanted) }
         };
         let is_tagged = |tag: &String| {
             let tag = tag.trim().to_lowercase();
-            facts.tags.contains(&tag)
+            server.tags.contains(&tag)
         };
-        fits(&self.server_name, &facts.name)
-            && fits(&self.cluster, &facts.cluster)
-            && fits(&self.host, &facts.host)
+        fits(&self.server_name, &server.name)
+            && fits(&self.cluster, &server.cluster)
+            && fits(&self.host, &server.host)
             && self.tags.iter().all(is_tagged)
             && self.domain.is_empty()
     }
@@ -45,7 +45,7 @@ impl Filter {
 /// Options of a request; null without any.
 ///
 /// # Errors
-/// What is wrong with them.
+/// The payload is too large or not a JSON object.
 pub(super) fn options(request: &Delivered) -> Result<Value, String> {
     let body = request.body.get(request.header_len as usize..).unwrap_or_default();
     if body.is_empty() {
@@ -56,20 +56,20 @@ pub(super) fn options(request: &Delivered) -> Result<Value, String> {
     }
     let mut options: Value = serde_json::from_slice(body).map_err(|error| error.to_string())?;
     match &mut options {
-        // Go reads null as nothing, wherever it stands.
+        // Go treats a null field as absent.
         Value::Object(map) => map.retain(|_, value| !value.is_null()),
         Value::Null => {}
         Value::Bool(_) | Value::Number(_) | Value::String(_) | Value::Array(_) => {
-            return Err("the options are no object".into());
+            return Err("the options are not a JSON object".into());
         }
     }
     Ok(options)
 }
 
-/// Reads options; without any, the defaults hold.
+/// Deserializes options; null yields the defaults.
 ///
 /// # Errors
-/// What is wrong with them.
+/// A field has the wrong type.
 pub(super) fn read<T: for<'a> Deserialize<'a> + Default>(options: &Value) -> Result<T, String> {
     if options.is_null() {
         return Ok(T::default());
@@ -77,7 +77,7 @@ pub(super) fn read<T: for<'a> Deserialize<'a> + Default>(options: &Value) -> Res
     T::deserialize(options).map_err(|error| error.to_string())
 }
 
-/// Sets one option, which the request may have set otherwise.
+/// Sets an option, overriding the request's value.
 pub(super) fn set(options: &mut Value, name: &str, value: impl Into<Value>) {
     if !options.is_object() {
         *options = Value::Object(serde_json::Map::new());
@@ -87,24 +87,24 @@ pub(super) fn set(options: &mut Value, name: &str, value: impl Into<Value>) {
     }
 }
 
-/// Which client is meant.
+/// The target of a client command.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct OneClient {
+pub(super) struct ClientRequest {
     pub(super) cid: u64,
 }
 
-/// The subscriptions that must be counted.
+/// A subscription count request.
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Counted {
+pub(super) struct CountRequest {
     pub(super) acc: String,
     pub(super) subject: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) queue: String,
 }
 
-/// An answer with the server's name on it.
+/// A response with the responding server's information.
 #[derive(Debug, Serialize)]
 pub(super) struct Envelope<'a, T> {
     pub(super) server: ServerInfo<'a>,
@@ -112,27 +112,27 @@ pub(super) struct Envelope<'a, T> {
     pub(super) content: Content<T>,
 }
 
-/// What is in the envelope.
+/// The body of a response.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "lowercase", untagged)]
 pub(super) enum Content<T> {
-    /// How the server is.
+    /// Server statistics.
     Statistics { statsz: T },
-    /// What was asked for.
+    /// The requested data.
     Data { data: T },
-    /// The request cannot be read.
-    Unreadable { error: Problem },
-    /// The request failed, with more to say than why.
+    /// An error without a `data` field.
+    Error { error: ApiError },
+    /// An error with additional fields.
     Failed { error: Value },
-    /// The request makes no sense here.
-    Refused { data: (), error: Problem },
-    /// The request has been carried out.
+    /// An error with `data: null`.
+    Refused { data: (), error: ApiError },
+    /// Success without data.
     Done {},
 }
 
-/// Why there is no other answer.
+/// An API error.
 #[derive(Debug, Serialize)]
-pub(super) struct Problem {
+pub(super) struct ApiError {
     pub(super) code: u16,
     pub(super) description: String,
 }

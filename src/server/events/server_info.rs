@@ -1,4 +1,4 @@
-//! The server as its messages name it.
+//! The `server` field of system messages.
 
 use std::collections::BTreeMap;
 
@@ -6,9 +6,9 @@ use jiff::Timestamp;
 use ring::Time;
 use serde::Serialize;
 
-use super::event::Facts;
+use super::event::ServerMetadata;
 
-/// The sender of a message, its time and its number. Receivers ignore messages that come out of order.
+/// The sender, timestamp and sequence of a message. Receivers ignore out-of-order messages.
 #[derive(Debug, Serialize)]
 pub(super) struct ServerInfo<'a> {
     name: &'a str,
@@ -21,39 +21,39 @@ pub(super) struct ServerInfo<'a> {
     tags: &'a [String],
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     metadata: &'a BTreeMap<String, String>,
-    /// Whether it stores streams.
+    /// Whether JetStream is enabled.
     jetstream: bool,
-    /// The abilities of its store.
+    /// JetStream capability flags.
     flags: u64,
     seq: u64,
     time: String,
 }
 
-/// Signs messages.
+/// Stamps messages with server metadata and a sequence.
 #[derive(Debug)]
-pub(super) struct Signer {
-    pub(super) facts: Facts,
+pub(super) struct Stamper {
+    pub(super) server: ServerMetadata,
     seq: u64,
 }
 
-impl Signer {
-    pub(super) const fn new(facts: Facts) -> Self {
-        Self { facts, seq: 0 }
+impl Stamper {
+    pub(super) const fn new(server: ServerMetadata) -> Self {
+        Self { server, seq: 0 }
     }
 
-    /// The next message's sender.
-    pub(super) fn sign(&mut self, now: Time) -> ServerInfo<'_> {
+    /// Returns the `server` field of the next message.
+    pub(super) fn stamp(&mut self, now: Time) -> ServerInfo<'_> {
         self.seq += 1;
-        let facts = &self.facts;
+        let server = &self.server;
         ServerInfo {
-            name: &facts.name,
-            host: &facts.host,
-            id: &facts.id,
-            cluster: &facts.cluster,
-            ver: &facts.version,
-            tags: &facts.tags,
-            metadata: &facts.metadata,
-            jetstream: facts.jetstream,
+            name: &server.name,
+            host: &server.host,
+            id: &server.id,
+            cluster: &server.cluster,
+            ver: &server.version,
+            tags: &server.tags,
+            metadata: &server.metadata,
+            jetstream: server.jetstream,
             flags: 0,
             seq: self.seq,
             time: time(now),

@@ -1,15 +1,15 @@
-//! How the server is, as it tells every ten seconds.
+//! The STATSZ payload.
 
 use ring::Time;
 use serde::Serialize;
 
-use super::event::{Statistics, TrafficOfGateway, TrafficOfRoute};
+use super::event::{GatewayTraffic, RouteTraffic, Statistics};
 use super::server_info::time;
 use crate::base::stats::Counters;
 use crate::proto::info::OWN_VERSION;
 use crate::server::monitor::Traffic;
 
-/// The body, in the peer's order.
+/// Server statistics, in nats-server's field order.
 #[derive(Debug, Serialize)]
 pub(super) struct Statsz {
     start: String,
@@ -39,7 +39,7 @@ pub(super) struct Statsz {
     gateways: Vec<Gateway>,
     active_servers: usize,
     gomaxprocs: u16,
-    /// Our own version, which nats-server's servers do not have.
+    /// The Ringmesh version; an extension.
     ringmesh: &'static str,
 }
 
@@ -53,7 +53,7 @@ struct ByKind {
 }
 
 impl ByKind {
-    /// Nothing where all are zero.
+    /// `None` if all counts are zero.
     const fn new(clients: u64, routes: u64, gateways: u64, leafs: u64) -> Option<Self> {
         if clients + routes + gateways + leafs == 0 {
             return None;
@@ -83,7 +83,8 @@ struct Gateway {
 }
 
 impl Statsz {
-    /// Statistics of a server that started at `start` and knows of this many servers, itself included.
+    /// Statistics of a server that started at `start` and knows of this many servers, itself
+    /// included.
     pub(super) fn new(statistics: Statistics, start: Time, active_servers: usize) -> Self {
         let count = &statistics.counters;
         Self {
@@ -116,8 +117,8 @@ impl Statsz {
     }
 }
 
-impl From<TrafficOfGateway> for Gateway {
-    fn from(gateway: TrafficOfGateway) -> Self {
+impl From<GatewayTraffic> for Gateway {
+    fn from(gateway: GatewayTraffic) -> Self {
         Self {
             gwid: gateway.gwid,
             name: gateway.name,
@@ -128,8 +129,8 @@ impl From<TrafficOfGateway> for Gateway {
     }
 }
 
-impl From<TrafficOfRoute> for Route {
-    fn from(route: TrafficOfRoute) -> Self {
+impl From<RouteTraffic> for Route {
+    fn from(route: RouteTraffic) -> Self {
         Self {
             rid: route.rid,
             name: route.name,

@@ -29,7 +29,7 @@ impl World {
         let mut accounts = Accounts::new("SYS");
         accounts.add("A", false);
         accounts.add("B", false);
-        let facts = Facts {
+        let server = ServerMetadata {
             jetstream: false,
             id: "NX".into(),
             name: "X".into(),
@@ -37,10 +37,10 @@ impl World {
             version: "2.15.1".into(),
             cluster: "C1".into(),
             tags: vec!["gpu".into()],
-            ..Facts::default()
+            ..ServerMetadata::default()
         };
         let now = Time::ZERO + Duration::from_secs(1000);
-        let events = Events::new(facts, Arc::new(accounts), 7, now);
+        let events = Events::new(server, Arc::new(accounts), 7, now);
         let mut world = Self { events, subscribed: Vec::new(), now };
         let mut out = Vec::new();
         world.events.begin(None, &mut out);
@@ -64,7 +64,7 @@ impl World {
         out
     }
 
-    /// Lets time pass until the events want to be asked.
+    /// Advances to the next deadline and runs the timers.
     fn wait(&mut self) -> Vec<Action> {
         self.now = self.now.max(self.events.deadline());
         let mut out = Vec::new();
@@ -72,7 +72,7 @@ impl World {
         out
     }
 
-    /// Publishes something to whoever of the events' subscriptions it matches.
+    /// Delivers a message to all matching subscriptions.
     fn publish(
         &mut self,
         account: AccountId,
@@ -105,19 +105,19 @@ impl World {
         self.handle(deliveries)
     }
 
-    /// Asks in the system account, and gives that answer to what the events ask for it.
-    fn ask(
+    /// Sends a system request and completes its queries with `response`.
+    fn request(
         &mut self,
         subject: &str,
         body: &str,
-        answer: impl Fn(Question) -> Answer,
+        response: impl Fn(Query) -> QueryResult,
     ) -> Vec<Value> {
         let mut out = self.publish(AccountId::SYSTEM, subject, "R", body);
         let mut at = 0;
         while at < out.len() {
-            if let Action::Ask { question, what } = &out[at] {
-                let (question, answer) = (*question, answer(what.clone()));
-                let more = self.handle(Event::Answer { question, answer });
+            if let Action::Query { query_id, query } = &out[at] {
+                let (query_id, response) = (*query_id, response(query.clone()));
+                let more = self.handle(Event::QueryResult { query_id, response });
                 out.extend(more);
             }
             at += 1;
@@ -126,7 +126,7 @@ impl World {
     }
 }
 
-/// What was published, where.
+/// The published subjects and payloads.
 fn published(actions: &[Action]) -> Vec<(String, Value)> {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     actions
@@ -136,35 +136,35 @@ fn published(actions: &[Action]) -> Vec<(String, Value)> {
                 let payload = &body[*header_len as usize..];
                 Some((text(subject), serde_json::from_slice(payload).unwrap()))
             }
-            Action::Subscribe { .. } | Action::Ask { .. } | Action::PeerLeaves { .. } => None,
+            Action::Subscribe { .. } | Action::Query { .. } | Action::PeerShutdown { .. } => None,
         })
         .collect()
 }
 
-fn questions(actions: &[Action]) -> Vec<(u64, Question)> {
+fn queries(actions: &[Action]) -> Vec<(u64, Query)> {
     actions
         .iter()
         .filter_map(|action| match action {
-            Action::Ask { question, what } => Some((*question, what.clone())),
-            Action::Subscribe { .. } | Action::Publish { .. } | Action::PeerLeaves { .. } => None,
+            Action::Query { query_id, query } => Some((*query_id, query.clone())),
+            Action::Subscribe { .. } | Action::Publish { .. } | Action::PeerShutdown { .. } => None,
         })
         .collect()
 }
 
-fn statistics(_: Question) -> Answer {
-    Answer::Statistics(Box::new(Statistics { connections: 3, ..Statistics::default() }))
+fn statistics(_: Query) -> QueryResult {
+    QueryResult::Statistics(Box::new(Statistics { connections: 3, ..Statistics::default() }))
 }
 
-fn clients(account: AccountId, clients: u64) -> Answer {
-    Answer::Accounts(vec![AccountReport { account, clients, ..AccountReport::default() }])
+fn clients(account: AccountId, clients: u64) -> QueryResult {
+    QueryResult::Accounts(vec![AccountReport { account, clients, ..AccountReport::default() }])
 }
 
-fn nothing(_: Question) -> Answer {
-    Answer::Nothing
+fn nothing(_: Query) -> QueryResult {
+    QueryResult::Nothing
 }
 
 #[test]
-fn a_server_subscribes_to_what_it_answers() {
+fn subscribes_to_the_system_api() {
     let world = World::new();
     let has = |account, subject: &str, scope| {
         let wanted = |(_, of, filter, s): &&(u32, AccountId, String, Scope)| {
@@ -209,32 +209,32 @@ fn an_account_that_is_new_gets_its_subscriptions_once() {
 }
 
 #[test]
-fn heartbeats_come_ever_more_slowly_and_are_counted() {
+fn heartbeats_back_off_and_are_sequenced() {
     let mut world = World::new();
     let (mut last, mut seq, mut gaps) = (world.now, 0, Vec::new());
     while gaps.len() < 8 {
-        let asked = questions(&world.wait());
-        let Some((question, Question::Statistics)) = asked.first().cloned() else { continue };
+        let submitted = queries(&world.wait());
+        let Some((query_id, Query::Statistics)) = submitted.first().cloned() else { continue };
         gaps.push((world.now - last).as_millis());
         last = world.now;
         let out =
-            world.handle(Event::Answer { question, answer: statistics(Question::Statistics) });
-        let told = published(&out);
-        assert_eq!(told[0].0, "$SYS.SERVER.NX.STATSZ");
-        assert_eq!(told[0].1["statsz"]["connections"], 3);
-        assert_eq!(told[0].1["statsz"]["ringmesh"], env!("CARGO_PKG_VERSION"));
-        assert!(told[0].1["server"]["seq"].as_u64() > Some(seq));
-        seq = told[0].1["server"]["seq"].as_u64().unwrap();
+            world.handle(Event::QueryResult { query_id, response: statistics(Query::Statistics) });
+        let messages = published(&out);
+        assert_eq!(messages[0].0, "$SYS.SERVER.NX.STATSZ");
+        assert_eq!(messages[0].1["statsz"]["connections"], 3);
+        assert_eq!(messages[0].1["statsz"]["ringmesh"], env!("CARGO_PKG_VERSION"));
+        assert!(messages[0].1["server"]["seq"].as_u64() > Some(seq));
+        seq = messages[0].1["server"]["seq"].as_u64().unwrap();
     }
     assert_eq!(gaps, [250, 500, 1000, 2000, 4000, 8000, 10_000, 10_000]);
 }
 
 #[test]
-fn a_new_server_hears_soon_how_this_one_is_and_no_storm_of_them_brings_more() {
+fn new_peers_trigger_rate_limited_heartbeats() {
     let mut world = World::new();
     for _ in 0..10 {
-        for (question, what) in questions(&world.wait()) {
-            world.handle(Event::Answer { question, answer: statistics(what) });
+        for (query_id, query) in queries(&world.wait()) {
+            world.handle(Event::QueryResult { query_id, response: statistics(query) });
         }
     }
     let now = world.now;
@@ -242,25 +242,25 @@ fn a_new_server_hears_soon_how_this_one_is_and_no_storm_of_them_brings_more() {
     assert_eq!(world.events.deadline() - now, Duration::from_secs(1));
     world.now = world.now + Duration::from_secs(5);
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NZ.STATSZ", "", "{}");
-    let answers = world.ask("$SYS.REQ.SERVER.PING", "", statistics);
-    assert_eq!(answers[0]["statsz"]["active_servers"], 3);
+    let responses = world.request("$SYS.REQ.SERVER.PING", "", statistics);
+    assert_eq!(responses[0]["statsz"]["active_servers"], 3);
     let out = world.publish(AccountId::SYSTEM, "$SYS.SERVER.NZ.SHUTDOWN", "", "{}");
-    let told = matches!(&out[..], [Action::PeerLeaves { id }] if id == "NZ");
-    assert!(told, "the mesh is told: {out:?}");
+    let messages = matches!(&out[..], [Action::PeerShutdown { id }] if id == "NZ");
+    assert!(messages, "the mesh is told: {out:?}");
     world.handle(Event::Left { id: "NY".into() });
-    let answers = world.ask("$SYS.REQ.SERVER.PING", "", statistics);
-    assert_eq!(answers[0]["statsz"]["active_servers"], 1);
+    let responses = world.request("$SYS.REQ.SERVER.PING", "", statistics);
+    assert_eq!(responses[0]["statsz"]["active_servers"], 1);
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NX.STATSZ", "", "{}");
-    let answers = world.ask("$SYS.REQ.SERVER.NX.STATSZ", "", statistics);
-    assert_eq!(answers[0]["statsz"]["active_servers"], 1, "itself it knows already");
+    let responses = world.request("$SYS.REQ.SERVER.NX.STATSZ", "", statistics);
+    assert_eq!(responses[0]["statsz"]["active_servers"], 1, "itself it knows already");
 }
 
 #[test]
-fn a_request_is_answered_by_those_whom_it_means() {
+fn filters_select_responding_servers() {
     let mut world = World::new();
-    let mut check = |body: &str, answers: usize| {
-        let found = world.ask("$SYS.REQ.SERVER.PING.STATSZ", body, statistics);
-        assert_eq!(found.len(), answers, "{body}");
+    let mut check = |body: &str, responses: usize| {
+        let found = world.request("$SYS.REQ.SERVER.PING.STATSZ", body, statistics);
+        assert_eq!(found.len(), responses, "{body}");
     };
     check("{}", 1);
     check("", 1);
@@ -277,10 +277,10 @@ fn a_request_is_answered_by_those_whom_it_means() {
 }
 
 #[test]
-fn a_request_that_cannot_be_read_is_refused() {
+fn malformed_requests_are_rejected() {
     let mut world = World::new();
     let mut check = |body: &str| {
-        let found = world.ask("$SYS.REQ.SERVER.NX.VARZ", body, nothing);
+        let found = world.request("$SYS.REQ.SERVER.NX.VARZ", body, nothing);
         assert_eq!(found[0]["error"]["code"], 400, "{body}");
         assert!(found[0].get("data").is_none() && found[0]["server"]["id"] == "NX");
     };
@@ -294,159 +294,159 @@ fn a_request_that_cannot_be_read_is_refused() {
 }
 
 #[test]
-fn what_is_not_supported_is_refused_by_name() {
+fn unsupported_requests_are_rejected() {
     let mut world = World::new();
     for subject in ["$SYS.REQ.SERVER.NX.PROFILEZ", "$SYS.REQ.SERVER.PING.PROFILEZ"] {
-        let found = world.ask(subject, r#"{"name":"allocs"}"#, nothing);
+        let found = world.request(subject, r#"{"name":"allocs"}"#, nothing);
         assert_eq!(found[0]["error"]["description"], "profiling is not supported");
     }
-    let found = world.ask("$SYS.REQ.SERVER.PING.EXPVARZ", "", nothing);
+    let found = world.request("$SYS.REQ.SERVER.PING.EXPVARZ", "", nothing);
     assert_eq!(found[0]["error"]["description"], "a list of Go's variables is not supported");
 }
 
 #[test]
-fn a_body_is_asked_for_and_passed_on() {
+fn serves_monitoring_endpoints() {
     let mut world = World::new();
-    let body = |what| match what {
-        Question::Body { body: Body::Connz, options } => {
+    let body = |query| match query {
+        Query::Body { body: Body::Connz, options } => {
             assert_eq!(options, json!({"sort": "idle", "limit": 2}));
-            Answer::Body(Ok(json!({"num_connections": 5})))
+            QueryResult::Body(Ok(json!({"num_connections": 5})))
         }
-        _ => panic!("asked for {what:?}"),
+        _ => panic!("asked for {query:?}"),
     };
-    let found = world.ask("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"idle","limit":2}"#, body);
+    let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"idle","limit":2}"#, body);
     assert_eq!(found[0]["data"], json!({"num_connections": 5}));
-    let refused = |_| Answer::Body(Err((500, "invalid sorting option: nope".into())));
-    let found = world.ask("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"nope"}"#, refused);
+    let refused = |_| QueryResult::Body(Err((500, "invalid sorting option: nope".into())));
+    let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"nope"}"#, refused);
     assert_eq!(found[0]["error"]["code"], 500);
     assert_eq!(found[0].get("data"), Some(&Value::Null));
-    let well = |_| Answer::Body(Ok(json!({"status": "ok"})));
-    let found = world.ask("$SYS.REQ.SERVER.PING.HEALTHZ", "", well);
+    let well = |_| QueryResult::Body(Ok(json!({"status": "ok"})));
+    let found = world.request("$SYS.REQ.SERVER.PING.HEALTHZ", "", well);
     assert_eq!(found[0]["data"], json!({"status": "ok", "status_code": 200}));
 }
 
 #[test]
-fn identity_is_told_to_whoever_asks() {
+fn serves_idz() {
     let mut world = World::new();
-    let found = world.ask("$SYS.REQ.SERVER.PING.IDZ", "{bad", nothing);
+    let found = world.request("$SYS.REQ.SERVER.PING.IDZ", "{bad", nothing);
     assert_eq!(found, [json!({"name": "X", "host": "127.0.0.1", "id": "NX"})]);
 }
 
 #[test]
-fn requests_about_an_account_are_about_no_other() {
+fn account_requests_are_scoped_to_their_account() {
     let mut world = World::new();
-    let asked = |what| match what {
-        Question::Body { options, .. } => Answer::Body(Ok(options)),
-        _ => panic!("asked for {what:?}"),
+    let submitted = |query| match query {
+        Query::Body { options, .. } => QueryResult::Body(Ok(options)),
+        _ => panic!("asked for {query:?}"),
     };
-    let found = world.ask("$SYS.REQ.ACCOUNT.A.CONNZ", r#"{"acc":"B"}"#, asked);
+    let found = world.request("$SYS.REQ.ACCOUNT.A.CONNZ", r#"{"acc":"B"}"#, submitted);
     assert_eq!(found[0]["data"]["acc"], "A");
-    let found = world.ask("$SYS.REQ.ACCOUNT.A.SUBSZ", r#"{"account":"B"}"#, asked);
+    let found = world.request("$SYS.REQ.ACCOUNT.A.SUBSZ", r#"{"account":"B"}"#, submitted);
     assert_eq!(found[0]["data"]["account"], "A");
-    let stats = |what: Question| match what {
-        Question::Body { body: Body::Accstatz, options } => {
+    let stats = |query: Query| match query {
+        Query::Body { body: Body::Accstatz, options } => {
             let names = options["accounts"].as_array().unwrap().clone();
             let known: Vec<_> = names.into_iter().filter(|name| name == "A").collect();
-            Answer::Body(Ok(json!({"account_statz": known})))
+            QueryResult::Body(Ok(json!({"account_statz": known})))
         }
-        _ => panic!("asked for {what:?}"),
+        _ => panic!("asked for {query:?}"),
     };
-    let found = world.ask("$SYS.REQ.ACCOUNT.A.STATZ", r#"{"accounts":["B"]}"#, stats);
+    let found = world.request("$SYS.REQ.ACCOUNT.A.STATZ", r#"{"accounts":["B"]}"#, stats);
     assert_eq!(found[0]["data"]["account_statz"], json!(["A"]));
-    assert!(world.ask("$SYS.REQ.ACCOUNT.B.STATZ", "", stats).is_empty(), "nobody is there");
-    let detail = |what: Question| match what {
-        Question::Body { body: Body::Accountz, options } if options["account"] == "A" => {
-            Answer::Body(Ok(json!({"account_detail": {"client_connections": 2}})))
+    assert!(world.request("$SYS.REQ.ACCOUNT.B.STATZ", "", stats).is_empty(), "nobody is there");
+    let detail = |query: Query| match query {
+        Query::Body { body: Body::Accountz, options } if options["account"] == "A" => {
+            QueryResult::Body(Ok(json!({"account_detail": {"client_connections": 2}})))
         }
-        _ => Answer::Body(Err((500, "Account NONE does not exist".into()))),
+        _ => QueryResult::Body(Err((500, "Account NONE does not exist".into()))),
     };
-    let found = world.ask("$SYS.REQ.ACCOUNT.NONE.INFO", "", detail);
+    let found = world.request("$SYS.REQ.ACCOUNT.NONE.INFO", "", detail);
     assert_eq!(found[0]["error"]["description"], "Account NONE does not exist");
-    let found = world.ask("$SYS.REQ.ACCOUNT.A.INFO", "", detail);
+    let found = world.request("$SYS.REQ.ACCOUNT.A.INFO", "", detail);
     assert_eq!(found[0]["data"]["client_connections"], 2);
-    let found = world.ask("$SYS.REQ.ACCOUNT.PING.STATZ", r#"{"accounts":["A"]}"#, stats);
+    let found = world.request("$SYS.REQ.ACCOUNT.PING.STATZ", r#"{"accounts":["A"]}"#, stats);
     assert_eq!(found.len(), 1, "PING is no account's name");
-    assert_eq!(world.ask("$SYS.REQ.ACCOUNT.A.CONNS", "", |_| clients(A, 2))[0]["conns"], 2);
-    assert!(world.ask("$SYS.REQ.ACCOUNT.A.CONNS", "", |_| clients(A, 0)).is_empty());
+    assert_eq!(world.request("$SYS.REQ.ACCOUNT.A.CONNS", "", |_| clients(A, 2))[0]["conns"], 2);
+    assert!(world.request("$SYS.REQ.ACCOUNT.A.CONNS", "", |_| clients(A, 0)).is_empty());
 }
 
-/// The server's questions about accounts' JWTs.
+/// The resolver queries among `actions`.
 fn about_claims(actions: &[Action]) -> Vec<(u64, ClaimsRequest)> {
-    let asked = questions(actions).into_iter();
-    asked
-        .filter_map(|(question, what)| match what {
-            Question::Claims(request) => Some((question, request)),
+    let submitted = queries(actions).into_iter();
+    submitted
+        .filter_map(|(query_id, query)| match query {
+            Query::Claims(request) => Some((query_id, request)),
             _ => None,
         })
         .collect()
 }
 
 #[test]
-fn a_server_with_a_directory_asks_others_for_their_accounts() {
+fn full_resolver_syncs_with_peers() {
     let (mut world, mut out) = (World::new(), Vec::new());
     let options =
-        ExchangeOptions { interval: Duration::from_secs(60), timeout: Duration::from_secs(2) };
+        ResolverSyncOptions { interval: Duration::from_secs(60), timeout: Duration::from_secs(2) };
     world.subscribed.clear();
     world.events.begin(Some(options), &mut out);
     world.note(&out);
     assert!(about_claims(&world.wait()).is_empty(), "there is no other server");
 
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NY.STATSZ", "", "{}");
-    let asked = about_claims(&world.wait());
-    let [(question, ClaimsRequest::Digest)] = &asked[..] else { panic!("{asked:?}") };
-    let answer = Answer::Claims(ClaimsAnswer::Texts(vec![b"12".to_vec()]));
-    let sent = world.handle(Event::Answer { question: *question, answer });
+    let submitted = about_claims(&world.wait());
+    let [(query_id, ClaimsRequest::Digest)] = &submitted[..] else { panic!("{submitted:?}") };
+    let response = QueryResult::Claims(ClaimsResponse::Payloads(vec![b"12".to_vec()]));
+    let sent = world.handle(Event::QueryResult { query_id: *query_id, response });
     let [Action::Publish { subject, reply: Some(inbox), body, .. }] = &sent[..] else {
         panic!("{sent:?}")
     };
     assert_eq!((&subject[..], &body[..]), (&b"$SYS.REQ.CLAIMS.PACK"[..], &b"12"[..]));
     let inbox = String::from_utf8(inbox.clone()).unwrap();
 
-    let (asked_at, system) = (world.now, AccountId::SYSTEM);
+    let (requested_at, system) = (world.now, AccountId::SYSTEM);
     let to_itself = world.publish(system, "$SYS.REQ.CLAIMS.PACK", &inbox, "12");
-    assert!(questions(&to_itself).is_empty(), "the server was chosen to answer itself");
+    assert!(queries(&to_itself).is_empty(), "the server was chosen to answer itself");
     while about_claims(&world.wait()).is_empty() {}
-    assert!(world.now - asked_at < options.timeout);
+    assert!(world.now - requested_at < options.timeout);
 
     let kept = about_claims(&world.publish(system, &inbox, "", "AX|jwt"));
     let accounts = vec!["AX|jwt".to_owned()];
     assert!(matches!(&kept[..], [(_, ClaimsRequest::Merge { accounts: it })] if *it == accounts));
-    assert!(questions(&world.publish(system, &inbox, "", "")).is_empty());
-    let answered_at = world.now;
+    assert!(queries(&world.publish(system, &inbox, "", "")).is_empty());
+    let responded_at = world.now;
     while about_claims(&world.wait()).is_empty() {}
-    assert_eq!(world.now - answered_at, options.interval);
+    assert_eq!(world.now - responded_at, options.interval);
 }
 
 #[test]
-fn clients_of_an_account_are_counted_when_they_change_and_now_and_then() {
+fn connection_counts_are_published_on_change_and_periodically() {
     let mut world = World::new();
     world.handle(Event::Changed([A].into()));
     world.handle(Event::Changed([A, AccountId::GLOBAL].into()));
-    let told = |world: &mut World, count| loop {
-        for (question, what) in questions(&world.wait()) {
-            let answer =
-                if what == Question::Accounts { clients(A, count) } else { statistics(what) };
-            let out = world.handle(Event::Answer { question, answer });
-            let told = published(&out);
-            if told.iter().any(|(subject, _)| subject.ends_with("CONNS")) {
-                return told;
+    let messages = |world: &mut World, count| loop {
+        for (query_id, query) in queries(&world.wait()) {
+            let response =
+                if query == Query::Accounts { clients(A, count) } else { statistics(query) };
+            let out = world.handle(Event::QueryResult { query_id, response });
+            let messages = published(&out);
+            if messages.iter().any(|(subject, _)| subject.ends_with("CONNS")) {
+                return messages;
             }
         }
     };
     let before = world.now;
-    let counts = told(&mut world, 2);
+    let counts = messages(&mut world, 2);
     let subjects: Vec<_> = counts.iter().map(|(subject, _)| subject.as_str()).collect();
     assert_eq!(subjects, ["$SYS.SERVER.ACCOUNT.A.CONNS", "$SYS.ACCOUNT.A.SERVER.CONNS"]);
     assert_eq!(counts[0].1["conns"], 2);
     assert!(world.now - before < Duration::from_secs(1));
-    assert_eq!(told(&mut world, 2)[0].1["conns"], 2, "it is told again");
+    assert_eq!(messages(&mut world, 2)[0].1["conns"], 2, "it is told again");
     assert!(world.now - before >= Duration::from_secs(30));
     world.handle(Event::Changed([A].into()));
-    assert_eq!(told(&mut world, 0)[0].1["conns"], 0, "the last one is gone");
+    assert_eq!(messages(&mut world, 0)[0].1["conns"], 0, "the last one is gone");
 }
 
 #[test]
-fn news_of_clients_are_told() {
+fn publishes_client_advisories() {
     let mut world = World::new();
     let client = |end| ConnectionReport {
         client_type: "nats",
@@ -477,27 +477,27 @@ fn news_of_clients_are_told() {
         closed_subscriptions: Vec::new(),
     };
     let end = Some(End { at: world.now, reason: CloseReason::Kicked.as_str() });
-    let news = |change, end| ClientEvent { change, client: client(end) };
+    let events = |change, end| ClientEvent { change, client: client(end) };
     let out = world.handle(Event::Clients(vec![
-        news(ClientChange::Connected, None),
-        news(ClientChange::Disconnected, end),
-        news(ClientChange::Refused, end),
+        events(ClientChange::Connected, None),
+        events(ClientChange::Disconnected, end),
+        events(ClientChange::Refused, end),
     ]));
-    let told = published(&out);
-    let subjects: Vec<_> = told.iter().map(|(subject, _)| subject.as_str()).collect();
+    let messages = published(&out);
+    let subjects: Vec<_> = messages.iter().map(|(subject, _)| subject.as_str()).collect();
     let refused = "$SYS.SERVER.NX.CLIENT.AUTH.ERR";
     assert_eq!(subjects, ["$SYS.ACCOUNT.A.CONNECT", "$SYS.ACCOUNT.A.DISCONNECT", refused]);
-    assert_eq!(told[0].1["client"]["user"], "a");
-    assert!(told[0].1.get("reason").is_none());
-    assert_eq!(told[1].1["reason"], "Kicked");
+    assert_eq!(messages[0].1["client"]["user"], "a");
+    assert!(messages[0].1.get("reason").is_none());
+    assert_eq!(messages[1].1["reason"], "Kicked");
     assert_eq!(
-        (&told[1].1["sent"]["msgs"], &told[1].1["received"]["bytes"]),
+        (&messages[1].1["sent"]["msgs"], &messages[1].1["received"]["bytes"]),
         (&json!(4), &json!(50))
     );
 }
 
 #[test]
-fn a_client_learns_who_it_is_and_what_its_account_does() {
+fn serves_user_info_and_relays_tenant_requests() {
     let mut world = World::new();
     let out = world.publish(A, "$SYS.REQ.USER.INFO", "R", "{bad");
     let data = json!({"user": "a", "account": "A", "account_name": "A"});
@@ -511,8 +511,8 @@ fn a_client_learns_who_it_is_and_what_its_account_does() {
     assert_eq!(body, br#"{"acc":"B"}"#);
     let reply = String::from_utf8(reply.clone()).unwrap();
     for server in ["X", "Y"] {
-        let answer = format!(r#"{{"server":"{server}"}}"#);
-        let out = world.publish(AccountId::SYSTEM, &reply, "", &answer);
+        let response = format!(r#"{{"server":"{server}"}}"#);
+        let out = world.publish(AccountId::SYSTEM, &reply, "", &response);
         let [Action::Publish { account, subject, .. }] = &out[..] else { panic!("{out:?}") };
         assert_eq!((*account, &subject[..]), (A, &b"R"[..]));
     }
@@ -520,7 +520,7 @@ fn a_client_learns_who_it_is_and_what_its_account_does() {
 }
 
 #[test]
-fn subscriptions_of_the_whole_cluster_are_added_up() {
+fn sums_subscriptions_across_the_cluster() {
     let mut world = World::new();
     world.publish(AccountId::SYSTEM, "$SYS.SERVER.NY.STATSZ", "", "{}");
     let out = world.publish(AccountId::SYSTEM, "$SYS.DEBUG.SUBSCRIBERS", "R", "foo.bar workers");
@@ -529,8 +529,8 @@ fn subscriptions_of_the_whole_cluster_are_added_up() {
     };
     assert_eq!(&subject[..], b"$SYS.REQ.ACCOUNT.NSUBS");
     let (reply, body) = (reply.clone(), String::from_utf8(body.clone()).unwrap());
-    let total = |_| Answer::Body(Ok(json!({"total": 3})));
-    assert_eq!(world.ask("$SYS.REQ.ACCOUNT.NSUBS", &body, total), [json!(3)]);
+    let total = |_| QueryResult::Body(Ok(json!({"total": 3})));
+    assert_eq!(world.request("$SYS.REQ.ACCOUNT.NSUBS", &body, total), [json!(3)]);
     let reply = String::from_utf8(reply).unwrap();
     assert!(world.publish(AccountId::SYSTEM, &reply, "", "3").is_empty());
     let out = world.publish(AccountId::SYSTEM, &reply, "", "4");
@@ -538,51 +538,51 @@ fn subscriptions_of_the_whole_cluster_are_added_up() {
 }
 
 #[test]
-fn a_client_is_kicked_or_warned_and_the_configuration_read_again() {
+fn serves_kick_ldm_and_reload() {
     let mut world = World::new();
-    let done = |what| match what {
-        Question::Client { cid: 9, command: ClientCommand::Kick } | Question::Reload => {
-            Answer::Done(Ok(()))
+    let done = |query| match query {
+        Query::Client { cid: 9, command: ClientCommand::Kick } | Query::Reload => {
+            QueryResult::Done(Ok(()))
         }
-        Question::Client { .. } => Answer::Done(Err("no such client id".into())),
-        _ => panic!("asked for {what:?}"),
+        Query::Client { .. } => QueryResult::Done(Err("no such client id".into())),
+        _ => panic!("asked for {query:?}"),
     };
-    let found = world.ask("$SYS.REQ.SERVER.NX.KICK", r#"{"cid":9}"#, done);
+    let found = world.request("$SYS.REQ.SERVER.NX.KICK", r#"{"cid":9}"#, done);
     assert!(found[0].get("error").is_none() && found[0]["server"]["id"] == "NX");
-    let found = world.ask("$SYS.REQ.SERVER.NX.LDM", r#"{"cid":8}"#, done);
+    let found = world.request("$SYS.REQ.SERVER.NX.LDM", r#"{"cid":8}"#, done);
     assert_eq!(found[0]["error"], json!({"code": 500, "description": "no such client id"}));
-    let found = world.ask("$SYS.REQ.SERVER.NX.LDM", "{}", done);
+    let found = world.request("$SYS.REQ.SERVER.NX.LDM", "{}", done);
     assert_eq!(found[0]["error"], json!({"code": 500, "description": "no such client id"}));
     for unreadable in ["{bad", ""] {
-        assert!(world.ask("$SYS.REQ.SERVER.NX.KICK", unreadable, done).is_empty());
+        assert!(world.request("$SYS.REQ.SERVER.NX.KICK", unreadable, done).is_empty());
     }
-    assert_eq!(world.ask("$SYS.REQ.SERVER.NX.RELOAD", "", done).len(), 1);
+    assert_eq!(world.request("$SYS.REQ.SERVER.NX.RELOAD", "", done).len(), 1);
 }
 
 #[test]
-fn a_server_that_leaves_says_so() {
+fn publishes_shutdown_events() {
     let mut world = World::new();
     for (event, subject) in [(Event::LameDuck, "LAMEDUCK"), (Event::Shutdown, "SHUTDOWN")] {
-        let told = published(&world.handle(event));
-        assert_eq!(told[0].0, format!("$SYS.SERVER.NX.{subject}"));
-        assert_eq!(told[0].1["name"], "X");
+        let messages = published(&world.handle(event));
+        assert_eq!(messages[0].0, format!("$SYS.SERVER.NX.{subject}"));
+        assert_eq!(messages[0].1["name"], "X");
     }
 }
 
 #[test]
-fn a_flood_of_requests_asks_for_little() {
+fn request_flood_starts_bounded_queries() {
     let mut world = World::new();
-    let mut asked = 0;
+    let mut submitted = 0;
     for number in 0..10_000 {
         let z = ["VARZ", "CONNZ", "STATSZ", "ACCOUNTZ"][number % 4];
         let subject = format!("$SYS.REQ.SERVER.PING.{z}");
-        asked += questions(&world.publish(AccountId::SYSTEM, &subject, "R", "{}")).len();
+        submitted += queries(&world.publish(AccountId::SYSTEM, &subject, "R", "{}")).len();
     }
-    assert!(asked < 20, "{asked} questions at one time");
+    assert!(submitted < 20, "{submitted} questions at one time");
 }
 
 #[test]
-fn whatever_comes_is_survived() {
+fn arbitrary_input_does_not_panic() {
     let mut random = fastrand::Rng::with_seed(3);
     let mut world = World::new();
     let subscribed = world.subscribed.clone();
@@ -604,14 +604,14 @@ fn whatever_comes_is_survived() {
             traced: None,
         };
         let out = world.handle(Event::Deliveries(vec![delivered]));
-        for (question, _) in questions(&out) {
-            let answer = match random.u8(..4) {
-                0 => statistics(Question::Statistics),
+        for (query_id, _) in queries(&out) {
+            let response = match random.u8(..4) {
+                0 => statistics(Query::Statistics),
                 1 => clients(A, random.u64(..3)),
-                2 => Answer::Body(Ok(json!({"total": "many"}))),
-                _ => Answer::Nothing,
+                2 => QueryResult::Body(Ok(json!({"total": "many"}))),
+                _ => QueryResult::Nothing,
             };
-            world.handle(Event::Answer { question, answer });
+            world.handle(Event::QueryResult { query_id, response });
         }
         if random.u8(..20) == 0 {
             world.wait();

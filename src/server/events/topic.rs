@@ -1,52 +1,52 @@
-//! What is subscribed to, and what a message under it means.
+//! System subscriptions and their handlers.
 
 use crate::base::api::{self, Operation, SysOp};
 use crate::proto::route::node_hash;
 use crate::server::monitor::Body;
 use crate::shard::{ClientCommand, Scope};
 
-/// The matter that a message is about.
+/// Selects the handler for a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Topic {
     /// The identity of the server.
     Identity,
-    /// How it is.
+    /// Server statistics.
     Statistics,
-    /// A body that the monitor has.
+    /// A monitoring endpoint.
     Body(Body),
-    /// Something that this server has none of.
+    /// An endpoint whose response is always empty.
     Nothing,
-    /// Something that this server does not do, by name.
+    /// An unsupported endpoint, with its description.
     Unsupported(&'static str),
-    /// Its configuration must be read again.
+    /// Configuration reload.
     Reload,
-    /// Something must be done with a client.
+    /// A command for one client.
     Client(ClientCommand),
-    /// Something of one account, which the subject names.
+    /// A request about the account in the subject.
     Account(AccountTopic),
-    /// The activity of several accounts' clients.
+    /// Statistics of several accounts.
     AccountStats,
-    /// The JWTs of accounts, which the server keeps in a directory.
+    /// An account resolver request.
     Claims(ClaimsTopic),
     /// How many subscriptions of this server a subject matches.
     Subscribers,
     /// How many subscriptions of the whole cluster a subject matches.
     AllSubscribers,
-    /// Another server tells how it is.
+    /// A peer's heartbeat.
     PeerAlive,
-    /// Another server stops.
-    PeerLeaves,
-    /// An answer to what this server has asked.
+    /// A peer's shutdown or lame duck event.
+    PeerShutdown,
+    /// A response to one of this server's requests.
     Inbox,
-    /// A client asks who it is.
+    /// A client's own user information.
     UserInfo,
-    /// A client asks for the connections of its account.
+    /// CONNZ for the requester's account.
     OwnConnections,
-    /// A client asks for the numbers of its account.
+    /// STATZ for the requester's account.
     OwnStats,
 }
 
-/// Something of one account.
+/// A per-account endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AccountTopic {
     Subscriptions,
@@ -58,7 +58,7 @@ pub(super) enum AccountTopic {
     Count,
 }
 
-/// What is wanted of the accounts' JWTs.
+/// An account resolver endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ClaimsTopic {
     Lookup,
@@ -68,11 +68,11 @@ pub(super) enum ClaimsTopic {
     Delete,
 }
 
-/// Where the name of an account stands in the subject of a request about it.
+/// The token index of the account in a request subject.
 pub(super) const ACCOUNT_TOKEN: usize = 3;
-/// Where the id of a server stands in what it tells.
+/// The token index of the server id in an event subject.
 pub(super) const SERVER_TOKEN: usize = 2;
-/// Where the name of a question stands in the subject of its answers.
+/// The token index of the request id in an inbox subject.
 pub(super) const INBOX_TOKEN: usize = 3;
 
 impl From<SysOp> for Topic {
@@ -146,8 +146,8 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
     }
     topics.extend([
         (Topic::PeerAlive, "$SYS.SERVER.*.STATSZ".to_owned()),
-        (Topic::PeerLeaves, "$SYS.SERVER.*.SHUTDOWN".to_owned()),
-        (Topic::PeerLeaves, "$SYS.SERVER.*.LAMEDUCK".to_owned()),
+        (Topic::PeerShutdown, "$SYS.SERVER.*.SHUTDOWN".to_owned()),
+        (Topic::PeerShutdown, "$SYS.SERVER.*.LAMEDUCK".to_owned()),
         (Topic::Inbox, format!("{}*", inbox(name))),
     ]);
     topics
@@ -156,12 +156,12 @@ pub(super) fn of_the_system_account(id: &str, name: &str) -> Vec<(Topic, String)
 /// Tenant endpoints serve local clients only, because every server has them.
 pub(super) const SCOPE_OF_ACCOUNTS: Scope = Scope::Shard;
 
-/// Where answers to a server's own questions come, up to the question's name.
+/// The server's inbox prefix.
 pub(super) fn inbox(server_name: &str) -> String {
     format!("$SYS._INBOX.{}.", node_hash(server_name))
 }
 
 /// One token of a subject.
-pub(super) fn token(subject: &[u8], place: usize) -> Option<&str> {
-    std::str::from_utf8(subject.split(|byte| *byte == b'.').nth(place)?).ok()
+pub(super) fn token(subject: &[u8], index: usize) -> Option<&str> {
+    std::str::from_utf8(subject.split(|byte| *byte == b'.').nth(index)?).ok()
 }

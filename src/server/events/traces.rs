@@ -1,4 +1,4 @@
-//! Ways of messages, as subscribers hear of them.
+//! Publishes message trace events.
 
 use std::collections::BTreeMap;
 
@@ -6,19 +6,19 @@ use ring::Time;
 use serde::Serialize;
 
 use super::event::Action;
-use super::presence::Events;
 use super::request::json;
 use super::server_info::ServerInfo;
+use super::state::Events;
 use crate::auth::permissions::Principal;
 use crate::base::report::{MessageTrace, Step};
 use crate::proto::headers;
 
-/// The way of a message through this server.
+/// A message's trace on this server.
 #[derive(Serialize)]
-struct Way<'a> {
+struct TraceEvent<'a> {
     server: ServerInfo<'a>,
     request: Request,
-    /// Servers that the message went on to.
+    /// The number of servers that the message was forwarded to.
     #[serde(skip_serializing_if = "is_none")]
     hops: usize,
     events: &'a [Step],
@@ -37,15 +37,15 @@ const fn is_none(count: &usize) -> bool {
 }
 
 impl Events {
-    /// Tells the way of a message where its publisher wants.
-    pub(super) fn tell_trace(&mut self, now: Time, trace: &MessageTrace, out: &mut Vec<Action>) {
+    /// Publishes a trace to its destination.
+    pub(super) fn publish_trace(&mut self, now: Time, trace: &MessageTrace, out: &mut Vec<Action>) {
         let mut header = BTreeMap::<_, Vec<_>>::new();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
         for (name, value) in headers::pairs(&trace.headers) {
             header.entry(text(name)).or_default().push(text(value));
         }
-        let way = Way {
-            server: self.signer.sign(now),
+        let event = TraceEvent {
+            server: self.stamper.stamp(now),
             request: Request { header, msgsize: trace.size },
             hops: trace.steps.iter().filter(|step| step.is_hop()).count(),
             events: &trace.steps,
@@ -56,7 +56,7 @@ impl Events {
             subject: trace.dest.to_vec(),
             reply: None,
             header_len: 0,
-            body: json(&way),
+            body: json(&event),
         });
     }
 }

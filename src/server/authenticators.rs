@@ -19,12 +19,12 @@ pub(super) fn authenticator(
     connection: ConnectionTypes,
 ) -> Authenticator {
     use ConnectionTypes as C;
-    let websocket = options.websocket.as_ref().map(|websocket| &websocket.log_in);
+    let websocket = options.websocket.as_ref().map(|websocket| &websocket.auth);
     let mqtt = options.mqtt.as_ref().filter(|_| matches!(connection, C::MQTT | C::MQTT_WS));
     let leafnodes =
         options.leafnodes.as_ref().filter(|_| matches!(connection, C::LEAFNODE | C::LEAFNODE_WS));
     let (auth, tls) = if let Some(mqtt) = mqtt {
-        (for_clients(options, accounts, Some(&mqtt.log_in)), mqtt.tls.as_ref())
+        (for_clients(options, accounts, Some(&mqtt.auth)), mqtt.tls.as_ref())
     } else if let Some(leafnodes) = leafnodes {
         (for_leafnodes(options, accounts, leafnodes), leafnodes.tls.as_ref())
     } else {
@@ -74,17 +74,18 @@ fn for_leafnodes(
     })
 }
 
-/// The server's users apply to every listener. Without any, a listener may have its `own` credentials.
+/// The server's users apply to every listener. Without any, a listener may have its `own`
+/// credentials.
 fn for_clients(
     options: &Options,
     accounts: &Accounts,
     own: Option<&ListenerAuth>,
 ) -> Authenticator {
     let authorization = &options.authorization;
-    let no_auth_user = own.and_then(|log_in| log_in.no_auth_user.clone());
+    let no_auth_user = own.and_then(|own| own.no_auth_user.clone());
     let no_auth_user = no_auth_user.or_else(|| options.no_auth_user.clone());
     let users = users(options, accounts, no_auth_user.as_deref());
-    let method = match own.and_then(|log_in| log_in.credentials.as_ref()) {
+    let method = match own.and_then(|own| own.credentials.as_ref()) {
         _ if options.operator.is_some() => AuthMethod::Jwts(trust(options, accounts)),
         _ if !users.is_empty() => AuthMethod::Users(users),
         Some(ListenerCredentials::Token(token)) => AuthMethod::Token(token.clone()),
@@ -95,7 +96,7 @@ fn for_clients(
             (None, None) => AuthMethod::None,
         },
     };
-    let timeout = own.and_then(|log_in| log_in.timeout);
+    let timeout = own.and_then(|own| own.timeout);
     let delegation = delegation(options, accounts);
     let permissions = authorization.permissions.clone();
     let permissions = match &delegation {
@@ -112,14 +113,14 @@ fn for_clients(
     auth.delegating(delegation)
 }
 
-/// The clients about whom a service decides, if there is one.
+/// The auth callout scope, if a callout is configured.
 fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
     let callout = options.authorization.callout.as_ref()?;
     let find = |name: &str| accounts.find(name.as_bytes());
     let system = options.has_system_account().then_some(options.system_account.as_str());
     let all = options.accounts.iter().map(|account| &*account.name);
     Some(Delegation {
-        // A service without its account hears no request, and so clients are refused.
+        // If the account is missing, no service receives the requests and clients are rejected.
         account: find(&callout.account).unwrap_or_default(),
         exempt: callout.users.iter().map(|name| (**name).into()).collect(),
         accounts: callout.accounts.iter().filter_map(|name| find(name)).collect(),

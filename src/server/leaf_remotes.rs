@@ -1,7 +1,7 @@
-//! Hubs of which this server is a leaf node: each is dialled, and again when its connection has ended.
+//! Outbound leaf node connections.
 //!
-//! A task for each hub takes turns with the first shard: it finds an address, the shard dials it and reports
-//! the end, and after a pause the next URL has its turn.
+//! One task per remote resolves an address and has the first shard connect to it. After a failure
+//! or a close, it waits and tries the next URL.
 
 use std::cell::OnceCell;
 use std::fmt;
@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 
 use crate::auth::UserKey;
-use crate::config::{RemoteCredentials, LeafRemote, Options, RouteUrl};
+use crate::config::{LeafRemote, Options, RemoteCredentials, RouteUrl};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::peer::OutboundTls;
 use crate::proto::hub_handshake::HubConnect;
@@ -22,17 +22,17 @@ use crate::transport::websocket::upgrade::ClientHandshake;
 
 use super::control::Control;
 
-/// After a failed dial the pause is up to this much longer, so that many servers do not come at once.
-const SPREAD_MAX: Duration = Duration::from_secs(1);
-/// URLs of a hub, with those that it has told.
+/// Maximum jitter, which prevents synchronized reconnects.
+const JITTER_MAX: Duration = Duration::from_secs(1);
+/// Maximum URLs per remote, including discovered ones.
 const URLS_MAX: usize = 128;
 
-/// Where to report what happens to each hub, by its place.
+/// The event channel of each remote's task, by index.
 #[derive(Default)]
-pub(super) struct Hubs(OnceCell<Vec<mpsc::UnboundedSender<HubEvent>>>);
+pub(super) struct LeafRemotes(OnceCell<Vec<mpsc::UnboundedSender<HubEvent>>>);
 
-impl Hubs {
-    /// Dials all hubs, and goes on for as long as the server runs.
+impl LeafRemotes {
+    /// Starts a connection task for each remote.
     pub(super) fn dial(&self, control: &Rc<Control>) {
         let begin = |(index, remote): (usize, LeafRemote)| {
             let (reports, events) = mpsc::unbounded_channel();
@@ -50,10 +50,10 @@ impl Hubs {
         self.0.get_or_init(|| remotes.map(begin).collect());
     }
 
-    /// Something happened to a hub's connection.
-    pub(super) fn note(&self, index: usize, event: HubEvent) {
+    /// Forwards a connection event to the remote's task.
+    pub(super) fn on_event(&self, index: usize, event: HubEvent) {
         if let Some(reports) = self.0.get().and_then(|all| all.get(index)) {
-            // Its task may have ended: a server that leaves dials no more.
+            // The task exits in lame duck mode.
             let _ = reports.send(event);
         }
     }
@@ -64,7 +64,7 @@ struct Dialler {
     control: Rc<Control>,
     index: usize,
     remote: LeafRemote,
-    /// The next one first.
+    /// Rotated after each attempt.
     urls: Vec<RouteUrl>,
     random: fastrand::Rng,
     events: mpsc::UnboundedReceiver<HubEvent>,
@@ -79,24 +79,24 @@ impl Dialler {
             self.urls.rotate_left(1);
             (dials, attempt) = (dials + 1, attempt + 1);
             match self.connect(&url, dials).await {
-                Ok(pause) => {
+                Ok(delay) => {
                     (attempt, is_first) = (0, false);
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(delay).await;
                 }
                 Err(error) => {
-                    self.complain(&url, attempt, is_first, &error);
-                    tokio::time::sleep(self.remote.reconnect + self.spread()).await;
+                    self.log_failure(&url, attempt, is_first, &error);
+                    tokio::time::sleep(self.remote.reconnect + self.jitter()).await;
                 }
             }
         }
     }
 
-    /// A part of the pause that is left to chance.
-    fn spread(&mut self) -> Duration {
-        self.remote.reconnect.min(SPREAD_MAX).mul_f64(self.random.f64())
+    /// Random jitter for the reconnect delay.
+    fn jitter(&mut self) -> Duration {
+        self.remote.reconnect.min(JITTER_MAX).mul_f64(self.random.f64())
     }
 
-    /// Connects once. Returns when the connection has ended, with the pause before the next one.
+    /// Connects and waits for the close. Returns the reconnect delay.
     async fn connect(&mut self, url: &RouteUrl, dial: u64) -> Result<Duration, String> {
         let address = resolve(url, &mut self.random).await?;
         let shown = if url.host.parse() == Ok(address.ip()) {
@@ -107,28 +107,26 @@ impl Dialler {
         let at = url.address();
         tracing::debug!("Trying to connect as leafnode to remote server on {at:?}{shown}");
         let hub = Arc::new(self.hub(url)?);
-        self.control.tell_first(ShardCommand::DialHub { dial, address, hub });
+        self.control.send_to_first(ShardCommand::DialHub { dial, address, hub });
         match self.events.recv().await {
             Some(HubEvent::Ended { reconnect_delay, urls }) => {
                 self.learn(url, &urls);
-                // Two servers that have dialled each other at once must not do so again.
-                Ok(reconnect_delay.map_or(self.remote.reconnect, |reconnect_delay| {
-                    reconnect_delay + self.spread()
-                }))
+                // Jitter keeps two servers from repeatedly dialling each other at the same time.
+                Ok(reconnect_delay.map_or(self.remote.reconnect, |delay| delay + self.jitter()))
             }
             Some(HubEvent::Failed { error }) => Err(error),
-            None => Err("the server ends".into()),
+            None => Err("the server is shutting down".into()),
         }
     }
 
-    /// The hub, and this server's introduction to it.
+    /// The parameters of an outbound connection, including its CONNECT.
     fn hub(&self, url: &RouteUrl) -> Result<Hub, String> {
-        let (options, known, info) =
-            (self.control.options(), self.control.known(), self.control.info());
+        let (options, derived, info) =
+            (self.control.options(), self.control.derived(), self.control.info());
         let key = self.remote.key.as_ref().map(user_key).transpose()?;
         let jwt = key.as_ref().and_then(UserKey::jwt).map(str::to_owned);
-        let tls = known.tls.hubs.get(self.index).ok_or("the remote is gone")?;
-        let account = known.accounts.find(self.remote.account.as_bytes());
+        let tls = derived.tls.hubs.get(self.index).ok_or("the remote is gone")?;
+        let account = derived.accounts.find(self.remote.account.as_bytes());
         let is_required = tls.is_required || matches!(url.scheme.as_str(), "tls" | "wss");
         let websocket = url.is_websocket().then(|| ClientHandshake {
             host: url.address(),
@@ -147,13 +145,13 @@ impl Dialler {
                 jwt,
                 user: url.user.clone(),
                 pass: url.password.clone(),
-                // A user alone may be meant as a token.
+                // A user without a password may be a token.
                 auth_token: url.user.clone().filter(|_| url.password.is_none()),
                 server_id: info.server_id.clone(),
                 domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
                 name: info.server_name.clone(),
                 is_hub: self.remote.is_below,
-                cluster: known.cluster.name.clone(),
+                cluster: derived.cluster.name.clone(),
                 headers: !options.no_header_support,
                 jetstream: options.jetstream.is_some(),
                 deny_pub: self.remote.deny_imports.clone(),
@@ -165,7 +163,7 @@ impl Dialler {
             is_isolated: self.remote.is_isolated,
             dial_timeout: self.remote.dial_timeout,
             first_info_timeout: self.remote.first_info_timeout,
-            // As with the peer, nothing goes there either that must not come from there.
+            // As in nats-server, `deny_imports` also blocks exports.
             denied: [&*self.remote.deny_exports, &*self.remote.deny_imports].concat(),
             compression: self.remote.compression.clone(),
             websocket,
@@ -179,7 +177,7 @@ impl Dialler {
     }
 
     /// Logs the first failure, and then one of each `connect_error_reports`.
-    fn complain(&self, url: &RouteUrl, attempt: u32, is_first: bool, error: &str) {
+    fn log_failure(&self, url: &RouteUrl, attempt: u32, is_first: bool, error: &str) {
         let at = url.address();
         let text = format!(
             "Error trying to connect as leafnode to remote server {at:?} (attempt {attempt}): {error}"
@@ -191,12 +189,12 @@ impl Dialler {
         }
     }
 
-    /// Remembers where else the hub listens. The credentials are the same there.
-    fn learn(&mut self, from: &RouteUrl, told: &[String]) {
-        let told = if self.remote.ignores_discovered { &[] } else { told };
-        for address in told {
+    /// Adds discovered URLs, which inherit the credentials of `from`.
+    fn learn(&mut self, from: &RouteUrl, discovered: &[String]) {
+        let discovered = if self.remote.ignores_discovered { &[] } else { discovered };
+        for address in discovered {
             let Some(url) = from.at(address) else { continue };
-            let is_known = self.urls.iter().any(|known| known.address() == url.address());
+            let is_known = self.urls.iter().any(|derived| derived.address() == url.address());
             if !is_known && self.urls.len() < URLS_MAX {
                 self.urls.push(url);
             }
@@ -204,7 +202,7 @@ impl Dialler {
     }
 }
 
-/// One of the addresses that a name has.
+/// Resolves the host and picks a random address.
 pub(super) async fn resolve(
     url: &RouteUrl,
     random: &mut fastrand::Rng,
@@ -216,7 +214,7 @@ pub(super) async fn resolve(
     random.choice(found).ok_or_else(|| format!("lookup for host {host:?}: no addresses"))
 }
 
-/// Whether this dial is one of those whose failure is logged.
+/// Whether to log this attempt above debug level.
 pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bool {
     let every =
         if is_first { options.connect_error_reports } else { options.reconnect_error_reports };
@@ -226,7 +224,9 @@ pub(super) fn is_reported(options: &Options, attempt: u32, is_first: bool) -> bo
 /// The key to log in with. A file is read each time, as its JWT may have been renewed.
 fn user_key(key: &RemoteCredentials) -> Result<UserKey, String> {
     match key {
-        RemoteCredentials::Seed(seed) => UserKey::from_seed(seed).map_err(|error| error.to_string()),
+        RemoteCredentials::Seed(seed) => {
+            UserKey::from_seed(seed).map_err(|error| error.to_string())
+        }
         RemoteCredentials::File(path) => {
             let failed = |error: &dyn fmt::Display| {
                 format!("Error reading LeafNode Remote Credentials file {path:?}: {error}")

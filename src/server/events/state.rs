@@ -1,4 +1,4 @@
-//! Messages that the server sends by itself.
+//! The state machine, its timers and its unsolicited events.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use ring::Time;
 
 use super::advisory::{Connected, Disconnected};
 use super::connection_count::{CONNECTION_COUNT, ConnectionCount};
-use super::event::{Action, Event, Facts, Question, Statistics};
-use super::exchange::{Exchange, ExchangeOptions};
-use super::expected::Expected;
+use super::event::{Action, Event, Query, ServerMetadata, Statistics};
 use super::peers::Peers;
-use super::questions::{Purpose, Questions, ReplyTo};
+use super::pending::PendingRequests;
+use super::queries::{Purpose, Queries, ReplyTo};
 use super::request::{Content, Envelope, json};
-use super::server_info::{Signer, time};
+use super::resolver_sync::{ResolverSync, ResolverSyncOptions};
+use super::server_info::{Stamper, time};
 use super::statsz::Statsz;
 use super::topic::{self, ClaimsTopic, SCOPE_OF_ACCOUNTS, Topic};
 use crate::auth::account::Accounts;
@@ -25,39 +25,39 @@ use crate::base::report::AccountReport;
 use crate::server::monitor::AccountStats;
 use crate::shard::{ClientChange, ClientEvent, Scope};
 
-/// The first heartbeat comes so soon, and each later one after twice the time.
+/// The initial heartbeat interval, which doubles after each heartbeat.
 const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
 /// The longest time between heartbeats.
-const HEARTBEAT_LONGEST: Duration = Duration::from_secs(10);
-/// The shortest time between heartbeats that others bring about.
-const HEARTBEAT_SHORTEST: Duration = Duration::from_secs(1);
-/// Changes of accounts' clients are told no more often, so that a storm of them costs few messages.
-const COUNTS_GATHERED: Duration = Duration::from_millis(250);
-/// How often accounts that have clients are told again.
-const COUNTS_AGAIN: Duration = Duration::from_secs(30);
-/// Accounts that are told at one time; the others come next.
-const COUNTS_AT_ONCE: usize = 256;
+const HEARTBEAT_MAX: Duration = Duration::from_secs(10);
+/// The minimum interval for heartbeats that peers trigger.
+const HEARTBEAT_MIN: Duration = Duration::from_secs(1);
+/// Connection count changes are coalesced over this interval.
+const COUNTS_DEBOUNCE: Duration = Duration::from_millis(250);
+/// The interval at which nonzero counts are republished.
+const COUNTS_REFRESH: Duration = Duration::from_secs(30);
+/// Maximum accounts published per batch.
+const COUNTS_BATCH_MAX: usize = 256;
 
-/// See the module's documentation.
+/// The system events state machine.
 #[derive(Debug)]
 pub struct Events {
-    pub(super) signer: Signer,
+    pub(super) stamper: Stamper,
     pub(super) accounts: Arc<Accounts>,
     /// The number of accounts that have their subscriptions.
     subscribed: usize,
-    /// The topics of subscriptions, by their numbers.
+    /// Topics by subscription id.
     pub(super) topics: Vec<Topic>,
     pub(super) random: Rng,
     pub(super) peers: Peers,
-    pub(super) questions: Questions,
-    pub(super) expected: Expected,
-    /// Of a server that keeps accounts in a directory.
-    pub(super) exchange: Option<Exchange>,
+    pub(super) queries: Queries,
+    pub(super) pending: PendingRequests,
+    /// Set with a full resolver.
+    pub(super) resolver_sync: Option<ResolverSync>,
     heartbeat: Heartbeat,
     counts: Counts,
 }
 
-/// When the server tells how it is.
+/// The STATSZ heartbeat schedule.
 #[derive(Debug)]
 struct Heartbeat {
     due: Time,
@@ -65,32 +65,32 @@ struct Heartbeat {
     last: Time,
 }
 
-/// When the server tells how many clients accounts have.
+/// The schedule of connection count advisories.
 #[derive(Debug)]
 struct Counts {
     changed: BTreeSet<AccountId>,
-    /// When what has changed is told.
+    /// When to publish `changed`.
     due: Option<Time>,
-    /// When it was last.
-    told: Time,
-    /// When all is told again.
-    again: Time,
+    /// The last publication.
+    last: Time,
+    /// The next full refresh.
+    refresh_at: Time,
 }
 
 impl Events {
     /// The events of a server that starts now.
     #[must_use]
-    pub fn new(facts: Facts, accounts: Arc<Accounts>, seed: u64, now: Time) -> Self {
+    pub fn new(server: ServerMetadata, accounts: Arc<Accounts>, seed: u64, now: Time) -> Self {
         Self {
-            signer: Signer::new(facts),
+            stamper: Stamper::new(server),
             accounts,
             subscribed: 0,
             topics: Vec::new(),
             random: Rng::with_seed(seed),
             peers: Peers::default(),
-            questions: Questions::default(),
-            expected: Expected::default(),
-            exchange: None,
+            queries: Queries::default(),
+            pending: PendingRequests::default(),
+            resolver_sync: None,
             heartbeat: Heartbeat {
                 due: now + HEARTBEAT_FIRST,
                 interval: HEARTBEAT_FIRST,
@@ -99,19 +99,18 @@ impl Events {
             counts: Counts {
                 changed: BTreeSet::new(),
                 due: None,
-                told: Time::ZERO,
-                again: now + COUNTS_AGAIN,
+                last: Time::ZERO,
+                refresh_at: now + COUNTS_REFRESH,
             },
         }
     }
 
-    /// Subscribes to all that the server listens to. One that keeps the JWTs of accounts in a directory answers
-    /// requests about them, and asks other servers for theirs.
-    pub fn begin(&mut self, directory: Option<ExchangeOptions>, out: &mut Vec<Action>) {
-        let facts = &self.signer.facts;
-        let mut system = topic::of_the_system_account(&facts.id, &facts.name);
-        self.exchange = directory.map(Exchange::new);
-        if self.exchange.is_none() {
+    /// Subscribes to the system API. `directory` enables resolver requests and synchronization.
+    pub fn begin(&mut self, directory: Option<ResolverSyncOptions>, out: &mut Vec<Action>) {
+        let server = &self.stamper.server;
+        let mut system = topic::of_the_system_account(&server.id, &server.name);
+        self.resolver_sync = directory.map(ResolverSync::new);
+        if self.resolver_sync.is_none() {
             system.retain(|(topic, _)| !matches!(topic, Topic::Claims(_)));
         }
         self.topics = topic::of_tenants().map(|(topic, _)| topic).collect();
@@ -119,14 +118,14 @@ impl Events {
             let id = u32::try_from(self.topics.len()).unwrap_or(u32::MAX);
             self.topics.push(topic);
             let (account, scope) = (AccountId::SYSTEM, Scope::Cluster);
-            // One server is enough to tell all accounts.
+            // One server's pack is sufficient.
             let queue = (topic == Topic::Claims(ClaimsTopic::Pack)).then_some("responder");
             out.push(Action::Subscribe { id, account, subject, queue, scope });
         }
         self.subscribe_accounts(out);
     }
 
-    /// Subscribes to what every account has, in those that are new.
+    /// Subscribes to the tenant endpoints in new accounts.
     fn subscribe_accounts(&mut self, out: &mut Vec<Action>) {
         for (account, _) in self.accounts.iter().skip(self.subscribed) {
             for (id, (_, endpoint)) in (0..).zip(topic::of_tenants()) {
@@ -140,64 +139,64 @@ impl Events {
         self.subscribed = self.accounts.len();
     }
 
-    /// Something happened.
+    /// Handles an event.
     pub fn handle(&mut self, now: Time, event: Event, out: &mut Vec<Action>) {
         match event {
             Event::Deliveries(deliveries) => {
                 for delivered in &deliveries {
                     self.on_delivery(now, delivered, out);
                 }
-                self.keep_arrived(out);
+                self.merge_received(out);
             }
             Event::Accounts(accounts) => {
                 self.accounts = accounts;
                 self.subscribe_accounts(out);
             }
-            Event::Facts(facts) => self.signer.facts = *facts,
+            Event::ServerMetadata(server) => self.stamper.server = *server,
             Event::Changed(accounts) => self.on_changed(now, accounts),
-            Event::Clients(news) => {
-                for news in &news {
-                    self.tell_news(now, news, out);
+            Event::Clients(events) => {
+                for event in &events {
+                    self.publish_advisory(now, event, out);
                 }
             }
             Event::Traces(traces) => {
                 for trace in &traces {
-                    self.tell_trace(now, trace, out);
+                    self.publish_trace(now, trace, out);
                 }
             }
-            Event::Joined => self.hurry(now + HEARTBEAT_FIRST),
-            Event::Left { id } => self.peers.leave(&id),
-            Event::Answer { question, answer } => {
-                if let Some(purpose) = self.questions.answered(question, out) {
-                    self.on_answer(now, purpose, answer, out);
+            Event::Joined => self.advance_heartbeat(now + HEARTBEAT_FIRST),
+            Event::Left { id } => self.peers.remove(&id),
+            Event::QueryResult { query_id, response } => {
+                if let Some(purpose) = self.queries.complete(query_id, out) {
+                    self.on_query_result(now, purpose, response, out);
                 }
             }
-            Event::LameDuck => self.tell_leaving(now, "LAMEDUCK", out),
-            Event::Shutdown => self.tell_leaving(now, "SHUTDOWN", out),
+            Event::LameDuck => self.publish_lifecycle_event(now, "LAMEDUCK", out),
+            Event::Shutdown => self.publish_lifecycle_event(now, "SHUTDOWN", out),
         }
     }
 
-    /// When there is something to do without anything having happened.
+    /// When to call [`expire`](Self::expire) next.
     #[must_use]
     pub fn deadline(&self) -> Time {
-        let soonest = self.heartbeat.due.min(self.counts.again);
-        let soonest = self.exchange.as_ref().map_or(soonest, |it| it.due.min(soonest));
+        let soonest = self.heartbeat.due.min(self.counts.refresh_at);
+        let soonest = self.resolver_sync.as_ref().map_or(soonest, |it| it.due.min(soonest));
         let soonest = self.counts.due.map_or(soonest, |due| due.min(soonest));
-        self.expected.deadline().map_or(soonest, |due| due.min(soonest))
+        self.pending.deadline().map_or(soonest, |due| due.min(soonest))
     }
 
-    /// It is time.
+    /// Runs the timers that are due.
     pub fn expire(&mut self, now: Time, out: &mut Vec<Action>) {
-        for (reply, sum) in self.expected.take_due(now) {
+        for (reply, sum) in self.pending.take_due(now) {
             publish(&reply, sum.to_string().into_bytes(), out);
         }
         if self.heartbeat.due <= now {
             self.beat(now, out);
         }
-        self.ask_for_accounts(now, out);
-        let all = self.counts.again <= now;
+        self.sync_accounts(now, out);
+        let all = self.counts.refresh_at <= now;
         if all {
-            self.counts.again = now + COUNTS_AGAIN;
+            self.counts.refresh_at = now + COUNTS_REFRESH;
         }
         if self.counts.due.is_some_and(|due| due <= now) || all {
             self.count(now, all, out);
@@ -206,70 +205,70 @@ impl Events {
 
     fn beat(&mut self, now: Time, out: &mut Vec<Action>) {
         let heartbeat = &mut self.heartbeat;
-        heartbeat.interval = (heartbeat.interval * 2).min(HEARTBEAT_LONGEST);
+        heartbeat.interval = (heartbeat.interval * 2).min(HEARTBEAT_MAX);
         heartbeat.due = now + heartbeat.interval;
         heartbeat.last = now;
-        self.peers.forget_silent(now);
-        self.expected.forget_late(now);
-        if !self.questions.is_measuring() {
-            self.questions.ask_now(Question::Statistics, Purpose::Heartbeat, out);
+        self.peers.expire(now);
+        self.pending.expire_relays(now);
+        if !self.queries.is_measuring() {
+            self.queries.start(Query::Statistics, Purpose::Heartbeat, out);
         }
     }
 
     /// Brings the next heartbeat forward, to `at` at the earliest.
-    pub(super) fn hurry(&mut self, at: Time) {
-        let soonest = at.max(self.heartbeat.last + HEARTBEAT_SHORTEST);
+    pub(super) fn advance_heartbeat(&mut self, at: Time) {
+        let soonest = at.max(self.heartbeat.last + HEARTBEAT_MIN);
         self.heartbeat.due = self.heartbeat.due.min(soonest);
     }
 
-    /// Tells all subscribers how the server is, or only those that asked.
-    pub(super) fn tell_statistics(
+    /// Publishes STATSZ to `replies`, or as a heartbeat for `None`.
+    pub(super) fn publish_statsz(
         &mut self,
         now: Time,
         statistics: Statistics,
         replies: Option<Vec<ReplyTo>>,
         out: &mut Vec<Action>,
     ) {
-        let statsz = Statsz::new(statistics, self.signer.facts.start, self.peers.len() + 1);
+        let statsz = Statsz::new(statistics, self.stamper.server.start, self.peers.len() + 1);
         let to_all = || vec![self.subject_of("STATSZ").into_bytes().into()];
         let principal = if replies.is_some() { Principal::Response } else { Principal::Server };
         for reply in replies.unwrap_or_else(to_all) {
             let content = Content::Statistics { statsz: &statsz };
-            let envelope = Envelope { server: self.signer.sign(now), content };
+            let envelope = Envelope { server: self.stamper.stamp(now), content };
             publish_as(principal, &reply, json(&envelope), out);
         }
     }
 
-    /// Where the server tells something.
+    /// The subject of a server event.
     fn subject_of(&self, what: &str) -> String {
-        format!("$SYS.SERVER.{}.{what}", self.signer.facts.id)
+        format!("$SYS.SERVER.{}.{what}", self.stamper.server.id)
     }
 
-    fn tell_leaving(&mut self, now: Time, what: &str, out: &mut Vec<Action>) {
+    fn publish_lifecycle_event(&mut self, now: Time, what: &str, out: &mut Vec<Action>) {
         let subject = self.subject_of(what);
-        publish_as(Principal::Server, subject.as_bytes(), json(&self.signer.sign(now)), out);
+        publish_as(Principal::Server, subject.as_bytes(), json(&self.stamper.stamp(now)), out);
     }
 
     fn on_changed(&mut self, now: Time, mut accounts: BTreeSet<AccountId>) {
         self.counts.changed.append(&mut accounts);
-        let soonest = now.max(self.counts.told + COUNTS_GATHERED);
+        let soonest = now.max(self.counts.last + COUNTS_DEBOUNCE);
         self.counts.due.get_or_insert(soonest);
     }
 
-    /// Asks for the clients of accounts: of those that changed, or of all.
+    /// Queries the connection counts of changed accounts, or of all.
     fn count(&mut self, now: Time, all: bool, out: &mut Vec<Action>) {
-        if self.questions.is_counting() {
-            // The answer is as old as the question: what has changed since is asked for again.
-            self.counts.due = Some(now + COUNTS_GATHERED);
+        if self.queries.is_counting() {
+            // The running query may miss later changes, so retry.
+            self.counts.due = Some(now + COUNTS_DEBOUNCE);
             return;
         }
-        (self.counts.due, self.counts.told) = (None, now);
+        (self.counts.due, self.counts.last) = (None, now);
         let accounts = std::mem::take(&mut self.counts.changed);
-        self.questions.ask_now(Question::Accounts, Purpose::Counts { accounts, all }, out);
+        self.queries.start(Query::Accounts, Purpose::Counts { accounts, all }, out);
     }
 
-    /// Tells how many clients accounts have.
-    pub(super) fn tell_counts(
+    /// Publishes connection count advisories.
+    pub(super) fn publish_counts(
         &mut self,
         now: Time,
         mut wanted: BTreeSet<AccountId>,
@@ -282,15 +281,15 @@ impl Events {
             wanted.extend(used.map(|report| report.account));
         }
         wanted.remove(&AccountId::GLOBAL);
-        for account in wanted.iter().take(COUNTS_AT_ONCE) {
-            self.tell_count(now, &AccountReport::find(reports, *account), out);
+        for account in wanted.iter().take(COUNTS_BATCH_MAX) {
+            self.publish_count(now, &AccountReport::find(reports, *account), out);
         }
-        if wanted.len() > COUNTS_AT_ONCE {
-            self.on_changed(now, wanted.into_iter().skip(COUNTS_AT_ONCE).collect());
+        if wanted.len() > COUNTS_BATCH_MAX {
+            self.on_changed(now, wanted.into_iter().skip(COUNTS_BATCH_MAX).collect());
         }
     }
 
-    fn tell_count(&mut self, now: Time, report: &AccountReport, out: &mut Vec<Action>) {
+    fn publish_count(&mut self, now: Time, report: &AccountReport, out: &mut Vec<Action>) {
         let id = self.event_id();
         let accounts = Arc::clone(&self.accounts);
         let name = accounts.name(report.account);
@@ -306,20 +305,20 @@ impl Events {
         }
     }
 
-    /// How many clients an account has.
+    /// Encodes a connection count advisory.
     pub(super) fn count_of(&mut self, now: Time, report: &AccountReport, id: String) -> Vec<u8> {
         json(&ConnectionCount {
             r#type: CONNECTION_COUNT,
             id,
             timestamp: time(now),
-            server: self.signer.sign(now),
+            server: self.stamper.stamp(now),
             stats: AccountStats::new(&self.accounts, report),
         })
     }
 
-    /// Tells that a client came or went.
-    fn tell_news(&mut self, now: Time, news: &ClientEvent, out: &mut Vec<Action>) {
-        let ClientEvent { change, client } = news;
+    /// Publishes a client advisory.
+    fn publish_advisory(&mut self, now: Time, event: &ClientEvent, out: &mut Vec<Action>) {
+        let ClientEvent { change, client } = event;
         if !is_token(&client.account) {
             return;
         }
@@ -330,7 +329,7 @@ impl Events {
             ClientChange::Disconnected => of_account("DISCONNECT"),
             ClientChange::Refused => self.subject_of("CLIENT.AUTH.ERR"),
         };
-        let server = self.signer.sign(now);
+        let server = self.stamper.stamp(now);
         let body = match change {
             ClientChange::Connected => json(&Connected::new(client, id, time(at), server)),
             ClientChange::Disconnected | ClientChange::Refused => {
@@ -340,9 +339,9 @@ impl Events {
         publish_as(Principal::Server, subject.as_bytes(), body, out);
     }
 
-    /// A name that no other event has.
+    /// A unique event id.
     pub(super) fn event_id(&mut self) -> String {
-        /// As long as the names that peers give their events.
+        /// The length of a NUID.
         const LEN: usize = 22;
         (0..LEN).map(|_| self.random.alphanumeric()).collect()
     }
@@ -364,7 +363,7 @@ fn publish_as(principal: Principal, subject: &[u8], body: Vec<u8>, out: &mut Vec
     });
 }
 
-/// Whether a name may stand in a subject.
+/// Whether a name is safe to embed in a subject.
 pub(super) fn is_token(name: &str) -> bool {
     !name.is_empty()
         && !name.bytes().any(|byte| byte.is_ascii_whitespace() || byte.is_ascii_control())

@@ -1,4 +1,4 @@
-//! The options, taken apart into what each module owns.
+//! Derives the options of shards, JetStream and monitoring from the server options.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -23,27 +23,27 @@ use crate::proto::info::{
 use crate::routing::outbound::OutboundLimits;
 use crate::server::mesh::ClientUrls;
 
-use super::cluster::{ClusterFacts, client_urls};
+use super::authenticators::authenticator;
+use super::cluster::{ClusterInfo, client_urls};
 use super::gateways;
 use super::io::IoChoice;
 use super::leafnodes;
-use super::log_ins::authenticator;
 use super::mqtt;
 use super::shards::shard_count;
 use super::tls::Certificates;
 use super::websocket;
 
-/// A turn takes about a millisecond at the most, and what is sent and received at its end as much again.
-const WORK_A_TURN: u64 = 1_000_000;
+/// The work budget of an event loop turn: about 1 ms, plus about as much for its I/O.
+const TURN_BUDGET: u64 = 1_000_000;
 
 /// The identity of this server, for as long as it runs.
 #[derive(Clone, Debug)]
 pub(super) struct Identity {
     /// The fields of INFO that never change.
     pub(super) info: ServerInfo,
-    /// The keys that belong to its id.
+    /// The key pairs behind the server id.
     pub(super) keys: Arc<ServerKeys>,
-    /// How it reaches its sockets.
+    /// The I/O backend.
     pub(super) io: IoChoice,
 }
 
@@ -64,13 +64,13 @@ impl Identity {
     fn server_info(
         &self,
         options: &Options,
-        cluster: &ClusterFacts,
+        cluster: &ClusterInfo,
         auth_required: bool,
         lame_duck: bool,
     ) -> ServerInfo {
         let (host, port) =
             advertised(options.client_advertise.as_ref(), &options.host, options.port);
-        // A server that stops does not recommend itself.
+        // A server in lame duck mode does not advertise itself.
         let own = if lame_duck { client_urls(options) } else { ClientUrls::default() };
         ServerInfo {
             host,
@@ -90,31 +90,31 @@ impl Identity {
     }
 }
 
-/// URLs that clients are told, but for some.
+/// `urls` without those in `own`.
 pub(super) fn without(urls: &[String], own: &[String]) -> Vec<String> {
     urls.iter().filter(|url| !own.contains(url)).cloned().collect()
 }
 
-/// Whether clients are told that they may do without TLS: where they have to speak first, they cannot choose.
+/// Whether INFO advertises TLS as optional. With `handshake_first` clients have no choice.
 fn is_tls_optional(options: &Options) -> bool {
-    let speaks_first = |tls: &TlsOptions| tls.handshake_first == HandshakeFirst::Yes;
-    options.allow_non_tls && !options.tls.as_ref().is_some_and(speaks_first)
+    let is_handshake_first = |tls: &TlsOptions| tls.handshake_first == HandshakeFirst::Yes;
+    options.allow_non_tls && !options.tls.as_ref().is_some_and(is_handshake_first)
 }
 
-/// The host and the port that peers are told of a listener.
+/// The advertised host and port of a listener.
 pub(super) fn advertised(advertise: Option<&Advertise>, host: &str, port: u16) -> (String, u16) {
     match advertise {
-        Some(told) => (told.host.clone(), told.port.unwrap_or(port)),
+        Some(advertise) => (advertise.host.clone(), advertise.port.unwrap_or(port)),
         None => (host.to_owned(), port),
     }
 }
 
-/// The accounts under these options; those that were there before keep their numbers.
+/// Builds the account table. Accounts in `before` keep their ids.
 pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts {
     let mut accounts = before.map_or_else(|| Accounts::new(&options.system_account), Clone::clone);
     // A removed account keeps its id, but its mirrors, sources and schedules must stop.
-    let known = before.into_iter().flat_map(Accounts::iter);
-    for (_, account) in known.filter(|(id, _)| *id != AccountId::GLOBAL) {
+    let derived = before.into_iter().flat_map(Accounts::iter);
+    for (_, account) in derived.filter(|(id, _)| *id != AccountId::GLOBAL) {
         accounts.add(&account.name, false);
     }
     for account in &options.accounts {
@@ -123,15 +123,15 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
         let jwt = account.jwt.as_ref().map(|account| &account.jwt);
         accounts.entitle(id, jwt.map_or("", |jwt| &jwt.name));
         let limits = jwt.map(|jwt| &jwt.claims.limits);
-        let most = |limit: Option<i64>| limit.and_then(|limit| u32::try_from(limit).ok());
+        let max = |limit: Option<i64>| limit.and_then(|limit| u32::try_from(limit).ok());
         let leafs = limits.map(|limits| limits.leaf);
-        accounts.seat(id, most(limits.map(|limits| limits.conn)), most(leafs));
+        accounts.seat(id, max(limits.map(|limits| limits.conn)), max(leafs));
         accounts.map(id, account.mappings.clone());
         accounts.trace(id, account.msg_trace.clone());
         accounts.import(id, account.streams.clone(), account.services.clone());
     }
     accounts.map(AccountId::GLOBAL, options.mappings.clone());
-    // Without accounts of their own, all clients may use what JetStream the cluster has.
+    // Without configured accounts, JetStream is enabled for the global account.
     let only_global = options.accounts.iter().all(|account| account.name == options.system_account);
     let named = options.accounts.iter().any(|account| account.name == account::GLOBAL);
     if only_global && !named {
@@ -148,31 +148,31 @@ pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Acc
     if before.has_room_for(options.accounts.iter().map(|account| &*account.name)) {
         return Ok(accounts(options, Some(before)));
     }
-    let most = account::NUMBERED_MAX;
+    let max = account::NUMBERED_MAX;
     Err(format!(
-        "more than {most} accounts since the server started: restart it to forget old ones"
+        "more than {max} accounts since the server started: restart it to release the ids of removed accounts"
     ))
 }
 
-/// Facts that hold beside the options, and change while the server runs.
+/// Runtime state derived from the options.
 #[derive(Clone, Default)]
 pub(super) struct DerivedOptions {
     /// The accounts.
     pub(super) accounts: Arc<Accounts>,
-    /// Facts about the cluster that clients are told.
-    pub(super) cluster: ClusterFacts,
+    /// Cluster information advertised to clients.
+    pub(super) cluster: ClusterInfo,
     /// Certificates, by kind of connection.
     pub(super) tls: Certificates,
 }
 
-/// A shard's share of the options.
+/// Derives the shard options.
 pub(super) fn engine(
     options: &Options,
     identity: &Identity,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
     lame_duck: bool,
 ) -> EngineOptions {
-    let DerivedOptions { accounts, cluster, tls } = known;
+    let DerivedOptions { accounts, cluster, tls } = derived;
     let bytes = |number: u64| usize::try_from(number).unwrap_or(usize::MAX);
     let count = |number: u32| usize::try_from(number).unwrap_or(usize::MAX);
     let auth = Arc::new(authenticator(options, accounts, ConnectionTypes::STANDARD));
@@ -195,10 +195,10 @@ pub(super) fn engine(
         auth: Arc::clone(&auth),
         headers: !options.no_header_support,
         takes_proxies: options.proxy_protocol,
-        work_a_turn: WORK_A_TURN,
+        work_a_turn: TURN_BUDGET,
         info: InfoTemplate::new(&info),
         drop_for_slow: options.no_fast_producer_stall,
-        // Each shard remembers its part.
+        // The limit is divided among the shards.
         max_closed: count(options.max_closed_clients)
             .div_ceil(usize::from(shard_count(options.shards))),
         trace: options.trace.then(|| TraceOptions {
@@ -213,25 +213,25 @@ pub(super) fn engine(
         cluster_name: cluster.name.as_str().into(),
         accounts: Arc::clone(accounts),
         tls: tls.clients.clone(),
-        websocket: websocket::rules(options, &info, known),
-        mqtt: mqtt::rules(options, known),
-        leafnodes: leafnodes::rules(options, &info, known),
+        websocket: websocket::rules(options, &info, derived),
+        mqtt: mqtt::rules(options, derived),
+        leafnodes: leafnodes::rules(options, &info, derived),
         leaf_writes: leafnodes::writes(options),
-        gateways: gateways::rules(options, &info, known),
+        gateways: gateways::rules(options, &info, derived),
         has_hubs: !options.leaf_remotes.is_empty(),
         routes: routes(options, tls.routes.clone()),
         jetstream: jetstream(options, identity),
     }
 }
 
-/// The first shard's share of what is said of JetStream.
+/// Derives the JetStream options.
 fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOptions>> {
     let config = options.jetstream.as_ref()?;
     let has_routes = options.cluster.as_ref().is_some_and(|cluster| cluster.port.is_some());
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
-        max_storage: config.max_storage.unwrap_or_else(|| room_for_streams(&config.store_dir)),
+        max_storage: config.max_storage.unwrap_or_else(|| default_max_storage(&config.store_dir)),
         store_dir: config.store_dir.as_str().into(),
         domain: config.domain.clone(),
         consumer_limits: ConsumerLimits {
@@ -245,18 +245,17 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
     }))
 }
 
-/// Three quarters of the room that streams may take on a disk: of what is free, and of what they have already.
-fn room_for_streams(store_dir: &str) -> u64 {
-    let place = Path::new(store_dir).ancestors().find(|place| place.exists());
-    let free =
-        place.and_then(|place| statvfs(place).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
+/// The default storage limit: 75 % of free space plus the journal's current size.
+fn default_max_storage(store_dir: &str) -> u64 {
+    let path = Path::new(store_dir).ancestors().find(|path| path.exists());
+    let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
     let files = std::fs::read_dir(Path::new(store_dir).join(super::streams::JOURNAL));
     let files = files.into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok());
     let taken: u64 = files.map(|file| file.len()).sum();
     free.map_or(u64::MAX, |free| (free + taken) / 4 * 3)
 }
 
-/// A shard's share of the cluster's options.
+/// Derives the route options of the shards.
 fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
     // Gateways have the same limits, also where there is no cluster.
     let none =
@@ -289,11 +288,11 @@ fn routes(options: &Options, tls: Option<Arc<RouteTls>>) -> RouteOptions {
     }
 }
 
-/// Facts for the monitor that change at most with the configuration.
+/// Builds the server details for monitoring.
 pub(super) fn monitoring(
     loaded: &Loaded,
     identity: &Identity,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
     shards: u16,
 ) -> ServerDetails {
     let options = &loaded.options;
@@ -309,10 +308,10 @@ pub(super) fn monitoring(
         git_commit: GIT_COMMIT.to_owned(),
         host,
         port,
-        auth_required: authenticator(options, &known.accounts, ConnectionTypes::STANDARD)
+        auth_required: authenticator(options, &derived.accounts, ConnectionTypes::STANDARD)
             .required(),
-        connect_urls: known.cluster.urls.plain.clone(),
-        ws_connect_urls: known.cluster.urls.websocket.clone(),
+        connect_urls: derived.cluster.urls.plain.clone(),
+        ws_connect_urls: derived.cluster.urls.websocket.clone(),
         max_connections: i64::from(options.max_connections),
         max_subscriptions: options.max_subscriptions.map_or(0, u64::from),
         ping_interval: options.ping_interval,
@@ -324,14 +323,17 @@ pub(super) fn monitoring(
         max_control_line: i64::from(options.max_control_line),
         max_payload: i64::from(options.max_payload),
         max_pending: i64::try_from(options.max_pending).unwrap_or(i64::MAX),
-        cluster: options.cluster.as_ref().map(|cluster| cluster_settings(options, cluster, known)),
+        cluster: options
+            .cluster
+            .as_ref()
+            .map(|cluster| cluster_settings(options, cluster, derived)),
         jetstream: options.jetstream.is_some(),
-        websocket: options.websocket.as_ref().map(|it| websocket::settings(it, known)),
-        mqtt: options.mqtt.as_ref().map(|it| mqtt::settings(it, known)),
-        leafnodes: options.leafnodes.as_ref().map(|it| leafnodes::settings(it, known)),
-        gateway: options.gateway.as_ref().map(|it| gateways::settings(it, known)),
+        websocket: options.websocket.as_ref().map(|it| websocket::settings(it, derived)),
+        mqtt: options.mqtt.as_ref().map(|it| mqtt::settings(it, derived)),
+        leafnodes: options.leafnodes.as_ref().map(|it| leafnodes::settings(it, derived)),
+        gateway: options.gateway.as_ref().map(|it| gateways::settings(it, derived)),
         hubs: options.leaf_remotes.iter().map(hub_settings).collect(),
-        tls_cert_not_after: known.tls.clients.as_ref().and_then(|tls| tls.not_after),
+        tls_cert_not_after: derived.tls.clients.as_ref().and_then(|tls| tls.not_after),
         tls_required: options.tls.is_some() && !is_tls_optional(options),
         tls_verify: options.tls.as_ref().is_some_and(|tls| tls.verify),
         tls_timeout: options
@@ -357,14 +359,14 @@ pub(super) fn monitoring(
     }
 }
 
-/// The cluster's options as the monitor tells them; of a cluster that does not listen, the name.
+/// Cluster settings for /varz; only the name if routes are disabled.
 fn cluster_settings(
     options: &Options,
     cluster: &ClusterOptions,
-    known: &DerivedOptions,
+    derived: &DerivedOptions,
 ) -> ClusterSettings {
     let own_name = cluster.name.clone().unwrap_or_default();
-    let name = Some(known.cluster.name.clone()).filter(|name| !name.is_empty());
+    let name = Some(derived.cluster.name.clone()).filter(|name| !name.is_empty());
     let settings = ClusterSettings { name: name.unwrap_or(own_name), ..ClusterSettings::default() };
     let Some(port) = cluster.port else { return settings };
     let tls = cluster.tls.as_ref();
@@ -376,7 +378,7 @@ fn cluster_settings(
         tls_timeout: tls.map_or(TLS_TIMEOUT_DEFAULT, |tls| tls.timeout.as_secs_f64()),
         tls_required: tls.is_some(),
         tls_verify: tls.is_some(),
-        tls_cert_not_after: known.tls.routes.as_ref().and_then(|tls| tls.not_after),
+        tls_cert_not_after: derived.tls.routes.as_ref().and_then(|tls| tls.not_after),
         pool_size: cluster.pool_size.map_or(-1, i64::from),
         write_deadline: Some(cluster.write_deadline)
             .filter(|deadline| *deadline != options.write_deadline)
@@ -403,7 +405,7 @@ mod tests {
     use crate::config::AccountOptions;
 
     #[test]
-    fn a_reload_with_more_accounts_than_numbers_are_left_is_refused() {
+    fn reload_fails_when_account_ids_are_exhausted() {
         let named = |prefix: &str| {
             let account = |number| {
                 let mut account = AccountOptions::default();
