@@ -1,14 +1,12 @@
-//! Log-ins that a service of the operator's own decides about (`auth_callout`).
+//! Auth callout: authentication by an external service.
 //!
-//! ```text
-//!  Applicant ─▶ Callout::ask ─▶ Question, signed, and sealed if the service has a key for that
-//!                                  ┄┄ the service ┄┄▶ answer ─▶ Callout::judge ─▶ Admission, or Denial
-//! ```
+//! [`Callout::build_request`] builds a signed request, encrypted if the service has an xkey.
+//! [`Callout::verify_response`] turns the response into an [`Admission`] or a [`Denial`].
 //!
-//! The module writes requests and judges answers; others carry them. Signatures and seals take some
-//! hundred microseconds: not on a shard.
+//! The caller transports the messages. The cryptography takes several hundred microseconds and must
+//! not run on a shard.
 //!
-//! Invariant: credentials of clients stand in requests, and never in the log.
+//! Invariant: client credentials appear in requests but never in logs.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -30,41 +28,41 @@ use crate::base::ids::AccountId;
 use crate::proto::quote::Quoted;
 use crate::proto::redact;
 
-/// Where the service listens. Clients of its account may not publish there.
+/// The request subject. Clients of the service's account may not publish to it.
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
-/// The header that names the server's key for sealed answers.
+/// The header with the server's public xkey.
 const KEY_HEADER: &str = "Nats-Server-Xkey";
-/// Sealed texts begin with it.
-const SEALED: &[u8] = b"xkv1";
+/// The prefix of an encrypted payload.
+const ENCRYPTED_PREFIX: &[u8] = b"xkv1";
 
-/// The clients about whom the service decides.
+/// Selects the clients that are subject to the callout.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Delegation {
     /// The account in which the service runs.
     pub account: AccountId,
-    /// Users that log in without it, by name or key; the service is one of them.
+    /// Users that bypass the callout, by name or nkey, including the service itself.
     pub exempt: Vec<Box<str>>,
-    /// Accounts whose users it decides about; empty for all.
+    /// Accounts that use the callout; empty for all.
     pub accounts: Vec<AccountId>,
-    /// All accounts that there are, in which it may put clients.
+    /// The accounts that the service may assign.
     pub places: BTreeSet<AccountId>,
 }
 
-/// The keys with which this server signs and seals.
+/// The server's signing nkey and encryption xkey.
 #[derive(Clone)]
 pub struct ServerKeys {
     signing: KeyPair,
     sealing: XKey,
 }
 
-/// The facts about this server that services are told.
+/// Server metadata included in requests.
 #[derive(Clone, Debug, Default)]
 pub struct ServerDetails {
     /// Its name.
     pub name: String,
     /// Where it listens.
     pub host: String,
-    /// The version that it stands for.
+    /// The compatible nats-server version.
     pub version: String,
     /// Its cluster; empty where there is none.
     pub cluster: String,
@@ -72,25 +70,25 @@ pub struct ServerDetails {
     pub tags: Vec<String>,
 }
 
-/// A service, and this server as it knows it.
+/// The configuration of one callout service.
 pub struct Callout {
     /// The name of its account.
     pub account: String,
-    /// The public keys with which it signs; requests are about the first one.
+    /// The service's public signing keys. The first is the subject of requests.
     pub signers: Vec<String>,
-    /// Where users have JWTs of their accounts: the accounts in which it may put clients.
+    /// In operator mode, the accounts that the service may assign.
     pub places: Option<Vec<Box<str>>>,
-    /// Its public key for sealed requests; without, they travel in clear.
+    /// The service's public xkey; `None` disables encryption.
     pub xkey: Option<String>,
     /// The keys of this server.
     pub keys: Arc<ServerKeys>,
-    /// Further facts about this server.
+    /// Server metadata.
     pub server: ServerDetails,
 }
 
-/// A client that wants to log in.
+/// The client to authenticate.
 pub struct Applicant {
-    /// Its number.
+    /// The connection id.
     pub cid: u64,
     /// Its address.
     pub address: IpAddr,
@@ -108,11 +106,11 @@ pub struct Applicant {
     pub version: Box<str>,
     /// `protocol` of CONNECT.
     pub protocol: u8,
-    /// Its TLS, if it has any.
+    /// The TLS session, if any.
     pub tls: Option<ApplicantTls>,
 }
 
-/// The TLS of a client that wants to log in.
+/// The client's TLS session.
 pub struct ApplicantTls {
     /// Such as `1.3`.
     pub version: &'static str,
@@ -122,9 +120,9 @@ pub struct ApplicantTls {
     pub certificates: Vec<Vec<u8>>,
 }
 
-/// A request to the service.
-pub struct Question {
-    /// The key that the answer must be for; each request has one of its own.
+/// An authorization request.
+pub struct AuthRequest {
+    /// A one-time user nkey that binds the response to this request.
     user: Box<str>,
     /// How many bytes of the body are headers.
     pub header_len: u32,
@@ -132,72 +130,72 @@ pub struct Question {
     pub body: Vec<u8>,
 }
 
-/// The service lets a client in.
+/// A successful callout result.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Admission {
-    /// The name of its account.
+    /// The assigned account.
     pub account: Box<str>,
-    /// Its name.
+    /// The user name.
     pub user: Box<str>,
     /// Its permissions; without, everything is allowed.
     pub permissions: Option<Arc<Permissions>>,
     /// Its payload and subscription limits.
     pub limits: SessionLimits,
-    /// When it has to go.
+    /// When the authorization expires.
     pub expiry: Option<Expiry>,
-    /// The JWT that its account has signed; it says all but the name. None where the service itself signs users.
+    /// In operator mode, the user JWT, which determines everything but the name.
     pub jwt: Option<Box<str>>,
 }
 
-/// The reason why an answer lets no client in.
+/// Why a callout response does not admit the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Denial {
-    /// It says nothing.
+    /// The response is empty.
     Empty,
-    /// It is not sealed for this server by the service.
-    Sealed,
-    /// It is no JWT that counts, or has none in it.
+    /// Decryption failed.
+    Decryption,
+    /// The response or its user JWT cannot be decoded.
     Jwt(JwtError),
-    /// It says something that it may not.
+    /// The response claims are invalid.
     Claims(&'static str),
     /// It is for another client, or another server.
     Misdirected(&'static str),
-    /// Others have signed it.
+    /// The signing key is unknown.
     Signer,
-    /// The service refuses the client, for this reason.
+    /// The service rejected the client with this error.
     Refused(Box<str>),
-    /// The user's JWT does not count.
+    /// The user JWT is invalid.
     User(&'static str),
-    /// The user's JWT is of another user.
+    /// The user JWT has the wrong subject.
     OtherUser {
-        /// The user that was asked about.
+        /// The request's user nkey.
         expected: Box<str>,
-        /// That of the JWT.
+        /// The JWT's subject.
         found: Box<str>,
     },
-    /// The user may not come by this kind of connection.
+    /// The connection type is not allowed.
     ConnectionType,
-    /// The user's JWT speaks of an account's key, which belongs to operators.
+    /// `issuer_account` is set outside operator mode.
     IssuerAccount,
     /// The service may not put users in this account.
     Account(Box<str>),
-    /// Others have signed the user's JWT.
+    /// The user JWT has the wrong issuer.
     Issuer {
-        /// The key of the configuration.
+        /// The configured issuer.
         expected: Box<str>,
-        /// That of the JWT.
+        /// The JWT's issuer.
         found: Box<str>,
     },
 }
 
 impl Delegation {
-    /// Whether the service decides about users of an account. It does about those of the global one: clients that
-    /// are no user of the configuration seem to be there.
+    /// Whether the callout applies to an account. It always applies to the global account, which
+    /// unknown users default to.
     pub(super) fn covers(&self, account: AccountId) -> bool {
         account == AccountId::GLOBAL || self.accounts.is_empty() || self.accounts.contains(&account)
     }
 
-    /// The permissions of a client in the account of the service, which may not ask it itself.
+    /// Denies publishing to [`SUBJECT`] for clients of the service's account.
     #[must_use]
     pub fn limit(
         &self,
@@ -208,7 +206,7 @@ impl Delegation {
     }
 }
 
-/// These permissions, but not to ask the service.
+/// Adds [`SUBJECT`] to the publish deny list.
 pub(super) fn limited(permissions: Option<Arc<Permissions>>) -> Option<Arc<Permissions>> {
     let mut rules = permissions.map_or_else(Rules::default, |own| own.rules().clone());
     rules.publish.deny.push(SUBJECT.to_owned());
@@ -216,7 +214,7 @@ pub(super) fn limited(permissions: Option<Arc<Permissions>>) -> Option<Arc<Permi
 }
 
 impl Default for ServerKeys {
-    /// New ones.
+    /// Generates new keys.
     fn default() -> Self {
         Self { signing: KeyPair::new_server(), sealing: XKey::new() }
     }
@@ -231,16 +229,16 @@ impl ServerKeys {
 }
 
 impl Callout {
-    /// Makes the request about a client, which the service must answer before `timeout` has passed.
+    /// Builds an authorization request that expires after `timeout`.
     ///
     /// # Errors
     /// A key cannot be used.
-    pub fn ask(
+    pub fn build_request(
         &self,
         applicant: &Applicant,
         now: Time,
         timeout: Duration,
-    ) -> Result<Question, nkeys::error::Error> {
+    ) -> Result<AuthRequest, nkeys::error::Error> {
         let user = KeyPair::new_user().public_key();
         let id = self.keys.id();
         let mut nats = json!({
@@ -273,7 +271,7 @@ impl Callout {
             header_len = u32::try_from(headers.len()).unwrap_or_default();
             body = [headers.into_bytes(), sealed].concat();
         }
-        Ok(Question { user: user.into(), header_len, body })
+        Ok(AuthRequest { user: user.into(), header_len, body })
     }
 
     fn server_id(&self, id: &str) -> Value {
@@ -291,63 +289,65 @@ impl Callout {
         server
     }
 
-    /// Judges the answer to a question about a client, in nats-server's order.
+    /// Verifies a response, with checks in nats-server's order.
     ///
     /// # Errors
     /// The reason why the client may not log in.
-    pub fn judge(
+    pub fn verify_response(
         &self,
-        question: &Question,
+        pending: &AuthRequest,
         applicant: &Applicant,
-        answer: &[u8],
+        response: &[u8],
         now: Time,
     ) -> Result<Admission, Denial> {
-        if answer.is_empty() {
+        if response.is_empty() {
             return Err(Denial::Empty);
         }
-        let opened = self.open(answer)?;
-        let text = std::str::from_utf8(opened.as_deref().unwrap_or(answer));
-        let text = text.map_err(|_| Denial::Jwt(JwtError::Shape))?;
-        let answer = Jwt::<AuthorizationResponse>::decode(text).map_err(|error| match error {
+        let opened = self.open(response)?;
+        let text = std::str::from_utf8(opened.as_deref().unwrap_or(response));
+        let text = text.map_err(|_| Denial::Jwt(JwtError::Malformed))?;
+        let response = Jwt::<AuthorizationResponse>::decode(text).map_err(|error| match error {
             JwtError::Key => Denial::Claims("Subject must be a user public key"),
             error => Denial::Jwt(error),
         })?;
-        answer.validate(seconds(now)).map_err(|error| Denial::Claims(error.as_str()))?;
-        if answer.subject != question.user {
+        response.validate(seconds(now)).map_err(|error| Denial::Claims(error.as_str()))?;
+        if response.subject != pending.user {
             return Err(Denial::Misdirected("expected user"));
         }
-        if *answer.audience != *self.keys.id() {
+        if *response.audience != *self.keys.id() {
             return Err(Denial::Misdirected("server"));
         }
-        let is_signed = self.has_signer(&answer.issuer) && self.has_signer(answer.issuer_account());
-        // Only the service can have sealed it.
+        let is_signed =
+            self.has_signer(&response.issuer) && self.has_signer(response.issuer_account());
+        // Successful decryption already authenticates the service.
         if opened.is_none() && !is_signed {
             return Err(Denial::Signer);
         }
-        if !answer.claims.error.is_empty() {
-            return Err(Denial::Refused(answer.claims.error));
+        if !response.claims.error.is_empty() {
+            return Err(Denial::Refused(response.claims.error));
         }
-        self.admit(question, applicant, &answer.claims.jwt, now)
+        self.admit(pending, applicant, &response.claims.jwt, now)
     }
 
     fn has_signer(&self, key: &str) -> bool {
         self.signers.iter().any(|signer| *signer == *key)
     }
 
-    /// The text in a sealed answer; `None` for one in clear.
-    fn open(&self, answer: &[u8]) -> Result<Option<Vec<u8>>, Denial> {
-        let Some(key) = self.xkey.as_ref().filter(|_| answer.starts_with(SEALED)) else {
+    /// Decrypts a response; `None` if it is plaintext.
+    fn open(&self, response: &[u8]) -> Result<Option<Vec<u8>>, Denial> {
+        let Some(key) = self.xkey.as_ref().filter(|_| response.starts_with(ENCRYPTED_PREFIX))
+        else {
             return Ok(None);
         };
         let opened =
-            XKey::from_public_key(key).and_then(|key| self.keys.sealing.open(answer, &key));
-        opened.map(Some).map_err(|_| Denial::Sealed)
+            XKey::from_public_key(key).and_then(|key| self.keys.sealing.open(response, &key));
+        opened.map(Some).map_err(|_| Denial::Decryption)
     }
 
-    /// Lets a client in as the user of this JWT.
+    /// Validates the user JWT of a response.
     fn admit(
         &self,
-        question: &Question,
+        pending: &AuthRequest,
         applicant: &Applicant,
         jwt: &str,
         now: Time,
@@ -357,9 +357,9 @@ impl Callout {
         let rights = &user.claims.rights;
         let permissions = compile(rights, rights.r#pub.clone(), rights.sub.clone());
         let permissions =
-            permissions.ok_or(Denial::User("a subject of its permissions is none"))?;
-        if user.subject != question.user {
-            let (expected, found) = (question.user.clone(), user.subject);
+            permissions.ok_or(Denial::User("its permissions contain an invalid subject"))?;
+        if user.subject != pending.user {
+            let (expected, found) = (pending.user.clone(), user.subject);
             return Err(Denial::OtherUser { expected, found });
         }
         if let Some(places) = &self.places {
@@ -382,7 +382,7 @@ impl Callout {
         let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
             account: user.audience,
-            user: applicant.called(user.name),
+            user: applicant.user_name(user.name),
             permissions,
             limits: SessionLimits {
                 payload: limit(rights.payload),
@@ -393,8 +393,8 @@ impl Callout {
         })
     }
 
-    /// Lets a client in by the JWT of its account, which says more of it and is looked at by whoever knows the
-    /// account.
+    /// Operator mode: checks only that the account is allowed. The authenticator then validates the
+    /// JWT against that account.
     fn admit_by_jwt(
         &self,
         places: &[Box<str>],
@@ -403,12 +403,12 @@ impl Callout {
         jwt: &str,
     ) -> Result<Admission, Denial> {
         let account: Box<str> = user.issuer_account().into();
-        if !places.iter().any(|place| **place == *account || **place == *"*") {
+        if !places.iter().any(|allowed| **allowed == *account || **allowed == *"*") {
             return Err(Denial::Account(account));
         }
         Ok(Admission {
             account,
-            user: applicant.called(user.name),
+            user: applicant.user_name(user.name),
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
@@ -416,7 +416,7 @@ impl Callout {
         })
     }
 
-    /// Says why an answer lets no client in, as the log has it.
+    /// The log message for a denial.
     #[must_use]
     pub fn explain(&self, denial: &Denial) -> String {
         let account = Quoted(self.account.as_bytes());
@@ -424,7 +424,7 @@ impl Callout {
             Denial::Empty => {
                 format!("Auth callout violation: \"no reason supplied\" on account {account}")
             }
-            Denial::Sealed => {
+            Denial::Decryption => {
                 format!("Error decrypting auth callout response on account {account}")
             }
             Denial::Jwt(error) => capitalized(&error.to_string()),
@@ -436,7 +436,7 @@ impl Callout {
             }
             Denial::Signer => "Auth callout signing key is unknown".to_owned(),
             Denial::Refused(reason) => {
-                /// Characters of it that the log has.
+                /// Maximum characters logged.
                 const LEN_MAX: usize = 256;
                 let is_text = |letter: &char| !letter.is_control();
                 let reason: String = reason.chars().filter(is_text).take(LEN_MAX).collect();
@@ -463,14 +463,14 @@ impl Callout {
     }
 }
 
-/// A text as a sentence of its own.
+/// Uppercases the first character.
 fn capitalized(text: &str) -> String {
     let mut letters = text.chars();
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
 
 impl Applicant {
-    /// As whom it wants to log in; a secret is not told.
+    /// The identity that the client claims. A token is redacted.
     fn claimed(&self) -> String {
         let Login { nkey, user, token, .. } = &self.login;
         let texts = [nkey, user].into_iter().flatten().map(|text| (**text).to_owned());
@@ -480,12 +480,12 @@ impl Applicant {
         texts.chain(key).chain(secret).find(|text| !text.is_empty()).unwrap_or_default()
     }
 
-    /// Its name: that which the service gives it, or else its own.
-    fn called(&self, name: Box<str>) -> Box<str> {
+    /// The name that the service assigned, or else the claimed one.
+    fn user_name(&self, name: Box<str>) -> Box<str> {
         if name.is_empty() { self.claimed().into() } else { name }
     }
 
-    /// The JWT that it has shown, whose signature was right.
+    /// The client's JWT, whose signature was already verified.
     fn jwt(&self) -> Option<Jwt<User>> {
         Jwt::decode_again(self.login.jwt.as_deref()?).ok()
     }
@@ -516,16 +516,16 @@ impl Applicant {
     }
 
     fn options(&self) -> Value {
-        let shown = self.login.credentials();
+        let presented = self.login.credentials();
         let mut options = Map::new();
         options.insert("protocol".into(), self.protocol.into());
         for (key, text) in [
-            ("jwt", shown.jwt),
-            ("nkey", shown.nkey),
-            ("sig", shown.signature),
-            ("auth_token", shown.token),
-            ("user", shown.user),
-            ("pass", shown.pass),
+            ("jwt", presented.jwt),
+            ("nkey", presented.nkey),
+            ("sig", presented.signature),
+            ("auth_token", presented.token),
+            ("user", presented.user),
+            ("pass", presented.pass),
             ("name", Some(&*self.name)),
             ("lang", Some(&*self.lang)),
             ("version", Some(&*self.version)),
@@ -553,7 +553,7 @@ impl ApplicantTls {
     }
 }
 
-/// A certificate as text.
+/// PEM-encodes a DER certificate.
 fn pem(certificate: &[u8]) -> String {
     /// Bytes of a line of 64 characters.
     const LINE: usize = 48;
@@ -577,14 +577,14 @@ impl fmt::Debug for Applicant {
 mod tests {
     use super::*;
 
-    /// A service, the keys with which it answers, and a client.
-    fn service(is_sealed: bool) -> (Callout, KeyPair, XKey, Applicant) {
+    /// A callout, the service's keys and a client.
+    fn service(is_encrypted: bool) -> (Callout, KeyPair, XKey, Applicant) {
         let (issuer, sealing) = (KeyPair::new_account(), XKey::new());
         let callout = Callout {
             account: "AUTH".to_owned(),
             signers: vec![issuer.public_key()],
             places: None,
-            xkey: is_sealed.then(|| sealing.public_key()),
+            xkey: is_encrypted.then(|| sealing.public_key()),
             keys: Arc::default(),
             server: ServerDetails { name: "S".to_owned(), ..ServerDetails::default() },
         };
@@ -617,8 +617,8 @@ mod tests {
         serde_json::from_slice(&body).unwrap()
     }
 
-    /// An answer that lets the user in of whom a request speaks, with these claims instead of the usual ones.
-    fn answer(issuer: &KeyPair, request: &Value, rights: &Value) -> String {
+    /// A response that admits the request's user with `rights`.
+    fn response(issuer: &KeyPair, request: &Value, rights: &Value) -> String {
         let (key, user) = (issuer.public_key(), &request["nats"]["user_nkey"]);
         let mut nats = json!({"type": "user", "version": 2});
         nats.as_object_mut().unwrap().extend(rights.as_object().unwrap().clone());
@@ -631,11 +631,11 @@ mod tests {
     }
 
     #[test]
-    fn a_request_is_answered_with_a_place_for_the_client() {
+    fn response_assigns_an_account() {
         let (callout, issuer, _, applicant) = service(false);
-        let question = callout.ask(&applicant, NOW, Duration::from_secs(2)).unwrap();
-        assert_eq!(question.header_len, 0);
-        let request = claims(std::str::from_utf8(&question.body).unwrap());
+        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        assert_eq!(pending.header_len, 0);
+        let request = claims(std::str::from_utf8(&pending.body).unwrap());
         assert_eq!((&request["exp"], &request["sub"]), (&json!(1002), &json!(callout.signers[0])));
         assert_eq!(request["nats"]["connect_opts"]["pass"], "secret");
         assert_eq!(request["nats"]["client_info"].get("nonce"), None, "nothing was signed");
@@ -643,49 +643,54 @@ mod tests {
         assert_eq!(pem.lines().map(str::len).collect::<Vec<_>>(), [27, 64, 4, 25]);
 
         let rights = json!({"pub": {"allow": ["x"]}, "src": ["127.0.0.0/8"], "payload": 3});
-        let said = answer(&issuer, &request, &rights);
-        let admission = callout.judge(&question, &applicant, said.as_bytes(), NOW).unwrap();
+        let payload = response(&issuer, &request, &rights);
+        let admission =
+            callout.verify_response(&pending, &applicant, payload.as_bytes(), NOW).unwrap();
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
         assert_eq!(admission.limits, SessionLimits { payload: Some(3), subscriptions: None });
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
         assert_eq!(admission.expiry.unwrap().at, Time::from_nanos(2_000_000_000_000));
 
         let rights = json!({"src": ["10.0.0.0/8"]});
-        let said = answer(&issuer, &request, &rights);
-        let denial = callout.judge(&question, &applicant, said.as_bytes(), NOW).unwrap_err();
+        let payload = response(&issuer, &request, &rights);
+        let denial =
+            callout.verify_response(&pending, &applicant, payload.as_bytes(), NOW).unwrap_err();
         assert_eq!(
             callout.explain(&denial),
             "Error validating user JWT: it does not allow this address"
         );
-        let another = callout.ask(&applicant, NOW, Duration::from_secs(2)).unwrap();
-        let denial = callout.judge(&another, &applicant, said.as_bytes(), NOW).unwrap_err();
+        let another = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        let denial =
+            callout.verify_response(&another, &applicant, payload.as_bytes(), NOW).unwrap_err();
         assert_eq!(denial, Denial::Misdirected("expected user"));
     }
 
     #[test]
-    fn a_sealed_request_is_for_the_service_and_its_answer_for_the_server() {
+    fn requests_and_responses_are_encrypted() {
         let (callout, issuer, sealing, applicant) = service(true);
-        let question = callout.ask(&applicant, NOW, Duration::from_secs(2)).unwrap();
-        let (headers, sealed) = question.body.split_at(question.header_len as usize);
+        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        let (headers, sealed) = pending.body.split_at(pending.header_len as usize);
         let headers = std::str::from_utf8(headers).unwrap();
         let server = headers.strip_prefix("NATS/1.0\r\nNats-Server-Xkey: ").unwrap();
         let server = XKey::from_public_key(server.trim_end()).unwrap();
         let request = sealing.open(sealed, &server).unwrap();
         let request = claims(std::str::from_utf8(&request).unwrap());
-        let said = answer(&issuer, &request, &json!({}));
-        let sealed = sealing.seal(said.as_bytes(), &server).unwrap();
-        let judge = |answer: &[u8]| callout.judge(&question, &applicant, answer, NOW);
-        assert!(judge(&sealed).is_ok() && judge(said.as_bytes()).is_ok());
-        let strange = XKey::new().seal(said.as_bytes(), &server).unwrap();
-        assert_eq!(judge(&strange), Err(Denial::Sealed));
+        let payload = response(&issuer, &request, &json!({}));
+        let sealed = sealing.seal(payload.as_bytes(), &server).unwrap();
+        let verify_response =
+            |response: &[u8]| callout.verify_response(&pending, &applicant, response, NOW);
+        assert!(verify_response(&sealed).is_ok() && verify_response(payload.as_bytes()).is_ok());
+        let strange = XKey::new().seal(payload.as_bytes(), &server).unwrap();
+        assert_eq!(verify_response(&strange), Err(Denial::Decryption));
     }
 
     #[test]
-    fn no_answer_panics_and_no_text_shows_a_secret() {
+    fn malformed_responses_do_not_panic_or_leak_secrets() {
         let (callout, _, _, applicant) = service(true);
-        let question = callout.ask(&applicant, NOW, Duration::from_secs(2)).unwrap();
-        for answer in [&b""[..], b"x", b"xkv1", b"xkv1012345678901234567890123456789", b"\xff.."] {
-            let denial = callout.judge(&question, &applicant, answer, NOW).unwrap_err();
+        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        for response in [&b""[..], b"x", b"xkv1", b"xkv1012345678901234567890123456789", b"\xff.."]
+        {
+            let denial = callout.verify_response(&pending, &applicant, response, NOW).unwrap_err();
             assert!(!callout.explain(&denial).is_empty());
         }
         assert_eq!(format!("{applicant:?}"), "Applicant { cid: 7, .. }");

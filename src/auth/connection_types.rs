@@ -1,10 +1,10 @@
-//! Kinds of connections by which a user may log in: `allowed_connection_types`.
+//! `allowed_connection_types` of users.
 
-/// A set of them.
+/// A set of connection types.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionTypes(u8);
 
-/// The names, each at the place of its bit.
+/// Type names, indexed by bit.
 const NAMES: [&str; 7] =
     ["STANDARD", "WEBSOCKET", "LEAFNODE", "LEAFNODE_WS", "MQTT", "MQTT_WS", "IN_PROCESS"];
 
@@ -15,24 +15,24 @@ impl ConnectionTypes {
     pub const WEBSOCKET: Self = Self(2);
     /// A leaf node by TCP or TLS.
     pub const LEAFNODE: Self = Self(4);
-    /// Leaf nodes that come by WebSocket.
+    /// A leaf node over WebSocket.
     pub const LEAFNODE_WS: Self = Self(8);
     /// A client by MQTT.
     pub const MQTT: Self = Self(16);
-    /// The same by WebSocket.
+    /// An MQTT client over WebSocket.
     pub const MQTT_WS: Self = Self(32);
-    /// All there are.
+    /// All types.
     pub const ALL: Self = Self((1 << NAMES.len()) - 1);
-    /// None.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// The kind with a name in capital letters.
+    /// Parses an uppercase type name.
     #[must_use]
     pub fn named(name: &str) -> Option<Self> {
         NAMES.iter().position(|own| *own == name).map(|bit| Self(1 << bit))
     }
 
-    /// These and others.
+    /// The union of both sets.
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
@@ -44,7 +44,7 @@ impl ConnectionTypes {
         self.0 & other.0 != 0
     }
 
-    /// Whether all of the others are among these.
+    /// Whether `other` is a subset.
     #[must_use]
     pub const fn allow(self, other: Self) -> bool {
         self.0 & other.0 == other.0

@@ -1,12 +1,11 @@
 //! Authentication: [`Authenticator::check`] turns [`Credentials`] into an [`Identity`], for every
 //! listener.
 //!
-//! An [`Authenticator`] compares plain secrets on the spot. A bcrypt secret takes a tenth of a
-//! second, which would stall a shard: for those it hands out a [`HashJob`], to be run on another
-//! thread. A reload checks clients [again](Authenticator::recheck). It knows neither connections nor
-//! timers; when a client must show its credentials is the session's business.
+//! Plaintext secrets are compared inline. bcrypt takes about 100 ms and would stall a shard, so it
+//! is returned as a [`HashJob`] for a worker thread. After a reload, clients are
+//! [rechecked](Authenticator::recheck). The session enforces the authentication timeout.
 //!
-//! Invariant: a secret is compared in a time that says nothing of what it is, and printed nowhere.
+//! Invariant: secrets are compared in constant time and never logged.
 
 pub mod account;
 pub mod callout;
@@ -37,46 +36,46 @@ use callout::Delegation;
 pub use certificate::{CertificateError, CertificatePolicy};
 pub use connection_types::ConnectionTypes;
 pub use nkey::{SignatureError, is_public_user_key, nonce};
-pub use operator::{JwtAccount, Refusal, Trust};
+pub use operator::{JwtAccount, JwtRejection, Trust};
 pub use user_file::{NoUserKey, UserKey};
 
 /// How clients authenticate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuthConfig {
-    /// The credentials that they must show.
+    /// The required credentials.
     pub method: AuthMethod,
     /// The user that a client without any credentials becomes: one of [`AuthMethod::Users`], with
     /// a plain password. It has no effect with the other methods.
     pub no_auth_user: Option<String>,
-    /// Clients that send CONNECT without any credentials are let in, as no user, into the global account: all
-    /// users of the configuration are the system account's.
+    /// Admit clients whose CONNECT has no credentials to the global account. Set when only the
+    /// system account has users.
     pub lets_anonymous_in: bool,
-    /// Permissions of clients that are none of [`AuthMethod::Users`].
+    /// Permissions of clients that are not in a user list.
     pub permissions: Option<Arc<Permissions>>,
-    /// How long a client may take to show its credentials.
+    /// The authentication timeout.
     pub timeout: Duration,
 }
 
-/// Credentials that clients must show.
+/// An authentication method.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub enum AuthMethod {
-    /// Nothing.
+    /// No authentication.
     #[default]
     None,
-    /// The name and password of the only user. With an empty name: nothing.
+    /// A single user. An empty name disables authentication.
     User(User),
-    /// A token, plain or as a bcrypt hash. When that is empty: nothing.
+    /// A plaintext or bcrypt token. An empty one disables authentication.
     Token(String),
-    /// The name and password of one of several users. When there are none: nothing.
+    /// A user list. An empty one disables authentication.
     Users(Vec<User>),
     /// A JWT that one of these accounts has signed.
     Jwts(Trust),
 }
 
-/// A user of the configuration.
+/// A configured user.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct User {
-    /// Compared letter by letter. Of a user with a key, the public key.
+    /// The case-sensitive name, or the public nkey.
     pub name: String,
     /// The user signs the nonce, and has no password.
     pub has_nkey: bool,
@@ -86,7 +85,7 @@ pub struct User {
     pub account: AccountId,
     /// Its permissions; without, everything is allowed.
     pub permissions: Option<Arc<Permissions>>,
-    /// Kinds of connections by which it may log in.
+    /// The allowed connection types.
     pub connection_types: ConnectionTypes,
     /// A certificate is its only credential, so its name alone never logs it in.
     pub needs_certificate: bool,
@@ -109,18 +108,18 @@ pub struct Credentials<'a> {
     pub jwt: Option<&'a str>,
     /// The client certificate, if the listener trusts it.
     pub certificate: Option<VerifiedCertificate<'a>>,
-    /// The nonce that its INFO had.
+    /// The nonce sent in INFO.
     pub nonce: Option<&'a str>,
     /// The kind of its connection.
     pub connection: ConnectionTypes,
     /// Its address.
     pub address: IpAddr,
-    /// The time at which it shows them.
+    /// The current time.
     pub now: Time,
 }
 
 impl Default for Credentials<'_> {
-    /// Those of a client by TCP that sends none.
+    /// A TCP client without credentials.
     fn default() -> Self {
         Self {
             user: None,
@@ -138,10 +137,10 @@ impl Default for Credentials<'_> {
     }
 }
 
-/// The identity that a client turned out to have.
+/// An authenticated identity.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Identity {
-    /// The user of the configuration; none where it has none, or only a token.
+    /// The user name; `None` for anonymous and token clients.
     pub user: Option<Box<str>>,
     /// The account that it belongs to.
     pub account: AccountId,
@@ -149,31 +148,31 @@ pub struct Identity {
     pub issuer: Option<Box<str>>,
     /// Its permissions; without, everything is allowed.
     pub permissions: Option<Arc<Permissions>>,
-    /// Limits of its own, beside those of the server.
+    /// User and account limits, in addition to the server's.
     pub limits: SessionLimits,
-    /// When it has to go.
+    /// When the authentication expires.
     pub expiry: Option<Expiry>,
 }
 
-/// Limits that hold for a connection because of its user or account.
+/// Connection limits from the user or account.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// The largest message.
+    /// Maximum payload in bytes.
     pub payload: Option<u32>,
-    /// Subscriptions at once.
+    /// Maximum subscriptions.
     pub subscriptions: Option<u32>,
 }
 
-/// The end of a client's rights.
+/// The expiry of a client's authentication.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Expiry {
-    /// The time from which on they are gone.
+    /// The expiry time.
     pub at: Time,
-    /// The whole account ends then, not just the user.
+    /// The account expires, rather than the user.
     pub is_account: bool,
 }
 
-/// Credentials that are kept, so that they can be checked again.
+/// Credentials retained for reauthentication.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Login {
     /// `user`
@@ -186,46 +185,46 @@ pub struct Login {
     pub nkey: Option<Box<str>>,
     /// `sig`
     pub signature: Option<Box<str>>,
-    /// `jwt`, where log-ins are by JWT
+    /// `jwt`, in operator mode
     pub jwt: Option<Box<str>>,
 }
 
-/// The outcome of a check of a client's credentials.
+/// The result of authentication.
 #[derive(Debug)]
 pub enum Verdict {
-    /// The client may go on.
+    /// Authenticated.
     Accepted(Identity),
-    /// It may not.
+    /// Invalid credentials.
     Rejected,
-    /// It may not, because of its signature.
+    /// Rejected because of the nonce signature.
     Unsigned(SignatureError),
-    /// It may not, because of its JWT.
-    Untrusted(Refusal),
-    /// It may not, because of its certificate.
+    /// Rejected because of the JWT.
+    Untrusted(JwtRejection),
+    /// Rejected because of the certificate.
     Uncertified(CertificateError),
-    /// That remains to be computed, which takes about 100 ms: not on a shard.
+    /// Pending a bcrypt comparison, which must not run on a shard.
     Hash(HashJob),
 }
 
-/// The standing of a client that an earlier configuration admitted.
+/// The result of reauthenticating a client after a reload.
 #[derive(Debug)]
 pub enum Standing {
-    /// What was asked of it is asked of it still.
+    /// Nothing that affects the client has changed.
     Unchanged,
-    /// Its credentials are right; what it may do may have changed.
+    /// Still valid, possibly with new permissions.
     Stays(Identity),
-    /// There is no such user any more in its account; it may find another place.
+    /// The user is no longer in this account. Reconnecting may succeed.
     Moved,
-    /// Its credentials are wrong.
+    /// The credentials are no longer valid.
     Wrong,
-    /// Its account has taken its JWT back.
+    /// The user JWT was revoked.
     Revoked,
-    /// Its JWT is over, or that of its account.
+    /// The user or account JWT has expired.
     Expired {
-        /// It is the account's.
+        /// The account JWT expired.
         is_account: bool,
     },
-    /// That remains to be computed, as for a [`Verdict`].
+    /// Pending a bcrypt comparison.
     Hash(HashJob),
 }
 
@@ -245,16 +244,15 @@ pub struct Authenticator {
     has_nkeys: bool,
     /// The identity of a client without credentials.
     anonymous: Option<Anonymous>,
-    /// Permissions of clients that are no user of a list.
+    /// Permissions of clients that are not in a user list.
     permissions: Option<Arc<Permissions>>,
     timeout: Duration,
-    /// A service decides about some clients.
+    /// The auth callout scope.
     delegation: Option<Delegation>,
 }
 
 impl Authenticator {
-    /// Takes the configuration as it is: that names are unique and `no_auth_user` exists was
-    /// checked when it was read.
+    /// Expects a validated configuration: names are unique and `no_auth_user` exists.
     #[must_use]
     pub fn new(config: AuthConfig) -> Self {
         let rule = Rule::new(config.method);
@@ -269,36 +267,36 @@ impl Authenticator {
         Self { rule, certificates, has_nkeys, anonymous, permissions, timeout, delegation: None }
     }
 
-    /// Leaves the decision about some clients to a service.
+    /// Sets the auth callout scope.
     #[must_use]
     pub fn delegating(self, delegation: Option<Delegation>) -> Self {
         Self { delegation, ..self }
     }
 
-    /// The clients about whom a service decides.
+    /// The auth callout scope.
     #[must_use]
     pub const fn delegation(&self) -> Option<&Delegation> {
         self.delegation.as_ref()
     }
 
-    /// The account whose service has the last word about a client on which this is the verdict. As with
-    /// nats-server, it has it about all that the configuration does not know, and about those that it refuses. Where
-    /// users have JWTs, the service of their account decides, and only about those whose JWT is right.
+    /// The account whose callout service must authorize this client, if any. As in nats-server,
+    /// unknown and rejected users go to the callout too. In operator mode only clients with a valid
+    /// JWT do, to their own account's service.
     #[must_use]
-    pub fn judge_of(&self, shown: &Credentials<'_>, verdict: &Verdict) -> Option<AccountId> {
+    pub fn judge_of(&self, presented: &Credentials<'_>, verdict: &Verdict) -> Option<AccountId> {
         if let (Rule::Jwts(trust), Verdict::Accepted(identity)) = (&self.rule, verdict) {
             return trust.delegates(identity).then_some(identity.account);
         }
         let delegation = self.delegation.as_ref()?;
-        self.is_delegated(delegation, shown, verdict).then_some(delegation.account)
+        self.is_delegated(delegation, presented, verdict).then_some(delegation.account)
     }
 
-    /// Returns the identity of a client for which a service has got this JWT, whose signature is right.
+    /// Authenticates with a callout-issued JWT whose signature is already verified.
     #[must_use]
-    pub fn check_signed(&self, shown: &Credentials<'_>) -> Verdict {
+    pub fn check_signed(&self, presented: &Credentials<'_>) -> Verdict {
         match &self.rule {
             Rule::Jwts(trust) => {
-                trust.admit(shown).map_or_else(Verdict::Untrusted, Verdict::Accepted)
+                trust.admit(presented).map_or_else(Verdict::Untrusted, Verdict::Accepted)
             }
             Rule::None | Rule::User(..) | Rule::Token(_) | Rule::Users(_) => Verdict::Rejected,
         }
@@ -307,49 +305,48 @@ impl Authenticator {
     fn is_delegated(
         &self,
         delegation: &Delegation,
-        shown: &Credentials<'_>,
+        presented: &Credentials<'_>,
         verdict: &Verdict,
     ) -> bool {
         let is_exempt = |name: &str| delegation.exempt.iter().any(|exempt| **exempt == *name);
-        if self.known_user(shown).is_some_and(is_exempt) {
+        if self.known_user(presented).is_some_and(is_exempt) {
             return false;
         }
         match verdict {
             Verdict::Accepted(identity) => {
                 [ConnectionTypes::LEAFNODE, ConnectionTypes::LEAFNODE_WS]
-                    .contains(&shown.connection)
+                    .contains(&presented.connection)
                     || delegation.covers(identity.account)
             }
-            // Whether the password is right matters only for accounts that the service knows nothing of.
+            // The password matters only in accounts outside the callout's scope.
             Verdict::Hash(job) => delegation.covers(job.identity.account),
             Verdict::Rejected | Verdict::Unsigned(_) | Verdict::Untrusted(_) => true,
             Verdict::Uncertified(_) => false,
         }
     }
 
-    /// The user of the configuration that a client is, or says that it is.
-    fn known_user<'a>(&'a self, shown: &Credentials<'a>) -> Option<&'a str> {
-        if let Some(user) = self.certificate_user(shown).ok()? {
+    /// The configured user that the client claims to be.
+    fn known_user<'a>(&'a self, presented: &Credentials<'a>) -> Option<&'a str> {
+        if let Some(user) = self.certificate_user(presented).ok()? {
             return Some(user);
         }
-        let name = match (self.key_of(shown), &self.anonymous) {
+        let name = match (self.key_of(presented), &self.anonymous) {
             (Some(key), _) => key,
-            (None, Some(Anonymous::User(name))) if shown.is_empty() => name,
-            (None, _) => shown.user?,
+            (None, Some(Anonymous::User(name))) if presented.is_empty() => name,
+            (None, _) => presented.user?,
         };
         let is_only = matches!(&self.rule, Rule::User(only, _) if **only == *name);
         (is_only || self.rule.user(name).is_some()).then_some(name)
     }
 
-    /// Whether clients are checked at all. If so, one that says nothing for
-    /// [`timeout`](Self::timeout) is refused.
+    /// Whether clients must authenticate within the [`timeout`](Self::timeout).
     #[must_use]
     pub fn required(&self) -> bool {
         !matches!(self.rule, Rule::None) || self.delegation.is_some()
     }
 
-    /// Whether a client must begin with a CONNECT, and is told so (`auth_required` of INFO). If
-    /// not, one that begins otherwise must be checked with no credentials.
+    /// Whether the first operation must be CONNECT (`auth_required` in INFO). Otherwise a client
+    /// that omits it is checked with empty credentials.
     #[must_use]
     pub fn connect_required(&self) -> bool {
         self.required() && matches!(self.anonymous, None | Some(Anonymous::Global))
@@ -361,13 +358,13 @@ impl Authenticator {
         self.has_nkeys || self.wants_jwt()
     }
 
-    /// Whether clients log in by JWT; where they do not, theirs is not looked at.
+    /// Whether clients authenticate by JWT. Otherwise their JWTs are ignored.
     #[must_use]
     pub const fn wants_jwt(&self) -> bool {
         matches!(self.rule, Rule::Jwts(_))
     }
 
-    /// How long a client may take to show its credentials.
+    /// The authentication timeout.
     #[must_use]
     pub fn timeout(&self) -> Duration {
         self.timeout
@@ -383,12 +380,11 @@ impl Authenticator {
         Some(entry.account == account && is_permitted)
     }
 
-    /// Returns the standing of a client that `earlier` admitted into `account` with these credentials.
+    /// Reauthenticates a client that `earlier` admitted to `account`.
     ///
-    /// As with nats-server, a client that has named a user stays only as one of [`AuthMethod::Users`], or as
-    /// the one that is left of them; but no client has to go because of a reload that changed nothing about
-    /// log-ins. For a client that was mapped from its certificate, `credentials.user` is the user that
-    /// it was mapped to.
+    /// As in nats-server, a named user stays connected only if it is in [`AuthMethod::Users`], or
+    /// is the single user that replaces the list. A reload without authentication changes
+    /// disconnects no one. For a certificate-mapped client, `credentials.user` is the mapped user.
     #[must_use]
     pub fn recheck(
         &self,
@@ -418,7 +414,7 @@ impl Authenticator {
         let name = earlier.key_of(&credentials).or(credentials.user).unwrap_or_default();
         let kind = credentials.connection;
         let is_allowed = self.rule.user(name).is_none_or(|entry| entry.connections.allow(kind));
-        if is_allowed && self.rule.asks_the_same(&earlier.rule, name) {
+        if is_allowed && self.rule.requires_same_credentials(&earlier.rule, name) {
             return self.keep(earlier, name);
         }
         let is_only_user = matches!((&self.rule, &earlier.rule), (Rule::User(..), Rule::Users(_)));
@@ -436,7 +432,7 @@ impl Authenticator {
         }
     }
 
-    /// The standing of a client that has to show nothing new. Its permissions may have changed.
+    /// The result for a client whose credentials are unaffected. Its permissions may have changed.
     fn keep(&self, earlier: &Self, name: &str) -> Standing {
         let now = self.identity(name);
         if now.permissions == earlier.identity(name).permissions {
@@ -450,20 +446,19 @@ impl Authenticator {
         match &self.rule {
             Rule::Users(users) => match users.get_key_value(name) {
                 Some((name, entry)) => entry.identity(name),
-                None => self.nobody(),
+                None => self.default_identity(),
             },
-            Rule::User(name, _) => Identity { user: Some(name.clone()), ..self.nobody() },
-            Rule::None | Rule::Token(_) | Rule::Jwts(_) => self.nobody(),
+            Rule::User(name, _) => Identity { user: Some(name.clone()), ..self.default_identity() },
+            Rule::None | Rule::Token(_) | Rule::Jwts(_) => self.default_identity(),
         }
     }
 
-    /// A client that is no user of a list.
-    fn nobody(&self) -> Identity {
+    /// The identity of a client that is not in a user list.
+    fn default_identity(&self) -> Identity {
         Identity { permissions: self.permissions.clone(), ..Identity::default() }
     }
 
-    /// The credentials of a client that is a user without having said so: the password as it stands
-    /// in the configuration.
+    /// The implicit credentials of the `no_auth_user`, with its configured password.
     fn credentials_of<'a>(&'a self, name: &'a str) -> Credentials<'a> {
         let named = Credentials { user: Some(name), ..Credentials::default() };
         match self.rule.user(name).map(|entry| &entry.secret) {
@@ -473,7 +468,7 @@ impl Authenticator {
         }
     }
 
-    /// The key that a client wants to log in with. Where no user has one, keys are not looked at.
+    /// The client's nkey. It is ignored unless some user has one.
     fn key_of<'a>(&self, credentials: &Credentials<'a>) -> Option<&'a str> {
         credentials.nkey.filter(|key| !key.is_empty() && self.has_nkeys)
     }
@@ -491,7 +486,7 @@ impl Authenticator {
         }
     }
 
-    /// Returns the verdict on a client with these credentials.
+    /// Authenticates a client.
     #[must_use]
     pub fn check(&self, credentials: &Credentials<'_>) -> Verdict {
         let password = credentials.pass.unwrap_or_default();
@@ -514,13 +509,13 @@ impl Authenticator {
             return self.admit(anonymous, credentials.connection);
         }
         match &self.rule {
-            Rule::None => Verdict::Accepted(self.nobody()),
+            Rule::None => Verdict::Accepted(self.default_identity()),
             Rule::User(only, secret) if **only == *name => {
                 secret.check(password, self.identity(name))
             }
             Rule::User(..) => Verdict::Rejected,
             Rule::Token(secret) => {
-                secret.check(credentials.token.unwrap_or_default(), self.nobody())
+                secret.check(credentials.token.unwrap_or_default(), self.default_identity())
             }
             Rule::Jwts(trust) => {
                 trust.check(credentials).map_or_else(Verdict::Untrusted, Verdict::Accepted)
@@ -538,14 +533,14 @@ impl Authenticator {
         }
     }
 
-    /// Checks a client that names a key. The user that it may name beside does not count.
+    /// Authenticates by nkey, ignoring any user name.
     fn check_signature(&self, name: &str, credentials: &Credentials<'_>) -> Verdict {
         let entry = self.rule.user(name);
         let entry = entry.filter(|entry| entry.connections.allow(credentials.connection));
         let Some((entry, Secret::Nkey(key))) = entry.map(|entry| (entry, &entry.secret)) else {
             return Verdict::Rejected;
         };
-        // As with nats-server, the user of clients without credentials needs no signature.
+        // As in nats-server, the `no_auth_user` needs no signature.
         if matches!(&self.anonymous, Some(Anonymous::User(open)) if **open == *name) {
             return Verdict::Accepted(entry.identity(name));
         }
@@ -555,12 +550,11 @@ impl Authenticator {
         }
     }
 
-    /// nats-server gives a client without credentials the password as it stands in the
-    /// configuration, so that a hash never fits. Letting strangers in where it does not would be a
-    /// surprise.
+    /// Admits a client without credentials. A `no_auth_user` with a bcrypt password never matches
+    /// in nats-server, so it is rejected here too.
     fn admit(&self, anonymous: &Anonymous, connection: ConnectionTypes) -> Verdict {
         match anonymous {
-            Anonymous::Global => Verdict::Accepted(self.nobody()),
+            Anonymous::Global => Verdict::Accepted(self.default_identity()),
             Anonymous::User(name) => match self.rule.user(name) {
                 Some(entry)
                     if entry.connections.allow(connection)
@@ -582,7 +576,7 @@ impl Login {
             .then(|| Box::new(self))
     }
 
-    /// Returns them in the form in which they are checked.
+    /// Borrows the credentials for a check.
     #[must_use]
     pub fn credentials(&self) -> Credentials<'_> {
         Credentials {
@@ -598,7 +592,7 @@ impl Login {
 }
 
 impl Credentials<'_> {
-    /// The name to show for a client that is no user of the configuration.
+    /// The display name of a client that is not a configured user.
     #[must_use]
     pub fn display_name(&self) -> Option<&str> {
         let user = self.user.filter(|user| !user.is_empty());
@@ -618,20 +612,19 @@ impl HashJob {
         self.hash == other.hash && own.ct_eq(theirs).into()
     }
 
-    /// Computes the hash, for about 100 ms, and says whether the secret is right; never, when the
-    /// configured hash is none.
+    /// Verifies the secret, which takes about 100 ms. A malformed hash never matches.
     #[must_use]
     pub fn is_right(&self) -> bool {
         bcrypt::verify(self.secret.as_bytes(), &self.hash).unwrap_or(false)
     }
 
-    /// The user of the configuration whose secret it is; none for a token.
+    /// The user being authenticated; `None` for a token.
     #[must_use]
     pub fn user(&self) -> Option<&str> {
         self.identity.user.as_deref()
     }
 
-    /// Returns the identity of the client, whose secret was right.
+    /// The client's identity, for use after successful verification.
     #[must_use]
     pub fn into_identity(self) -> Identity {
         self.identity
@@ -680,7 +673,7 @@ impl fmt::Debug for Authenticator {
     }
 }
 
-/// The method, with what asks for nothing taken as [`AuthMethod::None`].
+/// A compiled [`AuthMethod`], with empty methods normalised to `None`.
 enum Rule {
     None,
     User(Box<str>, Secret),
@@ -699,7 +692,7 @@ struct Entry {
 }
 
 impl Entry {
-    /// `None` for a key that cannot be read: no client can log in with it.
+    /// `None` for an invalid nkey, which then matches no client.
     fn new(user: User) -> Option<(Box<str>, Self)> {
         let secret = if user.has_nkey {
             Secret::Nkey(Box::new(KeyPair::from_public_key(&user.name).ok()?))
@@ -752,8 +745,8 @@ impl Rule {
         self.user(name).is_some_and(|entry| entry.account == account)
     }
 
-    /// Whether a client that names this user has to show what it had to show before.
-    fn asks_the_same(&self, earlier: &Self, name: &str) -> bool {
+    /// Whether this user's required credentials and account are unchanged.
+    fn requires_same_credentials(&self, earlier: &Self, name: &str) -> bool {
         match (self, earlier) {
             (Self::None, Self::None) => true,
             (Self::User(only, secret), Self::User(before, earlier)) => {
@@ -785,17 +778,17 @@ enum Anonymous {
 enum Secret {
     Plain(Box<str>),
     Bcrypt(Arc<str>),
-    /// The nonce, signed with the other half of this key.
+    /// The public key that verifies the nonce signature.
     Nkey(Box<KeyPair>),
 }
 
 impl Secret {
-    /// Whether both are written alike in the configuration.
+    /// Whether the configured values are identical.
     fn is_same(&self, other: &Self) -> bool {
         match (self, other) {
             (Self::Plain(one), Self::Plain(other)) => one == other,
             (Self::Bcrypt(one), Self::Bcrypt(other)) => one == other,
-            // Both are the user's name.
+            // The key is the user name, which the caller has matched.
             (Self::Nkey(_), Self::Nkey(_)) => true,
             (Self::Plain(_) | Self::Bcrypt(_) | Self::Nkey(_), _) => false,
         }

@@ -1,4 +1,4 @@
-//! Log-ins by signature: the server says a nonce in INFO, and the client signs it with its key.
+//! NKey authentication: the client signs the nonce from INFO.
 
 use std::fmt;
 
@@ -8,16 +8,16 @@ use sha2::{Digest, Sha256};
 
 use crate::auth::jwt::is_public_key;
 
-/// The cause why a client's signature does not count, as the log has it.
+/// A nonce signature error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignatureError {
-    /// There is none.
+    /// The signature is missing.
     Missing,
-    /// It is in neither of the two alphabets that clients use.
+    /// Neither URL-safe nor standard base64.
     NotBase64,
-    /// It is another key's, or that of another nonce.
+    /// Verification failed.
     NotVerified,
-    /// The user is known by its certificate, and this connection shows none.
+    /// The user requires a client certificate.
     NoCertificate,
 }
 
@@ -38,7 +38,7 @@ pub fn is_public_user_key(text: &str) -> bool {
     is_public_key(text, &['U'])
 }
 
-/// Checks the signature of a nonce; the text itself is signed, not the bytes that it stands for.
+/// Verifies a signature over the nonce's base64 text.
 pub(super) fn verify(
     key: &KeyPair,
     nonce: Option<&str>,
@@ -54,7 +54,7 @@ pub(super) fn verify(
     key.verify(nonce.as_bytes(), &decoded).map_err(|_| SignatureError::NotVerified)
 }
 
-/// A nonce that no other connection has had, and that a peer cannot foresee without the seed.
+/// A per-connection nonce that is unpredictable without the seed.
 #[must_use]
 pub fn nonce(seed: u64, connection: u64) -> Box<str> {
     const BYTES: usize = 11;
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_text_of_a_nonce_is_signed_in_either_alphabet() {
+    fn accepts_both_base64_alphabets() {
         let (pair, other) = (KeyPair::new_user(), KeyPair::new_user());
         let key = KeyPair::from_public_key(&pair.public_key()).unwrap();
         let nonce = nonce(1, 2);
@@ -94,7 +94,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nonce_has_15_characters_and_comes_once() {
+    fn nonces_are_unique_and_15_characters_long() {
         let mut nonces: Vec<_> = (0..1000).map(|cid| nonce(7, cid)).collect();
         assert!(nonces.iter().all(|nonce| nonce.len() == 15));
         nonces.sort();
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_public_key_of_a_user_is_one() {
+    fn recognizes_only_public_user_keys() {
         let user = KeyPair::new_user();
         assert!(is_public_user_key(&user.public_key()));
         let seed = user.seed().unwrap();

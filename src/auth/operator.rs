@@ -1,4 +1,4 @@
-//! Log-ins by JWT, as operators have them: the account has signed what the user may do, and the user signs the
+//! JWT authentication in operator mode: the account signs the user's claims, and the user signs the
 //! nonce.
 
 use std::collections::BTreeMap;
@@ -12,19 +12,19 @@ use ring::Time;
 
 use super::callout;
 use super::nkey::{self, SignatureError};
-use super::template::Words;
+use super::template::TemplateContext;
 use super::{ConnectionTypes, Credentials, Expiry, Identity, SessionLimits, Standing};
 use crate::auth::jwt::{Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, User, Validity};
 use crate::auth::permissions::{self, Permissions, Responses, Rules};
 use crate::base::ids::AccountId;
 use crate::base::subject::is_valid_filter;
 
-/// Accounts whose users log in by JWT.
+/// The trusted accounts.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Trust {
-    /// By their keys.
+    /// By public key.
     accounts: BTreeMap<Box<str>, (AccountId, Arc<JwtAccount>)>,
-    by_number: BTreeMap<AccountId, Arc<JwtAccount>>,
+    by_id: BTreeMap<AccountId, Arc<JwtAccount>>,
     /// Users must be signed with signing keys, not with their accounts' own.
     is_strict: bool,
 }
@@ -40,12 +40,12 @@ pub struct JwtAccount {
     permissions: Option<Arc<Permissions>>,
 }
 
-/// The reason why a user's JWT does not let it in, as the log has it.
+/// Why a user JWT was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum JwtRejection {
     /// There is no JWT.
     Missing,
-    /// It is none, or not a user's.
+    /// It cannot be decoded as a user JWT.
     Invalid(JwtError),
     /// It fails validation.
     User(Invalid),
@@ -53,25 +53,25 @@ pub enum Refusal {
     UnknownAccount,
     /// The account did not sign it.
     UnknownIssuer,
-    /// Its signing key says what users may do, and so does the JWT.
+    /// It sets permissions or limits although its signing key is scoped.
     HasOwnRights,
     /// The JWT of its account or operator is outside its validity period.
     Account(Invalid),
-    /// The account wants signatures of all its users.
+    /// The account disallows bearer tokens.
     IsBearer,
-    /// The user may not come by this kind of connection.
+    /// The connection type is not allowed.
     ConnectionType,
     /// The nonce is not signed with the user's key.
     Signature(SignatureError),
-    /// The account has taken it back.
+    /// The account has revoked it.
     Revoked,
-    /// The client dials from elsewhere.
+    /// The source address is not allowed.
     Address,
-    /// A subject in it is none.
+    /// Its permissions contain an invalid subject.
     Permissions,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for JwtRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Invalid(error) => return write!(f, "User JWT not valid: {error}"),
@@ -94,7 +94,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// How much of a log-in remains to be checked.
+/// Whether signatures are already verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Signatures {
     Checked,
@@ -111,54 +111,53 @@ impl PartialEq for JwtAccount {
 impl Eq for JwtAccount {}
 
 impl Trust {
-    /// Trusts these accounts, which have numbers here. Where `is_strict`, their own keys may not sign users.
+    /// Trusts these accounts. With `is_strict`, their identity keys may not sign users.
     pub fn new(
         accounts: impl Iterator<Item = (AccountId, Arc<JwtAccount>)>,
         is_strict: bool,
     ) -> Self {
-        let by_number: BTreeMap<_, _> = accounts.collect();
-        let named = by_number
+        let by_id: BTreeMap<_, _> = accounts.collect();
+        let named = by_id
             .iter()
-            .map(|(number, account)| (account.jwt.subject.clone(), (*number, Arc::clone(account))));
-        Self { accounts: named.collect(), by_number, is_strict }
+            .map(|(id, account)| (account.jwt.subject.clone(), (*id, Arc::clone(account))));
+        Self { accounts: named.collect(), by_id, is_strict }
     }
 
     /// Returns the identity of a client that logs in. The two signatures take about 100 µs.
-    pub(super) fn check(&self, credentials: &Credentials<'_>) -> Result<Identity, Refusal> {
+    pub(super) fn check(&self, credentials: &Credentials<'_>) -> Result<Identity, JwtRejection> {
         self.identity(credentials, Signatures::Unchecked)
     }
 
-    /// Whether a service of the account has the last word about one of its users.
+    /// Whether the account's auth callout applies to this user.
     pub(super) fn delegates(&self, identity: &Identity) -> bool {
-        let Some(account) = self.by_number.get(&identity.account) else { return false };
+        let Some(account) = self.by_id.get(&identity.account) else { return false };
         let exempt = &account.jwt.claims.authorization.auth_users;
         !exempt.is_empty() && !identity.user.as_ref().is_some_and(|user| exempt.contains(user))
     }
 
-    /// Returns the identity of a client for which such a service has got this JWT. The service has checked the
-    /// client, and the JWT's signature was found to be right.
-    pub(super) fn admit(&self, credentials: &Credentials<'_>) -> Result<Identity, Refusal> {
+    /// Authenticates with a callout-issued JWT whose signature is already verified.
+    pub(super) fn admit(&self, credentials: &Credentials<'_>) -> Result<Identity, JwtRejection> {
         self.identity(credentials, Signatures::Checked)
     }
 
-    /// Returns the standing of a client that `earlier` has admitted. Its signatures were right then.
+    /// Reauthenticates a client that `earlier` admitted, without verifying signatures again.
     pub(super) fn recheck(
         &self,
         earlier: &Self,
         credentials: &Credentials<'_>,
         id: AccountId,
     ) -> Standing {
-        let now = self.by_number.get(&id);
-        let is_same = now.is_some() && now == earlier.by_number.get(&id);
+        let now = self.by_id.get(&id);
+        let is_same = now.is_some() && now == earlier.by_id.get(&id);
         if is_same && self.is_strict == earlier.is_strict {
             return Standing::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
             Ok(identity) if identity.account == id => Standing::Stays(identity),
-            Ok(_) | Err(Refusal::UnknownIssuer) => Standing::Moved,
-            Err(Refusal::Revoked) => Standing::Revoked,
-            Err(Refusal::User(Invalid::Expired)) => Standing::Expired { is_account: false },
-            Err(Refusal::Account(Invalid::Expired)) => Standing::Expired { is_account: true },
+            Ok(_) | Err(JwtRejection::UnknownIssuer) => Standing::Moved,
+            Err(JwtRejection::Revoked) => Standing::Revoked,
+            Err(JwtRejection::User(Invalid::Expired)) => Standing::Expired { is_account: false },
+            Err(JwtRejection::Account(Invalid::Expired)) => Standing::Expired { is_account: true },
             Err(_) => Standing::Wrong,
         }
     }
@@ -166,34 +165,35 @@ impl Trust {
     /// The checks, in nats-server's order.
     fn identity(
         &self,
-        shown: &Credentials<'_>,
+        presented: &Credentials<'_>,
         signatures: Signatures,
-    ) -> Result<Identity, Refusal> {
-        let text = shown.jwt.filter(|text| !text.is_empty()).ok_or(Refusal::Missing)?;
+    ) -> Result<Identity, JwtRejection> {
+        let text = presented.jwt.filter(|text| !text.is_empty()).ok_or(JwtRejection::Missing)?;
         let user = match signatures {
             Signatures::Unchecked => Jwt::<User>::decode(text),
             Signatures::Checked => Jwt::decode_again(text),
         }
-        .map_err(Refusal::Invalid)?;
-        let now = seconds(shown.now);
-        user.validate(now).map_err(Refusal::User)?;
+        .map_err(JwtRejection::Invalid)?;
+        let now = seconds(presented.now);
+        user.validate(now).map_err(JwtRejection::User)?;
         let (id, account) =
-            self.accounts.get(user.issuer_account()).ok_or(Refusal::UnknownAccount)?;
+            self.accounts.get(user.issuer_account()).ok_or(JwtRejection::UnknownAccount)?;
         let rights = account.rights_of(&user, self.is_strict)?;
         let limits = &account.jwt.claims.limits;
-        account.validity.check(now).map_err(Refusal::Account)?;
+        account.validity.check(now).map_err(JwtRejection::Account)?;
         if rights.bearer_token && limits.disallow_bearer {
-            return Err(Refusal::IsBearer);
+            return Err(JwtRejection::IsBearer);
         }
-        if !connection_types(&rights.allowed_connection_types).allow(shown.connection) {
-            return Err(Refusal::ConnectionType);
+        if !connection_types(&rights.allowed_connection_types).allow(presented.connection) {
+            return Err(JwtRejection::ConnectionType);
         }
         if !rights.bearer_token && signatures == Signatures::Unchecked {
             let key = KeyPair::from_public_key(&user.subject);
-            let key = key.map_err(|_| Refusal::Invalid(JwtError::Key))?;
-            nkey::verify(&key, shown.nonce, shown.signature).map_err(Refusal::Signature)?;
+            let key = key.map_err(|_| JwtRejection::Invalid(JwtError::Key))?;
+            nkey::verify(&key, presented.nonce, presented.signature)
+                .map_err(JwtRejection::Signature)?;
         }
-        account.admit(&user, rights, shown.address)?;
+        account.admit(&user, rights, presented.address)?;
         let permissions = account.permissions_of(&user, rights)?;
         let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
         Ok(Identity {
@@ -214,7 +214,7 @@ impl JwtAccount {
     /// An account of a validated JWT, whose users may log in during `validity`.
     ///
     /// # Errors
-    /// Its default permissions name a subject that is none.
+    /// The default permissions contain an invalid subject.
     pub fn new(jwt: Jwt<Account>, validity: Validity) -> Result<Self, &'static str> {
         let default = &jwt.claims.default_permissions;
         let wrong = "default permissions with an invalid subject";
@@ -227,25 +227,30 @@ impl JwtAccount {
         &'a self,
         user: &'a Jwt<User>,
         is_strict: bool,
-    ) -> Result<&'a Rights, Refusal> {
-        match self.jwt.signer_of(user, is_strict).ok_or(Refusal::UnknownIssuer)? {
+    ) -> Result<&'a Rights, JwtRejection> {
+        match self.jwt.signer_of(user, is_strict).ok_or(JwtRejection::UnknownIssuer)? {
             Signer::Unscoped => Ok(&user.claims.rights),
             Signer::Scoped(_) if user.claims.rights != Rights::default() => {
-                Err(Refusal::HasOwnRights)
+                Err(JwtRejection::HasOwnRights)
             }
             Signer::Scoped(template) => {
-                template.validate().map(|()| template).map_err(Refusal::User)
+                template.validate().map(|()| template).map_err(JwtRejection::User)
             }
         }
     }
 
-    /// Refuses users that were taken back, or may not come like this.
-    fn admit(&self, user: &Jwt<User>, rights: &Rights, address: IpAddr) -> Result<(), Refusal> {
+    /// Checks revocation and the source address.
+    fn admit(
+        &self,
+        user: &Jwt<User>,
+        rights: &Rights,
+        address: IpAddr,
+    ) -> Result<(), JwtRejection> {
         if self.jwt.claims.revocations.contains(user) {
-            return Err(Refusal::Revoked);
+            return Err(JwtRejection::Revoked);
         }
         if !rights.src.is_empty() && !rights.src.iter().any(|network| contains(network, address)) {
-            return Err(Refusal::Address);
+            return Err(JwtRejection::Address);
         }
         Ok(())
     }
@@ -254,19 +259,19 @@ impl JwtAccount {
         &self,
         user: &Jwt<User>,
         rights: &Rights,
-    ) -> Result<Option<Arc<Permissions>>, Refusal> {
+    ) -> Result<Option<Arc<Permissions>>, JwtRejection> {
         let is_scoped = !std::ptr::eq(rights, &raw const user.claims.rights);
         let [mut publish, mut subscribe] = [&rights.r#pub, &rights.sub].map(Clone::clone);
         if is_scoped {
-            let words = Words { user, account: &self.jwt };
+            let context = TemplateContext { user, account: &self.jwt };
             for lists in [&mut publish, &mut subscribe] {
-                *lists = words.fill_in(lists).ok_or(Refusal::Permissions)?;
+                *lists = context.expand(lists).ok_or(JwtRejection::Permissions)?;
             }
         }
         match compile(rights, publish, subscribe) {
             Some(None) => Ok(self.permissions.clone()),
             Some(own) => Ok(own),
-            None => Err(Refusal::Permissions),
+            None => Err(JwtRejection::Permissions),
         }
     }
 }
@@ -289,7 +294,7 @@ pub(super) fn seconds(now: Time) -> i64 {
     i64::try_from(now.nanos() / NANOS).unwrap_or(i64::MAX)
 }
 
-/// Permissions with these subjects. The outer `None`: a subject is none; the inner one: there are no permissions.
+/// Compiles permissions; `None` if they are unrestricted.
 #[expect(clippy::option_option, reason = "both are plain answers, and no caller mixes them up")]
 pub(super) fn compile(
     rights: &Rights,
@@ -303,9 +308,9 @@ pub(super) fn compile(
         return None;
     }
     let lists = |Lists { allow, deny }| permissions::Lists { allow, deny };
-    let responses = rights.resp.as_ref().map(|answers| Responses {
-        max: if answers.max == 0 { Responses::DEFAULT.max } else { answers.max },
-        expires_nanos: match answers.ttl {
+    let responses = rights.resp.as_ref().map(|resp| Responses {
+        max: if resp.max == 0 { Responses::DEFAULT.max } else { resp.max },
+        expires_nanos: match resp.ttl {
             0 => Responses::DEFAULT.expires_nanos,
             nanos => nanos,
         },
@@ -314,21 +319,21 @@ pub(super) fn compile(
     Some((rules != Rules::default()).then(|| Arc::new(Permissions::new(rules))))
 }
 
-/// Whether a text is a subject, with a queue group behind it or without.
+/// Whether `text` is a filter, optionally followed by a queue group.
 pub(super) fn is_subscription(text: &str) -> bool {
-    let mut words = text.split(' ');
-    let [subject, queue] = [words.next(), words.next()];
+    let mut context = text.split(' ');
+    let [subject, queue] = [context.next(), context.next()];
     let is_valid = |word: Option<&str>| word.is_none_or(|word| is_valid_filter(word.as_bytes()));
-    is_valid(subject) && is_valid(queue) && words.next().is_none()
+    is_valid(subject) && is_valid(queue) && context.next().is_none()
 }
 
-/// The lower of two limits, of which those below zero are none.
+/// The lower of two limits, where negative means unlimited.
 fn least(one: i64, other: i64) -> Option<u32> {
     let limits = [one, other].into_iter().filter(|limit| *limit >= 0);
     limits.min().map(|limit| u32::try_from(limit).unwrap_or(u32::MAX))
 }
 
-/// Kinds of connections, in any case. Unknown ones are skipped, as long as one is known.
+/// Parses case-insensitive connection types. Unknown names allow nothing.
 pub(super) fn connection_types(names: &[String]) -> ConnectionTypes {
     if names.is_empty() {
         return ConnectionTypes::ALL;
@@ -347,7 +352,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_network_holds_its_addresses() {
+    fn matches_cidr_blocks() {
         for (network, address, expected) in [
             ("10.0.0.0/8", "10.1.2.3", true),
             ("10.0.0.0/8", "11.1.2.3", false),
@@ -367,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_end_counts_and_says_whose_it_is() {
+    fn earliest_expiry_wins() {
         let first = |user, account| {
             Expiry::first(user, account).map(|it| (it.at.nanos() / NANOS, it.is_account))
         };

@@ -4,7 +4,7 @@ use super::operator::is_subscription;
 use crate::auth::jwt::{Account, Jwt, Lists, User};
 use crate::base::subject::has_wildcard;
 
-/// The most subjects that one list may come to: several tags of one name multiply.
+/// Maximum subjects per expanded list. Repeated tags expand to a Cartesian product.
 const SUBJECTS_MAX: usize = 4096;
 /// Bytes that expanding one pair of lists may scan or copy. It runs on a shard, at every login.
 const WORK_MAX: usize = 256 << 10;
@@ -13,24 +13,24 @@ const STRING_COST: usize = 16;
 /// Replaces an unsafe value: an empty token invalidates any subject that contains it.
 const INVALID: &str = "..";
 
-/// The words that a user and its account have for templates.
-pub(super) struct Words<'a> {
+/// The claims that templates can reference.
+pub(super) struct TemplateContext<'a> {
     pub(super) user: &'a Jwt<User>,
     pub(super) account: &'a Jwt<Account>,
 }
 
-impl Words<'_> {
-    /// The lists with all templates filled in; `None` if that cannot be done.
-    pub(super) fn fill_in(&self, lists: &Lists) -> Option<Lists> {
+impl TemplateContext<'_> {
+    /// Expands all templates; `None` if one is invalid or exceeds the limits.
+    pub(super) fn expand(&self, lists: &Lists) -> Option<Lists> {
         let (mut filled, mut budget) = (Lists::default(), WORK_MAX);
         for entry in &lists.allow {
-            // An entry that comes to no subject allows nothing.
+            // An invalid expansion allows nothing.
             let subjects = self.subjects(entry, &mut budget)?;
             filled.allow.extend(subjects.into_iter().filter(|it| is_subscription(it)));
         }
         for entry in &lists.deny {
             let subjects = self.subjects(entry, &mut budget)?;
-            // A rule that forbids something must not get lost.
+            // Fail closed: never drop a deny rule.
             if subjects.is_empty() || !subjects.iter().all(|it| is_subscription(it)) {
                 return None;
             }
@@ -43,11 +43,11 @@ impl Words<'_> {
         (filled.allow.len().max(filled.deny.len()) <= SUBJECTS_MAX).then_some(filled)
     }
 
-    /// All subjects that an entry stands for; `None` for too many, and for an unknown function.
+    /// Expands one entry; `None` for an unknown function or an exceeded limit.
     fn subjects(&self, entry: &str, budget: &mut usize) -> Option<Vec<String>> {
         let mut subjects = vec![String::new()];
         let mut rest = entry;
-        while let Some((before, template, behind)) = next_template(rest) {
+        while let Some((before, template, tail)) = next_template(rest) {
             let values = self.values(template)?;
             let count = subjects.len() * values.len();
             let scanned =
@@ -62,14 +62,14 @@ impl Words<'_> {
                 values.iter().map(move |value| format!("{subject}{value}")).collect::<Vec<_>>()
             };
             subjects = subjects.iter().flat_map(with).collect();
-            rest = behind;
+            rest = tail;
         }
         *budget = budget.checked_sub(subjects.len() * rest.len())?;
         subjects.iter_mut().for_each(|subject| subject.push_str(rest));
         Some(subjects)
     }
 
-    /// The values of a function; none for a tag that there is not.
+    /// The values of a function; empty for a missing tag.
     fn values(&self, function: &str) -> Option<Vec<String>> {
         let function = function.trim().to_lowercase();
         let one = |text: &str| Some(vec![text.to_owned()]);
@@ -105,8 +105,8 @@ fn size(strings: &[impl AsRef<str>]) -> usize {
 /// The text before the next template, the template, and the text behind it.
 fn next_template(text: &str) -> Option<(&str, &str, &str)> {
     let (before, rest) = text.split_once("{{")?;
-    let (template, behind) = rest.split_once("}}")?;
-    Some((before, template, behind))
+    let (template, tail) = rest.split_once("}}")?;
+    Some((before, template, tail))
 }
 
 #[cfg(test)]
@@ -127,15 +127,15 @@ mod tests {
     }
 
     #[test]
-    fn templates_are_filled_in() {
+    fn expands_templates() {
         let tags = ["team:a".into(), "team:b".into(), "odd:x y".into(), "any:a.>".into()].into();
         let user = jwt("UX", "ann", User { tags, ..User::default() });
         let tags = ["region:eu".into()].into();
         let account = jwt("AX", "Acme", Account { tags, ..Account::default() });
-        let words = Words { user: &user, account: &account };
+        let context = TemplateContext { user: &user, account: &account };
         let list = |text: &str| text.split_terminator('|').map(str::to_owned).collect::<Vec<_>>();
         let check = |allow: &str, deny: &str, expected: Option<(&str, &str)>| {
-            let filled = words.fill_in(&Lists { allow: list(allow), deny: list(deny) });
+            let filled = context.expand(&Lists { allow: list(allow), deny: list(deny) });
             let expected =
                 expected.map(|(allow, deny)| Lists { allow: list(allow), deny: list(deny) });
             assert_eq!(filled, expected, "{allow} / {deny}");

@@ -67,7 +67,7 @@ fn rejects(authenticator: &Authenticator, credentials: &Credentials<'_>) {
 }
 
 #[test]
-fn without_a_method_everyone_is_accepted_whatever_they_send() {
+fn no_method_accepts_any_credentials() {
     let methods = [
         AuthMethod::None,
         AuthMethod::User(user("", "x")),
@@ -96,7 +96,7 @@ fn the_only_user_needs_its_name_and_password() {
 }
 
 #[test]
-fn a_hash_is_no_password() {
+fn hash_is_not_accepted_as_the_password() {
     let hash = hashed("s");
     let single = authenticator(AuthMethod::User(user("a", &hash)), None);
     rejects(&single, &login("a", &hash));
@@ -153,7 +153,7 @@ fn every_bcrypt_prefix_is_a_hash_and_only_the_first_72_bytes_count() {
 }
 
 #[test]
-fn what_only_begins_like_a_hash_fits_nothing() {
+fn malformed_hash_matches_nothing() {
     for junk in ["$2a$04$", "$2a$04$zz", "$2b$99$zz", "$2a$00$zz"] {
         assert!(is_bcrypt(junk));
         let single = authenticator(AuthMethod::User(user("a", junk)), None);
@@ -167,7 +167,7 @@ fn what_only_begins_like_a_hash_fits_nothing() {
 }
 
 #[test]
-fn who_sends_nothing_is_the_no_auth_user() {
+fn anonymous_client_becomes_the_no_auth_user() {
     let users = vec![user("a", "s"), user("b", &hashed("s"))];
     let open = authenticator(AuthMethod::Users(users.clone()), Some("a"));
     assert!(open.required() && !open.connect_required());
@@ -182,8 +182,7 @@ fn who_sends_nothing_is_the_no_auth_user() {
     assert!(matches!(hashed.check(&NO), Verdict::Rejected), "a hash is no password");
 }
 
-/// The standing of a client with these credentials, which was in the global account,
-/// in one word.
+/// The recheck result for a client of the global account, as a word.
 fn standing(
     [before, after]: [(AuthMethod, Option<&str>); 2],
     sent: &Credentials<'_>,
@@ -200,9 +199,9 @@ fn standing(
     }
 }
 
-/// The table is that of nats-server, but for what is unchanged.
+/// The expectations are nats-server's, except for unchanged configurations.
 #[test]
-fn a_reload_keeps_who_still_has_the_right_credentials() {
+fn reload_keeps_clients_with_valid_credentials() {
     let none = || AuthMethod::None;
     let one = |password: &str| AuthMethod::User(user("a", password));
     let by_token = |token: &str| AuthMethod::Token(token.to_owned());
@@ -249,7 +248,7 @@ fn a_reload_keeps_who_still_has_the_right_credentials() {
 }
 
 #[test]
-fn a_reload_takes_a_client_without_credentials_for_the_user_that_it_is() {
+fn reload_rechecks_anonymous_clients_as_the_no_auth_user() {
     let users = |password: &str| AuthMethod::Users(vec![user("a", password)]);
     let hash = hashed("s");
     let cases = [
@@ -266,7 +265,7 @@ fn a_reload_takes_a_client_without_credentials_for_the_user_that_it_is() {
 }
 
 #[test]
-fn a_secret_is_printed_nowhere() {
+fn debug_output_redacts_secrets() {
     let config = AuthConfig {
         method: AuthMethod::Users(vec![user("a", "secret"), user("b", "$2a$04$secret")]),
         no_auth_user: None,
@@ -282,14 +281,14 @@ fn a_secret_is_printed_nowhere() {
 }
 
 #[test]
-fn a_token_is_not_a_name_to_show() {
+fn display_name_redacts_tokens() {
     assert_eq!(token("t").display_name(), Some("[REDACTED]"));
     assert_eq!(Credentials { token: Some("t"), ..login("u", "") }.display_name(), Some("u"));
     assert_eq!(login("", "x").display_name(), None);
 }
 
 #[test]
-fn a_user_whose_key_cannot_be_read_lets_nobody_in() {
+fn invalid_nkey_matches_no_client() {
     let unreadable = User { has_nkey: true, ..user("bob", "") };
     let authenticator = authenticator(AuthMethod::Users(vec![unreadable]), None);
     for credentials in [login("bob", ""), Credentials { nkey: Some("bob"), ..NO }, NO] {
@@ -305,7 +304,7 @@ fn by_websocket(key: &KeyPair) -> Vec<User> {
 }
 
 #[test]
-fn nobody_logs_in_by_another_kind_of_connection_than_allowed() {
+fn connection_types_are_enforced() {
     let key = KeyPair::new_user();
     let name = key.public_key();
     let connection = ConnectionTypes::named("WEBSOCKET").unwrap();
@@ -332,7 +331,7 @@ fn nobody_logs_in_by_another_kind_of_connection_than_allowed() {
 }
 
 #[test]
-fn a_service_decides_about_all_that_are_not_exempt() {
+fn callout_applies_to_all_but_exempt_users() {
     let [own, other] = [AccountId(5), AccountId(6)];
     let of = |account, name, password: &str| User { account, ..user(name, password) };
     let users = [of(own, "service", "s"), of(own, "ann", "a"), of(other, "bob", &hashed("b"))];
@@ -360,7 +359,8 @@ fn a_service_decides_about_all_that_are_not_exempt() {
         assert_eq!(delegates(&[own], &credentials), by_own, "{credentials:?}");
     }
     let auth = authenticator(AuthMethod::User(user("service", "s")), None);
-    let judge = |auth: &Authenticator, shown| auth.judge_of(&shown, &auth.check(&shown));
+    let judge =
+        |auth: &Authenticator, presented| auth.judge_of(&presented, &auth.check(&presented));
     assert_eq!(judge(&auth, login("ann", "a")), None);
     let exempt = vec!["service".into()];
     let auth = auth.delegating(Some(Delegation { exempt, ..Delegation::default() }));

@@ -1,6 +1,5 @@
-//! The log-in of this server at another one: a user's key, and its JWT where accounts are signed.
-//!
-//! Files with both are those that `nsc` writes (`ann.creds`): each part stands behind a line of dashes.
+//! Credentials for outbound connections: a user seed, or a `.creds` file from `nsc` with a JWT and
+//! a seed.
 
 use std::fmt;
 
@@ -13,7 +12,7 @@ pub struct UserKey {
     pair: KeyPair,
 }
 
-/// A text without a user's key in it.
+/// The input contains no user seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoUserKey;
 
@@ -24,20 +23,20 @@ impl fmt::Display for NoUserKey {
 }
 
 impl UserKey {
-    /// A key by its seed.
+    /// Parses a user seed.
     ///
     /// # Errors
-    /// When the text is no seed of a user.
+    /// The input is not a user seed.
     pub fn from_seed(seed: &str) -> Result<Self, NoUserKey> {
         let pair = KeyPair::from_seed(seed).map_err(|_| NoUserKey)?;
         let is_user = pair.key_pair_type() == KeyPairType::User;
         is_user.then_some(Self { jwt: None, pair }).ok_or(NoUserKey)
     }
 
-    /// The parts of a `.creds` file.
+    /// Parses a `.creds` file.
     ///
     /// # Errors
-    /// When there is no seed of a user.
+    /// The file contains no user seed.
     pub fn from_file(text: &str) -> Result<Self, NoUserKey> {
         let lines = text.lines().map(str::trim);
         let parts = || lines.clone().filter(|line| !line.is_empty() && !line.starts_with("---"));
@@ -71,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_the_jwt_and_the_seed_between_lines_of_dashes() {
+    fn parses_creds_file() {
         let pair = KeyPair::new_user();
         let seed = pair.seed().unwrap();
         let file = format!(

@@ -17,7 +17,7 @@ use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
 use crate::auth::JwtAccount;
 use crate::auth::account::imports::Answers;
-use crate::auth::account::mapping::{MappedTo, Mapping};
+use crate::auth::account::mapping::{Mapping, WeightedDestination};
 use crate::auth::account::{MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
 use crate::base::subject;
@@ -559,12 +559,12 @@ fn mapping(source: &str, all: &[jwt::Destination]) -> Result<Mapping, String> {
     if !subject::is_valid_filter(source.as_bytes()) {
         return Err(wrong("invalid subject"));
     }
-    let to = |it: &jwt::Destination| MappedTo {
+    let to = |it: &jwt::Destination| WeightedDestination {
         subject: it.subject.clone(),
         weight: if it.weight == 0 { 100 } else { it.weight },
         cluster: it.cluster.clone(),
     };
-    let all: Vec<MappedTo> = all.iter().map(to).collect();
+    let all: Vec<WeightedDestination> = all.iter().map(to).collect();
     Mapping::new(source, &all).map_err(|reason| wrong(&reason))
 }
 

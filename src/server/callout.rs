@@ -178,7 +178,7 @@ impl Control {
         let auth_timeout = self.options().authorization.timeout;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
         let signed = spawn_blocking(move || {
-            let pending = callout.ask(&applicant, wall_clock(), auth_timeout);
+            let pending = callout.build_request(&applicant, wall_clock(), auth_timeout);
             drop(work);
             (callout, applicant, pending)
         });
@@ -201,7 +201,7 @@ impl Control {
         let response = receiver.await.ok()?;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
         let verified = spawn_blocking(move || {
-            let verified = callout.judge(&pending, &applicant, &response, wall_clock());
+            let verified = callout.verify_response(&pending, &applicant, &response, wall_clock());
             drop(work);
             verified.map_err(|denial| callout.explain(&denial))
         });

@@ -121,11 +121,11 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
         let id = accounts.add(&account.name, account.jetstream);
         accounts.limit(id, account.storage, account.tiers.clone());
         let jwt = account.jwt.as_ref().map(|account| &account.jwt);
-        accounts.entitle(id, jwt.map_or("", |jwt| &jwt.name));
+        accounts.set_display_name(id, jwt.map_or("", |jwt| &jwt.name));
         let limits = jwt.map(|jwt| &jwt.claims.limits);
         let max = |limit: Option<i64>| limit.and_then(|limit| u32::try_from(limit).ok());
         let leafs = limits.map(|limits| limits.leaf);
-        accounts.seat(id, max(limits.map(|limits| limits.conn)), max(leafs));
+        accounts.set_connection_limits(id, max(limits.map(|limits| limits.conn)), max(leafs));
         accounts.map(id, account.mappings.clone());
         accounts.trace(id, account.msg_trace.clone());
         accounts.import(id, account.streams.clone(), account.services.clone());
@@ -145,10 +145,10 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
 /// # Errors
 /// There are too many new ones.
 pub(super) fn accounts_after(options: &Options, before: &Accounts) -> Result<Accounts, String> {
-    if before.has_room_for(options.accounts.iter().map(|account| &*account.name)) {
+    if before.has_capacity_for(options.accounts.iter().map(|account| &*account.name)) {
         return Ok(accounts(options, Some(before)));
     }
-    let max = account::NUMBERED_MAX;
+    let max = account::IDS_MAX;
     Err(format!(
         "more than {max} accounts since the server started: restart it to release the ids of removed accounts"
     ))

@@ -150,7 +150,7 @@ impl Dialler {
                 server_id: info.server_id.clone(),
                 domain: options.jetstream.as_ref().map_or_else(String::new, |it| it.domain.clone()),
                 name: info.server_name.clone(),
-                is_hub: self.remote.is_below,
+                is_hub: self.remote.is_hub,
                 cluster: derived.cluster.name.clone(),
                 headers: !options.no_header_support,
                 jetstream: options.jetstream.is_some(),

@@ -1,16 +1,16 @@
-//! Subjects of one account that another one's clients may use.
+//! Resolved stream and service imports.
 
 use std::time::Duration;
 
 use crate::base::subject::transform::Transform;
 use crate::base::subject::{self, FilterBuf, SubjectBuf};
 
-/// How an account answers requests of others.
+/// The response policy of a service export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answers {
-    /// A request may have several answers.
+    /// A request may have multiple responses (stream or chunked).
     pub are_many: bool,
-    /// The longest time until an answer, and between two of them.
+    /// The timeout for the first response, and between responses.
     pub threshold: Duration,
 }
 
@@ -20,12 +20,12 @@ impl Default for Answers {
     }
 }
 
-/// A stream of messages of another account.
+/// A stream import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StreamImport {
-    /// The name of the account that has the messages.
+    /// The exporting account.
     pub exporter: Box<str>,
-    /// The way of its messages is told beyond the exporter's account.
+    /// Message traces may cross the account boundary.
     pub allow_trace: bool,
     /// From the exporter's subjects to those of the importing account.
     inward: Transform,
@@ -33,17 +33,17 @@ pub struct StreamImport {
 }
 
 impl StreamImport {
-    /// The subjects of a stream under a local name, which may say by `$1` where a wildcard's token goes.
+    /// Imports `subject` as `local`, which may reference wildcards as `$1`.
     ///
     /// # Errors
-    /// The reason why the names do not fit, in nats-server's words.
+    /// The subjects do not form a reversible transform.
     pub fn new(exporter: &str, subject: &str, local: &str) -> Result<Self, String> {
         let inward = Transform::reversible(subject, local)?;
         let outward = inward.reverse();
         Ok(Self { exporter: exporter.into(), allow_trace: false, inward, outward })
     }
 
-    /// The same stream, whose messages are traced beyond one account or not.
+    /// Sets `allow_trace`.
     #[must_use]
     pub fn traced(self, allow_trace: bool) -> Self {
         Self { allow_trace, ..self }
@@ -61,7 +61,7 @@ impl StreamImport {
         self.outward.source()
     }
 
-    /// The exporter's subjects that a subscription of the importing account is for, if any.
+    /// Translates an importer's filter into the exporter's subjects; `None` if they are disjoint.
     #[must_use]
     pub fn wanted_by(&self, filter: &[u8]) -> Option<FilterBuf> {
         let both = subject::intersection(filter, self.local().as_bytes())?;
@@ -76,16 +76,16 @@ impl StreamImport {
     }
 }
 
-/// A service of another account.
+/// A service import.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceImport {
-    /// The name of the account that has the service.
+    /// The exporting account.
     pub exporter: Box<str>,
-    /// How it answers.
+    /// The export's response policy.
     pub answers: Answers,
-    /// It is told everything about the client that asks.
+    /// `share`: requests carry detailed client information.
     pub is_informed: bool,
-    /// The way of requests is told beyond the account of the client that asks.
+    /// Message traces may cross the account boundary.
     pub allow_trace: bool,
     subject: Box<str>,
     /// From the importing account's subjects to those of the exporter.
@@ -93,10 +93,10 @@ pub struct ServiceImport {
 }
 
 impl ServiceImport {
-    /// The subjects of a service under a local name, which may say by `$1` where a wildcard's token goes.
+    /// Imports `subject` as `local`, which may reference wildcards as `$1`.
     ///
     /// # Errors
-    /// The reason why the names do not fit, in nats-server's words.
+    /// The subjects do not form a reversible transform.
     pub fn new(exporter: &str, subject: &str, local: &str) -> Result<Self, String> {
         let outward = Transform::reversible(subject, local)?.reverse();
         let (exporter, answers) = (exporter.into(), Answers::default());
@@ -110,13 +110,13 @@ impl ServiceImport {
         })
     }
 
-    /// The same service, with these answers, and told everything about clients or not.
+    /// Sets the response policy and whether client information is shared.
     #[must_use]
     pub fn with(self, answers: Answers, is_informed: bool) -> Self {
         Self { answers, is_informed, ..self }
     }
 
-    /// The same service, whose messages are traced beyond one account or not.
+    /// Sets `allow_trace`.
     #[must_use]
     pub fn traced(self, allow_trace: bool) -> Self {
         Self { allow_trace, ..self }
@@ -134,7 +134,7 @@ impl ServiceImport {
         self.outward.source()
     }
 
-    /// The subject under which the exporter gets a request; `None` for a message that is none.
+    /// Translates a request subject for the exporter; `None` if the import does not match.
     #[must_use]
     pub fn request(&self, subject: &[u8]) -> Option<SubjectBuf> {
         let is_request = subject::matches(self.local().as_bytes(), subject);
@@ -146,9 +146,9 @@ impl ServiceImport {
 mod tests {
     use super::*;
 
-    /// The table of what nats-server announces to other servers.
+    /// The expected filters are the interest that nats-server propagates.
     #[test]
-    fn a_subscription_wants_the_part_of_a_stream_that_it_names() {
+    fn filters_translate_to_exporter_subjects() {
         let imports = [("a.*", "pre.a.*"), ("s.*.*", "t.$2.$1"), ("lit", "my.lit")];
         let imports = imports.map(|(from, to)| StreamImport::new("E", from, to).unwrap());
         for (filter, expected) in [
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_that_ends_in_any_tokens_keeps_them() {
+    fn full_wildcard_tokens_are_preserved() {
         let import = StreamImport::new("E", "a.*.>", "b.$1.c.>").unwrap();
         assert_eq!(import.rename(b"a.x.y.z").unwrap().as_bytes(), b"b.x.c.y.z");
         assert_eq!(import.wanted_by(b"b.*.c.y.>").unwrap().as_bytes(), b"a.*.y.>");

@@ -1,6 +1,6 @@
-//! Subjects under which an account publishes the messages of its clients.
+//! Weighted subject mappings of an account.
 //!
-//! The first mapping counts whose source covers a subject, and it counts once: the result is not mapped again.
+//! The first mapping whose source matches applies. Its result is not mapped again.
 
 use std::collections::BTreeMap;
 
@@ -10,43 +10,43 @@ use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
 /// A mapping of one source, to one or several destinations by weight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
-    /// The subjects that it is for.
+    /// The source filter.
     source: Box<str>,
-    /// The destinations in clusters without a list of their own.
+    /// The default destinations.
     destinations: Vec<Destination>,
-    /// The destinations in one cluster, by its name.
+    /// Cluster-scoped destinations, by cluster name.
     by_cluster: BTreeMap<String, Vec<Destination>>,
 }
 
-/// The subject that a share of the messages gets.
+/// A weighted destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Destination {
-    /// Its share, in percent.
+    /// The weight in percent.
     weight: u8,
     /// `None` for messages that keep their subject.
     rule: Option<Transform>,
 }
 
-/// A destination as the configuration names it.
+/// A configured destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MappedTo {
-    /// The subject, with functions.
+pub struct WeightedDestination {
+    /// The destination subject, which may use mapping functions.
     pub subject: String,
-    /// Its share, in percent.
+    /// The weight in percent.
     pub weight: u8,
-    /// The cluster that it holds in; empty for all that have no list of their own.
+    /// The cluster that it is scoped to; empty for the default.
     pub cluster: String,
 }
 
 impl Mapping {
-    /// A mapping of a source to all of these.
+    /// Compiles a mapping.
     ///
     /// # Errors
-    /// The reason why they do not fit, in nats-server's words.
-    pub fn new(source: &str, all: &[MappedTo]) -> Result<Self, String> {
+    /// A destination is invalid or repeated, or the weights exceed 100.
+    pub fn new(source: &str, all: &[WeightedDestination]) -> Result<Self, String> {
         let mut lists: BTreeMap<&str, Vec<Destination>> = BTreeMap::new();
-        for (place, one) in all.iter().enumerate() {
-            if all[..place].iter().any(|other| other.subject == one.subject) {
+        for (index, one) in all.iter().enumerate() {
+            if all[..index].iter().any(|other| other.subject == one.subject) {
                 return Err(format!("duplicate entry for \"{}\"", one.subject));
             }
             let rule = (one.subject != source).then(|| Transform::new(source, &one.subject));
@@ -57,8 +57,8 @@ impl Mapping {
                 return Err("total weight needs to be <= 100".into());
             }
         }
-        // Messages that no destination wants stay as they are, unless the source is one of them: then its
-        // weight was chosen, and the others are meant to be lost.
+        // The remaining weight keeps the original subject. If the source is itself a destination,
+        // the remainder is dropped instead, which simulates message loss.
         let has_source = all.iter().any(|one| one.subject == source);
         for list in lists.values_mut().filter(|_| !has_source) {
             let weight = 100 - u8::try_from(sum(list)).unwrap_or(100);
@@ -73,14 +73,14 @@ impl Mapping {
         })
     }
 
-    /// The subjects that it is for.
+    /// The source filter.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
     }
 
-    /// Returns the subject that a message is published under instead of its own, which the source covers;
-    /// [`Subject::UNROUTABLE`] for one that is to be lost. `None`: it keeps its own.
+    /// Maps a subject that matches the source. Returns `None` to keep it, or
+    /// [`Subject::UNROUTABLE`] to drop the message.
     ///
     /// # Errors
     /// If the result is not a valid subject.
@@ -105,7 +105,7 @@ impl Mapping {
     }
 }
 
-/// The mapping that is for a subject.
+/// The first mapping that matches `subject`.
 #[must_use]
 pub fn find<'a>(mappings: &'a [Mapping], subject: &[u8]) -> Option<&'a Mapping> {
     mappings.iter().find(|mapping| subject::matches(mapping.source.as_bytes(), subject))
@@ -119,12 +119,12 @@ fn sum(list: &[Destination]) -> u32 {
 mod tests {
     use super::*;
 
-    fn to(subject: &str, weight: u8, cluster: &str) -> MappedTo {
-        MappedTo { subject: subject.into(), weight, cluster: cluster.into() }
+    fn to(subject: &str, weight: u8, cluster: &str) -> WeightedDestination {
+        WeightedDestination { subject: subject.into(), weight, cluster: cluster.into() }
     }
 
     /// How many of 10,000 messages get each subject.
-    fn shares(source: &str, all: &[MappedTo], cluster: &str) -> BTreeMap<String, u32> {
+    fn shares(source: &str, all: &[WeightedDestination], cluster: &str) -> BTreeMap<String, u32> {
         let mapping = [Mapping::new(source, all).expect("a valid mapping")];
         let mut random = fastrand::Rng::with_seed(7);
         let mut found = BTreeMap::new();
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_are_shared_out_by_weight() {
+    fn destinations_are_chosen_by_weight() {
         check(&shares("a", &[to("b", 100, "")], ""), &[("b", 100)]);
         check(&shares("a", &[to("b", 30, ""), to("c", 70, "")], ""), &[("b", 30), ("c", 70)]);
         check(&shares("a", &[to("b", 20, "")], ""), &[("a", 80), ("b", 20)]);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_may_have_destinations_of_its_own() {
+    fn cluster_scoped_destinations_take_precedence() {
         let all = [to("b", 100, ""), to("x", 100, "east")];
         check(&shares("a", &all, "east"), &[("x", 100)]);
         check(&shares("a", &all, "west"), &[("b", 100)]);

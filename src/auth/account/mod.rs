@@ -1,10 +1,9 @@
-//! The accounts of a server: who shares subjects with whom.
+//! The account table. Each account is an isolated subject namespace.
 //!
-//! An account is a name and a number; what is subscribed in it stands in the tables that are kept by
-//! number. The module knows no user and no connection.
+//! Subscriptions, users and connections are stored elsewhere and refer to accounts by id.
 //!
-//! Invariant: an account keeps its number as long as the server runs, also when a reload drops it and
-//! brings it back.
+//! Invariant: ids are stable for the life of the process, even if a reload removes an account and a
+//! later one restores it.
 
 pub mod imports;
 pub mod mapping;
@@ -25,59 +24,59 @@ pub const GLOBAL: &str = "$G";
 /// The name of the system account, unless the configuration names another one.
 pub const SYSTEM: &str = "$SYS";
 
-/// Accounts that may get a number while the server runs; a little below what the number can count.
-pub const NUMBERED_MAX: usize = 65_000;
+/// Maximum account ids allocated over the life of the process; slightly below `u16::MAX`.
+pub const IDS_MAX: usize = 65_000;
 
-/// Facts about an account.
+/// An account's configuration and connection count.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Account {
     /// Its name.
     pub name: Arc<str>,
     wire_name: NameBuf,
-    /// Its name for people, where that is another one.
+    /// The display name from its JWT, if any.
     title: Option<Arc<str>>,
-    /// Its clients may use the JetStream of other servers of the cluster.
+    /// JetStream is enabled.
     pub jetstream: bool,
-    /// Its share of this server's JetStream.
+    /// JetStream limits.
     pub storage: StorageLimits,
-    /// Its shares by the number of copies of a stream; where there are some, they hold instead.
+    /// Limits by replica count. If present, they replace `storage`.
     pub tiers: Tiers,
-    /// Subjects that its clients' messages get instead of their own.
+    /// Subject mappings.
     pub mappings: Vec<Mapping>,
-    /// Streams of other accounts that its clients may subscribe to.
+    /// Stream imports.
     pub streams: Vec<Arc<StreamImport>>,
-    /// Services of other accounts that its clients may ask.
+    /// Service imports.
     pub services: Vec<Arc<ServiceImport>>,
-    /// The subscriber that hears of messages which their senders have chosen to be traced.
+    /// Distributed tracing options.
     pub msg_trace: Option<MsgTrace>,
-    /// Connections of its clients.
-    pub seats: Seats,
-    /// Leaf nodes that it may have.
+    /// The client connection limit and count.
+    pub seats: ConnectionQuota,
+    /// Maximum leaf node connections.
     pub leafs_max: Option<u32>,
 }
 
-/// A subscriber that hears of messages which their senders have chosen to be traced, by the header `traceparent`.
+/// Tracing options for messages with a sampled `traceparent` header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MsgTrace {
-    /// The subject to which their ways are told.
+    /// The subject for trace events.
     pub dest: Box<str>,
-    /// The share of them, in percent: 1 to 100.
+    /// The sampling rate in percent, 1 to 100.
     pub sampling: u8,
 }
 
-/// The connections that an account may have, counted over all shards.
+/// An account's connection limit and its count across all shards.
 #[derive(Clone, Debug, Default)]
-pub struct Seats {
+pub struct ConnectionQuota {
     max: Option<u32>,
     taken: Arc<AtomicU32>,
 }
 
-impl Seats {
-    /// Counts one more connection if there may be one.
+impl ConnectionQuota {
+    /// Counts a new connection. Returns `false` at the limit.
     #[must_use]
     pub fn take(&self) -> bool {
         let more = |taken| self.max.is_none_or(|max| taken < max).then_some(taken + 1);
-        // Relaxed, here and below: nothing else is read by it.
+        // Relaxed ordering suffices: the counter guards no other data.
         self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, more).is_ok()
     }
 
@@ -87,35 +86,35 @@ impl Seats {
         self.max.is_some_and(|max| self.taken.load(Ordering::Relaxed) > max)
     }
 
-    /// A connection has ended that was counted.
+    /// Releases a counted connection.
     pub fn leave(&self) {
         self.taken.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl PartialEq for Seats {
+impl PartialEq for ConnectionQuota {
     fn eq(&self, other: &Self) -> bool {
         self.max == other.max
     }
 }
 
-impl Eq for Seats {}
+impl Eq for ConnectionQuota {}
 
-/// Shares of JetStream by the number of copies that streams have.
+/// JetStream limits by replica count.
 pub type Tiers = BTreeMap<i64, StorageLimits>;
 
-/// An account's share of JetStream, as clients are shown it. A negative number is no limit.
+/// An account's JetStream limits, as the API reports them. Negative means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct StorageLimits {
     /// Bytes of messages in memory.
     pub max_memory: i64,
     /// Bytes of messages in files.
     pub max_storage: i64,
-    /// Streams; 0 is no limit either, here and below.
+    /// Maximum streams. Here and below, 0 also means unlimited.
     pub max_streams: i64,
     /// Consumers of each stream.
     pub max_consumers: i64,
-    /// Messages of each consumer that wait for their acknowledgements.
+    /// Unacknowledged messages per consumer.
     pub max_ack_pending: i64,
     /// `max_bytes` of a stream in memory.
     pub memory_max_stream_bytes: i64,
@@ -126,7 +125,7 @@ pub struct StorageLimits {
 }
 
 impl StorageLimits {
-    /// Everything that the server has.
+    /// No limits beyond the server's.
     pub const NONE: Self = Self {
         max_memory: -1,
         max_storage: -1,
@@ -137,7 +136,7 @@ impl StorageLimits {
         storage_max_stream_bytes: -1,
         max_bytes_required: false,
     };
-    /// Not told: limits by the number of copies hold instead.
+    /// Reported at the top level when tiered limits apply.
     pub const UNTOLD: Self = Self {
         max_memory: 0,
         max_storage: 0,
@@ -156,7 +155,7 @@ impl Default for StorageLimits {
     }
 }
 
-/// All accounts, by number and by name.
+/// All accounts, by id and by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Accounts {
     list: Vec<Account>,
@@ -175,10 +174,10 @@ impl Accounts {
         accounts
     }
 
-    /// Adds an account, or changes what is known of it.
+    /// Adds an account, or updates its JetStream flag.
     ///
     /// # Panics
-    /// With more than 65,536 accounts: see [`has_room_for`](Self::has_room_for).
+    /// With more than 65,536 accounts: see [`has_capacity_for`](Self::has_capacity_for).
     /// If `name` is not a valid [`Name`].
     pub fn add(&mut self, name: &str, jetstream: bool) -> AccountId {
         if let Some(id) = self.by_name.get(name) {
@@ -200,36 +199,41 @@ impl Accounts {
             streams: Vec::new(),
             services: Vec::new(),
             msg_trace: None,
-            seats: Seats::default(),
+            seats: ConnectionQuota::default(),
             leafs_max: None,
         });
         id
     }
 
-    /// Whether these accounts have numbers, or can get some. Those of accounts that are gone stay taken.
-    pub fn has_room_for<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
+    /// Whether ids are available for all new `names`. Ids of removed accounts are not reused.
+    pub fn has_capacity_for<'a>(&self, names: impl Iterator<Item = &'a str>) -> bool {
         let new = names.filter(|name| !self.by_name.contains_key(*name)).count();
-        self.list.len() + new <= NUMBERED_MAX
+        self.list.len() + new <= IDS_MAX
     }
 
-    /// Sets who hears of an account's messages that are traced.
+    /// Sets the tracing options.
     pub fn trace(&mut self, id: AccountId, msg_trace: Option<MsgTrace>) {
         self.list[id.index()].msg_trace = msg_trace;
     }
 
-    /// Sets an account's share of JetStream, or its shares.
+    /// Sets the JetStream limits.
     pub fn limit(&mut self, id: AccountId, storage: StorageLimits, tiers: Tiers) {
         let account = &mut self.list[id.index()];
         (account.storage, account.tiers) = (storage, tiers);
     }
 
-    /// Sets an account's name for people; an empty one is none.
-    pub fn entitle(&mut self, id: AccountId, title: &str) {
+    /// Sets the display name; an empty one clears it.
+    pub fn set_display_name(&mut self, id: AccountId, title: &str) {
         self.list[id.index()].title = (!title.is_empty()).then(|| title.into());
     }
 
-    /// Sets how many connections an account may have: of clients, and of leaf nodes.
-    pub fn seat(&mut self, id: AccountId, clients: Option<u32>, leafs: Option<u32>) {
+    /// Sets the client and leaf node connection limits.
+    pub fn set_connection_limits(
+        &mut self,
+        id: AccountId,
+        clients: Option<u32>,
+        leafs: Option<u32>,
+    ) {
         let account = &mut self.list[id.index()];
         (account.seats.max, account.leafs_max) = (clients, leafs);
     }
@@ -239,7 +243,7 @@ impl Accounts {
         self.change_rules(id, |account| account.mappings = mappings);
     }
 
-    /// Sets what an account's clients may use of other accounts.
+    /// Sets the imports.
     pub fn import(
         &mut self,
         id: AccountId,
@@ -257,7 +261,7 @@ impl Accounts {
         self.with_rules += usize::from(has_rules(account));
     }
 
-    /// Whether some account takes messages of its clients elsewhere than they say. Asked for each message.
+    /// Whether any account has mappings or service imports. Called for every message.
     #[must_use]
     pub const fn has_rules(&self) -> bool {
         self.with_rules > 0
@@ -266,14 +270,14 @@ impl Accounts {
     /// The account of that name.
     #[must_use]
     pub fn find(&self, name: &[u8]) -> Option<AccountId> {
-        // Route lines name it a million times a second: the common one is looked at first.
+        // Called for every routed message, so check the common case first.
         if name == GLOBAL.as_bytes() {
             return Some(AccountId::GLOBAL);
         }
         self.by_name.get(std::str::from_utf8(name).ok()?).copied()
     }
 
-    /// Facts about an account.
+    /// The account with this id.
     #[must_use]
     pub fn get(&self, id: AccountId) -> &Account {
         &self.list[id.index()]
@@ -291,21 +295,21 @@ impl Accounts {
         &self.list[id.index()].wire_name
     }
 
-    /// An account's name for people.
+    /// The display name, or else the name.
     #[must_use]
     pub fn title(&self, id: AccountId) -> &str {
         let account = &self.list[id.index()];
         account.title.as_ref().unwrap_or(&account.name)
     }
 
-    /// An account's name in the log: with the one for people, if it has one.
+    /// `name` or `name/display name`, for logs.
     #[must_use]
     pub fn label(&self, id: AccountId) -> String {
         let Account { name, title, .. } = &self.list[id.index()];
         title.as_ref().map_or_else(|| name.to_string(), |title| format!("{name}/{title}"))
     }
 
-    /// All accounts with their numbers, in the order of the numbers.
+    /// All accounts in id order.
     pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         (0..).map(AccountId).zip(&self.list)
     }
@@ -334,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn accounts_keep_their_numbers() {
+    fn account_ids_are_stable() {
         let mut accounts = Accounts::default();
         assert_eq!(accounts.find(b"$G"), Some(AccountId::GLOBAL));
         assert_eq!(accounts.find(b"$SYS"), Some(AccountId::SYSTEM));

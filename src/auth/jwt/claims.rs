@@ -1,4 +1,4 @@
-//! The claims that a server acts on. The names are those of the JWTs; others are skipped.
+//! The JWT claims that the server uses, under their JSON names. Other fields are ignored.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Deserializer};
 
 use super::{Claims, Invalid, Jwt, Revocations, validate};
 
-/// Claims of an operator, who says which accounts there are.
+/// Operator claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Operator {
@@ -14,13 +14,13 @@ pub struct Operator {
     pub signing_keys: Vec<Box<str>>,
     /// The key of the system account.
     pub system_account: Box<str>,
-    /// The oldest version of a server that will do.
+    /// The minimum server version.
     pub assert_server_version: Box<str>,
-    /// Only signing keys count, those of operators and accounts themselves do not.
+    /// Only signing keys may sign; identity keys may not.
     pub strict_signing_key_usage: bool,
 }
 
-/// Claims of an account, which says who its users are.
+/// Account claims.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Account {
@@ -28,25 +28,25 @@ pub struct Account {
     pub limits: AccountLimits,
     /// Further keys that may sign users.
     pub signing_keys: Vec<SigningKey>,
-    /// Users that are out, with the time up to which their JWTs were made; `*` is all users.
+    /// Revoked users.
     pub revocations: Revocations,
     /// Permissions of users that have none.
     pub default_permissions: Rights,
-    /// Subjects for other accounts.
+    /// Exported streams and services.
     pub exports: Vec<Export>,
-    /// Subjects of other accounts.
+    /// Imported streams and services.
     pub imports: Vec<Import>,
-    /// Other names for subjects.
+    /// Subject mappings.
     pub mappings: BTreeMap<String, Vec<Destination>>,
-    /// The service that decides about log-ins instead.
+    /// Auth callout options.
     pub authorization: Authorization,
-    /// The subscriber for messages that their senders have chosen to be traced.
+    /// Distributed tracing options.
     pub trace: Option<Trace>,
-    /// Words for templates.
+    /// Tags, which permission templates can reference.
     pub tags: Vec<Box<str>>,
 }
 
-/// A subscriber for messages that their senders have chosen to be traced.
+/// The destination and sampling rate of message traces.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -55,7 +55,7 @@ pub struct Trace {
     pub sampling: u8,
 }
 
-/// Limits of an account: below zero is none, and what is not said is nothing.
+/// Account limits. Negative means unlimited; an omitted limit is zero.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -69,10 +69,10 @@ pub struct AccountLimits {
     pub exports: i64,
     pub wildcards: bool,
     pub disallow_bearer: bool,
-    /// Those of JetStream, for all streams together.
+    /// Account-wide JetStream limits.
     #[serde(flatten)]
     pub jetstream: JetStreamLimits,
-    /// The same by the number of copies of a stream, such as `R3`; they hold instead.
+    /// JetStream limits by replica tier, such as `R3`. They replace `jetstream`.
     pub tiered_limits: BTreeMap<String, JetStreamLimits>,
 }
 
@@ -95,9 +95,9 @@ pub struct JetStreamLimits {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(untagged)]
 pub enum SigningKey {
-    /// Users have the rights that their JWTs say.
+    /// Permissions and limits come from the user JWT.
     Plain(Box<str>),
-    /// Users have the rights that stand here.
+    /// Permissions and limits come from the key's template.
     Scoped {
         /// The key.
         key: Box<str>,
@@ -127,19 +127,19 @@ pub struct Destination {
     pub cluster: String,
 }
 
-/// A service that decides about log-ins.
+/// An account's auth callout options.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Authorization {
-    /// The users that it runs as; without any there is no such service.
+    /// The service's users; empty disables the callout.
     pub auth_users: Vec<Box<str>>,
-    /// Further accounts in which it may put users; `*` is any.
+    /// Other accounts that the service may assign; `*` for any.
     pub allowed_accounts: Vec<Box<str>>,
-    /// Its public key for sealed requests; empty for requests in clear.
+    /// The service's public xkey; empty disables encryption.
     pub xkey: Box<str>,
 }
 
-/// The answer of such a service: the JWT of the user that a client becomes, or why it may not log in.
+/// An auth callout response: a user JWT or an error.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -149,7 +149,7 @@ pub struct AuthorizationResponse {
     pub issuer_account: Box<str>,
 }
 
-/// Subjects that other accounts may import.
+/// A stream or service export.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -165,7 +165,7 @@ pub struct Export {
     pub allow_trace: bool,
 }
 
-/// Subjects of another account.
+/// A stream or service import.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -194,12 +194,12 @@ pub struct Activation {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct User {
-    /// Its rights; none where its signing key says them.
+    /// Permissions and limits; empty under a scoped signing key.
     #[serde(flatten)]
     pub rights: Rights,
     /// The account, where a signing key has signed for it.
     pub issuer_account: Box<str>,
-    /// Words for templates.
+    /// Tags, which permission templates can reference.
     pub tags: Vec<Box<str>>,
 }
 
@@ -210,7 +210,7 @@ pub struct User {
 pub struct Rights {
     pub r#pub: Lists,
     pub sub: Lists,
-    pub resp: Option<Answers>,
+    pub resp: Option<ResponsePermission>,
     pub subs: i64,
     pub data: i64,
     pub payload: i64,
@@ -223,7 +223,7 @@ pub struct Rights {
     pub allowed_connection_types: Vec<String>,
 }
 
-/// Subjects that are allowed, and some that are not.
+/// Allow and deny lists.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -232,11 +232,11 @@ pub struct Lists {
     pub deny: Vec<String>,
 }
 
-/// Answers that a user may give to requests.
+/// The permission to respond to requests.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
-pub struct Answers {
+pub struct ResponsePermission {
     pub max: i64,
     pub ttl: i64,
 }
@@ -250,7 +250,7 @@ pub struct Window {
     pub end: String,
 }
 
-/// Accounts that an operator takes out of the directories of servers.
+/// An operator's request to delete accounts from resolvers.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 #[allow(missing_docs, reason = "the names are those of the JWT")]
@@ -339,7 +339,8 @@ fn unlimited() -> Box<Rights> {
     Box::new(Rights { subs: -1, data: -1, payload: -1, ..Rights::default() })
 }
 
-/// Rights of a scoped signing key. `nsc` leaves out limits that are none, and in users' JWTs those that are 0.
+/// Deserializes a scoped key's template. An omitted limit is unlimited here, but zero in a user
+/// JWT.
 fn template<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Rights>, D::Error> {
     #[derive(Deserialize)]
     struct Template {
@@ -354,7 +355,7 @@ fn template<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Box<Rights>, D
     Ok(Box::new(Rights { subs, data, payload, ..rights }))
 }
 
-/// Networks in a list, or in one text with commas.
+/// Deserializes CIDR blocks from an array or a comma-separated string.
 fn networks<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Box<str>>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]

@@ -1,7 +1,8 @@
-//! JWTs of operators, accounts and users: claims, each signed with the key above it.
+//! Operator, account and user JWTs, which form a chain of trust.
 //!
-//! [`Jwt::decode`] checks the format, the kind and the signature; [`Jwt::validate`] checks the claims
-//! and the validity period. The module has no clock and does not decide which issuers to trust.
+//! [`Jwt::decode`] checks the format, the kind and the signature; [`Jwt::validate`] checks the
+//! claims and the validity period. The module has no clock and does not decide which issuers to
+//! trust.
 
 mod claims;
 mod validate;
@@ -15,39 +16,39 @@ use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 pub use claims::{
-    Account, AccountLimits, Activation, Answers, Authorization, AuthorizationResponse, Deletion,
-    Destination, Export, Import, JetStreamLimits, Lists, Operator, Rights, SigningKey, Trace, User,
-    Window,
+    Account, AccountLimits, Activation, Authorization, AuthorizationResponse, Deletion,
+    Destination, Export, Import, JetStreamLimits, Lists, Operator, ResponsePermission, Rights,
+    SigningKey, Trace, User, Window,
 };
 pub use validate::{Invalid, Revocations, Signer, Validity};
 
-/// The longest token, as nats-server has it.
+/// The maximum token length, as in nats-server.
 const LEN_MAX: usize = 1 << 20;
 /// The newest version of claims that is understood.
 const VERSION_MAX: i64 = 2;
 
-/// A token whose signature is right.
+/// A token with a verified signature.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Jwt<C> {
-    /// The public key that has signed it.
+    /// `iss`: the signer's public key.
     pub issuer: Box<str>,
-    /// The public key that it speaks of.
+    /// `sub`: the subject's public key.
     pub subject: Box<str>,
-    /// The reader that it is for, where it says so.
+    /// `aud`; may be empty.
     pub audience: Box<str>,
-    /// The name for people.
+    /// The display name.
     pub name: Box<str>,
-    /// When it was made, in seconds.
+    /// `iat`, in Unix seconds.
     pub issued_at: i64,
     /// `nbf` and `exp`.
     pub validity: Validity,
-    /// The signature, which no other token has.
+    /// The signature, which also identifies the token.
     pub signature: Box<[u8]>,
     /// The claims of its kind.
     pub claims: C,
 }
 
-/// A kind of tokens.
+/// The claims of one token type.
 pub trait Claims: DeserializeOwned {
     /// `type` in its claims.
     const TYPE: &str;
@@ -68,29 +69,29 @@ pub trait Claims: DeserializeOwned {
     }
 }
 
-/// The reason why a text is no token that counts.
+/// A token decoding error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum JwtError {
-    /// It is too long, or has not three parts in base64.
-    Shape,
-    /// Its header names another kind of signature.
+    /// Too long, or not three base64 segments.
+    Malformed,
+    /// Unsupported type or algorithm.
     Header,
-    /// Its claims are not JSON, or not what they should be.
+    /// Malformed claims.
     Claims(Box<str>),
-    /// It is of another version.
+    /// Unsupported claims version.
     Version(i64),
-    /// It is of another kind, such as an account's where a user's is needed.
+    /// Unexpected claims type.
     Kind,
-    /// A key in it is none, or of the wrong kind.
+    /// The subject or issuer is not an nkey of the required type.
     Key,
-    /// Others than the issuer have signed it, or it was changed.
+    /// Signature verification failed.
     Signature,
 }
 
 impl fmt::Display for JwtError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Shape => f.write_str("expected 3 chunks"),
+            Self::Malformed => f.write_str("expected 3 chunks"),
             Self::Header => f.write_str("not supported algorithm"),
             Self::Claims(reason) => write!(f, "claims: {reason}"),
             Self::Version(version) if *version > VERSION_MAX => {
@@ -108,7 +109,7 @@ impl<C: Claims> Jwt<C> {
     /// Reads a token and checks its signature, which takes about 50 µs.
     ///
     /// # Errors
-    /// The reason why the token does not count.
+    /// The token is malformed, of another type, or incorrectly signed.
     pub fn decode(text: &str) -> Result<Self, JwtError> {
         let (token, signed) = Self::read(text)?;
         let issuer = KeyPair::from_public_key(&token.issuer).map_err(|_| JwtError::Key)?;
@@ -116,7 +117,7 @@ impl<C: Claims> Jwt<C> {
         Ok(token)
     }
 
-    /// Reads a token whose signature was found to be right before.
+    /// Decodes a previously verified token without checking its signature.
     ///
     /// # Errors
     /// As [`decode`](Self::decode).
@@ -128,12 +129,12 @@ impl<C: Claims> Jwt<C> {
     fn read(text: &str) -> Result<(Self, &str), JwtError> {
         let text = undecorated(text);
         if text.len() > LEN_MAX {
-            return Err(JwtError::Shape);
+            return Err(JwtError::Malformed);
         }
-        let (signed, signature) = text.rsplit_once('.').ok_or(JwtError::Shape)?;
-        let (header, body) = signed.split_once('.').ok_or(JwtError::Shape)?;
+        let (signed, signature) = text.rsplit_once('.').ok_or(JwtError::Malformed)?;
+        let (header, body) = signed.split_once('.').ok_or(JwtError::Malformed)?;
         let bytes =
-            |part: &str| BASE64URL_NOPAD.decode(part.as_bytes()).map_err(|_| JwtError::Shape);
+            |part: &str| BASE64URL_NOPAD.decode(part.as_bytes()).map_err(|_| JwtError::Malformed);
         let [header, claims, signature] = [bytes(header)?, bytes(body)?, bytes(signature)?];
         let header: Header = serde_json::from_slice(&header).map_err(|_| JwtError::Header)?;
         let is_known =
@@ -142,15 +143,15 @@ impl<C: Claims> Jwt<C> {
             return Err(JwtError::Header);
         }
         let mut claims: Value =
-            serde_json::from_slice(&claims).map_err(|error| unreadable(&error))?;
+            serde_json::from_slice(&claims).map_err(|error| claims_error(&error))?;
         drop_nulls(&mut claims);
-        let signed = if renew(&mut claims) { body } else { signed };
-        let body: Body = serde_json::from_value(claims).map_err(|error| unreadable(&error))?;
+        let signed = if upgrade_v1(&mut claims) { body } else { signed };
+        let body: Body = serde_json::from_value(claims).map_err(|error| claims_error(&error))?;
         Ok((Self::checked(body, signature.into())?, signed))
     }
 
     fn checked(body: Body, signature: Box<[u8]>) -> Result<Self, JwtError> {
-        let kind = Kind::deserialize(&body.nats).map_err(|error| unreadable(&error))?;
+        let kind = Kind::deserialize(&body.nats).map_err(|error| claims_error(&error))?;
         if kind.version != VERSION_MAX {
             return Err(JwtError::Version(kind.version));
         }
@@ -173,15 +174,15 @@ impl<C: Claims> Jwt<C> {
                 expires_at: Some(body.exp).filter(|at| *at != 0),
             },
             signature,
-            claims: serde_json::from_value(body.nats).map_err(|error| unreadable(&error))?,
+            claims: serde_json::from_value(body.nats).map_err(|error| claims_error(&error))?,
         })
     }
 }
 
-/// Whether a text is a public key of one of these kinds, each of which has a first letter.
+/// Whether `text` is a public nkey with one of these prefixes.
 #[must_use]
-pub fn is_public_key(text: &str, letters: &[char]) -> bool {
-    text.starts_with(letters) && KeyPair::from_public_key(text).is_ok()
+pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
+    text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
 /// Makes a token of these claims, signed with their issuer's key.
@@ -224,9 +225,9 @@ struct Kind {
     version: i64,
 }
 
-/// Makes claims of version 2 of those of version 1, if they are such: then the signature is that of the claims
-/// alone.
-fn renew(claims: &mut Value) -> bool {
+/// Upgrades version 1 claims in place. Returns whether it did, because a version 1 signature does
+/// not cover the header.
+fn upgrade_v1(claims: &mut Value) -> bool {
     let Some(claims) = claims.as_object_mut() else { return false };
     let Some(kind) = claims.remove("type") else { return false };
     let mut nats = claims.remove("nats").unwrap_or_else(|| Value::Object(Map::default()));
@@ -247,7 +248,7 @@ fn renew(claims: &mut Value) -> bool {
     true
 }
 
-/// As with Go, `null` says nothing. Values are at most 128 levels deep: `serde_json` reads no deeper ones.
+/// Removes null fields, which Go treats as absent. `serde_json` bounds the recursion at 128 levels.
 fn drop_nulls(value: &mut Value) {
     match value {
         Value::Object(map) => {
@@ -259,11 +260,11 @@ fn drop_nulls(value: &mut Value) {
     }
 }
 
-fn unreadable(error: &serde_json::Error) -> JwtError {
+fn claims_error(error: &serde_json::Error) -> JwtError {
     JwtError::Claims(error.to_string().into())
 }
 
-/// The token in a file that names it in lines of dashes, as `nsc` writes them.
+/// Strips the `-----BEGIN` decoration that `nsc` writes.
 fn undecorated(text: &str) -> &str {
     let mut lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     match lines.next() {

@@ -23,7 +23,7 @@ fn claims(account: &KeyPair, user: &KeyPair, nats: &Value) -> Value {
 }
 
 #[test]
-fn a_token_counts_if_the_right_key_has_signed_the_right_claims() {
+fn decode_checks_signature_type_and_keys() {
     let (account, other) = (KeyPair::new_account(), KeyPair::new_account());
     let (user, operator) = (KeyPair::new_user(), KeyPair::new_operator());
     let nats = json!({"type": "user", "version": 2, "tags": null, "src": "1.0.0.0/8, ::/0"});
@@ -40,24 +40,24 @@ fn a_token_counts_if_the_right_key_has_signed_the_right_claims() {
     let with = |nats: Value| sign(&account, &header(), &claims(&account, &user, &nats));
     for (text, expected) in [
         (sign(&other, &header(), &fits), JwtError::Signature),
-        (good.replacen('.', ".e30", 1), JwtError::Shape),
+        (good.replacen('.', ".e30", 1), JwtError::Malformed),
         (sign(&account, &json!({"typ": "JWT", "alg": "none"}), &fits), JwtError::Header),
         (with(json!({"type": "account", "version": 2})), JwtError::Kind),
         (with(json!({"type": "user", "version": 3})), JwtError::Version(3)),
         (sign(&operator, &header(), &claims(&operator, &user, &nats)), JwtError::Key),
         (sign(&account, &header(), &claims(&account, &other, &nats)), JwtError::Key),
-        (String::new(), JwtError::Shape),
-        ("a.b.c".to_owned(), JwtError::Shape),
+        (String::new(), JwtError::Malformed),
+        ("a.b.c".to_owned(), JwtError::Malformed),
     ] {
         let error = decode(&text).unwrap_err();
         // A part more may also make the claims unreadable.
-        let is_claims = matches!(error, JwtError::Claims(_)) && expected == JwtError::Shape;
+        let is_claims = matches!(error, JwtError::Claims(_)) && expected == JwtError::Malformed;
         assert!(error == expected || is_claims, "{error:?}, not {expected:?}");
     }
 }
 
 #[test]
-fn tokens_of_version_1_still_count() {
+fn version_1_tokens_are_accepted() {
     let (account, signer, user) =
         (KeyPair::new_account(), KeyPair::new_account(), KeyPair::new_user());
     let claims = json!({

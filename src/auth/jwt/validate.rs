@@ -15,7 +15,7 @@ use super::{
 /// The most imports, and the most exports, of an account. Matching them takes quadratic time.
 const SHARES_MAX: usize = 4096;
 
-/// Why a correctly signed token is not valid.
+/// Why a correctly signed token is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Invalid {
     /// `exp` has passed.

@@ -1,5 +1,5 @@
-//! A list of subjects with wildcards, as a tree of their tokens: a search visits each node once at most,
-//! however many entries there are.
+//! A token trie of permission entries. A search visits each node at most once, regardless of the
+//! number of entries.
 //!
 //! Searching and dropping the tree are recursive. Its depth is bounded by that of a [`Subject`].
 
@@ -17,11 +17,11 @@ pub(super) struct Filters {
 struct Node {
     /// Sorted by token. Most nodes have one child, for which a map would allocate a kilobyte.
     literals: Vec<(Box<[u8]>, Self)>,
-    /// Behind `*`.
+    /// The `*` child.
     any: Option<Box<Self>>,
     /// Entries that end here.
     ends: Ends,
-    /// Entries that go on with `>`.
+    /// Entries that end with `>` here.
     rest: Ends,
 }
 
@@ -37,13 +37,13 @@ struct Ends {
 pub(super) struct Found {
     /// One without a queue group.
     pub(super) plain: bool,
-    /// One with a queue group, if one was asked for.
+    /// One with any queue group, if the search has one.
     pub(super) has_queues: bool,
-    /// One with the queue group that was asked for.
+    /// One that matches the search's queue group.
     pub(super) names_queue: bool,
 }
 
-/// What is looked for.
+/// Search parameters.
 #[derive(Clone, Copy)]
 struct Search<'a> {
     queue: Option<&'a [u8]>,
@@ -78,8 +78,8 @@ impl Filters {
     fn search(&self, subject: &[u8], search: Search<'_>) -> Found {
         let mut found = Found::default();
         self.root.find(Some(subject), search, &mut found);
-        // A subject with an empty token matches nothing. Most that are looked for in what is denied match nothing
-        // anyway.
+        // A subject with an empty token matches nothing. Check this last, because most deny list
+        // lookups miss anyway.
         if found != Found::default() && subject.split(|byte| *byte == b'.').any(<[u8]>::is_empty) {
             return Found::default();
         }
@@ -113,8 +113,8 @@ impl Node {
         let mut node = self;
         let mut left = Some(subject.as_bytes());
         while let Some(subject) = left {
-            let (token, behind) = split(subject);
-            left = behind;
+            let (token, tail) = split(subject);
+            left = tail;
             node = match token {
                 b">" if left.is_none() => return node.rest.add(queue),
                 b"*" => node.any.get_or_insert_default(),
@@ -127,13 +127,13 @@ impl Node {
     fn find(&self, subject: Option<&[u8]>, search: Search<'_>, found: &mut Found) {
         let Some(subject) = subject else { return self.ends.note(search.queue, found) };
         self.rest.note(search.queue, found);
-        let (token, behind) = split(subject);
-        let is_rest = search.covers && token == b">" && behind.is_none();
+        let (token, tail) = split(subject);
+        let is_rest = search.covers && token == b">" && tail.is_none();
         if let Some(any) = self.any.as_ref().filter(|_| !is_rest) {
-            any.find(behind, search, found);
+            any.find(tail, search, found);
         }
         if let Ok(index) = self.position(token) {
-            self.literals[index].1.find(behind, search, found);
+            self.literals[index].1.find(tail, search, found);
         }
     }
 }
@@ -162,8 +162,8 @@ fn split(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Whether a filter matches everything that another one matches. Unlike [`covers`](crate::base::subject::covers) of
-/// subjects it holds for all names of queue groups: in theirs a `>` before the end is a token like others.
+/// Whether `filter` covers `other`. Unlike [`covers`](crate::base::subject::covers), it treats a
+/// non-final `>` as a literal, so it works for any queue group name.
 pub(super) fn covers(mut filter: &[u8], mut other: &[u8]) -> bool {
     loop {
         match (split(filter), split(other)) {

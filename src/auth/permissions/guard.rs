@@ -8,22 +8,22 @@ use super::Permissions;
 use super::replies::Replies;
 use crate::base::subject;
 
-/// See the module's documentation.
+/// Enforces a user's permissions on one connection.
 pub struct Guard {
     permissions: Arc<Permissions>,
-    /// A subscription was accepted of which a part is denied.
+    /// An accepted subscription overlaps the deny list.
     is_filtered: bool,
     replies: Option<Replies>,
 }
 
-/// Whether something may be published.
+/// The result of a publish check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Publishing {
-    /// Yes, until the permissions change.
+    /// Allowed until the permissions change.
     Allowed,
-    /// Yes, as the answer to a request.
+    /// Allowed as a response to a received request.
     Answer,
-    /// No.
+    /// Denied.
     Denied,
 }
 
@@ -47,11 +47,11 @@ impl Guard {
         if self.permissions.may_publish(subject) {
             return Publishing::Allowed;
         }
-        let is_answer = self.replies.as_mut().is_some_and(|replies| replies.take(subject, now));
-        if is_answer { Publishing::Answer } else { Publishing::Denied }
+        let is_response = self.replies.as_mut().is_some_and(|replies| replies.take(subject, now));
+        if is_response { Publishing::Answer } else { Publishing::Denied }
     }
 
-    /// Whether the connection may subscribe. If so, what is denied of it is withheld from now on.
+    /// Checks a subscription, and enables delivery filtering if part of it is denied.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let may = self.permissions.may_subscribe(filter, queue);
         let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>"].iter().any(|it| subject::overlap(it, filter));
@@ -59,13 +59,13 @@ impl Guard {
         may
     }
 
-    /// Whether there may be messages that [`withholds`](Self::withholds) names.
+    /// Whether deliveries must be checked with [`withholds`](Self::withholds).
     #[must_use]
     pub const fn is_filtered(&self) -> bool {
         self.is_filtered
     }
 
-    /// Whether a message is not for a subscription of this connection, which stands in that queue group.
+    /// Whether delivery to a subscription in `queue` is denied.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let permissions = &*self.permissions;
@@ -78,13 +78,13 @@ impl Guard {
                 || is_mqtt_state())
     }
 
-    /// Whether an answer to that reply subject needs a request that was [noted](Self::note_request).
+    /// Whether responding to `reply` requires a [recorded](Self::note_request) request.
     #[must_use]
     pub fn awaits_answer(&self, reply: &[u8]) -> bool {
         self.replies.is_some() && !self.permissions.may_publish(reply)
     }
 
-    /// A request was delivered to the connection.
+    /// Records a delivered request, which permits responses to it.
     pub fn note_request(&mut self, reply: &[u8], now: Time) {
         if self.awaits_answer(reply)
             && let Some(replies) = &mut self.replies

@@ -1,12 +1,11 @@
-//! Permissions of users: subjects to publish to, and subjects to subscribe to.
+//! Publish and subscribe permissions.
 //!
-//! [`Permissions`] are compiled once from the [`Rules`] of the configuration and shared by all
-//! connections of the user. A [`Guard`] holds what one connection adds to them: whether messages must be
-//! checked before they are delivered, and the answers that it may give. A user without permissions in the
-//! configuration has no guard, and costs nothing.
+//! [`Permissions`] are compiled once from [`Rules`] and shared by a user's connections. A [`Guard`]
+//! adds per-connection state: whether deliveries need filtering, and which responses are allowed.
+//! Unrestricted users have no guard and incur no cost.
 //!
-//! Invariant: a message that a rule forbids never reaches the user, whatever wildcard or queue group it
-//! has subscribed with.
+//! Invariant: a message that a rule forbids never reaches the user, whatever wildcard or queue
+//! group it has subscribed with.
 
 mod filters;
 mod guard;
@@ -23,18 +22,18 @@ use filters::Filters;
 pub use guard::{Guard, Publishing};
 pub use principal::Principal;
 
-/// Permissions as the configuration has them.
+/// Configured permissions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Rules {
     /// Subjects to publish to.
     pub publish: Lists,
-    /// Subjects to subscribe to; a queue group may stand behind each, after a blank.
+    /// Subjects to subscribe to, each optionally followed by a space and a queue group.
     pub subscribe: Lists,
-    /// Answers that are allowed beyond `publish`. Without a list of what is allowed, nothing else is.
+    /// `allow_responses`. If set, an empty publish allow list allows nothing else.
     pub responses: Option<Responses>,
 }
 
-/// Subjects, or wildcards for them.
+/// Allow and deny lists of subject filters.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Lists {
     /// One of these has to match; an empty list allows everything.
@@ -43,21 +42,21 @@ pub struct Lists {
     pub deny: Vec<String>,
 }
 
-/// How a user may answer the requests that it gets.
+/// The permission to respond to received requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Responses {
-    /// Answers to each request; below zero any number.
+    /// Responses per request; negative is unlimited.
     pub max: i64,
-    /// Time for the answers, in nanoseconds; below zero without an end.
+    /// The time to respond, in nanoseconds; negative is unlimited.
     pub expires_nanos: i64,
 }
 
 impl Responses {
-    /// One answer to each request, for two minutes.
+    /// One response per request, within two minutes.
     pub const DEFAULT: Self = Self { max: 1, expires_nanos: 120_000_000_000 };
 }
 
-/// Rules that can be asked quickly.
+/// Compiled permissions.
 #[derive(Debug)]
 pub struct Permissions {
     id: PermissionsId,
@@ -85,13 +84,13 @@ impl Permissions {
         Self { id: PermissionsId::next(), publish, subscribe, rules }
     }
 
-    /// Stands for these rules wherever their answers are kept.
+    /// The key under which permission checks are cached.
     #[must_use]
     pub const fn id(&self) -> PermissionsId {
         self.id
     }
 
-    /// As the configuration says it.
+    /// The source rules.
     #[must_use]
     pub const fn rules(&self) -> &Rules {
         &self.rules
@@ -119,30 +118,30 @@ impl Permissions {
             && !self.rules.publish.deny.iter().any(overlaps)
     }
 
-    /// Whether the user may publish to a subject at least that a filter matches.
+    /// Whether the user may publish to at least one subject that a filter matches.
     #[must_use]
     pub fn may_publish_to_some(&self, filter: &[u8]) -> bool {
         let Lists { allow, deny } = &self.rules.publish;
-        // Answers may have any subject.
+        // Responses may go to any subject.
         let is_allowed = allow.is_empty()
             || self.rules.responses.is_some()
             || allow.iter().any(|entry| subject::overlap(entry.as_bytes(), filter));
         is_allowed && !deny.iter().any(|entry| subject::covers(entry.as_bytes(), filter))
     }
 
-    /// Whether the user may subscribe. What is allowed has to cover the whole filter; what is denied may
-    /// be a part of it, and is [withheld](Self::withholds) then.
+    /// Whether the user may subscribe. An allow entry must cover the whole filter. A partly denied
+    /// filter is accepted, and denied messages are [withheld](Self::withholds).
     #[must_use]
     pub fn may_subscribe(&self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let allowed = |allow: &Filters| {
             let found = allow.find_covering(filter, queue);
-            // Whoever names queue groups for a subject allows no others there.
+            // An entry with a queue group excludes all other groups for its subject.
             if found.has_queues { found.names_queue } else { found.plain }
         };
         self.subscribe.allow.as_ref().is_none_or(allowed) && !self.withholds(filter, queue)
     }
 
-    /// Whether a message is not for a subscription of this user, which stands in that queue group.
+    /// Whether delivery to a subscription in `queue` is denied.
     #[must_use]
     pub fn withholds(&self, subject: &[u8], queue: Option<&[u8]>) -> bool {
         let found = self.subscribe.deny.find(subject, queue);
@@ -162,7 +161,7 @@ impl Permissions {
         }
     }
 
-    /// Whether a subscription can bring messages that have to be withheld.
+    /// Whether a filter overlaps the deny list.
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
         let subject =
             |entry: &str| entry.split_ascii_whitespace().next().unwrap_or_default().to_owned();

@@ -8,7 +8,7 @@
 use super::namespace::Namespace;
 use crate::base::ids::AccountId;
 
-/// See the module's documentation.
+/// The authority under which a message is published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Principal {
     /// A NATS or MQTT client.

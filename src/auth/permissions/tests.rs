@@ -20,8 +20,9 @@ fn subscribing(allow: &[&str], deny: &[&str]) -> Permissions {
 }
 
 /// `foo`, or `foo group`.
-fn may_subscribe(permissions: &Permissions, asked: &str) -> bool {
-    let (filter, queue) = asked.split_once(' ').map_or((asked, None), |(f, q)| (f, Some(q)));
+fn may_subscribe(permissions: &Permissions, requested: &str) -> bool {
+    let (filter, queue) =
+        requested.split_once(' ').map_or((requested, None), |(f, q)| (f, Some(q)));
     permissions.may_subscribe(filter.as_bytes(), queue.map(str::as_bytes))
 }
 
@@ -42,9 +43,9 @@ fn a_subscription_needs_an_entry_that_covers_all_of_it() {
 }
 
 #[test]
-fn what_is_denied_is_refused_as_a_whole_and_withheld_as_a_part() {
+fn deny_rejects_covered_filters_and_filters_overlapping_ones() {
     let permissions = subscribing(&[], &["q.y grp", "secret.>", "x"]);
-    for (asked, may) in [
+    for (requested, may) in [
         ("q.y", true),
         ("q.y grp", false),
         ("q.y other", true),
@@ -54,7 +55,7 @@ fn what_is_denied_is_refused_as_a_whole_and_withheld_as_a_part() {
         (">", true),
         ("x any", false),
     ] {
-        assert_eq!(may_subscribe(&permissions, asked), may, "{asked}");
+        assert_eq!(may_subscribe(&permissions, requested), may, "{requested}");
     }
     let mut guard = Guard::new(Arc::new(permissions), 7);
     assert!(guard.subscribe(b"free", None) && !guard.withholds(b"x", None), "nothing overlaps");
@@ -91,7 +92,7 @@ fn a_subject_is_published_where_it_is_allowed_and_not_denied() {
     assert!(Permissions::new(Rules::default()).may_publish(b"a..b"));
 }
 
-/// A guard of a client that may only answer.
+/// A guard that allows only responses.
 fn responder(max: i64, expires: i64) -> Guard {
     let responses = Some(Responses { max, expires_nanos: expires });
     Guard::new(Arc::new(Permissions::new(Rules { responses, ..Rules::default() })), 1)
@@ -100,7 +101,7 @@ fn responder(max: i64, expires: i64) -> Guard {
 const SECOND: i64 = 1_000_000_000;
 
 #[test]
-fn a_responder_answers_as_often_and_as_long_as_it_may() {
+fn responses_are_limited_by_count_and_expiry() {
     let now = Time::ZERO + Duration::from_secs(5);
     let mut guard = responder(2, SECOND);
     assert_eq!(guard.publish(b"r", now), Publishing::Denied);
@@ -118,17 +119,17 @@ fn a_responder_answers_as_often_and_as_long_as_it_may() {
 }
 
 #[test]
-fn two_requests_with_one_reply_subject_may_both_be_answered() {
+fn response_allowances_accumulate() {
     let now = Time::ZERO + Duration::from_secs(5);
     let mut guard = responder(1, SECOND);
     guard.note_request(b"r", now);
     guard.note_request(b"r", now);
-    let answers = [(); 3].map(|()| guard.publish(b"r", now));
-    assert_eq!(answers, [Publishing::Answer, Publishing::Answer, Publishing::Denied]);
+    let responses = [(); 3].map(|()| guard.publish(b"r", now));
+    assert_eq!(responses, [Publishing::Answer, Publishing::Answer, Publishing::Denied]);
 }
 
 #[test]
-fn requests_that_nobody_answers_take_a_bounded_memory() {
+fn pending_requests_are_bounded() {
     let mut replies = replies::Replies::new(Responses { max: 1, expires_nanos: -1 }, 3);
     let now = Time::ZERO;
     replies.expect(b"first", now);
@@ -182,7 +183,7 @@ fn entries(random: &mut fastrand::Rng) -> Vec<String> {
     (0..random.usize(..6)).map(|_| entry(random)).collect()
 }
 
-/// The rules asked one by one: who may get a message by which subscription.
+/// The reference model of delivery.
 fn naive_delivery(rules: &Lists, filter: &str, queue: Option<&str>, subject: &str) -> bool {
     let names = |own: &str| queue.is_some_and(|queue| own == "*" || own == queue);
     let denied = |entry: &String| {
@@ -192,7 +193,7 @@ fn naive_delivery(rules: &Lists, filter: &str, queue: Option<&str>, subject: &st
     subject::matches(filter.as_bytes(), subject.as_bytes()) && !rules.deny.iter().any(denied)
 }
 
-/// The entries of a list that match, asked one by one.
+/// The reference model of a lookup.
 fn naive_find(list: &[String], subject: &str, queue: Option<&str>) -> filters::Found {
     let mut found = filters::Found::default();
     for entry in list {
@@ -230,7 +231,7 @@ fn universe() -> Vec<String> {
 
 /// `PERMISSION_CASES=1000000` sets the number of cases, `SEED` the first one.
 #[test]
-fn the_tree_says_what_the_entries_say_one_by_one() {
+fn trie_matches_the_reference_model() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let (cases, first) = (number("PERMISSION_CASES").unwrap_or(5_000), number("SEED").unwrap_or(0));
     let universe = universe();
@@ -245,23 +246,23 @@ fn the_tree_says_what_the_entries_say_one_by_one() {
 
         let permissions = Permissions::new(Rules { subscribe: rules.clone(), ..Rules::default() });
         let mut guard = Guard::new(Arc::new(permissions), seed);
-        let asked = filter(random);
-        let may = guard.subscribe(asked.as_bytes(), bytes);
-        if may && subject::matches(asked.as_bytes(), subject.as_bytes()) {
+        let requested = filter(random);
+        let may = guard.subscribe(requested.as_bytes(), bytes);
+        if may && subject::matches(requested.as_bytes(), subject.as_bytes()) {
             let gets = !guard.withholds(subject.as_bytes(), bytes);
-            let expected = naive_delivery(&rules, &asked, queue, &subject);
-            assert_eq!(gets, expected, "seed {seed}: {rules:?} {asked} {queue:?} {subject}");
+            let expected = naive_delivery(&rules, &requested, queue, &subject);
+            assert_eq!(gets, expected, "seed {seed}: {rules:?} {requested} {queue:?} {subject}");
             let allowed = naive_find(&rules.allow, &subject, queue);
             let allowed = rules.allow.is_empty() || allowed.plain || allowed.names_queue;
-            assert!(allowed, "seed {seed}: {rules:?} {asked} {queue:?} brings {subject}");
+            assert!(allowed, "seed {seed}: {rules:?} {requested} {queue:?} brings {subject}");
         }
         if seed % 64 == 0 {
-            check_pair(&universe, &filter(random), &asked, seed);
+            check_pair(&universe, &filter(random), &requested, seed);
         }
     }
 }
 
-/// What is said of two filters holds for all subjects there are.
+/// Checks `covers` and `overlap` by enumeration.
 fn check_pair(universe: &[String], one: &str, other: &str, seed: u64) {
     let matches =
         |filter: &str, subject: &str| subject::matches(filter.as_bytes(), subject.as_bytes());

@@ -1,4 +1,4 @@
-//! Subjects: which are valid, and which filter matches which subject.
+//! Subject validation and wildcard matching.
 //!
 //! A subject is bytes, split into tokens by `.`; no charset is required. `*` as a whole token
 //! matches one token, `>` as the last one matches all that follow, at least one; anywhere else both
@@ -30,7 +30,7 @@ pub fn is_valid_literal(subject: &[u8]) -> bool {
 ///
 /// A `>` before the end makes a subject an invalid filter, not a wildcard.
 pub fn has_wildcard(subject: &[u8]) -> bool {
-    // Most subjects hold neither byte at all, and that is found out fastest.
+    // Fast path: most subjects contain neither byte.
     memchr2(b'*', b'>', subject).is_some() && has_wildcard_token(subject)
 }
 
@@ -41,9 +41,9 @@ pub fn token_count(subject: &[u8]) -> usize {
 
 /// Whether a message to `subject` reaches a subscription to `filter`.
 ///
-/// `subject` is taken literally: wildcards in it match only themselves or a wildcard of the filter.
-/// A subject with an empty token reaches no subscription. `filter` must be valid
-/// (see [`is_valid_filter`]); for another one the answer means nothing.
+/// `subject` is literal: its wildcards match only themselves or a filter wildcard. A subject with
+/// an empty token matches nothing. The result is unspecified unless `filter` is
+/// [valid](is_valid_filter).
 pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
     let mut wanted = filter.split(|&b| b == b'.');
     let mut tokens = subject.split(|&b| b == b'.');
@@ -58,7 +58,7 @@ pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
     }
 }
 
-/// Whether some subject reaches both `one` and `other`, two valid filters.
+/// Whether some subject matches both valid filters.
 pub fn overlap(one: &[u8], other: &[u8]) -> bool {
     let mut ones = one.split(|&b| b == b'.');
     let mut others = other.split(|&b| b == b'.');
@@ -71,7 +71,7 @@ pub fn overlap(one: &[u8], other: &[u8]) -> bool {
     }
 }
 
-/// The filter for all subjects that reach both `one` and `other`, two valid filters.
+/// The intersection of two valid filters; `None` if they are disjoint.
 pub fn intersection(one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     let is_dot = |byte: &u8| *byte == b'.';
     let (mut ones, mut others) = (one.split(is_dot), other.split(is_dot));
@@ -99,7 +99,7 @@ pub fn intersection(one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
     Some(both)
 }
 
-/// Whether every subject that reaches `inner` reaches `outer`, too: two valid filters.
+/// Whether every subject that matches `inner` also matches `outer`. Both must be valid.
 pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
     let mut wanted = outer.split(|&b| b == b'.');
     let mut tokens = inner.split(|&b| b == b'.');
@@ -112,39 +112,38 @@ pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
     }
 }
 
-/// Whether only servers may publish to `subject`: it names a gateway or a consensus group.
+/// Whether `subject` has a gateway or Raft prefix, which is reserved for servers.
 #[inline]
 pub fn is_reserved(subject: &[u8]) -> bool {
     is_below_any(subject, &[b"_GR_.", b"$GR.", b"$NRG."]) || subject == b"$NRG."
 }
 
-/// Whether `subject` names a consensus group: clients of the system account may publish there.
+/// Whether `subject` has the Raft prefix, which system account clients may publish to.
 #[inline]
 pub fn is_of_consensus(subject: &[u8]) -> bool {
     subject.starts_with(b"$NRG.")
 }
 
-/// Whether only servers may ask for answers to `reply`.
+/// Whether `reply` is a reply subject reserved for servers.
 #[inline]
 pub fn is_reserved_reply(reply: &[u8]) -> bool {
     is_below_any(reply, &[b"_R_.", b"_GR_.", b"$GR.", b"$JS.ACK."]) || reply == b"_R_."
 }
 
-/// Under which subject and reply a routed message is delivered to a client.
+/// The subject and reply that a client sees for a routed message.
 ///
-/// Messages that a stream sends to a consumer come under the subject that the consumer listens to,
-/// with a reply that holds both the subject for acknowledgements and, behind an `@`, the subject in
-/// the stream. Names of streams and consumers may hold an `@`, too; so the first one counts that
-/// stands behind all eight dots of a subject for acknowledgements.
+/// JetStream deliveries are routed under the deliver subject, with
+/// `<ack subject>@<original subject>` as the reply. Stream and consumer names may contain `@`, so
+/// the separator is the first one after the eighth dot.
 ///
-/// A reply that came by a gateway loses the part that says the way back.
+/// A gateway prefix is stripped from the reply.
 #[inline]
 pub fn delivered_as<'a>(
     subject: &'a [u8],
     reply: Option<&'a [u8]>,
 ) -> (&'a [u8], Option<&'a [u8]>) {
     match reply {
-        // Asked for each message; an inbox has other first bytes.
+        // Called for every message; the first bytes rule out ordinary inboxes.
         Some(reply @ ([b'$', ..] | [b'_', b'G', ..])) => {
             let reply = without_way(reply).unwrap_or(reply);
             match split_acknowledgement(reply) {
@@ -156,21 +155,21 @@ pub fn delivered_as<'a>(
     }
 }
 
-/// The length of `_GR_.<cluster>.<server>.`, in front of subjects of answers that cross a gateway.
+/// The length of the gateway reply prefix `_GR_.<cluster>.<server>.`.
 pub const WAY_LEN: usize = "_GR_.".len() + 2 * (WAY_HASH_LEN + 1);
-/// Clusters and servers have short names there.
+/// The length of the cluster and server hashes in that prefix.
 pub const WAY_HASH_LEN: usize = 6;
 
-/// The subject behind the part that says the way of an answer; `None` where it says none.
+/// Strips one gateway reply prefix; `None` if there is none.
 #[must_use]
 pub fn without_way(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.get(WAY_LEN..).filter(|rest| !rest.is_empty())?;
     subject.starts_with(b"_GR_.").then_some(rest)
 }
 
-/// The short names of the cluster and the server that an answer must go to.
+/// The cluster and server hashes of a gateway reply prefix.
 #[must_use]
-pub fn way(subject: &[u8]) -> Option<(&[u8], &[u8])> {
+pub fn gateway_hashes(subject: &[u8]) -> Option<(&[u8], &[u8])> {
     without_way(subject)?;
     let hashes = &subject["_GR_.".len()..WAY_LEN];
     Some((&hashes[..WAY_HASH_LEN], &hashes[WAY_HASH_LEN + 1..][..WAY_HASH_LEN]))
@@ -209,7 +208,7 @@ fn split_token(subject: &[u8]) -> (&[u8], Option<&[u8]>) {
     }
 }
 
-/// Asked for each message, so the first byte decides nearly always.
+/// Called for every message; the first byte nearly always decides.
 fn is_below_any(subject: &[u8], prefixes: &[&[u8]]) -> bool {
     matches!(subject, [b'_' | b'$', ..])
         && prefixes
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn subjects_of_servers_are_reserved_below_their_prefix() {
+    fn server_prefixes_are_reserved() {
         for subject in ["_GR_.x", "$GR.x", "$NRG.x"] {
             assert!(is_reserved(subject.as_bytes()), "subject {subject:?}");
         }
@@ -282,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_of_a_stream_is_delivered_under_its_subject_in_the_stream() {
+    fn jetstream_delivery_restores_the_original_subject() {
         let ack = "$JS.ACK.S.C.1.1.1.17.0";
         check_delivered(&format!("{ack}@s.a"), Some(("s.a", ack)));
         check_delivered(&format!("{ack}@s.a@b"), Some(("s.a@b", ack)));
@@ -296,19 +295,19 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_came_by_a_gateway_loses_its_way() {
+    fn gateway_prefix_is_stripped_from_replies() {
         check_delivered("_GR_.NUmM6c.P6govl.in.1", Some(("foo", "in.1")));
         let ack = "$JS.ACK.S.C.1.1.1.17.0";
         check_delivered(&format!("_GR_.NUmM6c.P6govl.{ack}@s.a"), Some(("s.a", ack)));
         check_delivered("_GR_.NUmM6c.P6govl.", None);
         let hashes = Some((&b"NUmM6c"[..], &b"P6govl"[..]));
-        assert_eq!(way(b"_GR_.NUmM6c.P6govl.in.1"), hashes);
-        assert_eq!(way(b"_GR_.NUmM6c.P6govl"), None);
-        assert_eq!(way(b"_INBOX.abcdefghijklmnopqrst.1"), None);
+        assert_eq!(gateway_hashes(b"_GR_.NUmM6c.P6govl.in.1"), hashes);
+        assert_eq!(gateway_hashes(b"_GR_.NUmM6c.P6govl"), None);
+        assert_eq!(gateway_hashes(b"_INBOX.abcdefghijklmnopqrst.1"), None);
     }
 
     #[test]
-    fn other_replies_stay_what_they_are() {
+    fn other_replies_are_unchanged() {
         for reply in [
             "$JS.ACK.S.C.1.1.1.17.0",
             "$JS.ACK.S.C.1.1.1.17.0@",
@@ -397,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_with_an_empty_token_reaches_nobody() {
+    fn empty_token_matches_nothing() {
         for filter in [">", "*", "a.>", "*.*", "*.>"] {
             for subject in ["", ".", "a.", ".a", "a..b", "a.b."] {
                 check_match(filter, subject, false);

@@ -1,32 +1,31 @@
-//! Subjects that become other subjects: `orders.*` to `new.{{wildcard(1)}}`.
+//! Subject transforms, such as `orders.*` to `new.{{wildcard(1)}}`.
 //!
-//! Accounts map what their clients publish by such rules, streams what they store. The texts of errors are
-//! nats-server's.
+//! Account mappings and streams use them. Error messages are nats-server's.
 
 use super::{Bounds, SubjectBuf, SubjectError, is_valid_filter, matches};
 
-/// A rule that maps the subjects of a filter. It allocates only what it returns.
+/// A compiled subject transform. Applying it allocates only the result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transform {
     src: Box<str>,
-    dest: Vec<Piece>,
+    dest: Vec<Segment>,
 }
 
-/// A token of the result; of a [`Split`](Part::Split) token, or a slice, there may come several.
+/// An element of the destination. [`Split`](Part::Split) and slices may yield several tokens.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Piece {
+enum Segment {
     Text(Box<str>),
-    /// A token of the subject, by its place.
+    /// A source token, by index.
     Token(usize, Part),
-    /// The number of a bucket, by the hash of these tokens; of the whole subject where none is named.
+    /// A partition number from the hash of these tokens, or of the whole subject if there are none.
     Partition(u32, Vec<usize>),
-    /// A number below this one.
+    /// A random number below this bound.
     Random(u32),
-    /// Everything that stood for the `>`.
+    /// The tokens matched by `>`.
     Rest,
 }
 
-/// The part of a token that goes into the result. A size that the token does not have takes all of it.
+/// The function applied to a token. An out-of-range size yields the whole token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Part {
     Whole,
@@ -40,10 +39,10 @@ enum Part {
 }
 
 impl Transform {
-    /// A rule from one subject to another; an empty source stands for all subjects.
+    /// Compiles a transform. An empty source matches all subjects.
     ///
     /// # Errors
-    /// The reason why there is no such rule.
+    /// The source or the destination is invalid.
     pub fn new(src: &str, dest: &str) -> Result<Self, String> {
         let src = if src.is_empty() { ">" } else { src };
         check_tokens(dest)?;
@@ -54,23 +53,23 @@ impl Transform {
         }
         let places = src.split('.').enumerate();
         let stars: Vec<usize> =
-            places.filter(|(_, token)| *token == "*").map(|(place, _)| place).collect();
-        let pieces = dest.split('.').map(|token| Piece::parse(token, &stars));
+            places.filter(|(_, token)| *token == "*").map(|(index, _)| index).collect();
+        let pieces = dest.split('.').map(|token| Segment::parse(token, &stars));
         Ok(Self { src: src.into(), dest: pieces.collect::<Result<_, _>>()? })
     }
 
-    /// A rule that has a reverse: it moves whole tokens, and loses none. A `*` in the destination stands for the
-    /// next one of the source.
+    /// Compiles a reversible transform, which only reorders whole tokens. Each `*` in the
+    /// destination refers to the next one in the source.
     ///
     /// # Errors
-    /// The reason why there is no such rule.
+    /// The source or the destination is invalid.
     pub fn reversible(src: &str, dest: &str) -> Result<Self, String> {
         let numbered = numbered(dest);
         let rule = Self::new(src, &numbered)?;
-        for (piece, token) in rule.dest.iter().zip(numbered.split('.')) {
-            match piece {
-                Piece::Text(_) | Piece::Token(_, Part::Whole) | Piece::Rest => {}
-                Piece::Token(..) | Piece::Partition(..) | Piece::Random(_) => {
+        for (segment, token) in rule.dest.iter().zip(numbered.split('.')) {
+            match segment {
+                Segment::Text(_) | Segment::Token(_, Part::Whole) | Segment::Rest => {}
+                Segment::Token(..) | Segment::Partition(..) | Segment::Random(_) => {
                     let reason =
                         "the only mapping function allowed for import transforms is {{Wildcard()}}";
                     return Err(wrong(reason, token));
@@ -78,8 +77,9 @@ impl Transform {
             }
         }
         let stars = src.split('.').enumerate().filter(|(_, token)| *token == "*");
-        for (place, _) in stars {
-            let uses = rule.dest.iter().filter(|piece| **piece == Piece::Token(place, Part::Whole));
+        for (index, _) in stars {
+            let uses =
+                rule.dest.iter().filter(|segment| **segment == Segment::Token(index, Part::Whole));
             if uses.count() != 1 {
                 return Err(wrong("not using all of the token wildcard(s)", dest));
             }
@@ -87,33 +87,33 @@ impl Transform {
         Ok(rule)
     }
 
-    /// The way back of a [reversible](Self::reversible) rule.
+    /// The inverse of a [reversible](Self::reversible) transform.
     #[must_use]
     pub fn reverse(&self) -> Self {
-        let source = self.dest.iter().map(|piece| match piece {
-            Piece::Text(text) => text,
-            Piece::Rest => ">",
-            Piece::Token(..) | Piece::Partition(..) | Piece::Random(_) => "*",
+        let source = self.dest.iter().map(|segment| match segment {
+            Segment::Text(text) => text,
+            Segment::Rest => ">",
+            Segment::Token(..) | Segment::Partition(..) | Segment::Random(_) => "*",
         });
-        let place_of = |place| {
-            let is_it = |piece: &Piece| *piece == Piece::Token(place, Part::Whole);
+        let index_of = |index| {
+            let is_it = |segment: &Segment| *segment == Segment::Token(index, Part::Whole);
             self.dest.iter().position(is_it).unwrap_or(0)
         };
-        let pieces = self.src.split('.').enumerate().map(|(place, token)| match token {
-            "*" => Piece::Token(place_of(place), Part::Whole),
-            ">" => Piece::Rest,
-            text => Piece::Text(text.into()),
+        let pieces = self.src.split('.').enumerate().map(|(index, token)| match token {
+            "*" => Segment::Token(index_of(index), Part::Whole),
+            ">" => Segment::Rest,
+            text => Segment::Text(text.into()),
         });
         Self { src: source.collect::<Vec<_>>().join(".").into(), dest: pieces.collect() }
     }
 
-    /// The subjects that the rule is for.
+    /// The source filter.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.src
     }
 
-    /// Returns the subject that a subject becomes; `None` for one that the rule is not for.
+    /// Transforms a subject; `None` if it does not match the source.
     ///
     /// # Errors
     /// If the result is empty or exceeds [`Bounds::INPUT`].
@@ -125,7 +125,7 @@ impl Transform {
         matches(self.src.as_bytes(), subject).then(|| self.write(subject, random)).transpose()
     }
 
-    /// Returns the subject, or the filter, that one becomes for which a [reversible](Self::reversible) rule is.
+    /// Applies a [reversible](Self::reversible) transform to a matching subject or filter.
     ///
     /// # Errors
     /// If the result exceeds [`Bounds::INPUT`].
@@ -133,30 +133,30 @@ impl Transform {
         self.write(subject, &mut fastrand::Rng::with_seed(0))
     }
 
-    /// Returns the subject that one becomes for which the rule is.
+    /// Transforms a subject that is known to match the source.
     pub(crate) fn write(
         &self,
         subject: &[u8],
         random: &mut fastrand::Rng,
     ) -> Result<SubjectBuf, SubjectError> {
-        let token = |place| subject.split(|byte| *byte == b'.').nth(place).unwrap_or_default();
+        let token = |index| subject.split(|byte| *byte == b'.').nth(index).unwrap_or_default();
         let mut found = Vec::with_capacity(subject.len() + 16);
-        for (place, piece) in self.dest.iter().enumerate() {
-            if place > 0 {
+        for (index, segment) in self.dest.iter().enumerate() {
+            if index > 0 {
                 found.push(b'.');
             }
-            match piece {
-                Piece::Text(text) => found.extend_from_slice(text.as_bytes()),
-                Piece::Token(place, part) => part.write(token(*place), &mut found),
-                Piece::Partition(buckets, places) => {
+            match segment {
+                Segment::Text(text) => found.extend_from_slice(text.as_bytes()),
+                Segment::Token(index, part) => part.write(token(*index), &mut found),
+                Segment::Partition(buckets, places) => {
                     let hash = match places.as_slice() {
                         [] => fnv(&[subject]),
                         places => fnv(&places.iter().map(|it| token(*it)).collect::<Vec<_>>()),
                     };
                     write_number(hash.checked_rem(*buckets).unwrap_or(0), &mut found);
                 }
-                Piece::Random(below) => write_number(random.u32(..(*below).max(1)), &mut found),
-                Piece::Rest => found.extend_from_slice(self.rest(subject)),
+                Segment::Random(below) => write_number(random.u32(..(*below).max(1)), &mut found),
+                Segment::Rest => found.extend_from_slice(self.rest(subject)),
             }
             // A template may repeat a token, so stop before the result multiplies.
             if found.len() > Bounds::INPUT.bytes {
@@ -167,33 +167,33 @@ impl Transform {
         SubjectBuf::new(found)
     }
 
-    /// The tokens of a subject that stand for the `>` at the end of the source.
+    /// The tokens matched by the source's `>`.
     fn rest<'a>(&self, subject: &'a [u8]) -> &'a [u8] {
         let before = self.src.split('.').count() - 1;
         let tokens = subject.splitn(before + 1, |byte| *byte == b'.');
         tokens.last().unwrap_or_default()
     }
 
-    /// The subjects that a destination may lead to, as a filter.
+    /// A filter that covers every result of a destination.
     #[must_use]
     pub fn filter_of(dest: &str) -> String {
-        let is_made = |token| !matches!(Piece::parse(token, &[0; 64]), Ok(Piece::Text(_)));
+        let is_made = |token| !matches!(Segment::parse(token, &[0; 64]), Ok(Segment::Text(_)));
         let star = |token| if token != ">" && is_made(token) { "*" } else { token };
         dest.split('.').map(star).collect::<Vec<_>>().join(".")
     }
 }
 
-impl Piece {
-    /// Reads a token of the destination; `stars` are the places of the `*` in the source.
+impl Segment {
+    /// Parses a destination token. `stars` holds the indices of `*` in the source.
     fn parse(token: &str, stars: &[usize]) -> Result<Self, String> {
         if token == ">" {
             return Ok(Self::Rest);
         }
         let Some(call) = Call::parse(token)? else { return Ok(Self::Text(token.into())) };
-        // What is no number of a `*` names the first token.
-        let place = |number: i32| match usize::try_from(number) {
+        // A wildcard number below 1 selects the first token.
+        let index = |number: i32| match usize::try_from(number) {
             Ok(number @ 1..) => match stars.get(number - 1) {
-                Some(place) => Ok(*place),
+                Some(index) => Ok(*index),
                 None if stars.is_empty() => Err(wrong("wildcard index out of range", token)),
                 None => Err(wrong("wildcard index out of range", token) + &format!(": [{number}]")),
             },
@@ -203,13 +203,13 @@ impl Piece {
             Call::Partition(buckets, numbers) => {
                 let named = numbers.into_iter().map(|number| match stars {
                     [] => Ok(0),
-                    [..] => place(number),
+                    [..] => index(number),
                 });
                 Ok(Self::Partition(buckets, named.collect::<Result<_, _>>()?))
             }
             Call::Random(below) => Ok(Self::Random(below)),
             Call::Token(..) if stars.is_empty() => Err(wrong("wildcard index out of range", token)),
-            Call::Token(number, part) => Ok(Self::Token(place(number)?, part)),
+            Call::Token(number, part) => Ok(Self::Token(index(number)?, part)),
         }
     }
 }
@@ -232,7 +232,7 @@ impl Part {
                 let (first, rest) = token.split_at(len % size);
                 join(std::iter::once(first).chain(rest.chunks(*size)), out);
             }
-            Self::Split(between) => join(split(token, between.as_bytes()), out),
+            Self::Split(delimiter) => join(split(token, delimiter.as_bytes()), out),
             Self::Whole
             | Self::Left(_)
             | Self::Right(_)
@@ -244,7 +244,7 @@ impl Part {
     }
 }
 
-/// A function in a destination, with the number of the `*` that it is for.
+/// A mapping function call, with 1-based wildcard numbers.
 enum Call {
     Token(i32, Part),
     Partition(u32, Vec<i32>),
@@ -282,11 +282,11 @@ impl Call {
             ("random", [below]) => Self::Random(u32::try_from(number(below)?).unwrap_or(0)),
             ("random", _) | (_, [] | [_]) => return Err(too_few()),
             (_, [_, _, _, ..]) => return Err(too_many()),
-            ("split", [star, between]) => {
-                if between.contains([' ', '.']) {
+            ("split", [star, delimiter]) => {
+                if delimiter.contains([' ', '.']) {
                     number("")?;
                 }
-                Self::Token(number(star)?, Part::Split((*between).into()))
+                Self::Token(number(star)?, Part::Split((*delimiter).into()))
             }
             (name, [star, size]) => {
                 let (star, size) = (number(star)?, usize::try_from(number(size)?).unwrap_or(0));
@@ -296,7 +296,7 @@ impl Call {
     }
 }
 
-/// Functions by name. The first letter of each word may be large or small.
+/// Function names. The first letter of each word is case-insensitive.
 const NAMES: [&str; 10] = [
     "wildcard",
     "partition",
@@ -323,14 +323,14 @@ fn sized(name: &str, size: usize) -> Part {
 }
 
 fn is_named(name: &str, known: &str) -> bool {
-    let is_like = |(place, (found, wanted)): (usize, (char, char))| {
+    let is_like = |(index, (found, wanted)): (usize, (char, char))| {
         found == wanted
-            || ((place == 0 || wanted.is_ascii_uppercase()) && found.eq_ignore_ascii_case(&wanted))
+            || ((index == 0 || wanted.is_ascii_uppercase()) && found.eq_ignore_ascii_case(&wanted))
     };
     name.len() == known.len() && name.chars().zip(known.chars()).enumerate().all(is_like)
 }
 
-/// Space behind a comma belongs to no argument.
+/// Trims whitespace after a comma.
 fn trimmed(at: usize, arg: &str) -> &str {
     if at == 0 { arg } else { arg.trim_start() }
 }
@@ -340,7 +340,7 @@ fn inside(token: &str) -> Option<&str> {
     token.strip_prefix("{{")?.strip_suffix("}}").filter(|inner| !inner.is_empty())
 }
 
-/// Refuses a destination that is no subject, functions aside.
+/// Validates a destination's tokens, apart from functions.
 fn check_tokens(dest: &str) -> Result<(), String> {
     // Each argument of a function costs as much per message as a token.
     let Bounds { bytes, tokens } = Bounds::INPUT;
@@ -351,9 +351,9 @@ fn check_tokens(dest: &str) -> Result<(), String> {
     }
     let tokens = dest.split('.');
     let last = tokens.clone().count() - 1;
-    let is_wrong = |(place, token): (usize, &str)| {
+    let is_wrong = |(index, token): (usize, &str)| {
         token.is_empty()
-            || (token == ">" && place < last)
+            || (token == ">" && index < last)
             || (inside(token).is_none() && token.contains(' '))
             || token.contains(|c: char| c.is_ascii_control())
     };
@@ -363,7 +363,7 @@ fn check_tokens(dest: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// A destination in which each `*` has its number.
+/// Replaces each `*` with `$1`, `$2` and so on.
 fn numbered(dest: &str) -> String {
     let mut stars = 0;
     let tokens = dest.split('.').map(|token| match token {
@@ -383,31 +383,32 @@ fn wrong(reason: &str, token: &str) -> String {
 /// Appends tokens; empty ones are left out.
 fn join<'a>(tokens: impl IntoIterator<Item = &'a [u8]>, out: &mut Vec<u8>) {
     let tokens = tokens.into_iter().filter(|token| !token.is_empty());
-    for (place, token) in tokens.enumerate() {
-        if place > 0 {
+    for (index, token) in tokens.enumerate() {
+        if index > 0 {
             out.push(b'.');
         }
         out.extend_from_slice(token);
     }
 }
 
-/// The parts of a token between others; with nothing between them, its single characters.
-fn split<'a>(token: &'a [u8], between: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
+/// Splits a token at a delimiter, or into characters if that is empty.
+fn split<'a>(token: &'a [u8], delimiter: &'a [u8]) -> impl Iterator<Item = &'a [u8]> {
     let mut rest = Some(token);
     std::iter::from_fn(move || {
         let text = rest?;
-        let is_end = |part: &[u8]| part == between;
-        let at = match between.len() {
+        let is_end = |part: &[u8]| part == delimiter;
+        let at = match delimiter.len() {
             0 => (text.len() > 1).then_some(1),
             len => text.windows(len).position(is_end),
         };
-        let (part, behind) = at.map_or((text, None), |at| (&text[..at], Some(at + between.len())));
+        let (part, behind) =
+            at.map_or((text, None), |at| (&text[..at], Some(at + delimiter.len())));
         rest = behind.map(|behind| &text[behind..]);
         Some(part)
     })
 }
 
-/// FNV-1a with 32 bits, as all servers and clients of NATS know it.
+/// 32-bit FNV-1a, the partition hash of NATS.
 fn fnv(keys: &[&[u8]]) -> u32 {
     let bytes = keys.iter().copied().flatten();
     bytes.fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
@@ -441,7 +442,7 @@ mod tests {
         check("a.*", "b.$1", "c.x", None);
     }
 
-    /// Each of these was seen at nats-server.
+    /// The expectations were observed from nats-server.
     #[test]
     fn functions_take_tokens_apart() {
         let check = |dest: &str, token: &str, expected: &str| {
@@ -483,7 +484,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_clients_publish_has_a_mapping_or_none() {
+    fn arbitrary_subjects_do_not_panic() {
         let calls = [
             "$1",
             "{{splitFromLeft(1,2)}}",
@@ -513,7 +514,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rule_that_makes_no_sense_is_refused_in_the_words_of_nats_server() {
+    fn errors_match_nats_server() {
         let check = |src: &str, dest: &str, expected: &str| {
             let error = Transform::new(src, dest).expect_err("no rule");
             let error = error.strip_prefix("invalid mapping destination: ").unwrap_or(&error);

@@ -1,6 +1,6 @@
 //! `mappings`, of the global account at the top level and of others in their blocks.
 
-use crate::auth::account::mapping::{MappedTo, Mapping};
+use crate::auth::account::mapping::{Mapping, WeightedDestination};
 use crate::base::subject;
 use crate::base::subject::transform::Transform;
 use crate::config::keys::ConfigReader;
@@ -35,7 +35,11 @@ impl ConfigReader {
                     self.errors.push(node.error(text));
                     return None;
                 }
-                vec![MappedTo { subject: subject.clone(), weight: 100, cluster: String::new() }]
+                vec![WeightedDestination {
+                    subject: subject.clone(),
+                    weight: 100,
+                    cluster: String::new(),
+                }]
             }
             Value::Map(_) => self.take(destination(node)).into_iter().collect(),
             Value::Array(items) => {
@@ -54,7 +58,7 @@ impl ConfigReader {
 const NO_DESTINATION: &str = "Expected an entry for the mapping destination";
 
 /// Reads one destination with its weight.
-fn destination(node: &Node) -> Result<MappedTo, ConfigError> {
+fn destination(node: &Node) -> Result<WeightedDestination, ConfigError> {
     if !matches!(node.value, Value::Map(_)) {
         return Err(node.error(NO_DESTINATION));
     }
@@ -73,7 +77,7 @@ fn destination(node: &Node) -> Result<MappedTo, ConfigError> {
     }
     let missing = || format!("Missing weight for mapping destination {}", quote(&subject));
     let weight = weight.ok_or_else(|| node.error(missing()))?;
-    Ok(MappedTo { subject, weight, cluster })
+    Ok(WeightedDestination { subject, weight, cluster })
 }
 
 fn text(node: &Node) -> Result<String, ConfigError> {

@@ -59,7 +59,7 @@ pub struct LeafRemote {
     /// `compression`.
     pub compression: Compression,
     /// `hub`: this server acts as the hub although it initiates the connection.
-    pub is_below: bool,
+    pub is_hub: bool,
     /// `ws_compression`: messages by WebSocket may be compressed.
     pub ws_compression: bool,
     /// `ws_no_masking`: frames need no mask, if the hub agrees.
@@ -114,7 +114,7 @@ pub(crate) struct RemoteSettings {
     /// In nanoseconds.
     dial_timeout: Option<i64>,
     compression: CompressionSettings,
-    is_below: bool,
+    is_hub: bool,
     ws_compression: bool,
     ws_no_masking: bool,
     /// Where its block begins.
@@ -154,7 +154,7 @@ impl ConfigReader {
             first_info_timeout: None,
             dial_timeout: None,
             compression: CompressionSettings::default(),
-            is_below: false,
+            is_hub: false,
             ws_compression: false,
             ws_no_masking: false,
             position: node.position.clone(),
@@ -258,7 +258,7 @@ impl RemoteSettings {
             "no_randomize" | "dont_randomize" => &mut self.no_randomize,
             "request_isolation" => &mut self.requests_isolation,
             "isolate_leafnode_interest" | "isolate" => &mut self.is_isolated,
-            "hub" => &mut self.is_below,
+            "hub" => &mut self.is_hub,
             "ws_compression" | "ws_compress" | "websocket_compression" | "websocket_compress" => {
                 &mut self.ws_compression
             }
@@ -301,7 +301,7 @@ impl RemoteSettings {
             Some(text) => Err(format!("{at}: {text}")),
             None => Ok(LeafRemote {
                 compression,
-                is_below: self.is_below,
+                is_hub: self.is_hub,
                 ws_compression: self.ws_compression,
                 ws_no_masking: self.ws_no_masking,
                 urls: self.urls,

@@ -22,7 +22,8 @@ pub(crate) fn route_reply(
     if let Some(reply) = message.reply {
         add_reply_path(ctx, message.account, reply);
     }
-    let prefix = subject::way(message.subject).zip(subject::without_way(message.subject));
+    let prefix =
+        subject::gateway_hashes(message.subject).zip(subject::without_way(message.subject));
     let Some(((cluster, server), subject)) = prefix else { return false };
     let Ok(subject) = Subject::new(subject) else { return false };
     let Some(rules) = &ctx.options().gateways else { return false };
@@ -64,7 +65,7 @@ pub(crate) fn name_hash(name: &str) -> String {
 
 /// Subscribes the gateway that a prefixed reply subject names to the replies for its cluster.
 fn add_reply_path(ctx: &mut impl GatewayContext, account: AccountId, reply: &[u8]) {
-    let Some((cluster, _)) = subject::way(reply) else { return };
+    let Some((cluster, _)) = subject::gateway_hashes(reply) else { return };
     let is_match = |slot: &ConnSlot| {
         let gateway = ctx.sessions().get(*slot).and_then(|session| session.state.gateway());
         gateway.is_some_and(|gateway| gateway.hash.as_bytes() == cluster)
