@@ -357,7 +357,7 @@ impl Callout {
         let rights = &user.claims.rights;
         let permissions = compile(rights, rights.r#pub.clone(), rights.sub.clone());
         let permissions =
-            permissions.ok_or(Denial::User("its permissions contain an invalid subject"))?;
+            permissions.map_err(|_| Denial::User("its permissions contain an invalid subject"))?;
         if user.subject != pending.user {
             let (expected, found) = (pending.user.clone(), user.subject);
             return Err(Denial::OtherUser { expected, found });

@@ -217,9 +217,9 @@ impl JwtAccount {
     /// The default permissions contain an invalid subject.
     pub fn new(jwt: Jwt<Account>, validity: Validity) -> Result<Self, &'static str> {
         let default = &jwt.claims.default_permissions;
-        let wrong = "default permissions with an invalid subject";
-        let permissions = compile(default, default.r#pub.clone(), default.sub.clone()).ok_or(wrong);
-        Ok(Self { permissions: permissions?, jwt, validity })
+        let permissions = compile(default, default.r#pub.clone(), default.sub.clone())
+            .map_err(|InvalidSubject| "default permissions with an invalid subject")?;
+        Ok(Self { permissions, jwt, validity })
     }
 
     /// The rights of a user: its own, or those of the key that has signed it.
@@ -268,11 +268,9 @@ impl JwtAccount {
                 *lists = context.expand(lists).ok_or(JwtRejection::Permissions)?;
             }
         }
-        match compile(rights, publish, subscribe) {
-            Some(None) => Ok(self.permissions.clone()),
-            Some(own) => Ok(own),
-            None => Err(JwtRejection::Permissions),
-        }
+        let own = compile(rights, publish, subscribe)
+            .map_err(|InvalidSubject| JwtRejection::Permissions)?;
+        Ok(own.or_else(|| self.permissions.clone()))
     }
 }
 
@@ -294,18 +292,21 @@ pub(super) fn seconds(now: Time) -> i64 {
     i64::try_from(now.nanos() / NANOS).unwrap_or(i64::MAX)
 }
 
+/// A permission entry is not a valid subject filter.
+#[derive(Debug)]
+pub(super) struct InvalidSubject;
+
 /// Compiles permissions; `None` if they are unrestricted.
-#[expect(clippy::option_option, reason = "both are plain answers, and no caller mixes them up")]
 pub(super) fn compile(
     rights: &Rights,
     publish: Lists,
     subscribe: Lists,
-) -> Option<Option<Arc<Permissions>>> {
+) -> Result<Option<Arc<Permissions>>, InvalidSubject> {
     let subjects = publish.allow.iter().chain(&publish.deny);
     let are_valid = subjects.into_iter().all(|it| is_valid_filter(it.as_bytes()))
         && subscribe.allow.iter().chain(&subscribe.deny).all(|it| is_subscription(it));
     if !are_valid {
-        return None;
+        return Err(InvalidSubject);
     }
     let lists = |Lists { allow, deny }| permissions::Lists { allow, deny };
     let responses = rights.resp.as_ref().map(|resp| Responses {
@@ -316,7 +317,7 @@ pub(super) fn compile(
         },
     });
     let rules = Rules { publish: lists(publish), subscribe: lists(subscribe), responses };
-    Some((rules != Rules::default()).then(|| Arc::new(Permissions::new(rules))))
+    Ok((rules != Rules::default()).then(|| Arc::new(Permissions::new(rules))))
 }
 
 /// Whether `text` is a filter, optionally followed by a queue group.

@@ -136,6 +136,7 @@ impl Shards {
             return Err(error);
         }
         let mut bells = lock(&start.bells).clone();
+        assert_eq!(bells.len(), usize::from(count), "every shard registers its doorbell");
         bells.sort_by_key(|(shard, _)| *shard);
         let handles = controls.into_iter().zip(bells.into_iter().map(|(_, bell)| bell)).collect();
         let handles = ShardHandles(handles);

@@ -30,9 +30,16 @@ fn startup_error(path: &Path, error: &dyn std::fmt::Display) -> String {
     format!("JetStream cannot start: {}: {error}", path.display())
 }
 
-/// Locks a directory while the returned file is open. If it is already locked, the inner error is
-/// the owner's domain.
-fn lock(directory: &Path, domain: &str) -> Result<Result<File, String>, String> {
+/// The result of trying to lock a store directory.
+enum Lock {
+    /// The lock is held while the file stays open.
+    Acquired(File),
+    /// Another server holds the lock.
+    Busy { domain: String },
+}
+
+/// Creates `directory` and tries to lock it, without blocking.
+fn lock(directory: &Path, domain: &str) -> Result<Lock, String> {
     let path = directory.join(LOCK);
     let io_error = |error: std::io::Error| startup_error(&path, &error);
     std::fs::create_dir_all(directory)
@@ -48,9 +55,11 @@ fn lock(directory: &Path, domain: &str) -> Result<Result<File, String>, String> 
     match flock(&file, FlockOperation::NonBlockingLockExclusive) {
         Ok(()) => {
             file.set_len(0).and_then(|()| file.write_all(domain.as_bytes())).map_err(io_error)?;
-            Ok(Ok(file))
+            Ok(Lock::Acquired(file))
         }
-        Err(Errno::WOULDBLOCK) => Ok(Err(std::io::read_to_string(file).map_err(io_error)?)),
+        Err(Errno::WOULDBLOCK) => {
+            Ok(Lock::Busy { domain: std::io::read_to_string(file).map_err(io_error)? })
+        }
         Err(error) => Err(io_error(error.into())),
     }
 }
@@ -64,15 +73,15 @@ fn acquire(store_dir: &Path, domain: &str) -> Result<(PathBuf, File), String> {
     let is_name = Path::new(domain).components().eq([Component::Normal(domain.as_ref())]);
     let subdir = is_name.then(|| store_dir.join(DOMAINS).join(domain));
     let other = match subdir.as_ref().filter(|subdir| subdir.exists()) {
-        Some(_) => String::new(),
+        Some(_) => None,
         None => match lock(store_dir, domain)? {
-            Ok(file) => return Ok((store_dir.to_owned(), file)),
-            Err(other) => other,
+            Lock::Acquired(file) => return Ok((store_dir.to_owned(), file)),
+            Lock::Busy { domain } => Some(domain),
         },
     };
-    let subdir = subdir.filter(|_| other != domain);
+    let subdir = subdir.filter(|_| other.as_deref() != Some(domain));
     if let Some(subdir) = subdir
-        && let Ok(file) = lock(&subdir, domain)?
+        && let Lock::Acquired(file) = lock(&subdir, domain)?
     {
         return Ok((subdir, file));
     }
