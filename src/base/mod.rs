@@ -7,6 +7,7 @@ pub mod files;
 pub mod hist;
 pub mod ids;
 pub mod limits;
+pub mod percent;
 pub mod report;
 pub mod slot_index;
 pub mod stats;

@@ -90,14 +90,14 @@ fn split_port(host_port: &str) -> Result<(String, u16), String> {
 
 /// Percent-decodes `text`.
 fn unescape(text: &str) -> Result<String, String> {
-    let mut parts = text.split('%');
-    let mut bytes = parts.next().unwrap_or("").as_bytes().to_vec();
-    for part in parts {
-        let wrong = || format!("a % in the login needs two hexadecimal digits: {text:?}");
-        let digits = part.get(..2).ok_or_else(wrong)?;
-        bytes.push(u8::from_str_radix(digits, 16).map_err(|_| wrong())?);
-        bytes.extend_from_slice(&part.as_bytes()[2..]);
+    // The library passes malformed escapes through.
+    let is_escape = |part: &str| {
+        part.get(..2).is_some_and(|hex| hex.bytes().all(|digit| digit.is_ascii_hexdigit()))
+    };
+    if !text.split('%').skip(1).all(is_escape) {
+        return Err(format!("a % in the login needs two hexadecimal digits: {text:?}"));
     }
+    let bytes = percent_encoding::percent_decode_str(text).collect();
     String::from_utf8(bytes).map_err(|_| "the login is not UTF-8".into())
 }
 

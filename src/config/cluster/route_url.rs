@@ -5,6 +5,7 @@
 
 use std::fmt;
 
+use crate::base::percent::{self, InvalidEscape};
 use crate::config::settings::split_host_port;
 use crate::config::syntax::duration::quote;
 
@@ -216,24 +217,8 @@ fn user_info(info: &str) -> Result<(String, Option<String>), String> {
 
 /// Percent-decodes `text`.
 fn unescaped(text: &str) -> Result<String, String> {
-    let mut bytes = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let Some((&byte, after)) = rest.split_first() {
-        if byte != b'%' {
-            bytes.push(byte);
-            rest = after;
-            continue;
-        }
-        let code = after.get(..2).and_then(|digits| std::str::from_utf8(digits).ok());
-        let code = code.filter(|digits| digits.bytes().all(|digit| digit.is_ascii_hexdigit()));
-        let Some(Ok(byte)) = code.map(|digits| u8::from_str_radix(digits, 16)) else {
-            let shown = String::from_utf8_lossy(&rest[..rest.len().min(3)]);
-            return Err(format!("invalid URL escape {}", quote(&shown)));
-        };
-        bytes.push(byte);
-        rest = &after[2..];
-    }
-    Ok(String::from_utf8_lossy(&bytes).into_owned())
+    percent::decode(text)
+        .map_err(|InvalidEscape(escape)| format!("invalid URL escape {}", quote(&escape)))
 }
 
 /// Validates `host[:port]` with Go's rules.

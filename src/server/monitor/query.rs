@@ -130,25 +130,7 @@ fn quote(text: &str) -> String {
 
 /// Percent-decodes `text`, with `+` as a space. Returns `None` if it is malformed.
 fn decode(text: &str) -> Option<String> {
-    let mut out = Vec::with_capacity(text.len());
-    let mut rest = text.as_bytes();
-    while let [first, tail @ ..] = rest {
-        rest = tail;
-        out.push(match first {
-            b'+' => b' ',
-            b'%' => {
-                let (hex, after) = rest.split_at_checked(2)?;
-                rest = after;
-                hex_digit(hex[0])? << 4 | hex_digit(hex[1])?
-            }
-            other => *other,
-        });
-    }
-    Some(String::from_utf8_lossy(&out).into_owned())
-}
-
-fn hex_digit(byte: u8) -> Option<u8> {
-    char::from(byte).to_digit(16).and_then(|digit| u8::try_from(digit).ok())
+    crate::base::percent::decode(&text.replace('+', " ")).ok()
 }
 
 const SYNTAX: &str = "invalid syntax";
