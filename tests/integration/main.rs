@@ -6,6 +6,7 @@ mod auth;
 mod clients;
 mod cluster;
 mod compatibility;
+mod documentation;
 mod gateway;
 mod jetstream;
 mod leafnode;
