@@ -1,4 +1,4 @@
-# A small image that takes the place of the official nats image: same paths, ports and entry point.
+# A minimal image with the paths, ports and entry point of the official nats image.
 #
 #   docker build -t ringmesh .
 #   docker run -p 4222:4222 -p 8222:8222 ringmesh
