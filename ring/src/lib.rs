@@ -42,7 +42,7 @@ use std::time::Duration;
 pub use block::{Batch, Lease, Segment};
 pub use busy_poll::BusyPoll;
 pub use doorbell::Doorbell;
-pub use file::{File, FileOp, FileOutcome};
+pub use file::{File, FileOp, FileOutcome, OwnedFile};
 pub use heap::Heap;
 pub use quota::cpu_quota;
 

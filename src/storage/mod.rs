@@ -512,7 +512,7 @@ impl Journal {
         after: Position,
         except: Position,
     ) -> Result<(), JournalError> {
-        for file in self.segments.files() {
+        for file in self.segments.into_files() {
             disk.run(FileOp::Close { file });
         }
         let mut freed = recover::read_freed(disk, options)?;

@@ -107,9 +107,9 @@ pub(super) fn blocks(bytes: &[u8]) -> impl Iterator<Item = (usize, BlockHeader, 
 mod tests {
     use std::fs;
     use std::io::Write as _;
-    use std::os::fd::AsRawFd as _;
+    use std::os::fd::OwnedFd;
 
-    use ring::file::LocalDisk;
+    use ring::file::{LocalDisk, OwnedFile};
 
     use super::super::{Position, RecordKind};
     use super::*;
@@ -144,15 +144,14 @@ mod tests {
         let open = |number: u64| {
             let path = home.path().join(number.to_string());
             fs::File::create(&path).unwrap().write_all(&page(number).repeat(3)).unwrap();
-            fs::File::open(path).unwrap()
+            OwnedFile::from(OwnedFd::from(fs::File::open(path).unwrap()))
         };
-        let files: Vec<fs::File> = (1..6).map(open).collect();
+        let files: Vec<OwnedFile> = (1..6).map(open).collect();
         let size = 3 * PAGE as u64;
-        let mut wanted: VecDeque<_> =
-            files.iter().map(|file| (File(file.as_raw_fd()), size)).collect();
+        let mut wanted: VecDeque<_> = files.iter().map(|file| (file.id(), size)).collect();
         // A directory cannot be read.
-        let directory = fs::File::open(home.path()).unwrap();
-        wanted.push_back((File(directory.as_raw_fd()), size));
+        let directory = OwnedFile::from(OwnedFd::from(fs::File::open(home.path()).unwrap()));
+        wanted.push_back((directory.id(), size));
         let mut ahead = Prefetcher::new(&LocalDisk, wanted.clone());
         assert!(matches!(ahead, Prefetcher::Background { .. }));
         let mut here = Prefetcher::Inline { disk: &LocalDisk, wanted, spare: Vec::new() };

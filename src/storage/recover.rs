@@ -10,7 +10,7 @@ use std::fmt;
 use std::iter::Peekable;
 
 use ring::file::{Access, Disk, PAGE, Pages, Preallocation};
-use ring::{Errno, File, FileOp, FileOutcome, Time};
+use ring::{Errno, FileOp, FileOutcome, OwnedFile, Time};
 
 use super::block::{self, BlockHeader};
 use super::cache::Cache;
@@ -170,7 +170,7 @@ pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Fr
     };
     let length = usize::try_from(size).unwrap_or(usize::MAX);
     let bytes = Pages::zeroed(length);
-    let read = disk.run(FileOp::Read { file, at: 0, bytes });
+    let read = disk.run(FileOp::Read { file: file.id(), at: 0, bytes });
     disk.run(FileOp::Close { file });
     let bytes = match read {
         FileOutcome::Read { bytes, result: Ok(()) } => bytes,
@@ -234,7 +234,7 @@ struct Blocks<'a> {
 impl<'a> Blocks<'a> {
     fn new(disk: &'a dyn Disk, found: &'a [SegmentFile]) -> Self {
         let wanted = found.iter().filter(|it| it.first.is_some());
-        let wanted = wanted.map(|it| (it.segment.file, it.size)).collect();
+        let wanted = wanted.map(|it| (it.segment.file.id(), it.size)).collect();
         Self {
             contents: Prefetcher::new(disk, wanted),
             segments: found.iter().enumerate().peekable(),
@@ -335,7 +335,7 @@ impl Files<'_> {
         &mut self,
         op: impl Fn(Access) -> FileOp,
         path: &std::path::Path,
-    ) -> Result<(File, u64), JournalError> {
+    ) -> Result<(OwnedFile, u64), JournalError> {
         let mut outcome = self.disk.run(op(self.access));
         if outcome.error() == Some(Errno::INVALID) && self.access == Access::Direct {
             self.access = Access::Cached;
@@ -355,7 +355,7 @@ impl Files<'_> {
         let mut bytes = std::mem::take(into);
         // A partly created file may end within a page.
         bytes.grow(length.next_multiple_of(PAGE));
-        match self.disk.run(FileOp::Read { file: it.segment.file, at: 0, bytes }) {
+        match self.disk.run(FileOp::Read { file: it.segment.file.id(), at: 0, bytes }) {
             FileOutcome::Read { bytes, result: Ok(()) } => {
                 *into = bytes;
                 Ok(())
@@ -420,7 +420,7 @@ impl Files<'_> {
             segment.is_bad = is_bad;
             if is_needed || is_current {
                 // The records may only be in the page cache. Fsync them before they are served.
-                let flushed = self.disk.run(FileOp::Flush { file: segment.file });
+                let flushed = self.disk.run(FileOp::Flush { file: segment.file.id() });
                 if let Some(error) = flushed.error() {
                     return Err(JournalError::new(&segment.path, "it cannot be flushed", error));
                 }

@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use ring::file::{Access, PAGE, Preallocation};
-use ring::{Errno, File, FileOp, Op, Time, Token};
+use ring::{Errno, File, FileOp, Op, OwnedFile, Time, Token};
 
 use super::Position;
 use super::freed::Freed;
@@ -44,7 +44,7 @@ pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct Segment {
     pub(super) path: PathBuf,
-    pub(super) file: File,
+    pub(super) file: OwnedFile,
     /// The position before its first record.
     pub(super) after: Position,
     /// The last record.
@@ -129,7 +129,7 @@ pub(super) enum SegmentState {
 
 impl Segment {
     /// An empty segment.
-    pub(super) const fn new(path: PathBuf, file: File) -> Self {
+    pub(super) const fn new(path: PathBuf, file: OwnedFile) -> Self {
         Self {
             path,
             file,
@@ -147,8 +147,15 @@ impl Segment {
 
     /// Resets it to an empty segment whose first record will follow `after`.
     fn begin(&mut self, after: Position) {
-        let (path, file) = (std::mem::take(&mut self.path), self.file);
-        *self = Self { after, last: after, ..Self::new(path, file) };
+        self.after = after;
+        self.last = after;
+        self.blocks = Vec::new();
+        self.sizes = Vec::new();
+        self.live_bytes = 0;
+        self.has_tombstones = false;
+        self.is_outdated = false;
+        self.is_bad = false;
+        self.state = SegmentState::Live;
     }
 
     /// Retires the segment after a failed write.
@@ -246,7 +253,7 @@ impl Segments {
             self.current.begin(after);
         }
         self.at += length;
-        Some((self.current.file, at))
+        Some((self.current.file.id(), at))
     }
 
     /// Rotates to a spare segment, if there is one.
@@ -264,16 +271,16 @@ impl Segments {
         Some(())
     }
 
-    /// All open files.
-    pub(super) fn files(&self) -> impl Iterator<Item = File> {
-        let all = self.full.iter().chain([&self.current]).chain(&self.ready);
+    /// Releases all open files, for closing.
+    pub(super) fn into_files(self) -> impl Iterator<Item = OwnedFile> {
+        let all = self.full.into_iter().chain([self.current]).chain(self.ready);
         all.map(|segment| segment.file)
     }
 
     /// Finds a segment by file, newest first.
     pub(super) fn of_file(&mut self, file: File) -> Option<&mut Segment> {
         let newest = std::iter::once(&mut self.current).chain(self.full.iter_mut().rev());
-        newest.into_iter().find(|segment| segment.file == file)
+        newest.into_iter().find(|segment| segment.file.id() == file)
     }
 
     /// The index of the full segment containing `at`. Spans may overlap after a retried write.
@@ -348,7 +355,7 @@ impl Segments {
         let mut blocks = segment.blocks[segment.block_with(at)?..].iter();
         let first = blocks.next()?;
         let mut located =
-            Located { file: segment.file, bytes: first.at..first.end, blocks: vec![*first] };
+            Located { file: segment.file.id(), bytes: first.at..first.end, blocks: vec![*first] };
         for block in blocks {
             if block.at < located.bytes.end || block.end - first.at > max {
                 break;
@@ -378,7 +385,7 @@ impl Segments {
             return None;
         }
         let is_live =
-            |segment: &&Segment| segment.state == SegmentState::Live && !is_used(segment.file);
+            |segment: &&Segment| segment.state == SegmentState::Live && !is_used(segment.file.id());
         let live = self.full.iter().filter(is_live);
         let live_bytes: u64 = live.clone().map(|segment| segment.live_bytes).sum();
         let all = live.clone().count() as u64 * self.bytes;
@@ -412,7 +419,10 @@ impl Segments {
         for segment in &mut self.full {
             let is_obsolete = segment.is_obsolete() && !segment.has_tombstones;
             let is_reclaimable = is_obsolete || segment.state == SegmentState::Compacted;
-            if is_reclaimable && segment.state != SegmentState::Freeing && !is_used(segment.file) {
+            if is_reclaimable
+                && segment.state != SegmentState::Freeing
+                && !is_used(segment.file.id())
+            {
                 segment.state = SegmentState::Freeing;
                 segment.blocks.iter().for_each(|block| freed.insert(block.after, block.last));
             }
@@ -427,7 +437,7 @@ impl Segments {
         is_used: impl Fn(File) -> bool,
     ) {
         let all = std::mem::take(&mut self.full).into_iter();
-        let is_free = |it: &Segment| it.state == SegmentState::Freeing && !is_used(it.file);
+        let is_free = |it: &Segment| it.state == SegmentState::Freeing && !is_used(it.file.id());
         let (freed, live): (Vec<_>, Vec<_>) = all.partition(is_free);
         self.full = live.into();
         let is_outdated = |segment: &Segment| segment.is_outdated;
@@ -466,9 +476,9 @@ impl Segments {
     }
 
     /// Handles the result of creating a segment.
-    pub(super) fn on_created(&mut self, now: Time, result: Result<(File, u64), Errno>) {
+    pub(super) fn on_created(&mut self, now: Time, result: Result<(OwnedFile, u64), Errno>) {
         let Some(path) = self.creating.take() else { return };
-        self.failed = result.err().map(|error| (now, error));
+        self.failed = result.as_ref().err().map(|error| (now, *error));
         if let Ok((file, _)) = result {
             self.ready.push(Segment::new(path, file));
         }

@@ -3,11 +3,11 @@
 use std::fs;
 use std::io;
 use std::mem::ManuallyDrop;
-use std::os::fd::{AsRawFd, FromRawFd, IntoRawFd};
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::{Access, Disk, Durable, File, FileOp, FileOutcome, Pages, Preallocation};
+use super::{Access, Disk, Durable, File, FileOp, FileOutcome, OwnedFile, Pages, Preallocation};
 use crate::Errno;
 
 /// The chunk size for zero-filling.
@@ -36,7 +36,7 @@ impl Disk for LocalDisk {
             }
             FileOp::Flush { file } => done(borrow(file).sync_data()),
             FileOp::Close { file } => {
-                drop(ManuallyDrop::into_inner(borrow(file)));
+                drop(ManuallyDrop::into_inner(borrow(file.id())));
                 done(Ok(()))
             }
             FileOp::Remove { path } => done(fs::remove_file(path)),
@@ -103,7 +103,12 @@ fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
     Ok(())
 }
 
-fn create(path: &Path, size: u64, room: Preallocation, access: Access) -> io::Result<(File, u64)> {
+fn create(
+    path: &Path,
+    size: u64,
+    room: Preallocation,
+    access: Access,
+) -> io::Result<(OwnedFile, u64)> {
     let directory = parent(path);
     fs::create_dir_all(directory)?;
     let file = options(access).create_new(true).open(path)?;
@@ -117,7 +122,7 @@ fn create(path: &Path, size: u64, room: Preallocation, access: Access) -> io::Re
         let _ = fs::remove_file(path);
         return Err(error);
     }
-    Ok((File(file.into_raw_fd()), size))
+    Ok((OwnedFd::from(file).into(), size))
 }
 
 /// Preallocates by writing zeros. Unlike with `fallocate`, later writes need no metadata update.
@@ -142,10 +147,10 @@ fn reserve(file: &fs::File, size: u64) -> io::Result<()> {
     }
 }
 
-fn open(path: &Path, access: Access) -> io::Result<(File, u64)> {
+fn open(path: &Path, access: Access) -> io::Result<(OwnedFile, u64)> {
     let file = options(access).open(path)?;
     let size = file.metadata()?.len();
-    Ok((File(file.into_raw_fd()), size))
+    Ok((OwnedFd::from(file).into(), size))
 }
 
 fn options(access: Access) -> fs::OpenOptions {

@@ -12,6 +12,7 @@ mod pages;
 mod worker;
 
 use std::io;
+use std::os::fd::{IntoRawFd as _, OwnedFd};
 use std::path::{Path, PathBuf};
 
 pub use blocking::LocalDisk;
@@ -22,9 +23,29 @@ use crate::Errno;
 
 /// A real or simulated file descriptor.
 ///
-/// It is not closed on drop; use [`FileOp::Close`].
+/// This is a non-owning handle: only the holder of the [`OwnedFile`] can close it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct File(pub i32);
+pub struct File(pub(crate) i32);
+
+/// The unique owner of an open file, from [`FileOutcome::Opened`].
+///
+/// [`FileOp::Close`] consumes it. Dropping it closes nothing, because operations may be in flight.
+#[derive(Debug, PartialEq, Eq)]
+pub struct OwnedFile(pub(crate) File);
+
+impl OwnedFile {
+    /// The handle for operations, valid until the file is closed.
+    #[must_use]
+    pub const fn id(&self) -> File {
+        self.0
+    }
+}
+
+impl From<OwnedFd> for OwnedFile {
+    fn from(fd: OwnedFd) -> Self {
+        Self(File(fd.into_raw_fd()))
+    }
+}
 
 /// An operation on a file.
 #[derive(Debug)]
@@ -78,7 +99,7 @@ pub enum FileOp {
     /// Closes a file on which nothing is in flight. Completes with [`FileOutcome::Done`].
     Close {
         /// An open file.
-        file: File,
+        file: OwnedFile,
     },
     /// Removes a file. Not durable: the file may reappear after a power failure. Completes with
     /// [`FileOutcome::Done`].
@@ -148,7 +169,7 @@ pub enum FileOutcome {
     /// A create or open completed.
     Opened {
         /// The file and its size. The receiver must close it.
-        result: Result<(File, u64), Errno>,
+        result: Result<(OwnedFile, u64), Errno>,
     },
     /// Any other operation completed.
     Done {
@@ -165,7 +186,7 @@ impl FileOutcome {
             Self::Written { result, .. } | Self::Read { result, .. } | Self::Done { result } => {
                 result.err()
             }
-            Self::Opened { result } => result.err(),
+            Self::Opened { result } => result.as_ref().err().copied(),
         }
     }
 }

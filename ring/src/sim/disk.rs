@@ -16,7 +16,7 @@ use super::SimWorld;
 use super::rng::Rng;
 use super::world::{Event, World};
 use crate::file::{Access, Disk, Durable, PAGE};
-use crate::{Errno, File, FileOp, FileOutcome, Token};
+use crate::{Errno, File, FileOp, FileOutcome, OwnedFile, Token};
 
 /// The unit of atomic writes.
 const SECTOR: usize = 512;
@@ -190,7 +190,7 @@ impl Drive {
                 FileOutcome::Opened { result: content.map(|content| self.open(content, access)) }
             }
             FileOp::Close { file } => {
-                self.open.remove(&file);
+                self.open.remove(&file.id());
                 self.free_unlinked();
                 FileOutcome::Done { result: Ok(()) }
             }
@@ -236,11 +236,11 @@ impl Drive {
         self.created
     }
 
-    fn open(&mut self, content: u64, access: Access) -> (File, u64) {
+    fn open(&mut self, content: u64, access: Access) -> (OwnedFile, u64) {
         let file = File(FILE_FIRST + self.opened);
         self.opened += 1;
         self.open.insert(file, Open { content, access, busy: 0 });
-        (file, self.contents[&content].cached.len() as u64)
+        (OwnedFile(file), self.contents[&content].cached.len() as u64)
     }
 
     fn remove(&mut self, path: PathBuf) -> Result<(), Errno> {
@@ -416,10 +416,10 @@ impl World {
 
 const fn file_of(op: &FileOp) -> Option<File> {
     match op {
-        FileOp::Write { file, .. }
-        | FileOp::Read { file, .. }
-        | FileOp::Flush { file }
-        | FileOp::Close { file } => Some(*file),
+        FileOp::Write { file, .. } | FileOp::Read { file, .. } | FileOp::Flush { file } => {
+            Some(*file)
+        }
+        FileOp::Close { file } => Some(file.id()),
         FileOp::Create { .. }
         | FileOp::Open { .. }
         | FileOp::Remove { .. }

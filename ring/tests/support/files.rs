@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use ring::file::{Access, Disk, Durable, PAGE, Pages, Preallocation};
-use ring::{Errno, File, FileOp, FileOutcome, Op, Token};
+use ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Token};
 
 use super::World;
 use super::harness::{Harness, Seen, pattern};
@@ -36,7 +36,7 @@ impl<W: World> Harness<W> {
     }
 
     #[track_caller]
-    fn open(&mut self, op: FileOp) -> (File, u64) {
+    fn open(&mut self, op: FileOp) -> (OwnedFile, u64) {
         match self.run_file_op(op) {
             FileOutcome::Opened { result } => result.expect("an open file"),
             other => panic!("opening ended as {other:?}"),
@@ -48,6 +48,7 @@ impl<W: World> Harness<W> {
         let path = self.world.directory().join(name);
         self.open(FileOp::Create { path, size: SIZE as u64, room: Preallocation::Written, access })
             .0
+            .id()
     }
 
     #[track_caller]
@@ -81,11 +82,11 @@ pub(crate) fn new_file_is_zero_filled<W: World>(mut harness: Harness<W>) {
         let (file, made) = harness.open(FileOp::Create { path: path.clone(), size, room, access });
         assert_eq!(made, size);
         assert_eq!(
-            harness.read(file, 0, SIZE + 1),
+            harness.read(file.id(), 0, SIZE + 1),
             vec![0; SIZE],
             "reading ends at the file's end"
         );
-        assert_eq!(harness.read(file, SIZE + 1, 10), b"");
+        assert_eq!(harness.read(file.id(), SIZE + 1, 10), b"");
         let (again, found) = harness.open(FileOp::Open { path, access });
         assert_eq!(found, size);
         for file in [file, again] {
@@ -115,7 +116,7 @@ pub(crate) fn direct_io_requires_whole_pages<W: World>(mut harness: Harness<W>) 
         access: Access::Direct,
     };
     let file = match harness.run_file_op(make) {
-        FileOutcome::Opened { result: Ok((file, _)) } => file,
+        FileOutcome::Opened { result: Ok((file, _)) } => file.id(),
         // Not every file system supports direct I/O.
         other => return assert_eq!(other.error(), Some(Errno::INVALID)),
     };
@@ -162,7 +163,7 @@ pub(crate) fn files_are_created_replaced_and_removed<W: World>(mut harness: Harn
         let replace = FileOp::Replace { path: path.clone(), bytes: text.into() };
         assert_eq!(harness.run_file_op(replace).error(), None);
         let (now, size) = harness.open(open(&path));
-        assert_eq!((size, harness.read(now, 0, 100)), (text.len() as u64, text.into()));
+        assert_eq!((size, harness.read(now.id(), 0, 100)), (text.len() as u64, text.into()));
     }
     assert_eq!(harness.read(file, 0, 2), [0, 0], "an open file stays what it was");
     assert_eq!(harness.run_file_op(FileOp::Remove { path: path.clone() }).error(), None);
@@ -183,7 +184,7 @@ pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harnes
     let FileOutcome::Opened { result: Ok((file, _)) } = disk.run(open) else {
         panic!("it cannot be opened")
     };
-    match disk.run(FileOp::Read { file, at: 0, bytes: Pages::zeroed(2) }) {
+    match disk.run(FileOp::Read { file: file.id(), at: 0, bytes: Pages::zeroed(2) }) {
         FileOutcome::Read { bytes, result: Ok(()) } => assert_eq!(&bytes[..], b"\0a"),
         other => panic!("{other:?}"),
     }
