@@ -123,7 +123,7 @@ fn options() -> EngineOptions {
     let auth = AuthConfig {
         method: AuthMethod::None,
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: Duration::from_secs(2),
     };

@@ -49,7 +49,7 @@ pub struct AuthConfig {
     pub no_auth_user: Option<String>,
     /// Admit clients whose CONNECT has no credentials to the global account. Set when only the
     /// system account has users.
-    pub lets_anonymous_in: bool,
+    pub allows_anonymous: bool,
     /// Permissions of clients that are not in a user list.
     pub permissions: Option<Arc<Permissions>>,
     /// The authentication timeout.
@@ -258,7 +258,7 @@ impl Authenticator {
         let rule = Rule::new(config.method);
         let anonymous = match (&rule, config.no_auth_user) {
             (Rule::Users(_), Some(name)) => Some(Anonymous::User(name.into())),
-            (Rule::Users(_), None) if config.lets_anonymous_in => Some(Anonymous::Global),
+            (Rule::Users(_), None) if config.allows_anonymous => Some(Anonymous::Global),
             (Rule::None | Rule::User(..) | Rule::Token(_) | Rule::Jwts(_), _) | (_, None) => None,
         };
         let has_nkeys = matches!(&rule, Rule::Users(users) if users.values().any(Entry::has_nkey));

@@ -24,7 +24,7 @@ fn authenticator(method: AuthMethod, no_auth_user: Option<&str>) -> Authenticato
     Authenticator::new(AuthConfig {
         method,
         no_auth_user,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: Duration::from_secs(2),
     })
@@ -269,7 +269,7 @@ fn debug_output_redacts_secrets() {
     let config = AuthConfig {
         method: AuthMethod::Users(vec![user("a", "secret"), user("b", "$2a$04$secret")]),
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: Duration::ZERO,
     };

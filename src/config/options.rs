@@ -174,7 +174,7 @@ impl Options {
     }
 
     /// Whether authentication is configured. [`no_auth_user`](Self::no_auth_user) and
-    /// [`lets_anonymous_in`](Self::lets_anonymous_in) may still admit clients without credentials.
+    /// [`allows_anonymous`](Self::allows_anonymous) may still admit clients without credentials.
     #[must_use]
     pub fn auth_required(&self) -> bool {
         self.authorization.required() || self.operator.is_some() || self.users().next().is_some()
@@ -226,7 +226,7 @@ impl Options {
     /// Whether anonymous clients join the global account: only the system account has users, and
     /// there is no `authorization` block.
     #[must_use]
-    pub fn lets_anonymous_in(&self) -> bool {
+    pub fn allows_anonymous(&self) -> bool {
         let authorization = &self.authorization;
         let [account] = self.accounts.as_slice() else { return false };
         account.name == self.system_account

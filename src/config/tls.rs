@@ -375,7 +375,7 @@ fn version(node: &Node) -> Result<TlsVersion, ConfigError> {
 fn certificates(node: &Node) -> Result<Vec<CertificateFiles>, ConfigError> {
     let context = "error parsing certificates config:";
     let Value::Array(entries) = &node.value else {
-        // The peer names the type of the block around it, whatever stands there.
+        // nats-server reports the type of the enclosing block.
         return Err(node.error(format!("{context} unsupported type map[string]interface {{}}")));
     };
     let mut chains = Vec::with_capacity(entries.len());

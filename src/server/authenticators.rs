@@ -68,7 +68,7 @@ fn for_leafnodes(
     Authenticator::new(AuthConfig {
         method: AuthMethod::Users(users.collect()),
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: timeout.unwrap_or(options.authorization.timeout),
     })
@@ -106,7 +106,7 @@ fn for_clients(
     let auth = Authenticator::new(AuthConfig {
         method,
         no_auth_user,
-        lets_anonymous_in: options.lets_anonymous_in(),
+        allows_anonymous: options.allows_anonymous(),
         permissions,
         timeout: timeout.unwrap_or(authorization.timeout),
     });

@@ -410,7 +410,7 @@ fn authenticator(gateway: &GatewayOptions) -> Authenticator {
     Authenticator::new(AuthConfig {
         method,
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: auth_timeout(gateway),
     })

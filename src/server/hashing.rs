@@ -122,7 +122,7 @@ mod tests {
         let auth = Authenticator::new(AuthConfig {
             method: AuthMethod::Users(["ann", "bob"].map(user).into()),
             no_auth_user: None,
-            lets_anonymous_in: false,
+            allows_anonymous: false,
             permissions: None,
             timeout: <_>::default(),
         });

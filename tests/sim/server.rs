@@ -73,7 +73,7 @@ impl Config {
         let auth = AuthConfig {
             method: self.auth.clone(),
             no_auth_user: None,
-            lets_anonymous_in: false,
+            allows_anonymous: false,
             permissions: None,
             timeout: self.auth_timeout,
         };

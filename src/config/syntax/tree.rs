@@ -319,7 +319,7 @@ impl<'de> MapAccess<'de> for Entries<'de> {
     ) -> Result<S::Value, ConfigError> {
         match self.value.take() {
             Some(node) => seed.deserialize(node),
-            None => Err(de::Error::custom("a value was asked for before its key")),
+            None => Err(de::Error::custom("a value was requested before its key")),
         }
     }
 }

@@ -99,7 +99,7 @@ fn system_account_name_is_configurable() {
     }
     let options = options("accounts { \"$SYS\" { users: [{user: s}] } }").unwrap();
     assert_eq!(options.accounts[0].name, options.system_account);
-    assert!(options.lets_anonymous_in(), "all users are the system account's");
+    assert!(options.allows_anonymous(), "all users are the system account's");
 }
 
 #[test]
@@ -112,7 +112,7 @@ fn authorization_block_disables_anonymous_access() {
         ("accounts { A { users: [{user: s}] } }", false),
         ("accounts { A { users: [{user: s}] } }\nsystem_account: A", true),
     ] {
-        assert_eq!(options(text).unwrap().lets_anonymous_in(), anonymous, "{text:?}");
+        assert_eq!(options(text).unwrap().allows_anonymous(), anonymous, "{text:?}");
     }
 }
 

@@ -655,7 +655,7 @@ fn flags_win_over_the_file_at_every_reload() {
     assert_eq!(
         reloaded(args, "debug: off", "server_name: m"),
         Err("config reload not supported for ServerName: old=n, new=m".into()),
-        "the name is the one that a reload wants to find in the file, as the peer does"
+        "a reload compares the file's server name, as in nats-server"
     );
     assert_eq!(reloaded(args, "server_name: m", "debug: on"), Ok(Vec::new()));
     assert_eq!(reloaded(&["-p", "-1"], "debug: off", "port: 9"), Ok(Vec::new()));

@@ -16,7 +16,7 @@ fn jwt(issuer: &KeyPair, subject: &KeyPair, nats: &Value) -> String {
     sign(issuer, &header(), &json!({"iss": iss, "sub": sub, "name": "N", "nats": nats}))
 }
 
-/// An operator with these claims beside the usual ones.
+/// An operator with these claims in addition to the defaults.
 fn operator(extra: &Value) -> String {
     let mut claims = json!({"type": "operator", "version": 2});
     claims.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
@@ -24,7 +24,7 @@ fn operator(extra: &Value) -> String {
     format!("operator: {}\n", jwt(&operator, &operator, &claims))
 }
 
-/// One account with these claims beside the usual ones.
+/// One account with these claims in addition to the defaults.
 fn preload(issuer: &KeyPair, extra: &Value) -> String {
     let mut claims = json!({"type": "account", "version": 2});
     claims.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());

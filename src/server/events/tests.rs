@@ -246,7 +246,7 @@ fn new_peers_trigger_rate_limited_heartbeats() {
     assert_eq!(responses[0]["statsz"]["active_servers"], 3);
     let out = world.publish(AccountId::SYSTEM, "$SYS.SERVER.NZ.SHUTDOWN", "", "{}");
     let messages = matches!(&out[..], [Action::PeerShutdown { id }] if id == "NZ");
-    assert!(messages, "the mesh is told: {out:?}");
+    assert!(messages, "the mesh is notified: {out:?}");
     world.handle(Event::Left { id: "NY".into() });
     let responses = world.request("$SYS.REQ.SERVER.PING", "", statistics);
     assert_eq!(responses[0]["statsz"]["active_servers"], 1);
@@ -312,7 +312,7 @@ fn serves_monitoring_endpoints() {
             assert_eq!(options, json!({"sort": "idle", "limit": 2}));
             QueryResult::Body(Ok(json!({"num_connections": 5})))
         }
-        _ => panic!("asked for {query:?}"),
+        _ => panic!("unexpected {query:?}"),
     };
     let found = world.request("$SYS.REQ.SERVER.PING.CONNZ", r#"{"sort":"idle","limit":2}"#, body);
     assert_eq!(found[0]["data"], json!({"num_connections": 5}));
@@ -337,7 +337,7 @@ fn account_requests_are_scoped_to_their_account() {
     let mut world = World::new();
     let submitted = |query| match query {
         Query::Body { options, .. } => QueryResult::Body(Ok(options)),
-        _ => panic!("asked for {query:?}"),
+        _ => panic!("unexpected {query:?}"),
     };
     let found = world.request("$SYS.REQ.ACCOUNT.A.CONNZ", r#"{"acc":"B"}"#, submitted);
     assert_eq!(found[0]["data"]["acc"], "A");
@@ -349,7 +349,7 @@ fn account_requests_are_scoped_to_their_account() {
             let known: Vec<_> = names.into_iter().filter(|name| name == "A").collect();
             QueryResult::Body(Ok(json!({"account_statz": known})))
         }
-        _ => panic!("asked for {query:?}"),
+        _ => panic!("unexpected {query:?}"),
     };
     let found = world.request("$SYS.REQ.ACCOUNT.A.STATZ", r#"{"accounts":["B"]}"#, stats);
     assert_eq!(found[0]["data"]["account_statz"], json!(["A"]));
@@ -439,7 +439,7 @@ fn connection_counts_are_published_on_change_and_periodically() {
     assert_eq!(subjects, ["$SYS.SERVER.ACCOUNT.A.CONNS", "$SYS.ACCOUNT.A.SERVER.CONNS"]);
     assert_eq!(counts[0].1["conns"], 2);
     assert!(world.now - before < Duration::from_secs(1));
-    assert_eq!(messages(&mut world, 2)[0].1["conns"], 2, "it is told again");
+    assert_eq!(messages(&mut world, 2)[0].1["conns"], 2, "the count is republished");
     assert!(world.now - before >= Duration::from_secs(30));
     world.handle(Event::Changed([A].into()));
     assert_eq!(messages(&mut world, 0)[0].1["conns"], 0, "the last one is gone");
@@ -545,7 +545,7 @@ fn serves_kick_ldm_and_reload() {
             QueryResult::Done(Ok(()))
         }
         Query::Client { .. } => QueryResult::Done(Err("no such client id".into())),
-        _ => panic!("asked for {query:?}"),
+        _ => panic!("unexpected {query:?}"),
     };
     let found = world.request("$SYS.REQ.SERVER.NX.KICK", r#"{"cid":9}"#, done);
     assert!(found[0].get("error").is_none() && found[0]["server"]["id"] == "NX");

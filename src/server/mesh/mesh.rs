@@ -264,7 +264,7 @@ pub(super) fn authenticator(options: &MeshOptions) -> Authenticator {
     Authenticator::new(AuthConfig {
         method,
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout,
     })

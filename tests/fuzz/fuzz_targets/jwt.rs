@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use libfuzzer_sys::fuzz_target;
 use nkeys::{KeyPair, KeyPairType};
-use ringmesh::auth::account::{Accounts};
+use ringmesh::auth::account::Accounts;
+use ringmesh::auth::jwt::{self, Claims, Jwt, Validity};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator, Credentials, Trust, Verdict};
 use ringmesh::config::OperatorOptions;
-use ringmesh::auth::jwt::{self, Claims, Jwt, Validity};
 use serde_json::Value;
 
 /// Unix seconds.
@@ -100,7 +100,7 @@ fn authenticator(jwts: &[Jwt<jwt::Account>]) -> Authenticator {
     Authenticator::new(AuthConfig {
         method: AuthMethod::Jwts(Trust::new(accounts, false)),
         no_auth_user: None,
-        lets_anonymous_in: false,
+        allows_anonymous: false,
         permissions: None,
         timeout: Duration::ZERO,
     })

@@ -340,7 +340,7 @@ impl Cluster {
         let auth = AuthConfig {
             method: AuthMethod::None,
             no_auth_user: None,
-            lets_anonymous_in: false,
+            allows_anonymous: false,
             permissions: None,
             timeout: Duration::from_secs(2),
         };
