@@ -42,13 +42,16 @@ const LINES: &[&str] = &[
 fn command_lines_that_people_use_start_the_same_server() {
     let mut differences = Vec::new();
     for line in LINES {
-        let dir = tempfile::tempdir().unwrap();
-        let home = dir.path().to_str().unwrap();
-        std::fs::write(dir.path().join("server.conf"), "max_payload: 2MB\n").unwrap();
-        Authority::new(dir.path(), "ca").tls(dir.path(), "server", &["127.0.0.1"]);
-        let args: Vec<_> = line.split_whitespace().map(|arg| arg.replace("DIR", home)).collect();
-        let [real, ours] =
-            [Kind::NatsServer, OURS].map(|kind| Server::start(kind, &args, dir.path()));
+        // A directory each: Ringmesh refuses to start on a store that nats-server created.
+        let dirs = [Kind::NatsServer, OURS].map(|kind| (kind, tempfile::tempdir().unwrap()));
+        let [real, ours] = dirs.each_ref().map(|(kind, dir)| {
+            let home = dir.path().to_str().unwrap();
+            std::fs::write(dir.path().join("server.conf"), "max_payload: 2MB\n").unwrap();
+            Authority::new(dir.path(), "ca").tls(dir.path(), "server", &["127.0.0.1"]);
+            let args: Vec<_> =
+                line.split_whitespace().map(|arg| arg.replace("DIR", home)).collect();
+            Server::start(*kind, &args, dir.path())
+        });
         // The cluster's part of INFO may come a moment later.
         let seen = || [&real, &ours].map(|server| server.as_ref().map(seen).map_err(Clone::clone));
         if poll(|| (seen()[0] == seen()[1]).then_some(())).is_none() {

@@ -319,11 +319,14 @@ fn two_servers_that_dial_each_other_keep_one_connection(kind: Kind) {
     for of in HUBS {
         let dialling =
             |address: &str| format!("remotes: [{{ url: \"nats-leaf://{address}\" }}]\n{RECONNECT}");
-        let port = Port::reserve();
-        let address = port.address();
-        let own = Hub::start(kind, &dialling(&address), "server_name: OWN");
-        let other = Hub::start_at(of, &address, &dialling(&own.leaf_address()), "");
+        // The relay holds the second connection until the first is up: nats-server has no
+        // tie-break for simultaneous dials, and may close the one that Ringmesh keeps.
+        let relay = support::relay::Relay::new();
+        let own = Hub::start(kind, &dialling(&relay.address.to_string()), "server_name: OWN");
+        let other = Hub::start(of, &dialling(&own.leaf_address()), "");
         let (mut here, mut there) = (own.client(), other.client());
+        count(&mut here, &mut there, "first");
+        relay.forward_to(&other.leaf_address());
         let noticed =
             |hub: &Hub| hub.broker.log().contains("Loop detected for leafnode account=\"$G\"");
         assert!(poll(|| (noticed(&own) && noticed(&other)).then_some(())).is_some());

@@ -15,6 +15,8 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     let dir = tempfile::tempdir().unwrap();
     let mut package = Command::new(root().join("scripts/package"));
     package.arg("--binary").arg(OURS.binary()).arg("--out").arg(dir.path());
+    // Compressing a debug binary with xz would dominate the test.
+    package.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let made = succeed(&mut package);
     assert!(made.contains("SHA256SUMS"), "{made}");
     succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dir.path()));
