@@ -155,7 +155,7 @@ impl JetStream {
 
     /// Applies a new set of accounts and subscribes to their requests.
     pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, out: &mut dyn MessageBus) {
-        self.core.accounts = Arc::clone(accounts);
+        let previous = std::mem::replace(&mut self.core.accounts, Arc::clone(accounts));
         self.accounts.resize_with(accounts.len(), Account::default);
         self.core.ledger.set_limits(accounts);
         let others = accounts.iter().filter(|(id, _)| *id != AccountId::SYSTEM);
@@ -181,6 +181,14 @@ impl JetStream {
         self.attach_streams(out);
         if self.is_serving {
             self.subscribe_accounts(out);
+            for ((id, old), (_, new)) in previous.iter().zip(accounts.iter()) {
+                if old.services == new.services && old.streams == new.streams {
+                    continue;
+                }
+                for index in self.accounts[id.index()].streams.values() {
+                    self.streams[*index as usize].reconnect_imported_sources(&mut self.core, out);
+                }
+            }
         }
     }
 

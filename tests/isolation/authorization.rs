@@ -323,3 +323,176 @@ fn pending_service_requests_are_limited_per_account() {
     assert_eq!(victim.message().text(), "response");
     assert!(flooder.message().is_no_responders());
 }
+
+#[test]
+fn a_denied_qos2_message_is_not_released_by_the_next_user_of_the_client_id() {
+    let broker = Broker::new(&config(JETSTREAM, &deny(&["private"])));
+    let mut observer = subscriber(&broker, "a", "*");
+    let mut attacker = mqtt::Client::connect(&broker, &device("one", "limited"));
+    attacker.publish("private", "forged", (2, 1));
+    attacker.expect("PUBREC 1");
+    attacker.disconnect();
+    let (mut victim, _) = mqtt::Client::resume(&broker, &device("one", "a"));
+    victim.publish("public", "own", (2, 1));
+    victim.expect("PUBREC 1");
+    victim.acknowledge(0x62, 1);
+    assert_eq!(observer.message().subject, "public");
+}
+
+#[test]
+fn a_republished_message_is_not_taken_for_a_response_to_an_mqtt_session() {
+    let (broker, mut owner) = with_vault(&deny(&[PURGE]));
+    let mut observer = subscriber(&broker, "limited", "$MQTT.JSA.*.AN.*");
+    let mut victim = mqtt::Client::connect(&broker, &device("one", "a"));
+    let dest = observer.message().subject.replace(".AN.a", ".AN.r");
+    let mut attacker = broker.login("limited", "p");
+    attacker
+        .js_ok("STREAM.CREATE.R", json!({"name": "R", "republish": {"src": "R", "dest": dest}}));
+    let headers = format!("NATS/1.0\r\nNmqtt-Subject:{PURGE}\r\n\r\n");
+    let headers = data_encoding::BASE64.encode(headers.as_bytes());
+    attacker.request("R", &json!({"message": {"hdrs": headers}}).to_string());
+    victim.expect_nothing();
+    assert_vault_intact(&mut owner);
+}
+
+#[test]
+fn mqtt_internals_do_not_disclose_a_denied_topic_to_a_leaf_node() {
+    let broker = Broker::new(&config(JETSTREAM, &json!({"subscribe": {"deny": "private"}})));
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    leaf.subscribe(">");
+    leaf.flush();
+    let mut reader = mqtt::Client::connect(&broker, &device("one", "a"));
+    reader.subscribe("private", 1);
+    let mut publisher = mqtt::Client::connect(&broker, &device("two", "a"));
+    publisher.publish("private", "secret", (2, 1));
+    publisher.expect("PUBREC 1");
+    publisher.acknowledge(0x62, 1);
+    reader.expect("PUBLISH private secret qos 1 id 1");
+    publisher.publish("end", "", (0, 0));
+    let mut subjects = std::iter::repeat_with(|| leaf.message().subject);
+    assert_eq!(subjects.find(|it| it == "end" || it.starts_with("$MQTT.")).unwrap(), "end");
+}
+
+#[test]
+fn a_gateway_prefix_on_a_reply_does_not_divert_the_messages_of_others() {
+    let broker = Broker::new(&config("", &json!({"publish": "ok"})));
+    let mut victim = subscriber(&broker, "a", "*");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    leaf.publish_with_reply("ok", &format!("{GATEWAY_PREFIX}private"), "");
+    victim.message();
+    victim.publish("private", "");
+    victim.publish("end", "");
+    assert_eq!(victim.message().subject, "private");
+}
+
+#[test]
+fn a_subscribe_deny_rule_covers_deliver_subjects_and_domain_prefixes() {
+    let (broker, mut owner) = with_vault(&json!({"subscribe": {"deny": ["out", "$KV.>"]}}));
+    let mut client = subscriber(&broker, "limited", "*");
+    client.subscribe("$JS.hub.>");
+    client.flush();
+    let mut reader = subscriber(&broker, "a", "out");
+    let push = json!({"stream_name": "VAULT", "config": {"deliver_subject": "out"}});
+    owner.js_ok("CONSUMER.CREATE.VAULT", push);
+    reader.message();
+    owner.request("$JS.hub.API.$KV.vault.key", "secret");
+    owner.publish("end", "");
+    assert_eq!(client.message().subject, "end");
+}
+
+#[test]
+fn wildcards_and_rollups_do_not_widen_a_permission() {
+    let denied = ["$JS.API.DIRECT.GET.VAULT.vault.secret", "$KV.vault.secret"];
+    let (broker, mut owner) = with_vault(&deny(&denied));
+    let mut client = broker.login("limited", "p");
+    for api in ["$JS.API", "$JS.hub.API"] {
+        client.publish(&format!("{api}.DIRECT.GET.VAULT.vault.*"), "");
+        assert_violation(&mut client);
+        client.publish(&format!("{api}.DIRECT.GET.VAULT.vault.own.*"), "");
+        assert!(client.errors().is_empty());
+    }
+    client.publish_with_headers("$KV.vault.own", &["Nats-Rollup: all"], "");
+    assert_violation(&mut client);
+    assert_vault_intact(&mut owner);
+}
+
+#[test]
+fn a_user_cannot_grant_itself_a_subject_by_naming_it_as_reply() {
+    let permissions = json!({
+        "publish": {"allow": ["ok"], "deny": ["denied"]},
+        "subscribe": ["ok", "inbox", "denied", "$KV.>"],
+        "allow_responses": true,
+    });
+    let broker = Broker::new(&config("", &permissions));
+    let mut client = subscriber(&broker, "limited", "ok");
+    for reply in ["denied", "unlisted", "$KV.vault.key"] {
+        client.publish_with_reply("ok", reply, "");
+        assert_violation(&mut client);
+        client.publish(reply, "");
+        assert_violation(&mut client);
+    }
+    client.publish_with_reply("ok", "inbox", "");
+    assert_eq!(client.message().reply.unwrap(), "inbox");
+}
+
+/// Account A has these imports of B, which exports everything.
+fn importing(imports: &Value) -> String {
+    format!(
+        "jetstream {{ store_dir: {{dir}} }}
+        accounts {{
+            A {{ jetstream: enabled, users: [{{ user: a, password: p }}], imports: {imports} }}
+            B {{ jetstream: enabled, users: [{{ user: b, password: p }}]
+                exports: [{{ service: '>', response_type: stream }}, {{ stream: '>' }}] }}
+        }}"
+    )
+}
+
+#[test]
+fn stream_headers_do_not_reach_beyond_an_import() {
+    let imports = json!([{"service": {"account": "B", "subject": "vault.*"}}]);
+    let broker = Broker::new(&importing(&imports));
+    let (mut client, mut owner) = (broker.login("a", "p"), broker.login("b", "p"));
+    let vault = json!({"name": "VAULT", "subjects": ["vault.>"], "allow_rollup_hdrs": true, "allow_msg_schedules": true});
+    owner.js_ok("STREAM.CREATE.VAULT", vault);
+    owner.request("vault.b.secret", "");
+    let schedule = "Nats-Schedule: @at 2000-01-01T00:00:00Z";
+    let target = "Nats-Schedule-Target: vault.out";
+    for (subject, headers) in [
+        ("vault.>", &["Nats-Rollup: sub"][..]),
+        ("vault.own", &[schedule, "Nats-Schedule-Target: vault.b.secret"]),
+        ("vault.own", &[schedule, target, "Nats-Schedule-Source: vault.b.secret"]),
+    ] {
+        client.publish_with_headers(subject, headers, "");
+        assert_violation(&mut client);
+    }
+    assert_vault_intact(&mut owner);
+    assert_eq!(client.request_with_headers("vault.own", &[schedule, target], "").json()["seq"], 2);
+}
+
+#[test]
+fn mirrors_and_pulls_end_with_their_import() {
+    let imports = json!([
+        {"service": {"account": "B", "subject": "$JS.API.CONSUMER.>"}, "to": "far.CONSUMER.>"},
+        {"stream": {"account": "B", "subject": "deliver.>"}},
+    ]);
+    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &importing(&imports));
+    let (mut client, mut owner) = (broker.login("a", "p"), broker.login("b", "p"));
+    owner.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));
+    let consumer = json!({"durable_name": "C", "ack_policy": "explicit"});
+    owner.js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": consumer}));
+    owner.request("S", "shared");
+    let mirror = json!({"name": "S", "external": {"api": "far", "deliver": "deliver"}});
+    client.js_ok("STREAM.CREATE.VAULT", json!({"name": "VAULT", "mirror": mirror}));
+    support::eventually("a mirrored message", || {
+        client.js_ok("STREAM.INFO.VAULT", "")["state"]["messages"] == 1
+    });
+    let mut puller = subscriber(&broker, "a", "inbox");
+    puller.publish_with_reply("far.CONSUMER.MSG.NEXT.S.C", "inbox", "10");
+    assert_eq!(puller.message().text(), "shared");
+
+    broker.reload(&importing(&json!([])));
+    owner.request("S", "secret");
+    assert_vault_intact(&mut client);
+    client.publish("inbox", "end");
+    assert_eq!(puller.message().text(), "end");
+}

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use ring::Time;
 
-use super::Permissions;
 use super::replies::Replies;
+use super::{Permissions, namespace};
 use crate::base::subject;
 
 /// Enforces a user's permissions on one connection.
@@ -54,7 +54,9 @@ impl Guard {
     /// Checks a subscription, and enables delivery filtering if part of it is denied.
     pub fn subscribe(&mut self, filter: &[u8], queue: Option<&[u8]>) -> bool {
         let may = self.permissions.may_subscribe(filter, queue);
-        let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>"].iter().any(|it| subject::overlap(it, filter));
+        let is_aliased = [&b"$MQTT.>"[..], b"_GR_.>", b"$JS.*.API.>"]
+            .iter()
+            .any(|it| subject::overlap(it, filter));
         self.is_filtered |= may && (is_aliased || self.permissions.overlaps_denied(filter));
         may
     }
@@ -75,6 +77,8 @@ impl Guard {
         self.is_filtered
             && (permissions.withholds(subject, queue)
                 || permissions.withholds_alias(subject, queue)
+                || namespace::split_domain(subject)
+                    .is_some_and(|(_, local)| permissions.withholds(&local, queue))
                 || is_mqtt_state())
     }
 

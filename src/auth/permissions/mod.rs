@@ -161,6 +161,20 @@ impl Permissions {
         }
     }
 
+    /// Whether a leaf node may not receive an internal MQTT message. Session state embeds messages
+    /// of any topic, so a leaf node with a deny list needs an explicit grant.
+    #[must_use]
+    pub fn withholds_mqtt_state(&self, subject: &[u8], reply: Option<&[u8]>) -> bool {
+        if !subject.starts_with(b"$MQTT.") {
+            return false;
+        }
+        let Lists { allow, deny } = &self.rules.subscribe;
+        match namespace::mqtt_topic(subject::delivered_as(subject, reply).0) {
+            Some(topic) => !self.may_subscribe(topic, None),
+            None => !deny.is_empty() && !allow.iter().any(|entry| entry.starts_with("$MQTT.")),
+        }
+    }
+
     /// Whether a filter overlaps the deny list.
     fn overlaps_denied(&self, filter: &[u8]) -> bool {
         let subject =

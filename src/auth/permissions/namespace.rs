@@ -24,7 +24,9 @@ pub enum Namespace<'a> {
     Replication,
     /// The streams that hold MQTT sessions and messages.
     MqttStore,
-    /// JetStream responses and deliveries to MQTT sessions.
+    /// JetStream responses that MQTT sessions act on.
+    MqttResponse,
+    /// Consumer deliveries to MQTT sessions.
     MqttInbox,
 }
 
@@ -53,7 +55,8 @@ impl<'a> Namespace<'a> {
             (b"$SYS", b"REQ") => Self::System,
             (b"$SYS", b"SERVER" | b"ACCOUNT" | b"DEBUG") if is_system => Self::System,
             (b"$RM", _) if is_system => Self::Replication,
-            (b"$MQTT", b"JSA" | b"sub" | b"deliver") => Self::MqttInbox,
+            (b"$MQTT", b"JSA") => Self::MqttResponse,
+            (b"$MQTT", b"sub" | b"deliver") => Self::MqttInbox,
             (b"$MQTT", _) => Self::MqttStore,
             _ => Self::Application,
         }
@@ -62,7 +65,7 @@ impl<'a> Namespace<'a> {
     /// Whether the subject is internal to the MQTT implementation.
     #[must_use]
     pub const fn is_mqtt(self) -> bool {
-        matches!(self, Self::MqttStore | Self::MqttInbox)
+        matches!(self, Self::MqttStore | Self::MqttResponse | Self::MqttInbox)
     }
 }
 
@@ -88,6 +91,21 @@ pub fn split_domain(subject: &[u8]) -> Option<(&[u8], Cow<'_, [u8]>)> {
     let (domain, rest) = split_token(subject.strip_prefix(b"$JS.")?)?;
     let call = rest.strip_prefix(b"API.").filter(|_| !matches!(domain, b"ACK" | b"FC"))?;
     Some((domain, if is_bucket(call) { call.into() } else { [b"$JS.API.", call].concat().into() }))
+}
+
+/// Removes the gateway and domain prefixes of a subject.
+#[must_use]
+pub fn normalize(subject: &[u8]) -> Cow<'_, [u8]> {
+    let subject = strip_gateway_prefix(subject);
+    split_domain(subject).map_or(subject.into(), |(_, local)| local)
+}
+
+/// The filter of the key-value or object store bucket that a normalized subject belongs to.
+#[must_use]
+pub fn bucket_filter(subject: &[u8]) -> Option<Vec<u8>> {
+    let rest = subject.strip_prefix(b"$KV.").or_else(|| subject.strip_prefix(b"$O."))?;
+    let (_, key) = split_token(rest)?;
+    Some([&subject[..subject.len() - key.len()], b">"].concat())
 }
 
 /// The application subject of a QoS or retained MQTT message on its way to its stream.

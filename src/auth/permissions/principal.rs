@@ -68,7 +68,8 @@ impl Principal {
                     namespace == Namespace::FlowControl
                 }
             }
-            Self::Response | Self::Delivery => namespace == Namespace::MqttInbox,
+            Self::Response => matches!(namespace, Namespace::MqttResponse | Namespace::MqttInbox),
+            Self::Delivery => namespace == Namespace::MqttInbox,
         }
     }
 

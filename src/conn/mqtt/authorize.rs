@@ -40,6 +40,20 @@ pub(super) fn authorize_will(
     ctx.is_authorized(sender, will.subject.as_bytes()).then_some(will)
 }
 
+/// Authorizes a QoS 2 message before it is stored. Another user with the same client id could
+/// otherwise release it with its own permissions.
+pub(super) fn authorize_qos2(ctx: &mut impl MqttContext, slot: ConnSlot, subject: &str) -> bool {
+    let Some(account) = account_at(ctx, slot) else { return false };
+    let mapped = ctx.map_in(account, subject.as_bytes());
+    let subject = mapped.as_ref().map_or(subject.as_bytes(), |it| it.as_bytes());
+    let is_authorized =
+        ctx.is_authorized(Sender { slot, account, policy: Policy::CLIENT }, subject);
+    if !is_authorized {
+        ctx.log_violation(slot, Violation::Publish(subject), b"");
+    }
+    is_authorized
+}
+
 /// Checks a new or restored subscription against the client's limits and permissions.
 pub(super) fn authorize_filter(ctx: &mut impl MqttContext, slot: ConnSlot, filter: &str) -> bool {
     if ctx.sessions().get(slot).is_none_or(|client| ctx.is_at_subscription_limit(client)) {

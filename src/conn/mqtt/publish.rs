@@ -16,7 +16,7 @@ use crate::proto::mqtt::{self, Answer, Publish, Qos, Refusal, topic};
 use crate::routing::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
 use crate::routing::router::{Message, Origin};
 
-use super::authorize::{authorize_and_publish, retaining_user};
+use super::authorize::{authorize_and_publish, authorize_qos2, retaining_user};
 use super::connect::pause_if_blocked;
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::jetstream::{
@@ -170,6 +170,10 @@ fn stage_qos2(
         return Err(protocol_violation(ctx, slot, "QoS2 messages are not accepted by the server"));
     }
     let Some((account, staged)) = staging_subject(ctx, slot, packet.id) else { return Ok(()) };
+    if !authorize_qos2(ctx, slot, subject) {
+        queue_ack(ctx, slot, packet.id, Answer::Received, true);
+        return Ok(());
+    }
     let flags = format!("2{}", 4 | u8::from(packet.is_retained));
     let headers = [(QOS_HEADER, &*flags), (SUBJECT_HEADER, subject)];
     let reply = begin_request(ctx, slot, Purpose::Stored, packet.id);

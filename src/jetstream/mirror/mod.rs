@@ -88,6 +88,16 @@ impl Stream {
         self.serve_origin_gets(core, out, false);
     }
 
+    /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
+    /// would otherwise outlive the imports that allowed that.
+    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+        let imported = self.upstreams.iter().filter(|(_, it)| it.account != self.account);
+        let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
+        for number in imported {
+            self.request_consumer(core, out, number);
+        }
+    }
+
     fn close_upstream(
         &self,
         core: &mut Core,

@@ -334,7 +334,11 @@ impl FanOut<'_> {
             && let Some(guard) = link.guard.as_ref().filter(|guard| guard.is_filtered())
         {
             self.is_checked = true;
-            if guard.withholds(subject, subscription.queue.as_deref().map(Name::as_bytes)) {
+            let queue = subscription.queue.as_deref().map(Name::as_bytes);
+            // A consumer delivery has both a stored subject and a deliver subject.
+            if guard.withholds(subject, queue)
+                || (self.renamed.is_some() && guard.withholds(message.subject, queue))
+            {
                 return self.refuse(id, Refusal::Denied);
             }
         }
@@ -560,7 +564,9 @@ pub(super) fn may_go_to_leaf(
     let subject = message.subject;
     let is_allowed = link.guard.as_ref().is_none_or(|guard| {
         let permissions = guard.permissions();
-        permissions.may_subscribe(subject, queue) && !permissions.withholds_alias(subject, queue)
+        permissions.may_subscribe(subject, queue)
+            && !permissions.withholds_alias(subject, queue)
+            && !permissions.withholds_mqtt_state(subject, message.reply.map(Subject::as_bytes))
     });
     let subject = namespace::strip_gateway_prefix(subject);
     is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))

@@ -14,8 +14,9 @@ use ring::{Time, Token};
 
 use crate::auth::account::imports::Answers;
 use crate::auth::permissions::Principal;
+use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::{Subject, SubjectBuf};
+use crate::base::subject::{self, Subject, SubjectBuf};
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
 use crate::shard::Engine;
 
@@ -176,7 +177,11 @@ impl Engine {
         if waiting.from != answer.account {
             return;
         }
-        let is_late = waiting.due <= self.now;
+        // Each response extends the deadline, so a response stream could outlive its import.
+        let mut services = self.options.accounts.get(waiting.asked.account).services.iter();
+        let is_revoked = waiting.answers.are_many
+            && !services.any(|it| subject::matches(it.local().as_bytes(), &waiting.asked.subject));
+        let is_late = waiting.due <= self.now || is_revoked;
         waiting.requester = None;
         waiting.due = self.now + waiting.answers.threshold;
         let ImportedRequest { account, reply, .. } = waiting.asked.clone();
@@ -198,7 +203,9 @@ impl Engine {
             body: &body,
             block: None,
             origin: Origin::Internal,
-            principal: if answer.principal.may_be_stored() {
+            principal: if answer.principal.may_be_stored()
+                && !Namespace::of(account, &reply).is_mqtt()
+            {
                 Principal::Delivery
             } else {
                 Principal::Response

@@ -11,6 +11,7 @@ use crate::auth::account::imports::{Answers, ServiceImport};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, SubjectBuf};
+use crate::proto::encode::Violation;
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin, Traced};
 use crate::shard::Engine;
@@ -50,6 +51,18 @@ impl Engine {
                 let Some(wanted) = service.request(&subject) else { continue };
                 let Some(exporter) = accounts.find(service.exporter.as_bytes()) else { continue };
                 used.push(service);
+                if !self.stays_within_imports(
+                    account,
+                    &service.exporter,
+                    &wanted,
+                    message.headers(),
+                ) {
+                    // A leaf node would disconnect on the error.
+                    if !self.is_leaf(slot) {
+                        self.deny(slot, Violation::Publish(message.subject), b"");
+                    }
+                    continue;
+                }
                 let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
                 all.add(&self.ask(&request, (account, service), (exporter, &wanted)));
                 next.push((exporter, wanted, traced.filter(|_| service.allow_trace)));

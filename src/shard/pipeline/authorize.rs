@@ -13,6 +13,8 @@ use crate::proto::headers;
 use crate::routing::router::Message;
 use crate::shard::Engine;
 
+use super::stream_access::StreamAccess;
+
 /// Why a message is not authorized.
 #[derive(Clone, Copy)]
 pub(crate) enum Denial<'a> {
@@ -65,7 +67,9 @@ impl Engine {
                     && !(self.options.accounts.has_rules() && self.is_api_alias(sender, reply))
             }
             Namespace::Ack | Namespace::FlowControl | Namespace::Snapshot => is_server,
-            Namespace::MqttInbox => is_server && self.may_use_mqtt_internals(sender),
+            Namespace::MqttResponse | Namespace::MqttInbox => {
+                is_server && self.may_use_mqtt_internals(sender)
+            }
             Namespace::JetStreamApi(_)
             | Namespace::System
             | Namespace::Replication
@@ -85,33 +89,60 @@ impl Engine {
         message: &Message<'a>,
     ) -> Result<(), Denial<'a>> {
         let Some(permissions) = self.permissions_of(sender) else { return Ok(()) };
-        let subject = namespace::strip_gateway_prefix(message.subject);
-        let subject = namespace::split_domain(subject).map_or(subject.into(), |(_, it)| it);
+        let subject = namespace::normalize(message.subject);
         // Stored messages keep these headers when a leaf node delivers them to consumers.
         let is_delivery = subject.starts_with(b"_INBOX.") || subject.starts_with(b"$JS.");
         if is_delivery && sender.policy.trust != Trust::Client {
             return Ok(());
         }
-        for (name, value) in headers::pairs(message.headers()).filter(|it| !it.1.is_empty()) {
-            let violation = match name {
-                b"Nats-Schedule-Target" | b"Nats-Scheduler" if !permissions.may_publish(value) => {
-                    Violation::Publish(value)
+        let is_allowed =
+            StreamAccess::authorize(&subject, message.headers(), |access| match access {
+                StreamAccess::Write(filter) => permissions.may_publish_to_all(&filter),
+                StreamAccess::Read(source) => {
+                    permissions.may_subscribe(source, None)
+                        || (permissions.may_publish(source) && !permissions.withholds(source, None))
                 }
-                b"Nats-Schedule-Source" if permissions.withholds(value, None) => {
-                    Violation::Subscription { subject: value, queue: None }
-                }
-                // A schedule is an implicit roll-up of its subject.
-                b"Nats-Rollup" | b"Nats-Schedule"
-                    if subject::has_wildcard(&subject)
-                        && !permissions.may_publish_to_all(&subject) =>
-                {
-                    Violation::Publish(message.subject)
-                }
-                _ => continue,
-            };
-            return Err(Denial::Rule(violation));
+            });
+        if is_allowed { Ok(()) } else { Err(Denial::Rule(Violation::Publish(message.subject))) }
+    }
+
+    /// Whether the headers of a request for the exporter's `subject` make its streams access only
+    /// subjects that the importer has imported.
+    pub(crate) fn stays_within_imports(
+        &self,
+        importer: AccountId,
+        exporter: &str,
+        subject: &[u8],
+        block: &[u8],
+    ) -> bool {
+        if !headers::has_directives(block) {
+            return true;
         }
-        Ok(())
+        let services = &self.options.accounts.get(importer).services;
+        let is_imported = |filter: &[u8]| {
+            let mut services = services.iter().filter(|it| *it.exporter == *exporter);
+            services
+                .any(|it| subject::covers(&namespace::normalize(it.subject().as_bytes()), filter))
+        };
+        StreamAccess::authorize(&namespace::normalize(subject), block, |access| match access {
+            StreamAccess::Write(filter) => is_imported(&filter),
+            StreamAccess::Read(source) => is_imported(source),
+        })
+    }
+
+    /// A gateway prefix on a reply subject diverts everything that local clients publish to that
+    /// subject. Returns the plain reply if the sender is not trusted with that; its responses are
+    /// then routed by interest.
+    #[inline]
+    pub(super) fn without_untrusted_prefix<'a>(
+        &self,
+        sender: Sender,
+        reply: Option<&'a Subject>,
+    ) -> Option<&'a Subject> {
+        let reply =
+            reply.filter(|it| sender.policy.trust == Trust::Leaf && it.starts_with(b"_GR_."))?;
+        self.permissions_of(sender)?;
+        Subject::new(namespace::strip_gateway_prefix(reply)).ok()
     }
 
     /// Whether servers may publish trace events to `dest` on behalf of the sender.
@@ -166,12 +197,20 @@ impl Engine {
         if namespace::mqtt_topic(subject).is_some_and(|topic| !permissions.may_publish(topic)) {
             return false;
         }
+        // The API reads the tail of a direct get or consumer request as a filter.
+        let has_filter = matches!(Namespace::of(account, subject), Namespace::JetStreamApi(call) if subject::has_wildcard(call));
+        let is_too_wide = |it: &[u8]| {
+            has_filter && permissions.may_publish(it) && !permissions.may_publish_to_all(it)
+        };
+        if is_too_wide(subject) {
+            return false;
+        }
         if let Some((domain, local)) = namespace::split_domain(subject) {
             let own = self.options.jetstream.as_ref().map(|it| it.domain.as_bytes());
             let is_own = own == Some(domain);
             // A member without JetStream does not know the domain of its cluster.
             let may_be_own = is_own || (own.is_none() && self.options.routes.enabled);
-            if may_be_own && permissions.denies_publish(&local) {
+            if may_be_own && (permissions.denies_publish(&local) || is_too_wide(&local)) {
                 return false;
             }
             if is_own && permissions.may_publish(&local) {
@@ -181,15 +220,24 @@ impl Engine {
         self.may_publish(slot, account, subject)
     }
 
-    /// Whether the server would respond on a subject in the sender's deny list. Allow lists do not
-    /// apply, because requesters are rarely allowed to publish to their own inboxes.
+    /// Whether a reply subject would let the sender write where it may not publish. The publish
+    /// allow list alone cannot decide that, because it rarely includes the requester's own inbox.
     fn is_reply_denied(&self, sender: Sender, subject: &[u8], reply: &[u8]) -> bool {
-        if Namespace::of(sender.account, subject) == Namespace::Application {
+        let reply = namespace::strip_gateway_prefix(reply);
+        if [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|it| reply.starts_with(it)) {
             return false;
         }
-        let reply = namespace::strip_gateway_prefix(reply);
-        let is_inbox = [&b"_INBOX"[..], b"_R_.", b"$JSC.R."].iter().any(|it| reply.starts_with(it));
-        !is_inbox && self.permissions_of(sender).is_some_and(|it| it.denies_publish(reply))
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let local = namespace::normalize(reply);
+        if namespace::bucket_filter(&local).is_some() {
+            return !permissions.may_publish(&local);
+        }
+        // No other user is involved if the server responds, or the sender itself may.
+        let is_unassisted = Namespace::of(sender.account, subject) != Namespace::Application
+            || permissions.rules().responses.is_some();
+        is_unassisted
+            && (permissions.denies_publish(reply)
+                || !(permissions.may_publish(reply) || permissions.may_subscribe(reply, None)))
     }
 
     /// Whether a mapping or service import turns a subject into one that the server acts on.

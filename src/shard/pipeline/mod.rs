@@ -14,6 +14,7 @@ pub(super) mod deliver;
 pub(super) mod mappings;
 pub(super) mod message_trace;
 pub(super) mod no_responders;
+mod stream_access;
 
 use ring::Token;
 
@@ -173,14 +174,17 @@ impl Engine {
             self.acknowledge(slot);
         }
         // Clients never see the gateway prefix of a reply subject, so it is restored here.
-        let (prefixed, response);
+        let (prefixed, rewritten);
         let mut message = message;
         if is_client && !self.router.replies.is_empty() {
             prefixed = self.router.replies.way_of(message.account, message.subject, self.now);
             if let Some(subject) = prefixed.as_deref() {
-                response = Message { subject, ..*message };
-                message = &response;
+                rewritten = Message { subject, ..*message };
+                message = &rewritten;
             }
+        } else if let Some(reply) = self.without_untrusted_prefix(sender, message.reply) {
+            rewritten = Message { reply: Some(reply), ..*message };
+            message = &rewritten;
         }
         let wants_responders = message.reply.is_some() && self.wants_no_responders(slot);
         let imported = self.import(slot, wants_responders, message);

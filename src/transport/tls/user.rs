@@ -1,7 +1,7 @@
 //! Maps a client certificate to a user (`verify_and_map`).
 //!
 //! Candidates are tried in order: e-mail addresses, DNS names and URIs of the certificate; its
-//! subject as a distinguished name, RDN by RDN; and the same attributes in any order and grouping.
+//! subject as a distinguished name, RDN by RDN; and the same attributes in any order.
 //! The user name must list every attribute of the subject, because any of them may tell two holders
 //! apart.
 
@@ -59,8 +59,22 @@ pub fn find<'a>(
     let attributes = sorted(&subject);
     let parsed = || users.clone().filter_map(|user| Some((user, parse(user)?)));
     let exact = parsed().find(|(_, rdns)| *rdns == subject);
-    let found = exact.or_else(|| parsed().find(|(_, rdns)| sorted(rdns) == attributes));
+    let found = exact.or_else(|| {
+        parsed().find(|(_, rdns)| sorted(rdns) == attributes && has_same_rdns(rdns, &subject))
+    });
     found.map(|(user, _)| user)
+}
+
+/// Whether a user name groups the subject's attributes as the subject does, or in Go's canonical
+/// form, which has one RDN per attribute type.
+fn has_same_rdns(name: &[Rdn], subject: &[Rdn]) -> bool {
+    let is_canonical = |rdn: &Rdn| {
+        rdn.iter().all(|(id, _)| {
+            let of_type = name.iter().flatten().filter(|(other, _)| other == id).count();
+            *id == rdn[0].0 && (id == oid(DOMAIN) || of_type == rdn.len())
+        })
+    };
+    name.iter().all(|rdn| subject.contains(rdn)) || name.iter().all(is_canonical)
 }
 
 fn text_of(name: &GeneralName<'_>) -> String {
@@ -249,6 +263,12 @@ mod tests {
         {
             check(&subject, &[], &[user], None);
         }
+    }
+
+    #[test]
+    fn a_multi_valued_rdn_differs_from_separate_rdns() {
+        let subject = [(DnType::OrganizationName, "shop"), (DnType::CommonName, "ann")];
+        check(&subject, &[], &["CN=ann+O=shop"], None);
     }
 
     #[test]
