@@ -1,4 +1,4 @@
-//! State shared by all streams and consumers, and the message bus that connects them to the shard.
+//! State shared by all streams and consumers.
 
 use std::cell::Cell;
 use std::collections::VecDeque;
@@ -8,64 +8,22 @@ use std::sync::Arc;
 use ring::Time;
 use slab::Slab;
 
-use super::cluster::View;
-use super::jobs::Job;
+use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 use super::json::{self, Stamp};
 use super::limits::Ledger;
 use super::options::JetStreamOptions;
-use super::overload::Unsynced;
-use super::quotas::{Permit, Quotas, Resource};
-use super::store::records::Kind;
+use super::quotas::{Permit, Quotas, Resource, Unsynced};
+use super::store::format::Kind;
 use super::stream::bodies::Readers;
 use super::stream::index::MessageIndex;
 use crate::auth::account::Accounts;
 use crate::auth::permissions::Principal;
 use crate::base::fields::Fields;
-use crate::base::ids::{AccountId, SubscriptionId};
+use crate::base::ids::AccountId;
 use crate::base::report::Step;
-use crate::base::subject::{Name, Subject};
 use crate::base::timer::Wheel;
 use crate::proto::encode::single_line;
-use crate::routing::router::{InterestKey, Message, Origin};
 use crate::storage::{Journal, Position, RecordKind};
-
-/// A second in nanoseconds, the unit of all times here.
-pub(crate) const SECOND: u64 = 1_000_000_000;
-
-/// The outcome of a publish.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum PublishOutcome {
-    /// No subscription matched.
-    NoInterest,
-    /// Queued for at least one subscriber.
-    Queued,
-    /// Queued, but a subscriber is falling behind.
-    Slow,
-}
-
-/// JetStream's interface to its shard: subscriptions, interest queries and publishing.
-pub trait MessageBus {
-    /// Subscribes to `key`. Matching messages are delivered tagged with `id`.
-    fn subscribe(&mut self, key: InterestKey<'_>, id: u32) -> SubscriptionId;
-    /// Removes a subscription.
-    fn unsubscribe(&mut self, id: SubscriptionId);
-    /// Discards the account's queued messages that carry `id`, so that the id can be reused.
-    fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
-    /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
-    fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
-    /// Whether `subject` has a literal subscription. Wildcard matches do not count.
-    fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool;
-    /// A counter that changes whenever the account's subscriptions do.
-    fn generation(&self, account: AccountId) -> u64;
-    /// The server's `max_payload`, in bytes.
-    fn max_payload(&self) -> u32 {
-        crate::base::limits::MAX_PAYLOAD_DEFAULT
-    }
-    /// Publishes a message.
-    fn publish(&mut self, message: &Message<'_>) -> PublishOutcome;
-    /// Completes JetStream's part of a message trace. `step` is `None` if no stream was involved.
-    fn record_trace_event(&mut self, trace: u32, step: Option<Step>);
-}
 
 /// The owner of a timer. The id detects reuse of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -293,29 +251,18 @@ impl Core {
     /// Responds to the current message once its effects are durable.
     pub(crate) fn reply(
         &mut self,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: AccountId,
         subject: &[u8],
         body: &[u8],
     ) {
-        self.reply_with_headers(out, (account, subject), 0, body);
-    }
-
-    /// Like [`reply`](Self::reply), for a body that starts with `header_len` bytes of headers.
-    pub(crate) fn reply_with_headers(
-        &mut self,
-        out: &mut dyn MessageBus,
-        (account, subject): (AccountId, &[u8]),
-        header_len: u32,
-        body: &[u8],
-    ) {
-        self.send_when_durable(out, Destination::response(account, subject), header_len, body);
+        self.send_when_durable(bus, Destination::response(account, subject), 0, body);
     }
 
     /// Sends a message once the effects of the current one are durable.
     pub(crate) fn send_when_durable(
         &mut self,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         to: Destination<'_>,
         header_len: u32,
         body: &[u8],
@@ -339,17 +286,17 @@ impl Core {
                 return;
             }
         }
-        publish(out, to, None, header_len, body);
+        publish(bus, to, None, header_len, body);
     }
 
     /// Sends the held responses whose records are now committed.
-    pub(crate) fn release_replies(&mut self, out: &mut dyn MessageBus) {
+    pub(crate) fn release_replies(&mut self, bus: &mut dyn MessageBus) {
         let Some(committed) = self.journal.as_ref().map(Journal::committed) else { return };
         while self.held.front().is_some_and(|held| held.until <= committed)
             && let Some(held) = self.held.pop_front()
         {
             let HeldReply { principal, account, subject, header_len, body, .. } = held;
-            publish(out, Destination::new(principal, account, &subject), None, header_len, &body);
+            publish(bus, Destination::new(principal, account, &subject), None, header_len, &body);
         }
     }
 
@@ -360,9 +307,9 @@ impl Core {
     }
 
     /// Schedules a timer for `at`, unless `armed` shows that an earlier one is pending.
-    pub(crate) fn arm(&mut self, armed: &mut u64, at: u64, due: Timer) {
-        if at != u64::MAX && (*armed == 0 || at < *armed) {
-            *armed = at.max(1);
+    pub(crate) fn arm(&mut self, armed: &mut Option<u64>, at: u64, due: Timer) {
+        if at != u64::MAX && armed.is_none_or(|pending| at < pending) {
+            *armed = Some(at);
             self.timers.schedule(Time::from_nanos(at), due);
         }
     }
@@ -370,35 +317,36 @@ impl Core {
     /// Sends a message without headers immediately. `body` must end with CR LF.
     pub(crate) fn send(
         &self,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: AccountId,
         subject: &[u8],
         body: &[u8],
     ) -> PublishOutcome {
-        publish(out, Destination::response(account, subject), None, 0, body)
+        publish(bus, Destination::response(account, subject), None, 0, body)
     }
 
     /// Sends a replication message to other servers.
-    pub(crate) fn replicate(&self, out: &mut dyn MessageBus, subject: &[u8], body: &[u8]) {
+    pub(crate) fn replicate(&self, bus: &mut dyn MessageBus, subject: &[u8], body: &[u8]) {
         let to = Destination::new(Principal::Server, AccountId::SYSTEM, subject);
-        publish(out, to, None, 0, body);
+        publish(bus, to, None, 0, body);
     }
 
     /// Sends a status message. `status` follows `NATS/1.0 `; `headers` holds complete lines.
     pub(crate) fn send_status(
         &mut self,
-        out: &mut dyn MessageBus,
-        (account, subject): (AccountId, &[u8]),
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
         status: &str,
         headers: &str,
     ) -> PublishOutcome {
-        self.send_status_with_reply(out, (account, subject, None), status, headers)
+        self.send_status_with_reply(bus, to, None, status, headers)
     }
 
     pub(crate) fn send_status_with_reply(
         &mut self,
-        out: &mut dyn MessageBus,
-        (account, subject, reply): (AccountId, &[u8], Option<&[u8]>),
+        bus: &mut dyn MessageBus,
+        to: Destination<'_>,
+        reply: Option<&[u8]>,
         status: &str,
         headers: &str,
     ) -> PublishOutcome {
@@ -411,20 +359,21 @@ impl Core {
         }
         let len = u32::try_from(self.scratch.len()).unwrap_or(u32::MAX);
         self.scratch.extend_from_slice(b"\r\n");
-        publish(out, Destination::response(account, subject), reply, len, &self.scratch)
+        publish(bus, to, reply, len, &self.scratch)
     }
 
     /// Publishes an advisory under `$JS.EVENT.` if there is interest. `kind` is the schema name
     /// after `io.nats.jetstream.`.
     pub(crate) fn send_advisory(
         &mut self,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: AccountId,
-        (subject, kind): (&str, &str),
+        subject: &str,
+        kind: &str,
         what: &impl serde::Serialize,
     ) {
         let subject = format!("$JS.EVENT.{subject}");
-        if !out.has_interest(account, subject.as_bytes(), None) {
+        if !bus.has_interest(account, subject.as_bytes(), None) {
             return;
         }
         let id = self.random_name(22);
@@ -439,7 +388,7 @@ impl Core {
         json::write(&mut body, &advisory);
         body.extend_from_slice(b"\r\n");
         let to = Destination::new(Principal::Delivery, account, subject.as_bytes());
-        publish(out, to, None, 0, &body);
+        publish(bus, to, None, 0, &body);
     }
 }
 
@@ -454,65 +403,30 @@ struct Advisory<'a, T> {
     domain: &'a str,
 }
 
-/// Subscribes to a filter that JetStream composed. Requests are validated, so only a record that an
-/// earlier version stored can make it invalid; that is logged and yields `None`.
-pub(crate) fn subscribe(
-    out: &mut dyn MessageBus,
-    account: AccountId,
-    filter: &str,
-    queue: Option<&Name>,
-    id: u32,
-) -> Option<SubscriptionId> {
-    let key = InterestKey::plain(account, filter.as_bytes())
-        .inspect_err(|error| tracing::warn!("JetStream subscription skipped: subject {error}"))
-        .ok()?;
-    Some(out.subscribe(InterestKey { queue, ..key }, id))
+/// Identifies a job by its slot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Job {
+    Snapshot(u32),
+    Restore(u32),
 }
 
-/// Where JetStream publishes a message, and on whose authority.
-#[derive(Clone, Copy)]
-pub(crate) struct Destination<'a> {
-    principal: Principal,
-    account: AccountId,
-    subject: &'a [u8],
+/// The Raft group, as reported in API responses.
+#[derive(Debug, Default)]
+pub(crate) struct View {
+    /// The name of the cluster.
+    pub(crate) cluster: Box<str>,
+    /// The leader, unless it is this server.
+    pub(crate) leader: Option<Box<str>>,
+    /// When this server became the leader.
+    pub(crate) since: u64,
+    pub(crate) others: Vec<Replica>,
 }
 
-impl<'a> Destination<'a> {
-    pub(crate) const fn new(principal: Principal, account: AccountId, subject: &'a [u8]) -> Self {
-        Self { principal, account, subject }
-    }
-
-    /// The reply subject of a request.
-    pub(crate) const fn response(account: AccountId, subject: &'a [u8]) -> Self {
-        Self::new(Principal::Response, account, subject)
-    }
-}
-
-/// Publishes a message whose body ends with CR LF. With an invalid subject it reaches nobody.
-pub(crate) fn publish(
-    out: &mut dyn MessageBus,
-    to: Destination<'_>,
-    reply: Option<&[u8]>,
-    header_len: u32,
-    body: &[u8],
-) -> PublishOutcome {
-    let Destination { principal, account, subject } = to;
-    let (subject, reply) = match Subject::with_reply(subject, reply) {
-        Ok(subjects) => subjects,
-        Err(error) => {
-            tracing::warn!("JetStream message dropped: subject {error}");
-            return PublishOutcome::NoInterest;
-        }
-    };
-    out.publish(&Message {
-        account,
-        subject,
-        reply,
-        header_len: Some(header_len).filter(|len| *len > 0),
-        body,
-        block: None,
-        origin: Origin::Internal,
-        principal,
-        traced: None,
-    })
+/// A follower, as seen by the leader.
+#[derive(Debug)]
+pub(crate) struct Replica {
+    pub(crate) name: Box<str>,
+    pub(crate) last_seen: u64,
+    /// Its lag, in log entries.
+    pub(crate) lag: u64,
 }

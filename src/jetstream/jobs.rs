@@ -7,11 +7,12 @@ use std::collections::{BTreeMap, VecDeque};
 
 use slab::Slab;
 
+use super::JetStream;
 use super::backup::restore::Restore;
 use super::backup::snapshot::Snapshot;
-use super::core::{MessageBus, Timer};
+use super::bus::{MessageBus, RESTORES, SNAPSHOTS};
+use super::core::{Job, Timer};
 use super::quotas::{Permit, Quotas, Resource};
-use super::{JetStream, RESTORES, SNAPSHOTS};
 use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
 
@@ -26,13 +27,6 @@ pub(crate) struct Jobs {
     listings: BTreeMap<AccountId, VecDeque<(Delivered, Permit)>>,
     /// The keys of `listings`, in round-robin order.
     listing_order: VecDeque<AccountId>,
-}
-
-/// Identifies a job by its slot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Job {
-    Snapshot(u32),
-    Restore(u32),
 }
 
 /// The result of running one step of a job.
@@ -97,7 +91,7 @@ impl Jobs {
     }
 
     /// The deadline of the job's pending timer.
-    fn armed(&mut self, job: Job) -> Option<&mut u64> {
+    fn armed(&mut self, job: Job) -> Option<&mut Option<u64>> {
         match job {
             Job::Snapshot(slot) => Some(&mut self.snapshots.get_mut(slot as usize)?.armed),
             Job::Restore(slot) => Some(&mut self.restores.get_mut(slot as usize)?.armed),
@@ -107,16 +101,16 @@ impl Jobs {
     /// Handles the expiry of a job's timer.
     pub(crate) fn on_timer(&mut self, job: Job) {
         if let Some(armed) = self.armed(job) {
-            *armed = 0;
+            *armed = None;
             self.wake(job);
         }
     }
 
     /// Aborts all jobs. Their clients have to retry with the new leader.
-    pub(crate) fn abandon(self, out: &mut dyn MessageBus) {
+    pub(crate) fn abandon(self, bus: &mut dyn MessageBus) {
         let snapshots = self.snapshots.iter().map(|(_, job)| job.subscription);
         let restores = self.restores.iter().map(|(_, job)| job.subscription);
-        snapshots.chain(restores).flatten().for_each(|id| out.unsubscribe(id));
+        snapshots.chain(restores).flatten().for_each(|id| bus.unsubscribe(id));
     }
 
     pub(crate) fn is_at_rest(&self) -> bool {
@@ -126,23 +120,23 @@ impl Jobs {
 
 impl JetStream {
     /// Serves the next listing and runs one step of the next job.
-    pub(crate) fn run_jobs(&mut self, out: &mut dyn MessageBus) {
+    pub(crate) fn run_jobs(&mut self, bus: &mut dyn MessageBus) {
         // Each has its own budget, so that neither starves the other or the deliveries.
         let visited = self.core.visited.take();
         if let Some(request) = self.jobs.next_listing() {
             self.core.begin_message();
-            self.on_request(&request, out);
+            self.on_request(&request, bus);
         }
         self.core.visited.set(0);
-        self.step_next_job(out);
+        self.step_next_job(bus);
         self.core.visited.set(visited);
     }
 
-    fn step_next_job(&mut self, out: &mut dyn MessageBus) {
+    fn step_next_job(&mut self, bus: &mut dyn MessageBus) {
         let Some(job) = self.jobs.ready.pop_front() else { return };
         let step = match job {
-            Job::Snapshot(slot) => self.step_snapshot(slot, out),
-            Job::Restore(slot) => self.step_restore(slot, out),
+            Job::Snapshot(slot) => self.step_snapshot(slot, bus),
+            Job::Restore(slot) => self.step_restore(slot, bus),
         };
         match step {
             Step::More => self.jobs.wake(job),
@@ -156,9 +150,9 @@ impl JetStream {
     }
 
     /// Handles a restore chunk or the acknowledgement of a snapshot chunk.
-    pub(crate) fn on_job_message(&mut self, message: Delivered, out: &mut dyn MessageBus) {
+    pub(crate) fn on_job_message(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         if message.subscription >= RESTORES {
-            self.on_restore_chunk(message.subscription - RESTORES, message, out);
+            self.on_restore_chunk(message.subscription - RESTORES, message, bus);
         } else {
             self.on_snapshot_ack(message.subscription - SNAPSHOTS, &message);
         }

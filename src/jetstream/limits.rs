@@ -3,13 +3,9 @@
 //! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
-use super::JetStream;
 use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
 use super::core::Core;
-use super::error::{
-    ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, MAX_BYTES_MISSING, MEMORY_MAX, NO_TIER,
-    NOT_ENABLED, STORAGE_MAX, STREAM_BYTES_MAX, STREAMS_MAX,
-};
+use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, NO_TIER, NOT_ENABLED};
 use super::options::ConsumerLimits;
 use super::quotas::{Resource, metadata_size};
 use super::stream::Stream;
@@ -174,7 +170,7 @@ impl Ledger {
     }
 }
 
-const fn bytes_max(limits: &StorageLimits, storage: Storage) -> i64 {
+pub(crate) const fn bytes_max(limits: &StorageLimits, storage: Storage) -> i64 {
     match storage {
         Storage::Memory => limits.max_memory,
         Storage::File => limits.max_storage,
@@ -246,12 +242,12 @@ impl Stream {
             core.charge(total);
             let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.is_sourcing());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
-            let is_refused = if config.is_sourcing() {
+            let is_rejected = if config.is_sourcing() {
                 creator == Principal::User
             } else {
                 ordinary.count() >= limit
             };
-            if is_refused || total >= ceiling + SOURCING_ALLOWANCE {
+            if is_rejected || total >= ceiling + SOURCING_ALLOWANCE {
                 return Err(CONSUMERS_MAX);
             }
         }
@@ -266,51 +262,6 @@ impl Stream {
         for permit in consumers.chain([&mut self.permit, &mut self.ids.permit]) {
             core.quotas.transfer(permit, self.account);
         }
-    }
-}
-
-impl JetStream {
-    /// Checks a new or updated stream against its account's limits.
-    pub(crate) fn check_account_limits(
-        &self,
-        account: AccountId,
-        config: &StreamConfig,
-    ) -> Result<(), ApiError> {
-        let ledger = &self.core.ledger;
-        let limits = ledger.limits_of(account, config)?;
-        let before = self.config_of(account, &config.name).map_or(0, metadata_size);
-        let growth = metadata_size(config).saturating_sub(before);
-        if !self.core.quotas.allows(account, Resource::MetadataBytes, growth) {
-            return Err(ACCOUNT_MAX);
-        }
-        let has_tiers = ledger.tiers(account).is_some();
-        let streams = self.streams.iter().map(|(_, stream)| stream);
-        let others = streams
-            .filter(|it| it.account == account && it.config.name != config.name)
-            .filter(|it| !has_tiers || it.config.num_replicas == config.num_replicas);
-        let is_full = |max: i64| max > 0 && others.clone().count() as u64 >= max.unsigned_abs();
-        if is_full(limits.max_streams) {
-            return Err(STREAMS_MAX);
-        }
-        if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {
-            return Err(CONSUMERS_MAX);
-        }
-        if limits.max_bytes_required && config.max_bytes <= 0 {
-            return Err(MAX_BYTES_MISSING);
-        }
-        let (longest, full) = match config.storage {
-            Storage::Memory => (limits.memory_max_stream_bytes, MEMORY_MAX),
-            Storage::File => (limits.storage_max_stream_bytes, STORAGE_MAX),
-        };
-        if longest > 0 && config.max_bytes > longest {
-            return Err(STREAM_BYTES_MAX);
-        }
-        let same = others.filter(|it| it.config.storage == config.storage);
-        let sum: u64 = same.map(|it| it.config.reserved()).fold(0, u64::saturating_add);
-        // An unlimited stream needs at least one unreserved byte.
-        let wanted = sum.saturating_add(config.reserved().max(1));
-        let max = u64::try_from(bytes_max(&limits, config.storage));
-        if max.is_ok_and(|max| wanted > max) { Err(full) } else { Ok(()) }
     }
 }
 

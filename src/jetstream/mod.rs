@@ -12,6 +12,7 @@
 
 mod api;
 mod backup;
+mod bus;
 mod cluster;
 mod consumer;
 mod core;
@@ -26,6 +27,7 @@ mod quotas;
 mod report;
 mod store;
 mod stream;
+mod time;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -33,51 +35,30 @@ use std::sync::Arc;
 use ring::{FileOutcome, Op, Time, Token};
 use slab::Slab;
 
-pub use self::core::{MessageBus, PublishOutcome};
-pub use cluster::{Participation, StoreDir};
-pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
-pub use store::records::Recovery;
-
+use self::bus::{
+    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, Destination, FLOW_ID, GROUP_ID, MIRROR_GETS,
+    SNAPSHOTS, STREAMS, UPSTREAMS,
+};
+use self::cluster::Group;
+use self::consumer::StreamRef;
+use self::consumer::acks::AckSubject;
 use self::core::{Core, MESSAGE_VISITS, Timer};
-use cluster::Group;
-use consumer::acks::AckSubject;
-use jobs::Jobs;
-use store::compaction::Compaction;
-use store::records::Replay;
-use stream::{STREAMS, Stream};
-
+use self::jobs::Jobs;
+use self::store::compaction::Compaction;
+use self::store::records::Replay;
+use self::stream::Stream;
+use self::stream::bodies::Reader;
 use crate::auth::account::Accounts;
 use crate::auth::account::imports::ServiceImport;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::work;
-use crate::routing::router::{Delivered, WITH_LINE_END};
+use crate::routing::router::Delivered;
+use crate::storage::Position;
 
-/// The lowest id of JetStream's internal subscriptions.
-pub const FIRST_ID: u32 = WITH_LINE_END;
-/// API requests.
-const API_ID: u32 = FIRST_ID;
-/// API requests with a domain prefix.
-const DOMAIN_ID: u32 = FIRST_ID + 1;
-/// Acknowledgements.
-const ACK_ID: u32 = FIRST_ID + 2;
-/// Flow control responses.
-const FLOW_ID: u32 = FIRST_ID + 3;
-/// Pull and reset requests to one consumer.
-const CONSUMER_ID: u32 = FIRST_ID + 4;
-/// Direct gets on one stream.
-const DIRECT_ID: u32 = FIRST_ID + 5;
-/// Replication messages from other servers.
-const GROUP_ID: u32 = FIRST_ID + 6;
-/// Replaces the id of a queued message whose stream was deleted. Only its trace is completed.
-pub const DISCARDED_ID: u32 = FIRST_ID + 7;
-
-/// Direct gets that a mirror serves for its origin; offset by the stream's slot.
-const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
-/// Snapshot acknowledgements and restore chunks; offset by the job's slot.
-const SNAPSHOTS: u32 = FIRST_ID + 0x1000_0000;
-const RESTORES: u32 = FIRST_ID + 0x1800_0000;
-/// Deliveries to mirrors and sources; offset by the link number.
-const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
+pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome};
+pub use cluster::{Participation, StoreDir};
+pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
+pub use store::records::Recovery;
 
 /// Each account's interest under `$JS.API.`. It is coarser than [`crate::base::api::ENDPOINTS`],
 /// which decides what is served, to keep the number of subscriptions per account low.
@@ -154,7 +135,7 @@ impl JetStream {
     }
 
     /// Applies a new set of accounts and subscribes to their requests.
-    pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, out: &mut dyn MessageBus) {
+    pub fn set_accounts(&mut self, accounts: &Arc<Accounts>, bus: &mut dyn MessageBus) {
         let previous = std::mem::replace(&mut self.core.accounts, Arc::clone(accounts));
         self.accounts.resize_with(accounts.len(), Account::default);
         self.core.ledger.set_limits(accounts);
@@ -172,28 +153,28 @@ impl JetStream {
             for index in ours.streams.values() {
                 let stream = &mut self.streams[*index as usize];
                 if ours.is_enabled {
-                    stream.open(&mut self.core, out, &ours.name);
+                    stream.open(&mut self.core, bus, &ours.name);
                 } else {
-                    stream.suspend(&mut self.core, out);
+                    stream.suspend(&mut self.core, bus);
                 }
             }
         }
-        self.attach_streams(out);
+        self.attach_streams(bus);
         if self.is_serving {
-            self.subscribe_accounts(out);
+            self.subscribe_accounts(bus);
             for ((id, old), (_, new)) in previous.iter().zip(accounts.iter()) {
                 if old.services == new.services && old.streams == new.streams {
                     continue;
                 }
                 for index in self.accounts[id.index()].streams.values() {
-                    self.streams[*index as usize].reconnect_imported_sources(&mut self.core, out);
+                    self.streams[*index as usize].reconnect_imported_sources(&mut self.core, bus);
                 }
             }
         }
     }
 
     /// Attaches recovered streams to accounts that were unknown at recovery.
-    fn attach_streams(&mut self, out: &mut dyn MessageBus) {
+    fn attach_streams(&mut self, bus: &mut dyn MessageBus) {
         let Self { core, streams, accounts, .. } = self;
         for (_, stream) in streams.iter_mut().filter(|(_, stream)| !stream.is_served()) {
             let Some(id) = core.accounts.find(stream.account_name.as_bytes()) else { continue };
@@ -209,35 +190,35 @@ impl JetStream {
             stream.expire(core);
             stream.arm(core);
             if self.is_serving {
-                stream.open(core, out, &account.name);
+                stream.open(core, bus, &account.name);
             }
         }
     }
 
     /// Starts or stops serving clients. Call [`set_accounts`](Self::set_accounts) first.
-    pub fn serve(&mut self, serves: bool, out: &mut dyn MessageBus) {
+    pub fn serve(&mut self, serves: bool, bus: &mut dyn MessageBus) {
         if std::mem::replace(&mut self.is_serving, serves) == serves {
             return;
         }
         if !serves {
-            return self.stop_serving(out);
+            return self.stop_serving(bus);
         }
-        self.subscribe_accounts(out);
+        self.subscribe_accounts(bus);
         let Self { core, streams, accounts, .. } = self;
         for (_, stream) in streams.iter_mut().filter(|(_, stream)| stream.is_served()) {
-            stream.open(core, out, &accounts[stream.account.index()].name);
+            stream.open(core, bus, &accounts[stream.account.index()].name);
         }
     }
 
     /// Removes all client-facing subscriptions. The streams are kept.
-    fn stop_serving(&mut self, out: &mut dyn MessageBus) {
-        self.end_pulls(out, "409 Leadership Change");
+    fn stop_serving(&mut self, bus: &mut dyn MessageBus) {
+        self.end_pulls(bus, "409 Leadership Change");
         for (_, stream) in &mut self.streams {
-            stream.unsubscribe(out);
-            stream.pause_sourcing(&mut self.core, out);
+            stream.unsubscribe(bus);
+            stream.pause_sourcing(&mut self.core, bus);
         }
         for account in &mut self.accounts {
-            account.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+            account.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         }
     }
 
@@ -258,19 +239,19 @@ impl JetStream {
 
     /// Fails pending pull requests at shutdown, so that clients need not wait for a missed
     /// heartbeat, and transfers leadership.
-    pub fn shut_down(&mut self, out: &mut dyn MessageBus) {
-        self.end_pulls(out, "409 Server Shutdown");
+    pub fn shut_down(&mut self, bus: &mut dyn MessageBus) {
+        self.end_pulls(bus, "409 Server Shutdown");
         if let Some(group) = &mut self.group {
             group.step_down();
         }
     }
 
-    fn end_pulls(&mut self, out: &mut dyn MessageBus, status: &str) {
+    fn end_pulls(&mut self, bus: &mut dyn MessageBus, status: &str) {
         let Self { core, streams, .. } = self;
         for (_, stream) in streams {
             for (_, consumer) in &mut stream.consumers {
                 while !consumer.waiting.is_empty() {
-                    consumer.end_pull(core, out, stream.account, 0, status);
+                    consumer.end_pull(core, bus, stream.account, 0, status);
                 }
             }
         }
@@ -283,7 +264,7 @@ impl JetStream {
     }
 
     /// Subscribes for the accounts that have no subscriptions yet.
-    fn subscribe_accounts(&mut self, out: &mut dyn MessageBus) {
+    fn subscribe_accounts(&mut self, bus: &mut dyn MessageBus) {
         let Self { core, accounts, .. } = self;
         for (number, ours) in (0..).zip(accounts) {
             let account = AccountId(number);
@@ -292,7 +273,7 @@ impl JetStream {
                 continue;
             }
             let mut subscribe = |subject: &str, id| {
-                ours.subscriptions.extend(core::subscribe(out, account, subject, None, id));
+                ours.subscriptions.extend(bus::subscribe(bus, account, subject, None, id));
             };
             if !core.options.is_clustered {
                 for request in REQUESTS {
@@ -343,17 +324,17 @@ impl JetStream {
     }
 
     /// Handles a message from one of JetStream's subscriptions. Its body ends with CR LF.
-    pub fn handle(&mut self, message: Delivered, out: &mut dyn MessageBus) {
+    pub fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let traced = message.traced;
         let (account, state_bytes) = (message.account, self.core.state_bytes);
-        self.handle_one(message, out);
+        self.handle_one(message, bus);
         self.core.charge_state(account, state_bytes);
         if let Some(traced) = traced {
-            out.record_trace_event(traced.number, self.core.trace_event.take());
+            bus.record_trace_event(traced.number, self.core.trace_event.take());
         }
     }
 
-    fn handle_one(&mut self, message: Delivered, out: &mut dyn MessageBus) {
+    fn handle_one(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         if message.subscription == GROUP_ID {
             return self.on_peer_message(message);
         }
@@ -365,44 +346,44 @@ impl JetStream {
         match message.subscription {
             API_ID => {
                 if let Some(request) = self.jobs.defer_listing(&mut self.core.quotas, message) {
-                    self.on_request(&request, out);
+                    self.on_request(&request, bus);
                 }
             }
-            DOMAIN_ID => self.on_domain_request(message, out),
+            DOMAIN_ID => self.on_domain_request(message, bus),
             DISCARDED_ID => {}
-            ACK_ID => self.on_ack(&message, out),
-            FLOW_ID => self.on_flow_response(&message, out),
-            CONSUMER_ID | DIRECT_ID => self.on_request(&message, out),
+            ACK_ID => self.on_ack(&message, bus),
+            FLOW_ID => self.on_flow_response(&message, bus),
+            CONSUMER_ID | DIRECT_ID => self.on_request(&message, bus),
             UPSTREAMS.. => {
                 let number = message.subscription - UPSTREAMS;
                 let stream_slot = self.core.upstream_owners.get(number as usize).copied();
                 if let Some(stream) = stream_slot.and_then(|it| self.streams.get_mut(it as usize)) {
-                    stream.on_upstream(&mut self.core, out, number, message);
+                    stream.on_upstream(&mut self.core, bus, number, message);
                 }
             }
-            SNAPSHOTS..MIRROR_GETS => self.on_job_message(message, out),
-            MIRROR_GETS.. => self.on_request(&message, out),
+            SNAPSHOTS..MIRROR_GETS => self.on_job_message(message, bus),
+            MIRROR_GETS.. => self.on_request(&message, bus),
             id => {
                 let Some(stream_slot) = id.checked_sub(STREAMS) else { return };
                 // Another account's stream may have taken the slot since the message was queued.
                 if let Some(stream) = self.streams.get_mut(stream_slot as usize)
                     && stream.account == message.account
                 {
-                    stream.ingest(&mut self.core, out, message);
+                    stream.ingest(&mut self.core, bus, message);
                 }
             }
         }
-        self.close_entry(cluster::ENTRY_BYTES, out);
+        self.close_entry(cluster::ENTRY_BYTES, bus);
     }
 
     /// Runs replication, timers, deliveries and compaction.
-    pub fn end_turn(&mut self, out: &mut dyn MessageBus) {
-        self.run_group(out);
+    pub fn end_turn(&mut self, bus: &mut dyn MessageBus) {
+        self.run_group(bus);
         if self.group.is_none() || self.is_serving {
-            self.run_leader_turn(out);
+            self.run_leader_turn(bus);
         } else {
             // A leader that is stepping down still responds to the requests that it accepted.
-            self.core.release_replies(out);
+            self.core.release_replies(bus);
             self.sweep_ids();
         }
         if let Some(journal) = self.core.journal.as_mut().filter(|_| self.replay.is_some()) {
@@ -410,7 +391,7 @@ impl JetStream {
             journal.take_loaded();
         }
         self.core.free_purged();
-        self.close_entry(1, out);
+        self.close_entry(1, bus);
         self.compact();
     }
 
@@ -418,18 +399,18 @@ impl JetStream {
     fn sweep_ids(&mut self) {
         let now = self.core.now;
         if self.id_sweep_at <= now {
-            self.id_sweep_at = now + 5 * core::SECOND;
+            self.id_sweep_at = now + 5 * time::SECOND;
             self.streams.iter_mut().for_each(|(_, stream)| stream.expire_ids(now));
         }
     }
 
     /// The part of a turn that only a leader or a standalone server runs.
-    fn run_leader_turn(&mut self, out: &mut dyn MessageBus) {
-        self.core.release_replies(out);
-        self.wake_readers(out);
-        self.expire(out);
-        self.rebind_push_consumers(out);
-        self.run_jobs(out);
+    fn run_leader_turn(&mut self, bus: &mut dyn MessageBus) {
+        self.core.release_replies(bus);
+        self.wake_readers(bus);
+        self.expire(bus);
+        self.rebind_push_consumers(bus);
+        self.run_jobs(bus);
         // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
         let mut ready = std::mem::take(&mut self.core.ready).into_iter();
         while !self.core.is_budget_spent()
@@ -437,7 +418,7 @@ impl JetStream {
         {
             if let Some(stream) = self.streams.get_mut(stream as usize).filter(|_| self.is_serving)
             {
-                stream.serve(consumer, &mut self.core, out);
+                stream.serve(consumer, &mut self.core, bus);
             }
         }
         self.core.ready.splice(..0, ready);
@@ -449,7 +430,7 @@ impl JetStream {
     }
 
     /// Runs expired timers. They have their own budget, so that they cannot starve deliveries.
-    fn expire(&mut self, out: &mut dyn MessageBus) {
+    fn expire(&mut self, bus: &mut dyn MessageBus) {
         self.core.timers.advance(Time::from_nanos(self.core.now), &mut self.due);
         self.core.expired.extend(self.due.drain(..));
         let visited = self.core.visited.take();
@@ -463,17 +444,17 @@ impl JetStream {
                     if let Some(stream) = streams.get_mut(stream as usize)
                         && stream.id == id
                     {
-                        stream.on_timer(core, out);
+                        stream.on_timer(core, bus);
                     }
                 }
                 Timer::Upstream { stream, number } => {
                     if let Some(stream) = streams.get_mut(stream as usize) {
-                        stream.on_upstream_timer(core, out, number);
+                        stream.on_upstream_timer(core, bus, number);
                     }
                 }
                 Timer::Job(job) => self.jobs.on_timer(job),
                 Timer::Consumer { stream, consumer, id } => {
-                    self.on_consumer_timer(stream, consumer, id, out);
+                    self.on_consumer_timer(stream, consumer, id, bus);
                 }
             }
         }
@@ -485,32 +466,32 @@ impl JetStream {
         stream_slot: u32,
         slot: u32,
         id: u32,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let Self { core, streams, .. } = self;
         let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
-        let names = (stream.account, &*stream.config.name);
+        let parent = StreamRef { account: stream.account, name: &stream.config.name };
         let Some(consumer) =
             stream.consumers.get_mut(slot as usize).filter(|consumer| consumer.id == id)
         else {
             return;
         };
-        if consumer.on_timer(core, out, names, stream_slot) {
-            self.remove_consumer(stream_slot, slot, out);
+        if consumer.on_timer(core, bus, parent, stream_slot) {
+            self.remove_consumer(stream_slot, slot, bus);
         } else {
-            stream.serve(slot, core, out);
+            stream.serve(slot, core, bus);
         }
     }
 
     /// Resumes push consumers whose deliver subject has gained interest.
-    fn rebind_push_consumers(&mut self, out: &mut dyn MessageBus) {
+    fn rebind_push_consumers(&mut self, bus: &mut dyn MessageBus) {
         if self.core.unbound.is_empty() {
             return;
         }
         let subscribed = (0..self.accounts.len())
             .filter(|index| !self.accounts[*index].subscriptions.is_empty());
         let numbers = subscribed.filter_map(|index| u16::try_from(index).ok());
-        let generation = numbers.map(|number| out.generation(AccountId(number))).sum();
+        let generation = numbers.map(|number| bus.generation(AccountId(number))).sum();
         if std::mem::replace(&mut self.generation, generation) == generation {
             return;
         }
@@ -522,7 +503,7 @@ impl JetStream {
             if consumer.push.as_ref().is_none_or(|push| push.is_bound) {
                 return false;
             }
-            if !consumer.has_push_interest(out, stream.account) {
+            if !consumer.has_push_interest(bus, stream.account) {
                 return true;
             }
             consumer.bind(core, *stream_slot);
@@ -531,21 +512,21 @@ impl JetStream {
         core.unbound.append(&mut unbound);
     }
 
-    fn on_ack(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
+    fn on_ack(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
         let Some(ack) = AckSubject::parse(&message.subject) else { return };
         if let Some(stream) = self.find(message.account, ack.stream) {
-            self.streams[stream as usize].on_ack(&mut self.core, out, ack, message);
+            self.streams[stream as usize].on_ack(&mut self.core, bus, ack, message);
         }
     }
 
-    fn on_flow_response(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
+    fn on_flow_response(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
         let text = std::str::from_utf8(&message.subject).unwrap_or_default();
         let mut tokens = text.split('.').skip(2);
         let (Some(stream), Some(consumer)) = (tokens.next(), tokens.next()) else { return };
         let Some(stream_slot) = self.find(message.account, stream) else { return };
         let stream = &mut self.streams[stream_slot as usize];
         if let Some(slot) = stream.names.get(consumer).copied() {
-            stream.on_flow_response(&mut self.core, out, slot, message);
+            stream.on_flow_response(&mut self.core, bus, slot, message);
         }
     }
 
@@ -555,16 +536,21 @@ impl JetStream {
     }
 
     /// Deletes a consumer, fails its pull requests and removes messages that only it retained.
-    fn remove_consumer(&mut self, stream_slot: u32, slot: u32, out: &mut dyn MessageBus) {
+    fn remove_consumer(&mut self, stream_slot: u32, slot: u32, bus: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
         let Some(mut consumer) = stream.consumers.try_remove(slot as usize) else { return };
         stream.names.remove(&consumer.name);
         stream.direct_consumers -= usize::from(consumer.config.direct);
         consumer.log_deleted(core);
-        consumer.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+        consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
-            core.send_status(out, (stream.account, &pull.reply), "409 Consumer Deleted", "");
+            core.send_status(
+                bus,
+                Destination::response(stream.account, &pull.reply),
+                "409 Consumer Deleted",
+                "",
+            );
         }
         stream.release_all(core);
         let name = &stream.config.name;
@@ -574,11 +560,36 @@ impl JetStream {
             action: "delete",
         };
         let subject = format!("ADVISORY.CONSUMER.DELETED.{name}.{}", consumer.name);
-        core.send_advisory(
-            out,
-            stream.account,
-            (&subject, "advisory.v1.consumer_action"),
-            &advisory,
-        );
+        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
+    }
+
+    /// Resumes the readers whose records are now available.
+    fn wake_readers(&mut self, bus: &mut dyn MessageBus) {
+        let Some(journal) = &mut self.core.journal else { return };
+        self.core.readers.poll(journal);
+        // Readers have their own budget, so that they cannot starve deliveries.
+        let visited = self.core.visited.take();
+        while !self.core.is_budget_spent()
+            && let Some(reader) = self.core.readers.pop_ready()
+        {
+            match reader {
+                Reader::Consumer(stream_slot, slot) => {
+                    let stream = self.streams.get_mut(stream_slot as usize);
+                    let consumer = stream.and_then(|it| it.consumers.get_mut(slot as usize));
+                    if let Some(consumer) = consumer {
+                        consumer.waits_for = Position(0);
+                        consumer.wake(&mut self.core, stream_slot, slot as usize);
+                    }
+                }
+                Reader::Job(job) => self.jobs.wake(job),
+                Reader::Request(message) => {
+                    self.handle(*message, bus);
+                }
+                Reader::Direct(get) => {
+                    self.resume_direct_get(get, bus);
+                }
+            }
+        }
+        self.core.visited.set(visited);
     }
 }

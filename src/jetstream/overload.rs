@@ -1,64 +1,17 @@
 //! JetStream's side of back-pressure: which accounts must wait for the disk, and the responses to
 //! messages that the engine's inbox had to reject.
 
-use std::collections::VecDeque;
-
-use super::core::{Core, MessageBus};
-use super::error::TOO_MANY_REQUESTS;
-use super::quotas::{Permit, Quotas, Resource};
-use super::stream::STREAMS;
-use super::{
-    API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, GROUP_ID, JetStream, MIRROR_GETS, RESTORES,
-    SNAPSHOTS, UPSTREAMS, json,
+use super::bus::{
+    API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, Destination, GROUP_ID, MIRROR_GETS, MessageBus,
+    RESTORES, SNAPSHOTS, STREAMS, UPSTREAMS,
 };
+use super::core::Core;
+use super::error::TOO_MANY_REQUESTS;
+use super::quotas::Resource;
+use super::{JetStream, json};
 use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
-use crate::storage::{AppendError, Position};
-
-/// Consecutive appends of one account are tracked together up to this many bytes.
-const RUN_BYTES_MAX: usize = 256 << 10;
-
-/// Each account's part of the journal's write buffer, so that one account cannot fill it.
-#[derive(Default)]
-pub(crate) struct Unsynced {
-    runs: VecDeque<Run>,
-}
-
-struct Run {
-    account: AccountId,
-    end: Position,
-    permit: Permit,
-}
-
-impl Unsynced {
-    /// Charges a record of `bytes` that was appended at `end`.
-    pub(crate) fn add(
-        &mut self,
-        quotas: &mut Quotas,
-        account: AccountId,
-        end: Position,
-        bytes: u64,
-    ) {
-        let bytes = usize::try_from(bytes).expect("the record is in memory");
-        match self.runs.back_mut() {
-            Some(run) if run.account == account && run.permit.amount() < RUN_BYTES_MAX => {
-                run.end = end;
-                run.permit.resize(run.permit.amount() + bytes);
-            }
-            Some(_) | None => {
-                let permit = quotas.charge(account, Resource::UnsyncedBytes, bytes);
-                self.runs.push_back(Run { account, end, permit });
-            }
-        }
-    }
-
-    /// Releases the records up to `durable`.
-    pub(crate) fn release(&mut self, durable: Position) {
-        while self.runs.front().is_some_and(|run| run.end <= durable) {
-            self.runs.pop_front();
-        }
-    }
-}
+use crate::storage::AppendError;
 
 impl Core {
     /// Charges an account for the state records appended since `state_bytes` was `before`. An empty
@@ -95,13 +48,13 @@ impl JetStream {
     }
 
     /// Responds with error 429 to a message that was not queued. Its body is not read.
-    pub fn reject(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
+    pub fn reject(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
         if let Some(traced) = message.traced {
-            out.record_trace_event(traced.number, None);
+            bus.record_trace_event(traced.number, None);
         }
         self.core.begin_message();
         if (RESTORES..MIRROR_GETS).contains(&message.subscription) {
-            return self.on_chunk_rejected(message.subscription - RESTORES, message, out);
+            return self.on_chunk_rejected(message.subscription - RESTORES, message, bus);
         }
         let Some(reply) = &message.reply else { return };
         match message.subscription {
@@ -109,15 +62,20 @@ impl JetStream {
                 let mut body = b"{\"error\":".to_vec();
                 json::write(&mut body, &TOO_MANY_REQUESTS);
                 body.extend_from_slice(b"}\r\n");
-                self.core.send(out, message.account, reply, &body);
+                self.core.send(bus, message.account, reply, &body);
             }
             CONSUMER_ID | DIRECT_ID | MIRROR_GETS..UPSTREAMS => {
-                self.core.send_status(out, (message.account, reply), "429 Too Many Requests", "");
+                self.core.send_status(
+                    bus,
+                    Destination::response(message.account, reply),
+                    "429 Too Many Requests",
+                    "",
+                );
             }
             id @ STREAMS..SNAPSHOTS => {
                 let stream = self.streams.get((id - STREAMS) as usize);
                 if let Some(stream) = stream.filter(|it| it.account == message.account) {
-                    stream.send_pub_ack(&mut self.core, out, reply, Err(TOO_MANY_REQUESTS));
+                    stream.send_pub_ack(&mut self.core, bus, reply, Err(TOO_MANY_REQUESTS));
                 }
             }
             // Any response would confirm an acknowledgement or a delivery. Redelivery and gap

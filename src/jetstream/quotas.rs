@@ -5,9 +5,11 @@
 //! all. The limits that operators configure are in [`limits`](super::limits).
 
 use std::cell::Cell;
+use std::collections::VecDeque;
 use std::rc::Rc;
 
 use crate::base::ids::AccountId;
+use crate::storage::Position;
 
 /// Something of which each account may hold a bounded amount.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -156,6 +158,51 @@ pub(crate) fn metadata_size(config: &impl serde::Serialize) -> usize {
     const PER_QUOTE: usize = 16;
     let json = serde_json::to_vec(config).unwrap_or_default();
     FIXED + json.len() + PER_QUOTE * memchr::memchr_iter(b'"', &json).count()
+}
+
+/// Consecutive appends of one account are tracked together up to this many bytes.
+const RUN_BYTES_MAX: usize = 256 << 10;
+
+/// Each account's part of the journal's write buffer, so that one account cannot fill it.
+#[derive(Default)]
+pub(crate) struct Unsynced {
+    runs: VecDeque<Run>,
+}
+
+struct Run {
+    account: AccountId,
+    end: Position,
+    permit: Permit,
+}
+
+impl Unsynced {
+    /// Charges a record of `bytes` that was appended at `end`.
+    pub(crate) fn add(
+        &mut self,
+        quotas: &mut Quotas,
+        account: AccountId,
+        end: Position,
+        bytes: u64,
+    ) {
+        let bytes = usize::try_from(bytes).expect("the record is in memory");
+        match self.runs.back_mut() {
+            Some(run) if run.account == account && run.permit.amount() < RUN_BYTES_MAX => {
+                run.end = end;
+                run.permit.resize(run.permit.amount() + bytes);
+            }
+            Some(_) | None => {
+                let permit = quotas.charge(account, Resource::UnsyncedBytes, bytes);
+                self.runs.push_back(Run { account, end, permit });
+            }
+        }
+    }
+
+    /// Releases the records up to `durable`.
+    pub(crate) fn release(&mut self, durable: Position) {
+        while self.runs.front().is_some_and(|run| run.end <= durable) {
+            self.runs.pop_front();
+        }
+    }
 }
 
 #[cfg(test)]

@@ -132,7 +132,7 @@ pub struct Member {
     change: Option<(Vec<u8>, ConfChange)>,
     rng: fastrand::Rng,
     /// The number of the latest batch that is not durable yet.
-    written: u64,
+    unpersisted: Option<u64>,
     /// The term and role for which the election timeout was drawn.
     drawn_for: (u64, StateRole),
 }
@@ -185,7 +185,7 @@ impl Member {
         let node = RawNode::new(&config, log, &logger).map_err(|error| error.to_string())?;
         let rng = fastrand::Rng::with_seed(seed);
         let drawn_for = (u64::MAX, StateRole::Follower);
-        let mut member = Self { node, peers, change: None, rng, written: 0, drawn_for };
+        let mut member = Self { node, peers, change: None, rng, unpersisted: None, drawn_for };
         member.draw_timeout();
         if member.is_sole_voter() {
             // A sole voter need not wait for the election timeout.
@@ -233,7 +233,7 @@ impl Member {
     /// Whether the log and the vote are durable, which the library asserts of a new leader.
     fn is_persisted(&self) -> bool {
         let log = &self.node.raft.raft_log;
-        self.written == 0 && log.persisted == log.last_index()
+        self.unpersisted.is_none() && log.persisted == log.last_index()
     }
 
     /// Proposes an entry on the leader. Returns its index and term.
@@ -308,8 +308,8 @@ impl Member {
         let applied = self.node.raft.raft_log.applied;
         self.node.mut_store().set_applied(applied);
         if work.must_persist() {
-            self.written = work.number;
-        } else if self.written == 0 {
+            self.unpersisted = Some(work.number);
+        } else if self.unpersisted.is_none() {
             // Only with no write pending, since this also marks all earlier batches as persisted.
             self.node.on_persist_ready(work.number);
         }
@@ -357,8 +357,8 @@ impl Member {
 
     /// Reports that all batches up to `number` are durable.
     pub fn persisted(&mut self, number: u64) {
-        if number == self.written {
-            self.written = 0;
+        if self.unpersisted == Some(number) {
+            self.unpersisted = None;
         }
         self.node.on_persist_ready(number);
     }

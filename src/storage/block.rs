@@ -1,8 +1,9 @@
 //! The on-disk format of the journal.
 //!
 //! ```text
-//! block   = head (64 bytes) + records, padded with zeros to whole pages
-//! head    = magic | journal | number | first | durable | length | before | records | run | cipher | checksum
+//! block   = header (64 bytes) + records, padded with zeros to whole pages
+//! header  = magic | journal | number | first | durable | length | before | records | epoch
+//!           | cipher | checksum
 //! record  = length | kind | index | body
 //! ```
 //!

@@ -1,7 +1,7 @@
 //! Encryption at rest.
 //!
 //! ```text
-//! block = head | records, encrypted | tag (16 bytes) | salt (16 bytes)
+//! block = header | records, encrypted | tag (16 bytes) | salt (16 bytes)
 //! ```
 //!
 //! Each time the journal is opened it derives a new key from the configured key and a random salt.

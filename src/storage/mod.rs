@@ -11,11 +11,13 @@
 //! - Records become durable in append order.
 //! - At most two blocks are in flight, so a crash tears at most the last two.
 //! - Recovery replays every record of every segment that was not freed, including obsolete ones. A
-//!   tombstone must therefore outlive the record that it deletes; see [`RecordKind::FIRST_TOMBSTONE`].
+//!   tombstone must therefore outlive the record that it deletes; see
+//!   [`RecordKind::FIRST_TOMBSTONE`].
 
 mod block;
 mod cache;
 mod cipher;
+mod error;
 mod freed;
 mod prefetch;
 mod read;
@@ -37,10 +39,11 @@ use block::{BlockHeader, HEADER, RECORD_HEADER};
 use cache::Cache;
 use cipher::Cipher;
 pub use cipher::{Algorithm, Encryption};
+pub use error::JournalError;
 use freed::Freed;
 use read::ReadQueue;
 pub use read::{Block as StoredBlock, Fetched};
-pub use recover::{JournalError, Lost, Recovered, Visitor, recover};
+pub use recover::{Lost, Recovered, Visitor, recover};
 pub use rollback::{Records, ReplayEvent};
 pub use segments::Span;
 use segments::{
@@ -77,7 +80,8 @@ pub struct RecordLocation {
     pub offset: u32,
 }
 
-/// A caller-defined record type. Kinds from [`FIRST_TOMBSTONE`](Self::FIRST_TOMBSTONE) upwards are tombstones.
+/// A caller-defined record type. Kinds from [`FIRST_TOMBSTONE`](Self::FIRST_TOMBSTONE) upwards are
+/// tombstones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordKind(pub u8);
 
@@ -292,7 +296,7 @@ impl Journal {
                 has_tombstones: false,
             });
         }
-        let Some(open) = self.buffered.back_mut() else { return RecordLocation { at, offset: 0 } };
+        let open = self.buffered.back_mut().expect("a block was just opened");
         let before = open.bytes.len();
         block::append(&mut open.bytes, kind, at.0, write);
         if let Some(group) = &mut self.group {
@@ -523,7 +527,7 @@ impl Journal {
         let path = options.directory.join(FREED);
         let replace = FileOp::Replace { path: path.clone(), bytes: freed.encode(self.id) };
         match disk.run(replace).error() {
-            Some(error) => Err(JournalError::new(&path, "it cannot be written", error)),
+            Some(error) => Err(JournalError::io(&path, "write", error)),
             None => Ok(()),
         }
     }
@@ -553,7 +557,8 @@ impl Journal {
         self.buffered_bytes < limit
     }
 
-    /// Whether [`start_compaction`](Self::start_compaction) should be called without waiting for an event.
+    /// Whether [`start_compaction`](Self::start_compaction) should be called without waiting for an
+    /// event.
     #[must_use]
     pub const fn is_compaction_due(&self) -> bool {
         self.may_be_sparse && matches!(self.freeing, Freeing::Idle)
@@ -597,8 +602,8 @@ impl Journal {
                 self.on_written(token.generation, bytes, result);
             }
             (READ, FileOutcome::Read { bytes, result }) => {
-                let memory = (&mut self.cache, &mut self.cipher);
-                let corrupt = self.reads.complete(token.generation, bytes, result, memory);
+                let (cache, cipher) = (&mut self.cache, &mut self.cipher);
+                let corrupt = self.reads.complete(token.generation, bytes, result, cache, cipher);
                 self.corrupt = self.corrupt.max(corrupt);
             }
             (FREE, FileOutcome::Done { result }) => {
@@ -753,6 +758,7 @@ impl Journal {
     fn on_durable(&mut self, block: Block) {
         let Block { number, after, last, length, sizes, has_tombstones, target: (file, at), state } =
             block;
+        debug_assert_eq!(after, self.durable, "blocks become durable in order");
         (self.durable, self.durable_block, self.failures) = (last, number, 0);
         if let Some(segment) = self.segments.of_file(file) {
             let is_outdated = false;

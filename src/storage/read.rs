@@ -202,7 +202,8 @@ impl ReadQueue {
         number: u32,
         bytes: Pages,
         result: Result<(), Errno>,
-        (cache, cipher): (&mut Cache, &mut Cipher),
+        cache: &mut Cache,
+        cipher: &mut Cipher,
     ) -> Option<Position> {
         let index = self.in_flight.iter().position(|it| it.number == number)?;
         let load = self.in_flight.swap_remove(index);

@@ -6,7 +6,6 @@
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
-use std::fmt;
 use std::iter::Peekable;
 
 use ring::file::{Access, Disk, PAGE, Pages, Preallocation};
@@ -15,6 +14,7 @@ use ring::{Errno, FileOp, FileOutcome, OwnedFile, Time};
 use super::block::{self, BlockHeader};
 use super::cache::Cache;
 use super::cipher::Cipher;
+use super::error::JournalError;
 use super::freed::Freed;
 use super::prefetch::{Content, Prefetcher, blocks};
 use super::read::ReadQueue;
@@ -22,24 +22,6 @@ use super::segments::{self, RecordSize, Segment, Segments, Written};
 use super::{
     FREED, Freeing, Journal, JournalOptions, Position, RecordKind, RecordLocation, WRITES_MAX,
 };
-
-/// Why a journal cannot be used: the cause and the file, in one line.
-#[derive(Debug)]
-pub struct JournalError(String);
-
-impl JournalError {
-    pub(super) fn new(path: &std::path::Path, what: &str, error: impl fmt::Display) -> Self {
-        Self(format!("{}: {what}: {error}", path.display()))
-    }
-}
-
-impl fmt::Display for JournalError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl std::error::Error for JournalError {}
 
 /// A range of once durable records that can no longer be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,7 +63,8 @@ pub trait Visitor {
 /// Opens or creates a journal and replays all records that were not freed.
 ///
 /// # Errors
-/// If I/O fails, the format or key is wrong, or `visit` rejects a record. Checksum failures are reported as [`Lost`] instead.
+/// If I/O fails, the format or key is wrong, or `visit` rejects a record. Checksum failures are
+/// reported as [`Lost`] instead.
 pub fn recover(
     disk: &dyn Disk,
     options: &JournalOptions,
@@ -92,17 +75,9 @@ pub fn recover(
     let mut found = files.open_all(&freed)?;
     found.sort_by_key(|it| it.first.map(|header| header.number));
     let journal = found.iter().find_map(|it| it.journal);
-    let cipher = Cipher::new(options.encryption.as_ref());
-    let cipher = cipher.map_err(|error| JournalError::new(&options.directory, "a key", error))?;
+    let cipher = Cipher::new(options.encryption.as_ref()).map_err(JournalError::KeyDerivation)?;
     let mut chain = Chain::new(&freed, visit, cipher);
-    let mut blocks = Blocks::new(disk, &found);
-    while let Some((candidate, block)) = blocks.next()? {
-        if Some(candidate.header.journal) == journal {
-            let result = chain.offer(&candidate, block);
-            let path = &found[candidate.segment].segment.path;
-            result.map_err(|error| JournalError::new(path, "it cannot be read", error))?;
-        }
-    }
+    chain.replay(disk, &found, journal)?;
     let Chain { tail, highest, epoch, written, already_freed, lost, records, cipher, .. } = chain;
     for (number, block) in written {
         found[number].segment.add(&block);
@@ -165,7 +140,7 @@ pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Fr
         outcome if outcome.error() == Some(Errno::NO_FILE) => return Ok(Freed::default()),
         outcome => {
             let error = outcome.error().unwrap_or(Errno::IO);
-            return Err(JournalError::new(&path, "it cannot be opened", error));
+            return Err(JournalError::io(&path, "open", error));
         }
     };
     let length = usize::try_from(size).unwrap_or(usize::MAX);
@@ -176,12 +151,11 @@ pub(super) fn read_freed(disk: &dyn Disk, options: &JournalOptions) -> Result<Fr
         FileOutcome::Read { bytes, result: Ok(()) } => bytes,
         other => {
             let error = other.error().unwrap_or(Errno::IO);
-            return Err(JournalError::new(&path, "it cannot be read", error));
+            return Err(JournalError::io(&path, "read", error));
         }
     };
-    let damaged = "put back a copy of the whole directory, or remove it to begin anew";
     let set = Freed::decode(&bytes).map(|(_, set)| set);
-    set.ok_or_else(|| JournalError::new(&path, "it is damaged", damaged))
+    set.ok_or(JournalError::CorruptFreedSet(path))
 }
 
 /// A segment file found during recovery.
@@ -263,7 +237,7 @@ impl<'a> Blocks<'a> {
             }
         }
         let Some(mut next) = self.heap.pop() else { return Ok(None) };
-        self.note_used(next.segment);
+        self.consume_block(next.segment);
         // Among duplicates, prefer the previous block's segment, which keeps spans contiguous.
         // Otherwise take the last copy, whose write succeeded.
         let before = self.segment;
@@ -272,7 +246,7 @@ impl<'a> Blocks<'a> {
             && copy.header.number == next.header.number
         {
             self.heap.pop();
-            self.note_used(copy.segment);
+            self.consume_block(copy.segment);
             if rank(&copy) > rank(&next) {
                 next = copy;
             }
@@ -282,7 +256,7 @@ impl<'a> Blocks<'a> {
         Ok(Some((next, &bytes[next.at..next.at + next.header.length as usize])))
     }
 
-    fn note_used(&mut self, segment: usize) {
+    fn consume_block(&mut self, segment: usize) {
         if let Some((_, left)) = self.bytes.get_mut(&segment) {
             *left -= 1;
         }
@@ -290,8 +264,7 @@ impl<'a> Blocks<'a> {
 
     fn read(&mut self, segment: usize, it: &SegmentFile) -> Result<(), JournalError> {
         let content = self.contents.take();
-        let content = content
-            .map_err(|error| JournalError::new(&it.segment.path, "it cannot be read", error))?;
+        let content = content.map_err(|error| JournalError::io(&it.segment.path, "read", error))?;
         let Content { bytes, blocks } = content;
         self.bytes.insert(segment, (bytes, blocks.len()));
         let candidate = |(at, header, checksum)| Candidate { header, checksum, segment, at };
@@ -313,8 +286,7 @@ impl Files<'_> {
     fn open_all(&mut self, freed: &Freed) -> Result<Vec<SegmentFile>, JournalError> {
         let directory = &self.options.directory;
         let names = self.disk.list(directory);
-        let names =
-            names.map_err(|error| JournalError::new(directory, "it cannot be read", error))?;
+        let names = names.map_err(|error| JournalError::Directory(directory.clone(), error))?;
         let (mut found, mut bytes) = (Vec::new(), Pages::default());
         for name in names {
             let Some(number) = segments::number_of(&name) else { continue };
@@ -345,7 +317,7 @@ impl Files<'_> {
             FileOutcome::Opened { result: Ok(opened) } => Ok(opened),
             other => {
                 let error = other.error().unwrap_or(Errno::IO);
-                Err(JournalError::new(path, "it cannot be opened", error))
+                Err(JournalError::io(path, "open", error))
             }
         }
     }
@@ -362,7 +334,7 @@ impl Files<'_> {
             }
             other => {
                 let error = other.error().unwrap_or(Errno::IO);
-                Err(JournalError::new(&it.segment.path, "it cannot be read", error))
+                Err(JournalError::io(&it.segment.path, "read", error))
             }
         }
     }
@@ -377,8 +349,7 @@ impl Files<'_> {
     ) -> Result<(), JournalError> {
         self.read(it, PAGE, bytes)?;
         if block::is_other_version(bytes) {
-            let remedy = "back its streams up with that version, and restore them with this one";
-            return Err(JournalError::new(&it.segment.path, "another version wrote it", remedy));
+            return Err(JournalError::UnsupportedVersion(it.segment.path.clone()));
         }
         let whole = usize::try_from(it.size).unwrap_or(usize::MAX);
         let cipher = self.options.encryption.as_ref().map_or(0, |it| it.algorithm as u32);
@@ -422,7 +393,7 @@ impl Files<'_> {
                 // The records may only be in the page cache. Fsync them before they are served.
                 let flushed = self.disk.run(FileOp::Flush { file: segment.file.id() });
                 if let Some(error) = flushed.error() {
-                    return Err(JournalError::new(&segment.path, "it cannot be flushed", error));
+                    return Err(JournalError::io(&segment.path, "fsync", error));
                 }
             }
             if is_current && !is_bad {
@@ -513,6 +484,25 @@ impl<'a> Chain<'a> {
             records: 0,
             cipher,
         }
+    }
+
+    /// Replays the blocks of `files` that belong to the journal with this id.
+    fn replay(
+        &mut self,
+        disk: &dyn Disk,
+        files: &[SegmentFile],
+        journal: Option<u64>,
+    ) -> Result<(), JournalError> {
+        let mut blocks = Blocks::new(disk, files);
+        while let Some((candidate, block)) = blocks.next()? {
+            if Some(candidate.header.journal) == journal {
+                self.offer(&candidate, block).map_err(|reason| JournalError::Replay {
+                    path: files[candidate.segment].segment.path.clone(),
+                    reason,
+                })?;
+            }
+        }
+        Ok(())
     }
 
     /// Replays a valid block, unless it is stale or may belong to a torn tail.

@@ -98,23 +98,24 @@ impl Journal {
         self,
         disk: &dyn Disk,
         options: &JournalOptions,
-        (after, except): (Position, Position),
+        after: Position,
+        except: Position,
     ) -> Receiver<ReplayEvent> {
         if let Some(disk) = disk.beside() {
             let (sender, events) = sync_channel(AHEAD);
             let (options, failed) = (options.clone(), sender.clone());
             let work = move || {
-                self.send_all(&*disk, &options, (after, except), |it| sender.send(it).is_ok());
+                self.send_all(&*disk, &options, after, except, |it| sender.send(it).is_ok());
             };
             if let Err(error) = thread::Builder::new().name("journal".to_owned()).spawn(work) {
-                let error = JournalError::new("a thread".as_ref(), "it cannot be started", error);
+                let error = JournalError::Spawn(error);
                 // The channel is empty, so this cannot block.
                 drop(failed.send(ReplayEvent::Failed(error)));
             }
             return events;
         }
         let (sender, events) = channel();
-        self.send_all(disk, options, (after, except), |it| sender.send(it).is_ok());
+        self.send_all(disk, options, after, except, |it| sender.send(it).is_ok());
         events
     }
 
@@ -122,7 +123,8 @@ impl Journal {
         self,
         disk: &dyn Disk,
         options: &JournalOptions,
-        (after, except): (Position, Position),
+        after: Position,
+        except: Position,
         send: impl FnMut(ReplayEvent) -> bool,
     ) {
         let mut sender = Sender { records: Records::default(), send };
@@ -190,10 +192,10 @@ mod tests {
             }
         }
         settle(&mut journal);
-        let kept = (Position(4000), Position(4500));
-        expected.retain(|(at, _)| *at <= kept.0 || *at == kept.1);
+        let (after, except) = (Position(4000), Position(4500));
+        expected.retain(|(at, _)| *at <= after || *at == except);
         let (mut seen, mut batches) = (Seen(Vec::new()), 0);
-        let events = journal.roll_back_and_replay(&LocalDisk, &options, kept);
+        let events = journal.roll_back_and_replay(&LocalDisk, &options, after, except);
         let journal = loop {
             match events.recv().unwrap() {
                 ReplayEvent::Records(records) => records.visit(&mut seen).unwrap(),

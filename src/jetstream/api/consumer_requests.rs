@@ -2,18 +2,18 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Request, has_level, identity_block};
+use super::{Request, identity_block};
 use crate::base::api::JsOp;
+use crate::jetstream::bus::{API_ID, Destination, MessageBus, publish};
 use crate::jetstream::consumer::Consumer;
 use crate::jetstream::consumer::config::{DeliverPolicy, PriorityPolicy};
 use crate::jetstream::consumer::pull::{Pull, PullRequest};
-use crate::jetstream::core::{Core, Destination, MessageBus};
+use crate::jetstream::core::Core;
 use crate::jetstream::error::{API_LEVEL, ApiError};
-use crate::jetstream::json;
 use crate::jetstream::quotas::Resource;
-use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::config;
-use crate::jetstream::{API_ID, JetStream};
+use crate::jetstream::stream::headers::has_level;
+use crate::jetstream::stream::{Stream, config};
+use crate::jetstream::{JetStream, json};
 use crate::proto::headers;
 use crate::routing::router::Delivered;
 
@@ -29,46 +29,46 @@ impl JetStream {
         &mut self,
         op: JsOp,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
         let stream = &mut self.streams[stream_slot as usize];
         let request = request.message;
         let Some(reply) = &request.reply else { return };
         if op == JsOp::ConsumerReset {
-            stream.reset_consumer(&mut self.core, out, slot, request, reply);
+            stream.reset_consumer(&mut self.core, bus, slot, request, reply);
             return;
         }
         let (block, body) = request.body.split_at(request.header_len as usize);
         let is_push = stream.consumers[slot as usize].config.is_push();
-        let refused = match (is_push, has_level(block, config::LEVEL)) {
+        let rejected = match (is_push, has_level(block, config::LEVEL)) {
             (true, _) => "409 Consumer is push based",
             (false, false) => "412 Required Api Level",
             (false, true) => {
-                return stream.pull(&mut self.core, out, slot, &body[..body.len() - 2], reply);
+                return stream.pull(&mut self.core, bus, slot, &body[..body.len() - 2], reply);
             }
         };
-        self.core.send_status(out, (request.account, reply), refused, "");
+        self.core.send_status(bus, Destination::response(request.account, reply), rejected, "");
     }
 
     /// Strips the domain prefix and dispatches the request.
-    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, out: &mut dyn MessageBus) {
+    pub(crate) fn on_domain_request(&mut self, mut request: Delivered, bus: &mut dyn MessageBus) {
         let prefix = format!("$JS.{}.API.", self.core.options.domain);
         let Some(rest) = request.subject.strip_prefix(prefix.as_bytes()) else { return };
         if rest.starts_with(b"$KV.") || rest.starts_with(b"$OBJ.") {
             request.subject = rest.into();
-            return self.republish(&request, out);
+            return self.republish(&request, bus);
         }
         request.subscription = API_ID;
         request.subject = [b"$JS.API.", rest].concat().into();
-        self.handle(request, out);
+        self.handle(request, bus);
     }
 
-    fn republish(&self, request: &Delivered, out: &mut dyn MessageBus) {
+    fn republish(&self, request: &Delivered, bus: &mut dyn MessageBus) {
         let (subject, reply) = (&request.subject, request.reply.as_deref());
         let len = request.header_len;
         let dest = Destination::new(request.principal, request.account, subject);
-        crate::jetstream::core::publish(out, dest, reply, len, &request.body);
+        publish(bus, dest, reply, len, &request.body);
     }
 }
 
@@ -77,7 +77,7 @@ impl Stream {
     pub(crate) fn pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         slot: u32,
         body: &[u8],
         reply: &[u8],
@@ -86,7 +86,7 @@ impl Stream {
         let consumer = &mut self.consumers[slot as usize];
         consumer.active_at = core.now;
         core.charge(body.len() / 16);
-        let refused = match PullRequest::parse(body) {
+        let rejected = match PullRequest::parse(body) {
             Err(text) => Err(format!("400 Bad Request - {text}")),
             Ok(request) => {
                 let has_heartbeat = request.idle_heartbeat > 0;
@@ -97,21 +97,26 @@ impl Stream {
                 }
             }
         };
-        match refused {
+        match rejected {
             Err(status) => {
-                core.send_status(out, (account, reply), &status, "");
+                core.send_status(bus, Destination::response(account, reply), &status, "");
             }
             Ok(request) => {
                 let is_expired = request.expires < 0;
                 let mut pull = Pull::new(request, reply, core.now);
                 if is_expired {
-                    let to = (account, reply);
-                    core.send_status(out, to, "408 Request Timeout", &pull.pending_headers());
+                    let to = Destination::response(account, reply);
+                    core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
                     return;
                 }
                 pull.permit = core.quotas.acquire(account, Resource::PullBytes, pull.memory_size());
                 if pull.permit.is_none() {
-                    core.send_status(out, (account, reply), EXCEEDED_WAITING, "");
+                    core.send_status(
+                        bus,
+                        Destination::response(account, reply),
+                        EXCEEDED_WAITING,
+                        "",
+                    );
                     return;
                 }
                 consumer.waiting.push_back(pull);
@@ -119,7 +124,7 @@ impl Stream {
                     // A request with a higher priority may arrive in the same turn.
                     consumer.wake(core, self.slot, slot as usize);
                 } else {
-                    self.serve(slot, core, out);
+                    self.serve(slot, core, bus);
                 }
             }
         }
@@ -128,7 +133,7 @@ impl Stream {
     fn reset_consumer(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         slot: u32,
         request: &Delivered,
         reply: &[u8],
@@ -160,13 +165,13 @@ impl Stream {
                 let reset_seq = consumer.reset(seq, &self.messages);
                 consumer.log_state(core);
                 consumer.wake(core, self.slot, slot as usize);
-                let info = self.consumer_info(core, out, slot);
+                let info = self.consumer_info(core, bus, slot);
                 json::write(&mut text, &Reset { r#type: KIND, info, reset_seq });
             }
             Err(error) => json::write(&mut text, &ResetError { r#type: KIND, error, reset_seq: 0 }),
         }
         text.extend_from_slice(b"\r\n");
-        core.reply_with_headers(out, (self.account, reply), header_len, &text);
+        core.send_when_durable(bus, Destination::response(self.account, reply), header_len, &text);
     }
 }
 
@@ -247,7 +252,8 @@ impl Consumer {
 
     /// Validates a reset request. Returns the target sequence, or 0 for the ack floor.
     fn check_reset(&self, request: &Delivered) -> Result<u64, ApiError> {
-        let refused = |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
+        let rejected =
+            |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
         let (block, body) = request.body.split_at(request.header_len as usize);
         if !has_level(block, config::LEVEL) {
             return Err(API_LEVEL);
@@ -257,9 +263,9 @@ impl Consumer {
             _ if seq == 0 => Ok(seq),
             DeliverPolicy::All | DeliverPolicy::ByStartTime => Ok(seq),
             DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),
-            DeliverPolicy::ByStartSequence => refused("below start seq"),
+            DeliverPolicy::ByStartSequence => rejected("below start seq"),
             DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {
-                refused("not allowed")
+                rejected("not allowed")
             }
         }
     }

@@ -5,12 +5,14 @@ use serde::{Deserialize, Serialize};
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
 use super::{ApiResult, Page, PageRequest, Request, json_response, success};
 use crate::auth::permissions::Principal;
+use crate::jetstream::JetStream;
+use crate::jetstream::bus::{CONSUMER_ID, MessageBus, subscribe};
 use crate::jetstream::cluster::ClusterInfo;
 use crate::jetstream::consumer::config::{
     AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy,
 };
-use crate::jetstream::consumer::{Consumer, SequencePair};
-use crate::jetstream::core::{Core, MessageBus, subscribe};
+use crate::jetstream::consumer::{Consumer, SequencePair, StreamRef};
+use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMER_EXISTS, CONSUMER_MISSING, CONSUMER_NAME_IN_USE,
     CONSUMER_NOT_FOUND, DURABLE_NOT_IN_SUBJECT, DURABLE_NOT_SET, EPHEMERAL_WITH_DURABLE,
@@ -23,7 +25,7 @@ use crate::jetstream::quotas::{Resource, metadata_size};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Retention, require_level};
 use crate::jetstream::stream::filters::OverlapIndex;
-use crate::jetstream::{CONSUMER_ID, JetStream};
+use crate::proto::headers;
 
 #[derive(Serialize)]
 pub(crate) struct ConsumerInfo<'a> {
@@ -203,16 +205,16 @@ impl Stream {
     pub(crate) fn consumer_info<'a>(
         &'a self,
         core: &'a Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         slot: u32,
     ) -> ConsumerInfo<'a> {
         let consumer = &self.consumers[slot as usize];
-        let is_bound = consumer.has_push_interest(out, self.account);
+        let is_bound = consumer.has_push_interest(bus, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
-        info.num_waiting = waiting.filter(|pull| pull.has_interest(out, self.account)).count();
+        info.num_waiting = waiting.filter(|pull| pull.has_interest(bus, self.account)).count();
         info.cluster = core.options.is_grouped.then(|| core.cluster_info('C', &self.config));
         info
     }
@@ -280,12 +282,11 @@ impl Stream {
         config: ConsumerConfig,
     ) -> u32 {
         let entry = self.consumers.vacant_entry();
-        let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
+        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
         let stream = &*self.config.name;
         let permit =
             core.quotas.charge(self.account, Resource::MetadataBytes, metadata_size(&config));
-        let mut consumer =
-            Consumer::new(core, (stream, slot), name, config, &self.messages, permit);
+        let mut consumer = Consumer::new(core, stream, slot, name, config, &self.messages, permit);
         let is_persisted =
             self.is_persisted && !consumer.config.mem_storage && !consumer.config.direct;
         consumer.persisted_in = is_persisted.then_some(self.id);
@@ -296,20 +297,20 @@ impl Stream {
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
-    pub(crate) fn open_consumer(&mut self, core: &mut Core, out: &mut dyn MessageBus, slot: u32) {
+    pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
         let consumer = &mut self.consumers[slot as usize];
         let serves_requests = !core.options.is_clustered && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
             consumer.subscriptions.extend(subscribe(
-                out,
+                bus,
                 self.account,
                 &subject,
                 None,
                 CONSUMER_ID,
             ));
         }
-        if consumer.has_push_interest(out, self.account) {
+        if consumer.has_push_interest(bus, self.account) {
             consumer.bind(core, self.slot);
         } else if consumer.config.is_push() {
             core.unbound.push((self.slot, slot));
@@ -323,7 +324,7 @@ impl JetStream {
         &mut self,
         request: &Request<'_>,
         is_durable_form: bool,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let body: CreateRequest = json::read_optional(request.body)?;
         let (action, pedantic) = (body.action, body.pedantic);
@@ -350,7 +351,7 @@ impl JetStream {
                     && requested_threshold == 0
                     && consumer.config.inactive_threshold > 0;
                 if *consumer.config == config && !is_new {
-                    return json_response(&stream.consumer_info(&self.core, out, slot));
+                    return json_response(&stream.consumer_info(&self.core, bus, slot));
                 }
                 if action == Action::Create {
                     return Err(CONSUMER_EXISTS);
@@ -361,14 +362,14 @@ impl JetStream {
                 if request.consumer().is_empty() && is_durable && !consumer.config.sourcing {
                     return Err(CONSUMER_NAME_IN_USE);
                 }
-                self.update_consumer(stream_slot, slot, config, out)?;
+                self.update_consumer(stream_slot, slot, config, bus)?;
                 slot
             }
             None if action == Action::Update => return Err(CONSUMER_MISSING),
-            None => self.new_consumer(stream_slot, config, request.message.principal, out)?,
+            None => self.new_consumer(stream_slot, config, request.message.principal, bus)?,
         };
         let stream = &self.streams[stream_slot as usize];
-        json_response(&stream.consumer_info(&self.core, out, slot))
+        json_response(&stream.consumer_info(&self.core, bus, slot))
     }
 
     fn new_consumer(
@@ -376,23 +377,18 @@ impl JetStream {
         stream_slot: u32,
         config: ConsumerConfig,
         creator: Principal,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> Result<u32, ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
         let slot = stream.add_consumer(core, &name, config, creator)?;
-        stream.open_consumer(core, out, slot);
+        stream.open_consumer(core, bus, slot);
         stream.consumers[slot as usize].log_state(core);
         let advisory =
             ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
         let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
-        core.send_advisory(
-            out,
-            stream.account,
-            (&subject, "advisory.v1.consumer_action"),
-            &advisory,
-        );
+        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_action", &advisory);
         Ok(slot)
     }
 
@@ -401,7 +397,7 @@ impl JetStream {
         stream_slot: u32,
         slot: u32,
         config: ConsumerConfig,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> Result<(), ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
@@ -409,7 +405,7 @@ impl JetStream {
         config.check_update(&before.config)?;
         stream.check_work_queue(&config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
-        if changes_subject && before.has_push_interest(out, stream.account) {
+        if changes_subject && before.has_push_interest(bus, stream.account) {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let account = stream.account;
@@ -422,7 +418,7 @@ impl JetStream {
             // Redeliver what the sourcing stream has not acknowledged.
             consumer.reset(0, &stream.messages);
         }
-        if changes_subject && consumer.has_push_interest(out, account) {
+        if changes_subject && consumer.has_push_interest(bus, account) {
             consumer.bind(core, stream_slot);
         }
         consumer.wake(core, stream_slot, slot as usize);
@@ -455,7 +451,7 @@ impl JetStream {
     pub(crate) fn consumer_list(
         &self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         #[derive(Serialize)]
         struct List<'a> {
@@ -470,7 +466,7 @@ impl JetStream {
         let slots = page.of(slots).into_iter();
         let consumers = slots.map(|slot| ConsumerInfo {
             config: (*stream.consumers[slot as usize].config).clone(),
-            ..stream.consumer_info(&self.core, out, slot)
+            ..stream.consumer_info(&self.core, bus, slot)
         });
         let consumers = page.fill(consumers, json::encoded_len);
         json_response(&List { page, consumers })
@@ -479,33 +475,33 @@ impl JetStream {
     pub(crate) fn consumer_info(
         &self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
         let (stream_slot, slot) = self.consumer_of(request)?;
         let stream = &self.streams[stream_slot as usize];
-        json_response(&stream.consumer_info(&self.core, out, slot))
+        json_response(&stream.consumer_info(&self.core, bus, slot))
     }
 
     pub(crate) fn delete_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
         let (stream_slot, slot) = self.consumer_of(request)?;
-        self.remove_consumer(stream_slot, slot, out);
+        self.remove_consumer(stream_slot, slot, bus);
         success()
     }
 
     pub(crate) fn pause_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let params: PauseRequest = json::read_optional(request.body)?;
         let (stream_slot, slot) = self.consumer_of(request)?;
@@ -524,12 +520,7 @@ impl JetStream {
         let advisory =
             PauseAdvisory { stream: name, consumer, paused, pause_until, pause_remaining: 0 };
         let subject = format!("ADVISORY.CONSUMER.PAUSE.{name}.{consumer}");
-        core.send_advisory(
-            out,
-            stream.account,
-            (&subject, "advisory.v1.consumer_pause"),
-            &advisory,
-        );
+        core.send_advisory(bus, stream.account, &subject, "advisory.v1.consumer_pause", &advisory);
         let pause_remaining = if paused { pause_until.0 - core.now } else { 0 };
         json_response(&PauseAdvisory { stream: "", consumer: "", pause_remaining, ..advisory })
     }
@@ -537,12 +528,12 @@ impl JetStream {
     pub(crate) fn unpin_consumer(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let params: UnpinRequest = json::read(request.body)?;
         let (stream_slot, slot) = self.consumer_of(request)?;
         let stream = &mut self.streams[stream_slot as usize];
-        let names = (stream.account, &*stream.config.name);
+        let parent = StreamRef { account: stream.account, name: &stream.config.name };
         let consumer = &mut stream.consumers[slot as usize];
         if !consumer.config.priority_groups.contains(&params.group) {
             return Err(GROUP_UNKNOWN);
@@ -550,8 +541,49 @@ impl JetStream {
         if consumer.config.priority_policy != PriorityPolicy::PinnedClient {
             return Err(BAD_REQUEST);
         }
-        consumer.unpin(&mut self.core, out, names, &params.group, "admin");
+        consumer.unpin(&mut self.core, bus, parent, &params.group, "admin");
         consumer.wake(&mut self.core, stream_slot, slot as usize);
         Ok(b"{}".to_vec())
+    }
+
+    /// Adapts the configuration of a sourcing consumer to the stream. Others are left unchanged.
+    fn prepare_sourcing(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        config: &mut ConsumerConfig,
+    ) -> Result<(), ApiError> {
+        if !config.direct && !config.sourcing {
+            return Ok(());
+        }
+        let stream = &self.streams[stream_slot as usize];
+        let identity = stream.identity();
+        let block = &request.message.body[..request.message.header_len as usize];
+        let expected = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
+        if !expected.is_empty() && *expected != *identity.as_bytes() {
+            let text = format!("consumer's stream identity does not match: {identity}");
+            return Err(ApiError::new(400, 10225, text));
+        }
+        request.identity.replace(identity);
+        if !config.direct || !config.sourcing || config.name.is_empty() {
+            return Ok(());
+        }
+        if stream.config.retention == Retention::Limits {
+            // Retries reuse the name, so make it unique.
+            config.name = format!("{}-{}", config.name, self.core.random_name(8));
+            return Ok(());
+        }
+        config.direct = false;
+        config.durable_name.clone_from(&config.name);
+        config.ack_policy = AckPolicy::FlowControl;
+        (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
+        if let Some(slot) = stream.names.get(&*config.name) {
+            // Resume the existing consumer, whose start options are immutable.
+            let before = &stream.consumers[*slot as usize].config;
+            config.deliver_policy = before.deliver_policy;
+            config.opt_start_seq = before.opt_start_seq;
+            config.opt_start_time = before.opt_start_time;
+        }
+        Ok(())
     }
 }

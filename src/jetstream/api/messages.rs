@@ -6,19 +6,17 @@ use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiResult, Request, json_response, success};
-use crate::base::ids::AccountId;
 use crate::base::subject;
-use crate::jetstream::core::{
-    Core, Destination, MESSAGE_VISITS, MessageBus, VISITS_PER_REQUEST, publish,
-};
+use crate::jetstream::JetStream;
+use crate::jetstream::bus::{Destination, MIRROR_GETS, MessageBus, publish};
+use crate::jetstream::core::{Core, MESSAGE_VISITS, VISITS_PER_REQUEST};
 use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
+use crate::jetstream::stream::bodies::{Batch, BodyRead, DirectGet, LoadedMessage, Reader};
 use crate::jetstream::stream::filters::check_scans;
+use crate::jetstream::stream::headers::{extend_headers, line, write_origin_headers};
 use crate::jetstream::stream::index::Stored;
-use crate::jetstream::stream::publish::{extend_headers, line, write_origin_headers};
-use crate::jetstream::{JetStream, MIRROR_GETS};
 
 /// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -85,27 +83,6 @@ struct MessageInfo<'a> {
     time: Stamp,
 }
 
-/// A direct get in progress.
-pub(crate) struct DirectGet {
-    to: (AccountId, Box<[u8]>),
-    /// The stream's slot and id.
-    stream: (u32, u32),
-    seqs: VecDeque<u64>,
-    no_headers: bool,
-    /// Set for a batched get.
-    batch: Option<Batch>,
-}
-
-#[derive(Clone, Copy)]
-struct Batch {
-    /// Matching messages beyond this batch.
-    left: u64,
-    /// The last sequence sent.
-    last_seq: u64,
-    /// The upper bound of a `multi_last` request.
-    up_to: Option<u64>,
-}
-
 /// The default batch size, and the limit on subjects matched by `multi_last`.
 const RESULTS_MAX: usize = 1024;
 /// The maximum batch size.
@@ -137,7 +114,7 @@ impl Stream {
     /// Selects the messages of a direct get. The error is a status line.
     fn find_all(
         &self,
-        to: (AccountId, &[u8]),
+        to: Destination<'_>,
         params: &GetRequest,
     ) -> Result<DirectGet, &'static str> {
         let (seqs, batch) = if !params.multi_last.is_empty() {
@@ -152,8 +129,8 @@ impl Stream {
             let (seq, _) = self.find(params).ok_or("404 Message Not Found")?;
             (VecDeque::from([seq]), None)
         };
-        let (to, stream) = ((to.0, to.1.into()), (self.slot, self.id));
-        Ok(DirectGet { to, stream, seqs, no_headers: params.no_hdr, batch })
+        let (account, reply, stream) = (to.account, to.subject.into(), (self.slot, self.id));
+        Ok(DirectGet { account, reply, stream, seqs, no_headers: params.no_hdr, batch })
     }
 
     fn find_batch(
@@ -228,17 +205,17 @@ impl Stream {
     /// Sends one message with its stream metadata headers.
     fn send_message(
         &self,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         seq: u64,
         found: LoadedMessage<'_>,
         get: &DirectGet,
     ) {
-        let (stored, (account, reply)) = (found.stored, &get.to);
+        let stored = found.stored;
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let mut header_len = 0;
         if !get.no_headers {
             header_len = extend_headers(&mut body, found.headers(), |lines| {
-                write_origin_headers(lines, &self.config.name, (&stored.subject, seq, stored.time));
+                write_origin_headers(lines, &self.config.name, &stored.subject, seq, stored.time);
                 if let Some(Batch { left, last_seq, .. }) = get.batch {
                     let follow = left + get.seqs.len() as u64 - 1;
                     line(lines, "Nats-Num-Pending", &follow.to_string());
@@ -248,29 +225,20 @@ impl Stream {
         }
         body.extend_from_slice(found.payload());
         body.extend_from_slice(b"\r\n");
-        let dest = Destination::response(*account, reply);
-        publish(out, dest, None, header_len, &body);
+        let dest = Destination::response(get.account, &get.reply);
+        publish(bus, dest, None, header_len, &body);
     }
 }
 
 impl DirectGet {
-    pub(crate) const fn account(&self) -> AccountId {
-        self.to.0
-    }
-
-    /// The bytes that it occupies while it waits for the disk.
-    pub(crate) fn memory_size(&self) -> usize {
-        size_of::<Self>() + self.to.1.len() + self.seqs.capacity() * size_of::<u64>()
-    }
-
     /// Sends the end-of-batch status.
-    fn end(&self, core: &mut Core, out: &mut dyn MessageBus) {
+    fn end(&self, core: &mut Core, bus: &mut dyn MessageBus) {
         let Some(Batch { left, last_seq, up_to }) = self.batch else { return };
         let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
         if let Some(up_to) = up_to {
             lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
         }
-        core.send_status(out, (self.to.0, &self.to.1), "204 EOB", &lines);
+        core.send_status(bus, Destination::response(self.account, &self.reply), "204 EOB", &lines);
     }
 }
 
@@ -287,29 +255,29 @@ fn limits(params: &GetRequest) -> (usize, usize) {
 
 impl JetStream {
     /// Continues a direct get until it completes or blocks on a disk read.
-    pub(crate) fn resume_direct_get(&mut self, mut get: Box<DirectGet>, out: &mut dyn MessageBus) {
+    pub(crate) fn resume_direct_get(&mut self, mut get: Box<DirectGet>, bus: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
         let (stream_slot, id) = get.stream;
         let stream = streams.get(stream_slot as usize).filter(|stream| stream.id == id);
         let Some(stream) = stream else { return };
         while let Some(seq) = get.seqs.front().copied() {
             if let Some(stored) = stream.messages.get(seq) {
-                match core.read_body(&stream.messages, (seq, &stored)) {
+                match core.read_body(&stream.messages, seq, &stored) {
                     BodyRead::Ready => {
                         let found = LoadedMessage { stored: &stored, body: &core.body };
-                        stream.send_message(out, seq, found, &get);
+                        stream.send_message(bus, seq, found, &get);
                     }
                     BodyRead::Pending if core.may_wait(stream.account) => {
                         return core.wait_for(&stored, Reader::Direct(get));
                     }
                     BodyRead::Pending => {
-                        let to = (get.to.0, &*get.to.1);
-                        core.send_status(out, to, "429 Too Many Requests", "");
+                        let to = Destination::response(get.account, &get.reply);
+                        core.send_status(bus, to, "429 Too Many Requests", "");
                         return;
                     }
                     BodyRead::Corrupt if get.batch.is_none() => {
-                        let to = (get.to.0, &*get.to.1);
-                        core.send_status(out, to, "500 Message Damaged", "");
+                        let to = Destination::response(get.account, &get.reply);
+                        core.send_status(bus, to, "500 Message Damaged", "");
                         return;
                     }
                     BodyRead::Corrupt => {}
@@ -321,7 +289,7 @@ impl JetStream {
                 batch.last_seq = seq;
             }
         }
-        get.end(core, out);
+        get.end(core, bus);
     }
 
     /// The requested message, if it must first be read from disk.
@@ -330,7 +298,7 @@ impl JetStream {
         let stream = &self.streams[self.stream_of(request).ok()? as usize];
         let (seq, stored) =
             stream.find(&params).filter(|_| params.is_valid() && params.is_single())?;
-        let read = self.core.read_body(&stream.messages, (seq, &stored));
+        let read = self.core.read_body(&stream.messages, seq, &stored);
         (read == BodyRead::Pending && self.core.may_wait(stream.account)).then_some(stored)
     }
 
@@ -341,7 +309,7 @@ impl JetStream {
             return Err(BAD_REQUEST);
         }
         let (seq, stored) = stream.find(&params).ok_or(NO_MESSAGE)?;
-        match self.core.read_body(&stream.messages, (seq, &stored)) {
+        match self.core.read_body(&stream.messages, seq, &stored) {
             BodyRead::Ready => {}
             BodyRead::Pending => return Err(TOO_MANY_REQUESTS),
             BodyRead::Corrupt => return Err(ApiError::store("the message is damaged on disk")),
@@ -403,22 +371,22 @@ impl JetStream {
 
     /// Handles `DIRECT.GET`, for a stream that allows it or a mirror that serves its origin's
     /// reads.
-    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, out: &mut dyn MessageBus) {
+    pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut dyn MessageBus) {
         let Some(reply) = &request.message.reply else { return };
         let Some(stream) = self.direct_get_target(request) else { return };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
         let params = json::read::<GetRequest>(body).ok();
-        let to = (request.message.account, &**reply);
+        let to = Destination::response(request.message.account, reply);
         let params = match (key, params) {
             (_, None) if !body.is_empty() => {
-                self.core.send_status(out, to, "408 Malformed Request", "");
+                self.core.send_status(bus, to, "408 Malformed Request", "");
                 return;
             }
             (None, params)
                 if params.as_ref().is_none_or(|params| *params == GetRequest::default()) =>
             {
-                self.core.send_status(out, to, "408 Empty Request", "");
+                self.core.send_status(bus, to, "408 Empty Request", "");
                 return;
             }
             (None, params) => params.unwrap_or_default(),
@@ -426,16 +394,16 @@ impl JetStream {
                 let params = params.unwrap_or_default();
                 let plain = GetRequest { no_hdr: params.no_hdr, ..GetRequest::default() };
                 if params != plain || !subject::is_valid_filter(key) {
-                    self.core.send_status(out, to, "408 Bad Request", "");
+                    self.core.send_status(bus, to, "408 Bad Request", "");
                     return;
                 }
                 GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
             }
         };
         match stream.find_all(to, &params) {
-            Ok(get) => self.resume_direct_get(Box::new(get), out),
+            Ok(get) => self.resume_direct_get(Box::new(get), bus),
             Err(status) => {
-                self.core.send_status(out, to, status, "");
+                self.core.send_status(bus, to, status, "");
             }
         }
     }

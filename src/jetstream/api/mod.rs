@@ -10,16 +10,16 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 
+use super::bus::{Destination, MessageBus};
 use super::error::{API_LEVEL, ApiError, NOT_CLUSTERED, NOT_ENABLED};
 use super::json::{self, is_default};
 use super::stream::bodies::Reader;
 use super::stream::config::{self, Storage};
-use super::stream::headers::number;
-use super::{Account, JetStream, MessageBus, Stream};
+use super::stream::headers::has_level;
+use super::{Account, JetStream, Stream};
 use crate::auth::account::StorageLimits;
 use crate::base::api::{self, Call, JsOp, Scope};
 use crate::base::ids::AccountId;
-use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 /// JSON that costs as much to parse and validate, or to build, as one subject visit.
@@ -128,30 +128,30 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 
 impl JetStream {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
-    pub(crate) fn on_request(&mut self, message: &Delivered, out: &mut dyn MessageBus) {
+    pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
         let Some(call) = api::resolve(message.account, &message.subject) else { return };
         let Some(op) = call.jetstream() else { return };
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let request = Request { message, call, body, identity: RefCell::default() };
         self.core.charge(body.len() / JSON_BYTES_PER_VISIT);
         match op {
-            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, out),
-            JsOp::DirectGet => self.on_direct_get(&request, out),
-            _ if call.endpoint.scope == Scope::System => self.on_admin_request(op, &request, out),
-            _ => self.on_tenant_request(op, &request, out),
+            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, bus),
+            JsOp::DirectGet => self.on_direct_get(&request, bus),
+            _ if call.endpoint.scope == Scope::System => self.on_admin_request(op, &request, bus),
+            _ => self.on_tenant_request(op, &request, bus),
         }
     }
 
-    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) {
+    fn on_admin_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
         let message = request.message;
         let block = &message.body[..message.header_len as usize];
         if !originates_in(block, self.core.accounts.name(AccountId::SYSTEM)) {
             return;
         }
-        let result = self.call(op, request, out);
+        let result = self.call(op, request, bus);
         if let Some(reply) = &message.reply {
             self.core.reply(
-                out,
+                bus,
                 message.account,
                 reply,
                 &encode_response(response_type(op), &result),
@@ -159,17 +159,17 @@ impl JetStream {
         }
     }
 
-    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) {
+    fn on_tenant_request(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
         let message = request.message;
         if op == JsOp::MessageGet
             && let Some(stored) = self.missing_message(request)
         {
             return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
         }
-        let result = self.admit(request).and_then(|()| self.call(op, request, out));
+        let result = self.admit(request).and_then(|()| self.call(op, request, bus));
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
-        self.respond(request, result.is_ok(), &response, out);
+        self.respond(request, result.is_ok(), &response, bus);
         // An audit advisory would disclose the message to subscribers that may not read the stream.
         if op == JsOp::MessageGet && result.is_ok() {
             return;
@@ -178,7 +178,7 @@ impl JetStream {
             account.requests += 1;
             account.errors += u64::from(result.is_err());
         }
-        self.audit(request, &response[..response.len() - 2], out);
+        self.audit(request, &response[..response.len() - 2], bus);
     }
 
     /// Checks that the account has JetStream and that the required API level is supported.
@@ -191,28 +191,28 @@ impl JetStream {
         if has_level(block, config::LEVEL) { Ok(()) } else { Err(API_LEVEL) }
     }
 
-    fn call(&mut self, op: JsOp, request: &Request<'_>, out: &mut dyn MessageBus) -> ApiResult {
+    fn call(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) -> ApiResult {
         match op {
             JsOp::AccountInfo => self.account_info(request),
-            JsOp::StreamCreate => self.create_stream(request, out),
-            JsOp::StreamUpdate => self.update_stream(request, out),
+            JsOp::StreamCreate => self.create_stream(request, bus),
+            JsOp::StreamUpdate => self.update_stream(request, bus),
             JsOp::StreamNames => self.stream_names(request),
             JsOp::StreamList => self.stream_list(request),
             JsOp::StreamInfo => self.stream_info(request),
-            JsOp::StreamDelete => self.delete_stream(request, out),
+            JsOp::StreamDelete => self.delete_stream(request, bus),
             JsOp::StreamPurge => self.purge_stream(request),
             JsOp::MessageGet => self.get_message(request),
             JsOp::MessageDelete => self.delete_message(request),
-            JsOp::ConsumerCreate => self.create_consumer(request, false, out),
-            JsOp::DurableCreate => self.create_consumer(request, true, out),
+            JsOp::ConsumerCreate => self.create_consumer(request, false, bus),
+            JsOp::DurableCreate => self.create_consumer(request, true, bus),
             JsOp::ConsumerNames => self.consumer_names(request),
-            JsOp::ConsumerList => self.consumer_list(request, out),
-            JsOp::ConsumerInfo => self.consumer_info(request, out),
-            JsOp::ConsumerDelete => self.delete_consumer(request, out),
-            JsOp::ConsumerPause => self.pause_consumer(request, out),
-            JsOp::ConsumerUnpin => self.unpin_consumer(request, out),
-            JsOp::StreamSnapshot => self.snapshot_stream(request, out),
-            JsOp::StreamRestore => self.restore_stream(request, out),
+            JsOp::ConsumerList => self.consumer_list(request, bus),
+            JsOp::ConsumerInfo => self.consumer_info(request, bus),
+            JsOp::ConsumerDelete => self.delete_consumer(request, bus),
+            JsOp::ConsumerPause => self.pause_consumer(request, bus),
+            JsOp::ConsumerUnpin => self.unpin_consumer(request, bus),
+            JsOp::StreamSnapshot => self.snapshot_stream(request, bus),
+            JsOp::StreamRestore => self.restore_stream(request, bus),
             JsOp::StreamStepDown | JsOp::ConsumerStepDown => self.step_down(request),
             JsOp::MetaStepDown => self.meta_step_down(request),
             JsOp::ServerRemove => self.remove_server(request),
@@ -225,7 +225,7 @@ impl JetStream {
         request: &Request<'_>,
         is_ok: bool,
         response: &[u8],
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let message = request.message;
         let Some(reply) = &message.reply else { return };
@@ -234,13 +234,18 @@ impl JetStream {
             if is_ok && !identity.is_empty() { identity_block(&identity) } else { Vec::new() };
         let header_len = u32::try_from(text.len()).unwrap_or(0);
         text.extend_from_slice(response);
-        self.core.reply_with_headers(out, (message.account, reply), header_len, &text);
+        self.core.send_when_durable(
+            bus,
+            Destination::response(message.account, reply),
+            header_len,
+            &text,
+        );
     }
 
     /// Publishes the API audit advisory.
-    fn audit(&mut self, request: &Request<'_>, response: &[u8], out: &mut dyn MessageBus) {
+    fn audit(&mut self, request: &Request<'_>, response: &[u8], bus: &mut dyn MessageBus) {
         let message = request.message;
-        if !out.has_interest(message.account, b"$JS.EVENT.ADVISORY.API", None) {
+        if !bus.has_interest(message.account, b"$JS.EVENT.ADVISORY.API", None) {
             return;
         }
         let audit = Audit {
@@ -250,8 +255,8 @@ impl JetStream {
             request: &String::from_utf8_lossy(request.body),
             response: &String::from_utf8_lossy(response),
         };
-        let what = ("ADVISORY.API", "advisory.v1.api_audit");
-        self.core.send_advisory(out, message.account, what, &audit);
+        let (subject, kind) = ("ADVISORY.API", "advisory.v1.api_audit");
+        self.core.send_advisory(bus, message.account, subject, kind, &audit);
     }
 
     fn account_info(&self, request: &Request<'_>) -> ApiResult {
@@ -294,12 +299,6 @@ impl JetStream {
         }
         usage
     }
-}
-
-/// Whether `Nats-Required-Api-Level` is absent or at most `ours`.
-pub(crate) fn has_level(block: &[u8], ours: u64) -> bool {
-    let level = headers::value(block, b"Nats-Required-Api-Level");
-    level.is_none_or(|text| number(text).is_some_and(|level| level <= ours))
 }
 
 /// Encodes a response with its `type` field and a trailing CR LF.

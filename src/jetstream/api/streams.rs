@@ -7,18 +7,22 @@ use serde::{Deserialize, Serialize, Serializer};
 use super::{ApiResult, Page, PageRequest, Request, json_response, success};
 use crate::base::ids::AccountId;
 use crate::base::subject;
+use crate::jetstream::JetStream;
+use crate::jetstream::bus::{Destination, MessageBus, STREAMS};
 use crate::jetstream::cluster::ClusterInfo;
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
-    ApiError, BAD_REQUEST, MEMORY_MAX, MIRROR_CHANGED, NOT_EMPTY, SEALED, STORAGE_MAX,
-    STREAM_NAME_IN_USE, STREAM_NAME_MISMATCH, STREAM_NOT_FOUND, STREAMS_MAX, SUBJECTS_OVERLAP,
+    ACCOUNT_MAX, ApiError, BAD_REQUEST, CONSUMERS_MAX, MAX_BYTES_MISSING, MEMORY_MAX,
+    MIRROR_CHANGED, NOT_EMPTY, SEALED, STORAGE_MAX, STREAM_BYTES_MAX, STREAM_NAME_IN_USE,
+    STREAM_NAME_MISMATCH, STREAM_NOT_FOUND, STREAMS_MAX, SUBJECTS_OVERLAP,
 };
 use crate::jetstream::json::{self, Stamp, is_default};
+use crate::jetstream::limits::bytes_max;
 use crate::jetstream::mirror::upstream::SourceInfo;
+use crate::jetstream::quotas::{Resource, metadata_size};
+use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
 use crate::jetstream::stream::filters::OverlapIndex;
-use crate::jetstream::stream::{STREAMS, Stream};
-use crate::jetstream::{JetStream, MessageBus};
 
 /// Page sizes of list responses.
 pub(crate) const NAMES_PER_PAGE: usize = 1024;
@@ -215,7 +219,7 @@ impl JetStream {
     pub(crate) fn create_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let account = request.message.account;
         let (config, pedantic) = read_config(request)?;
@@ -240,9 +244,9 @@ impl JetStream {
         let name = config.name.clone();
         let stream_slot = self.insert_stream(account, config)?;
         let account = &mut self.accounts[account.index()];
-        self.streams[stream_slot as usize].open(&mut self.core, out, &account.name);
+        self.streams[stream_slot as usize].open(&mut self.core, bus, &account.name);
         account.streams.insert(name.into(), stream_slot);
-        self.send_stream_advisory(stream_slot, "CREATED", "create", out);
+        self.send_stream_advisory(stream_slot, "CREATED", "create", bus);
         let stream = &self.streams[stream_slot as usize];
         json_response(&StreamInfo { did_create: true, ..stream.info(&self.core) })
     }
@@ -310,16 +314,17 @@ impl JetStream {
         stream_slot: u32,
         subject: &str,
         action: &str,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let stream = &self.streams[stream_slot as usize];
         let name = &stream.config.name;
         let subject = format!("ADVISORY.STREAM.{subject}.{name}");
         let advisory = StreamAdvisory { stream: name, action };
         self.core.send_advisory(
-            out,
+            bus,
             stream.account,
-            (&subject, "advisory.v1.stream_action"),
+            &subject,
+            "advisory.v1.stream_action",
             &advisory,
         );
     }
@@ -327,7 +332,7 @@ impl JetStream {
     pub(crate) fn update_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let (config, pedantic) = read_config(request)?;
         let account = request.message.account;
@@ -354,45 +359,45 @@ impl JetStream {
         let account = &self.accounts[account.index()].name;
         stream.log_config(&mut self.core, account);
         if must_resubscribe {
-            stream.subscribe(out, self.core.options.is_clustered);
+            stream.subscribe(bus, self.core.options.is_clustered);
         }
         if !stream.config.mirror_direct || stream.config.mirror.is_none() {
-            stream.serve_origin_gets(&self.core, out, false);
+            stream.serve_origin_gets(&self.core, bus, false);
         }
-        stream.start_sourcing(&mut self.core, out, account);
+        stream.start_sourcing(&mut self.core, bus, account);
         stream.enforce_all(&mut self.core);
         stream.expire(&mut self.core);
         stream.arm(&mut self.core);
-        self.send_stream_advisory(stream_slot, "UPDATED", "modify", out);
+        self.send_stream_advisory(stream_slot, "UPDATED", "modify", bus);
         json_response(&self.streams[stream_slot as usize].info(&self.core))
     }
 
     pub(crate) fn delete_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         if !json::is_empty(request.body) {
             return Err(NOT_EMPTY);
         }
         let stream_slot = self.stream_of(request)?;
-        self.send_stream_advisory(stream_slot, "DELETED", "delete", out);
-        self.remove_stream(stream_slot, out);
+        self.send_stream_advisory(stream_slot, "DELETED", "delete", bus);
+        self.remove_stream(stream_slot, bus);
         success()
     }
 
-    pub(crate) fn remove_stream(&mut self, stream_slot: u32, out: &mut dyn MessageBus) {
+    pub(crate) fn remove_stream(&mut self, stream_slot: u32, bus: &mut dyn MessageBus) {
         let mut stream = self.streams.remove(stream_slot as usize);
         self.accounts[stream.account.index()].streams.remove(&*stream.config.name);
         stream.release_bytes(&mut self.core);
         stream.log_deleted(&mut self.core);
-        out.discard_queued(stream.account, STREAMS + stream.slot);
-        stream.unsubscribe(out);
-        stream.stop_sourcing(&mut self.core, out);
+        bus.discard_queued(stream.account, STREAMS + stream.slot);
+        stream.unsubscribe(bus);
+        stream.stop_sourcing(&mut self.core, bus);
         for (_, consumer) in &stream.consumers {
             for pull in &consumer.waiting {
-                let to = (stream.account, &*pull.reply);
-                self.core.send_status(out, to, "409 Consumer Deleted", "");
+                let to = Destination::response(stream.account, &pull.reply);
+                self.core.send_status(bus, to, "409 Consumer Deleted", "");
             }
         }
     }
@@ -504,5 +509,48 @@ impl JetStream {
         let purged =
             stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
         json_response(&Purged { success: true, purged })
+    }
+
+    /// Checks a new or updated stream against its account's limits.
+    fn check_account_limits(
+        &self,
+        account: AccountId,
+        config: &StreamConfig,
+    ) -> Result<(), ApiError> {
+        let ledger = &self.core.ledger;
+        let limits = ledger.limits_of(account, config)?;
+        let before = self.config_of(account, &config.name).map_or(0, metadata_size);
+        let growth = metadata_size(config).saturating_sub(before);
+        if !self.core.quotas.allows(account, Resource::MetadataBytes, growth) {
+            return Err(ACCOUNT_MAX);
+        }
+        let has_tiers = ledger.tiers(account).is_some();
+        let streams = self.streams.iter().map(|(_, stream)| stream);
+        let others = streams
+            .filter(|it| it.account == account && it.config.name != config.name)
+            .filter(|it| !has_tiers || it.config.num_replicas == config.num_replicas);
+        let is_full = |max: i64| max > 0 && others.clone().count() as u64 >= max.unsigned_abs();
+        if is_full(limits.max_streams) {
+            return Err(STREAMS_MAX);
+        }
+        if limits.max_consumers > 0 && config.max_consumers > limits.max_consumers {
+            return Err(CONSUMERS_MAX);
+        }
+        if limits.max_bytes_required && config.max_bytes <= 0 {
+            return Err(MAX_BYTES_MISSING);
+        }
+        let (longest, full) = match config.storage {
+            Storage::Memory => (limits.memory_max_stream_bytes, MEMORY_MAX),
+            Storage::File => (limits.storage_max_stream_bytes, STORAGE_MAX),
+        };
+        if longest > 0 && config.max_bytes > longest {
+            return Err(STREAM_BYTES_MAX);
+        }
+        let same = others.filter(|it| it.config.storage == config.storage);
+        let sum: u64 = same.map(|it| it.config.reserved()).fold(0, u64::saturating_add);
+        // An unlimited stream needs at least one unreserved byte.
+        let wanted = sum.saturating_add(config.reserved().max(1));
+        let max = u64::try_from(bytes_max(&limits, config.storage));
+        if max.is_ok_and(|max| wanted > max) { Err(full) } else { Ok(()) }
     }
 }

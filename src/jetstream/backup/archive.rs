@@ -168,7 +168,7 @@ pub(crate) const MESSAGE_TOO_LONG: &str = "a message exceeds the server's max_pa
 pub(crate) fn begin(out: &mut Vec<u8>, now: u64, state: &StoredState) {
     out.extend_from_slice(MAGIC);
     let state = serde_json::to_vec(state).unwrap_or_default();
-    write_entry(out, (STATE, now, 0), b"", &state);
+    write_entry(out, STATE, now, 0, b"", &state);
 }
 
 pub(crate) fn write_consumer(
@@ -179,13 +179,15 @@ pub(crate) fn write_consumer(
     state: ConsumerState,
 ) {
     let body = serde_json::to_vec(&ConsumerBody { config, state }).unwrap_or_default();
-    write_entry(out, (format!("{CONSUMERS}{name}").as_bytes(), now, 0), b"", &body);
+    write_entry(out, format!("{CONSUMERS}{name}").as_bytes(), now, 0, b"", &body);
 }
 
 /// Appends one entry.
 pub(crate) fn write_entry(
     out: &mut Vec<u8>,
-    (name, time, seq): (&[u8], u64, u64),
+    name: &[u8],
+    time: u64,
+    seq: u64,
     headers: &[u8],
     payload: &[u8],
 ) {
@@ -199,7 +201,7 @@ pub(crate) fn write_entry(
 
 /// Writes the terminator.
 pub(crate) fn end(out: &mut Vec<u8>) {
-    write_entry(out, (b"", 0, 0), b"", b"");
+    write_entry(out, b"", 0, 0, b"", b"");
 }
 
 fn write_varint(out: &mut Vec<u8>, mut number: u64) {
@@ -255,12 +257,13 @@ pub(crate) fn read_entry(
     if numbers == [0; 5] {
         return Ok(Some((Entry::End, used)));
     }
-    Ok(Some((entry(name, (time >> 1, seq), header_len, body)?, used)))
+    Ok(Some((entry(name, time >> 1, seq, header_len, body)?, used)))
 }
 
 fn entry(
     name: &[u8],
-    (time, seq): (u64, u64),
+    time: u64,
+    seq: u64,
     header_len: usize,
     body: &[u8],
 ) -> Result<Entry, String> {
@@ -299,7 +302,7 @@ mod tests {
         let mut out = Vec::new();
         begin(&mut out, 1, &state);
         write_consumer(&mut out, 1, "C", config.clone(), progress.clone());
-        write_entry(&mut out, (b"a.b", 300, 7), b"NATS/1.0\r\nA: b\r\n\r\n", b"hello");
+        write_entry(&mut out, b"a.b", 300, 7, b"NATS/1.0\r\nA: b\r\n\r\n", b"hello");
         end(&mut out);
         let mut rest = out.strip_prefix(MAGIC).unwrap();
         let mut next = || {

@@ -11,8 +11,8 @@ use super::archive::{
 };
 use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::core::SECOND;
 use crate::jetstream::json::Stamp;
+use crate::jetstream::time::SECOND;
 
 /// An incremental parser.
 #[derive(Default)]

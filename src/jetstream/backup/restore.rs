@@ -18,22 +18,24 @@ use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::Subject;
 use crate::jetstream::JetStream;
 use crate::jetstream::api::{ApiResult, Client, Request, encode_response, json_response};
+use crate::jetstream::bus::{MessageBus, RESTORES, subscribe};
 use crate::jetstream::consumer::Progress;
-use crate::jetstream::core::{Core, MessageBus, SECOND, subscribe};
+use crate::jetstream::core::{Core, Job};
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
     STORAGE_MAX, STREAM_NAME_MISMATCH, TOO_MANY_REQUESTS,
 };
-use crate::jetstream::jobs::{Job, Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
+use crate::jetstream::jobs::{Jobs, MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::limits::Demand;
 use crate::jetstream::mirror::config::read_header;
 use crate::jetstream::quotas::{Permit, Resource, metadata_size};
+use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::StreamConfig;
 use crate::jetstream::stream::headers::{PublishHeaders, Ttl, ttl};
-use crate::jetstream::stream::index::{Body, Incoming, message_size};
+use crate::jetstream::stream::index::{Body, Incoming, NEVER, message_size};
 use crate::jetstream::stream::publish::HEADERS_MAX;
-use crate::jetstream::stream::{NEVER, Stream};
+use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 use crate::storage::{Position, RecordLocation};
 
@@ -68,7 +70,7 @@ pub(crate) struct Restore {
     bytes: u64,
     started: u64,
     last_activity: u64,
-    pub(crate) armed: u64,
+    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -124,7 +126,7 @@ impl JetStream {
     pub(crate) fn restore_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
@@ -147,7 +149,7 @@ impl JetStream {
         let permit = self.core.quotas.acquire(account, Resource::Restores, 1);
         let permit = permit.ok_or(TOO_MANY_REQUESTS)?;
         let stream = self.insert_stream(account, config)?;
-        self.begin_restore(request.client(), stream, state, permit, out)
+        self.begin_restore(request.client(), stream, state, permit, bus)
     }
 
     /// Rejects a name that is used by a stream or by a restore in progress.
@@ -173,7 +175,7 @@ impl JetStream {
         stream_slot: u32,
         state: StoredState,
         permit: Permit,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         let core = &mut self.core;
         let stream = &mut self.streams[stream_slot as usize];
@@ -183,11 +185,11 @@ impl JetStream {
         let (account, name) = (stream.account, &stream.config.name);
         let begun = RestoreAdvisory { stream: name, client: &client };
         let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
-        core.send_advisory(out, account, (&subject, "advisory.v1.restore_create"), &begun);
+        core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &begun);
         let entry = self.jobs.restores.vacant_entry();
-        let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
+        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
         let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));
-        let max_payload = out.max_payload() as usize;
+        let max_payload = bus.max_payload() as usize;
         entry.insert(Restore {
             _permit: permit,
             memory: core.quotas.charge(account, Resource::BackupBytes, 0),
@@ -198,7 +200,7 @@ impl JetStream {
             account,
             stream: stream_slot,
             client,
-            subscription: subscribe(out, account, &inbox, None, crate::jetstream::RESTORES + slot),
+            subscription: subscribe(bus, account, &inbox, None, RESTORES + slot),
             state,
             // Servers add headers to the messages that they store.
             unpacker: Unpacker::new(max_payload + HEADERS_MAX as usize),
@@ -209,7 +211,7 @@ impl JetStream {
             bytes: 0,
             started: core.now,
             last_activity: core.now,
-            armed: 0,
+            armed: None,
         });
         self.jobs.wake(Job::Restore(slot));
         json_response(&RestoreResponse { deliver_subject: &inbox })
@@ -227,11 +229,11 @@ impl JetStream {
         &mut self,
         slot: u32,
         chunk: &Delivered,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, chunk) else { return };
         restore.replies.extend(chunk.reply.clone());
-        self.end_restore(slot, Err(TOO_MANY_REQUESTS), out);
+        self.end_restore(slot, Err(TOO_MANY_REQUESTS), bus);
     }
 
     /// Handles a chunk. An empty one ends the upload.
@@ -239,7 +241,7 @@ impl JetStream {
         &mut self,
         slot: u32,
         message: Delivered,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let Some(restore) = Self::restore_of(&mut self.jobs, slot, &message) else { return };
         let chunk = &message.body[message.header_len as usize..message.body.len() - 2];
@@ -252,19 +254,19 @@ impl JetStream {
         let is_over_limit =
             restore.unpacker.waiting() > WAITING_MAX || restore.replies.len() >= CHUNKS_MAX;
         match message.reply {
-            None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), out),
+            None => self.end_restore(slot, Err(failed("a chunk has no reply subject")), bus),
             Some(reply) => {
                 restore.replies.push(reply);
                 if is_over_limit {
                     let error = failed("too many unacknowledged chunks");
-                    return self.end_restore(slot, Err(error), out);
+                    return self.end_restore(slot, Err(error), bus);
                 }
                 self.jobs.wake(Job::Restore(slot));
             }
         }
     }
 
-    pub(crate) fn step_restore(&mut self, slot: u32, out: &mut dyn MessageBus) -> Step {
+    pub(crate) fn step_restore(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
         let Some(restore) = self.jobs.restores.get_mut(slot as usize) else { return Step::Done };
         let stream = &mut self.streams[restore.stream as usize];
         let now = self.core.now;
@@ -282,43 +284,43 @@ impl JetStream {
             }
             Ok(Pause::Input) => {
                 for reply in restore.replies.drain(..) {
-                    self.core.send(out, restore.account, &reply, b"\r\n");
+                    self.core.send(bus, restore.account, &reply, b"\r\n");
                 }
                 return Step::Blocked(restore.last_activity + CHUNK_TIMEOUT);
             }
             Err(error) => Err(error),
         };
-        self.end_restore(slot, result, out);
+        self.end_restore(slot, result, bus);
         Step::Done
     }
 
     /// Makes the stream visible on success, or deletes it on failure.
-    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, out: &mut dyn MessageBus) {
+    fn end_restore(&mut self, slot: u32, result: Result<(), ApiError>, bus: &mut dyn MessageBus) {
         let mut restore = self.jobs.restores.remove(slot as usize);
         if let Some(id) = restore.subscription {
-            out.unsubscribe(id);
+            bus.unsubscribe(id);
         }
         let (stream_slot, account) = (restore.stream, restore.account);
         let name = self.streams[stream_slot as usize].config.name.clone();
         let text = result.as_ref().err().map_or("", |error| &*error.description).to_owned();
         let response = match result {
             Ok(()) => {
-                self.open_restored(&restore, out);
+                self.open_restored(&restore, bus);
                 self.describe_stream(stream_slot)
             }
             Err(error) => {
-                self.remove_stream(stream_slot, out);
+                self.remove_stream(stream_slot, bus);
                 Err(error)
             }
         };
         let last = restore.replies.pop();
         for reply in restore.replies {
-            self.core.send(out, account, &reply, b"\r\n");
+            self.core.send(bus, account, &reply, b"\r\n");
         }
         if let Some(reply) = last {
             // The whole stream must be durable first.
             self.core.reply_barrier = Position(0);
-            self.core.reply(out, account, &reply, &encode_response("stream_create", &response));
+            self.core.reply(bus, account, &reply, &encode_response("stream_create", &response));
         }
         let completed = CompletedAdvisory {
             stream: &name,
@@ -329,15 +331,10 @@ impl JetStream {
             error: &text,
         };
         let subject = format!("ADVISORY.STREAM.RESTORE_COMPLETE.{name}");
-        self.core.send_advisory(
-            out,
-            account,
-            (&subject, "advisory.v1.restore_complete"),
-            &completed,
-        );
+        self.core.send_advisory(bus, account, &subject, "advisory.v1.restore_complete", &completed);
     }
 
-    fn open_restored(&mut self, restore: &Restore, out: &mut dyn MessageBus) {
+    fn open_restored(&mut self, restore: &Restore, bus: &mut dyn MessageBus) {
         let Self { core, streams, accounts, .. } = self;
         let stream = &mut streams[restore.stream as usize];
         stream.expire(core);
@@ -346,7 +343,7 @@ impl JetStream {
         let account = &mut accounts[restore.account.index()];
         stream.log_config(core, &account.name);
         account.streams.insert(stream.config.name.as_str().into(), restore.stream);
-        stream.open(core, out, &account.name);
+        stream.open(core, bus, &account.name);
     }
 }
 

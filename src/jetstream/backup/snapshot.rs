@@ -14,17 +14,19 @@ use crate::base::subject;
 use crate::jetstream::JetStream;
 use crate::jetstream::api::streams::StreamState;
 use crate::jetstream::api::{ApiResult, Client, Request, json_response};
-use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::core::{
-    Core, Destination, MessageBus, PublishOutcome, SECOND, publish, subscribe,
+use crate::jetstream::bus::{
+    Destination, MessageBus, PublishOutcome, SNAPSHOTS, publish, subscribe,
 };
+use crate::jetstream::consumer::config::ConsumerConfig;
+use crate::jetstream::core::{Core, Job};
 use crate::jetstream::error::{BAD_REQUEST, DELIVER_NOT_VALID, TOO_MANY_REQUESTS};
-use crate::jetstream::jobs::{Job, MESSAGE_OVERHEAD, STEP_BYTES, Step};
+use crate::jetstream::jobs::{MESSAGE_OVERHEAD, STEP_BYTES, Step};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
 use crate::jetstream::stream::config::StreamConfig;
+use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 use crate::transport::Level;
 use crate::transport::s2::Encoder;
@@ -64,7 +66,7 @@ pub(crate) struct Snapshot {
     started: u64,
     /// When a chunk was last sent or acknowledged.
     last_activity: u64,
-    pub(crate) armed: u64,
+    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Default, Deserialize)]
@@ -118,7 +120,7 @@ impl JetStream {
     pub(crate) fn snapshot_stream(
         &mut self,
         request: &Request<'_>,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> ApiResult {
         if json::is_empty(request.body) {
             return Err(BAD_REQUEST);
@@ -136,9 +138,9 @@ impl JetStream {
         }
         let stream = &self.streams[stream_slot as usize];
         let entry = self.jobs.snapshots.vacant_entry();
-        let slot = u32::try_from(entry.key()).unwrap_or(u32::MAX);
+        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
         let client = request.client();
-        let snapshot = Snapshot::new(&mut self.core, out, (slot, stream), &params, client);
+        let snapshot = Snapshot::new(&mut self.core, bus, slot, stream, &params, client);
         let begun = SnapshotAdvisory {
             stream: &stream.config.name,
             state: stream.state(),
@@ -146,9 +148,10 @@ impl JetStream {
         };
         let subject = format!("ADVISORY.STREAM.SNAPSHOT_CREATE.{}", stream.config.name);
         self.core.send_advisory(
-            out,
+            bus,
             stream.account,
-            (&subject, "advisory.v1.snapshot_create"),
+            &subject,
+            "advisory.v1.snapshot_create",
             &begun,
         );
         entry.insert(snapshot);
@@ -166,7 +169,7 @@ impl JetStream {
         }
     }
 
-    pub(crate) fn step_snapshot(&mut self, slot: u32, out: &mut dyn MessageBus) -> Step {
+    pub(crate) fn step_snapshot(&mut self, slot: u32, bus: &mut dyn MessageBus) -> Step {
         let Some(snapshot) = self.jobs.snapshots.get_mut(slot as usize) else { return Step::Done };
         let (stream_slot, id) = snapshot.stream;
         let stream = self.streams.get(stream_slot as usize).filter(|stream| stream.id == id);
@@ -174,7 +177,7 @@ impl JetStream {
             Some(_) if self.core.ledger.is_disabled(snapshot.account) => {
                 Err("503 JetStream not enabled for account")
             }
-            Some(stream) => snapshot.step(&mut self.core, out, stream),
+            Some(stream) => snapshot.step(&mut self.core, bus, stream),
             None => Err("500 stream is gone"),
         };
         let status = match result {
@@ -184,7 +187,7 @@ impl JetStream {
             Err(status) => status,
         };
         let snapshot = self.jobs.snapshots.remove(slot as usize);
-        snapshot.end(&mut self.core, out, status);
+        snapshot.end(&mut self.core, bus, status);
         Step::Done
     }
 }
@@ -192,8 +195,9 @@ impl JetStream {
 impl Snapshot {
     fn new(
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (slot, stream): (u32, &Stream),
+        bus: &mut dyn MessageBus,
+        slot: u32,
+        stream: &Stream,
         params: &SnapshotRequest,
         client: Client,
     ) -> Self {
@@ -230,13 +234,7 @@ impl Snapshot {
             client,
             deliver: params.deliver_subject.as_bytes().into(),
             ack_prefix,
-            subscription: subscribe(
-                out,
-                stream.account,
-                &subject,
-                None,
-                crate::jetstream::SNAPSHOTS + slot,
-            ),
+            subscription: subscribe(bus, stream.account, &subject, None, SNAPSHOTS + slot),
             chunk: usize::try_from(chunk).unwrap_or(STEP_BYTES),
             credits: usize::try_from(window / chunk).unwrap_or(1),
             sent: 0,
@@ -251,7 +249,7 @@ impl Snapshot {
             compressed: Vec::new(),
             started: core.now,
             last_activity: core.now,
-            armed: 0,
+            armed: None,
         }
     }
 
@@ -259,11 +257,11 @@ impl Snapshot {
     fn step(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         stream: &Stream,
     ) -> Result<Step, &'static str> {
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
-        if !out.has_literal_interest(self.account, &self.deliver) {
+        if !bus.has_literal_interest(self.account, &self.deliver) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
             return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(next)) };
@@ -280,9 +278,8 @@ impl Snapshot {
             self.last_activity = core.now;
             let reply = format!("{}{}.{}", self.ack_prefix, chunk.len(), self.sent);
             let body = [chunk, b"\r\n"].concat();
-            let to = (self.account, &*self.deliver, Some(reply.as_bytes()));
-            let dest = Destination::response(to.0, to.1);
-            if publish(out, dest, to.2, 0, &body) == PublishOutcome::Slow {
+            let dest = Destination::response(self.account, &self.deliver);
+            if publish(bus, dest, Some(reply.as_bytes()), 0, &body) == PublishOutcome::Slow {
                 self.compressed.drain(..used);
                 return Ok(Step::Blocked(core.now + SLOW_BACKOFF));
             }
@@ -301,7 +298,7 @@ impl Snapshot {
         }
         if !self.compressed.is_empty() {
             self.compressed.extend_from_slice(b"\r\n");
-            core.send(out, self.account, &self.deliver, &self.compressed);
+            core.send(bus, self.account, &self.deliver, &self.compressed);
         }
         Ok(Step::Done)
     }
@@ -324,11 +321,17 @@ impl Snapshot {
                 self.is_encoded = true;
                 break;
             };
-            match core.read_body(&stream.messages, (seq, &stored)) {
+            match core.read_body(&stream.messages, seq, &stored) {
                 BodyRead::Ready => {
                     let found = LoadedMessage { stored: &stored, body: &core.body };
-                    let head = (&*stored.subject, stored.time, seq);
-                    archive::write_entry(&mut self.plain, head, found.headers(), found.payload());
+                    archive::write_entry(
+                        &mut self.plain,
+                        &stored.subject,
+                        stored.time,
+                        seq,
+                        found.headers(),
+                        found.payload(),
+                    );
                 }
                 BodyRead::Pending => {
                     core.wait_for(&stored, Reader::Job(Job::Snapshot(self.slot)));
@@ -349,14 +352,14 @@ impl Snapshot {
     }
 
     /// Sends the final status and publishes the advisory.
-    fn end(self, core: &mut Core, out: &mut dyn MessageBus, status: &str) {
+    fn end(self, core: &mut Core, bus: &mut dyn MessageBus, status: &str) {
         if let Some(id) = self.subscription {
-            out.unsubscribe(id);
+            bus.unsubscribe(id);
         }
         if status.is_empty() {
-            core.send(out, self.account, &self.deliver, b"\r\n");
+            core.send(bus, self.account, &self.deliver, b"\r\n");
         } else {
-            core.send_status(out, (self.account, &self.deliver), status, "");
+            core.send_status(bus, Destination::response(self.account, &self.deliver), status, "");
         }
         let error = status.split_once(' ').map_or("", |(_, text)| text);
         let completed = CompletedAdvisory {
@@ -369,9 +372,10 @@ impl Snapshot {
         };
         let subject = format!("ADVISORY.STREAM.SNAPSHOT_COMPLETE.{}", self.name);
         core.send_advisory(
-            out,
+            bus,
             self.account,
-            (&subject, "advisory.v1.snapshot_complete"),
+            &subject,
+            "advisory.v1.snapshot_complete",
             &completed,
         );
     }

@@ -127,7 +127,7 @@ mod tests {
         let mut plain = Vec::new();
         archive::begin(&mut plain, 1, &StoredState::default());
         for seq in 1..200 {
-            archive::write_entry(&mut plain, (b"a.b", 5, seq), b"", &[b'x'; 1000]);
+            archive::write_entry(&mut plain, b"a.b", 5, seq, b"", &[b'x'; 1000]);
         }
         archive::end(&mut plain);
         let mut sealed = Vec::new();

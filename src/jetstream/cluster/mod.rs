@@ -25,22 +25,24 @@ use bytes::Bytes;
 use ring::Time;
 use sha2::{Digest, Sha256};
 
-use super::core::{Core, MessageBus, SECOND, subscribe};
-use super::store::records::Kind;
-use super::{GROUP_ID, JetStream};
+use self::protocol::{Envelope, PeerMessage};
+use self::records::{EntryRecord, Mark, Marks, Milestones};
+use self::roles::Rollback;
+use self::transfer::{IncomingTransfer, OutgoingTransfer};
+use super::JetStream;
+use super::bus::{GROUP_ID, MessageBus, subscribe};
+use super::core::Core;
+use super::store::format::Kind;
+use super::time::SECOND;
 use crate::base::fields::Reader;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::raft::{self, Member, Peer, Peers, PersistentState, Ready, StepError, Vote};
 use crate::routing::router::Delivered;
 use crate::storage::{Journal, Position, RecordKind, Span};
-use protocol::{Envelope, PeerMessage};
-use records::{EntryRecord, Mark, Marks, Milestones};
-use roles::Rollback;
-use transfer::{IncomingTransfer, OutgoingTransfer};
 
 pub(super) use records::GroupRecords;
 pub use roles::StoreDir;
-pub(super) use view::{ClusterInfo, View};
+pub(super) use view::ClusterInfo;
 
 /// Servers that have copies.
 const SERVERS_MAX: usize = 5;
@@ -231,27 +233,27 @@ impl Group {
         self.member().is_some_and(Member::is_leader)
     }
 
-    fn send(&self, core: &Core, out: &mut dyn MessageBus, subject: &str, text: PeerMessage<'_>) {
+    fn send(&self, core: &Core, bus: &mut dyn MessageBus, subject: &str, text: PeerMessage<'_>) {
         let body = Envelope { group: self.number, from: self.id, text }.encode();
-        core.replicate(out, subject.as_bytes(), &body);
+        core.replicate(bus, subject.as_bytes(), &body);
     }
 
-    fn ask(&self, core: &Core, name: &str, out: &mut dyn MessageBus) {
+    fn ask(&self, core: &Core, name: &str, bus: &mut dyn MessageBus) {
         if core.journal.as_ref().is_none_or(Journal::has_failed) {
             return;
         }
         let (index, term) = self.marks.last().map_or((0, 0), |last| (last.index, last.term));
         self.send(
             core,
-            out,
+            bus,
             &protocol::broadcast(&core.options.domain),
             PeerMessage::CatchUpRequest(name, index, term),
         );
     }
 
-    fn post(&self, core: &Core, out: &mut dyn MessageBus, messages: Vec<raft::Outgoing>) {
+    fn post(&self, core: &Core, bus: &mut dyn MessageBus, messages: Vec<raft::Outgoing>) {
         for letter in messages {
-            self.send(core, out, &protocol::subject(letter.to), PeerMessage::Log(&letter.body));
+            self.send(core, bus, &protocol::subject(letter.to), PeerMessage::Log(&letter.body));
         }
     }
 
@@ -306,7 +308,7 @@ impl Group {
     }
 
     /// Makes an entry of the changes that this server has decided since the last one.
-    fn close_entry(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    fn close_entry(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         let Some(journal) = core.journal.as_mut().filter(|journal| journal.captured_bytes() > 0)
         else {
             return;
@@ -320,11 +322,11 @@ impl Group {
             Some(entry) => self.mark(journal, entry, Bytes::new()),
             None => self.void_after = self.marks.last().map(|mark| mark.at),
         }
-        self.send_transfers(core, out);
+        self.send_transfers(core, bus);
     }
 
     /// `has_others` tells that the server has streams which belong to no group.
-    fn pass_time(&mut self, core: &mut Core, has_others: bool, out: &mut dyn MessageBus) {
+    fn pass_time(&mut self, core: &mut Core, has_others: bool, bus: &mut dyn MessageBus) {
         if core.now < self.tick_at {
             return;
         }
@@ -342,7 +344,7 @@ impl Group {
             Phase::Asking { again, .. } => {
                 if now >= *again {
                     *again = now + ASK_EVERY;
-                    self.ask(core, if has_others { "" } else { &self.name }, out);
+                    self.ask(core, if has_others { "" } else { &self.name }, bus);
                 }
             }
         }
@@ -382,7 +384,7 @@ impl Group {
     }
 
     /// Records are on disk: work goes on that waited for them.
-    fn confirm(&mut self, core: &Core, out: &mut dyn MessageBus) {
+    fn confirm(&mut self, core: &Core, bus: &mut dyn MessageBus) {
         let Some(durable) = core.journal.as_ref().map(Journal::durable) else { return };
         while self.writing.front().is_some_and(|writing| writing.until <= durable)
             && let Some(PendingWrite { number, persisted_messages, .. }) = self.writing.pop_front()
@@ -390,7 +392,7 @@ impl Group {
             if let Some(member) = self.member_mut() {
                 member.persisted(number);
             }
-            self.post(core, out, persisted_messages);
+            self.post(core, bus, persisted_messages);
         }
         if self.receiving().is_some_and(|it| it.whole_at.is_some_and(|at| at <= durable)) {
             self.catching_up = None;
@@ -413,7 +415,7 @@ impl JetStream {
     }
 
     /// Learns which part the server may have in the streams of its cluster.
-    pub fn take_part(&mut self, part: Participation, out: &mut dyn MessageBus) {
+    pub fn take_part(&mut self, part: Participation, bus: &mut dyn MessageBus) {
         let Some(group) = &mut self.group else { return };
         group.part = Some(part);
         if let Phase::Asking { since, .. } = &mut group.phase {
@@ -421,28 +423,28 @@ impl JetStream {
             *since = self.core.now;
         }
         if part == Participation::Disabled {
-            group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+            group.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
             if self.replay.is_none() {
-                self.follow(out);
+                self.follow(bus);
             }
         } else if group.subscriptions.is_empty() {
             for subject in
                 [protocol::broadcast(&self.core.options.domain), protocol::subject(group.id)]
             {
                 let account = AccountId::SYSTEM;
-                group.subscriptions.extend(subscribe(out, account, &subject, None, GROUP_ID));
+                group.subscriptions.extend(subscribe(bus, account, &subject, None, GROUP_ID));
             }
         }
     }
 
     /// While the cluster has JetStream members of another domain, the unprefixed API is ambiguous
     /// and this server serves only `$JS.<domain>.API`.
-    pub fn require_domain_prefix(&mut self, is_required: bool, out: &mut dyn MessageBus) {
+    pub fn require_domain_prefix(&mut self, is_required: bool, bus: &mut dyn MessageBus) {
         if self.core.options.is_clustered != is_required {
             let was_serving = self.is_serving;
-            self.serve(false, out);
+            self.serve(false, bus);
             std::sync::Arc::make_mut(&mut self.core.options).is_clustered = is_required;
-            self.serve(was_serving, out);
+            self.serve(was_serving, bus);
         }
     }
 
@@ -463,61 +465,61 @@ impl JetStream {
     }
 
     /// Makes an entry of changes if they have at least this many bytes.
-    pub(super) fn close_entry(&mut self, bytes: usize, out: &mut dyn MessageBus) {
+    pub(super) fn close_entry(&mut self, bytes: usize, bus: &mut dyn MessageBus) {
         if let Some(group) = &mut self.group
             && self.core.journal.as_ref().is_some_and(|journal| journal.captured_bytes() >= bytes)
         {
-            group.close_entry(&mut self.core, out);
+            group.close_entry(&mut self.core, bus);
         }
     }
 
     /// At the end of a turn: changes leave for the other servers, and theirs are taken over.
-    pub(super) fn run_group(&mut self, out: &mut dyn MessageBus) {
+    pub(super) fn run_group(&mut self, bus: &mut dyn MessageBus) {
         let Some(mut group) = self.group.take() else { return };
         if matches!(group.phase, Phase::Reading(_)) {
-            return self.read_on(group, out);
+            return self.read_on(group, bus);
         }
-        self.check_storage(&mut group, out);
+        self.check_storage(&mut group, bus);
         if !group.subscriptions.is_empty() {
-            group.close_entry(&mut self.core, out);
+            group.close_entry(&mut self.core, bus);
             if let Some(after) = group.void_after {
-                return self.roll_back(group, after, out);
+                return self.roll_back(group, after, bus);
             }
             let has_others = group.number == 0 && !self.streams.is_empty();
-            group.pass_time(&mut self.core, has_others, out);
+            group.pass_time(&mut self.core, has_others, bus);
             if group.is_leader() && self.core.now >= group.told_at + SECOND {
                 group.told_at = self.core.now;
                 let subject = protocol::broadcast(&self.core.options.domain);
-                group.send(&self.core, out, &subject, PeerMessage::Exists(self.weight(&group)));
+                group.send(&self.core, bus, &subject, PeerMessage::Exists(self.weight(&group)));
             }
             for letter in std::mem::take(&mut group.messages) {
                 match Envelope::decode(&letter) {
-                    Ok(letter) => self.on_envelope(&mut group, letter, out),
+                    Ok(letter) => self.on_envelope(&mut group, letter, bus),
                     Err(error) => tracing::warn!("Cannot decode replication message: {error}"),
                 }
             }
-            group.confirm(&self.core, out);
+            group.confirm(&self.core, bus);
             if let (Some(to), Phase::Member(member)) = (group.transferee.take(), &mut group.phase) {
                 member.transfer_leadership(to);
             }
-            self.do_work(&mut group, out);
+            self.do_work(&mut group, bus);
             if let Some(id) = group.admit() {
-                self.begin_transfer(&mut group, id, out);
+                self.begin_transfer(&mut group, id, bus);
             }
-            self.run_transfers(&mut group, out);
-            group.close_entry(&mut self.core, out);
+            self.run_transfers(&mut group, bus);
+            group.close_entry(&mut self.core, bus);
         }
         self.group = Some(group);
     }
 
-    fn on_envelope(&mut self, group: &mut Group, letter: Envelope<'_>, out: &mut dyn MessageBus) {
+    fn on_envelope(&mut self, group: &mut Group, letter: Envelope<'_>, bus: &mut dyn MessageBus) {
         let Envelope { group: number, from, text } = letter;
         if from == group.id {
             return;
         }
         if number != group.number && number != 0 && group.number != 0 {
             if let PeerMessage::Exists(weight) = text {
-                self.meet_other_group(group, (weight, number), out);
+                self.meet_other_group(group, (weight, number), bus);
             }
             return;
         }
@@ -527,7 +529,7 @@ impl JetStream {
         let is_replaced = group.is_replaced();
         match text {
             PeerMessage::CatchUpRequest(name, index, term) => {
-                self.on_ask(group, from, (name, (index, term)), out)
+                self.on_ask(group, from, (name, (index, term)), bus)
             }
             PeerMessage::Exists(_) => self.note_existence(group),
             PeerMessage::Log(body) => {
@@ -537,7 +539,7 @@ impl JetStream {
                     Err(StepError::Invalid(error)) => {
                         tracing::warn!("A message of server {from:016x} is not taken: {error}");
                     }
-                    Err(StepError::MissingSnapshot) => group.ask(&self.core, &group.name, out),
+                    Err(StepError::MissingSnapshot) => group.ask(&self.core, &group.name, bus),
                     Err(StepError::LogLost) => {
                         group.phase = Phase::asking(self.core.now);
                     }
@@ -545,18 +547,18 @@ impl JetStream {
             }
             PeerMessage::Behind => {
                 if group.member().is_some() {
-                    group.ask(&self.core, &group.name, out);
+                    group.ask(&self.core, &group.name, bus);
                 }
             }
             PeerMessage::CatchUpStart(transfer, term, is_all) => {
                 let known = group.member().map_or(group.vote.term, Member::term);
                 // A server that led before may not know yet that it does no more.
                 if term >= known && !group.is_leader() {
-                    self.begin_receiving(group, number, (from, transfer), is_all, out);
+                    self.begin_receiving(group, number, (from, transfer), is_all, bus);
                 }
             }
             PeerMessage::Chunk(transfer, piece, records) => {
-                self.on_piece_of_all(group, (from, transfer), piece, records, out);
+                self.on_piece_of_all(group, (from, transfer), piece, records, bus);
             }
             PeerMessage::End(transfer, end) => self.end_receiving(group, (from, transfer), end),
             PeerMessage::ChunkAck(transfer, piece) => {
@@ -572,13 +574,13 @@ impl JetStream {
         group: &mut Group,
         from: u64,
         (name, last): (&str, (u64, u64)),
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         if group.number == 0 {
             return;
         }
         let weight = self.weight(group);
-        group.send(&self.core, out, &protocol::subject(from), PeerMessage::Exists(weight));
+        group.send(&self.core, bus, &protocol::subject(from), PeerMessage::Exists(weight));
         let has_capacity = group.asking.len() < ASKING_MAX || group.peers.contains_key(&from);
         let is_acceptable = has_capacity && (1..=NAME_MAX).contains(&name.len());
         if group.is_leader() && is_acceptable && group.may_ask_again(from, self.core.now) {
@@ -609,12 +611,12 @@ impl JetStream {
 
     /// Two parts of a cluster have each begun a group before they met: the one that has less to
     /// lose gives way.
-    fn meet_other_group(&mut self, group: &mut Group, other: (u64, u64), out: &mut dyn MessageBus) {
+    fn meet_other_group(&mut self, group: &mut Group, other: (u64, u64), bus: &mut dyn MessageBus) {
         if other < (self.weight(group), group.number) {
             return;
         }
         if self.replay.is_none() {
-            self.follow(out);
+            self.follow(bus);
         }
         group.phase = Phase::asking(self.core.now);
         group.writing.clear();
@@ -634,11 +636,11 @@ impl JetStream {
              store directory. To use them, start it alone, and back them up"
         );
         (group.part, group.is_left_out) = (Some(Participation::Disabled), true);
-        group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+        group.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
     }
 
     /// Does what follows from letters and time, and changes roles if it must.
-    fn do_work(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+    fn do_work(&mut self, group: &mut Group, bus: &mut dyn MessageBus) {
         self.bootstrap_if_alone(group);
         if group.is_replaced() {
             return;
@@ -646,7 +648,7 @@ impl JetStream {
         let mut membership_changed = false;
         loop {
             if !group.is_leader() && self.replay.is_none() {
-                self.follow(out);
+                self.follow(bus);
                 group.transfers.clear();
                 group.asking.clear();
             }
@@ -657,7 +659,7 @@ impl JetStream {
                 group.peers.clone_from(member.peers());
                 membership_changed = true;
             }
-            if let Err(void) = self.take_work(group, work, out) {
+            if let Err(void) = self.take_work(group, work, bus) {
                 group.void_after = Some(void);
                 return;
             }
@@ -672,9 +674,9 @@ impl JetStream {
             journal.commit_to(mark.at);
         }
         if leads && self.replay.is_some() {
-            self.lead(out);
+            self.lead(bus);
         } else if self.replay.is_none() && self.is_serving != leads {
-            self.serve(leads, out);
+            self.serve(leads, bus);
         }
     }
 
@@ -684,11 +686,11 @@ impl JetStream {
         &mut self,
         group: &mut Group,
         work: Ready,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> Result<(), Position> {
         let is_written = work.must_persist();
         let Ready { number, entries, vote, messages, persisted_messages } = work;
-        group.post(&self.core, out, messages);
+        group.post(&self.core, bus, messages);
         if let (Some(vote), Some(journal)) = (vote, &mut self.core.journal) {
             group.write_vote(journal, vote);
         }
@@ -710,7 +712,7 @@ impl JetStream {
                 journal.begin_entry();
             }
             if let Err(error) = self.apply(&entry.data) {
-                self.quarantine(group, &format!("cannot apply entry {}: {error}", id.0), out);
+                self.quarantine(group, &format!("cannot apply entry {}: {error}", id.0), bus);
                 return Ok(());
             }
             if let Some(journal) = &mut self.core.journal {
@@ -724,7 +726,7 @@ impl JetStream {
             // Letters keep their order.
             before.persisted_messages.extend(persisted_messages);
         } else {
-            group.post(&self.core, out, persisted_messages);
+            group.post(&self.core, bus, persisted_messages);
         }
         Ok(())
     }
@@ -768,12 +770,12 @@ impl JetStream {
     }
 
     /// Begins to read the streams again, without the changes that have come to nothing.
-    fn roll_back(&mut self, mut group: Box<Group>, after: Position, out: &mut dyn MessageBus) {
+    fn roll_back(&mut self, mut group: Box<Group>, after: Position, bus: &mut dyn MessageBus) {
         if self.replay.is_none() {
-            self.follow(out);
+            self.follow(bus);
         }
         if self.core.journal.as_ref().is_some_and(Journal::is_idle)
-            && let Some(reading) = self.roll_back_and_replay((after, group.vote_at))
+            && let Some(reading) = self.roll_back_and_replay(after, group.vote_at)
         {
             tracing::info!(
                 "JetStream takes changes back that were not answered, and reads its streams again"

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 
 use crate::base::fields::{Fields, Reader};
-use crate::jetstream::store::records::Kind;
+use crate::jetstream::store::format::Kind;
 use crate::raft::{INDEX_MAX, LogEntry, Peer, Peers, Vote};
 use crate::storage::{ENTRY_BYTES_MAX, Journal, Position, RecordKind};
 

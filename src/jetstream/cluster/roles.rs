@@ -7,14 +7,14 @@ use std::sync::mpsc::{Receiver, TryRecvError};
 use ring::Time;
 use ring::file::Disk;
 
-use super::super::core::{Core, MessageBus};
-use super::super::{API_ID, JetStream, JetStreamOptions};
 use super::{Group, Phase};
 use crate::auth::account::Accounts;
 use crate::base::api::JsOp;
 use crate::base::ids::AccountId;
-use crate::jetstream::core::subscribe;
+use crate::jetstream::bus::{API_ID, MessageBus, subscribe};
+use crate::jetstream::core::Core;
 use crate::jetstream::store::records::{Recovery, Replay};
+use crate::jetstream::{JetStream, JetStreamOptions};
 use crate::storage::{
     self, Journal, JournalError, JournalOptions, Position, Recovered, ReplayEvent, Visitor,
 };
@@ -60,7 +60,7 @@ impl JetStream {
     }
 
     /// Answers clients from now on, and decides.
-    pub(super) fn lead(&mut self, out: &mut dyn MessageBus) {
+    pub(super) fn lead(&mut self, bus: &mut dyn MessageBus) {
         tracing::info!("JetStream: this server leads the streams of the cluster");
         self.replay = None;
         if let Some(journal) = &mut self.core.journal {
@@ -68,19 +68,19 @@ impl JetStream {
         }
         (self.core.view.since, self.core.view.leader) = (self.core.now, None);
         self.take_over();
-        self.serve(true, out);
+        self.serve(true, bus);
         for subject in [JsOp::MetaStepDown, JsOp::ServerRemove].into_iter().flat_map(JsOp::patterns)
         {
             let account = AccountId::SYSTEM;
-            let id = subscribe(out, account, &subject, None, API_ID);
+            let id = subscribe(bus, account, &subject, None, API_ID);
             self.accounts[account.index()].subscriptions.extend(id);
         }
     }
 
     /// Leaves clients and decisions to another server. Only what is written down stays.
-    pub(super) fn follow(&mut self, out: &mut dyn MessageBus) {
-        self.serve(false, out);
-        std::mem::take(&mut self.jobs).abandon(out);
+    pub(super) fn follow(&mut self, bus: &mut dyn MessageBus) {
+        self.serve(false, bus);
+        std::mem::take(&mut self.jobs).abandon(bus);
         let now = Time::from_nanos(self.core.now);
         let fresh = Core::new(Arc::clone(&self.core.options), self.core.random.u64(..), now);
         let before = std::mem::replace(&mut self.core, fresh);
@@ -95,25 +95,25 @@ impl JetStream {
     }
 
     /// Quarantines the replica if its storage can no longer be trusted.
-    pub(super) fn check_storage(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+    pub(super) fn check_storage(&mut self, group: &mut Group, bus: &mut dyn MessageBus) {
         let Some(journal) = self.core.journal.as_ref().filter(|_| group.has_log()) else { return };
         if journal.is_corrupt() {
-            self.quarantine(group, "the journal is corrupt", out);
+            self.quarantine(group, "the journal is corrupt", bus);
         } else if journal.has_failed() {
-            self.quarantine(group, "the journal cannot be written", out);
+            self.quarantine(group, "the journal cannot be written", bus);
         } else if group.is_quarantined {
-            self.quarantine(group, "the Raft state is invalid", out);
+            self.quarantine(group, "the Raft state is invalid", bus);
         }
     }
 
     /// Leaves Raft until a leader has sent a full snapshot: the replica no longer holds what its
     /// log position claims, so it may not acknowledge, vote or lead. Restarts do not lift this.
-    pub(super) fn quarantine(&mut self, group: &mut Group, cause: &str, out: &mut dyn MessageBus) {
+    pub(super) fn quarantine(&mut self, group: &mut Group, cause: &str, bus: &mut dyn MessageBus) {
         tracing::error!(
             "JetStream replica is quarantined until it has resynced from a leader: {cause}"
         );
         if self.replay.is_none() {
-            self.follow(out);
+            self.follow(bus);
         }
         let since = self.core.now;
         let backoff = if group.has_log() { 0 } else { RESYNC_BACKOFF };
@@ -132,9 +132,13 @@ impl JetStream {
 
     /// Begins to read the streams again, without the records behind a place but for one. None is
     /// there meanwhile.
-    pub(super) fn roll_back_and_replay(&mut self, kept: (Position, Position)) -> Option<Rollback> {
+    pub(super) fn roll_back_and_replay(
+        &mut self,
+        after: Position,
+        except: Position,
+    ) -> Option<Rollback> {
         let (home, journal) = (self.home.as_ref()?, self.core.journal.take()?);
-        let found = journal.roll_back_and_replay(&*home.disk, &home.journal, kept);
+        let found = journal.roll_back_and_replay(&*home.disk, &home.journal, after, except);
         let (options, accounts) = (Arc::clone(&self.core.options), Arc::clone(&self.core.accounts));
         let (seed, now) = (self.core.random.u64(..), Time::from_nanos(self.core.now));
         self.core.purged.extend(self.streams.drain().map(|stream| stream.messages));
@@ -144,7 +148,7 @@ impl JetStream {
     }
 
     /// Takes some of the records over that were read.
-    pub(super) fn read_on(&mut self, mut group: Box<Group>, out: &mut dyn MessageBus) {
+    pub(super) fn read_on(&mut self, mut group: Box<Group>, bus: &mut dyn MessageBus) {
         let Phase::Reading(reading) = &mut group.phase else { return };
         // What was there before goes first, so that memory holds everything once.
         let found = if self.core.purged.is_empty() {
@@ -158,7 +162,7 @@ impl JetStream {
                 reading.recovery.lost(lost);
                 Ok(())
             }
-            Ok(ReplayEvent::End(end)) => return self.go_on_with(end.0, group, out),
+            Ok(ReplayEvent::End(end)) => return self.go_on_with(end.0, group, bus),
             Ok(ReplayEvent::Failed(error)) => Err(error.to_string()),
             Err(TryRecvError::Disconnected) => Err("the journal was not read".to_owned()),
             Err(TryRecvError::Empty) => {
@@ -168,14 +172,14 @@ impl JetStream {
         };
         if let Err(error) = result {
             tracing::error!("JetStream is off: {error}");
-            group.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+            group.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
             (group.phase, group.is_quarantined) = (Phase::asking(self.core.now), true);
         }
         self.group = Some(group);
     }
 
     /// Everything was read: the server takes part again.
-    fn go_on_with(&mut self, journal: Journal, group: Box<Group>, out: &mut dyn MessageBus) {
+    fn go_on_with(&mut self, journal: Journal, group: Box<Group>, bus: &mut dyn MessageBus) {
         let Group { phase: Phase::Reading(reading), subscriptions, part, .. } = *group else {
             return;
         };
@@ -186,7 +190,7 @@ impl JetStream {
         fresh.core.options = Arc::clone(&self.core.options);
         let accounts = Arc::clone(&self.core.accounts);
         *self = fresh;
-        self.set_accounts(&accounts, out);
+        self.set_accounts(&accounts, bus);
         if let Some(group) = &mut self.group {
             (group.subscriptions, group.part) = (subscriptions, part);
         }

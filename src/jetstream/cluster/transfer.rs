@@ -8,12 +8,15 @@
 
 use std::collections::BTreeMap;
 
-use super::super::core::{Core, MessageBus, SECOND};
-use super::super::{JetStream, stream::Stream};
 use super::protocol::{self, End, PeerMessage};
 use super::{Group, Member, Phase};
 use crate::base::fields::{Fields, Reader};
-use crate::jetstream::store::records::Kind;
+use crate::jetstream::JetStream;
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::Core;
+use crate::jetstream::store::format::Kind;
+use crate::jetstream::stream::Stream;
+use crate::jetstream::time::SECOND;
 use crate::raft::Vote;
 use crate::storage::{Journal, Position, RecordKind, Span};
 
@@ -182,11 +185,11 @@ impl Group {
     }
 
     /// Sends what is there for servers that are given everything.
-    pub(super) fn send_transfers(&mut self, core: &Core, out: &mut dyn MessageBus) {
+    pub(super) fn send_transfers(&mut self, core: &Core, bus: &mut dyn MessageBus) {
         let mut transfers = std::mem::take(&mut self.transfers);
         for transfer in transfers.iter_mut().filter(|transfer| !transfer.records.is_empty()) {
             let text = PeerMessage::Chunk(transfer.number, transfer.sent, &transfer.records);
-            self.send(core, out, &protocol::subject(transfer.to), text);
+            self.send(core, bus, &protocol::subject(transfer.to), text);
             transfer.records.clear();
             transfer.sent += 1;
         }
@@ -196,12 +199,12 @@ impl Group {
 
 impl JetStream {
     /// Begins to give a server what it lacks.
-    pub(super) fn begin_transfer(&mut self, group: &mut Group, to: u64, out: &mut dyn MessageBus) {
+    pub(super) fn begin_transfer(&mut self, group: &mut Group, to: u64, bus: &mut dyn MessageBus) {
         let is_known = group.transfers.iter().any(|transfer| transfer.to == to);
         if is_known || group.transfers.len() >= TRANSFERS_MAX {
             return;
         }
-        group.close_entry(&mut self.core, out);
+        group.close_entry(&mut self.core, bus);
         let committed = group.marks.0.front().copied();
         let Some(last) = group.asking.get(&to).map(|asking| asking.last) else { return };
         if group.member().is_some_and(|member| member.has_uncommitted(last)) {
@@ -237,33 +240,33 @@ impl JetStream {
         });
         group.send(
             &self.core,
-            out,
+            bus,
             &protocol::subject(to),
             PeerMessage::CatchUpStart(number, term, is_all),
         );
         if is_all {
-            self.log_all_states(group, stop, out);
+            self.log_all_states(group, stop, bus);
         }
     }
 
     /// Writes down once more what all streams and consumers are, so that the newcomer hears of it.
-    fn log_all_states(&mut self, group: &mut Group, last: Position, out: &mut dyn MessageBus) {
+    fn log_all_states(&mut self, group: &mut Group, last: Position, bus: &mut dyn MessageBus) {
         let span = Span { after: Position(0), last };
         let places: Vec<usize> = self.streams.iter().map(|(place, _)| place).collect();
         for place in places {
             self.streams[place].log_states_in(&mut self.core, span);
             if self.core.journal.as_ref().is_some_and(|it| it.captured_bytes() > super::ENTRY_BYTES)
             {
-                group.close_entry(&mut self.core, out);
+                group.close_entry(&mut self.core, bus);
             }
         }
-        group.close_entry(&mut self.core, out);
+        group.close_entry(&mut self.core, bus);
     }
 
     /// Goes on with giving servers everything.
-    pub(super) fn run_transfers(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+    pub(super) fn run_transfers(&mut self, group: &mut Group, bus: &mut dyn MessageBus) {
         if let Some(id) = group.member_mut().and_then(|member| member.take_snapshot_request()) {
-            group.send(&self.core, out, &protocol::subject(id), PeerMessage::Behind);
+            group.send(&self.core, bus, &protocol::subject(id), PeerMessage::Behind);
         }
         if group.transfers.is_empty() {
             return;
@@ -285,12 +288,12 @@ impl JetStream {
                 transfer.end = transfer.last.or(last);
             }
         }
-        group.send_transfers(&self.core, out);
-        self.end_transfers(group, out);
+        group.send_transfers(&self.core, bus);
+        self.end_transfers(group, bus);
     }
 
     /// Tells servers that they have everything, once all of it is sure to stay.
-    fn end_transfers(&mut self, group: &mut Group, out: &mut dyn MessageBus) {
+    fn end_transfers(&mut self, group: &mut Group, bus: &mut dyn MessageBus) {
         let Some(member) = group.member() else { return };
         let (committed, term) = (member.committed(), member.term());
         let is_complete = |transfer: &mut OutgoingTransfer| {
@@ -304,7 +307,7 @@ impl JetStream {
             let end = End { pieces: transfer.sent, index, term: in_term, vote, peers };
             group.send(
                 &self.core,
-                out,
+                bus,
                 &protocol::subject(transfer.to),
                 PeerMessage::End(transfer.number, end),
             );
@@ -321,14 +324,14 @@ impl JetStream {
         number: u64,
         from: (u64, u64),
         is_all: bool,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let has_own_streams = group.number == 0 && !self.streams.is_empty();
         if has_own_streams || group.is_replaced() || !(is_all || group.has_log()) {
             return;
         }
         if self.replay.is_none() {
-            self.follow(out);
+            self.follow(bus);
         }
         let heard_at = self.core.now;
         let receiving = IncomingTransfer { from, pieces: 0, is_all, heard_at, whole_at: None };
@@ -369,7 +372,7 @@ impl JetStream {
         from: (u64, u64),
         piece: u64,
         records: &[u8],
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) {
         let now = self.core.now;
         let Some(receiving) = group.receiving().filter(|it| it.expects(from)) else {
@@ -382,7 +385,7 @@ impl JetStream {
         (receiving.pieces, receiving.heard_at) = (piece + 1, now);
         let is_all = receiving.is_all;
         if let Err(error) = self.apply(records) {
-            return self.quarantine(group, &format!("cannot apply a snapshot: {error}"), out);
+            return self.quarantine(group, &format!("cannot apply a snapshot: {error}"), bus);
         }
         if let Some(journal) = self.core.journal.as_mut().filter(|_| is_all) {
             // After a crash the server begins anew. One that goes on must find what it had.
@@ -390,7 +393,7 @@ impl JetStream {
         }
         group.send(
             &self.core,
-            out,
+            bus,
             &protocol::subject(from.0),
             PeerMessage::ChunkAck(from.1, piece + 1),
         );

@@ -7,38 +7,18 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::super::JetStream;
-use super::super::api::{ApiResult, Request, success};
-use super::super::core::{BASE62, Core, SECOND};
-use super::super::error::{ApiError, NOT_CLUSTERED, REPLICAS, UNAVAILABLE};
-use super::super::json::{self, Stamp, is_default};
 use super::{Group, LAG_MAX, Peer};
 use crate::base::ids::AccountId;
+use crate::jetstream::JetStream;
+use crate::jetstream::api::{ApiResult, Request, success};
+use crate::jetstream::core::{BASE62, Core, Replica, View};
+use crate::jetstream::error::{ApiError, NOT_CLUSTERED, REPLICAS, UNAVAILABLE};
+use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::stream::config::{Placement, Storage, StreamConfig};
+use crate::jetstream::time::SECOND;
 
 /// A server that is silent for this time counts as lost.
 const LOST_AFTER: u64 = 3 * SECOND;
-
-/// The group as answers show it.
-#[derive(Debug, Default)]
-pub(in super::super) struct View {
-    /// The name of the cluster.
-    pub(in super::super) cluster: Box<str>,
-    /// The server that leads, where it is not this one.
-    pub(super) leader: Option<Box<str>>,
-    /// When this server began to lead.
-    pub(super) since: u64,
-    pub(super) others: Vec<Replica>,
-}
-
-/// A server with a copy that does not lead.
-#[derive(Debug)]
-pub(super) struct Replica {
-    name: Box<str>,
-    heard_at: u64,
-    /// Entries that it lacks.
-    lag: u64,
-}
 
 /// The part of an answer that tells which servers have copies.
 #[derive(Debug, Serialize)]
@@ -107,7 +87,7 @@ impl Core {
 
 impl Replica {
     fn info(&self, now: u64) -> PeerInfo<'_> {
-        let active = now.saturating_sub(self.heard_at);
+        let active = now.saturating_sub(self.last_seen);
         PeerInfo {
             name: &self.name,
             current: active < LOST_AFTER && self.lag <= LAG_MAX,
@@ -154,7 +134,7 @@ impl Group {
         let others = self.peers.iter().filter(|(id, _)| **id != self.id);
         let others = others.map(|(id, peer)| Replica {
             name: peer.name.clone(),
-            heard_at: self.heard.get(id).copied().unwrap_or(core.view.since),
+            last_seen: self.heard.get(id).copied().unwrap_or(core.view.since),
             lag: member.lag(*id).map_or(0, |(lag, _)| lag),
         });
         core.view.others = others.collect();
@@ -274,16 +254,16 @@ impl JetStream {
         self.check_placement(&params.placement)?;
         let Some(group) = &mut self.group else { return Err(NOT_CLUSTERED) };
         let preferred = &params.placement.preferred;
-        let refused = |text: String| Err(ApiError::new(400, 10005, text));
+        let rejected = |text: String| Err(ApiError::new(400, 10005, text));
         if *preferred == *group.name {
-            return refused(format!("preferred server {preferred:?} is already leader"));
+            return rejected(format!("preferred server {preferred:?} is already leader"));
         }
         group.transferee = if preferred.is_empty() {
             group.successor()
         } else {
             let found = group.others().find(|(_, peer)| *peer.name == **preferred).map(|it| it.0);
             if found.is_none() {
-                return refused(format!("preferred server {preferred:?} not known"));
+                return rejected(format!("preferred server {preferred:?} not known"));
             }
             found
         };

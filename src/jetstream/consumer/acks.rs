@@ -1,12 +1,13 @@
 //! Consumer acknowledgements: ACK, NAK, in-progress, TERM and NXT.
 
-use super::Consumer;
 use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
-use crate::jetstream::core::{Core, MessageBus};
+use super::{Consumer, StreamRef};
+use crate::jetstream::bus::{Destination, MessageBus};
+use crate::jetstream::core::Core;
 use crate::jetstream::json::Stamp;
 use crate::jetstream::stream::Stream;
-use crate::jetstream::stream::headers::duration;
+use crate::jetstream::time::duration;
 use crate::routing::router::Delivered;
 
 /// The fields of an acknowledgement subject.
@@ -90,7 +91,7 @@ impl Stream {
     pub(crate) fn on_ack(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         ack: AckSubject<'_>,
         message: &Delivered,
     ) {
@@ -98,7 +99,7 @@ impl Stream {
         let expects_acks =
             |slot: u32| self.consumers[slot as usize].config.ack_policy != AckPolicy::None;
         let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
-            return self.send_no_responders(core, out, message);
+            return self.send_no_responders(core, bus, message);
         };
         let consumer = &mut self.consumers[slot as usize];
         let seq = ack.stream_seq;
@@ -110,18 +111,18 @@ impl Stream {
         }
         consumer.active_at = core.now;
         let is_pending = consumer.pending.contains_key(&seq);
-        let names = (self.account, &*self.config.name);
+        let parent = StreamRef { account: self.account, name: &self.config.name };
         let mut acked = Vec::new();
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
-                consumer.sample(core, out, names, ack);
+                consumer.sample(core, bus, parent, ack);
                 acked = consumer.acknowledge(seq);
                 consumer.ack_floor.last_active = Stamp(core.now);
             }
             AckKind::Nak(delay) => {
                 if is_pending {
                     consumer.schedule_redelivery(seq, core.now, delay);
-                    consumer.send_ack_advisory(core, out, names, ack, ("MSG_NAKED", "nak", ""));
+                    consumer.send_ack_advisory(core, bus, parent, ack, None);
                 }
             }
             AckKind::InProgress => consumer.restart_ack_wait(seq, core.now),
@@ -129,13 +130,7 @@ impl Stream {
                 consumer.mark_acked(seq);
                 acked.push(seq);
                 let reason = String::from_utf8_lossy(reason);
-                consumer.send_ack_advisory(
-                    core,
-                    out,
-                    names,
-                    ack,
-                    ("MSG_TERMINATED", "terminated", &reason),
-                );
+                consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
             AckKind::Unknown => {}
         }
@@ -149,20 +144,20 @@ impl Stream {
         self.release(core, &acked);
         match (kind, &message.reply) {
             (AckKind::Next(request), Some(reply)) => {
-                self.pull(core, out, slot, request.trim_ascii(), reply);
+                self.pull(core, bus, slot, request.trim_ascii(), reply);
             }
             (_, Some(reply)) => {
-                core.reply(out, self.account, reply, b"\r\n");
+                core.reply(bus, self.account, reply, b"\r\n");
             }
             (_, None) => {}
         }
     }
 
     /// Sends "no responders", so that a synchronous ack need not time out.
-    fn send_no_responders(&self, core: &mut Core, out: &mut dyn MessageBus, message: &Delivered) {
+    fn send_no_responders(&self, core: &mut Core, bus: &mut dyn MessageBus, message: &Delivered) {
         let Some(reply) = &message.reply else { return };
         let line = format!("Nats-Subject: {}\r\n", String::from_utf8_lossy(&message.subject));
-        core.send_status(out, (self.account, reply), "503", &line);
+        core.send_status(bus, Destination::response(self.account, reply), "503", &line);
     }
 }
 
@@ -175,14 +170,20 @@ impl Consumer {
         vec![seq]
     }
 
+    /// Publishes the advisory for a TERM or, without `term_reason`, for a NAK.
     fn send_ack_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (crate::base::ids::AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         ack: AckSubject<'_>,
-        (subject, kind, reason): (&str, &str, &str),
+        term_reason: Option<&str>,
     ) {
+        let (subject, kind, reason) = match term_reason {
+            Some(reason) => ("MSG_TERMINATED", "terminated", reason),
+            None => ("MSG_NAKED", "nak", ""),
+        };
+        let StreamRef { account, name: stream } = stream;
         let advisory = MessageAdvisory {
             stream,
             consumer: &self.name,
@@ -193,17 +194,18 @@ impl Consumer {
             reason,
         };
         let subject = format!("ADVISORY.CONSUMER.{subject}.{stream}.{}", self.name);
-        core.send_advisory(out, account, (&subject, &format!("advisory.v1.{kind}")), &advisory);
+        core.send_advisory(bus, account, &subject, &format!("advisory.v1.{kind}"), &advisory);
     }
 
     /// Publishes the ack latency metric at the configured `sample_freq`.
     fn sample(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (crate::base::ids::AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         ack: AckSubject<'_>,
     ) {
+        let StreamRef { account, name: stream } = stream;
         let percent = self.config.sample_freq.trim_end_matches('%').parse::<u32>().unwrap_or(0);
         let Some(pending) = self.pending.get(&ack.stream_seq).filter(|_| percent > 0) else {
             return;
@@ -221,7 +223,7 @@ impl Consumer {
             reason: "",
         };
         let subject = format!("METRIC.CONSUMER.ACK.{stream}.{}", self.name);
-        core.send_advisory(out, account, (&subject, "metric.v1.consumer_ack"), &advisory);
+        core.send_advisory(bus, account, &subject, "metric.v1.consumer_ack", &advisory);
     }
 }
 

@@ -7,16 +7,15 @@ use serde::Serialize;
 
 use super::config::{AckPolicy, PriorityPolicy};
 use super::pull::Pin;
-use super::{Consumer, Pick};
+use super::{Consumer, Pick, StreamRef};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
-use crate::jetstream::core::{
-    Core, Destination, MESSAGE_VISITS, MessageBus, PublishOutcome, publish,
-};
+use crate::jetstream::bus::{Destination, MessageBus, PublishOutcome, publish};
+use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage, Reader};
+use crate::jetstream::stream::headers::{extend_headers, line};
 use crate::jetstream::stream::index::Stored;
-use crate::jetstream::stream::publish::{extend_headers, line};
 
 /// Messages that a consumer delivers before yielding.
 const DELIVERIES_PER_TURN: usize = 256;
@@ -70,7 +69,7 @@ pub(crate) struct PinAdvisory<'a> {
 
 impl Stream {
     /// Delivers a consumer's available messages, within the turn's budget.
-    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut dyn MessageBus) {
         let stream_slot = self.slot;
         let Some(consumer) = self.consumers.get_mut(slot as usize) else { return };
         consumer.is_ready = false;
@@ -80,7 +79,7 @@ impl Stream {
         let mut acked = Vec::new();
         if !consumer.is_paused(core.now) && consumer.delayed_until <= core.now {
             let mut served = 0;
-            while self.deliver_one(slot, core, out, &mut acked) == Flow::Continue {
+            while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
                 core.charge(1 + self.consumers[slot as usize].waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
@@ -94,7 +93,7 @@ impl Stream {
         }
         self.release(core, &acked);
         let consumer = &mut self.consumers[slot as usize];
-        consumer.end_no_wait_pulls(core, out, self.account);
+        consumer.end_no_wait_pulls(core, bus, self.account);
         consumer.arm(core, stream_slot);
     }
 
@@ -103,7 +102,7 @@ impl Stream {
         &mut self,
         slot: u32,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
     ) -> Result<Next, Flow> {
         let consumer = &mut self.consumers[slot as usize];
         let pull_index = match &consumer.push {
@@ -115,14 +114,14 @@ impl Stream {
         if let Some(pull_index) = pull_index
             && consumer.waiting[pull_index].is_expired(core.now)
         {
-            consumer.end_pull(core, out, self.account, pull_index, "408 Request Timeout");
+            consumer.end_pull(core, bus, self.account, pull_index, "408 Request Timeout");
             return Err(Flow::Continue);
         }
         let (seq, deliveries, stored) = match consumer.pick(&self.messages) {
             Pick::Nothing => return Err(Flow::Stop),
             Pick::Exhausted { seq, deliveries } => {
-                let names = (self.account, &*self.config.name);
-                consumer.send_max_deliveries_advisory(core, out, names, seq, deliveries);
+                let parent = StreamRef { account: self.account, name: &self.config.name };
+                consumer.send_max_deliveries_advisory(core, bus, parent, seq, deliveries);
                 return Err(Flow::Continue);
             }
             Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
@@ -131,7 +130,7 @@ impl Stream {
             consumer.delayed_until = at;
             return Err(Flow::Stop);
         }
-        match core.read_body(&self.messages, (seq, &stored)) {
+        match core.read_body(&self.messages, seq, &stored) {
             BodyRead::Ready => Ok(Next { pull_index, seq, deliveries, stored }),
             BodyRead::Pending => {
                 // Register only once, although the consumer may run again before the read
@@ -156,10 +155,10 @@ impl Stream {
         &mut self,
         slot: u32,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         acked: &mut Vec<u64>,
     ) -> Flow {
-        let Next { pull_index, seq, deliveries, stored } = match self.find_next(slot, core, out) {
+        let Next { pull_index, seq, deliveries, stored } = match self.find_next(slot, core, bus) {
             Ok(next) => next,
             Err(flow) => return flow,
         };
@@ -168,31 +167,32 @@ impl Stream {
         if let Some(pull_index) = pull_index
             && consumer.has_lost_pin(pull_index)
         {
-            consumer.end_pull(core, out, account, pull_index, "423 Nats-Wrong-Pin-Id");
+            consumer.end_pull(core, bus, account, pull_index, "423 Nats-Wrong-Pin-Id");
             return Flow::Continue;
         }
         if let Some(pull_index) = pull_index
             && consumer.is_pinned_next(pull_index)
-            && !consumer.waiting[pull_index].has_interest(out, account)
+            && !consumer.waiting[pull_index].has_interest(bus, account)
         {
             return consumer.on_no_interest(core, self.slot, Some(pull_index));
         }
-        let (reply, size) = consumer.encode_reply(core, (seq, &stored), deliveries);
+        let (reply, size) = consumer.encode_reply(core, seq, &stored, deliveries);
         if let Some(pull_index) = pull_index
             && consumer.waiting[pull_index].bytes_left.is_some_and(|left| left < size)
         {
             core.scratch = reply;
-            consumer.end_pull(core, out, account, pull_index, "409 Message Size Exceeds MaxBytes");
+            consumer.end_pull(core, bus, account, pull_index, "409 Message Size Exceeds MaxBytes");
             return Flow::Continue;
         }
-        let pin = pull_index
-            .and_then(|pull_index| consumer.pin_for(pull_index, core, out, (account, name)));
+        let pin = pull_index.and_then(|pull_index| {
+            consumer.pin_for(pull_index, core, bus, StreamRef { account, name })
+        });
         let to = match pull_index {
             Some(pull_index) => &*consumer.waiting[pull_index].reply,
             None => consumer.config.deliver_subject.as_bytes(),
         };
         let found = LoadedMessage { stored: &stored, body: &core.body };
-        let sent = consumer.send(out, (account, to, &reply), found, pin.as_deref());
+        let sent = consumer.send(bus, account, to, &reply, found, pin.as_deref());
         core.scratch = reply;
         if sent == PublishOutcome::NoInterest {
             return consumer.on_no_interest(core, self.slot, pull_index);
@@ -205,8 +205,8 @@ impl Stream {
             consumer.log_delivered(core, seq, deliveries);
         }
         match pull_index {
-            Some(pull_index) => consumer.charge_pull(core, out, account, pull_index, size),
-            None => consumer.charge_window(core, out, (account, name), size),
+            Some(pull_index) => consumer.charge_pull(core, bus, account, pull_index, size),
+            None => consumer.charge_window(core, bus, StreamRef { account, name }, size),
         }
         if sent == PublishOutcome::Slow {
             consumer.delayed_until = core.now + SLOW_BACKOFF;
@@ -231,12 +231,13 @@ impl Consumer {
     fn encode_reply(
         &self,
         core: &mut Core,
-        (seq, stored): (u64, &Stored),
+        seq: u64,
+        stored: &Stored,
         deliveries: u32,
     ) -> (Vec<u8>, u64) {
         let mut reply = std::mem::take(&mut core.scratch);
         reply.clear();
-        self.write_ack_subject(&mut reply, (seq, stored), deliveries);
+        self.write_ack_subject(&mut reply, seq, stored, deliveries);
         let sent = if self.config.headers_only {
             headers_size(stored)
         } else {
@@ -251,8 +252,10 @@ impl Consumer {
     /// Publishes a delivery, applying `headers_only` and the pin id.
     fn send(
         &self,
-        out: &mut dyn MessageBus,
-        (account, to, reply): (AccountId, &[u8], &[u8]),
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        to: &[u8],
+        reply: &[u8],
         found: LoadedMessage<'_>,
         pin: Option<&str>,
     ) -> PublishOutcome {
@@ -261,7 +264,7 @@ impl Consumer {
         let headers_only = self.config.headers_only;
         if !headers_only && pin.is_none() {
             let header_len = found.stored.header_len;
-            return publish(out, dest, Some(reply), header_len, found.body);
+            return publish(bus, dest, Some(reply), header_len, found.body);
         }
         let mut body = Vec::with_capacity(found.body.len() + 64);
         let payload = found.payload();
@@ -275,14 +278,14 @@ impl Consumer {
         });
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
-        publish(out, dest, Some(reply), header_len, &body)
+        publish(bus, dest, Some(reply), header_len, &body)
     }
 
     /// Charges a delivery to a pull request, then completes or requeues it.
     fn charge_pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: AccountId,
         pull_index: usize,
         size: u64,
@@ -299,7 +302,7 @@ impl Consumer {
         }
         self.active_at = core.now;
         if pull.bytes_left.is_some_and(|left| left > 0) {
-            self.end_pull(core, out, account, pull_index, "409 Batch Completed");
+            self.end_pull(core, bus, account, pull_index, "409 Batch Completed");
         } else {
             self.waiting.remove(pull_index);
         }
@@ -309,24 +312,34 @@ impl Consumer {
     pub(crate) fn end_pull(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: AccountId,
         pull_index: usize,
         status: &str,
     ) {
         if let Some(pull) = self.waiting.remove(pull_index) {
-            core.send_status(out, (account, &pull.reply), status, &pull.pending_headers());
+            core.send_status(
+                bus,
+                Destination::response(account, &pull.reply),
+                status,
+                &pull.pending_headers(),
+            );
         }
     }
 
     /// Ends `no_wait` requests if no message is available.
-    fn end_no_wait_pulls(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: AccountId) {
+    fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
         if self.available() > 0 || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
         }
         self.waiting.retain(|pull| {
             if pull.ends_when_drained() {
-                core.send_status(out, (account, &pull.reply), "404 No Messages", "");
+                core.send_status(
+                    bus,
+                    Destination::response(account, &pull.reply),
+                    "404 No Messages",
+                    "",
+                );
             }
             !pull.ends_when_drained()
         });
@@ -360,9 +373,10 @@ impl Consumer {
         &mut self,
         pull_index: usize,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
     ) -> Option<Box<str>> {
+        let StreamRef { account, name: stream } = stream;
         if self.config.priority_policy != PriorityPolicy::PinnedClient {
             return None;
         }
@@ -376,12 +390,7 @@ impl Consumer {
         let advisory =
             PinAdvisory { stream, consumer: &self.name, group: &group, pinned_id: &id, reason: "" };
         let subject = format!("ADVISORY.CONSUMER.PINNED.{stream}.{}", self.name);
-        core.send_advisory(
-            out,
-            account,
-            (&subject, "advisory.v1.consumer_group_pinned"),
-            &advisory,
-        );
+        core.send_advisory(bus, account, &subject, "advisory.v1.consumer_group_pinned", &advisory);
         self.pins.push(Pin { group, id: id.clone(), since: core.now, until });
         Some(id)
     }
@@ -390,11 +399,12 @@ impl Consumer {
     pub(crate) fn unpin(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         group: &str,
         reason: &str,
     ) {
+        let StreamRef { account, name: stream } = stream;
         let before = self.pins.len();
         self.pins.retain(|pin| *pin.group != *group);
         if self.pins.len() == before {
@@ -403,9 +413,10 @@ impl Consumer {
         let advisory = PinAdvisory { stream, consumer: &self.name, group, pinned_id: "", reason };
         let subject = format!("ADVISORY.CONSUMER.UNPINNED.{stream}.{}", self.name);
         core.send_advisory(
-            out,
+            bus,
             account,
-            (&subject, "advisory.v1.consumer_group_unpinned"),
+            &subject,
+            "advisory.v1.consumer_group_unpinned",
             &advisory,
         );
     }
@@ -413,11 +424,12 @@ impl Consumer {
     fn send_max_deliveries_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         stream_seq: u64,
         deliveries: u32,
     ) {
+        let StreamRef { account, name: stream } = stream;
         let advisory = MessageAdvisory {
             stream,
             consumer: &self.name,
@@ -428,7 +440,7 @@ impl Consumer {
             reason: "",
         };
         let subject = format!("ADVISORY.CONSUMER.MAX_DELIVERIES.{stream}.{}", self.name);
-        core.send_advisory(out, account, (&subject, "advisory.v1.max_deliver"), &advisory);
+        core.send_advisory(bus, account, &subject, "advisory.v1.max_deliver", &advisory);
     }
 
     /// Schedules the consumer's timer for its earliest deadline.
@@ -476,13 +488,13 @@ impl Consumer {
     pub(crate) fn on_timer(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         stream_slot: u32,
     ) -> bool {
-        self.armed = 0;
+        self.armed = None;
         self.expire_acks(core.now);
-        self.expire_pulls(core, out, account);
+        self.expire_pulls(core, bus, stream.account);
         let expired: Vec<Box<str>> = self
             .pins
             .iter()
@@ -490,19 +502,19 @@ impl Consumer {
             .map(|it| it.group.clone())
             .collect();
         for group in expired {
-            self.unpin(core, out, (account, stream), &group, "timeout");
+            self.unpin(core, bus, stream, &group, "timeout");
         }
         if self.push.as_ref().is_some_and(|push| push.is_bound)
-            && !self.has_push_interest(out, account)
+            && !self.has_push_interest(bus, stream.account)
         {
             self.unbind(core, stream_slot);
         }
-        self.send_heartbeat(core, out, (account, stream));
+        self.send_heartbeat(core, bus, stream);
         self.inactive_deadline(core.now) <= core.now
     }
 
     /// Ends pull requests that expired or lost interest, and sends idle heartbeats to the rest.
-    fn expire_pulls(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: AccountId) {
+    fn expire_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
         core.charge(self.waiting.len() * MESSAGE_VISITS);
         let last = self.last_sequence_headers();
         let active_at = &mut self.active_at;
@@ -510,23 +522,23 @@ impl Consumer {
         // by `max_ack_pending`. Clients rely on this.
         let is_due = self.waiting.iter().any(|pull| pull.deadline() <= core.now);
         self.waiting.retain_mut(|pull| {
-            let to = (account, &*pull.reply);
+            let to = Destination::response(account, &pull.reply);
             if pull.is_expired(core.now) {
-                core.send_status(out, to, "408 Request Timeout", &pull.pending_headers());
+                core.send_status(bus, to, "408 Request Timeout", &pull.pending_headers());
                 *active_at = core.now;
                 return false;
             }
             if is_due && pull.ends_when_drained() {
-                core.send_status(out, to, "404 No Messages", "");
+                core.send_status(bus, to, "404 No Messages", "");
                 *active_at = core.now;
                 return false;
             }
             if pull.heartbeat > 0 && pull.last_sent + pull.heartbeat <= core.now {
                 pull.last_sent = core.now;
-                return core.send_status(out, to, "100 Idle Heartbeat", &last)
+                return core.send_status(bus, to, "100 Idle Heartbeat", &last)
                     != PublishOutcome::NoInterest;
             }
-            pull.has_interest(out, account)
+            pull.has_interest(bus, account)
         });
     }
 }

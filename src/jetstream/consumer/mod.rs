@@ -16,17 +16,24 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
+use self::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use self::pacing::Pace;
+use self::pull::{Pin, Pull};
+use self::push::Push;
 use super::core::{Core, Timer};
 use super::json::Stamp;
 use super::quotas::{Permit, metadata_size};
 use super::stream::filters::any_matches;
 use super::stream::index::{MessageIndex, Stored};
-use crate::base::ids::SubscriptionId;
+use crate::base::ids::{AccountId, SubscriptionId};
 use crate::storage::Position;
-use config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use pacing::Pace;
-use pull::{Pin, Pull};
-use push::Push;
+
+/// The stream that a consumer belongs to.
+#[derive(Clone, Copy)]
+pub(crate) struct StreamRef<'a> {
+    pub(crate) account: AccountId,
+    pub(crate) name: &'a str,
+}
 
 /// A stream sequence and the corresponding consumer sequence.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -86,7 +93,7 @@ pub(crate) struct Consumer {
     pub(crate) records: Vec<Position>,
     /// Its oldest record.
     pub(crate) since: Position,
-    pub(crate) armed: u64,
+    pub(crate) armed: Option<u64>,
     pub(crate) is_ready: bool,
     /// The record that must be read or committed before the next delivery.
     pub(crate) waits_for: Position,
@@ -126,7 +133,8 @@ pub(crate) enum Pick {
 impl Consumer {
     pub(crate) fn new(
         core: &mut Core,
-        (stream, slot): (&str, u32),
+        stream: &str,
+        slot: u32,
         name: &str,
         config: ConsumerConfig,
         messages: &MessageIndex,
@@ -156,7 +164,7 @@ impl Consumer {
             persisted_in: None,
             records: Vec::new(),
             since: Position(0),
-            armed: 0,
+            armed: None,
             is_ready: false,
             waits_for: Position(0),
             active_at: core.now,
@@ -286,7 +294,7 @@ impl Consumer {
     pub(crate) fn wake(&mut self, core: &mut Core, stream: u32, slot: usize) {
         if !self.is_ready {
             self.is_ready = true;
-            core.ready.push((stream, u32::try_from(slot).unwrap_or(u32::MAX)));
+            core.ready.push((stream, u32::try_from(slot).expect("slots fit in u32")));
         }
     }
 
@@ -526,7 +534,8 @@ impl Consumer {
     pub(crate) fn write_ack_subject(
         &self,
         out: &mut Vec<u8>,
-        (seq, stored): (u64, &Stored),
+        seq: u64,
+        stored: &Stored,
         deliveries: u32,
     ) {
         let decimal = crate::proto::encode::decimal;

@@ -5,7 +5,7 @@ use serde::Deserialize;
 use super::Consumer;
 use super::config::PriorityPolicy;
 use crate::base::ids::AccountId;
-use crate::jetstream::core::MessageBus;
+use crate::jetstream::bus::MessageBus;
 use crate::jetstream::json;
 use crate::jetstream::quotas::Permit;
 
@@ -62,7 +62,7 @@ pub(crate) struct Pull {
     /// What remains of `max_bytes`, if set.
     pub(crate) bytes_left: Option<u64>,
     /// When it expires, if ever.
-    pub(crate) expires: u64,
+    pub(crate) expires: Option<u64>,
     /// After its first message, it ends as soon as no more are available.
     pub(crate) no_wait: bool,
     /// It does not wait for a first message either.
@@ -89,7 +89,7 @@ impl Pull {
             has_default_batch: request.batch <= 0,
             sent: 0,
             bytes_left: Some(nanos(request.max_bytes)).filter(|bytes| *bytes > 0),
-            expires: if expires > 0 { now.saturating_add(expires) } else { 0 },
+            expires: (expires > 0).then(|| now.saturating_add(expires)),
             no_wait: request.no_wait,
             at_once: request.no_wait && expires == 0,
             heartbeat: match nanos(request.idle_heartbeat) {
@@ -113,7 +113,7 @@ impl Pull {
 
     /// The time of its expiry or next heartbeat.
     pub(crate) fn deadline(&self) -> u64 {
-        let end = if self.expires > 0 { self.expires } else { u64::MAX };
+        let end = self.expires.unwrap_or(u64::MAX);
         let beat = if self.heartbeat > 0 {
             self.last_sent.saturating_add(self.heartbeat)
         } else {
@@ -122,8 +122,8 @@ impl Pull {
         end.min(beat)
     }
 
-    pub(crate) const fn is_expired(&self, now: u64) -> bool {
-        self.expires > 0 && self.expires <= now
+    pub(crate) fn is_expired(&self, now: u64) -> bool {
+        self.expires.is_some_and(|at| at <= now)
     }
 
     /// Whether it ends when no message is available.
@@ -132,8 +132,8 @@ impl Pull {
     }
 
     /// Whether its reply subject still has interest.
-    pub(crate) fn has_interest(&self, out: &mut dyn MessageBus, account: AccountId) -> bool {
-        out.has_interest(account, &self.reply, None)
+    pub(crate) fn has_interest(&self, bus: &mut dyn MessageBus, account: AccountId) -> bool {
+        bus.has_interest(account, &self.reply, None)
     }
 
     /// The `Nats-Pending-*` headers for the unfulfilled part of the request.

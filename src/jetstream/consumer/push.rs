@@ -1,9 +1,10 @@
 //! Push consumers: interest, idle heartbeats and flow control.
 
-use super::Consumer;
 use super::config::AckPolicy;
+use super::{Consumer, StreamRef};
 use crate::base::ids::AccountId;
-use crate::jetstream::core::{Core, MessageBus};
+use crate::jetstream::bus::{Destination, MessageBus};
+use crate::jetstream::core::Core;
 
 /// Delivery state specific to push consumers.
 #[derive(Debug)]
@@ -44,18 +45,18 @@ impl Push {
 
 impl Consumer {
     /// Whether this is a push consumer with interest in its deliver subject.
-    pub(crate) fn has_push_interest(&self, out: &mut dyn MessageBus, account: AccountId) -> bool {
+    pub(crate) fn has_push_interest(&self, bus: &mut dyn MessageBus, account: AccountId) -> bool {
         let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
         let subject = self.config.deliver_subject.as_bytes();
-        self.push.is_some() && out.has_interest(account, subject, group)
+        self.push.is_some() && bus.has_interest(account, subject, group)
     }
 
     /// Accounts for a delivery, and requests flow control once half the window is used.
     pub(crate) fn charge_window(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
         bytes: u64,
     ) {
         let flow_control = self.config.flow_control;
@@ -67,7 +68,7 @@ impl Consumer {
         }
         push.unconfirmed += bytes;
         if push.unconfirmed > push.window / 2 || needs_ack {
-            self.request_flow_control(core, out, (account, stream));
+            self.request_flow_control(core, bus, stream);
         }
     }
 
@@ -75,17 +76,18 @@ impl Consumer {
     fn request_flow_control(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
     ) {
+        let StreamRef { account, name: stream } = stream;
         let Some(push) = self.push.as_mut().filter(|push| push.flow_request.is_none()) else {
             return;
         };
         let id = core.random_name(8);
         let reply: Box<[u8]> = format!("$JS.FC.{stream}.{}.{id}", self.name).into_bytes().into();
         push.flow_request = Some((reply.clone(), push.unconfirmed));
-        let to = (account, self.config.deliver_subject.as_bytes(), Some(&*reply));
-        core.send_status_with_reply(out, to, "100 FlowControl Request", "");
+        let to = Destination::response(account, self.config.deliver_subject.as_bytes());
+        core.send_status_with_reply(bus, to, Some(&reply), "100 FlowControl Request", "");
     }
 
     /// Handles a flow control response. Returns whether it matches the outstanding request.
@@ -105,8 +107,8 @@ impl Consumer {
     pub(crate) fn send_heartbeat(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
-        (account, stream): (AccountId, &str),
+        bus: &mut dyn MessageBus,
+        stream: StreamRef<'_>,
     ) {
         let interval = self.config.idle_heartbeat.unsigned_abs();
         let last = self.last_sequence_headers();
@@ -119,10 +121,10 @@ impl Consumer {
         let stalled = stalled.map_or_else(String::new, |(subject, _)| {
             format!("Nats-Consumer-Stalled: {}\r\n", String::from_utf8_lossy(subject))
         });
-        let to = (account, self.config.deliver_subject.as_bytes());
-        core.send_status(out, to, "100 Idle Heartbeat", &(last + &stalled));
+        let to = Destination::response(stream.account, self.config.deliver_subject.as_bytes());
+        core.send_status(bus, to, "100 Idle Heartbeat", &(last + &stalled));
         if self.config.ack_policy == AckPolicy::FlowControl && !self.pending.is_empty() {
-            self.request_flow_control(core, out, (account, stream));
+            self.request_flow_control(core, bus, stream);
         }
     }
 

@@ -12,19 +12,22 @@ pub(super) mod upstream;
 
 use std::collections::BTreeMap;
 
+use self::config::{Source, SourceProgress, hash, write_header};
+use self::upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
+use super::bus::{Destination, MessageBus, PublishOutcome, publish};
 use super::consumer::config::AckPolicy;
-use super::core::{Core, Destination, MessageBus, PublishOutcome, SECOND, publish};
+use super::core::Core;
 use super::error::{ApiError, MIRROR_NEEDS_FLOW_CONTROL, SOURCE_NEEDS_FLOW_CONTROL};
 use super::stream::Stream;
+use super::stream::headers::line;
 use super::stream::publish::{Arrival, Origin, invalid_subject};
+use super::time::SECOND;
 use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::subject::{self, Subject};
 use crate::proto::headers;
 use crate::routing::router::Delivered;
 use crate::storage::Position;
-use config::{Source, SourceProgress, hash, write_header};
-use upstream::{CreateResponse, Delivery, Event, Phase, Upstream};
 
 /// The timeout of a consumer create request.
 const REQUEST_TIMEOUT: u64 = 5 * SECOND;
@@ -44,7 +47,7 @@ impl Stream {
     pub(crate) fn start_sourcing(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         account: &str,
     ) {
         let mirror = self.config.mirror.iter().map(|source| (true, source.clone()));
@@ -57,62 +60,63 @@ impl Stream {
         self.upstreams = kept;
         let removed: BTreeMap<u32, Upstream> = removed;
         for (number, upstream) in removed {
-            self.close_upstream(core, out, number, upstream);
+            self.close_upstream(core, bus, number, upstream);
         }
         for (is_mirror, source) in wanted {
             if self.upstreams.values().any(|upstream| upstream.source == source) {
                 continue;
             }
             let requested_name = self.name_consumer(core, account, is_mirror, &source);
-            let number = u32::try_from(core.upstream_owners.insert(self.slot)).unwrap_or(u32::MAX);
+            let number =
+                u32::try_from(core.upstream_owners.insert(self.slot)).expect("slots fit in u32");
             self.upstreams.insert(number, Upstream::new(number, source, is_mirror, requested_name));
-            self.request_consumer(core, out, number);
+            self.request_consumer(core, bus, number);
         }
     }
 
     /// Closes all upstream links and deletes their durable consumers.
-    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn stop_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         for (number, upstream) in std::mem::take(&mut self.upstreams) {
-            self.close_upstream(core, out, number, upstream);
+            self.close_upstream(core, bus, number, upstream);
         }
-        self.serve_origin_gets(core, out, false);
+        self.serve_origin_gets(core, bus, false);
     }
 
     /// Disconnects from all origins, but keeps the durable consumers there: without its consumer,
     /// an origin with interest retention would drop the messages that are not copied yet.
-    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn pause_sourcing(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         for (number, mut upstream) in std::mem::take(&mut self.upstreams) {
             core.upstream_owners.remove(number as usize);
-            upstream.stop(out);
+            upstream.stop(bus);
         }
-        self.serve_origin_gets(core, out, false);
+        self.serve_origin_gets(core, bus, false);
     }
 
     /// Resolves sources in other accounts again. They subscribe in the exporter's account, and
     /// would otherwise outlive the imports that allowed that.
-    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn reconnect_imported_sources(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         let imported = self.upstreams.iter().filter(|(_, it)| it.account != self.account);
         let imported: Vec<u32> = imported.map(|(number, _)| *number).collect();
         for number in imported {
-            self.request_consumer(core, out, number);
+            self.request_consumer(core, bus, number);
         }
     }
 
     fn close_upstream(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
         mut upstream: Upstream,
     ) {
         core.upstream_owners.remove(number as usize);
-        upstream.stop(out);
+        upstream.stop(bus);
         if upstream.is_durable() {
             let (stream, consumer) = (&upstream.source.name, &upstream.consumer);
             let call = format!("CONSUMER.DELETE.{stream}.{consumer}");
             let (account, to) = upstream.call(core, self.account, &call);
             let dest = Destination::new(Principal::Source, account, &to);
-            publish(out, dest, None, 0, b"\r\n");
+            publish(bus, dest, None, 0, b"\r\n");
         }
     }
 
@@ -139,7 +143,7 @@ impl Stream {
     }
 
     /// Requests a consumer on the origin that starts after the last message received.
-    fn request_consumer(&mut self, core: &mut Core, out: &mut dyn MessageBus, number: u32) {
+    fn request_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, number: u32) {
         let (own, last_seq) = (self.account, self.messages.last_seq);
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
         if upstream.is_mirror {
@@ -158,12 +162,12 @@ impl Stream {
         body.extend_from_slice(b"\r\n");
         let (account, to) = upstream.call(core, own, &call);
         upstream.account = account;
-        upstream.listen(out);
+        upstream.listen(bus);
         let reply = upstream.inbox.as_bytes();
         let dest = Destination::new(Principal::Source, account, &to);
-        if publish(out, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
+        if publish(bus, dest, Some(reply), header_len, &body) == PublishOutcome::NoInterest {
             // Routes may not be connected yet just after startup.
-            upstream.fail(core, out, None);
+            upstream.fail(core, bus, None);
         }
         upstream.arm(core, self.slot);
     }
@@ -172,18 +176,20 @@ impl Stream {
     pub(crate) fn on_upstream_timer(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
     ) {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return };
-        upstream.armed = 0;
-        if upstream.phase == Phase::Active {
-            upstream.due = upstream.last_seen + HEARTBEAT_TIMEOUT;
+        upstream.armed = None;
+        if upstream.phase == Phase::Active
+            && let Some(last_seen) = upstream.last_seen
+        {
+            upstream.due = last_seen + HEARTBEAT_TIMEOUT;
         }
         if upstream.due <= core.now {
             match upstream.phase {
-                Phase::Backoff | Phase::Active => return self.request_consumer(core, out, number),
-                Phase::Requested => upstream.fail(core, out, None),
+                Phase::Backoff | Phase::Active => return self.request_consumer(core, bus, number),
+                Phase::Requested => upstream.fail(core, bus, None),
             }
         }
         upstream.arm(core, self.slot);
@@ -193,7 +199,7 @@ impl Stream {
     pub(crate) fn on_upstream(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
         message: Delivered,
     ) {
@@ -205,7 +211,7 @@ impl Stream {
         let is_response = *message.subject == *upstream.inbox.as_bytes();
         match upstream.phase {
             Phase::Requested if is_response => {
-                return self.on_create_response(core, out, number, &message);
+                return self.on_create_response(core, bus, number, &message);
             }
             Phase::Active if *message.subject == *upstream.deliver.as_bytes() => {}
             Phase::Requested if *message.subject == *upstream.deliver.as_bytes() => {
@@ -213,20 +219,20 @@ impl Stream {
             }
             Phase::Backoff | Phase::Requested | Phase::Active => return,
         }
-        upstream.last_seen = core.now;
+        upstream.last_seen = Some(core.now);
         let (subject, reply) = subject::delivered_as(&message.subject, message.reply.as_deref());
         match upstream.read(&message, reply) {
             Event::Ignored => {}
-            Event::Gap => self.request_consumer(core, out, number),
+            Event::Gap => self.request_consumer(core, bus, number),
             Event::FlowControl => {
-                self.respond_to_flow_control(core, out, number, reply.unwrap_or_default())
+                self.respond_to_flow_control(core, bus, number, reply.unwrap_or_default())
             }
             Event::Message(delivery) => {
-                let copied = self.copy(core, out, number, (delivery, subject, &message));
+                let copied = self.copy(core, bus, number, delivery, subject, &message);
                 if let Some(upstream) = self.upstreams.get_mut(&number) {
                     match copied {
                         Ok(()) => upstream.lag = delivery.pending.saturating_sub(1),
-                        Err(error) => upstream.fail(core, out, Some(error)),
+                        Err(error) => upstream.fail(core, bus, Some(error)),
                     }
                     upstream.arm(core, self.slot);
                 }
@@ -237,7 +243,7 @@ impl Stream {
     fn on_create_response(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
         message: &Delivered,
     ) {
@@ -250,19 +256,19 @@ impl Stream {
         });
         let Some(response) = parsed else {
             // No responders, or a malformed response.
-            upstream.fail(core, out, None);
+            upstream.fail(core, bus, None);
             return upstream.arm(core, self.slot);
         };
         if let Some(error) = response.error {
             if UNSUPPORTED_LEVEL.contains(&error.err_code) && upstream.level > 0 {
                 upstream.level = if upstream.level == 5 { 4 } else { 0 };
-                return self.request_consumer(core, out, number);
+                return self.request_consumer(core, bus, number);
             }
             if error.err_code == IDENTITY_MISMATCH && !upstream.identity.is_empty() {
                 (upstream.seq, upstream.identity) = (0, Box::default());
-                return self.request_consumer(core, out, number);
+                return self.request_consumer(core, bus, number);
             }
-            upstream.fail(core, out, Some(error));
+            upstream.fail(core, bus, Some(error));
             return upstream.arm(core, self.slot);
         }
         if upstream.source.consumer.is_some()
@@ -271,7 +277,7 @@ impl Stream {
             let is_mirror = upstream.is_mirror;
             let error =
                 if is_mirror { MIRROR_NEEDS_FLOW_CONTROL } else { SOURCE_NEEDS_FLOW_CONTROL };
-            upstream.fail(core, out, Some(error));
+            upstream.fail(core, bus, Some(error));
             return upstream.arm(core, self.slot);
         }
         let identity = headers::value(block, b"Nats-Stream-Identity").unwrap_or_default();
@@ -285,14 +291,14 @@ impl Stream {
         if upstream.is_mirror {
             self.skip_to(core, start);
         }
-        early.for_each(|message| self.on_upstream(core, out, number, message));
+        early.for_each(|message| self.on_upstream(core, bus, number, message));
     }
 
     /// Responds to flow control. The origin may delete the messages that this acknowledges.
     fn respond_to_flow_control(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
         to: &[u8],
     ) {
@@ -309,16 +315,18 @@ impl Stream {
         let principal = if is_flow_control { Principal::Source } else { Principal::Response };
         let body = block + "\r\n";
         let dest = Destination::new(principal, upstream.account, to);
-        core.send_when_durable(out, dest, header_len, body.as_bytes());
+        core.send_when_durable(bus, dest, header_len, body.as_bytes());
     }
 
     /// Stores a message delivered by the origin.
     fn copy(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         number: u32,
-        (delivery, subject, message): (Delivery<'_>, &[u8], &Delivered),
+        delivery: Delivery<'_>,
+        subject: &[u8],
+        message: &Delivered,
     ) -> Result<(), ApiError> {
         let Some(upstream) = self.upstreams.get_mut(&number) else { return Ok(()) };
         let (block, payload) = message.body.split_at(message.header_len as usize);
@@ -341,7 +349,7 @@ impl Stream {
         let origin = if is_mirror { Origin::Mirror(seq, delivery.time) } else { Origin::Source };
         let arrival =
             Arrival { subject: stored, header_len, body: body.into(), origin, is_probe: false };
-        let accepted = self.accept(core, out, arrival)?;
+        let accepted = self.accept(core, bus, arrival)?;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {
             (upstream.consumer_seq, upstream.seq) = (delivery.consumer_seq, seq);
@@ -353,7 +361,7 @@ impl Stream {
             }
         }
         if is_mirror && is_near && self.config.mirror_direct {
-            self.serve_origin_gets(core, out, true);
+            self.serve_origin_gets(core, bus, true);
         }
         self.arm(core);
         Ok(())
@@ -379,7 +387,7 @@ fn copy_headers(out: &mut Vec<u8>, block: &[u8], source: Option<&str>) -> u32 {
         if lines == 0 {
             out.extend_from_slice(b"NATS/1.0\r\n");
         }
-        super::stream::publish::line(out, "Nats-Stream-Source", source);
+        line(out, "Nats-Stream-Source", source);
         lines += 2;
     }
     // Drop a block that has only the version line.

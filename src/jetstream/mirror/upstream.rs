@@ -10,14 +10,15 @@ use crate::auth::account::{Account, Accounts};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject;
 use crate::base::subject::transform::Transform;
+use crate::jetstream::bus::{MessageBus, UPSTREAMS, subscribe};
 use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
-use crate::jetstream::core::{Core, MessageBus, Timer, subscribe};
+use crate::jetstream::core::{Core, Timer};
 use crate::jetstream::error::ApiError;
 use crate::jetstream::json::{self, Stamp, is_default};
 use crate::jetstream::quotas::{Permit, Resource};
 use crate::jetstream::stream::config::SubjectTransform;
-use crate::jetstream::stream::publish::line;
+use crate::jetstream::stream::headers::line;
 use crate::proto::headers;
 use crate::routing::router::Delivered;
 
@@ -44,7 +45,7 @@ pub(crate) struct Upstream {
     /// Messages pending at the origin.
     pub(crate) lag: u64,
     /// When the origin last sent anything.
-    pub(crate) last_seen: u64,
+    pub(crate) last_seen: Option<u64>,
     pub(crate) error: Option<ApiError>,
     /// The API level to require. It is lowered when the origin's server rejects it.
     pub(crate) level: u64,
@@ -60,7 +61,7 @@ pub(crate) struct Upstream {
     failures: u32,
     /// The next retry or timeout.
     pub(crate) due: u64,
-    pub(crate) armed: u64,
+    pub(crate) armed: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -187,7 +188,7 @@ impl Upstream {
             consumer_seq: 0,
             identity: Box::default(),
             lag: 0,
-            last_seen: 0,
+            last_seen: None,
             error: None,
             level: if is_mirror { 4 } else { 5 },
             inbox: String::new(),
@@ -197,20 +198,20 @@ impl Upstream {
             early: Default::default(),
             failures: 0,
             due: 0,
-            armed: 0,
+            armed: None,
         }
     }
 
     pub(crate) fn info(&self, now: u64) -> SourceInfo<'_> {
-        let since = i64::try_from(now.saturating_sub(self.last_seen)).unwrap_or(i64::MAX);
+        let since = |at| i64::try_from(now.saturating_sub(at)).unwrap_or(i64::MAX);
         // nats-server reports a mirror's filter only once it is connected.
-        let is_new = self.is_mirror && self.last_seen == 0;
+        let is_new = self.is_mirror && self.last_seen.is_none();
         SourceInfo {
             name: &self.source.name,
             external: self.source.external.as_ref(),
             lag: self.lag,
             seq: if self.is_mirror { 0 } else { self.seq },
-            active: if self.last_seen == 0 { -1 } else { since },
+            active: self.last_seen.map_or(-1, since),
             error: self.error.as_ref(),
             filter_subject: if is_new { "" } else { &self.source.filter_subject },
             subject_transforms: &self.source.subject_transforms,
@@ -218,23 +219,23 @@ impl Upstream {
     }
 
     /// Replaces the subscriptions with ones to the current inbox and deliver subject.
-    pub(crate) fn listen(&mut self, out: &mut dyn MessageBus) {
-        self.stop(out);
+    pub(crate) fn listen(&mut self, bus: &mut dyn MessageBus) {
+        self.stop(bus);
         for subject in [&self.inbox, &self.deliver] {
             self.subscriptions.extend(subscribe(
-                out,
+                bus,
                 self.account,
                 subject,
                 None,
-                crate::jetstream::UPSTREAMS + self.number,
+                UPSTREAMS + self.number,
             ));
         }
     }
 
-    pub(crate) fn stop(&mut self, out: &mut dyn MessageBus) {
+    pub(crate) fn stop(&mut self, bus: &mut dyn MessageBus) {
         self.early = Default::default();
         for id in self.subscriptions.drain(..) {
-            out.unsubscribe(id);
+            bus.unsubscribe(id);
         }
     }
 
@@ -262,10 +263,10 @@ impl Upstream {
     pub(crate) fn fail(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         error: Option<ApiError>,
     ) {
-        self.stop(out);
+        self.stop(bus);
         self.error = error;
         self.phase = Phase::Backoff;
         self.due = core.now + (BACKOFF_INITIAL << self.failures.min(16)).min(BACKOFF_MAX);
@@ -277,7 +278,7 @@ impl Upstream {
         self.phase = Phase::Active;
         self.consumer = consumer;
         (self.consumer_seq, self.failures) = (0, 0);
-        (self.error, self.last_seen) = (None, now);
+        (self.error, self.last_seen) = (None, Some(now));
     }
 
     /// Whether the origin made the consumer durable, in which case it kept the requested name.

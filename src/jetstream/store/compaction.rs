@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::records::Kind;
+use super::format::Kind;
 use crate::base::fields::Reader;
 use crate::jetstream::JetStream;
 use crate::jetstream::core::Core;

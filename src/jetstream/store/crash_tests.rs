@@ -15,12 +15,12 @@ use ring::{Completion, Outcome, Ring, Token};
 use crate::auth::account::{Accounts, GLOBAL};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::Step;
+use crate::jetstream::bus::MessageBus;
 use crate::jetstream::stream::bodies::{BodyRead, LoadedMessage};
 use crate::jetstream::{
-    ConsumerLimits, Delivered, JetStream, JetStreamOptions, MessageBus, PublishOutcome, Recovery,
+    ConsumerLimits, Delivered, JetStream, JetStreamOptions, PublishOutcome, Recovery,
 };
-use crate::routing::router::InterestKey;
-use crate::routing::router::Message;
+use crate::routing::router::{InterestKey, Message};
 use crate::storage::{Algorithm, Encryption, JournalOptions, recover};
 
 /// A message bus that records subscriptions and responses.
@@ -204,7 +204,7 @@ impl Process {
         for _ in 0..10_000 {
             let JetStream { streams, core, .. } = &mut self.jetstream;
             let stored = streams[stream_slot].messages.get(seq).expect("a message");
-            match core.read_uncommitted(&streams[stream_slot].messages, (seq, &stored)) {
+            match core.read_uncommitted(&streams[stream_slot].messages, seq, &stored) {
                 BodyRead::Ready => {
                     let payload = LoadedMessage { stored: &stored, body: &core.body }.payload();
                     return String::from_utf8_lossy(payload).into_owned();

@@ -3,5 +3,6 @@
 pub(super) mod compaction;
 #[cfg(test)]
 pub(super) mod crash_tests;
+pub(super) mod format;
 pub(super) mod losses;
 pub(super) mod records;

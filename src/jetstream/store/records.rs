@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use ring::Time;
 
+use super::format::Kind;
 use super::losses::Losses;
 use crate::auth::account::Accounts;
 use crate::base::fields::{Fields, Reader};
@@ -27,57 +28,6 @@ use crate::jetstream::stream::index::{Body, Incoming};
 use crate::jetstream::{JetStream, JetStreamOptions};
 use crate::storage::{Journal, Lost, Position, RecordKind, RecordLocation, Span, Visitor};
 
-/// The meaning of a record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u8)]
-pub(crate) enum Kind {
-    /// A stream was made or changed.
-    Stream = 1,
-    Message,
-    /// The last sequence, which is no message's.
-    Last,
-    /// The configuration and the progress of a consumer.
-    Consumer,
-    Delivered,
-    Acked,
-    /// How far a stream has got with one of its sources.
-    Source,
-    /// Messages below a sequence are gone.
-    First,
-    /// An entry of the log of a [group](crate::jetstream::cluster) ends here.
-    Entry,
-    /// The vote of this server in its group.
-    Vote,
-    /// How far a consumer is that wants no acknowledgements.
-    Advanced,
-    StreamDeleted = RecordKind::FIRST_TOMBSTONE,
-    ConsumerDeleted,
-    /// A message went.
-    Removed,
-}
-
-impl Kind {
-    pub(crate) fn of(kind: RecordKind) -> Option<Self> {
-        let all = [
-            Self::Stream,
-            Self::StreamDeleted,
-            Self::Message,
-            Self::Removed,
-            Self::Last,
-            Self::Consumer,
-            Self::ConsumerDeleted,
-            Self::Delivered,
-            Self::Acked,
-            Self::Source,
-            Self::First,
-            Self::Entry,
-            Self::Vote,
-            Self::Advanced,
-        ];
-        all.into_iter().find(|known| *known as u8 == kind.0)
-    }
-}
-
 /// No stream reaches this sequence: requests can skip at most half of the range.
 const SEQ_MAX: u64 = u64::MAX / 4 * 3;
 
@@ -89,11 +39,6 @@ fn log_removal(journal: &mut Journal, stream: u32, seq: u64, message: Position) 
     journal.append(RecordKind(Kind::Removed as u8), |out| {
         Fields(out).number(stream.into()).number(seq).number(message.0);
     });
-}
-
-/// The body of a message of this length, which ends its record.
-pub(crate) fn body_of(record: &[u8], length: u32) -> Option<&[u8]> {
-    record.len().checked_sub(length as usize).map(|before| &record[before..])
 }
 
 /// Streams that are made of records: those of the journal at a start, or those of the member of the

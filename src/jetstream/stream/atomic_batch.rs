@@ -13,16 +13,18 @@ use serde::Serialize;
 use super::Stream;
 use super::config::{Discard, LEVEL};
 use super::counters::Count;
-use super::headers::{PublishHeaders, number, with_header};
+use super::headers::{PublishHeaders, has_level, number, with_header};
 use super::index::{Body, Incoming, message_size};
 use super::publish::{Effects, Origin};
-use crate::jetstream::core::{Core, MessageBus, SECOND, VISITS_PER_REQUEST};
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::{Core, VISITS_PER_REQUEST};
 use crate::jetstream::error::{
     API_LEVEL, ApiError, BATCH_COMMIT, BATCH_DUPLICATE, BATCH_ID, BATCH_INCOMPLETE, BATCH_SEQUENCE,
     BATCHES_MAX, INSUFFICIENT, MESSAGE_TOO_LARGE, SEALED, WRONG_SEQUENCE,
 };
 use crate::jetstream::limits::Demand;
 use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 use crate::storage::RecordLocation;
 
@@ -133,11 +135,11 @@ impl Stream {
     pub(crate) fn stage(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         mut message: Delivered,
     ) {
         let reply = message.reply.take().filter(|_| !self.config.no_ack);
-        let outcome = self.stage_one(core, out, message);
+        let outcome = self.stage_one(core, bus, message);
         self.arm(core);
         let Some(reply) = reply else { return };
         let mut text = std::mem::take(&mut core.scratch);
@@ -145,24 +147,24 @@ impl Stream {
         match outcome {
             Ok(None) => text.extend_from_slice(b"\r\n"),
             Ok(Some(Committed { seq, count, id })) => {
-                self.write_batch_ack(&mut text, (seq, false), &id, count as u64);
+                self.write_batch_ack(&mut text, seq, false, &id, count as u64);
             }
             Err(error) => self.write_error(&mut text, &error),
         }
-        core.reply(out, self.account, &reply, &text);
+        core.reply(bus, self.account, &reply, &text);
         core.scratch = text;
     }
 
     fn stage_one(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         message: Delivered,
     ) -> Result<Option<Committed>, ApiError> {
         let Delivered { subject, header_len, body, .. } = message;
         let headers = PublishHeaders::of(&body[..header_len as usize]);
         let id: Box<[u8]> = headers.batch.unwrap_or_default().into();
-        self.check_staged(core, (&subject, header_len, &body))?;
+        self.check_staged(core, &subject, header_len, &body)?;
         if id.len() > ID_MAX {
             return Err(BATCH_ID);
         }
@@ -174,7 +176,7 @@ impl Stream {
         }
         if let Err((error, reason)) = staged {
             self.batches.open.remove(&id);
-            self.send_abandoned_advisory(core, out, &id, reason);
+            self.send_abandoned_advisory(core, bus, &id, reason);
             return Err(error);
         }
         if part.end == CommitMode::None {
@@ -182,11 +184,11 @@ impl Stream {
         }
         let mut messages = self.batches.open.remove(&id).ok_or(BATCH_INCOMPLETE)?.messages;
         if let Some(last) = messages.last_mut().filter(|_| part.end == CommitMode::EndOfBatch) {
-            let line = ("Nats-Batch-Commit", "1");
-            (last.header_len, last.body) = with_header(&last.body, last.header_len, line);
+            (last.header_len, last.body) =
+                with_header(&last.body, last.header_len, "Nats-Batch-Commit", "1");
         }
         let count = messages.len();
-        let seq = self.commit(core, out, messages)?;
+        let seq = self.commit(core, bus, messages)?;
         Ok(Some(Committed { seq, count, id }))
     }
 
@@ -194,7 +196,9 @@ impl Stream {
     pub(crate) fn check_staged(
         &self,
         core: &Core,
-        (subject, header_len, body): (&[u8], u32, &[u8]),
+        subject: &[u8],
+        header_len: u32,
+        body: &[u8],
     ) -> Result<(), ApiError> {
         let (storage, len) = (self.config.storage, body.len() - 2);
         let size = message_size(storage, subject.len(), header_len as usize, len);
@@ -241,7 +245,7 @@ impl Stream {
         let before = self.batches.open.get(id).map_or(0, |batch| batch.messages.len() as u64);
         if part.end == CommitMode::Unknown {
             Err((BATCH_COMMIT, None))
-        } else if !crate::jetstream::api::has_level(headers, LEVEL) {
+        } else if !has_level(headers, LEVEL) {
             Err((API_LEVEL, Some("unsupported")))
         } else if part.seq != before + 1 || part.size == 0 {
             Err((BATCH_INCOMPLETE, Some("incomplete")))
@@ -267,20 +271,20 @@ impl Stream {
     }
 
     /// Abandons idle batches.
-    pub(crate) fn expire_batches(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn expire_batches(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         let is_over = |batch: &Batch| batch.last_activity.saturating_add(IDLE_TIMEOUT) <= core.now;
         let expired = self.batches.open.iter().filter(|(_, batch)| is_over(batch));
         let expired: Vec<Box<[u8]>> = expired.map(|(id, _)| id.clone()).collect();
         for id in expired {
             self.batches.open.remove(&id);
-            self.send_abandoned_advisory(core, out, &id, Some("timeout"));
+            self.send_abandoned_advisory(core, bus, &id, Some("timeout"));
         }
     }
 
     fn send_abandoned_advisory(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         id: &[u8],
         reason: Option<&str>,
     ) {
@@ -289,9 +293,10 @@ impl Stream {
         let advisory = AbandonedAdvisory { stream, batch: &String::from_utf8_lossy(id), reason };
         let subject = format!("ADVISORY.STREAM.BATCH_ABANDONED.{stream}");
         core.send_advisory(
-            out,
+            bus,
             self.account,
-            (&subject, "advisory.v1.stream_batch_abandoned"),
+            &subject,
+            "advisory.v1.stream_batch_abandoned",
             &advisory,
         );
     }
@@ -300,7 +305,7 @@ impl Stream {
     fn commit(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         messages: Vec<Staged>,
     ) -> Result<u64, ApiError> {
         let mut draft = Draft::default();
@@ -332,7 +337,7 @@ impl Stream {
             let message =
                 Incoming { time, subject, header_len, expires, is_marker, body, location };
             let admission = self.has_interest(subject).then_some(&mut admission);
-            self.store_checked(core, out, self.messages.last_seq + 1, message, effects, admission);
+            self.store_checked(core, bus, self.messages.last_seq + 1, message, effects, admission);
         }
         if let Some(journal) = &mut core.journal {
             journal.set_atomic(false);
@@ -376,7 +381,7 @@ impl Stream {
         draft.replaced += self.count_replaced(&subject, &effects);
         let (before, is_marker) = (draft.counts.get(&subject), headers.marker.is_some());
         let rewritten =
-            self.rewrite(&headers, &subject, before, (header_len, &body), Origin::Publisher)?;
+            self.rewrite(&headers, &subject, before, header_len, &body, Origin::Publisher)?;
         if let Some(rewritten) = rewritten {
             (header_len, body) = (rewritten.header_len, rewritten.body);
             draft.counts.extend(rewritten.count.map(|count| (subject.clone(), count)));

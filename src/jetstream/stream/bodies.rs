@@ -11,14 +11,11 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::index::{MessageIndex, Stored};
 use crate::base::ids::AccountId;
-use crate::jetstream::JetStream;
-use crate::jetstream::api::messages::DirectGet;
-use crate::jetstream::core::{Core, MessageBus};
-use crate::jetstream::jobs::Job;
+use crate::jetstream::core::{Core, Job};
 use crate::jetstream::quotas::{Permit, Resource};
-use crate::jetstream::store::records;
+use crate::jetstream::store::format::body_of;
 use crate::routing::router::Delivered;
-use crate::storage::{Fetched, Position};
+use crate::storage::{Fetched, Journal, Position};
 
 /// A reader blocked on disk I/O.
 pub(crate) enum Reader {
@@ -42,6 +39,29 @@ pub(crate) struct Readers {
 }
 
 impl Readers {
+    /// Marks the readers as ready whose records have been committed or loaded.
+    pub(crate) fn poll(&mut self, journal: &mut Journal) {
+        let ready = &mut self.ready;
+        if !self.uncommitted.is_empty() {
+            let still_uncommitted =
+                self.uncommitted.split_off(&Position(journal.committed().0 + 1));
+            let written = std::mem::replace(&mut self.uncommitted, still_uncommitted);
+            ready.extend(written.into_values().flatten());
+        }
+        for span in journal.take_loaded() {
+            let waiting = &mut self.waiting;
+            let mut rest = waiting.split_off(&Position(span.after.0 + 1));
+            let mut later = rest.split_off(&Position(span.last.0 + 1));
+            waiting.append(&mut later);
+            ready.extend(rest.into_values().flatten());
+        }
+    }
+
+    /// Takes a ready reader and releases its quota, since it may have to wait again.
+    pub(crate) fn pop_ready(&mut self) -> Option<Reader> {
+        self.ready.pop_front().map(|waiting| waiting.reader)
+    }
+
     /// Whether a reader can resume without waiting for the disk.
     pub(crate) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
@@ -51,7 +71,7 @@ impl Readers {
 struct Waiting {
     reader: Reader,
     /// Consumers and jobs need none: their number is limited already.
-    permit: Option<Permit>,
+    _permit: Option<Permit>,
 }
 
 /// A message and its body.
@@ -90,9 +110,14 @@ const COPIED_BYTES_PER_VISIT: usize = 512;
 
 impl Core {
     /// Reads a committed message into `self.body`.
-    pub(crate) fn read_body(&mut self, messages: &MessageIndex, found: (u64, &Stored)) -> BodyRead {
-        if self.is_committed(found.1) {
-            self.read_uncommitted(messages, found)
+    pub(crate) fn read_body(
+        &mut self,
+        messages: &MessageIndex,
+        seq: u64,
+        stored: &Stored,
+    ) -> BodyRead {
+        if self.is_committed(stored) {
+            self.read_uncommitted(messages, seq, stored)
         } else {
             BodyRead::Pending
         }
@@ -107,7 +132,8 @@ impl Core {
     pub(crate) fn read_uncommitted(
         &mut self,
         messages: &MessageIndex,
-        (seq, stored): (u64, &Stored),
+        seq: u64,
+        stored: &Stored,
     ) -> BodyRead {
         self.body.clear();
         self.charge(stored.body_len as usize / COPIED_BYTES_PER_VISIT);
@@ -120,7 +146,7 @@ impl Core {
         match journal.read(stored.location) {
             Fetched::Pending => BodyRead::Pending,
             Fetched::Corrupt => BodyRead::Corrupt,
-            Fetched::Ready(record) => match records::body_of(record, stored.body_len) {
+            Fetched::Ready(record) => match body_of(record, stored.body_len) {
                 Some(body) => {
                     self.body.extend_from_slice(body);
                     BodyRead::Ready
@@ -134,7 +160,7 @@ impl Core {
     pub(crate) fn wait_for(&mut self, stored: &Stored, reader: Reader) {
         let request = match &reader {
             Reader::Request(message) => Some((message.account, message.memory_size())),
-            Reader::Direct(get) => Some((get.account(), get.memory_size())),
+            Reader::Direct(get) => Some((get.account, get.memory_size())),
             Reader::Consumer(..) | Reader::Job(_) => None,
         };
         let permit = request.map(|(account, size)| {
@@ -143,7 +169,7 @@ impl Core {
         let is_committed = self.is_committed(stored);
         let Readers { waiting, uncommitted, .. } = &mut self.readers;
         let records = if is_committed { waiting } else { uncommitted };
-        records.entry(stored.location.at).or_default().push(Waiting { reader, permit });
+        records.entry(stored.location.at).or_default().push(Waiting { reader, _permit: permit });
     }
 
     /// Whether one more request may wait for the disk.
@@ -152,49 +178,31 @@ impl Core {
     }
 }
 
-impl JetStream {
-    /// Resumes the readers whose records are now available.
-    pub(crate) fn wake_readers(&mut self, out: &mut dyn MessageBus) {
-        let Some(journal) = &mut self.core.journal else { return };
-        let ready = &mut self.core.readers.ready;
-        if !self.core.readers.uncommitted.is_empty() {
-            let still_uncommitted =
-                self.core.readers.uncommitted.split_off(&Position(journal.committed().0 + 1));
-            let written = std::mem::replace(&mut self.core.readers.uncommitted, still_uncommitted);
-            ready.extend(written.into_values().flatten());
-        }
-        for span in journal.take_loaded() {
-            let waiting = &mut self.core.readers.waiting;
-            let mut rest = waiting.split_off(&Position(span.after.0 + 1));
-            let mut later = rest.split_off(&Position(span.last.0 + 1));
-            waiting.append(&mut later);
-            ready.extend(rest.into_values().flatten());
-        }
-        // Readers have their own budget, so that they cannot starve deliveries.
-        let visited = self.core.visited.take();
-        while !self.core.is_budget_spent()
-            && let Some(Waiting { reader, permit }) = self.core.readers.ready.pop_front()
-        {
-            // The reader may have to wait again.
-            drop(permit);
-            match reader {
-                Reader::Consumer(stream_slot, slot) => {
-                    let stream = self.streams.get_mut(stream_slot as usize);
-                    let consumer = stream.and_then(|it| it.consumers.get_mut(slot as usize));
-                    if let Some(consumer) = consumer {
-                        consumer.waits_for = Position(0);
-                        consumer.wake(&mut self.core, stream_slot, slot as usize);
-                    }
-                }
-                Reader::Job(job) => self.jobs.wake(job),
-                Reader::Request(message) => {
-                    self.handle(*message, out);
-                }
-                Reader::Direct(get) => {
-                    self.resume_direct_get(get, out);
-                }
-            }
-        }
-        self.core.visited.set(visited);
+/// A direct get in progress.
+pub(crate) struct DirectGet {
+    pub(crate) account: AccountId,
+    pub(crate) reply: Box<[u8]>,
+    /// The stream's slot and id.
+    pub(crate) stream: (u32, u32),
+    pub(crate) seqs: VecDeque<u64>,
+    pub(crate) no_headers: bool,
+    /// Set for a batched get.
+    pub(crate) batch: Option<Batch>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) struct Batch {
+    /// Matching messages beyond this batch.
+    pub(crate) left: u64,
+    /// The last sequence sent.
+    pub(crate) last_seq: u64,
+    /// The upper bound of a `multi_last` request.
+    pub(crate) up_to: Option<u64>,
+}
+
+impl DirectGet {
+    /// The bytes that it occupies while it waits for the disk.
+    fn memory_size(&self) -> usize {
+        size_of::<Self>() + self.reply.len() + self.seqs.capacity() * size_of::<u64>()
     }
 }

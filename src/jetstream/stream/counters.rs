@@ -127,7 +127,8 @@ impl Stream {
         headers: &PublishHeaders<'_>,
         subject: &[u8],
         before: Option<&Count>,
-        (header_len, body): (u32, &[u8]),
+        header_len: u32,
+        body: &[u8],
         origin: Origin,
     ) -> Result<Rewritten, ApiError> {
         let (header_block, payload) = body[..body.len() - 2].split_at(header_len as usize);

@@ -46,12 +46,12 @@ impl Cron {
         let fields: Vec<&str> = pattern.split_ascii_whitespace().collect();
         let [second, minute, hour, day, month, weekday] = fields[..] else { return None };
         Some(Self {
-            second: Field::parse(second, (0, 59), &[])?,
-            minute: Field::parse(minute, (0, 59), &[])?,
-            hour: Field::parse(hour, (0, 23), &[])?,
-            day: Field::parse(day, (1, 31), &[])?,
-            month: Field::parse(month, (1, 12), &MONTHS)?,
-            weekday: Field::parse(weekday, (0, 6), &WEEKDAYS)?,
+            second: Field::parse(second, 0, 59, &[])?,
+            minute: Field::parse(minute, 0, 59, &[])?,
+            hour: Field::parse(hour, 0, 23, &[])?,
+            day: Field::parse(day, 1, 31, &[])?,
+            month: Field::parse(month, 1, 12, &MONTHS)?,
+            weekday: Field::parse(weekday, 0, 6, &WEEKDAYS)?,
             zone,
         })
     }
@@ -115,7 +115,7 @@ impl Cron {
 }
 
 impl Field {
-    fn parse(text: &str, (min, max): (u8, u8), names: &[&str]) -> Option<Self> {
+    fn parse(text: &str, min: u8, max: u8, names: &[&str]) -> Option<Self> {
         let mut field = Self::default();
         for range in text.split(',').filter(|range| !range.is_empty()) {
             let (range, step) = match range.split_once('/') {

@@ -11,15 +11,17 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::Stream;
-use super::headers::number;
+use super::headers::{has_level, number};
 use super::publish::{Accepted, Arrival, Origin};
-use crate::jetstream::core::{Core, MessageBus, SECOND};
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     API_LEVEL, ApiError, FAST_BATCH_ID, FAST_BATCH_PATTERN, FAST_BATCH_UNKNOWN, FAST_BATCHES_MAX,
     FAST_DISABLED,
 };
 use crate::jetstream::json;
 use crate::jetstream::quotas::{Permit, Resource};
+use crate::jetstream::time::SECOND;
 use crate::routing::router::Delivered;
 use crate::storage::Position;
 
@@ -163,14 +165,14 @@ impl Stream {
     pub(crate) fn ingest_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         mut message: Delivered,
     ) {
         let Some(reply) = message.reply.take() else { return };
-        if let Err(error) = self.try_ingest_fast(core, out, &reply, message) {
+        if let Err(error) = self.try_ingest_fast(core, bus, &reply, message) {
             let mut text = Vec::new();
             self.write_error(&mut text, &error);
-            self.send_fast_response(core, out, &reply, &text);
+            self.send_fast_response(core, bus, &reply, &text);
         }
         self.arm(core);
     }
@@ -178,22 +180,22 @@ impl Stream {
     fn try_ingest_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         message: Delivered,
     ) -> Result<(), ApiError> {
-        self.check_staged(core, (&message.subject, message.header_len, &message.body))?;
+        self.check_staged(core, &message.subject, message.header_len, &message.body)?;
         if !self.config.allow_batched {
             return Err(FAST_DISABLED);
         }
         let part = BatchReply::parse(reply).ok_or(FAST_BATCH_PATTERN)?;
         self.open_fast(core, &part)?;
         let headers = &message.body[..message.header_len as usize];
-        if !crate::jetstream::api::has_level(headers, super::config::LEVEL) {
+        if !has_level(headers, super::config::LEVEL) {
             self.fast_batches.open.remove(part.id);
             return Err(API_LEVEL);
         }
-        if !self.handle_control(core, out, reply, &part) {
+        if !self.handle_control(core, bus, reply, &part) {
             return Ok(());
         }
         let Delivered { subject, header_len, body, .. } = message;
@@ -204,9 +206,9 @@ impl Stream {
             origin: Origin::Publisher,
             is_probe: false,
         };
-        match self.accept(core, out, arrival) {
-            Ok(accepted) => self.advance_fast(core, out, reply, &part, &accepted),
-            Err(error) => return self.fail_fast(core, out, reply, &part, error),
+        match self.accept(core, bus, arrival) {
+            Ok(accepted) => self.advance_fast(core, bus, reply, &part, &accepted),
+            Err(error) => return self.fail_fast(core, bus, reply, &part, error),
         }
         Ok(())
     }
@@ -246,7 +248,7 @@ impl Stream {
     fn handle_control(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         part: &BatchReply<'_>,
     ) -> bool {
@@ -259,9 +261,9 @@ impl Stream {
             let seq = if is_ping { part.seq + 1 } else { part.seq };
             let fits = batch.allows_gaps && part.seq >= expected;
             batch.last = if fits { part.seq - u64::from(!is_ping) } else { batch.last };
-            self.send_flow_message(core, out, reply, &FlowMessage::Gap { last_seq: expected, seq });
+            self.send_flow_message(core, bus, reply, &FlowMessage::Gap { last_seq: expected, seq });
             if !fits {
-                self.commit_fast(core, out, reply, part.id);
+                self.commit_fast(core, bus, reply, part.id);
                 return false;
             }
         }
@@ -269,18 +271,18 @@ impl Stream {
         match part.operation {
             Operation::Ping => {
                 let update = batch.progress(share).unwrap_or_else(|| batch.ack());
-                self.send_flow_message(core, out, reply, &update);
+                self.send_flow_message(core, bus, reply, &update);
                 return false;
             }
             Operation::End => {
-                self.commit_fast(core, out, reply, part.id);
+                self.commit_fast(core, bus, reply, part.id);
                 return false;
             }
             Operation::Start | Operation::Append | Operation::Commit => batch.last = part.seq,
         }
         if part.seq == 1 && part.operation != Operation::Commit {
             let update = batch.ack();
-            self.send_flow_message(core, out, reply, &update);
+            self.send_flow_message(core, bus, reply, &update);
         }
         true
     }
@@ -289,7 +291,7 @@ impl Stream {
     fn advance_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         part: &BatchReply<'_>,
         accepted: &Accepted,
@@ -305,10 +307,10 @@ impl Stream {
         batch.is_duplicate = is_duplicate;
         let update = if is_last && !accepted.is_duplicate { None } else { batch.progress(share) };
         if let Some(update) = update {
-            self.send_flow_message(core, out, reply, &update);
+            self.send_flow_message(core, bus, reply, &update);
         }
         if is_last {
-            self.commit_fast(core, out, reply, part.id);
+            self.commit_fast(core, bus, reply, part.id);
         }
     }
 
@@ -316,7 +318,7 @@ impl Stream {
     fn fail_fast(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         part: &BatchReply<'_>,
         error: ApiError,
@@ -327,7 +329,7 @@ impl Stream {
         }
         self.send_flow_message(
             core,
-            out,
+            bus,
             reply,
             &FlowMessage::Err { seq: part.seq, error: &error },
         );
@@ -337,44 +339,43 @@ impl Stream {
         if let Some(batch) = self.fast_batches.open.get_mut(part.id) {
             batch.last -= 1;
         }
-        self.commit_fast(core, out, reply, part.id);
+        self.commit_fast(core, bus, reply, part.id);
         Ok(())
     }
 
     /// Ends a batch and sends the final PubAck.
-    fn commit_fast(&mut self, core: &mut Core, out: &mut dyn MessageBus, reply: &[u8], id: &[u8]) {
+    fn commit_fast(&mut self, core: &mut Core, bus: &mut dyn MessageBus, reply: &[u8], id: &[u8]) {
         if let Some(batch) = self.fast_batches.open.remove(id) {
             let mut text = Vec::new();
-            let seq = (batch.stored, batch.is_duplicate);
-            self.write_batch_ack(&mut text, seq, id, batch.last);
-            self.send_fast_response(core, out, reply, &text);
+            self.write_batch_ack(&mut text, batch.stored, batch.is_duplicate, id, batch.last);
+            self.send_fast_response(core, bus, reply, &text);
         }
     }
 
     fn send_flow_message(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         update: &FlowMessage<'_>,
     ) {
         let mut text = Vec::new();
         json::write(&mut text, update);
         text.extend_from_slice(b"\r\n");
-        self.send_fast_response(core, out, reply, &text);
+        self.send_fast_response(core, bus, reply, &text);
     }
 
     fn send_fast_response(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         text: &[u8],
     ) {
         if !self.config.no_ack {
             // The response also covers earlier messages, which may not be durable yet.
             core.reply_barrier = Position(0);
-            core.reply(out, self.account, reply, text);
+            core.reply(bus, self.account, reply, text);
         }
     }
 

@@ -1,8 +1,10 @@
 //! Parsing and writing of JetStream's message headers.
 
-use super::publish::{extend_headers, line};
-use crate::jetstream::core::SECOND;
 use crate::jetstream::error::{ApiError, TTL_INVALID};
+use crate::jetstream::json::Stamp;
+use crate::jetstream::time::{SECOND, duration};
+use crate::proto::encode::single_line;
+use crate::proto::headers;
 use crate::routing::router::Delivered;
 
 /// The headers that control how a message is stored. The first occurrence of each wins.
@@ -39,7 +41,7 @@ impl<'a> PublishHeaders<'a> {
     /// Parses a header block in one pass.
     pub(crate) fn of(block: &'a [u8]) -> Self {
         let mut headers = Self::default();
-        for line in crate::proto::headers::lines(block) {
+        for line in headers::lines(block) {
             if let Some(operation) = line.strip_prefix(b"KV-Operation:") {
                 let purge = Some(operation.trim_ascii_start()).filter(|it| it == b"PURGE");
                 headers.marker = headers.marker.or(purge);
@@ -97,7 +99,8 @@ pub(crate) fn strip_request_info(message: &mut Delivered) {
 pub(crate) fn with_header(
     body: &[u8],
     header_len: u32,
-    (name, value): (&str, &str),
+    name: &str,
+    value: &str,
 ) -> (u32, Box<[u8]>) {
     let (block, payload) = body.split_at(header_len as usize);
     let mut out = Vec::with_capacity(body.len() + name.len() + value.len() + 16);
@@ -136,29 +139,45 @@ pub(crate) fn ttl(text: &[u8]) -> Result<Ttl, ApiError> {
     }
 }
 
-/// Parses a Go-style duration into nanoseconds.
-pub(crate) fn duration(text: &str) -> Option<u64> {
-    let (mut rest, mut sum) = (text, 0.0_f64);
-    if rest.is_empty() {
-        return None;
-    }
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.')?;
-        let (number, unit) = rest.split_at(digits);
-        let (unit_len, nanos) = match unit.as_bytes() {
-            [b'n', b's', ..] => (2, 1.0),
-            [b'u', b's', ..] => (2, 1e3),
-            [b'm', b's', ..] => (2, 1e6),
-            [b's', ..] => (1, 1e9),
-            [b'm', ..] => (1, 60e9),
-            [b'h', ..] => (1, 3600e9),
-            _ => return None,
-        };
-        sum += number.parse::<f64>().ok()? * nanos;
-        rest = &unit[unit_len..];
-    }
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is in range")]
-    (0.0..1e19).contains(&sum).then_some(sum as u64)
+/// Appends `block` extended by the lines from `write`. Returns the new block's length.
+pub(crate) fn extend_headers(
+    out: &mut Vec<u8>,
+    block: &[u8],
+    write: impl FnOnce(&mut Vec<u8>),
+) -> u32 {
+    let from = out.len();
+    let lines = block.strip_suffix(b"\r\n").unwrap_or(block);
+    out.extend_from_slice(if lines.is_empty() { b"NATS/1.0\r\n" } else { lines });
+    write(out);
+    out.extend_from_slice(b"\r\n");
+    u32::try_from(out.len() - from).unwrap_or(u32::MAX)
+}
+
+pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) {
+    out.extend_from_slice(name.as_bytes());
+    out.extend_from_slice(b": ");
+    single_line(out, value.as_ref());
+    out.extend_from_slice(b"\r\n");
+}
+
+/// Writes the stream, subject, sequence and timestamp headers.
+pub(crate) fn write_origin_headers(
+    out: &mut Vec<u8>,
+    stream: &str,
+    subject: &[u8],
+    seq: u64,
+    time: u64,
+) {
+    line(out, "Nats-Stream", stream);
+    line(out, "Nats-Subject", subject);
+    line(out, "Nats-Sequence", &seq.to_string());
+    line(out, "Nats-Time-Stamp", &Stamp(time).to_string());
+}
+
+/// Whether `Nats-Required-Api-Level` is absent or at most `ours`.
+pub(crate) fn has_level(block: &[u8], ours: u64) -> bool {
+    let level = headers::value(block, b"Nats-Required-Api-Level");
+    level.is_none_or(|text| number(text).is_some_and(|level| level <= ours))
 }
 
 #[cfg(test)]

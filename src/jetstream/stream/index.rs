@@ -11,7 +11,6 @@ use std::rc::Rc;
 
 use slab::Slab;
 
-use super::NEVER;
 use super::chunks::{Chunk, Chunks, Entry};
 use super::config::Storage;
 use super::filters::any_matches;
@@ -19,6 +18,9 @@ use super::matching::Matching;
 use super::sequences::Sequences;
 use crate::base::subject;
 use crate::storage::{Position, RecordLocation};
+
+/// The expiry time of a message with `Nats-TTL: never`.
+pub(crate) const NEVER: u64 = u64::MAX;
 
 /// The metadata of a stored message.
 #[derive(Clone, Debug)]
@@ -219,6 +221,7 @@ impl MessageIndex {
     /// Inserts a message. Sequences may have gaps, and arrive out of order during replay.
     pub(crate) fn push(&mut self, seq: u64, message: Incoming<'_>) {
         let Incoming { time, subject, header_len, expires, is_marker, body, location } = message;
+        debug_assert!(!self.contains(seq), "sequence {seq} is already indexed");
         let body_len = u32::try_from(body.len()).unwrap_or(u32::MAX);
         self.bytes +=
             message_size(self.storage, subject.len(), header_len as usize, body.len() - 2);

@@ -26,8 +26,16 @@ use std::rc::Rc;
 
 use slab::Slab;
 
+use self::atomic_batch::Batches;
+use self::config::{Discard, Retention, Storage, StreamConfig};
+use self::counters::Counters;
+use self::dedup::DedupWindow;
+use self::fast_batch::FastBatches;
+use self::index::{Body, Incoming, MessageIndex, NEVER, Stored, message_size};
+use self::schedules::Schedules;
+use super::bus::{DIRECT_ID, MIRROR_GETS, MessageBus, STREAMS, subscribe};
 use super::consumer::Consumer;
-use super::core::{Core, MessageBus, Timer, subscribe};
+use super::core::{Core, Timer};
 use super::json;
 use super::limits::{Admission, Demand};
 use super::mirror::config::SourceTracker;
@@ -36,13 +44,6 @@ use super::quotas::{Permit, Resource, metadata_size};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::subject::transform::Transform;
 use crate::storage::{Position, RecordLocation};
-use atomic_batch::Batches;
-use config::{Discard, Retention, Storage, StreamConfig};
-use counters::Counters;
-use dedup::DedupWindow;
-use fast_batch::FastBatches;
-use index::{Body, Incoming, MessageIndex, Stored, message_size};
-use schedules::Schedules;
 
 /// A stream and its consumers.
 pub(crate) struct Stream {
@@ -80,7 +81,7 @@ pub(crate) struct Stream {
     expiring: BTreeSet<(u64, u64)>,
     /// Subscriptions to the stream's subjects, and to requests for it.
     subscriptions: Vec<SubscriptionId>,
-    armed: u64,
+    armed: Option<u64>,
     /// The account name in its journal records.
     pub(crate) account_name: Box<str>,
     /// It is journaled, because it is a file stream or replicated.
@@ -103,11 +104,6 @@ fn direct_get_subjects(name: &str) -> [String; 2] {
     [format!("$JS.API.DIRECT.GET.{name}"), format!("$JS.API.DIRECT.GET.{name}.>")]
 }
 
-/// Messages published to a stream; offset by the stream's slot.
-pub(crate) const STREAMS: u32 = super::FIRST_ID + 0x100;
-
-/// The expiry time of a message with `Nats-TTL: never`.
-pub(crate) const NEVER: u64 = u64::MAX;
 /// Messages expired per turn.
 const EXPIRED_PER_TURN: usize = 4096;
 
@@ -145,7 +141,7 @@ impl Stream {
             reads: Vec::new(),
             expiring: BTreeSet::new(),
             subscriptions: Vec::new(),
-            armed: 0,
+            armed: None,
             account_name: Box::default(),
             is_persisted: config.storage == Storage::File || core.options.is_grouped,
             is_complete: true,
@@ -181,55 +177,49 @@ impl Stream {
     }
 
     /// Starts serving: subscribes the stream and its consumers, and connects its sources.
-    pub(crate) fn open(&mut self, core: &mut Core, out: &mut dyn MessageBus, account: &str) {
+    pub(crate) fn open(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: &str) {
         if core.ledger.is_disabled(self.account) {
             return;
         }
-        self.subscribe(out, core.options.is_clustered);
+        self.subscribe(bus, core.options.is_clustered);
         let slots: Vec<u32> = self.names.values().copied().collect();
         for slot in slots {
-            self.open_consumer(core, out, slot);
+            self.open_consumer(core, bus, slot);
         }
-        self.start_sourcing(core, out, account);
+        self.start_sourcing(core, bus, account);
     }
 
     /// Undoes [`open`](Self::open) because the account has lost JetStream. The data is kept.
-    pub(crate) fn suspend(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
-        self.unsubscribe(out);
-        self.pause_sourcing(core, out);
+    pub(crate) fn suspend(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.unsubscribe(bus);
+        self.pause_sourcing(core, bus);
         for (_, consumer) in &mut self.consumers {
             while !consumer.waiting.is_empty() {
-                consumer.end_pull(core, out, self.account, 0, "409 JetStream Not Enabled");
+                consumer.end_pull(core, bus, self.account, 0, "409 JetStream Not Enabled");
             }
         }
     }
 
     /// Subscribes to the stream's subjects and, if allowed, to direct gets.
-    pub(crate) fn subscribe(&mut self, out: &mut dyn MessageBus, is_clustered: bool) {
+    pub(crate) fn subscribe(&mut self, bus: &mut dyn MessageBus, is_clustered: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
         for subject in &self.config.subjects {
-            self.subscriptions.extend(subscribe(out, account, subject, None, STREAMS + self.slot));
+            self.subscriptions.extend(subscribe(bus, account, subject, None, STREAMS + self.slot));
         }
         if self.config.allow_direct && !is_clustered {
             for subject in direct_get_subjects(&self.config.name) {
                 let queue = Some(crate::base::subject::RESERVED_QUEUE);
-                self.subscriptions.extend(subscribe(
-                    out,
-                    account,
-                    &subject,
-                    queue,
-                    super::DIRECT_ID,
-                ));
+                self.subscriptions.extend(subscribe(bus, account, &subject, queue, DIRECT_ID));
             }
         }
-        before.into_iter().for_each(|id| out.unsubscribe(id));
+        before.into_iter().for_each(|id| bus.unsubscribe(id));
     }
 
     /// Starts or stops serving direct gets for a mirror's origin.
-    pub(crate) fn serve_origin_gets(&mut self, core: &Core, out: &mut dyn MessageBus, reads: bool) {
+    pub(crate) fn serve_origin_gets(&mut self, core: &Core, bus: &mut dyn MessageBus, reads: bool) {
         if !reads {
-            return self.reads.drain(..).for_each(|id| out.unsubscribe(id));
+            return self.reads.drain(..).for_each(|id| bus.unsubscribe(id));
         }
         let Some(mirror) = self.config.mirror.as_ref().filter(|_| self.reads.is_empty()) else {
             return;
@@ -240,20 +230,20 @@ impl Stream {
         for subject in direct_get_subjects(&mirror.name) {
             let queue = Some(crate::base::subject::RESERVED_QUEUE);
             self.reads.extend(subscribe(
-                out,
+                bus,
                 self.account,
                 &subject,
                 queue,
-                super::MIRROR_GETS + self.slot,
+                MIRROR_GETS + self.slot,
             ));
         }
     }
 
     /// Removes the subscriptions of the stream and its consumers.
-    pub(crate) fn unsubscribe(&mut self, out: &mut dyn MessageBus) {
-        self.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+    pub(crate) fn unsubscribe(&mut self, bus: &mut dyn MessageBus) {
+        self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for (_, consumer) in &mut self.consumers {
-            consumer.subscriptions.drain(..).for_each(|id| out.unsubscribe(id));
+            consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         }
     }
 
@@ -481,12 +471,12 @@ impl Stream {
     }
 
     /// Handles the stream's timer.
-    pub(crate) fn on_timer(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
-        self.armed = 0;
+    pub(crate) fn on_timer(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
+        self.armed = None;
         self.expire(core);
-        self.expire_batches(core, out);
+        self.expire_batches(core, bus);
         self.expire_fast_batches(core);
-        self.fire_schedules(core, out);
+        self.fire_schedules(core, bus);
         self.arm(core);
     }
 

@@ -2,26 +2,29 @@
 //!
 //! Checks run in nats-server's order, so that a message that fails several gets the same error.
 
+use super::Stream;
 use super::bodies::{BodyRead, LoadedMessage};
 use super::config::{Discard, Retention};
 use super::counters::Count;
 use super::fast_batch::is_fast;
-use super::headers::{PublishHeaders, Ttl, number, strip_request_info, ttl, with_header};
-use super::index::{Body, Incoming, message_size};
+use super::headers::{
+    PublishHeaders, Ttl, extend_headers, line, number, strip_request_info, ttl, with_header,
+    write_origin_headers,
+};
+use super::index::{Body, Incoming, NEVER, message_size};
 use super::sequences::Sequences;
-use super::{NEVER, Stream};
 use crate::auth::permissions::Principal;
 use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
-use crate::jetstream::core::{Core, Destination, MessageBus, publish};
+use crate::jetstream::bus::{Destination, MessageBus, publish};
+use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ApiError, BATCH_DISABLED, HEADERS_TOO_LARGE, LAST_SUBJECT_WITHOUT_SEQUENCE, MESSAGE_TOO_LARGE,
     OTHER_STREAM, SEALED, SOURCE_HEADER, STORAGE_MAX, TOO_MANY_REQUESTS, TTL_DISABLED,
     WRONG_SEQUENCE,
 };
-use crate::jetstream::json::{self, Stamp};
+use crate::jetstream::json;
 use crate::jetstream::limits::{Admission, Demand};
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
-use crate::proto::encode::single_line;
 use crate::routing::router::Delivered;
 use crate::storage::{AppendError, Position, RecordLocation};
 
@@ -60,10 +63,17 @@ pub(crate) struct Accepted {
     count: Option<Count>,
 }
 
+/// Which earlier messages a `Nats-Rollup` header replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Rollup {
+    Subject,
+    All,
+}
+
 /// The side effects of storing a message.
 pub(crate) struct Effects {
     id: Option<Box<[u8]>>,
-    rollup: Option<bool>,
+    rollup: Option<Rollup>,
     source: Option<(String, SourceProgress)>,
     /// The subject of the schedule that it cancels.
     cancelled_schedule: Option<Box<[u8]>>,
@@ -105,7 +115,7 @@ impl Stream {
     pub(crate) fn ingest(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         mut incoming: Delivered,
     ) {
         if !incoming.principal.may_be_stored() {
@@ -113,10 +123,10 @@ impl Stream {
         }
         strip_request_info(&mut incoming);
         if let Some(traced) = incoming.traced {
-            return self.ingest_traced(core, out, incoming, traced.is_probe);
+            return self.ingest_traced(core, bus, incoming, traced.is_probe);
         }
         if is_fast(incoming.reply.as_deref()) {
-            return self.ingest_fast(core, out, incoming);
+            return self.ingest_fast(core, bus, incoming);
         }
         let block = &incoming.body[..incoming.header_len as usize];
         // Avoid parsing the headers twice for messages outside a batch.
@@ -124,7 +134,7 @@ impl Stream {
             && memchr::memmem::find(block, b"\nNats-Batch-Id:").is_some()
             && PublishHeaders::of(block).batch.is_some_and(|id| !id.is_empty())
         {
-            return self.stage(core, out, incoming);
+            return self.stage(core, bus, incoming);
         }
         let Delivered { subject, reply, header_len, body, .. } = incoming;
         let arrival = Arrival {
@@ -134,10 +144,10 @@ impl Stream {
             origin: Origin::Publisher,
             is_probe: false,
         };
-        let accepted = self.accept(core, out, arrival);
+        let accepted = self.accept(core, bus, arrival);
         self.arm(core);
         if let Some(reply) = reply {
-            self.send_pub_ack(core, out, &reply, accepted);
+            self.send_pub_ack(core, bus, &reply, accepted);
         }
     }
 
@@ -145,7 +155,7 @@ impl Stream {
     pub(crate) fn send_pub_ack(
         &self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         reply: &[u8],
         accepted: Result<Accepted, ApiError>,
     ) {
@@ -158,7 +168,7 @@ impl Stream {
             Ok(accepted) => self.write_ack(&mut text, &accepted),
             Err(error) => self.write_error(&mut text, &error),
         }
-        core.reply(out, self.account, reply, &text);
+        core.reply(bus, self.account, reply, &text);
         core.scratch = text;
     }
 
@@ -179,7 +189,8 @@ impl Stream {
     pub(crate) fn write_batch_ack(
         &self,
         text: &mut Vec<u8>,
-        (seq, is_duplicate): (u64, bool),
+        seq: u64,
+        is_duplicate: bool,
         id: &[u8],
         count: u64,
     ) {
@@ -207,7 +218,7 @@ impl Stream {
     pub(crate) fn accept(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
         let Arrival { subject, header_len, body, origin, is_probe } = arrival;
@@ -228,7 +239,7 @@ impl Stream {
             self.check_rollup(&headers)?;
         }
         let effects = self.effects_of(&headers);
-        let rewritten = self.rewrite(&headers, subject, None, (header_len, &body), origin)?;
+        let rewritten = self.rewrite(&headers, subject, None, header_len, &body, origin)?;
         let (header_len, len) = rewritten
             .as_ref()
             .map_or((header_len, body.len()), |it| (it.header_len, it.body.len()));
@@ -255,7 +266,7 @@ impl Stream {
         let (body, location) = (Body::Owned(body), RecordLocation::default());
         let message = Incoming { time, subject, header_len, expires, is_marker, body, location };
         let admission = has_interest.then_some(&mut admission);
-        Ok(Accepted { count, ..self.store_checked(core, out, seq, message, effects, admission) })
+        Ok(Accepted { count, ..self.store_checked(core, bus, seq, message, effects, admission) })
     }
 
     /// Rewrites counter and schedule messages; `None` for all others. `before` overrides the stored
@@ -265,15 +276,16 @@ impl Stream {
         headers: &PublishHeaders<'_>,
         subject: &[u8],
         before: Option<&Count>,
-        (header_len, body): (u32, &[u8]),
+        header_len: u32,
+        body: &[u8],
         origin: Origin,
     ) -> Result<Option<Rewritten>, ApiError> {
         if self.config.allow_msg_counter {
-            return self.count(headers, subject, before, (header_len, body), origin).map(Some);
+            return self.count(headers, subject, before, header_len, body, origin).map(Some);
         }
         if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
             // A new schedule replaces the previous one on its subject.
-            let (header_len, body) = with_header(body, header_len, ("Nats-Rollup", "sub"));
+            let (header_len, body) = with_header(body, header_len, "Nats-Rollup", "sub");
             return Ok(Some(Rewritten { header_len, body, count: None }));
         }
         Ok(None)
@@ -286,7 +298,9 @@ impl Stream {
             headers.scheduler.filter(|_| headers.schedule_next == Some(b"purge"));
         Effects {
             id: headers.msg_id.map(Into::into),
-            rollup: rollup.filter(|_| self.may_roll_up()).map(|value| value == b"all"),
+            rollup: rollup
+                .filter(|_| self.may_roll_up())
+                .map(|value| if value == b"all" { Rollup::All } else { Rollup::Subject }),
             cancelled_schedule: cancelled_schedule
                 .filter(|_| self.config.allow_msg_schedules)
                 .map(Into::into),
@@ -294,12 +308,12 @@ impl Stream {
         }
     }
 
-    /// Stores a checked message and applies its effects. One that is not [wanted](Self::has_interest)
-    /// comes without an admission, and only consumes its sequence.
+    /// Stores a checked message and applies its effects. One that is not
+    /// [wanted](Self::has_interest) comes without an admission, and only consumes its sequence.
     pub(crate) fn store_checked(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         seq: u64,
         message: Incoming<'_>,
         effects: Effects,
@@ -309,7 +323,7 @@ impl Stream {
         let is_stored = admission.is_some();
         if let Some(admission) = admission {
             self.messages.skip_to(seq - 1);
-            self.store(core, out, message, rollup, admission);
+            self.store(core, bus, message, rollup, admission);
             if let Some((key, progress)) = source {
                 let progress = SourceProgress { recorded_by: seq, ..progress };
                 core.mark_obsolete(self.source_tracker.update(&key, progress));
@@ -335,9 +349,9 @@ impl Stream {
     fn store(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         message: Incoming<'_>,
-        rollup: Option<bool>,
+        rollup: Option<Rollup>,
         admission: &mut Admission,
     ) {
         let subject = message.subject;
@@ -346,7 +360,7 @@ impl Stream {
         self.roll_up(core, subject, seq, rollup);
         self.enforce(core, subject);
         if let Some(before) = before {
-            self.republish_message(core, out, seq, before);
+            self.republish_message(core, bus, seq, before);
         }
     }
 
@@ -417,8 +431,8 @@ impl Stream {
         if headers.ttl.is_some() && !self.config.allow_msg_ttl { Err(TTL_DISABLED) } else { Ok(()) }
     }
 
-    /// Checks the expected-sequence headers against `last`. `is_written_by_batch` means that the current
-    /// batch has already written to the expected subject.
+    /// Checks the expected-sequence headers against `last`. `is_written_by_batch` means that the
+    /// current batch has already written to the expected subject.
     pub(crate) fn check_sequences(
         &self,
         headers: &PublishHeaders<'_>,
@@ -530,18 +544,18 @@ impl Stream {
     }
 
     /// Removes the messages that a rollup replaces.
-    fn roll_up(&mut self, core: &mut Core, subject: &[u8], seq: u64, rollup: Option<bool>) {
+    fn roll_up(&mut self, core: &mut Core, subject: &[u8], seq: u64, rollup: Option<Rollup>) {
         let older: Vec<u64> = match rollup {
             None => return,
-            Some(true) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
+            Some(Rollup::All) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
             // A stored subject may contain wildcards. Its rollup covers every match.
-            Some(false) if subject::has_wildcard(subject) => {
+            Some(Rollup::Subject) if subject::has_wildcard(subject) => {
                 let seqs = self.messages.matching(subject).flat_map(|(_, seqs)| seqs.iter());
                 let mut older: Vec<u64> = seqs.filter(|it| *it < seq).collect();
                 older.sort_unstable();
                 older
             }
-            Some(false) => {
+            Some(Rollup::Subject) => {
                 let seqs = self.messages.of_subject(subject).into_iter().flat_map(Sequences::iter);
                 seqs.take_while(|it| *it < seq).collect()
             }
@@ -553,7 +567,7 @@ impl Stream {
 
     /// The tombstones that a rollup would write. A full rollup only advances the first sequence.
     pub(crate) fn count_replaced(&self, subject: &[u8], effects: &Effects) -> u64 {
-        if effects.rollup != Some(false) {
+        if effects.rollup != Some(Rollup::Subject) {
             0
         } else if subject::has_wildcard(subject) {
             self.messages.matching(subject).map(|(_, seqs)| seqs.len() as u64).sum()
@@ -563,7 +577,7 @@ impl Stream {
     }
 
     /// Republishes a stored message if the `republish` rule matches.
-    fn republish_message(&self, core: &mut Core, out: &mut dyn MessageBus, seq: u64, before: u64) {
+    fn republish_message(&self, core: &mut Core, bus: &mut dyn MessageBus, seq: u64, before: u64) {
         let (Some(rule), Some(stored)) = (&self.republish, self.messages.get(seq)) else { return };
         let subject = rule.apply(&stored.subject, &mut core.random).inspect_err(|error| {
             tracing::debug!(
@@ -573,14 +587,14 @@ impl Stream {
         });
         let Ok(Some(subject)) = subject else { return };
         let headers_only = self.config.republish.as_ref().is_some_and(|it| it.headers_only);
-        if core.read_uncommitted(&self.messages, (seq, &stored)) != BodyRead::Ready {
+        if core.read_uncommitted(&self.messages, seq, &stored) != BodyRead::Ready {
             return;
         }
         let found = LoadedMessage { stored: &stored, body: &core.body };
         let payload = found.payload();
         let mut body = Vec::with_capacity(found.body.len() + 256);
         let header_len = extend_headers(&mut body, found.headers(), |lines| {
-            write_origin_headers(lines, &self.config.name, (&stored.subject, seq, stored.time));
+            write_origin_headers(lines, &self.config.name, &stored.subject, seq, stored.time);
             line(lines, "Nats-Last-Sequence", &before.to_string());
             if headers_only {
                 line(lines, "Nats-Msg-Size", &payload.len().to_string());
@@ -589,39 +603,6 @@ impl Stream {
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
         let dest = Destination::new(Principal::Delivery, self.account, &subject);
-        publish(out, dest, None, header_len, &body);
+        publish(bus, dest, None, header_len, &body);
     }
-}
-
-/// Appends `block` extended by the lines from `write`. Returns the new block's length.
-pub(crate) fn extend_headers(
-    out: &mut Vec<u8>,
-    block: &[u8],
-    write: impl FnOnce(&mut Vec<u8>),
-) -> u32 {
-    let from = out.len();
-    let lines = block.strip_suffix(b"\r\n").unwrap_or(block);
-    out.extend_from_slice(if lines.is_empty() { b"NATS/1.0\r\n" } else { lines });
-    write(out);
-    out.extend_from_slice(b"\r\n");
-    u32::try_from(out.len() - from).unwrap_or(u32::MAX)
-}
-
-pub(crate) fn line(out: &mut Vec<u8>, name: &str, value: &(impl AsRef<[u8]> + ?Sized)) {
-    out.extend_from_slice(name.as_bytes());
-    out.extend_from_slice(b": ");
-    single_line(out, value.as_ref());
-    out.extend_from_slice(b"\r\n");
-}
-
-/// Writes the stream, subject, sequence and timestamp headers.
-pub(crate) fn write_origin_headers(
-    out: &mut Vec<u8>,
-    stream: &str,
-    (subject, seq, time): (&[u8], u64, u64),
-) {
-    line(out, "Nats-Stream", stream);
-    line(out, "Nats-Subject", subject);
-    line(out, "Nats-Sequence", &seq.to_string());
-    line(out, "Nats-Time-Stamp", &Stamp(time).to_string());
 }

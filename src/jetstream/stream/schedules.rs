@@ -14,17 +14,19 @@ use jiff::tz::TimeZone;
 use super::Stream;
 use super::bodies::BodyRead;
 use super::cron::Cron;
-use super::headers::{PublishHeaders, duration, ttl};
+use super::headers::{PublishHeaders, extend_headers, line, ttl};
 use super::index::Incoming;
-use super::publish::{Arrival, Origin, extend_headers, line};
+use super::publish::{Arrival, Origin};
 use super::sequences::Sequences;
 use crate::base::subject;
-use crate::jetstream::core::{Core, MessageBus, SECOND};
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::Core;
 use crate::jetstream::error::{
     ApiError, SCHEDULE_PATTERN, SCHEDULE_ROLLUP, SCHEDULE_SOURCE, SCHEDULE_TARGET, SCHEDULE_TTL,
     SCHEDULE_ZONE, SCHEDULER_INVALID, SCHEDULES_DISABLED, TTL_DISABLED,
 };
 use crate::jetstream::json::Stamp;
+use crate::jetstream::time::{SECOND, duration};
 
 /// Schedules fired per turn.
 const FIRED_PER_TURN: usize = 256;
@@ -275,7 +277,7 @@ impl Stream {
     }
 
     /// Fires the schedules that are due.
-    pub(crate) fn fire_schedules(&mut self, core: &mut Core, out: &mut dyn MessageBus) {
+    pub(crate) fn fire_schedules(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         let due = self.schedules.due.iter().take_while(|(at, _)| *at <= core.now);
         let mut due: Vec<(u64, Box<[u8]>)> = due
             .take(FIRED_PER_TURN)
@@ -299,7 +301,7 @@ impl Stream {
                 is_probe: false,
             };
             // Storing the message would advance the schedule, but interest retention may drop it.
-            match (self.accept(core, out, arrival), next) {
+            match (self.accept(core, bus, arrival), next) {
                 (Ok(_), Some(next)) => self.schedules.postpone(&name, next),
                 (Ok(_), None) => {
                     self.purge(core, &name, 0, 0);
@@ -361,7 +363,7 @@ impl Stream {
         let Some((seq, stored)) = last.and_then(|seq| Some((seq, self.messages.get(seq)?))) else {
             return Ok(None);
         };
-        match core.read_body(&self.messages, (seq, &stored)) {
+        match core.read_body(&self.messages, seq, &stored) {
             BodyRead::Ready => Ok(Some(stored.header_len)),
             BodyRead::Pending => Err(ReadPending),
             BodyRead::Corrupt => Ok(None),

@@ -5,7 +5,8 @@ use ring::Time;
 use super::Stream;
 use super::publish::{Arrival, Origin};
 use crate::base::report::Step;
-use crate::jetstream::core::{Core, MessageBus};
+use crate::jetstream::bus::MessageBus;
+use crate::jetstream::core::Core;
 use crate::proto::headers::{self, TRACE_DEST, TRACE_DISABLED};
 use crate::routing::router::Delivered;
 
@@ -14,7 +15,7 @@ impl Stream {
     pub(crate) fn ingest_traced(
         &mut self,
         core: &mut Core,
-        out: &mut dyn MessageBus,
+        bus: &mut dyn MessageBus,
         incoming: Delivered,
         is_probe: bool,
     ) {
@@ -29,7 +30,7 @@ impl Stream {
             origin: Origin::Publisher,
             is_probe: true,
         };
-        let accepted = self.accept(core, out, arrival);
+        let accepted = self.accept(core, bus, arrival);
         let (subject, is_unwanted, error) = match &accepted {
             Ok(accepted) if accepted.is_duplicate => {
                 (String::new(), false, "msgid is duplicate".to_owned())
@@ -45,9 +46,9 @@ impl Stream {
             let (header_len, body) =
                 headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);
             let incoming = Delivered { header_len, body: body.into(), traced: None, ..incoming };
-            self.ingest(core, out, incoming);
+            self.ingest(core, bus, incoming);
         } else if let Some(reply) = incoming.reply.filter(|_| !would_be_stored) {
-            self.send_pub_ack(core, out, &reply, accepted);
+            self.send_pub_ack(core, bus, &reply, accepted);
         }
     }
 }

@@ -142,7 +142,7 @@ impl Cluster {
                 &mut self.servers.get_mut(&number).unwrap().jetstream;
             let messages = &streams[slot].messages;
             let stored = messages.get(seq).unwrap();
-            if core.read_uncommitted(messages, (seq, &stored)) == BodyRead::Ready {
+            if core.read_uncommitted(messages, seq, &stored) == BodyRead::Ready {
                 let subject = String::from_utf8_lossy(&stored.subject).into_owned();
                 let payload = core.body.strip_suffix(b"\r\n").unwrap().to_vec();
                 return Request { subject, payload: String::from_utf8(payload).unwrap() };
