@@ -4,68 +4,13 @@
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod dependencies;
+mod layers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The layers, low to high. A module imports its own layer or a lower one.
-const LAYERS: &[&[&str]] = &[
-    &["api", "close", "fields", "hist", "ids", "limits", "report", "stats", "subject", "work"],
-    &["proto", "transport"],
-    &["journal", "jwt", "outbound", "permissions", "replica", "slot_index", "sublist", "timer"],
-    &["account", "auth"],
-    &["session"],
-    &["router"],
-    &["jetstream"],
-    &["mailbox"],
-    &["engine"],
-    &["shard"],
-    &["cluster", "config", "doctor", "events", "files", "logging", "monitor", "signals"],
-    &["server"],
-    &["main"],
-];
-
-/// From this layer up a module belongs to the control plane.
-const CONTROL_PLANE: &str = "config";
-
-#[test]
-fn a_module_imports_its_own_layer_or_a_lower_one() {
-    let mut broken = Vec::new();
-    for (path, text) in sources() {
-        let module = top_module(&path);
-        let own = layer(&module).unwrap_or_else(|| panic!("{module} stands in no layer"));
-        for (number, used) in crate_paths(&text) {
-            // A path that names no module is an item of lib.rs, which has none but modules.
-            match layer(&used) {
-                Some(theirs) if theirs <= own => {}
-                Some(_) => {
-                    broken.push(format!("{}:{number}: {module} uses {used}", path.display()))
-                }
-                None => {
-                    broken.push(format!("{}:{number}: {used} stands in no layer", path.display()))
-                }
-            }
-        }
-    }
-    assert!(broken.is_empty(), "{}", broken.join("\n"));
-}
-
-#[test]
-fn no_two_modules_import_each_other() {
-    let mut imports = BTreeSet::new();
-    for (path, text) in sources() {
-        let module = top_module(&path);
-        for (_, used) in crate_paths(&text) {
-            imports.insert((module.clone(), used));
-        }
-    }
-    let is_mutual = |(one, other): &&(String, String)| {
-        one < other && imports.contains(&(other.clone(), one.clone()))
-    };
-    let mutual: Vec<_> = imports.iter().filter(is_mutual).collect();
-    assert!(mutual.is_empty(), "{mutual:?}");
-}
+use layers::in_data_plane;
 
 /// A file that no `mod` names is not compiled, so its faults stay unseen.
 #[test]
@@ -89,17 +34,19 @@ fn every_file_is_a_module() {
 fn functions_and_files_are_short() {
     const FUNCTION_LINES_MAX: usize = 70;
     const FILE_LINES_MAX: usize = 900;
+    let mut too_long = Vec::new();
     for (path, text) in rust_files().filter(|(path, _)| is_production(path)) {
         let lines = text.lines().count();
-        assert!(lines <= FILE_LINES_MAX, "{} has {lines} lines", path.display());
+        if lines > FILE_LINES_MAX {
+            too_long.push(format!("{} has {lines} lines", path.display()));
+        }
         for (number, lines) in functions(&text) {
-            assert!(
-                lines <= FUNCTION_LINES_MAX,
-                "{}:{number}: a function of {lines} lines",
-                path.display()
-            );
+            if lines > FUNCTION_LINES_MAX {
+                too_long.push(format!("{}:{number}: a function of {lines} lines", path.display()));
+            }
         }
     }
+    assert!(too_long.is_empty(), "{}", too_long.join("\n"));
 }
 
 #[test]
@@ -107,19 +54,6 @@ fn a_function_is_measured_from_its_name_to_its_end() {
     let code = "impl A {\n    fn one() {}\n\n    pub(super) const fn two(\n        a: A,\n    ) {\n        a\n    }\n    \
                 fn none(\n        a: A,\n    ) -> B;\n}\nfn three() {\n    b\n}\n#[cfg(test)]\nfn no() {\n}\n";
     assert_eq!(functions(code), [(2, 1), (4, 5), (9, 3), (13, 3)]);
-}
-
-#[test]
-fn the_layer_rule_reads_paths_in_every_form() {
-    let check = |code: &str, expected: &[&str]| {
-        let found: Vec<_> = crate_paths(code).into_iter().map(|(_, name)| name).collect();
-        assert_eq!(found, expected, "{code}");
-    };
-    check("use crate::ids::Sid;", &["ids"]);
-    check("use crate::{ids::{Sid, Cid}, limits};", &["ids", "limits"]);
-    check("use crate::{\n    ids::Sid,\n    proto,\n};", &["ids", "proto"]);
-    check("fn f(a: crate::ids::Sid) -> crate::stats::S {}", &["ids", "stats"]);
-    check("// crate::server is not known here", &[]);
 }
 
 #[test]
@@ -261,15 +195,14 @@ fn rust_files() -> impl Iterator<Item = (PathBuf, String)> {
 /// Whether a file holds more than tests.
 fn is_production(path: &Path) -> bool {
     let is_test = |part: std::path::Component<'_>| {
-        Path::new(&part).file_stem().is_some_and(|stem| stem == "tests")
+        Path::new(&part).file_stem().is_some_and(|stem| stem.to_string_lossy().ends_with("tests"))
     };
     !path.components().any(is_test)
 }
 
 /// The functions of a file without its test module: where each begins, and how many lines it has.
 fn functions(text: &str) -> Vec<(usize, usize)> {
-    let is_production = |line: &&str| !line.starts_with("#[cfg(test)]");
-    let lines: Vec<_> = text.lines().take_while(is_production).collect();
+    let lines: Vec<_> = without_tests(text).lines().collect();
     let mut found = Vec::new();
     for (at, line) in lines.iter().enumerate() {
         let code = line.trim_start();
@@ -305,65 +238,24 @@ fn tracked_text_files() -> Vec<(PathBuf, String)> {
     names.lines().filter_map(read).collect()
 }
 
-/// `src/proto/lex.rs` belongs to `proto`.
-fn top_module(path: &Path) -> String {
-    let first = path.strip_prefix("src").unwrap().components().next().unwrap();
-    Path::new(&first).file_stem().unwrap().to_string_lossy().into_owned()
-}
-
-fn layer(module: &str) -> Option<usize> {
-    LAYERS.iter().position(|modules| modules.contains(&module))
-}
-
-fn in_data_plane(path: &Path) -> bool {
-    layer(&top_module(path)) < layer(CONTROL_PLANE)
+/// The text before the first `#[cfg(test)]` item with a body. A declaration such as `mod tests;`
+/// usually precedes production code, and does not end it.
+fn without_tests(text: &str) -> &str {
+    let has_body = |at: &usize| {
+        let starts_line = *at == 0 || text[..*at].ends_with('\n');
+        starts_line && text[*at..].lines().nth(1).is_some_and(|item| !item.ends_with(';'))
+    };
+    let end = text.match_indices("#[cfg(test)]").map(|(at, _)| at).find(has_body);
+    &text[..end.unwrap_or(text.len())]
 }
 
 /// Lines that are code, numbered from 1; a test module at a file's end is not data plane.
 fn code_lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
-    text.lines()
+    without_tests(text)
+        .lines()
         .enumerate()
-        .take_while(|(_, line)| !line.starts_with("#[cfg(test)]"))
         .map(|(index, line)| (index + 1, line))
         .filter(|(_, line)| !line.trim_start().starts_with("//"))
-}
-
-/// The modules that a file reaches through `crate::` (`ringmesh::` in `main`), with their lines.
-fn crate_paths(text: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    let code: Vec<_> = code_lines(text).collect();
-    for (index, (number, line)) in code.iter().enumerate() {
-        for root in ["crate::", "ringmesh::"] {
-            for (at, _) in line.match_indices(root) {
-                // A list in braces may go on for several lines.
-                let mut after = line[at + root.len()..].to_owned();
-                after.extend(code[index + 1..].iter().take(40).flat_map(|(_, more)| ["\n", more]));
-                found.extend(first_names(&after).into_iter().map(|name| (*number, name)));
-            }
-        }
-    }
-    found
-}
-
-/// `ids::Sid` gives `ids`; `{ids::Sid, limits}` gives both.
-fn first_names(after: &str) -> Vec<String> {
-    let name = |text: &str| -> String {
-        text.trim().chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect()
-    };
-    let Some(list) = after.strip_prefix('{') else { return vec![name(after)] };
-    let mut depth = 0;
-    let mut names = vec![String::new()];
-    for character in list.chars() {
-        match character {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => names.push(String::new()),
-            other if depth == 0 => names.last_mut().unwrap().push(other),
-            _ => {}
-        }
-    }
-    names.iter().map(|text| name(text)).filter(|name| !name.is_empty()).collect()
 }
 
 /// The lines of a Markdown file that do not stand in a fenced block.
