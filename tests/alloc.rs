@@ -1,8 +1,8 @@
-//! The warm data plane allocates nothing: not a block, not a list, not a string a message.
+//! The data plane does not allocate in steady state.
 //!
-//! A shard is turned by hand on a kernel ring, in the thread of its clients, and only what a turn
-//! allocates is counted. Each case warms up first, until every pool and buffer has the size that the
-//! case needs. Where the kernel has no io_uring the test says so and passes.
+//! The test drives a shard on a real io_uring from the clients' thread and counts only allocations
+//! inside a turn. Each case first warms up its pools and buffers. Without io_uring the test reports
+//! SKIPPED.
 
 #![allow(clippy::print_stderr, reason = "what allocates is named")]
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
@@ -24,7 +24,7 @@ use ringmesh::routing::outbound::OutboundLimits;
 use ringmesh::shard::event_loop::Shard;
 use ringmesh::shard::{Engine, Shared};
 
-/// Counts what the threads that say so allocate.
+/// An allocator that counts allocations on threads that opt in.
 struct Counting;
 
 thread_local! {
@@ -45,23 +45,22 @@ fn count_one() {
     }
 }
 
-// SAFETY: everything is passed on to the system's allocator as it came; counting allocates nothing
-// that is counted.
+// SAFETY: every call is forwarded unchanged to the system allocator, and counting does not recurse.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count_one();
-        // SAFETY: the caller's promises are those of this very function.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, pointer: *mut u8, layout: Layout) {
-        // SAFETY: the caller's promises are those of this very function.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(pointer, layout) }
     }
 
     unsafe fn realloc(&self, pointer: *mut u8, layout: Layout, size: usize) -> *mut u8 {
         count_one();
-        // SAFETY: the caller's promises are those of this very function.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.realloc(pointer, layout, size) }
     }
 }
@@ -69,14 +68,14 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// A shard, and where it listens.
+/// A shard and its listen address.
 struct Rig {
     shard: Shard<Uring>,
     address: SocketAddr,
 }
 
 impl Rig {
-    /// A server of one shard; none where the kernel does not allow it.
+    /// Starts a single-shard server; `None` if io_uring is unavailable.
     fn start() -> Option<Self> {
         if let Err(error) = ring::uring::probe() {
             support::skipped(&format!("what counts allocations: {error}"));
@@ -94,7 +93,7 @@ impl Rig {
         Some(Self { shard, address })
     }
 
-    /// One turn, and whatever it allocates is counted.
+    /// Runs one turn and counts its allocations.
     fn turn(&mut self) {
         IS_COUNTED.set(true);
         let turned = self.shard.turn(Duration::from_millis(1));
@@ -102,18 +101,18 @@ impl Rig {
         turned.unwrap();
     }
 
-    /// A client that has said this, and has had the answer.
-    fn client(&mut self, says: &str) -> Client {
+    /// Connects a client, sends `input` and waits for the response.
+    fn client(&mut self, input: &str) -> Client {
         let stream = TcpStream::connect(self.address).unwrap();
         stream.set_nonblocking(true).unwrap();
         stream.set_nodelay(true).unwrap();
         let mut client = Client { stream, buffer: vec![0; 1 << 20] };
         let connect = r#"CONNECT {"verbose":false,"pedantic":false,"headers":true}"#;
-        client.send(self, format!("{connect}\r\n{says}PING\r\n").as_bytes());
-        let mut heard = Vec::new();
-        while !heard.ends_with(b"PONG\r\n") {
+        client.send(self, format!("{connect}\r\n{input}PING\r\n").as_bytes());
+        let mut received = Vec::new();
+        while !received.ends_with(b"PONG\r\n") {
             self.turn();
-            heard.extend_from_slice(client.read_some());
+            received.extend_from_slice(client.read_some());
         }
         client
     }
@@ -181,7 +180,7 @@ impl Client {
         }
     }
 
-    /// Bytes that are there to read.
+    /// Reads the available bytes.
     fn read_some(&mut self) -> &[u8] {
         match self.stream.read(&mut self.buffer) {
             Ok(count) => &self.buffer[..count],
@@ -192,8 +191,8 @@ impl Client {
 }
 
 impl Client {
-    /// Reads what is there of what is missing. The PING that follows CONNECT after two seconds may be among
-    /// it, where a machine is slow.
+    /// Reads available bytes and deducts them from `missing`. On a slow machine they may include
+    /// the server's first PING.
     fn read_towards(&mut self, missing: &mut usize) {
         let got = self.read_some().len();
         assert!(got <= *missing + "PING\r\n".len(), "{got} bytes instead of {missing}");
@@ -201,7 +200,7 @@ impl Client {
     }
 }
 
-/// Messages that go through the server in one round: from some clients to others.
+/// The traffic of one round.
 struct Round {
     /// Bytes to send.
     bytes: Vec<u8>,
@@ -222,10 +221,10 @@ fn round(subjects: impl Iterator<Item = String>, reply: Option<&str>, size: usiz
     Round { bytes, expected }
 }
 
-/// Sends a round, cut into writes of `piece` bytes, and waits until every recipient has it.
-fn play(rig: &mut Rig, from: &mut Client, to: &mut [Client], round: &Round, piece: usize) {
+/// Sends a round in writes of `chunk` bytes and waits until every subscriber has it.
+fn play(rig: &mut Rig, from: &mut Client, to: &mut [Client], round: &Round, chunk: usize) {
     let mut missing: Vec<usize> = to.iter().map(|_| round.expected).collect();
-    for bytes in round.bytes.chunks(piece) {
+    for bytes in round.bytes.chunks(chunk) {
         from.send(rig, bytes);
         rig.turn();
         for (client, missing) in to.iter_mut().zip(&mut missing) {
@@ -254,22 +253,22 @@ fn count(mut play: impl FnMut(usize)) -> usize {
 }
 
 #[track_caller]
-fn check(name: &str, fan_out: usize, piece: usize, make: impl Fn(usize) -> Round) {
+fn check(name: &str, fan_out: usize, chunk: usize, make: impl Fn(usize) -> Round) {
     let Some(mut rig) = Rig::start() else { return };
     let mut to: Vec<Client> = (0..fan_out).map(|_| rig.client("SUB > 1\r\n")).collect();
     let mut from = rig.client("");
     let rounds: Vec<Round> = (0..WARM_UP_ROUNDS + ROUNDS).map(make).collect();
-    // A large message that comes in pieces takes memory of its own once. Whether one does is up to the
-    // kernel.
+    // A large fragmented message allocates once. Fragmentation depends on the kernel, so force it
+    // here.
     play(&mut rig, &mut from, &mut to, &rounds[0], 20_000);
-    let counted = count(|at| play(&mut rig, &mut from, &mut to, &rounds[at], piece));
+    let counted = count(|at| play(&mut rig, &mut from, &mut to, &rounds[at], chunk));
     assert_eq!(counted, 0, "{name}: allocations in {ROUNDS} rounds");
 }
 
 const SIZES: [usize; 4] = [16, 128, 1 << 10, 64 << 10];
 
-/// Messages a round: fewer when they are large, so that what waits for 64 recipients at once stays
-/// within the memory that the server keeps.
+/// Messages per round: fewer when large, so that the output for 64 subscribers fits the server's
+/// pools.
 fn messages(size: usize) -> usize {
     (40_000 / size).clamp(3, 100)
 }
@@ -290,7 +289,7 @@ fn a_thousand_subjects_in_rotation_allocate_nothing() {
     for size in SIZES {
         let rotating = |at: usize| {
             let first = at * messages(size);
-            // All of them come three times while it warms up: the second time a subject is cached.
+            // Warm-up uses each subject three times; a subject is cached on its second use.
             let subjects = messages(size) * WARM_UP_ROUNDS / 3;
             let subject = |number: usize| format!("r.{:03}", number % subjects);
             round((first..first + messages(size)).map(subject), None, size)

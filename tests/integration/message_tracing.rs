@@ -1,4 +1,4 @@
-//! Ways of messages (`Nats-Trace-Dest`): the steps that servers tell, on the real nats-server and on Ringmesh.
+//! Message tracing (`Nats-Trace-Dest`), on nats-server and Ringmesh.
 
 use std::net::TcpStream;
 
@@ -14,7 +14,7 @@ on_each_kind! {
     traces_cross_leaf_nodes_routes_and_gateways
 }
 
-/// A server with these lines in its configuration, and their directory.
+/// A server and its configuration directory.
 struct Site {
     broker: Broker,
     _home: tempfile::TempDir,
@@ -38,7 +38,7 @@ impl Site {
         Client::login(stream, &login)
     }
 
-    /// The address behind a text in the log.
+    /// The address after `text` in the log.
     fn address(&self, text: &str) -> String {
         self.broker.await_log(text);
         let log = self.broker.log();
@@ -66,8 +66,9 @@ const ACCOUNTS: &str = "
     }
 ";
 
-/// The steps of a way in short, and the hop by which the message came. Those behind the first have no order: shards tell them.
-fn way(event: &Value) -> String {
+/// Summarizes a trace's hop and events. Events after the first come from different shards, in any
+/// order.
+fn summarize(event: &Value) -> String {
     let hop = event["request"]["header"]["Nats-Trace-Hop"][0].as_str();
     let mut steps: Vec<_> = event["events"].as_array().unwrap().iter().map(step).collect();
     steps[1..].sort();
@@ -85,18 +86,18 @@ fn step(step: &Value) -> String {
     texts.chain(unwanted).collect::<Vec<_>>().join(" ")
 }
 
-/// Publishes a message whose way is told to a client on `to.me`, and returns that.
-fn trace(from: &mut Client, heard_by: &mut Client, subject: &str, headers: &[&str]) -> String {
+/// Publishes a message traced to `to.me` and returns its trace.
+fn trace(from: &mut Client, collector: &mut Client, subject: &str, headers: &[&str]) -> String {
     let headers = [&["Nats-Trace-Dest: to.me"], headers].concat();
     from.publish_with_headers(subject, &headers, "hi");
-    let event = heard_by.message();
+    let event = collector.message();
     assert_eq!(event.subject, "to.me");
     let event: Value = serde_json::from_str(&event.text()).unwrap();
     let size =
         headers.iter().map(|line| line.len() + 2).sum::<usize>() + "NATS/1.0\r\n\r\nhi".len();
     assert_eq!(event["request"]["msgsize"], size);
     assert_eq!(event["server"]["name"], "one");
-    way(&event)
+    summarize(&event)
 }
 
 fn each_stage_records_a_trace_event(kind: Kind) {
@@ -131,34 +132,34 @@ fn each_stage_records_a_trace_event(kind: Kind) {
     let mut refused = Client::new(TcpStream::connect(("127.0.0.1", site.broker.port)).unwrap());
     refused
         .send("CONNECT {\"user\":\"few\",\"pass\":\"x\",\"headers\":true,\"verbose\":false}\r\n");
-    let say = |dest: &str, subject: &str| {
+    let traced_pub = |dest: &str, subject: &str| {
         let headers = format!("NATS/1.0\r\nNats-Trace-Dest: {dest}\r\n\r\n");
         let len = headers.len();
         format!("HPUB {subject} {len} {len}\r\n{headers}\r\n")
     };
-    refused.send(&say("to.me", "shh"));
+    refused.send(&traced_pub("to.me", "shh"));
     let denied = "Permissions Violation for Publish to \"shh\"";
     assert!(refused.drain().contains(denied));
     let event = serde_json::from_str(&listener.message().text()).unwrap();
-    assert_eq!(way(&event), format!("in A shh {denied}"));
-    // The way of a message is told only where its publisher may publish.
-    refused.send(&say("to.no", "foo"));
+    assert_eq!(summarize(&event), format!("in A shh {denied}"));
+    // The publisher needs publish permission for the trace destination.
+    refused.send(&traced_pub("to.no", "foo"));
     assert!(refused.drain().contains("Permissions Violation for Publish to \"to.no\""));
     assert_eq!(
         trace(&mut a, &mut listener, "foo", &[]),
         "in pub A foo, eg sub foo, eg sub foo group"
     );
 
-    let mut ears = site.client("ears", "b");
-    ears.subscribe("to.me");
-    ears.flush();
-    let open = trace(&mut importer, &mut ears, "ask.open", &[]);
+    let mut collector = site.client("ears", "b");
+    collector.subscribe("to.me");
+    collector.flush();
+    let open = trace(&mut importer, &mut collector, "ask.open", &[]);
     assert_eq!(open, "in far B ask.open, eg sub A open, si A ask.open open");
     assert_eq!(
-        trace(&mut importer, &mut ears, "ask.shut", &[]),
+        trace(&mut importer, &mut collector, "ask.shut", &[]),
         "in far B ask.shut, si A ask.shut shut"
     );
-    // Requests may come from another shard, behind what is told of them.
+    // A request from another shard may arrive after its trace.
     let mut dest = |subject: &str| {
         let mut message = subscriber.message();
         while message.subject != subject {
@@ -172,7 +173,7 @@ fn each_stage_records_a_trace_event(kind: Kind) {
 }
 
 fn trace_only_messages_are_not_delivered(kind: Kind) {
-    const PROBE: &[&str] = &["Nats-Trace-Only: true"];
+    const TRACE_ONLY: &[&str] = &["Nats-Trace-Only: true"];
     let site = Site::start(kind, ACCOUNTS);
     let [mut a, mut listener, mut subscriber] =
         ["pub", "ears", "sub"].map(|name| site.client(name, "a"));
@@ -183,19 +184,19 @@ fn trace_only_messages_are_not_delivered(kind: Kind) {
     for client in [&mut subscriber, &mut listener, &mut importer] {
         client.flush();
     }
-    assert_eq!(trace(&mut a, &mut listener, "foo", PROBE), "in pub A foo, eg sub >");
+    assert_eq!(trace(&mut a, &mut listener, "foo", TRACE_ONLY), "in pub A foo, eg sub >");
     assert_eq!(
-        trace(&mut a, &mut listener, "news", PROBE),
+        trace(&mut a, &mut listener, "news", TRACE_ONLY),
         "in pub A news, eg far B news, eg sub >, se B in.news"
     );
-    // Neither does one whose way nobody can be told of.
-    a.publish_with_headers("foo", &["Nats-Trace-Dest: to.*", PROBE[0]], "hi");
+    // Nor is a trace-only message with an invalid destination delivered.
+    a.publish_with_headers("foo", &["Nats-Trace-Dest: to.*", TRACE_ONLY[0]], "hi");
     a.publish("foo", "a real one");
     await_interest(&mut a, &mut subscriber);
-    let heard = subscriber.take_all();
-    let heard: Vec<_> =
-        heard.iter().filter(|it| it.subject == "foo" || it.subject == "news").collect();
-    assert_eq!(heard.iter().map(|it| it.text()).collect::<Vec<_>>(), ["a real one"]);
+    let received = subscriber.take_all();
+    let received: Vec<_> =
+        received.iter().filter(|it| it.subject == "foo" || it.subject == "news").collect();
+    assert_eq!(received.iter().map(|it| it.text()).collect::<Vec<_>>(), ["a real one"]);
     importer.flush();
     assert!(importer.take_all().is_empty());
 }
@@ -210,8 +211,8 @@ fn streams_record_trace_events(kind: Kind) {
         ("I", r#""subjects":["i.>"],"retention":"interest""#),
     ] {
         let config = format!("{{\"name\":\"{name}\",{more}}}");
-        let answer = a.request(&format!("$JS.API.STREAM.CREATE.{name}"), &config);
-        assert!(answer.text().contains("\"did_create\":true"), "{}", answer.text());
+        let response = a.request(&format!("$JS.API.STREAM.CREATE.{name}"), &config);
+        assert!(response.text().contains("\"did_create\":true"), "{}", response.text());
     }
     let probe = "Nats-Trace-Only: true";
     let wrong = "Nats-Expected-Stream: other";
@@ -229,7 +230,7 @@ fn streams_record_trace_events(kind: Kind) {
             "{subject} {headers:?}"
         );
     }
-    // The words are those of the answer to the publisher here.
+    // The error text matches the response to the publisher.
     let refused = trace(&mut a, &mut listener, "s.a", &[wrong]);
     assert!(refused.starts_with("in pub A s.a, js S ") && refused.contains("stream"), "{refused}");
     let state = a.request("$JS.API.STREAM.INFO.S", "").text();
@@ -258,10 +259,10 @@ fn traceparent_enables_tracing(kind: Kind) {
         "",
     );
     a.publish_with_headers("four", &["traceparent: 00-1-2-01"], "");
-    let ways = listener.messages(2);
-    let ways: Vec<_> =
-        ways.iter().map(|it| way(&serde_json::from_str(&it.text()).unwrap())).collect();
-    assert_eq!(ways, ["in pub A two", "in pub A four"]);
+    let summaries = listener.messages(2);
+    let summaries: Vec<_> =
+        summaries.iter().map(|it| summarize(&serde_json::from_str(&it.text()).unwrap())).collect();
+    assert_eq!(summaries, ["in pub A two", "in pub A four"]);
 }
 
 /// A leaf node, the two members of its hub's cluster, and a cluster behind a gateway.
@@ -311,14 +312,14 @@ fn check_multi_hop_traces(inner: Kind, outer: Kind) {
     for probe in [true, false] {
         let only = format!("Nats-Trace-Only: {probe}");
         at_leaf.publish_with_headers("foo", &["Nats-Trace-Dest: to.me", &only], "hi");
-        let mut ways: Vec<_> = at_leaf
+        let mut summaries: Vec<_> = at_leaf
             .messages(4)
             .iter()
-            .map(|event| way(&serde_json::from_str(&event.text()).unwrap()))
+            .map(|event| summarize(&serde_json::from_str(&event.text()).unwrap()))
             .collect();
-        ways.sort();
+        summaries.sort();
         let (to_member, to_far) =
-            if ways[1].contains("eg far 1.1") { ("1.2", "1.1") } else { ("1.1", "1.2") };
+            if summaries[1].contains("eg far 1.1") { ("1.2", "1.1") } else { ("1.1", "1.2") };
         let mut expected = [
             "in pub U foo, eg hub 1".to_owned(),
             format!("#1 in leaf U foo, eg far {to_far}, eg h foo, eg member {to_member}"),
@@ -326,7 +327,7 @@ fn check_multi_hop_traces(inner: Kind, outer: Kind) {
             format!("#{to_far} in hub U foo, eg f foo"),
         ];
         expected.sort();
-        assert_eq!(ways, expected, "{inner} between {outer}");
+        assert_eq!(summaries, expected, "{inner} between {outer}");
         for other in &mut others {
             await_interest(&mut at_leaf, other);
             assert_eq!(other.take_all().len(), usize::from(!probe), "{inner} between {outer}");

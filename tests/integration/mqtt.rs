@@ -1,4 +1,4 @@
-//! Clients that speak MQTT, on the real nats-server first and then on Ringmesh.
+//! MQTT clients, on nats-server and Ringmesh.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -33,7 +33,7 @@ on_each_kind! {
     listener_has_its_own_no_auth_user
 }
 
-/// A broker whose streams are in its directory.
+/// A broker and its store directory.
 struct Server {
     broker: Broker,
     kind: Kind,
@@ -41,13 +41,13 @@ struct Server {
 }
 
 impl Server {
-    /// With these lines in the `mqtt` block, and behind it.
-    fn start(kind: Kind, inside: &str, behind: &str) -> Self {
+    /// Starts a broker with additional `mqtt` block and top-level options.
+    fn start(kind: Kind, inside: &str, top_level: &str) -> Self {
         let home = tempfile::tempdir().unwrap();
         let store = home.path().join("store");
         let text = format!(
             "server_name: M\njetstream {{ store_dir: {store:?}, max_file: 100MB }}\n\
-             mqtt {{ listen: \"127.0.0.1:-1\"\n{inside}\n}}\n{behind}\n"
+             mqtt {{ listen: \"127.0.0.1:-1\"\n{inside}\n}}\n{top_level}\n"
         );
         std::fs::write(home.path().join("server.conf"), text).unwrap();
         Self { broker: launch(kind, &home), kind, home }
@@ -99,7 +99,7 @@ fn topics_and_subjects_name_the_same_messages(kind: Kind) {
         mqtt.expect(&format!("PUBLISH {topic} two qos 0 id 0"));
         nats.message();
     }
-    // Packets need not wait for the answers to those before them.
+    // Packets may be pipelined.
     let mut hasty = Client { stream: dial(&server.broker) };
     let subscribe = |id| packet(0x82, &[&[0, id][..], &text("h/x"), &[1]].concat());
     let publish = packet(0x32, &[&text("h/x"), &[0, 3][..], b"x"].concat());
@@ -107,10 +107,10 @@ fn topics_and_subjects_name_the_same_messages(kind: Kind) {
     hasty.expect("CONNACK 0 0");
     hasty.expect("SUBACK 1 [1]");
     hasty.expect("SUBACK 2 [1]");
-    let mut heard = [hasty.receive(), hasty.receive()];
-    heard.sort();
-    assert_eq!(heard, ["PUBACK 3", "PUBLISH h/x x qos 1 id 1"]);
-    // `a/#` is about `a`, too, and so is `+`: both get it.
+    let mut received = [hasty.receive(), hasty.receive()];
+    received.sort();
+    assert_eq!(received, ["PUBACK 3", "PUBLISH h/x x qos 1 id 1"]);
+    // Both `a/#` and `+` match `a`.
     nats.publish_with_headers("a", &["X: y"], "top");
     mqtt.expect("PUBLISH a top qos 0 id 0");
     mqtt.expect("PUBLISH a top qos 0 id 0");
@@ -125,11 +125,11 @@ fn topics_and_subjects_name_the_same_messages(kind: Kind) {
 fn rejected_clients_get_a_connack_return_code(kind: Kind) {
     let users = "authorization { user: u, pass: p }";
     let server = Server::start(kind, users, "");
-    let check = |options: Options<'_>, answer: &str| {
+    let check = |options: Options<'_>, response: &str| {
         let mut client = Client { stream: dial(&server.broker) };
         client.send(&options.packet());
-        client.expect(answer);
-        if !answer.ends_with(" 0") {
+        client.expect(response);
+        if !response.ends_with(" 0") {
             client.expect("END");
         }
     };
@@ -185,26 +185,28 @@ fn messages_are_queued_for_an_offline_session(kind: Kind) {
     publisher.expect("PUBACK 3");
     publisher.publish("a/2", "gone", (0, 0));
     publisher.expect_nothing();
-    // On a busy machine the peer may not be done with the earlier connection, and then ends this one, too.
+    // Under load, nats-server may still be closing the previous connection and then closes this one
+    // too.
     let back = poll(|| {
         let (mut client, was_there) = Client::resume(&server.broker, &Options::persistent("s"));
         assert!(was_there);
-        let said = client.receive();
-        (said != "END").then_some((client, said))
+        let shown = client.receive();
+        (shown != "END").then_some((client, shown))
     });
-    let (mut subscriber, mut said) = back.unwrap();
-    // The order is not that of the peer, which waits before it sends the open one again. More may come again meanwhile.
-    let mut heard = BTreeSet::new();
+    let (mut subscriber, mut shown) = back.unwrap();
+    // The order differs from nats-server, which delays redelivery of the unacknowledged message.
+    // Further redeliveries may occur meanwhile.
+    let mut received = BTreeSet::new();
     loop {
-        assert!(said.ends_with(" again") || said.contains("missed"), "{said}");
-        heard.insert(said.trim_end_matches(" again").to_owned());
-        if heard.len() == 2 {
+        assert!(shown.ends_with(" again") || shown.contains("missed"), "{shown}");
+        received.insert(shown.trim_end_matches(" again").to_owned());
+        if received.len() == 2 {
             break;
         }
-        said = subscriber.receive();
+        shown = subscriber.receive();
     }
     let wanted = ["PUBLISH a open qos 1 id 2", "PUBLISH a/2 missed qos 1 id 3"];
-    assert!(heard.iter().eq(wanted), "{heard:?}");
+    assert!(received.iter().eq(wanted), "{received:?}");
     subscriber.acknowledge(0x40, 2);
     subscriber.acknowledge(0x40, 3);
     subscriber.disconnect();
@@ -248,7 +250,7 @@ fn late_subscribers_receive_retained_messages(kind: Kind) {
     publisher.publish_with(3, "r/gone", "", 4);
     publisher.expect("PUBACK 4");
     publisher.publish_with(1, "r", "top", 0);
-    // The peer keeps it a moment later.
+    // nats-server stores it asynchronously.
     let mut nats = server.nats();
     let kept = poll(|| {
         let info = nats.request("$JS.API.STREAM.INFO.$MQTT_rmsgs", "").text();
@@ -258,9 +260,12 @@ fn late_subscribers_receive_retained_messages(kind: Kind) {
     assert!(kept.is_some());
     let mut subscriber = server.connect("s");
     subscriber.subscribe("r/#", 1);
-    let mut heard = [subscriber.receive(), subscriber.receive()];
-    heard.sort();
-    assert_eq!(heard, ["PUBLISH r top qos 0 id 0 retained", "PUBLISH r/1 new qos 1 id 1 retained"]);
+    let mut received = [subscriber.receive(), subscriber.receive()];
+    received.sort();
+    assert_eq!(
+        received,
+        ["PUBLISH r top qos 0 id 0 retained", "PUBLISH r/1 new qos 1 id 1 retained"]
+    );
     subscriber.acknowledge(0x40, 1);
     publisher.publish_with(3, "r/1", "live", 5);
     publisher.expect("PUBACK 5");
@@ -289,14 +294,14 @@ fn a_client_takes_its_session_over(kind: Kind) {
     let (mut second, was_there) = Client::resume(&server.broker, &Options::persistent("c"));
     assert!(was_there);
     first.expect("END");
-    // Two devices with one name do not throw each other out in a loop.
+    // Two clients with one id must not evict each other in a loop.
     let mut third = Client { stream: dial(&server.broker) };
     third.send(&Options::persistent("c").packet());
     third.expect("END");
     second.publish("a", "still here", (1, 1));
-    let mut heard = [second.receive(), second.receive()];
-    heard.sort();
-    assert_eq!(heard, ["PUBACK 1", "PUBLISH a still here qos 1 id 1"]);
+    let mut received = [second.receive(), second.receive()];
+    received.sort();
+    assert_eq!(received, ["PUBACK 1", "PUBLISH a still here qos 1 id 1"]);
 }
 
 fn permissions_apply_to_converted_subjects(kind: Kind) {
@@ -305,9 +310,9 @@ fn permissions_apply_to_converted_subjects(kind: Kind) {
     let server = Server::start(kind, "", &format!("max_sub_tokens: 3\n{users}"));
     let login = |user| Options { login: Some((user, "p")), ..Options::new(user) };
     let mut client = Client::connect(&server.broker, &login("u"));
-    let wants = |client: &mut Client, filter: &str, answer: &str| {
+    let wants = |client: &mut Client, filter: &str, response: &str| {
         client.send(&packet(0x82, &[&[0, 1][..], &text(filter), &[1]].concat()));
-        client.expect(&format!("SUBACK 1 [{answer}]"));
+        client.expect(&format!("SUBACK 1 [{response}]"));
     };
     wants(&mut client, "other", "128");
     wants(&mut client, "in/#", "128");
@@ -318,7 +323,7 @@ fn permissions_apply_to_converted_subjects(kind: Kind) {
     wants(&mut client, "in/+/1/2", "128");
     let mut all = Client::connect(&server.broker, &login("a"));
     all.subscribe("#", 1);
-    // A message that it may not publish is acknowledged, and goes nowhere.
+    // A denied publish is acknowledged and dropped.
     client.publish("forbidden", "x", (1, 5));
     client.expect("PUBACK 5");
     client.publish("out/1", "x", (1, 6));
@@ -386,20 +391,20 @@ fn qos_2_can_be_switched_off(kind: Kind) {
 }
 
 fn clients_connect_over_tls_and_websocket(kind: Kind) {
-    let authority = Authority::new();
+    let ca = Authority::new();
     let websocket = "websocket { listen: \"127.0.0.1:-1\", no_tls: true }";
     let users = "authorization { users: [ {user: t, password: p, allowed_connection_types: [MQTT]}, \
                  {user: w, password: p, allowed_connection_types: [MQTT_WS]} ] }";
-    let server = Server::start(kind, &authority.block(""), &format!("{websocket}\n{users}"));
+    let server = Server::start(kind, &ca.block(""), &format!("{websocket}\n{users}"));
     let login = |user| Options { login: Some((user, "p")), ..Options::new("c") }.packet();
-    for (user, answer) in [("t", "CONNACK 0 0"), ("w", "CONNACK 0 5")] {
-        let mut client = Client { stream: secure(dial(&server.broker), &authority.client(None)) };
+    for (user, response) in [("t", "CONNACK 0 0"), ("w", "CONNACK 0 5")] {
+        let mut client = Client { stream: secure(dial(&server.broker), &ca.client(None)) };
         client.send(&login(user));
-        client.expect(answer);
+        client.expect(response);
     }
     let log = server.broker.log();
     let (_, rest) = log.split_once("Listening for websocket clients on ws://").unwrap();
-    for (user, answer) in [("w", [0x20, 2, 0, 0]), ("t", [0x20, 2, 0, 5])] {
+    for (user, response) in [("w", [0x20, 2, 0, 0]), ("t", [0x20, 2, 0, 5])] {
         let mut stream = TcpStream::connect(rest.lines().next().unwrap().trim()).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let request = request("GET", "").replacen("GET /", "GET /mqtt", 1);
@@ -414,10 +419,10 @@ fn clients_connect_over_tls_and_websocket(kind: Kind) {
         assert!(accepted.contains("sec-websocket-protocol: mqtt"), "{accepted}");
         let mut client = Client { stream };
         client.send(&frame(0x82, &login(user)));
-        let mut heard = [0; 6];
-        client.stream.read_exact(&mut heard).unwrap();
-        assert_eq!(heard[..2], [0x82, 4], "a frame of four bytes");
-        assert_eq!(heard[2..], answer, "{user}");
+        let mut received = [0; 6];
+        client.stream.read_exact(&mut received).unwrap();
+        assert_eq!(received[..2], [0x82, 4], "a frame of four bytes");
+        assert_eq!(received[2..], response, "{user}");
     }
 }
 
@@ -494,7 +499,7 @@ fn listener_has_its_own_no_auth_user(kind: Kind) {
     client.expect("SUBACK 1 [128]");
 }
 
-/// Streams that a session could have, damaged: they end their own connection at the most.
+/// Mutated sessions close at most their own connection.
 #[test]
 fn broker_survives_malformed_input() {
     let server = Server::start(Kind::Ringmesh { shards: 2 }, "", "max_payload: 16K");
@@ -522,23 +527,23 @@ fn broker_survives_malformed_input() {
         let mut socket = dial(&server.broker);
         let written = socket.write_all(&stream);
         if written.is_ok() && number % 3 > 0 && socket.shutdown(Shutdown::Write).is_ok() {
-            // Everything that it says is heard, and its end.
+            // Drain until the server closes.
             let _ = std::io::copy(&mut socket, &mut std::io::sink());
         }
     }
     let mut client = server.connect("fine");
     client.subscribe("still/here", 2);
     client.publish("still/here", "yes", (1, 1));
-    let mut heard = [client.receive(), client.receive()];
-    heard.sort();
-    assert_eq!(heard, ["PUBACK 1", "PUBLISH still/here yes qos 1 id 1"]);
+    let mut received = [client.receive(), client.receive()];
+    received.sort();
+    assert_eq!(received, ["PUBACK 1", "PUBLISH still/here yes qos 1 id 1"]);
     assert!(!server.broker.log().contains("panicked"), "{}", server.broker.log());
 }
 
-/// Data can move from one to the other.
+/// Identical streams allow data to migrate between the servers.
 #[test]
 fn streams_are_those_of_nats_server() {
-    let [real, ours] = [Kind::NatsServer, Kind::Ringmesh { shards: 1 }].map(|kind| {
+    let [reference, ours] = [Kind::NatsServer, Kind::Ringmesh { shards: 1 }].map(|kind| {
         let server = Server::start(kind, "", "");
         let mut client = Client::connect(&server.broker, &Options::persistent("c"));
         client.subscribe("a/#", 2);
@@ -551,19 +556,19 @@ fn streams_are_those_of_nats_server() {
             config
         })
     });
-    assert_eq!(real, ours);
+    assert_eq!(reference, ours);
 }
 
-/// Options that are missing end the start with their place and a remedy.
+/// Unsupported options fail startup with their location and a remedy.
 #[test]
 fn unsupported_options_are_rejected_with_their_location() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("server.conf");
     std::fs::write(&path, "jetstream: true\nmqtt { port: 1883\n js_domain: x }\n").unwrap();
     let output = Kind::Ringmesh { shards: 1 }.run(&["-c", path.to_str().unwrap()], home.path());
-    let said = String::from_utf8_lossy(&output.stderr).into_owned();
+    let shown = String::from_utf8_lossy(&output.stderr).into_owned();
     assert!(
-        !output.status.success() && said.contains(":3:") && said.contains("remove it"),
-        "{said}"
+        !output.status.success() && shown.contains(":3:") && shown.contains("remove it"),
+        "{shown}"
     );
 }

@@ -1,4 +1,4 @@
-//! Clients that come by WebSocket, on the real nats-server first and then on Ringmesh.
+//! WebSocket clients, on nats-server and Ringmesh.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -26,11 +26,11 @@ on_each_kind! {
 
 type Client = WebSocket<TcpStream>;
 
-fn start(kind: Kind, inside: &str, behind: &str) -> (Broker, tempfile::TempDir) {
+fn start(kind: Kind, inside: &str, top_level: &str) -> (Broker, tempfile::TempDir) {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("server.conf");
     let text =
-        format!("websocket {{ listen: \"127.0.0.1:-1\", no_tls: true\n{inside}\n}}\n{behind}\n");
+        format!("websocket {{ listen: \"127.0.0.1:-1\", no_tls: true\n{inside}\n}}\n{top_level}\n");
     std::fs::write(&path, text).unwrap();
     (Broker::start(kind, &["-c", path.to_str().unwrap()]), home)
 }
@@ -55,7 +55,7 @@ fn protocol_works_over_websocket_frames(kind: Kind) {
     client.send_frame(0x80, format!("{}\r\n", &body[50_000..]).as_bytes());
     assert_eq!(client.await_text("still there?"), "still there?");
     assert!(client.await_text(&format!("{body}\r\n")).starts_with("MSG a 1 100000\r\n"));
-    // From there to a client that comes by TCP, and its farewell is answered in kind.
+    // Messages reach a TCP client, and the close frame is echoed.
     let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
     plain.write_all(b"CONNECT {}\r\nPUB a 2\r\nhi\r\n").unwrap();
     client.await_text("MSG a 1 2\r\nhi\r\n");
@@ -95,16 +95,16 @@ fn highly_compressed_burst_is_accepted(kind: Kind) {
 fn upgrade_may_follow_a_rejected_http_request(kind: Kind) {
     let (broker, _home) = start(kind, "allowed_origins: [\"http://a.test\"]", "");
     let mut stream = broker.dial(Listener::WebSocket);
-    for (method, lines, answer) in [
+    for (method, lines, response) in [
         ("POST", "", "HTTP/1.1 405 Method Not Allowed"),
         ("GET", "Origin: http://b.test\r\n", "HTTP/1.1 403 Forbidden"),
     ] {
-        assert!(upgrade(&mut stream, method, lines).starts_with(answer), "{answer}");
-        let mut body = vec![0; answer.len() - "HTTP/1.1 405 ".len() + 1];
+        assert!(upgrade(&mut stream, method, lines).starts_with(response), "{response}");
+        let mut body = vec![0; response.len() - "HTTP/1.1 405 ".len() + 1];
         stream.read_exact(&mut body).unwrap();
     }
-    let answer = upgrade(&mut stream, "GET", "Origin: http://A.test\r\n");
-    assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
+    let response = upgrade(&mut stream, "GET", "Origin: http://A.test\r\n");
+    assert!(response.starts_with("HTTP/1.1 101 "), "{response}");
     broker.await_log("websocket handshake error: request method must be GET");
 }
 
@@ -132,19 +132,19 @@ fn monitoring_identifies_websocket_clients(kind: Kind) {
     let mut client = connect(&broker, "");
     client.send_frame(0x82, b"CONNECT {\"verbose\":false}\r\nPING\r\n");
     client.await_text("PONG\r\n");
-    let ask = |path: &str| broker.monitor(path);
-    assert_eq!(ask("/connz")["connections"][0]["type"], "websocket");
-    let websocket = &ask("/varz")["websocket"];
+    let monitor_json = |path: &str| broker.monitor(path);
+    assert_eq!(monitor_json("/connz")["connections"][0]["type"], "websocket");
+    let websocket = &monitor_json("/varz")["websocket"];
     assert_eq!((&websocket["no_tls"], &websocket["compression"]), (&true.into(), &true.into()));
     assert_eq!(websocket["host"], "127.0.0.1");
 }
 
 fn websocket_works_over_tls(kind: Kind) {
-    let authority = Authority::new();
-    authority.sign("ann", Vec::new());
-    let path = authority.path("server.conf");
+    let ca = Authority::new();
+    ca.sign("ann", Vec::new());
+    let path = ca.path("server.conf");
     let users = "authorization { users: [ { user: \"CN=ann\" }, { user: bob, password: p } ] }";
-    let block = authority.block("verify_and_map: true");
+    let block = ca.block("verify_and_map: true");
     std::fs::write(
         &path,
         format!("websocket {{ listen: \"127.0.0.1:-1\", compression: true\n{block} }}\n{users}"),
@@ -153,10 +153,7 @@ fn websocket_works_over_tls(kind: Kind) {
     let broker = Broker::start(kind, &["-c", path.to_str().unwrap()]);
     broker.await_log("Listening for websocket clients on wss://");
     let enter = |shows: Option<&str>, lines: &str| {
-        WebSocket::connect(
-            secure(broker.dial(Listener::WebSocket), &authority.client(shows)),
-            lines,
-        )
+        WebSocket::connect(secure(broker.dial(Listener::WebSocket), &ca.client(shows)), lines)
     };
     let mut client = enter(Some("ann"), "Sec-WebSocket-Extensions: permessage-deflate\r\n");
     let info = client.await_text("\r\n");
@@ -166,25 +163,25 @@ fn websocket_works_over_tls(kind: Kind) {
     let body = "abc".repeat(100_000);
     client.send_frame(0xc2, &deflated(format!("PUB a {}\r\n{body}\r\n", body.len()).as_bytes()));
     client.await_text(&format!("MSG a 1 {}\r\n{body}\r\n", body.len()));
-    // A user that a certificate stands for has no password, and so cannot come without one.
+    // A certificate-mapped user has no password, so it cannot connect without a certificate.
     let mut plain = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
     plain.write_all(b"CONNECT {\"user\":\"CN=ann\"}\r\nPING\r\n").unwrap();
-    let mut said = String::new();
-    plain.read_to_string(&mut said).unwrap();
-    assert!(said.ends_with("-ERR 'Authorization Violation'\r\n"), "{said}");
+    let mut output = String::new();
+    plain.read_to_string(&mut output).unwrap();
+    assert!(output.ends_with("-ERR 'Authorization Violation'\r\n"), "{output}");
 }
 
-/// The answer to a CONNECT with these fields: an error, or nothing.
+/// Sends CONNECT with these fields and returns the error, if any.
 fn log_in(stream: &mut (impl Read + Write), fields: &str) -> String {
     write!(stream, "CONNECT {{\"verbose\":false{fields}}}\r\nPING\r\n").unwrap();
-    let mut said = Vec::new();
-    while !said.ends_with(b"PONG\r\n") && !said.ends_with(b"Violation'\r\n") {
+    let mut output = Vec::new();
+    while !output.ends_with(b"PONG\r\n") && !output.ends_with(b"Violation'\r\n") {
         let mut byte = [0];
         stream.read_exact(&mut byte).unwrap();
-        said.extend(byte);
+        output.extend(byte);
     }
-    let said = String::from_utf8(said).unwrap();
-    let lines = said.lines().filter(|line| !line.starts_with("INFO ") && *line != "PONG");
+    let output = String::from_utf8(output).unwrap();
+    let lines = output.lines().filter(|line| !line.starts_with("INFO ") && *line != "PONG");
     lines.collect()
 }
 
@@ -251,20 +248,20 @@ fn clients_receive_websocket_connect_urls(kind: Kind) {
     let mut urls = [&one, &other]
         .map(|broker| broker.dial(Listener::WebSocket).peer_addr().unwrap().to_string());
     urls.sort();
-    let told = loop {
+    let advertised = loop {
         let info = client.await_text("\r\n");
         if let Some((_, rest)) = info.split_once("\"connect_urls\":[") {
             break rest.split(']').next().unwrap().replace('"', "");
         }
     };
-    let mut told: Vec<_> = told.split(',').collect();
-    told.sort_unstable();
-    assert_eq!(told, urls);
+    let mut advertised: Vec<_> = advertised.split(',').collect();
+    advertised.sort_unstable();
+    assert_eq!(advertised, urls);
 }
 
 fn the_log_names_the_client_behind_a_proxy(kind: Kind) {
     let (broker, _home) = start(kind, "", USERS);
-    // A list of addresses says nothing.
+    // A list of addresses is ignored.
     for address in ["192.0.2.8, 192.0.2.9", "192.0.2.7"] {
         let mut client = connect(&broker, &format!("X-Forwarded-For: {address}\r\n"));
         assert_eq!(log_in(&mut client, ",\"user\":\"x\""), REFUSED);

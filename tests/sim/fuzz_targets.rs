@@ -1,5 +1,5 @@
-//! A short run of the fuzz targets, as they are: their seeds, those damaged, and random bytes.
-//! `scripts/fuzz` runs them for longer and guided by coverage, which needs nightly Rust; this does not.
+//! A smoke test of the fuzz targets on stable Rust, with their seeds, mutations and random bytes.
+//! `scripts/fuzz` runs coverage-guided fuzzing, which needs nightly.
 
 #![allow(clippy::print_stderr, reason = "a failure names its input")]
 
@@ -11,13 +11,13 @@ use std::path::Path;
 
 use support::OnPanic;
 
-/// How often each target runs.
+/// Iterations per target.
 const RUNS: u64 = 20_000;
-/// The same for targets that start a server for every input.
+/// Iterations for targets that start a server for every input.
 const JETSTREAM_RUNS: u64 = 500;
 const RANDOM_BYTES_MAX: usize = 300;
 
-/// A test for each target, which stands in the file of its name.
+/// Defines one test per target file.
 macro_rules! targets {
     ($($name:ident: $file:literal;)*) => {
         $(
@@ -101,7 +101,7 @@ fn smoke(name: &'static str, target: fn(&[u8])) {
         for _ in 0..random.usize(1..5) {
             support::mutate(&mut input, &mut random);
         }
-        let _blame = OnPanic(|| format!("run {run} of {name}: b\"{}\"", input.escape_ascii()));
+        let _hint = OnPanic(|| format!("run {run} of {name}: b\"{}\"", input.escape_ascii()));
         target(&input);
     }
 }

@@ -1,4 +1,4 @@
-//! One server in a simulated world: a shard a ring, wired as the program wires them.
+//! A simulated server with one ring per shard, wired as in production.
 
 use std::cell::RefCell;
 use std::io;
@@ -21,7 +21,7 @@ use ringmesh::routing::outbound::OutboundLimits;
 use ringmesh::shard::event_loop::Shard;
 use ringmesh::shard::{Engine, HashRequest, ShardCommand, Shared};
 
-/// Steps after which a run has no end.
+/// The step limit that detects a livelock.
 pub const STEPS_MAX: usize = 2_000_000;
 
 /// The options that a server is started with.
@@ -119,20 +119,20 @@ impl Config {
     }
 }
 
-/// A shard that the simulation turns.
-pub struct Turning(pub Shard<SimRing>);
+/// A shard driven by the simulation.
+pub struct SimNode(pub Shard<SimRing>);
 
-impl Node for Turning {
+impl Node for SimNode {
     fn turn(&mut self) -> io::Result<()> {
         self.0.turn(Duration::MAX)
     }
 }
 
 pub struct Server {
-    pub sim: Simulation<Turning>,
+    pub sim: Simulation<SimNode>,
     pub address: SocketAddr,
     pub shards: u16,
-    /// Clients who do no wrong may lose their connection all the same.
+    /// Even well-behaved clients may be disconnected.
     pub may_close: bool,
     rings: Vec<RingId>,
     shared: Arc<Shared>,
@@ -165,7 +165,7 @@ impl Server {
             let id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
             let engine = Engine::new(options, shared, mail, errand_sender.clone(), seed, now);
-            let mut turning = Turning(Shard::new(ring, engine));
+            let mut turning = SimNode(Shard::new(ring, engine));
             if let Some(listener) = listener.take() {
                 turning.0.listen(listener, ListenerKind::Clients, config.shards);
             }
@@ -175,30 +175,30 @@ impl Server {
         Self { sim, address, shards, may_close, rings, shared, controls, bells, hash_requests }
     }
 
-    /// Steps until something is so.
+    /// Steps until `is_done` returns true.
     #[track_caller]
     pub fn run_until(&mut self, what: &str, mut is_done: impl FnMut() -> bool) {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for _ in 0..STEPS_MAX {
             if is_done() {
                 return;
             }
-            self.hash(&mut answers);
+            self.hash(&mut responses);
             let goes_on = self.sim.step().unwrap();
             assert!(goes_on || is_done(), "nothing will ever happen, but not yet: {what}");
         }
         panic!("no end in sight: {what}");
     }
 
-    /// One step. False when nothing will ever happen any more.
+    /// Runs one step; false when no events remain.
     pub fn step(&mut self) -> bool {
         self.hash(&mut Vec::new());
         self.sim.step().unwrap()
     }
 
-    /// Lets time pass.
+    /// Advances time.
     pub fn run_for(&mut self, span: Duration) {
-        /// How long a password's hash may take.
+        /// The maximum latency of a password check.
         const SLICE: Duration = Duration::from_millis(50);
         let mut left = span;
         while !left.is_zero() {
@@ -209,46 +209,46 @@ impl Server {
         }
     }
 
-    /// Hashes the passwords that shards ask for, as the control thread does.
-    fn hash(&self, answers: &mut Vec<(ShardId, ShardCommand)>) {
+    /// Serves the shards' password checks in place of the control thread.
+    fn hash(&self, responses: &mut Vec<(ShardId, ShardCommand)>) {
         while let Ok(HashRequest { shard, token, job, .. }) = self.hash_requests.try_recv() {
             let is_right = job.is_right();
-            answers.push((shard, ShardCommand::Verdict { token, job, is_right }));
+            responses.push((shard, ShardCommand::Verdict { token, job, is_right }));
         }
-        for (shard, control) in answers.drain(..) {
-            self.tell(shard, control);
+        for (shard, control) in responses.drain(..) {
+            self.send(shard, control);
         }
     }
 
-    /// Says something to a shard.
-    pub fn tell(&self, shard: ShardId, control: ShardCommand) {
+    /// Sends a command to a shard.
+    pub fn send(&self, shard: ShardId, control: ShardCommand) {
         self.controls[shard.index()].send(control).unwrap();
         self.bells[shard.index()].ring();
     }
 
-    /// Says something to all shards.
-    pub fn tell_all(&self, control: impl Fn() -> ShardCommand) {
-        ShardId::first(self.shards).for_each(|shard| self.tell(shard, control()));
+    /// Sends a command to all shards.
+    pub fn broadcast(&self, control: impl Fn() -> ShardCommand) {
+        ShardId::first(self.shards).for_each(|shard| self.send(shard, control()));
     }
 
     /// The reports of all shards, with all their closed connections.
     pub fn reports(&mut self) -> Vec<ShardReport> {
-        let answers = Arc::new(Mutex::new(Vec::new()));
+        let responses = Arc::new(Mutex::new(Vec::new()));
         let all = Some(Slots { from: 0, to: u32::MAX });
         for shard in ShardId::first(self.shards) {
-            let answers = Arc::clone(&answers);
+            let responses = Arc::clone(&responses);
             let request = ReportRequest {
                 closed: all,
                 latency: true,
                 accounts: true,
                 ..ReportRequest::default()
             };
-            let answer = Box::new(move |report| answers.lock().unwrap().push(report));
-            self.tell(shard, ShardCommand::Report { request, answer });
+            let response = Box::new(move |report| responses.lock().unwrap().push(report));
+            self.send(shard, ShardCommand::Report { request, answer: response });
         }
         let wanted = usize::from(self.shards);
-        self.run_until("every shard reports", || answers.lock().unwrap().len() == wanted);
-        std::mem::take(&mut *answers.lock().unwrap())
+        self.run_until("every shard reports", || responses.lock().unwrap().len() == wanted);
+        std::mem::take(&mut *responses.lock().unwrap())
     }
 
     /// Counters of all shards together.
@@ -263,11 +263,11 @@ impl Server {
         self.reports().into_iter().flat_map(|report| report.closed).collect()
     }
 
-    /// Ends the server, and looks at what it leaves: nothing.
+    /// Shuts the server down and checks for leaks.
     #[track_caller]
     pub fn end(&mut self) {
         let began = self.sim.world().now();
-        self.tell_all(|| ShardCommand::End);
+        self.broadcast(|| ShardCommand::End);
         let sim = RefCell::new(&mut self.sim);
         for _ in 0..STEPS_MAX {
             let mut sim = sim.borrow_mut();
@@ -278,14 +278,15 @@ impl Server {
             }
             assert!(sim.step().unwrap(), "the server does not end: {sockets:?} sockets are open");
         }
-        self.check_nothing_left();
-        // Half of it for who does not take what is told him last, the rest for late completions.
+        self.check_no_leaks();
+        // Half of this is for clients that do not read their final output, the rest for late
+        // completions.
         let spent = self.sim.world().now() - began;
         assert!(spent < Duration::from_secs(2), "the server took {spent:?} to end");
     }
 
     #[track_caller]
-    fn check_nothing_left(&mut self) {
+    fn check_no_leaks(&mut self) {
         for ring in &self.rings {
             let node = self.sim.node(*ring).unwrap();
             assert!(node.0.engine_mut().has_ended(), "a shard has not ended");
@@ -307,7 +308,7 @@ impl Server {
     }
 }
 
-/// The counts by account are, together, what each client's connection has counted; no client is left.
+/// Checks that account totals equal connection totals and that no client remains.
 #[track_caller]
 fn check_accounts(report: &ShardReport) {
     let mut sum = AccountReport::default();

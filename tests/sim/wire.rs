@@ -1,8 +1,8 @@
-//! The output of a server to its clients, in pieces.
+//! A parser for server-to-client operations.
 
-/// One thing that a server said.
+/// An operation sent by the server.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Said<'a> {
+pub enum ServerOp<'a> {
     Info(&'a str),
     Ok,
     Ping,
@@ -17,42 +17,42 @@ pub struct Delivered<'a> {
     pub subject: &'a str,
     pub sid: &'a str,
     pub reply: Option<&'a str>,
-    /// Of an HMSG.
+    /// Present for HMSG.
     pub headers: Option<&'a [u8]>,
     pub payload: &'a [u8],
 }
 
-/// Hears everything that stands whole in `bytes`; what is left of them waits for more.
-pub fn hear(mut bytes: Vec<u8>, mut hear: impl FnMut(&Said<'_>)) -> Vec<u8> {
+/// Handles every complete operation in `bytes` and returns the remainder.
+pub fn for_each_op(mut bytes: Vec<u8>, mut on_op: impl FnMut(&ServerOp<'_>)) -> Vec<u8> {
     let mut at = 0;
-    while let Some((said, len)) = next(&bytes[at..]) {
-        hear(&said);
+    while let Some((op, len)) = next(&bytes[at..]) {
+        on_op(&op);
         at += len;
     }
     bytes.drain(..at);
     bytes
 }
 
-/// The first thing that stands whole at the beginning of `bytes`, and its length.
+/// The first complete operation in `bytes`, and its length.
 ///
 /// # Panics
-/// When that is nothing that a server may say.
-pub fn next(bytes: &[u8]) -> Option<(Said<'_>, usize)> {
+/// On invalid server output.
+pub fn next(bytes: &[u8]) -> Option<(ServerOp<'_>, usize)> {
     let end = bytes.windows(2).position(|two| two == b"\r\n")?;
     let line = std::str::from_utf8(&bytes[..end]).expect("a line of text");
     let after = end + 2;
     let (verb, rest) = line.split_once(' ').unwrap_or((line, ""));
-    let said = match verb {
-        "INFO" => Said::Info(rest),
-        "+OK" => Said::Ok,
-        "PING" => Said::Ping,
-        "PONG" => Said::Pong,
-        "-ERR" => Said::Error(rest.trim_matches('\'')),
+    let op = match verb {
+        "INFO" => ServerOp::Info(rest),
+        "+OK" => ServerOp::Ok,
+        "PING" => ServerOp::Ping,
+        "PONG" => ServerOp::Pong,
+        "-ERR" => ServerOp::Error(rest.trim_matches('\'')),
         "MSG" => return message(rest, false, bytes, after),
         "HMSG" => return message(rest, true, bytes, after),
         other => panic!("a server does not say {other:?}"),
     };
-    Some((said, after))
+    Some((op, after))
 }
 
 fn message<'a>(
@@ -60,7 +60,7 @@ fn message<'a>(
     has_headers: bool,
     bytes: &'a [u8],
     at: usize,
-) -> Option<(Said<'a>, usize)> {
+) -> Option<(ServerOp<'a>, usize)> {
     let mut words: Vec<&str> = arguments.split(' ').collect();
     let size: usize = words.pop()?.parse().expect("a size");
     let header_len = has_headers.then(|| words.pop().unwrap().parse().expect("a size"));
@@ -76,5 +76,5 @@ fn message<'a>(
         headers: header_len.map(|_| headers),
         payload,
     };
-    Some((Said::Message(delivered), at + size + 2))
+    Some((ServerOp::Message(delivered), at + size + 2))
 }

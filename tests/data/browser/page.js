@@ -1,5 +1,5 @@
-// What a page does with a broker, through nats.js. `scripts/browser` bundles it, opens it in a browser, and reads
-// what it reports.
+// Exercises a broker through nats.js. `scripts/browser` bundles this page, opens it in a browser
+// and reads its report.
 
 import { headers, nkeyAuthenticator, wsconnect } from "@nats-io/nats-core";
 
@@ -11,7 +11,7 @@ const check = (found, wanted) => {
   if (one !== other) throw new Error(`${one} instead of ${other}`);
 };
 
-// A connection that is closed behind the work.
+// Runs the work on a new connection, then closes it.
 const using = async (options, work) => {
   const client = await wsconnect({ reconnect: false, timeout: LIMIT_MS, ...options });
   try {

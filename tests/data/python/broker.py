@@ -17,7 +17,7 @@ LISTENING = b"Listening for client connections on 127.0.0.1:"
 
 
 class Broker:
-    """A broker process; `start` returns once it serves."""
+    """A broker process; `start` returns once it is ready."""
 
     def __init__(self, *flags):
         self.flags = flags
@@ -31,7 +31,7 @@ class Broker:
             *COMMAND, *address, *self.flags, stderr=asyncio.subprocess.PIPE
         )
         await asyncio.wait_for(self._await_ready(), LIMIT)
-        # The pipe must be read on, or the broker would block on its log one day.
+        # Keep draining the pipe, or the broker would block on logging.
         self.reader = asyncio.create_task(self._read_on())
 
     async def _await_ready(self):
@@ -64,12 +64,12 @@ class Broker:
 
 
 class BrokerTest(unittest.IsolatedAsyncioTestCase):
-    """A test with a broker of its own kind; `flags` are the broker's."""
+    """A test with its own broker, started with `flags`."""
 
     flags = ()
 
     async def asyncSetUp(self):
-        # The test case turns asyncio's debug mode on, which is slow and talks.
+        # The base class enables asyncio's debug mode, which is slow and noisy.
         asyncio.get_running_loop().set_debug(False)
         self.broker = Broker(*self.flags)
         await self.broker.start()
@@ -82,7 +82,7 @@ class BrokerTest(unittest.IsolatedAsyncioTestCase):
 
 
 async def within(awaitable):
-    """What must happen, but must not hold the test forever."""
+    """Awaits with a timeout."""
     return await asyncio.wait_for(awaitable, LIMIT)
 
 
@@ -92,11 +92,11 @@ async def collect(subscription, count):
 
 
 async def introduce(publisher, subscriber):
-    """Comes back when the publisher's messages reach the subscriber.
+    """A barrier: returns once the publisher's messages reach the subscriber.
 
-    All that the subscriber has subscribed to is live there then, and all that the publisher has
-    published before has arrived. The library's own `flush` does not tell: its PING may overtake
-    what it has not sent yet.
+    The subscriber's earlier subscriptions are then active, and the publisher's earlier messages
+    have arrived. The library's `flush` does not guarantee this: its PING may overtake buffered
+    operations.
     """
     inbox = subscriber.new_inbox()
     subscription = await subscriber.subscribe(inbox)

@@ -32,13 +32,13 @@ PEER = [os.environ["PEER"]]
 
 
 async def listed(store):
-    """The keys of a store that has some, each once.
+    """The distinct keys of a non-empty bucket.
 
-    The client lists a key again for each of its values, and a consumer on a replica that is behind gives
-    a value that is no longer the last, and then the last one.
+    The client lists a key once per value, and a consumer on a lagging replica delivers a stale
+    value before the latest one.
     """
-    # The client takes a consumer that has delivered everything for one that had nothing to deliver,
-    # when it is told so first. Keys and answers come by different connections, from nats-server too.
+    # The client reports no keys if the consumer info overtakes the deliveries. The two use
+    # different routes, with nats-server too.
     while True:
         try:
             return sorted(set(await store.keys()))
@@ -47,7 +47,7 @@ async def listed(store):
 
 
 def reserve_port():
-    """A port that nobody else is given while the socket lives; a server may listen beside it."""
+    """Reserves a port for the socket's lifetime; a server can still listen on it."""
     holder = socket.socket()
     holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     holder.bind(("127.0.0.1", 0))
@@ -55,7 +55,7 @@ def reserve_port():
 
 
 class Node:
-    """A node with fixed ports, so that the others find it again."""
+    """A node whose ports are stable across restarts."""
 
     def __init__(self, folder, name, command):
         self.name, self.command = name, command
@@ -104,7 +104,7 @@ class Node:
 
 
 class ClusterTest(unittest.IsolatedAsyncioTestCase):
-    """A test with nodes of its class; the logs are shown when one of its tests fails."""
+    """Shares nodes among a class's tests and prints their logs on failure."""
 
     @classmethod
     def setUpClass(cls):
@@ -142,7 +142,7 @@ class Reconnect(ClusterTest):
             node.configure(nodes)
         return nodes
 
-    async def test_clients_go_to_another_node_that_they_were_told_of(self):
+    async def test_clients_fail_over_to_a_discovered_node(self):
         for lost in range(3):
             await self.lose(lost)
 
@@ -172,7 +172,7 @@ class Reconnect(ClusterTest):
         self.nodes[lost].kill()
         await within(back.wait())
         self.assertIn(client.connected_url.port, [node.port for node in others])
-        # The message comes by the other of those that are left.
+        # Publish through the other surviving node.
         other = next(node for node in others if node.port != client.connected_url.port)
         publisher = await self.connect(other)
 
@@ -212,7 +212,7 @@ class JetStream:
         self.client = await self.connect(self.nodes[3], **self.options)
         self.inside = await self.connect(self.nodes[0], **self.options)
         self.js = self.client.jetstream(timeout=LIMIT)
-        # The nodes choose a leader first, and until then nobody answers.
+        # Requests get no response until a leader is elected.
         await within(self.leader())
 
     async def leader(self):
@@ -233,7 +233,7 @@ class JetStream:
                         name=name, subjects=[f"{name}.>"], num_replicas=3, **options
                     )
                 except nats.js.errors.Error:
-                    # Right after the start not every node is known as one that stores.
+                    # Just after startup, not all JetStream peers are known.
                     await asyncio.sleep(0.05)
 
         info = await within(add())
@@ -242,8 +242,8 @@ class JetStream:
         return info
 
     async def heard(self, subject):
-        # The answer and the stream's interest come by different connections, and either may be first,
-        # with nats-server too. A message for another stream is refused and not stored.
+        # The response can overtake the stream's interest on another route, with nats-server too.
+        # Probe with a message that expects another stream: it is rejected and not stored.
         while True:
             try:
                 await self.js.publish(subject, b"", stream="another")
@@ -252,7 +252,7 @@ class JetStream:
             except nats.js.errors.APIError:
                 return
 
-    async def test_streams_are_made_listed_and_deleted(self):
+    async def test_streams_are_created_listed_and_deleted(self):
         info = await self.stream("made", storage=StorageType.MEMORY)
         self.assertEqual(info.config.num_replicas, 3)
         self.assertEqual(info.cluster.name, "mesh")
@@ -278,7 +278,7 @@ class JetStream:
         acks = await within(asyncio.gather(*pending))
         self.assertEqual(sorted(ack.seq for ack in acks), list(range(102, 602)))
 
-    async def test_pull_consumers_give_what_was_stored(self):
+    async def test_pull_consumers_deliver_stored_messages(self):
         await self.stream("pulled")
         for number in range(200):
             await self.js.publish(f"pulled.{number % 3}", str(number).encode())
@@ -297,7 +297,7 @@ class JetStream:
         with self.assertRaises((nats.errors.TimeoutError, TimeoutError)):
             await subscription.fetch(1, timeout=0.2)
 
-    async def test_push_consumers_give_what_comes(self):
+    async def test_push_consumers_deliver_new_messages(self):
         await self.stream("pushed")
         subscription = await self.js.subscribe("pushed.>", durable="pusher", manual_ack=True)
         for number in range(100):
@@ -346,7 +346,7 @@ class JetStream:
             task.cancel()
         self.assertEqual(sorted(taken), list(range(90)))
 
-    async def test_what_is_refused_comes_again(self):
+    async def test_nak_causes_redelivery(self):
         await self.stream("again")
         await self.js.publish("again.x", b"x")
         subscription = await self.js.pull_subscribe("again.>", durable="again")
@@ -358,7 +358,7 @@ class JetStream:
         await message.term()
         await within(self.acknowledged("again", "again"))
 
-    async def test_a_consumer_is_set_back(self):
+    async def test_consumer_reset(self):
         await self.stream("back")
         await self.js.publish("back.x", b"x")
         subscription = await self.js.pull_subscribe("back.>", durable="back")
@@ -370,7 +370,7 @@ class JetStream:
             )
             self.assertNotIn(b"error", answer.data)
 
-    async def test_stored_messages_are_read_directly(self):
+    async def test_direct_get(self):
         await self.stream("direct", allow_direct=True)
         for number in range(10):
             await self.js.publish(f"direct.{number}", str(number).encode())
@@ -381,7 +381,7 @@ class JetStream:
         message = await self.js.get_last_msg("direct", "direct.9")
         self.assertEqual(message.data, b"9")
 
-    async def test_consumers_are_made_for_others(self):
+    async def test_consumers_deliver_to_other_clients(self):
         await self.stream("handed")
         await self.js.publish("handed.x", b"1")
         inbox = self.client.new_inbox()
@@ -391,7 +391,7 @@ class JetStream:
             durable_name="handed", deliver_subject=inbox, ack_policy=AckPolicy.EXPLICIT,
             deliver_policy=DeliverPolicy.ALL,
         )
-        # Somebody at another node asks; the messages come here.
+        # A client of another node sends the request; the messages are delivered here.
         await self.inside.jetstream(timeout=LIMIT).add_consumer("handed", config)
         [message] = await collect(subscription, 1)
         self.assertEqual((message.subject, message.data), ("handed.x", b"1"))
@@ -422,7 +422,7 @@ class JetStream:
             [("color", b"red"), ("color", b"blue"), ("size", b"5")],
         )
         self.assertEqual(seen[3].operation, "DEL")
-        # Who is at a node that stores sees the same.
+        # A client of a storage node sees the same data.
         inside = await self.inside.jetstream(timeout=LIMIT).key_value("settings")
         self.assertEqual((await inside.get("color")).value, b"blue")
 
@@ -453,7 +453,7 @@ class JetStream:
         return said
 
     @unittest.skipUnless("NATS_CLI" in os.environ, "without Go there is no nats command")
-    async def test_the_nats_command_stores_and_reads(self):
+    async def test_nats_cli_stores_and_reads(self):
         await self.stream("typed")
         self.assertIn(b'"stream":"typed"', await self.nats_command("request", "typed.a", "one"))
         self.assertIn(b"typed", await self.nats_command("stream", "ls"))
@@ -484,7 +484,7 @@ class JetStream:
         with open(other, "rb") as file:
             self.assertEqual(file.read(), body)
 
-    async def test_questions_about_what_is_not_there_are_answered(self):
+    async def test_missing_resources_return_errors(self):
         with self.assertRaises(NotFoundError):
             await self.js.stream_info("nosuch")
         with self.assertRaises(nats.js.errors.NoStreamResponseError):
@@ -494,7 +494,7 @@ class JetStream:
 
 
 class WithoutAccounts(JetStream, ClusterTest):
-    """Everybody is in the default account."""
+    """All clients use the global account."""
 
 
 class WithAccounts(JetStream, ClusterTest):
@@ -507,7 +507,7 @@ class WithAccounts(JetStream, ClusterTest):
     }"""
     options = {"user": "app", "password": "app"}
 
-    async def test_an_account_without_jetstream_is_told_so(self):
+    async def test_an_account_without_jetstream_gets_an_error(self):
         client = await self.connect(self.nodes[3], user="bare", password="bare")
         with self.assertRaises((nats.js.errors.Error, NoRespondersError)):
             await client.jetstream(timeout=LIMIT).account_info()

@@ -1,4 +1,4 @@
-"""nats-py: publishing, subscribing, asking, as applications do."""
+"""nats-py: publish, subscribe and request-reply."""
 
 import asyncio
 import unittest
@@ -20,7 +20,7 @@ class Messages(BrokerTest):
             received = await collect(subscription, 1000)
             self.assertEqual([int(message.data) for message in received], list(range(1000)))
 
-    async def test_requests_are_answered(self):
+    async def test_request_reply(self):
         server, client = await self.connect(), await self.connect()
 
         async def answer(message):
@@ -32,7 +32,7 @@ class Messages(BrokerTest):
             reply = await client.request("ask", str(number).encode(), timeout=20)
             self.assertEqual(reply.data, f"re: {number}".encode())
 
-    async def test_many_requests_at_once_are_answered(self):
+    async def test_concurrent_requests(self):
         server, client = await self.connect(), await self.connect()
 
         async def answer(message):
@@ -44,7 +44,7 @@ class Messages(BrokerTest):
         replies = await asyncio.gather(*asked)
         self.assertEqual([int(reply.data) for reply in replies], list(range(300)))
 
-    async def test_old_style_requests_are_answered(self):
+    async def test_old_style_requests(self):
         server, client = await self.connect(), await self.connect()
 
         async def answer(message):
@@ -62,7 +62,7 @@ class Messages(BrokerTest):
             self.assertIn(b'"account":"$G"', reply.data)
             await client.close()
 
-    async def test_a_request_that_nobody_hears_fails_at_once(self):
+    async def test_no_responders_is_reported(self):
         client = await self.connect()
         with self.assertRaises(NoRespondersError):
             await client.request("nobody", b"?", timeout=20)
@@ -102,7 +102,7 @@ class Messages(BrokerTest):
         self.assertEqual(message.headers, {"Key": "value", "Other": "one two"})
         self.assertEqual(message.data, b"body")
 
-    async def test_large_messages_arrive_whole(self):
+    async def test_large_messages_arrive_intact(self):
         publisher, subscriber = await self.connect(), await self.connect()
         self.assertEqual(publisher.max_payload, 1024 * 1024)
         subscription = await subscriber.subscribe("large")
@@ -124,7 +124,7 @@ class Messages(BrokerTest):
             [message] = await collect(subscription, 1)
             self.assertEqual(int(message.data), number)
 
-    async def test_unsubscribing_after_a_number_of_messages(self):
+    async def test_auto_unsubscribe(self):
         client = await self.connect()
         subscription = await client.subscribe("few")
         await subscription.unsubscribe(limit=3)
@@ -149,7 +149,7 @@ class Messages(BrokerTest):
         self.assertEqual([int(data) for data in received], list(range(500)))
         self.assertTrue(subscriber.is_closed)
 
-    async def test_a_client_without_echo_does_not_hear_itself(self):
+    async def test_no_echo_suppresses_own_messages(self):
         client = await self.connect(no_echo=True)
         other = await self.connect()
         subscription = await client.subscribe("echo")
@@ -181,7 +181,7 @@ class Messages(BrokerTest):
             [message] = await collect(subscription, 1)
             self.assertEqual(int(message.data), (number - 1) % 100)
 
-    async def test_the_server_tells_what_clients_gate_on(self):
+    async def test_info_reports_server_capabilities(self):
         client = await self.connect()
         self.assertIn("v2.15.1", str(client.connected_server_version))
         self.assertGreater(client.client_id, 0)

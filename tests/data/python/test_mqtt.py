@@ -1,4 +1,4 @@
-"""paho-mqtt: clients of MQTT and of NATS talk to each other, and a session is there after a break."""
+"""paho-mqtt: interoperation with NATS clients, and persistent sessions."""
 
 import asyncio
 import os
@@ -11,7 +11,7 @@ MQTT = b"Listening for MQTT clients on mqtt://127.0.0.1:"
 
 
 class Client:
-    """A paho client in its own thread, whose events come to this loop."""
+    """A paho client on its own thread that forwards events to the asyncio loop."""
 
     def __init__(self, name, clean):
         self.loop = asyncio.get_running_loop()
@@ -63,7 +63,7 @@ class Mqtt(BrokerTest):
         self.addAsyncCleanup(client.end)
         return client
 
-    async def test_clients_of_both_protocols_talk(self):
+    async def test_mqtt_and_nats_clients_interoperate(self):
         nats = await self.connect()
         subscription = await nats.subscribe("home.>")
         await nats.flush()
@@ -75,7 +75,7 @@ class Mqtt(BrokerTest):
         await nats.publish("home.lamp.set", b"off")
         self.assertEqual(await within(mqtt.events.get()), ("home/lamp/set", b"off", 0, False))
 
-    async def test_every_level_arrives_and_many_messages_do(self):
+    async def test_delivery_at_every_qos_and_in_bulk(self):
         one, two = await self.client("one"), await self.client("two")
         await two.subscribe(("a/#", 2))
         for qos in range(3):

@@ -1,4 +1,4 @@
-"""nats-py through TLS. `SECURE` is the URL of a server, `TLS_FIRST` that of one where TLS comes first."""
+"""nats-py over TLS. `SECURE` is a server URL; `TLS_FIRST` is one with `handshake_first`."""
 
 import os
 import pathlib
@@ -36,7 +36,7 @@ class Tls(unittest.IsolatedAsyncioTestCase):
     async def test_messages_arrive(self):
         await self.talk(await self.connect(os.environ["SECURE"]))
 
-    async def test_tls_may_come_first(self):
+    async def test_handshake_first(self):
         await self.talk(await self.connect(os.environ["TLS_FIRST"], tls_handshake_first=True))
 
     async def test_a_client_without_a_certificate_is_refused(self):

@@ -1,4 +1,4 @@
-"""nats-py: what goes wrong, and what then happens."""
+"""nats-py: errors, limits and reconnects."""
 
 import asyncio
 import os
@@ -11,7 +11,7 @@ from nats.errors import AuthorizationError, MaxPayloadError, NoServersError
 
 
 class Restart(BrokerTest):
-    async def test_clients_come_back_after_a_restart(self):
+    async def test_clients_reconnect_after_a_restart(self):
         back = asyncio.Event()
 
         async def reconnected():
@@ -63,33 +63,33 @@ class SmallPayloads(BrokerTest):
         await within(closed.wait())
         return str(client.last_error).lower()
 
-    async def test_the_server_closes_who_goes_beyond_it(self):
+    async def test_exceeding_the_limit_closes_the_connection(self):
         async def offend(client):
             client._max_payload = 1000
             await client.publish("a", b"x" * 101)
 
         self.assertIn("maximum payload violation", await self.closed_by(offend))
 
-    async def test_a_subscription_too_many_is_told(self):
+    async def test_exceeding_max_subscriptions_returns_an_error(self):
         async def offend(client):
             for number in range(3):
                 await client.subscribe(f"s.{number}")
 
-        # The server goes on; it is this library that takes the error for an end.
+        # The server keeps the connection open, but nats-py treats the error as fatal.
         self.assertIn("maximum subscriptions exceeded", await self.closed_by(offend))
 
 
 class Credentials(BrokerTest):
     flags = ("--user", "ann", "--pass", "secret")
 
-    async def test_the_right_ones_are_let_in(self):
+    async def test_valid_credentials_are_accepted(self):
         client = await self.connect(user="ann", password="secret")
         await client.flush()
         by_url = await nats.connect(f"nats://ann:secret@127.0.0.1:{self.broker.port}")
         await by_url.flush()
         await by_url.close()
 
-    async def test_wrong_ones_are_refused(self):
+    async def test_invalid_credentials_are_rejected(self):
         errors = []
 
         async def on_error(error):
@@ -104,7 +104,7 @@ class Credentials(BrokerTest):
 class Token(BrokerTest):
     flags = ("--auth", "s3cr3t")
 
-    async def test_the_right_one_is_let_in(self):
+    async def test_valid_token_is_accepted(self):
         client = await self.connect(token="s3cr3t")
         await client.flush()
 
@@ -119,7 +119,7 @@ class SlowConsumer(BrokerTest):
         self.flags = ("-c", path)
         await super().asyncSetUp()
 
-    async def test_who_does_not_read_is_closed_and_others_are_served(self):
+    async def test_slow_consumer_is_closed_and_others_are_served(self):
         stalled_reader, stalled_writer = await asyncio.open_connection(
             "127.0.0.1", self.broker.port, limit=1024
         )
@@ -141,7 +141,7 @@ class SlowConsumer(BrokerTest):
 
 
 class Many(unittest.IsolatedAsyncioTestCase):
-    async def test_a_client_finds_the_server_that_lives(self):
+    async def test_a_client_skips_unreachable_servers(self):
         broker = Broker()
         await broker.start()
         self.addAsyncCleanup(broker.kill)

@@ -1,4 +1,4 @@
-//! Log-ins that a service decides about (`auth_callout`): every scene on the real nats-server first, then here.
+//! Auth callout (`auth_callout`), compared with nats-server.
 
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
@@ -14,10 +14,10 @@ use support::http;
 use support::jwt::now;
 use support::{Broker, Kind, on_each_kind, poll};
 
-/// That of `hashed`.
+/// The bcrypt hash of `hashed`.
 const HASH: &str = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
 
-/// The keys that a service has.
+/// The callout service's signing and encryption keys.
 #[derive(Clone)]
 struct Keys {
     issuer: [u8; 32],
@@ -32,7 +32,7 @@ impl Keys {
         KeyPair::new_from_raw(KeyPairType::Account, self.issuer).unwrap()
     }
 
-    /// The configuration of a server that asks the service, and gives it this time.
+    /// A server configuration that uses the service, with this authentication timeout.
     fn config(&self, seconds: u32, more: &str) -> String {
         let xkey = self.sealing.map(XKey::new_from_raw).map(|key| key.public_key());
         let xkey = xkey.map_or_else(String::new, |key| format!("xkey: {key}"));
@@ -55,7 +55,7 @@ authorization {{
     }
 }
 
-/// A service that runs until its connection ends, and the JWTs that it has had.
+/// A callout service that records request JWTs and runs until its connection closes.
 pub(crate) struct Service {
     pub(crate) requests: Arc<Mutex<Vec<String>>>,
 }
@@ -67,16 +67,16 @@ impl Service {
             broker,
             |_| login("auth", "auth"),
             keys.sealing,
-            move |request| answer(&own, request),
+            move |request| response(&own, request),
         )
     }
 
-    /// A service that logs in with these fields of CONNECT, made for a nonce, and answers so.
+    /// Starts a service. `fields` maps the nonce to its CONNECT fields.
     pub(crate) fn run(
         broker: &Broker,
         fields: impl Fn(&str) -> String,
         sealing: Option<[u8; 32]>,
-        answer: impl Fn(&Value) -> Option<String> + Send + 'static,
+        response: impl Fn(&Value) -> Option<String> + Send + 'static,
     ) -> Self {
         let requests = Arc::new(Mutex::new(Vec::new()));
         let client = broker.connect(Listener::Client);
@@ -86,7 +86,7 @@ impl Service {
         client.flush();
         // The service runs until the server exits.
         client.socket().set_read_timeout(None).unwrap();
-        let heard = Arc::clone(&requests);
+        let received = Arc::clone(&requests);
         std::thread::spawn(move || {
             loop {
                 let request = match client.next_event() {
@@ -102,14 +102,14 @@ impl Service {
                     _ => request.payload,
                 };
                 let jwt = String::from_utf8(jwt).unwrap();
-                let answer = answer(&decode(&jwt));
-                heard.lock().unwrap().push(jwt);
-                let Some(answer) = answer else { continue };
-                let answer = match (&own, &sender) {
-                    (Some(own), Some(sender)) => own.seal(answer.as_bytes(), sender).unwrap(),
-                    _ => answer.into_bytes(),
+                let response = response(&decode(&jwt));
+                received.lock().unwrap().push(jwt);
+                let Some(response) = response else { continue };
+                let response = match (&own, &sender) {
+                    (Some(own), Some(sender)) => own.seal(response.as_bytes(), sender).unwrap(),
+                    _ => response.into_bytes(),
                 };
-                let _ = client.try_send(encode_pub(&request.reply.unwrap(), "", &answer));
+                let _ = client.try_send(encode_pub(&request.reply.unwrap(), "", &response));
             }
         });
         Self { requests }
@@ -128,9 +128,9 @@ pub(crate) fn sign(issuer: &KeyPair, claims: &Value) -> String {
     format!("{signed}.{}", BASE64URL_NOPAD.encode(&issuer.sign(signed.as_bytes()).unwrap()))
 }
 
-/// The service's answer to a request; the user's name says which one.
-fn answer(keys: &Keys, request: &Value) -> Option<String> {
-    let (issuer, stranger) = (keys.issuer(), stranger(KeyPairType::Account));
+/// The callout response, selected by the user name.
+fn response(keys: &Keys, request: &Value) -> Option<String> {
+    let (issuer, untrusted) = (keys.issuer(), untrusted_key(KeyPairType::Account));
     let name = request["nats"]["connect_opts"]["user"].as_str().unwrap_or_default();
     let key = &request["nats"]["user_nkey"];
     let mut user = json!({
@@ -142,15 +142,15 @@ fn answer(keys: &Keys, request: &Value) -> Option<String> {
         "nats": {"type": "authorization_response", "version": 2},
     });
     change_user(name, &mut user);
-    change_answer(name, &mut all);
+    change_response(name, &mut all);
     let [mut user_signer, mut signer] = [&issuer; 2];
     match name {
         "silent" => return None,
         "empty" => return Some(String::new()),
         "noise" => return Some("noise".to_owned()),
         "three parts" => return Some("a.b.c".to_owned()),
-        "user by a stranger" | "forged user" => user_signer = &stranger,
-        "answer by a stranger" | "forged answer" => signer = &stranger,
+        "user by a stranger" | "forged user" => user_signer = &untrusted,
+        "answer by a stranger" | "forged answer" => signer = &untrusted,
         _ => {}
     }
     match name {
@@ -161,12 +161,12 @@ fn answer(keys: &Keys, request: &Value) -> Option<String> {
     Some(sign(signer, &all))
 }
 
-/// A key that no party here has.
-fn stranger(kind: KeyPairType) -> KeyPair {
+/// A key that nobody trusts.
+fn untrusted_key(kind: KeyPairType) -> KeyPair {
     KeyPair::new_from_raw(kind, [9; 32]).unwrap()
 }
 
-/// Changes the claims of the user that a client becomes.
+/// Modifies the claims of the issued user JWT.
 fn change_user(name: &str, user: &mut Value) {
     match name {
         "rights" => {
@@ -190,23 +190,28 @@ fn change_user(name: &str, user: &mut Value) {
         "bad subject" => user["nats"]["pub"] = json!({"allow": ["a b"]}),
         "bearer" => user["nats"]["bearer_token"] = json!(true),
         "issuer account" => {
-            user["nats"]["issuer_account"] = json!(stranger(KeyPairType::Account).public_key());
+            user["nats"]["issuer_account"] =
+                json!(untrusted_key(KeyPairType::Account).public_key());
         }
-        "user by a stranger" => user["iss"] = json!(stranger(KeyPairType::Account).public_key()),
-        "of another" => user["sub"] = json!(stranger(KeyPairType::User).public_key()),
+        "user by a stranger" => {
+            user["iss"] = json!(untrusted_key(KeyPairType::Account).public_key())
+        }
+        "of another" => user["sub"] = json!(untrusted_key(KeyPairType::User).public_key()),
         _ => {}
     }
 }
 
-/// Changes the claims of the answer around it.
-fn change_answer(name: &str, all: &mut Value) {
+/// Modifies the claims of the enclosing response JWT.
+fn change_response(name: &str, all: &mut Value) {
     match name {
-        "answer by a stranger" => all["iss"] = json!(stranger(KeyPairType::Account).public_key()),
+        "answer by a stranger" => {
+            all["iss"] = json!(untrusted_key(KeyPairType::Account).public_key())
+        }
         "answer over" => all["exp"] = json!(now() - 9),
         "to nobody" => all["aud"] = json!(""),
         "to an account" => all["aud"] = all["iss"].clone(),
-        "to another server" => all["aud"] = json!(stranger(KeyPairType::Server).public_key()),
-        "for another" => all["sub"] = json!(stranger(KeyPairType::User).public_key()),
+        "to another server" => all["aud"] = json!(untrusted_key(KeyPairType::Server).public_key()),
+        "for another" => all["sub"] = json!(untrusted_key(KeyPairType::User).public_key()),
         "for an account" => all["sub"] = all["iss"].clone(),
         "a user's own" => all["nats"]["type"] = json!("user"),
         "refused" | "both" => all["nats"]["error"] = json!("nope sorry"),
@@ -259,12 +264,12 @@ const USERS: [&str; 42] = [
     "hashed",
 ];
 
-/// Logs in with these fields of CONNECT, and tries some things; all answers in one line.
-pub(crate) fn scene(broker: &Broker, fields: &str) -> String {
+/// Connects with these CONNECT fields and runs a few operations; returns the responses as one line.
+pub(crate) fn run_scenario(broker: &Broker, fields: &str) -> String {
     let mut client = broker.connect(Listener::Client);
     let connect = format!("CONNECT {{\"verbose\":false{fields}}}");
-    let mut answer = client.first_response(&connect);
-    if !answer.contains("closed") {
+    let mut response = client.first_response(&connect);
+    if !response.contains("closed") {
         for line in [
             "SUB _INBOX.a 1\nPUB $SYS.REQ.USER.INFO _INBOX.a 0\n",
             "SUB may.a 2\nPUB may.a 1\nx",
@@ -272,29 +277,29 @@ pub(crate) fn scene(broker: &Broker, fields: &str) -> String {
             "PUB may.not 0\n",
             "PUB $SYS.REQ.USER.AUTH 0\n",
         ] {
-            let mut said = client.exchange(line);
-            let is_resolved = ["MSG ", "-ERR", "<closed>"].iter().any(|it| said.contains(it));
+            let mut output = client.exchange(line);
+            let is_resolved = ["MSG ", "-ERR", "<closed>"].iter().any(|it| output.contains(it));
             if line.contains("USER.INFO") && !is_resolved {
                 // The response is asynchronous and may follow the PONG.
-                said += &client.await_text("}}\r\n");
+                output += &client.await_text("}}\r\n");
             }
-            let said = said.replace("\r\n", " ");
-            let said = said.split_once("\"data\":").map_or(&*said, |(_, data)| data);
-            answer.push_str(&format!(" / {said}"));
+            let output = output.replace("\r\n", " ");
+            let output = output.split_once("\"data\":").map_or(&*output, |(_, data)| data);
+            response.push_str(&format!(" / {output}"));
         }
     }
-    answer
+    response
 }
 
-/// The answers to all clients, and the requests to the service.
-fn scenes(kind: Kind, keys: &Keys, more: &str) -> (Vec<String>, Vec<Value>) {
+/// Returns all client responses and all callout requests.
+fn run_scenarios(kind: Kind, keys: &Keys, more: &str) -> (Vec<String>, Vec<Value>) {
     let server = Broker::with_config(kind, &keys.config(1, more));
     let service = Service::start(&server, keys);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for name in USERS {
         let is_known = ["app", "other", "hashed", "auth"].contains(&name);
         let fields = login(name, if is_known { name } else { "secret" });
-        answers.push(format!("{name}: {}", scene(&server, &fields)));
+        responses.push(format!("{name}: {}", run_scenario(&server, &fields)));
     }
     for fields in [
         login("auth", "wrong"),
@@ -305,20 +310,20 @@ fn scenes(kind: Kind, keys: &Keys, more: &str) -> (Vec<String>, Vec<Value>) {
         r#","jwt":"x","nkey":"UX","sig":"AA","name":"n","lang":"l","version":"1","protocol":1"#
             .into(),
     ] {
-        answers.push(format!("{fields}: {}", scene(&server, &fields)));
+        responses.push(format!("{fields}: {}", run_scenario(&server, &fields)));
     }
     let mut page = server.connect(Listener::WebSocket);
     let connect = format!("CONNECT {{\"verbose\":false{}}}", login("by websocket", "x"));
-    answers.push(page.first_response(&connect));
+    responses.push(page.first_response(&connect));
     let requests = service.requests.lock().unwrap();
-    (answers, requests.iter().map(|jwt| decode(jwt)).collect())
+    (responses, requests.iter().map(|jwt| decode(jwt)).collect())
 }
 
 pub(crate) fn login(user: &str, pass: &str) -> String {
     format!(r#","user":"{user}","pass":"{pass}""#)
 }
 
-/// Requests without what is each server's, or each request's, own.
+/// Removes the fields that vary by server or by request.
 pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
     for request in &mut requests {
         let id = request["iss"].clone();
@@ -336,13 +341,13 @@ pub(crate) fn without_keys(mut requests: Vec<Value>) -> Vec<Value> {
         for own in ["id", "nonce"] {
             nats["client_info"].get_mut(own).map(Value::take);
         }
-        // It says when it was made.
+        // The JWT contains its issue time.
         nats["connect_opts"].get_mut("jwt").map(Value::take);
     }
     requests
 }
 
-/// Their JWTs do not allow how these clients come. nats-server lets them in all the same.
+/// Cases that Ringmesh rejects for the JWT's connection restrictions, a deliberate difference.
 const STRICTER: [&str; 2] = ["by websocket: ", "elsewhere: "];
 
 #[test]
@@ -350,19 +355,25 @@ fn callout_responses_are_handled_like_nats_server() {
     for (keys, more) in
         [(Keys::PLAIN, ""), (Keys::SEALED, ""), (Keys::PLAIN, "allowed_accounts: [AUTH]")]
     {
-        let (real, real_requests) = scenes(Kind::NatsServer, &keys, more);
-        let (ours, our_requests) = scenes(Kind::Ringmesh { shards: 2 }, &keys, more);
+        let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &keys, more);
+        let (ours, our_requests) = run_scenarios(Kind::Ringmesh { shards: 2 }, &keys, more);
         let mut wrong = Vec::new();
-        for (real, ours) in real.iter().zip(&ours) {
-            let is_stricter = STRICTER.iter().any(|name| real.starts_with(name));
+        for (reference, ours) in reference.iter().zip(&ours) {
+            let is_stricter = STRICTER.iter().any(|name| reference.starts_with(name));
             if is_stricter {
                 assert!(ours.ends_with("-ERR 'Authorization Violation' <closed>"), "{ours}");
-            } else if real != ours {
-                wrong.push(format!("nats-server {real}\nringmesh    {ours}"));
+            } else if reference != ours {
+                wrong.push(format!("nats-server {reference}\nringmesh    {ours}"));
             }
         }
-        assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), real.len(), wrong.join("\n"));
-        assert_eq!(without_keys(our_requests), without_keys(real_requests), "{more}");
+        assert!(
+            wrong.is_empty(),
+            "{} of {} differ\n{}",
+            wrong.len(),
+            reference.len(),
+            wrong.join("\n")
+        );
+        assert_eq!(without_keys(our_requests), without_keys(reference_requests), "{more}");
     }
 }
 
@@ -384,7 +395,7 @@ fn unresponsive_callout_service_does_not_delay_other_clients(kind: Kind) {
     }
     let mut exempt = server.bare_client(&login("auth", "auth")[1..]);
     assert_eq!(exempt.exchange("SUB x 1\nPUB x 1\nx"), "MSG x 1 1\r\nx\r\n");
-    // A client's first messages wait until it is let in.
+    // Pipelined operations wait for authentication.
     let mut client = server.connect(Listener::Client);
     client.send_lines(&(connect("ok") + "\nSUB x 1\nPUB x 1\nx"));
     assert_eq!(client.read_until("PONG\r\n"), "");
@@ -401,12 +412,12 @@ fn callout_authenticates_leaf_nodes(kind: Kind) {
     let server = Broker::with_config(kind, &(Keys::PLAIN.config(60, "") + leafnodes));
     let service = Service::start(&server, &Keys::PLAIN);
     server.await_log("Listening for leafnode connections on ");
-    let answer = |name: &str| {
+    let response = |name: &str| {
         let fields = format!(r#""name":"L","server_id":"L"{}"#, login(name, "x"));
         server.connect(Listener::Leaf).leaf_handshake(&fields)
     };
-    answer("ok").unwrap();
-    assert_eq!(answer("refused").unwrap_err(), "-ERR 'Authorization Violation'");
+    response("ok").unwrap();
+    assert_eq!(response("refused").unwrap_err(), "-ERR 'Authorization Violation'");
     let requests = service.requests.lock().unwrap();
     assert_eq!(decode(&requests[0])["nats"]["client_info"]["kind"], "Leafnode");
 }
@@ -457,24 +468,24 @@ fn client_credentials_are_not_logged() {
 
 #[test]
 fn pending_callouts_are_bounded() {
-    const MOST: usize = 1024;
+    const PENDING_MAX: usize = 1024;
     let server = Broker::with_config(Kind::Ringmesh { shards: 1 }, &Keys::PLAIN.config(60, ""));
     let service = Service::start(&server, &Keys::PLAIN);
     let connect = format!("CONNECT {{\"verbose\":false{}}}", login("silent", "x"));
     let mut waiting = Vec::new();
-    for _ in 0..MOST {
+    for _ in 0..PENDING_MAX {
         let mut client = server.connect(Listener::Client);
         client.send_lines(&connect);
         waiting.push(client);
     }
-    poll(|| (service.requests.lock().unwrap().len() == MOST).then_some(())).unwrap();
+    poll(|| (service.requests.lock().unwrap().len() == PENDING_MAX).then_some(())).unwrap();
     let mut client = server.connect(Listener::Client);
     assert_eq!(client.first_response(&connect), "-ERR 'Authentication Timeout' <closed>");
     let mut exempt = server.bare_client(&login("auth", "auth")[1..]);
     assert_eq!(exempt.exchange("SUB x 1\nPUB x 1\nx"), "MSG x 1 1\r\nx\r\n");
 }
 
-/// The service runs at one server of a cluster, and decides about clients of the other.
+/// A service on one cluster member authenticates the clients of another.
 #[test]
 fn callout_requests_cross_routes() {
     let ours = Kind::Ringmesh { shards: 2 };
@@ -489,10 +500,10 @@ fn callout_requests_cross_routes() {
         let at = one.address(Listener::Route);
         let other = Broker::with_config(other, &config(&format!("\"nats://{at}\"")));
         let _service = Service::start(&one, &Keys::SEALED);
-        // The other server hears of the service when their routes are there.
+        // The service's interest propagates once the routes are up.
         let entered = poll(|| {
-            let answer = scene(&other, &login("ok", "x"));
-            (!answer.contains("closed")).then_some(answer)
+            let response = run_scenario(&other, &login("ok", "x"));
+            (!response.contains("closed")).then_some(response)
         });
         assert!(entered.unwrap().contains(r#""user":"dyn","account":"APP""#));
     }

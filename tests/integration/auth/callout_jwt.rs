@@ -1,25 +1,25 @@
-//! Services that decide about log-ins where accounts and users have JWTs: on the real nats-server first, then here.
+//! Auth callout in operator mode, compared with nats-server.
 
 use data_encoding::BASE64URL_NOPAD;
 use nkeys::{KeyPair, KeyPairType, XKey};
 use serde_json::{Value, json};
 
-use super::callout::{Service, decode, login, scene, sign, without_keys};
+use super::callout::{Service, decode, login, run_scenario, sign, without_keys};
 use support::jwt::{Operator, jwt, key, merge, now};
 use support::{Broker, Kind};
 
-/// An operator whose account `AUTH` has a service, and `APP` the clients that it lets in.
-struct World {
+/// An operator with a callout service in `AUTH` that assigns clients to `APP`.
+struct Fixture {
     tree: Operator,
     auth: KeyPair,
     other: KeyPair,
     service: KeyPair,
-    /// Any client begins as this user.
+    /// The user that every client initially connects as.
     sentinel: KeyPair,
     sealing: Option<[u8; 32]>,
 }
 
-impl World {
+impl Fixture {
     fn new(sealing: Option<[u8; 32]>) -> Self {
         Self {
             tree: Operator::new(),
@@ -66,12 +66,12 @@ impl World {
             format!(r#","jwt":"{jwt}","sig":"{signature}""#)
         };
         Service::run(broker, shown, self.sealing, move |request| {
-            answer(request, [&auth, &other, &app, &signer])
+            response(request, [&auth, &other, &app, &signer])
         })
     }
 }
 
-fn answer(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Option<String> {
+fn response(request: &Value, [auth, other, app, signing]: [&KeyPair; 4]) -> Option<String> {
     let name = request["nats"]["connect_opts"]["user"].as_str().unwrap_or_default();
     let key = &request["nats"]["user_nkey"];
     let (mut user_signer, mut signer) = (app, auth);
@@ -126,37 +126,44 @@ const USERS: [&str; 13] = [
     "",
 ];
 
-fn scenes(kind: Kind, world: &World) -> (Vec<String>, Vec<Value>) {
-    let server = Broker::with_config(kind, &world.config());
-    let service = world.start_service(&server);
+fn run_scenarios(kind: Kind, fixture: &Fixture) -> (Vec<String>, Vec<Value>) {
+    let server = Broker::with_config(kind, &fixture.config());
+    let service = fixture.start_service(&server);
     let bearer = json!({"bearer_token": true, "pub": {"deny": [">"]}, "sub": {"deny": [">"]}});
-    let sentinel = format!(r#","jwt":"{}""#, world.user(&world.sentinel, "sentinel", &bearer));
-    let mut answers = Vec::new();
+    let sentinel = format!(r#","jwt":"{}""#, fixture.user(&fixture.sentinel, "sentinel", &bearer));
+    let mut responses = Vec::new();
     for name in USERS {
         let fields = format!("{sentinel}{}", login(name, "secret"));
-        // nats-server goes on to name the first user, too.
-        let answer = scene(&server, &fields).replace(",\"user_name\":\"sentinel\"", "");
-        answers.push(format!("{name}: {answer}"));
+        // nats-server also reports the sentinel's name.
+        let response = run_scenario(&server, &fields).replace(",\"user_name\":\"sentinel\"", "");
+        responses.push(format!("{name}: {response}"));
     }
-    // The service is not asked: the signature is missing.
-    let unsigned = world.user(&world.sentinel, "unsigned", &json!({}));
-    answers.push(scene(&server, &format!(r#","jwt":"{unsigned}""#)));
+    // Without a signature there is no callout.
+    let unsigned = fixture.user(&fixture.sentinel, "unsigned", &json!({}));
+    responses.push(run_scenario(&server, &format!(r#","jwt":"{unsigned}""#)));
     let requests = service.requests.lock().unwrap();
-    (answers, requests.iter().map(|jwt| decode(jwt)).collect())
+    (responses, requests.iter().map(|jwt| decode(jwt)).collect())
 }
 
 #[test]
 fn operator_mode_callout_responses_are_handled_like_nats_server() {
     for sealing in [None, Some([7; 32])] {
-        let world = World::new(sealing);
-        let (real, real_requests) = scenes(Kind::NatsServer, &world);
-        let (ours, our_requests) = scenes(Kind::Ringmesh { shards: 2 }, &world);
-        let pairs = real.iter().zip(&ours).filter(|(real, ours)| real != ours);
-        // That kind of connection is not allowed; nats-server does not look.
-        let pairs = pairs.filter(|(real, _)| !real.starts_with("by websocket"));
-        let wrong: Vec<_> =
-            pairs.map(|(real, ours)| format!("nats-server {real}\nringmesh    {ours}")).collect();
-        assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), real.len(), wrong.join("\n"));
-        assert_eq!(without_keys(our_requests), without_keys(real_requests));
+        let fixture = Fixture::new(sealing);
+        let (reference, reference_requests) = run_scenarios(Kind::NatsServer, &fixture);
+        let (ours, our_requests) = run_scenarios(Kind::Ringmesh { shards: 2 }, &fixture);
+        let pairs = reference.iter().zip(&ours).filter(|(reference, ours)| reference != ours);
+        // Ringmesh rejects this connection type, a deliberate difference.
+        let pairs = pairs.filter(|(reference, _)| !reference.starts_with("by websocket"));
+        let wrong: Vec<_> = pairs
+            .map(|(reference, ours)| format!("nats-server {reference}\nringmesh    {ours}"))
+            .collect();
+        assert!(
+            wrong.is_empty(),
+            "{} of {} differ\n{}",
+            wrong.len(),
+            reference.len(),
+            wrong.join("\n")
+        );
+        assert_eq!(without_keys(our_requests), without_keys(reference_requests));
     }
 }

@@ -1,4 +1,4 @@
-//! Denied subjects stay denied, by whatever overlapping wildcards and queue groups a client asks for them.
+//! Deny rules apply to every combination of overlapping wildcards and queue groups.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ on_each_kind! {
     request_denied_to_all_subscribers_gets_no_responders
 }
 
-/// Servers with other users and other subscriptions.
+/// Each round starts a server with new random users and subscriptions.
 const ROUNDS: u64 = 4;
 const USERS: usize = 6;
 const SUBSCRIPTIONS: usize = 12;
@@ -28,8 +28,8 @@ fn subject(random: &mut fastrand::Rng, is_filter: bool) -> String {
     (0..tokens).map(|at| token(at, random)).collect::<Vec<_>>().join(".")
 }
 
-/// Whether a filter has a subject, written down once more in the simplest way.
-fn has(filter: &str, subject: &str) -> bool {
+/// A naive reference implementation of subject matching.
+fn subject_matches(filter: &str, subject: &str) -> bool {
     let (filter, subject): (Vec<_>, Vec<_>) =
         (filter.split('.').collect(), subject.split('.').collect());
     for (at, token) in filter.iter().enumerate() {
@@ -46,8 +46,8 @@ fn has(filter: &str, subject: &str) -> bool {
 /// An entry denies a subject to all, or to one queue group.
 fn is_denied(deny: &[String], subject: &str, queue: Option<&str>) -> bool {
     deny.iter().any(|entry| match entry.split_once(' ') {
-        None => has(entry, subject),
-        Some((filter, group)) => has(filter, subject) && queue == Some(group),
+        None => subject_matches(entry, subject),
+        Some((filter, group)) => subject_matches(filter, subject) && queue == Some(group),
     })
 }
 
@@ -102,12 +102,12 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
     let lines: Vec<_> =
         subjects.iter().enumerate().map(|(at, it)| format!("PUB {it} 2\n{at:02}")).collect();
     assert_eq!(publisher.exchange(&lines.join("\n")), "");
-    // How often each subscription had each message.
+    // Delivery counts by subscription and message.
     let mut had = BTreeMap::new();
     for (user, client) in clients.iter_mut().enumerate() {
-        let heard = client.ping();
-        // The server may want to know meanwhile whether the client is there.
-        let lines: Vec<_> = heard.split("\r\n").filter(|line| *line != "PING").collect();
+        let received = client.ping();
+        // Ignore the server's keepalive PINGs.
+        let lines: Vec<_> = received.split("\r\n").filter(|line| *line != "PING").collect();
         for pair in lines.chunks_exact(2) {
             let sid: usize = pair[0].split(' ').nth(2).unwrap().parse().unwrap();
             let message: usize = pair[1].parse().unwrap();
@@ -116,20 +116,20 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
     }
     for (message, subject) in subjects.iter().enumerate() {
         let may = |it: &&Subscription| {
-            has(&it.filter, subject) && !is_denied(&denied[it.user], subject, it.queue)
+            subject_matches(&it.filter, subject) && !is_denied(&denied[it.user], subject, it.queue)
         };
         let count = |it: &Subscription| had.get(&(it.user, it.sid, message)).copied().unwrap_or(0);
         let context = format!("seed {seed}, {subject}");
         for it in &accepted {
             let most = usize::from(may(&it));
-            let place = format!(
+            let label = format!(
                 "{context}: SUB {} {:?} of u{}, {:?}",
                 it.filter, it.queue, it.user, denied[it.user]
             );
-            assert!(count(it) <= most, "{place} had it");
-            assert!(it.queue.is_some() || count(it) == most, "{place} did not have it");
+            assert!(count(it) <= most, "{label} had it");
+            assert!(it.queue.is_some() || count(it) == most, "{label} did not have it");
         }
-        // A group is one by its name, whatever its members ask for.
+        // A queue group is identified by name, regardless of its members' filters.
         for queue in [Some("p"), Some("q")] {
             let members = accepted.iter().filter(|it| it.queue == queue);
             let expected = usize::from(members.clone().any(|it| may(&it)));
@@ -138,7 +138,7 @@ fn check(kind: Kind, seed: u64, random: &mut fastrand::Rng, denied: &[Vec<String
     }
 }
 
-/// Its listeners are spread over all shards, and there is none for this subject.
+/// The subscribers span all shards, and none may receive the subject.
 fn request_denied_to_all_subscribers_gets_no_responders(kind: Kind) {
     let users = "authorization { users: [ {user: a, password: p, permissions: {subscribe: {deny: x.secret}}}, \
                  {user: c, password: p} ] }\n";

@@ -1,4 +1,4 @@
-//! Line ends inside of names: whoever reads a line that was made of them must not see two.
+//! CRLF injection: a name must never split a protocol line.
 
 use support::Broker;
 use support::Listener;
@@ -6,20 +6,20 @@ use support::{Kind, on_each_kind};
 
 on_each_kind! { crlf_in_a_name_cannot_inject_protocol_lines }
 
-/// Lines that a server and a client would take, as JSON has them.
+/// Valid route and client operations, JSON-escaped.
 const LINES: &str = r"\r\nRMSG $G evil 4\r\npwnd\r\nMSG evil 1 4\r\npwnd\r\nPUB evil 4\r\npwnd\r\nSUB evil 9\r\n[1] evil";
 
-/// Goes through all that a client has heard, operation by operation; the subjects of its messages.
-fn subjects(mut heard: &str) -> Vec<String> {
+/// Parses a client's received operations and returns the message subjects.
+fn subjects(mut received: &str) -> Vec<String> {
     let mut subjects = Vec::new();
-    while !heard.is_empty() {
+    while !received.is_empty() {
         let (line, rest) =
-            heard.split_once("\r\n").unwrap_or_else(|| panic!("half a line: {heard:?}"));
+            received.split_once("\r\n").unwrap_or_else(|| panic!("half a line: {received:?}"));
         let words: Vec<_> = line.split(' ').collect();
-        heard = rest;
+        received = rest;
         if matches!(words[0], "MSG" | "HMSG") {
             let size: usize = words.last().unwrap().parse().expect(line);
-            heard = rest[size..].strip_prefix("\r\n").expect("the end of a message");
+            received = rest[size..].strip_prefix("\r\n").expect("the end of a message");
             subjects.push(words[1].to_owned());
         } else {
             assert!(["INFO", "-ERR", "PING", "+OK"].contains(&words[0]), "{line:?}");
@@ -56,25 +56,25 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     if kind != Kind::NatsServer {
         one.await_log("this server leads");
     }
-    // The routes carry interest before the first bad name does.
+    // Wait for interest to propagate before the first injection.
     let mut client = one.bare_client("\"headers\":true,\"no_responders\":true");
     support::poll(|| {
         client.exchange("PUB ready 0\n");
         witnesses[1].ping().contains("MSG ready ").then_some(())
     });
     for message in bad_names(kind) {
-        let mut stranger = one.connect(Listener::Client);
-        stranger.send_lines("CONNECT {\"verbose\":false}");
-        stranger.send_lines(&message);
-        stranger.ping();
+        let mut injector = one.connect(Listener::Client);
+        injector.send_lines("CONNECT {\"verbose\":false}");
+        injector.send_lines(&message);
+        injector.ping();
     }
-    // What was made of them may still be on its way.
+    // Injected messages could still be in flight.
     client.exchange("PUB done 0\n");
     for witness in &mut witnesses {
-        let heard = witness.read_until("MSG done 1 0\r\n\r\n");
-        let subjects = subjects(&heard);
-        assert!(subjects.len() > 5, "{heard}");
-        assert!(!subjects.iter().any(|subject| subject == "evil"), "{heard}");
+        let received = witness.read_until("MSG done 1 0\r\n\r\n");
+        let subjects = subjects(&received);
+        assert!(subjects.len() > 5, "{received}");
+        assert!(!subjects.iter().any(|subject| subject == "evil"), "{received}");
     }
     for log in [one.log(), other.log()] {
         let forged =
@@ -83,20 +83,20 @@ fn crlf_in_a_name_cannot_inject_protocol_lines(kind: Kind) {
     }
 }
 
-/// Operations with line ends where a name should be.
+/// Operations with CRLF inside a name.
 fn bad_names(kind: Kind) -> Vec<String> {
     let mut all: Vec<String> =
         ["name", "lang", "version", "user", "pass", "auth_token", "nkey", "jwt"]
             .iter()
             .map(|field| format!("CONNECT {{\"verbose\":false,\"{field}\":\"x{LINES}\"}}"))
             .collect();
-    // A lone CR ends no line, but separates words on a route.
+    // A lone CR does not end a line, but separates arguments on a route.
     let lines = ["PUB a\rb 2\nhi", "PUB a r\rs 2\nhi", "SUB a\rb 1", "SUB a q\rr 1", "UNSUB 1\r2"];
     all.extend(lines.iter().filter(|_| kind != Kind::NatsServer).map(|line| (*line).to_owned()));
-    let mut ask = |subject: &str, json: String| {
+    let mut add_request = |subject: &str, json: String| {
         all.push(format!("SUB _INBOX.x 5\nPUB {subject} _INBOX.x {}\n{json}", json.len()));
     };
-    ask("$JS.API.STREAM.CREATE.S", "{\"name\":\"S\",\"subjects\":[\"s.*\"]}".to_owned());
+    add_request("$JS.API.STREAM.CREATE.S", "{\"name\":\"S\",\"subjects\":[\"s.*\"]}".to_owned());
     for fields in [
         format!("\"name\":\"T{LINES}\",\"subjects\":[\"t\"]"),
         format!("\"name\":\"T\",\"subjects\":[\"t{LINES}\"]"),
@@ -108,7 +108,7 @@ fn bad_names(kind: Kind) -> Vec<String> {
         ),
         format!("\"name\":\"T\",\"subjects\":[\"t\"],\"description\":\"{LINES}\""),
     ] {
-        ask("$JS.API.STREAM.CREATE.T", format!("{{{fields}}}"));
+        add_request("$JS.API.STREAM.CREATE.T", format!("{{{fields}}}"));
     }
     for (name, fields) in [
         ("c", format!("\"durable_name\":\"c{LINES}\",\"deliver_subject\":\"d\"")),
@@ -128,10 +128,10 @@ fn bad_names(kind: Kind) -> Vec<String> {
         let config = format!(
             "{{\"stream_name\":\"S\",\"config\":{{{fields},\"ack_policy\":\"explicit\"}}}}"
         );
-        ask(&format!("$JS.API.CONSUMER.DURABLE.CREATE.S.{name}"), config);
+        add_request(&format!("$JS.API.CONSUMER.DURABLE.CREATE.S.{name}"), config);
     }
-    ask("$JS.API.DIRECT.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
-    ask("$JS.API.STREAM.MSG.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
+    add_request("$JS.API.DIRECT.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
+    add_request("$JS.API.STREAM.MSG.GET.S", format!("{{\"last_by_subj\":\"s.a{LINES}\"}}"));
     all.push("PUB s.a 2\nhi".to_owned());
     all
 }

@@ -1,5 +1,5 @@
-//! Every kind of authentication, asked by every kind of first message, by clients on each way in and at the port
-//! for routes: Ringmesh answers as the real nats-server does.
+//! The authentication matrix: every method and first operation, on each client transport and the
+//! route listener. Responses must match nats-server.
 
 use std::fmt::Write as _;
 use std::sync::Arc;
@@ -13,35 +13,35 @@ use support::tls::Authority;
 use support::{Broker, Kind};
 use support::{Client, Listener};
 
-/// The least number of cells, each of which is one connection.
+/// The minimum size of the matrix; each cell is one connection.
 const CELLS_MIN: usize = 5000;
 
-/// A way to authenticate clients.
+/// An authentication configuration.
 #[derive(Clone)]
 struct Case {
     name: &'static str,
     config: String,
-    /// Lines of the block `tls`.
+    /// Options of the `tls` block.
     tls: &'static str,
-    /// Lines of the block `websocket`; none where the case is asked without TLS and WebSockets, too.
+    /// Options of the `websocket` block; with `None` the case also runs without TLS and WebSocket.
     websocket: Option<&'static str>,
 }
 
-/// TLS for WebSockets; certificates say who clients are.
+/// WebSocket TLS that maps certificates to users.
 const MAPPED: &str = "MAPPED";
 
 fn key(number: u8) -> KeyPair {
     KeyPair::new_from_raw(KeyPairType::User, [number; 32]).unwrap()
 }
 
-/// The hash of `p`, which costs little.
+/// A low-cost bcrypt hash of `p`.
 const P_HASH: &str = "$2b$04$abcdefghijklmnopqrstuudMegMbPN37MbpdEfAtP66w1z0RBCtLG";
 
-/// Users by name; each may come by some connections only.
+/// Password users, with connection type restrictions.
 const NAMED: &str = "{user: u, password: p}, {user: w, password: p, allowed_connection_types: WEBSOCKET}, \
                      {user: s, password: p, allowed_connection_types: [standard, MQTT]}, {user: e}";
 
-/// Users by key.
+/// NKey users.
 fn keys() -> String {
     let [own, socket] = [1, 2].map(|number| key(number).public_key());
     format!("{{nkey: {own}}}, {{nkey: {socket}, connection_types: [WEBSOCKET]}}")
@@ -51,7 +51,7 @@ fn list(users: &str) -> String {
     format!("authorization {{ users: [ {users} ] }}\n")
 }
 
-/// All of them; clients without credentials are one.
+/// All users, with `user` as the `no_auth_user`.
 fn open(user: &str) -> String {
     format!("{}no_auth_user: {user}\n", both())
 }
@@ -64,7 +64,7 @@ fn only_system() -> String {
     format!("accounts {{ \"$SYS\" {{ users: [ {NAMED} ] }} }}\n")
 }
 
-/// Ways to authenticate clients, whatever they come by.
+/// Configurations that apply to every transport.
 fn cases() -> Vec<Case> {
     let [own, socket] = [1, 2].map(|number| key(number).public_key());
     let plain = [
@@ -94,11 +94,11 @@ fn cases() -> Vec<Case> {
     ];
     let plain =
         plain.into_iter().map(|(name, config)| Case { name, config, tls: "", websocket: None });
-    plain.chain(cases_of_connections()).collect()
+    plain.chain(transport_cases()).collect()
 }
 
-/// Ways that differ from connection to connection.
-fn cases_of_connections() -> impl Iterator<Item = Case> {
+/// Transport-specific configurations.
+fn transport_cases() -> impl Iterator<Item = Case> {
     let own = key(1).public_key();
     let by_certificate = "verify_and_map: true";
     let cases = [
@@ -206,54 +206,54 @@ fn messages(nonce: &str) -> Vec<(String, String)> {
 }
 
 impl Case {
-    /// The answers of all its cells, one a line.
-    fn answers(&self, kind: Kind, trust: &Trust) -> Vec<String> {
+    /// One response per cell.
+    fn responses(&self, kind: Kind, trust: &Trust) -> Vec<String> {
         let cluster = "cluster { name: c, listen: \"127.0.0.1:-1\", \
                        authorization { user: r, password: rp } }\n";
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         if self.websocket.is_none() {
             let config = format!("{}{cluster}", self.config);
-            ask_all(kind, &config, &[Endpoint::Clients, Endpoint::Routes], trust, &mut answers);
+            probe_all(kind, &config, &[Endpoint::Clients, Endpoint::Routes], trust, &mut responses);
         }
         let websocket = match self.websocket.unwrap_or_default() {
-            MAPPED => trust.authority.block("verify_and_map: true"),
+            MAPPED => trust.ca.block("verify_and_map: true"),
             lines => format!("no_tls: true\n{lines}"),
         };
         let config = format!(
             "{}allow_non_tls: true\n{}websocket {{ listen: \"127.0.0.1:-1\"\n{websocket}\n}}\n",
             self.config,
-            trust.authority.block(self.tls)
+            trust.ca.block(self.tls)
         );
         let endpoints = [Endpoint::Clients, Endpoint::Tls, Endpoint::WebSockets];
-        ask_all(kind, &config, &endpoints, trust, &mut answers);
-        answers
+        probe_all(kind, &config, &endpoints, trust, &mut responses);
+        responses
     }
 }
 
-/// The certificate that clients show, and those that they trust.
+/// The client certificate and the trusted CA.
 struct Trust {
-    authority: Authority,
+    ca: Authority,
     client: Arc<ClientConfig>,
 }
 
 impl Trust {
-    /// The certificate stands for two users; the first one may come by WebSocket only.
+    /// The certificate maps to two users; the first is restricted to WebSocket.
     fn new() -> Self {
-        let authority = Authority::new();
+        let ca = Authority::new();
         let names = ["w", "e"].map(|name| SanType::DnsName(name.try_into().unwrap()));
-        authority.sign("client", names.into());
-        let client = authority.client(Some("client"));
-        Self { authority, client }
+        ca.sign("client", names.into());
+        let client = ca.client(Some("client"));
+        Self { ca, client }
     }
 }
 
-/// Begins a connection for each first message at each of these endpoints.
-fn ask_all(
+/// Opens one connection per first operation and endpoint.
+fn probe_all(
     kind: Kind,
     config: &str,
     endpoints: &[Endpoint],
     trust: &Trust,
-    answers: &mut Vec<String>,
+    responses: &mut Vec<String>,
 ) {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), config).unwrap();
@@ -264,21 +264,22 @@ fn ask_all(
             let info = client.info.to_string();
             let nonce = info.split("\"nonce\":\"").nth(1).and_then(|rest| rest.split('"').next());
             let (name, message) = messages(nonce.unwrap_or_default()).swap_remove(at);
-            let mut answer = format!("{endpoint:?}, {name}: ");
+            let mut response = format!("{endpoint:?}, {name}: ");
             if *endpoint != Endpoint::Routes {
-                write!(answer, "nonce {}, ", nonce.is_some()).unwrap();
+                write!(response, "nonce {}, ", nonce.is_some()).unwrap();
                 for key in ["auth_required", "tls_required", "tls_available", "tls_verify"] {
                     if info.contains(&format!("\"{key}\":true")) {
-                        write!(answer, "{key}, ").unwrap();
+                        write!(response, "{key}, ").unwrap();
                     }
                 }
             }
-            answer.push_str(&client.first_response(&message));
+            response.push_str(&client.first_response(&message));
             if *endpoint == Endpoint::WebSockets {
-                // The real server does not always get to say it before the end.
-                answer = answer.replace("-ERR 'Unknown Protocol Operation' <closed>", "<closed>");
+                // nats-server sometimes closes before it sends the error.
+                response =
+                    response.replace("-ERR 'Unknown Protocol Operation' <closed>", "<closed>");
             }
-            answers.push(answer);
+            responses.push(response);
         }
     }
 }
@@ -290,13 +291,15 @@ fn authentication_outcomes_match_nats_server() {
     for case in cases() {
         let ours = std::thread::spawn({
             let (case, trust) = (case.clone(), Arc::clone(&trust));
-            move || case.answers(Kind::Ringmesh { shards: 1 }, &trust)
+            move || case.responses(Kind::Ringmesh { shards: 1 }, &trust)
         });
-        let real = case.answers(Kind::NatsServer, &trust);
+        let reference = case.responses(Kind::NatsServer, &trust);
         let ours = ours.join().unwrap();
-        cells += real.len();
-        for (real, ours) in real.iter().zip(&ours).filter(|(real, ours)| real != ours) {
-            wrong.push(format!("{}\n  nats-server {real}\n  ringmesh    {ours}", case.name));
+        cells += reference.len();
+        for (reference, ours) in
+            reference.iter().zip(&ours).filter(|(reference, ours)| reference != ours)
+        {
+            wrong.push(format!("{}\n  nats-server {reference}\n  ringmesh    {ours}", case.name));
         }
     }
     assert!(wrong.is_empty(), "{} of {cells} differ\n{}", wrong.len(), wrong.join("\n"));

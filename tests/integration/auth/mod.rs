@@ -1,4 +1,4 @@
-//! Log-ins and permissions, beside the real nats-server.
+//! Authentication and authorization, compared with nats-server.
 
 mod callout;
 mod callout_jwt;

@@ -1,4 +1,4 @@
-//! Users with keys: what the server tells of them, and what a reload does to them.
+//! NKey users: reporting and reloads.
 
 use nkeys::{KeyPair, KeyPairType};
 

@@ -1,4 +1,4 @@
-//! Operator mode: accounts and users by JWT, log in as with the real nats-server.
+//! Operator mode: JWT accounts and users, compared with nats-server.
 
 use std::io::{Read, Write};
 
@@ -26,7 +26,7 @@ on_each_kind! {
     accounts_are_deleted_where_that_is_allowed
 }
 
-/// Connects, and returns the CONNECT that shows a JWT with the nonce signed by this key.
+/// Connects and returns a CONNECT line with the JWT and the nonce signed by `signer`.
 pub(crate) fn greet(broker: &Broker, jwt: &str, signer: Option<&KeyPair>) -> (Client, String) {
     let client = broker.connect(Listener::Client);
     assert_eq!(client.info["auth_required"], true);
@@ -36,7 +36,7 @@ pub(crate) fn greet(broker: &Broker, jwt: &str, signer: Option<&KeyPair>) -> (Cl
     (client, format!("CONNECT {connect}"))
 }
 
-/// Logs in, and returns the INFO that tells the account.
+/// Authenticates and returns the INFO that names the account.
 fn login(broker: &Broker, jwt: &str, signer: &KeyPair) -> (Client, String) {
     let (mut client, connect) = greet(broker, jwt, Some(signer));
     client.send_lines(&connect);
@@ -49,13 +49,13 @@ fn login(broker: &Broker, jwt: &str, signer: &KeyPair) -> (Client, String) {
 fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
     let Operator { account, signer, scope, user, .. } = tree;
     let (none, now) = (json!({}), now());
-    let stranger = key(KeyPairType::Account, 9);
+    let untrusted = key(KeyPairType::Account, 9);
     let plain = |rights: Value| tree.user_jwt(account, &none, &rights);
     let good = plain(json!({}));
     let (head, signature) = good.rsplit_once('.').unwrap();
     let changed =
         format!("{head}.{}{}", if signature.starts_with('A') { 'B' } else { 'A' }, &signature[1..]);
-    let answers = json!({"pub": {"allow": ["a"]}, "resp": {"max": 1, "ttl": 0}});
+    let responses = json!({"pub": {"allow": ["a"]}, "resp": {"max": 1, "ttl": 0}});
     let tags = json!({"tags": ["team:red", "team:blue"]});
     vec![
         ("signed by the account", good.clone(), true),
@@ -64,10 +64,10 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
         ("in scope", tree.user_jwt(scope, &none, &tags), true),
         ("in scope, without the tag", tree.user_jwt(scope, &none, &none), true),
         ("in scope, with limits", tree.user_jwt(scope, &none, &json!({"subs": -1})), true),
-        ("signed by a stranger", tree.user_jwt(&stranger, &none, &none), true),
+        ("signed by a stranger", tree.user_jwt(&untrusted, &none, &none), true),
         (
             "of an unknown account",
-            jwt(&stranger, user, "x", &none, &json!({"type": "user", "version": 2})),
+            jwt(&untrusted, user, "x", &none, &json!({"type": "user", "version": 2})),
             true,
         ),
         ("over", tree.user_jwt(account, &json!({"exp": now - 9}), &none), true),
@@ -85,7 +85,7 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
         ("by known ways", plain(json!({"allowed_connection_types": ["FOO", "standard"]})), true),
         ("by unknown ways", plain(json!({"allowed_connection_types": ["FOO"]})), true),
         ("may publish", plain(json!({"pub": {"allow": ["ann.>"]}})), true),
-        ("may answer", plain(answers), true),
+        ("may answer", plain(responses), true),
         ("may not subscribe", plain(json!({"sub": {"deny": ["Acme.>"]}})), true),
         ("a wrong subject", plain(json!({"pub": {"allow": ["a b"]}})), true),
         ("small messages", plain(json!({"payload": 4})), true),
@@ -105,8 +105,8 @@ fn users(tree: &Operator) -> Vec<(&'static str, String, bool)> {
     ]
 }
 
-/// An answer on one line; of INFO, the fields that are the client's own.
-fn without_info(said: &str) -> String {
+/// Joins a response into one line, keeping only the client-specific fields of INFO.
+fn without_info(output: &str) -> String {
     let line = |line: &str| match line.strip_prefix("INFO ") {
         None => line.to_owned(),
         Some(info) => {
@@ -114,17 +114,17 @@ fn without_info(said: &str) -> String {
             format!("INFO {} {}", info["max_payload"], info["remote_account"])
         }
     };
-    said.split("\r\n").map(line).collect::<Vec<_>>().join(" ")
+    output.split("\r\n").map(line).collect::<Vec<_>>().join(" ")
 }
 
-/// The answers to users with each of these JWTs.
-fn answers(kind: Kind, tree: &Operator, config: &str) -> Vec<String> {
+/// The response to each user JWT.
+fn responses(kind: Kind, tree: &Operator, config: &str) -> Vec<String> {
     let server = Broker::with_config(kind, config);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for (name, jwt, is_signed) in users(tree) {
         let (mut client, connect) = greet(&server, &jwt, is_signed.then_some(&tree.user));
-        let mut answer = format!("{name}: {}", without_info(&client.first_response(&connect)));
-        if !answer.contains("closed") {
+        let mut response = format!("{name}: {}", without_info(&client.first_response(&connect)));
+        if !response.contains("closed") {
             for line in [
                 "SUB Acme.x 1",
                 "SUB b 2",
@@ -134,25 +134,32 @@ fn answers(kind: Kind, tree: &Operator, config: &str) -> Vec<String> {
                 "PUB secret 1\nx",
                 "PUB b 5\nhello",
             ] {
-                let said = without_info(&client.exchange(line));
-                answer.push_str(&format!(" / {said}"));
+                let output = without_info(&client.exchange(line));
+                response.push_str(&format!(" / {output}"));
             }
         }
-        answers.push(answer);
+        responses.push(response);
     }
-    answers
+    responses
 }
 
 #[test]
 fn jwt_validation_matches_nats_server() {
     let tree = Operator::new();
     let config = tree.config(&[(&tree.account, tree.usual_account(&json!({})))]);
-    let real = answers(Kind::NatsServer, &tree, &config);
-    let ours = answers(Kind::Ringmesh { shards: 1 }, &tree, &config);
-    let pairs = real.iter().zip(&ours).filter(|(real, ours)| real != ours);
-    let wrong: Vec<_> =
-        pairs.map(|(real, ours)| format!("nats-server {real}\nringmesh    {ours}")).collect();
-    assert!(wrong.is_empty(), "{} of {} differ\n{}", wrong.len(), real.len(), wrong.join("\n"));
+    let reference = responses(Kind::NatsServer, &tree, &config);
+    let ours = responses(Kind::Ringmesh { shards: 1 }, &tree, &config);
+    let pairs = reference.iter().zip(&ours).filter(|(reference, ours)| reference != ours);
+    let wrong: Vec<_> = pairs
+        .map(|(reference, ours)| format!("nats-server {reference}\nringmesh    {ours}"))
+        .collect();
+    assert!(
+        wrong.is_empty(),
+        "{} of {} differ\n{}",
+        wrong.len(),
+        reference.len(),
+        wrong.join("\n")
+    );
 }
 
 fn jwt_permissions_are_enforced(kind: Kind) {
@@ -228,7 +235,7 @@ fn reload_revokes_users(kind: Kind) {
     assert_eq!(again.first_response(&connect), "-ERR 'Authorization Violation' <closed>");
 }
 
-/// nats-server says the same within a second of the log-in. Later it leaves the client without any answer.
+/// nats-server sends this error only within a second of authentication.
 fn users_get_an_error_when_their_account_is_removed(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
@@ -329,34 +336,34 @@ fn websocket_jwt_is_accepted_from_a_cookie(kind: Kind) {
         let stream = server.dial(Listener::WebSocket);
         let mut page = WebSocket::connect(stream, &format!("Cookie: j={jwt}\r\n"));
         page.write_all(b"CONNECT {\"verbose\":false}\r\nPING\r\n").unwrap();
-        let mut heard = String::new();
-        while !heard.contains(expected) {
+        let mut received = String::new();
+        while !received.contains(expected) {
             let mut chunk = [0; 4096];
             let length = page.read(&mut chunk).unwrap();
-            assert!(length > 0, "{heard}");
-            heard.push_str(&String::from_utf8_lossy(&chunk[..length]));
+            assert!(length > 0, "{received}");
+            received.push_str(&String::from_utf8_lossy(&chunk[..length]));
         }
     }
 }
 
-/// A request of a tool, and the answer without the facts about the server.
+/// Sends a request and returns the response without the server metadata.
 fn request(client: &mut Client, subject: &str, body: &str) -> String {
     client.send_lines(&format!("PUB {subject} in {}\n{body}", body.len()));
     let head = client.read_until("\r\n");
     let length: usize = head.rsplit(' ').next().unwrap().parse().unwrap();
-    let answer = client.read_until("\r\n");
-    assert_eq!(answer.len(), length, "{head}");
-    match serde_json::from_str::<Value>(&answer) {
-        Ok(mut answer) => {
-            assert!(answer["server"]["id"].is_string(), "{answer}");
-            answer.as_object_mut().unwrap().remove("server");
-            answer.to_string()
+    let response = client.read_until("\r\n");
+    assert_eq!(response.len(), length, "{head}");
+    match serde_json::from_str::<Value>(&response) {
+        Ok(mut response) => {
+            assert!(response["server"]["id"].is_string(), "{response}");
+            response.as_object_mut().unwrap().remove("server");
+            response.to_string()
         }
-        Err(_) => answer,
+        Err(_) => response,
     }
 }
 
-/// A client of the system account, which listens to answers at `in`.
+/// A system account client subscribed to replies on `in`.
 fn system_client(tree: &Operator, broker: &Broker) -> Client {
     let rights = json!({"type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1});
     let tool = jwt(&tree.system, &tree.user, "tool", &json!({}), &rights);
@@ -365,7 +372,7 @@ fn system_client(tree: &Operator, broker: &Broker) -> Client {
     tool
 }
 
-/// A server that joins gets the accounts that the others have, and what is pushed reaches both.
+/// A joining server syncs the existing accounts, and pushed JWTs reach both servers.
 fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
     let tree = Operator::new();
     let port = Port::reserve();
@@ -379,8 +386,9 @@ fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
         let first = start(other, "one", &format!("listen: {:?}", port.address()));
         let user = tree.user_jwt(&tree.account, &json!({}), &json!({}));
         let pushed = tree.usual_account(&json!({}));
-        let answer = request(&mut system_client(&tree, &first), "$SYS.REQ.CLAIMS.UPDATE", &pushed);
-        assert!(answer.contains("jwt updated"), "{answer}");
+        let response =
+            request(&mut system_client(&tree, &first), "$SYS.REQ.CLAIMS.UPDATE", &pushed);
+        assert!(response.contains("jwt updated"), "{response}");
         let dialling =
             format!("listen: \"127.0.0.1:-1\", routes: [ \"nats://{}\" ]", port.address());
         let second = start(kind, "two", &dialling);
@@ -388,7 +396,7 @@ fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
         let found =
             support::poll(|| std::fs::read_to_string(&file).ok().filter(|it| *it == pushed));
         assert!(found.is_some(), "{other}: {}", second.log());
-        // The accounts hold a moment after they are on disk.
+        // Accounts take effect shortly after they are persisted.
         let client = support::poll(|| {
             let (mut client, connect) = greet(&second, &user, Some(&tree.user));
             client.send_lines(&connect);
@@ -400,8 +408,8 @@ fn servers_of_a_cluster_have_the_same_accounts(kind: Kind) {
         revoked["revocations"][tree.user.public_key()] = json!(now());
         let newer = tree.usual_account(&revoked);
         request(&mut system_client(&tree, &first), "$SYS.REQ.CLAIMS.UPDATE", &newer);
-        let said = client.read_until_closed();
-        assert!(said.ends_with("-ERR 'User Authentication Revoked'\r\n<closed>"), "{said}");
+        let output = client.read_until_closed();
+        assert!(output.ends_with("-ERR 'User Authentication Revoked'\r\n<closed>"), "{output}");
     }
 }
 
@@ -424,7 +432,7 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &tree.usual_account(&json!({})));
         let user = tree.user_jwt(&tree.account, &json!({}), &json!({}));
         let (mut client, _) = login(&server, &user, &tree.user);
-        let mut ask = |data: Value| {
+        let mut send_request = |data: Value| {
             request(&mut tool, "$SYS.REQ.CLAIMS.DELETE", &delete(&tree.operator, data))
         };
         let failed = |why: &str| {
@@ -433,18 +441,18 @@ fn accounts_are_deleted_where_that_is_allowed(kind: Kind) {
         };
         let good = json!({"accounts": [account]});
         if !allowed {
-            assert_eq!(ask(good), failed("delete must be enabled in server config"));
+            assert_eq!(send_request(good), failed("delete must be enabled in server config"));
             continue;
         }
-        assert_eq!(ask(json!({})), failed("malformed request"));
-        assert_eq!(ask(json!({"accounts": ["A"]})), failed("malformed request"));
+        assert_eq!(send_request(json!({})), failed("malformed request"));
+        assert_eq!(send_request(json!({"accounts": ["A"]})), failed("malformed request"));
         let refused = failed("not allowed to delete system account");
-        assert_eq!(ask(json!({"accounts": [system]})), refused);
+        assert_eq!(send_request(json!({"accounts": [system]})), refused);
         assert_eq!(client.ping(), "");
         let done = json!({"data": {"code": 200, "message": "deleted 1 accounts"}});
-        assert_eq!(ask(good), done.to_string());
-        let said = client.read_until_closed();
-        assert!(said.ends_with("-ERR 'Account Authentication Expired'\r\n<closed>"), "{said}");
+        assert_eq!(send_request(good), done.to_string());
+        let output = client.read_until_closed();
+        assert!(output.ends_with("-ERR 'Account Authentication Expired'\r\n<closed>"), "{output}");
         assert!(home.path().join(format!("{account}.jwt.deleted")).exists());
         assert!(!home.path().join(format!("{account}.jwt")).exists());
     }
@@ -467,8 +475,8 @@ fn accounts_are_pushed_to_a_running_server(kind: Kind) {
     assert_eq!(request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", "noise"), wrong.to_string());
     let pushed = tree.usual_account(&json!({}));
     let of_another = format!("$SYS.REQ.ACCOUNT.{system}.CLAIMS.UPDATE");
-    let answer = request(&mut tool, &of_another, &pushed);
-    assert!(answer.contains("subject does not match jwt content"), "{answer}");
+    let response = request(&mut tool, &of_another, &pushed);
+    assert!(response.contains("subject does not match jwt content"), "{response}");
 
     let done = json!({"data": {"account": account, "code": 200, "message": "jwt updated"}});
     assert_eq!(request(&mut tool, "$SYS.REQ.CLAIMS.UPDATE", &pushed), done.to_string());

@@ -1,4 +1,4 @@
-//! Permissions of users beyond what transcripts show: reloads, the log, and what users are told of them.
+//! Permission behaviour that transcripts cannot cover: reloads, logging and user info.
 
 use support::Broker;
 use support::{Kind, on_each_kind};
@@ -22,7 +22,7 @@ fn reload_removes_subscriptions_that_are_no_longer_permitted(kind: Kind) {
     for client in [&mut a, &mut b] {
         assert_eq!(client.exchange("SUB foo 1\nSUB foo q 2\nSUB bar.* 3\nSUB baz 4"), "");
     }
-    // The same line twice: whom it leads to is remembered.
+    // Repeat the publish so that its match result is cached.
     let line = "PUB bar.x 1\nm\nPUB bar.x 1\nm\nPUB bar.x 1\nm";
     assert_eq!(c.exchange(line), "");
     let got = "MSG bar.x 3 1\r\nm\r\n".repeat(3);
@@ -85,13 +85,13 @@ fn user_info_reports_permissions(kind: Kind) {
         let mut client = server.bare_client(&fields);
         client.send_lines("SUB _INBOX.> 1\nPUB $SYS.REQ.USER.INFO _INBOX.a 0\n");
         client.read_until("\"account_name\":\"$G\"");
-        // The real server's lists come in any order.
-        let said = client
+        // nats-server's lists are unordered.
+        let output = client
             .read_until("\r\n")
             .replace("\\u003e", ">")
             .replace("[\"a.>\",\"$SYS.REQ.USER.INFO\"]", "[\"$SYS.REQ.USER.INFO\",\"a.>\"]")
             .replace("[\"q v\",\"_INBOX.>\"]", "[\"_INBOX.>\",\"q v\"]");
-        assert_eq!(said, expected, "{name}");
+        assert_eq!(output, expected, "{name}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! Limits of JetStream that an account has by the number of copies of its streams.
+//! Tiered JetStream account limits, by replica count.
 
 use nkeys::KeyPairType;
 use serde_json::{Value, json};
@@ -29,8 +29,8 @@ const REQUESTS: [(&str, &str); 14] = [
     ("INFO", ""),
 ];
 
-/// The answers to all requests, without times.
-fn answers(kind: Kind) -> Vec<Value> {
+/// The responses to all requests, without timestamps.
+fn responses(kind: Kind) -> Vec<Value> {
     let tree = Operator::new();
     let one = json!({
         "mem_storage": 0, "disk_storage": 1000, "streams": 2, "consumer": 2, "max_ack_pending": 8,
@@ -48,24 +48,24 @@ fn answers(kind: Kind) -> Vec<Value> {
     client.send_lines(&connect);
     client.send_lines("SUB in 1");
     client.ping();
-    REQUESTS.iter().map(|(call, body)| ask(&mut client, call, body)).collect()
+    REQUESTS.iter().map(|(call, body)| request(&mut client, call, body)).collect()
 }
 
-fn ask(client: &mut Client, call: &str, body: &str) -> Value {
+fn request(client: &mut Client, call: &str, body: &str) -> Value {
     client.send_lines(&format!("PUB $JS.API.{call} in {}\n{body}", body.len()));
     client.read_until("MSG in 1 ");
     client.read_until("\r\n");
-    let mut answer: Value = serde_json::from_str(&client.read_until("\r\n")).unwrap();
+    let mut response: Value = serde_json::from_str(&client.read_until("\r\n")).unwrap();
     for time in ["created", "ts"] {
-        answer.as_object_mut().unwrap().remove(time);
+        response.as_object_mut().unwrap().remove(time);
     }
-    answer
+    response
 }
 
 #[test]
 fn tiered_limits_match_nats_server() {
-    let (real, ours) = (answers(Kind::NatsServer), answers(Kind::Ringmesh { shards: 1 }));
-    for ((request, real), ours) in REQUESTS.iter().zip(real).zip(ours) {
-        assert_eq!(ours, real, "{request:?}");
+    let (reference, ours) = (responses(Kind::NatsServer), responses(Kind::Ringmesh { shards: 1 }));
+    for ((request, reference), ours) in REQUESTS.iter().zip(reference).zip(ours) {
+        assert_eq!(ours, reference, "{request:?}");
     }
 }

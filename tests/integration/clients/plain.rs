@@ -1,8 +1,7 @@
-//! Clients that users have, as they are: nats-py and the `nats` command line.
+//! nats-py and the `nats` CLI, without TLS.
 //!
-//! The Python tests are in `tests/data/python/`; here they run with each broker, but for those of a
-//! cluster, which `cluster::clients` runs. The tools that they need are made by `scripts/tools`;
-//! without Go there is no `nats` command, and its test says SKIPPED.
+//! Runs the Python tests of `tests/data/python/`, except those that `cluster::clients` runs.
+//! `scripts/tools` installs the clients; without Go, the CLI test reports SKIPPED.
 
 use std::path::Path;
 use std::process::{Child, Command, Output, Stdio};
@@ -27,12 +26,11 @@ fn nats_cli_works(kind: Kind) {
     cli.run(super::CHECK_CONNECTION, "OK Connection OK");
     cli.run(&["rtt", "3"], "nats://127.0.0.1");
     cli.publishes_and_subscribes();
-    cli.asks_and_replies();
+    cli.requests_and_replies();
     cli.benchmarks();
 }
 
-/// The `nats` command, talking to one broker, with a home of its own so that no context of the
-/// person who runs the tests has a say.
+/// The `nats` CLI with a temporary home directory, so that the developer's contexts do not apply.
 struct Cli<'a> {
     program: &'a Path,
     url: String,
@@ -50,25 +48,28 @@ impl Cli<'_> {
 
     fn run(&self, args: &[&str], wanted: &str) -> Output {
         let output = self.command(args).output().unwrap();
-        assert!(output.status.success(), "nats {args:?}: {}", said(&output));
-        assert!(said(&output).contains(wanted), "no {wanted:?} from {args:?}: {}", said(&output));
+        assert!(output.status.success(), "nats {args:?}: {}", printed(&output));
+        assert!(
+            printed(&output).contains(wanted),
+            "no {wanted:?} from {args:?}: {}",
+            printed(&output)
+        );
         output
     }
 
-    /// Starts a command that goes on, and waits until its subscription is live.
+    /// Spawns a long-running command and waits for its subscription.
     ///
-    /// The subscription is live once a request on its subject is taken: until then the broker
-    /// answers that there is no responder.
+    /// The subscription is active once a request no longer gets the no-responders status.
     fn start(&self, args: &[&str], subject: &str) -> Child {
         let child = self.command(args).spawn().unwrap();
-        let heard = support::poll(|| {
+        let received = support::poll(|| {
             let output =
                 self.command(&["pub", subject, "probe", "--reply", "nobody.cares"]).output();
             let probe = self.command(&["request", subject, "probe", "--timeout", "100ms"]).output();
-            let said = [said(&output.unwrap()), said(&probe.unwrap())].concat();
-            (!said.contains("No responders")).then_some(())
+            let printed = [printed(&output.unwrap()), printed(&probe.unwrap())].concat();
+            (!printed.contains("No responders")).then_some(())
         });
-        assert!(heard.is_some(), "nats {args:?} does not subscribe");
+        assert!(received.is_some(), "nats {args:?} does not subscribe");
         child
     }
 
@@ -76,12 +77,12 @@ impl Cli<'_> {
         let subscriber = self.start(&["sub", "news.>", "--count", "20"], "news.probe");
         self.run(&["pub", "news.today", "hello {{.Count}}", "--count", "20"], "");
         let output = subscriber.wait_with_output().unwrap();
-        assert!(output.status.success(), "nats sub: {}", said(&output));
-        assert!(said(&output).contains("Received on \"news.today\""), "{}", said(&output));
-        assert!(said(&output).contains("hello "), "{}", said(&output));
+        assert!(output.status.success(), "nats sub: {}", printed(&output));
+        assert!(printed(&output).contains("Received on \"news.today\""), "{}", printed(&output));
+        assert!(printed(&output).contains("hello "), "{}", printed(&output));
     }
 
-    fn asks_and_replies(&self) {
+    fn requests_and_replies(&self) {
         let mut replier = self.start(&["reply", "echo", "re: {{.Request}}"], "echo");
         self.run(&["request", "echo", "hello"], "re: hello");
         replier.kill().unwrap();
@@ -95,6 +96,6 @@ impl Cli<'_> {
     }
 }
 
-fn said(output: &Output) -> String {
+fn printed(output: &Output) -> String {
     [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat()
 }

@@ -38,22 +38,22 @@ async fn messages_arrive_in_order(broker: &Broker) {
 
 async fn requests_are_answered(broker: &Broker) {
     let (server, client) = (connect(broker).await, connect(broker).await);
-    let mut asked = server.queue_subscribe("ask", "workers".to_owned()).await.unwrap();
+    let mut requests = server.queue_subscribe("ask", "workers".to_owned()).await.unwrap();
     await_interest(&client, &server).await;
-    let answering = tokio::spawn(async move {
-        while let Some(message) = asked.next().await {
+    let responder = tokio::spawn(async move {
+        while let Some(message) = requests.next().await {
             server.publish(message.reply.unwrap(), message.payload).await.unwrap();
         }
     });
-    let ask = |number: usize| client.request("ask", number.to_string().into());
+    let request = |number: usize| client.request("ask", number.to_string().into());
     for number in 0..200 {
-        assert_eq!(within(ask(number)).await.unwrap().payload, number.to_string());
+        assert_eq!(within(request(number)).await.unwrap().payload, number.to_string());
     }
-    let replies = within(join_all((0..200).map(ask))).await;
+    let replies = within(join_all((0..200).map(request))).await;
     for (number, reply) in replies.into_iter().enumerate() {
         assert_eq!(reply.unwrap().payload, number.to_string());
     }
-    answering.abort();
+    responder.abort();
 }
 
 async fn no_responders_is_reported(broker: &Broker) {
@@ -65,16 +65,16 @@ async fn no_responders_is_reported(broker: &Broker) {
 async fn a_queue_group_delivers_each_message_to_one_member(broker: &Broker) {
     const MESSAGES: usize = 300;
     let publisher = connect(broker).await;
-    let (told, mut received) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut received) = tokio::sync::mpsc::unbounded_channel();
     let mut members = Vec::new();
     for index in 0..4 {
         let member = connect(broker).await;
         let mut queue = member.queue_subscribe("work", "group".to_owned()).await.unwrap();
         await_interest(&publisher, &member).await;
-        let told = told.clone();
+        let sender = sender.clone();
         let counting = tokio::spawn(async move {
             while let Some(message) = queue.next().await {
-                told.send((index, number(&message))).unwrap();
+                sender.send((index, number(&message))).unwrap();
             }
         });
         members.push((member, counting));
@@ -215,9 +215,9 @@ async fn connect(broker: &Broker) -> Client {
 type Events = tokio::sync::mpsc::UnboundedReceiver<Event>;
 
 fn with_events(options: ConnectOptions) -> (ConnectOptions, Events) {
-    let (told, events) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, events) = tokio::sync::mpsc::unbounded_channel();
     let options = options.event_callback(move |event| {
-        let _ = told.send(event);
+        let _ = sender.send(event);
         async {}
     });
     (options, events)
@@ -227,10 +227,10 @@ async fn await_event(events: &mut Events, wanted: &Event) {
     while within(events.recv()).await.as_ref() != Some(wanted) {}
 }
 
-/// Comes back when the publisher's messages reach the subscriber: all that the subscriber has
-/// subscribed to is live there, and all that the publisher has published before stands in its queue.
+/// A barrier: the subscriber's earlier subscriptions are active, and the publisher's earlier
+/// messages are queued for it.
 ///
-/// The library has no PING to wait for, so a message of its own kind takes the same way.
+/// async-nats cannot await a PONG, so this sends a marker message along the same path.
 async fn await_interest(publisher: &Client, subscriber: &Client) {
     let inbox = subscriber.new_inbox();
     let mut subscription = subscriber.subscribe(inbox.clone()).await.unwrap();
@@ -239,8 +239,8 @@ async fn await_interest(publisher: &Client, subscriber: &Client) {
         loop {
             publisher.publish(inbox.clone(), "".into()).await.unwrap();
             publisher.flush().await.unwrap();
-            let patience = Duration::from_millis(20);
-            if let Ok(Some(_)) = tokio::time::timeout(patience, subscription.next()).await {
+            let timeout = Duration::from_millis(20);
+            if let Ok(Some(_)) = tokio::time::timeout(timeout, subscription.next()).await {
                 return;
             }
         }
@@ -248,7 +248,7 @@ async fn await_interest(publisher: &Client, subscriber: &Client) {
     within(arrives).await;
 }
 
-/// Comes back when the server has answered: a message to oneself.
+/// A round trip through the server, using a message to the client itself.
 async fn barrier(client: &Client) {
     let inbox = client.new_inbox();
     let mut subscription = client.subscribe(inbox.clone()).await.unwrap();
@@ -275,12 +275,12 @@ fn number(message: &async_nats::Message) -> usize {
     std::str::from_utf8(&message.payload).unwrap().parse().unwrap()
 }
 
-/// Waits for something that must happen, but must not hold the test forever.
+/// Awaits a future with a timeout.
 #[track_caller]
 fn within<T>(future: impl Future<Output = T>) -> impl Future<Output = T> {
-    let place = std::panic::Location::caller();
+    let location = std::panic::Location::caller();
     async move {
-        let answer = tokio::time::timeout(TIMEOUT, future).await;
-        answer.unwrap_or_else(|_| panic!("nothing has come at {place}"))
+        let response = tokio::time::timeout(TIMEOUT, future).await;
+        response.unwrap_or_else(|_| panic!("nothing has come at {location}"))
     }
 }

@@ -1,4 +1,4 @@
-//! Official clients through TLS and WebSockets, as applications use them: nats-py, async-nats and the `nats` command.
+//! nats-py, async-nats and the `nats` CLI over TLS and WebSocket.
 
 use std::process::{Command, Stdio};
 
@@ -13,20 +13,20 @@ on_each_kind! {
     nats_cli_speaks_tls
 }
 
-/// Clients must show a certificate; the password counts as well.
-fn start(kind: Kind, authority: &Authority, inside: &str) -> Broker {
-    authority.sign("ann", Vec::new());
-    let (block, path) = (authority.block("verify: true"), authority.path("server.conf"));
+/// Starts a server that requires both a client certificate and a password.
+fn start(kind: Kind, ca: &Authority, inside: &str) -> Broker {
+    ca.sign("ann", Vec::new());
+    let (block, path) = (ca.block("verify: true"), ca.path("server.conf"));
     let text = format!(
         "{}authorization {{ users: [ {{ user: ann, password: secret }} ] }}\n\
          websocket {{ listen: \"127.0.0.1:-1\"\n{block} }}\n",
-        authority.block(&format!("verify: true, {inside}"))
+        ca.block(&format!("verify: true, {inside}"))
     );
     std::fs::write(&path, text).unwrap();
     Broker::start(kind, &["-c", path.to_str().unwrap()])
 }
 
-/// Where clients connect by WebSocket: `wss://127.0.0.1:port`.
+/// The WebSocket URL: `wss://127.0.0.1:port`.
 fn websocket(broker: &Broker) -> String {
     let log = broker.log();
     let (_, rest) = log.split_once("Listening for websocket clients on ").unwrap();
@@ -34,15 +34,15 @@ fn websocket(broker: &Broker) -> String {
 }
 
 fn nats_py_speaks_tls(kind: Kind) {
-    let authority = Authority::new();
-    let broker = start(kind, &authority, "");
-    let first = start(kind, &authority, "handshake_first: true");
+    let ca = Authority::new();
+    let broker = start(kind, &ca, "");
+    let first = start(kind, &ca, "handshake_first: true");
     let [secure, first] =
         [&broker, &first].map(|it| format!("tls://ann:secret@127.0.0.1:{}", it.port));
     let more = [
         ("SECURE", secure.as_ref()),
         ("TLS_FIRST", first.as_ref()),
-        ("CERTIFICATES", authority.home.path().as_os_str()),
+        ("CERTIFICATES", ca.home.path().as_os_str()),
     ];
     run_nats_py(kind, &["test_tls"], &more);
 }
@@ -50,25 +50,24 @@ fn nats_py_speaks_tls(kind: Kind) {
 fn async_nats_speaks_tls(kind: Kind) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     runtime.block_on(async {
-        let authority = Authority::new();
-        let broker = start(kind, &authority, "");
-        let first = start(kind, &authority, "handshake_first: true");
+        let ca = Authority::new();
+        let broker = start(kind, &ca, "");
+        let first = start(kind, &ca, "handshake_first: true");
         let own = || {
             let options = ConnectOptions::with_user_and_password("ann".into(), "secret".into());
-            options.add_root_certificates(authority.path("ca.pem"))
+            options.add_root_certificates(ca.path("ca.pem"))
         };
-        let known =
-            || own().add_client_certificate(authority.path("ann.pem"), authority.path("ann.key"));
+        let known = || own().add_client_certificate(ca.path("ann.pem"), ca.path("ann.key"));
         let tls = |broker: &Broker| format!("tls://127.0.0.1:{}", broker.port);
-        talk(known().connect(tls(&broker)).await).await;
-        talk(known().tls_first().connect(tls(&first)).await).await;
-        talk(known().connect(websocket(&broker)).await).await;
+        round_trip(known().connect(tls(&broker)).await).await;
+        round_trip(known().tls_first().connect(tls(&first)).await).await;
+        round_trip(known().connect(websocket(&broker)).await).await;
         assert!(own().connect(tls(&broker)).await.is_err(), "it has no certificate");
     });
 }
 
-/// Many messages and a large one, there and back.
-async fn talk(connected: Result<async_nats::Client, ConnectError>) {
+/// Round-trips many small messages and a large one.
+async fn round_trip(connected: Result<async_nats::Client, ConnectError>) {
     let client = connected.unwrap();
     let mut subscription = client.subscribe("talk").await.unwrap();
     for number in 0..1000 {
@@ -88,17 +87,17 @@ fn nats_cli_speaks_tls(kind: Kind) {
         support::skipped(&format!("the nats command through TLS with {kind}: Go is not installed"));
         return;
     };
-    let authority = Authority::new();
-    let broker = start(kind, &authority, "");
-    let first = start(kind, &authority, "handshake_first: true");
+    let ca = Authority::new();
+    let broker = start(kind, &ca, "");
+    let first = start(kind, &ca, "handshake_first: true");
     let home = tempfile::tempdir().unwrap();
     let run = |server: &str, more: &[&str]| {
         let mut command = Command::new(&program);
-        let [ca, cert, key] = ["ca.pem", "ann.pem", "ann.key"].map(|name| authority.path(name));
+        let [ca_file, cert, key] = ["ca.pem", "ann.pem", "ann.key"].map(|name| ca.path(name));
         command.args(["--server", server, "--user", "ann", "--password", "secret"]);
         command
             .arg("--tlsca")
-            .arg(ca)
+            .arg(ca_file)
             .arg("--tlscert")
             .arg(cert)
             .arg("--tlskey")
@@ -106,9 +105,9 @@ fn nats_cli_speaks_tls(kind: Kind) {
             .args(more);
         command.env("HOME", home.path()).env("XDG_CONFIG_HOME", home.path()).stdin(Stdio::null());
         let output = command.output().unwrap();
-        let said = [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat();
-        assert!(output.status.success(), "nats {server} {more:?}: {said}");
-        said
+        let printed = [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat();
+        assert!(output.status.success(), "nats {server} {more:?}: {printed}");
+        printed
     };
     let tls = |broker: &Broker| format!("tls://127.0.0.1:{}", broker.port);
     let check = super::CHECK_CONNECTION;

@@ -1,4 +1,4 @@
-//! Accounts keep apart in the whole cluster, whatever connections they travel on.
+//! Account isolation across pooled and dedicated routes.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use support::layout::{layouts, on_each};
 use support::{Client, Cluster, Layout, Plan, await_interest, on_each_layout};
 use support::{Kind, poll};
 
-/// These accounts fall on different connections of pools of three and of five.
+/// These accounts hash to different routes for pool sizes 3 and 5.
 const ACCOUNTS: [&str; 4] = ["A", "C", "ACC1", "D"];
 
 /// Each has a user of its own name, in lower case.
@@ -24,9 +24,10 @@ fn login(cluster: &Cluster, node: usize, account: &str) -> Client {
     cluster.client_with(node, &format!("\"user\":\"{user}\",\"pass\":\"{user}\""))
 }
 
-/// The same subject in every account and on every node; every client hears its own account only.
+/// Uses one subject in every account on every node; clients must receive only their own account's
+/// messages.
 #[track_caller]
-fn accounts_keep_apart(cluster: &Cluster) {
+fn assert_isolated(cluster: &Cluster) {
     let nodes = cluster.nodes.len();
     let mut clients: Vec<Vec<Client>> = ACCOUNTS
         .iter()
@@ -77,7 +78,7 @@ fn pools_of_every_size_carry_every_account() {
     on_each(&cases, |Pools(layout, sizes)| {
         let plan = Plan::new(layout).top(&accounts());
         let plan = plan.each(|index, node| node.pool_size = Some(sizes[index]));
-        accounts_keep_apart(&plan.start());
+        assert_isolated(&plan.start());
     });
 }
 
@@ -87,7 +88,7 @@ fn pinned_account_gets_a_dedicated_route() {
         let plan = Plan::new(layout).top(&accounts());
         let plan = plan.each(|_, node| node.accounts = vec!["A".to_owned(), "D".to_owned()]);
         let cluster = plan.start();
-        accounts_keep_apart(&cluster);
+        assert_isolated(&cluster);
         for node in 0..3 {
             let routez = cluster.routez(node);
             let routes = routez["routes"].as_array().unwrap();
@@ -104,8 +105,8 @@ fn route_permissions_filter_messages() {
     on_each_layout(2, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
             if index == 0 {
-                // Interest of the others in `private.>` is not heard, and the own interest in
-                // `silent.>` not told.
+                // Ignore remote interest in `private.>`; do not propagate local interest in
+                // `silent.>`.
                 node.cluster = "permissions {\n\
                     export: { deny: [\"private.>\"] }\n\
                     import: { deny: [\"silent.>\"] }\n}"
@@ -126,29 +127,29 @@ fn route_permissions_filter_messages() {
             }
         }
         await_interest_all(&mut clients);
-        let heard = |client: &mut Client| {
+        let received = |client: &mut Client| {
             let messages = client.take_all();
-            let mut heard: Vec<_> = messages
+            let mut received: Vec<_> = messages
                 .iter()
                 .map(|message| format!("{} {}", message.subject, message.text()))
                 .collect();
-            heard.sort();
-            heard
+            received.sort();
+            received
         };
         let [first, second] = &mut clients[..] else { unreachable!("two clients") };
         assert_eq!(
-            heard(first),
+            received(first),
             ["private.x 0", "private.x 1", "public.x 0", "public.x 1", "silent.x 0"]
         );
         assert_eq!(
-            heard(second),
+            received(second),
             ["private.x 1", "public.x 0", "public.x 1", "silent.x 0", "silent.x 1"]
         );
     });
 }
 
-/// Messages that a wildcard asks for beside those that it may have do not come: neither to it
-/// alone, nor among others of its kind, nor to a queue group.
+/// A wildcard that overlaps a denied subject does not receive it: alone, among other subscriptions,
+/// or in a queue group.
 #[test]
 fn export_deny_applies_to_wildcard_interest() {
     on_each_layout(2, |layout| {
@@ -163,7 +164,7 @@ fn export_deny_applies_to_wildcard_interest() {
             }
         });
         let mut cluster = plan.start();
-        let heard = |cluster: &Cluster, subjects: [&str; 2]| {
+        let received = |cluster: &Cluster, subjects: [&str; 2]| {
             let (mut here, mut there) = (cluster.client(0), cluster.client(1));
             for subject in [">", "no.*"] {
                 there.subscribe(subject);
@@ -180,14 +181,14 @@ fn export_deny_applies_to_wildcard_interest() {
             let count = |subject: &str| messages.iter().filter(|it| it.subject == subject).count();
             subjects.map(count)
         };
-        assert_eq!(heard(&cluster, ["no.1", "no.2"]), [0, 3]);
+        assert_eq!(received(&cluster, ["no.1", "no.2"]), [0, 3]);
         cluster.reload(0, |node| node.cluster = denying("no.2"));
         cluster.nodes[0].await_log("Reloaded server configuration");
-        assert_eq!(heard(&cluster, ["no.2", "no.1"]), [0, 3]);
+        assert_eq!(received(&cluster, ["no.2", "no.1"]), [0, 3]);
     });
 }
 
-/// A server that refuses interest forgets it, so it has to be told again when it takes it.
+/// A server discards denied interest, so it must be resent once it is allowed.
 #[test]
 fn interest_allowed_by_a_reload_is_propagated() {
     on_each_layout(2, |layout| {
@@ -210,12 +211,12 @@ fn interest_allowed_by_a_reload_is_propagated() {
                 assert!(here.has_no_responders("bar"), "{before}: nobody may be asked yet");
                 cluster.reload(node, |plan| plan.cluster = export(after));
                 cluster.nodes[node].await_log("Reloaded server configuration");
-                let heard = poll(|| {
+                let received = poll(|| {
                     here.publish("bar", "x");
                     await_interest(&mut here, &mut there);
                     (!there.take_all().is_empty()).then_some(())
                 });
-                assert!(heard.is_some(), "{layout}: {before} to {after} at node {node}");
+                assert!(received.is_some(), "{layout}: {before} to {after} at node {node}");
             }
         }
     });
@@ -228,23 +229,23 @@ fn await_both(cluster: &Cluster, links: usize) {
     cluster.await_links(&[(0, [(name(1), links)].into()), (1, [(name(0), links)].into())]);
 }
 
-/// Connections to the other node: the pool of three, and the one of the system account.
-const USUAL: usize = 4;
+/// Routes per peer: a pool of three plus the system account's.
+const DEFAULT_ROUTES: usize = 4;
 
 #[test]
 fn rolling_reload_pins_an_account() {
     on_each_layout(2, |layout| {
         for order in [[1, 0], [0, 1]] {
             if order[0] == 0 && layout.0 == [Kind::NatsServer; 2] {
-                // The second node knows the first, and not the other way round: so nats-server dials no node,
-                // and loses the account until both are reloaded.
+                // Only the second node has a configured route, so nats-server does not dial and has
+                // no route for the account until both are reloaded.
                 continue;
             }
             let mut cluster = Plan::new(layout).top(&accounts()).start();
             for node in order {
                 cluster.reload(node, |node| node.accounts = vec!["A".to_owned()]);
-                await_both(&cluster, USUAL + 1);
-                accounts_keep_apart(&cluster);
+                await_both(&cluster, DEFAULT_ROUTES + 1);
+                assert_isolated(&cluster);
             }
         }
     });
@@ -262,7 +263,7 @@ fn dedicated_route_is_retried_quietly_until_both_sides_configure_it() {
         if layout.0[1] != Kind::NatsServer {
             let missing = || cluster.routez(1)["missing_links"].as_u64();
             assert!(poll(|| (missing() == Some(1)).then_some(())).is_some(), "{:?}", missing());
-            // The other one tells of each try.
+            // The other node logs each attempt.
             let is_error = |line: &&str| line.contains("[ERR]") && line.contains("No route for");
             let count = |node: usize| cluster.nodes[node].log().lines().filter(is_error).count();
             assert!(poll(|| (count(0) >= 3).then_some(())).is_some(), "tried {} times", count(0));
@@ -270,11 +271,12 @@ fn dedicated_route_is_retried_quietly_until_both_sides_configure_it() {
         }
         cluster.reload(0, |node| node.accounts.push("D".to_owned()));
         cluster.await_full_mesh();
-        accounts_keep_apart(&cluster);
+        assert_isolated(&cluster);
     });
 }
 
-/// One account has subjects that another one uses. Inboxes are shared, so that their clients can be introduced.
+/// Exports and imports between two accounts. Inboxes are shared so that `await_interest` works
+/// across them.
 const SHARING: &str = "accounts {
     E: {
         users: [{ user: e, password: e }]
@@ -304,9 +306,9 @@ fn imported_streams_reach_clients_of_every_server() {
                 exporter.publish(number, number);
             }
             await_interest(&mut exporter, &mut importer);
-            let heard = importer.take_all();
+            let received = importer.take_all();
             let of = |sid: u32| {
-                let messages = heard.iter().filter(|message| message.sid == sid);
+                let messages = received.iter().filter(|message| message.sid == sid);
                 messages.map(|message| message.subject.clone()).collect::<Vec<_>>()
             };
             assert_eq!(of(plain), ["pre.a.1", "pre.a.1", "pre.a.2"]);
@@ -320,17 +322,17 @@ fn service_imports_work_on_every_server() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(SHARING).start();
         for (here, there) in [(0, 1), (1, 2), (2, 0), (1, 1)] {
-            let (mut service, mut asker) =
+            let (mut service, mut requester) =
                 (login(&cluster, here, "E"), login(&cluster, there, "I"));
-            // Other servers may still hear of the service before.
-            let is_alone = poll(|| asker.has_no_responders("ask.a").then_some(()));
+            // Other servers may still see the previous service's interest.
+            let is_alone = poll(|| requester.has_no_responders("ask.a").then_some(()));
             assert!(is_alone.is_some(), "nobody listens yet");
             let requests = service.subscribe("sv.*");
-            let answers = asker.subscribe("answers.*");
+            let responses = requester.subscribe("answers.*");
             service.flush();
-            let is_known = || (!asker.has_no_responders("ask.b")).then_some(());
+            let is_known = || (!requester.has_no_responders("ask.b")).then_some(());
             assert!(poll(is_known).is_some(), "the service is not heard of");
-            asker.publish_with_reply("ask.c", "answers.1", "?");
+            requester.publish_with_reply("ask.c", "answers.1", "?");
             let request = loop {
                 let request = service.message_of(requests);
                 if request.subject == "sv.c" {
@@ -342,10 +344,10 @@ fn service_imports_work_on_every_server() {
             service.publish(&reply, "one");
             service.publish(&reply, "two");
             service.flush();
-            assert_eq!(asker.message_of(answers).text(), "one");
-            await_interest(&mut service, &mut asker);
-            let more = asker.take_all();
-            assert!(more.iter().all(|message| message.sid != answers), "{more:?}");
+            assert_eq!(requester.message_of(responses).text(), "one");
+            await_interest(&mut service, &mut requester);
+            let more = requester.take_all();
+            assert!(more.iter().all(|message| message.sid != responses), "{more:?}");
         }
     });
 }

@@ -1,4 +1,4 @@
-//! Admission to a cluster: passwords, certificates, names.
+//! Route authentication: passwords, certificates and names.
 
 use std::collections::BTreeMap;
 
@@ -7,24 +7,24 @@ use support::client::await_interest_all;
 use support::poll;
 use support::{Cluster, Plan, on_each_layout};
 
-/// A hash of `secret` at the lowest cost there is.
+/// A minimum-cost bcrypt hash of `secret`.
 fn hashed(secret: &str) -> String {
     bcrypt::hash(secret, 4).unwrap()
 }
 
-/// Every client hears every other one, so the routes do not merely exist.
+/// Checks that messages flow between all nodes.
 #[track_caller]
-fn talk(cluster: &Cluster) {
+fn assert_connected(cluster: &Cluster) {
     await_interest_all(&mut cluster.clients());
 }
 
-/// The stranger has been told so, and neither side has a connection.
+/// Waits until the rejection is logged and neither side has a route.
 #[track_caller]
-fn await_refused(cluster: &Cluster, at_home: &str, at_the_stranger: &str) {
-    let stranger = cluster.nodes.len() - 1;
-    cluster.nodes[0].await_log(at_home);
-    cluster.nodes[stranger].await_log(at_the_stranger);
-    cluster.await_links(&[(0, links(&[("b", 4)])), (stranger, links(&[]))]);
+fn await_refused(cluster: &Cluster, acceptor_log: &str, dialler_log: &str) {
+    let rejected = cluster.nodes.len() - 1;
+    cluster.nodes[0].await_log(acceptor_log);
+    cluster.nodes[rejected].await_log(dialler_log);
+    cluster.await_links(&[(0, links(&[("b", 4)])), (rejected, links(&[]))]);
 }
 
 fn links(links: &[(&str, usize)]) -> BTreeMap<String, usize> {
@@ -48,7 +48,7 @@ fn dialling_with(plan: Plan, userinfo: &str) -> Plan {
 fn routes_with_passwords_form_a_cluster() {
     on_each_layout(3, |layout| {
         let plan = Plan::new(layout).cluster(&authorization("s3cret"));
-        talk(&dialling_with(plan, "route:s3cret").start());
+        assert_connected(&dialling_with(plan, "route:s3cret").start());
     });
 }
 
@@ -56,11 +56,11 @@ fn routes_with_passwords_form_a_cluster() {
 fn route_password_may_be_stored_as_a_hash() {
     on_each_layout(3, |layout| {
         let plan = Plan::new(layout).each(|index, node| {
-            // A node that dials by gossip says its own password, so that must not be a hash.
+            // Implicit routes send the node's own password, so it cannot be a hash.
             let password = if index == 0 { hashed("s3cret") } else { "s3cret".to_owned() };
             node.cluster = authorization(&password);
         });
-        talk(&dialling_with(plan, "route:s3cret").start());
+        assert_connected(&dialling_with(plan, "route:s3cret").start());
     });
 }
 
@@ -74,7 +74,7 @@ fn both_spellings_of_route_credentials_are_the_same() {
             ][index]
                 .to_owned();
         });
-        talk(&dialling_with(plan, "route:s3cret").start());
+        assert_connected(&dialling_with(plan, "route:s3cret").start());
     });
 }
 
@@ -115,26 +115,26 @@ fn hash_is_rejected_as_a_password() {
 fn routes_with_tls_form_a_cluster() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path(), "authority");
+        let ca = Authority::new(dir.path(), "authority");
         let plan = Plan::new(layout).each(|_, node| {
             let hosts = ["127.0.0.1", "localhost"];
-            node.cluster = authority.tls(dir.path(), &node.name, &hosts);
+            node.cluster = ca.tls(dir.path(), &node.name, &hosts);
         });
         let cluster = plan.start();
-        talk(&cluster);
+        assert_connected(&cluster);
         assert_eq!(cluster.varz(0)["cluster"]["tls_required"], true);
         assert_eq!(cluster.varz(0)["cluster"]["tls_verify"], true);
     });
 }
 
-/// As `openssl req -x509` makes them: each server trusts the certificates of the others, one by one.
+/// Certificates as from `openssl req -x509`; each server trusts the others' individually.
 #[test]
 fn self_signed_certificates_form_a_cluster() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
         let tls = self_signed(dir.path(), 3, &["127.0.0.1", "localhost"]);
         let plan = Plan::new(layout).each(|index, node| node.cluster.clone_from(&tls[index]));
-        talk(&plan.start());
+        assert_connected(&plan.start());
     });
 }
 
@@ -142,19 +142,19 @@ fn self_signed_certificates_form_a_cluster() {
 fn tls_passwords_and_compression_go_together() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path(), "authority");
+        let ca = Authority::new(dir.path(), "authority");
         let plan = Plan::new(layout).each(|_, node| {
-            let tls = authority.tls(dir.path(), &node.name, &["localhost"]);
+            let tls = ca.tls(dir.path(), &node.name, &["localhost"]);
             node.cluster = [&tls, &authorization("s3cret"), "compression: s2_fast"].join("\n");
         });
-        // The certificates name a host and no address. Dials by gossip know addresses only, and
-        // take the name from the configured routes.
+        // The certificates have only a DNS name. Gossip carries only IP addresses, so implicit
+        // routes take the TLS server name from the configured routes.
         let plan = plan.each(|index, node| {
             if index > 0 {
                 node.routes = vec!["nats://route:s3cret@localhost:{0.port}".to_owned()];
             }
         });
-        talk(&plan.start());
+        assert_connected(&plan.start());
     });
 }
 
@@ -165,8 +165,8 @@ fn untrusted_certificates_are_rejected_and_logged() {
         let ours = Authority::new(dir.path(), "ours");
         let theirs = Authority::new(dir.path(), "theirs");
         let plan = Plan::new(layout).each(|index, node| {
-            let authority = if index == 2 { &theirs } else { &ours };
-            node.cluster = authority.tls(dir.path(), &node.name, &["127.0.0.1"]);
+            let ca = if index == 2 { &theirs } else { &ours };
+            node.cluster = ca.tls(dir.path(), &node.name, &["127.0.0.1"]);
         });
         let cluster = plan.launch();
         await_refused(&cluster, "TLS route handshake error", "TLS route handshake error");
@@ -177,9 +177,9 @@ fn untrusted_certificates_are_rejected_and_logged() {
 fn certificates_for_another_host_are_refused_and_logged() {
     on_each_layout(2, |layout| {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path(), "authority");
+        let ca = Authority::new(dir.path(), "authority");
         let plan = Plan::new(layout).each(|_, node| {
-            node.cluster = authority.tls(dir.path(), &node.name, &["elsewhere.example"]);
+            node.cluster = ca.tls(dir.path(), &node.name, &["elsewhere.example"]);
         });
         let cluster = plan.launch();
         cluster.nodes[1].await_log("TLS route handshake error");
@@ -191,10 +191,10 @@ fn certificates_for_another_host_are_refused_and_logged() {
 fn node_without_tls_is_rejected() {
     on_each_layout(3, |layout| {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path(), "authority");
+        let ca = Authority::new(dir.path(), "authority");
         let plan = Plan::new(layout).each(|index, node| {
             if index < 2 {
-                node.cluster = authority.tls(dir.path(), &node.name, &["127.0.0.1"]);
+                node.cluster = ca.tls(dir.path(), &node.name, &["127.0.0.1"]);
             }
         });
         let cluster = plan.launch();
@@ -223,15 +223,15 @@ fn nodes_without_a_cluster_name_agree_on_one() {
         let name = |node| cluster.varz(node)["cluster"]["name"].clone();
         let agreed = poll(|| (name(0) == name(1) && name(1) == name(2)).then_some(()));
         assert!(agreed.is_some(), "{} {} {}", name(0), name(1), name(2));
-        talk(&cluster);
+        assert_connected(&cluster);
     });
 }
 
 #[test]
 fn a_configured_cluster_name_wins_wherever_it_is() {
     on_each_layout(3, |layout| {
-        // nats-server goes on calling a name generated after it has adopted a configured one. So
-        // a name that others must learn at second hand wins for sure only if it is the greatest.
+        // nats-server still marks an adopted name as dynamic, so a name learned indirectly is only
+        // certain to win if it sorts last.
         for (named, chosen) in [(0, "0"), (1, "zzzz"), (2, "zzzz")] {
             let plan = Plan::new(layout).each(|index, node| {
                 node.cluster_name = (index == named).then(|| chosen.to_owned());
@@ -241,7 +241,7 @@ fn a_configured_cluster_name_wins_wherever_it_is() {
                 (0..3).all(|node| cluster.varz(node)["cluster"]["name"] == chosen).then_some(())
             });
             assert!(agreed.is_some(), "with the name at {named}");
-            talk(&cluster);
+            assert_connected(&cluster);
         }
     });
 }
@@ -268,6 +268,6 @@ fn a_node_that_dials_itself_stops_doing_so() {
             }
         });
         let cluster = plan.start();
-        talk(&cluster);
+        assert_connected(&cluster);
     });
 }

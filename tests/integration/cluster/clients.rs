@@ -1,4 +1,4 @@
-//! Clients that users have, in a cluster: nats-py, JetStream included, and async-nats.
+//! Official clients against a cluster: nats-py, including JetStream, and async-nats.
 
 use async_nats::{ConnectOptions, Event};
 use futures_util::StreamExt;
@@ -9,8 +9,8 @@ use support::layout::{kinds, on_each};
 use support::{Plan, on_each_layout, skipped};
 use support::{TIMEOUT, nats_cli, nats_server, run_nats_py};
 
-/// The tests of one class of `tests/data/python/test_cluster.py`, with each program in the place
-/// where clients connect.
+/// Runs one class of `tests/data/python/test_cluster.py` with each kind as the client-facing
+/// server.
 #[track_caller]
 fn nats_py(class: &str) {
     on_each(&kinds(), |kind| {
@@ -21,7 +21,7 @@ fn nats_py(class: &str) {
     });
 }
 
-/// The same for the tests of JetStream, one of which runs the `nats` command.
+/// Like [`nats_py`], for the JetStream classes, which also use the `nats` CLI.
 #[track_caller]
 fn nats_py_and_cli(class: &str) {
     if nats_cli().is_none() {
@@ -63,7 +63,7 @@ fn async_nats_fails_over_to_another_node() {
             });
             options.connect(cluster.client_address(0)).await.unwrap()
         });
-        let mut heard = runtime.block_on(client.subscribe("still.here")).unwrap();
+        let mut received = runtime.block_on(client.subscribe("still.here")).unwrap();
         runtime.block_on(client.flush()).unwrap();
         cluster.kill(0);
         let back = async {
@@ -82,7 +82,7 @@ fn async_nats_fails_over_to_another_node() {
                 publisher.publish("still.here", "yes");
                 publisher.flush();
                 let wait = std::time::Duration::from_millis(50);
-                if let Ok(Some(message)) = timeout(wait, heard.next()).await {
+                if let Ok(Some(message)) = timeout(wait, received.next()).await {
                     return message;
                 }
             }

@@ -1,4 +1,4 @@
-//! Routes compress as both ends agree, and no byte changes.
+//! Route compression: negotiation and payload integrity.
 
 use std::fmt;
 
@@ -16,7 +16,7 @@ impl fmt::Display for Modes {
 }
 
 /// The mode that a node with mode `own` uses towards one with mode `remote`; `None` when plain.
-fn agreed<'a>(own: &'a str, remote: &'a str) -> Option<&'a str> {
+fn negotiated<'a>(own: &'a str, remote: &'a str) -> Option<&'a str> {
     let plain = ["off", "\"not supported\""];
     if plain.contains(&own) || plain.contains(&remote) || (own == "accept" && remote == "accept") {
         return None;
@@ -28,7 +28,7 @@ fn agreed<'a>(own: &'a str, remote: &'a str) -> Option<&'a str> {
     })
 }
 
-/// Text that compresses well, bytes that do not, and a mixture, some of it larger than a block.
+/// Compressible, incompressible and mixed payloads, some larger than a block.
 fn bodies() -> Vec<Vec<u8>> {
     let mut random = fastrand::Rng::with_seed(7);
     let text = "{\"name\":\"Ringmesh\",\"kind\":\"broker\",\"value\":12345}\n";
@@ -43,14 +43,14 @@ fn bodies() -> Vec<Vec<u8>> {
 
 /// Sends the bodies one way and compares.
 #[track_caller]
-fn carry(from: &mut Client, to: &mut Client, bodies: &[Vec<u8>]) {
+fn transfer(from: &mut Client, to: &mut Client, bodies: &[Vec<u8>]) {
     let sid = to.subscribe("bulk");
     await_interest(from, to);
     std::thread::scope(|scope| {
         scope.spawn(|| bodies.iter().for_each(|body| from.publish("bulk", body)));
         for (index, body) in bodies.iter().enumerate() {
-            let heard = to.message().payload;
-            assert!(heard == *body, "body {index} of {} bytes differs", body.len());
+            let received = to.message().payload;
+            assert!(received == *body, "body {index} of {} bytes differs", body.len());
         }
     });
     to.unsubscribe(sid);
@@ -78,20 +78,20 @@ fn compression_is_negotiated_for_every_pair_of_modes() {
         let cluster = plan.start();
         let mut clients = cluster.clients();
         let [first, second] = &mut clients[..] else { unreachable!("two clients") };
-        carry(first, second, &bodies);
-        carry(second, first, &bodies);
+        transfer(first, second, &bodies);
+        transfer(second, first, &bodies);
         for node in 0..2 {
-            let agreed = agreed(modes[node], modes[1 - node]);
+            let negotiated = negotiated(modes[node], modes[1 - node]);
             let routez = cluster.routez(node);
             for route in routez["routes"].as_array().unwrap() {
                 let shown = route["compression"].as_str().unwrap_or_default();
-                let fits = match agreed {
+                let fits = match negotiated {
                     None => ["off", "not supported"].contains(&shown),
-                    // On loopback there is nothing to gain, but a slow start may look like a way.
+                    // A slow start can inflate the loopback RTT, so any level is acceptable.
                     Some("s2_auto") => shown.starts_with("s2_"),
                     Some(level) => shown == level,
                 };
-                assert!(fits, "node {node} shows {shown:?}, agreed was {agreed:?}");
+                assert!(fits, "node {node} shows {shown:?}, agreed was {negotiated:?}");
             }
         }
     });

@@ -1,8 +1,7 @@
-//! Peers of a cluster that do what they must not: each gets the documented answer, and the server
-//! goes on.
+//! Route protocol violations get the documented response and leave the server running.
 //!
-//! The tables are lines that a peer says and what must come of them; nats-server has to give these
-//! answers first. A peer here is a bare socket on the cluster port.
+//! The tables pair input with its expected outcome and are validated against nats-server. A peer is
+//! a raw socket on the route listener.
 
 use std::fmt;
 use std::io::{ErrorKind, Read, Write};
@@ -15,20 +14,20 @@ use support::layout::{layouts, on_each};
 use support::{Cluster, Layout, Plan, on_each_layout};
 use support::{TIMEOUT, poll};
 
-/// The server's answer.
+/// The expected reaction of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
-    /// An error with this text, and the end.
+enum Outcome {
+    /// Sends this error and closes.
     Error(&'static str),
-    /// The end without an error.
-    Silence,
-    /// The connection goes on, after an error with this text if there is one.
-    GoesOn(&'static str),
+    /// Closes without an error.
+    Closed,
+    /// Keeps the connection open, after sending this error unless it is empty.
+    StaysOpen(&'static str),
 }
 
-use Answer::{Error, GoesOn, Silence};
+use Outcome::{Closed, Error, StaysOpen};
 
-/// The lines that a good peer says to be let in. `{id}` and `{name}` are fresh in every case.
+/// A valid handshake. `{id}` and `{name}` are unique per case.
 const CONNECT: &str = "CONNECT {\"echo\":true,\"verbose\":false,\"pedantic\":false,\
     \"tls_required\":false,\"headers\":true,\"name\":\"{id}\",\"cluster\":\"mesh\",\
     \"lnoc\":true,\"ln\":true}\r\n";
@@ -37,15 +36,15 @@ const INFO: &str = "INFO {\"server_id\":\"{id}\",\"server_name\":\"{name}\",\
     \"headers\":true,\"max_payload\":1048576,\"cluster\":\"mesh\",\"compression\":\"off\",\
     \"lnoc\":true,\"lnocu\":true,\"ln\":true,\"route_pool_size\":3} \r\n";
 
-/// Lines of a peer that has not introduced itself yet.
-const STRANGERS: &[(&str, Answer)] = &[
+/// Input before the handshake.
+const BEFORE_HANDSHAKE: &[(&str, Outcome)] = &[
     ("PING\r\n", Error("Authorization Violation")),
     ("INFO {}\r\n", Error("Authorization Violation")),
     ("RS+ $G foo\r\n", Error("Authorization Violation")),
     ("GET / HTTP/1.1\r\n", Error("Authorization Violation")),
     ("\x16\x03\x01\x02\x00\x01", Error("Authorization Violation")),
-    ("CONNECT {bad\r\n", Silence),
-    ("CONNECT \r\n", Silence),
+    ("CONNECT {bad\r\n", Closed),
+    ("CONNECT \r\n", Closed),
     (
         "CONNECT {\"lang\":\"go\",\"name\":\"{id}\",\"cluster\":\"mesh\"}\r\n",
         Error("attempted to connect to route port"),
@@ -68,12 +67,12 @@ const STRANGERS: &[(&str, Answer)] = &[
     ),
 ];
 
-/// Said after a good CONNECT. The first word of each pair replaces the second in a good INFO.
-const INTRODUCTIONS: &[(&str, &str, Answer)] = &[
-    ("\"server_id\":\"{id}\"", "\"server_id\":\"{server_id}\"", Silence),
-    ("\"server_name\":\"{name}\"", "\"server_name\":\"a\"", Silence),
-    ("\"cluster\":\"mesh\"", "\"cluster\":\"other\"", Silence),
-    ("\"cluster\":\"mesh\"", "\"cluster\":\"_\"", Silence),
+/// Substitutions in the valid INFO that follows a valid CONNECT.
+const HANDSHAKES: &[(&str, &str, Outcome)] = &[
+    ("\"server_id\":\"{id}\"", "\"server_id\":\"{server_id}\"", Closed),
+    ("\"server_name\":\"{name}\"", "\"server_name\":\"a\"", Closed),
+    ("\"cluster\":\"mesh\"", "\"cluster\":\"other\"", Closed),
+    ("\"cluster\":\"mesh\"", "\"cluster\":\"_\"", Closed),
     (
         "\"route_pool_size\":3",
         "\"route_pool_size\":3,\"route_pool_idx\":3",
@@ -99,87 +98,90 @@ const INTRODUCTIONS: &[(&str, &str, Answer)] = &[
         ",\"route_account\":\"$SYS\"",
         Error("Not possible to have a dedicated route for account \"$SYS\" between those servers"),
     ),
-    ("{\"server_id\"", "{bad,\"server_id\"", Silence),
-    ("\"port\":1", "\"port\":\"one\"", Silence),
-    ("\"port\":1", "\"port\":1,\"unknown\":{\"deep\":[1,2,{}]}", GoesOn("")),
-    ("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_pool_idx\":2", GoesOn("")),
-    ("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_account\":\"$SYS\"", GoesOn("")),
+    ("{\"server_id\"", "{bad,\"server_id\"", Closed),
+    ("\"port\":1", "\"port\":\"one\"", Closed),
+    ("\"port\":1", "\"port\":1,\"unknown\":{\"deep\":[1,2,{}]}", StaysOpen("")),
+    ("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_pool_idx\":2", StaysOpen("")),
+    ("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_account\":\"$SYS\"", StaysOpen("")),
 ];
 
-/// Said by a member.
-const MEMBERS: &[(&str, Answer)] = &[
-    ("PING\r\n", GoesOn("")),
-    ("PING xyz\r\n", GoesOn("")),
-    ("ping\r\n", GoesOn("")),
-    ("PING\n", GoesOn("")),
-    ("PONG\r\n", GoesOn("")),
-    ("+OK\r\n", GoesOn("")),
+/// Input on an established route.
+const ESTABLISHED: &[(&str, Outcome)] = &[
+    ("PING\r\n", StaysOpen("")),
+    ("PING xyz\r\n", StaysOpen("")),
+    ("ping\r\n", StaysOpen("")),
+    ("PING\n", StaysOpen("")),
+    ("PONG\r\n", StaysOpen("")),
+    ("+OK\r\n", StaysOpen("")),
     ("XYZ\r\n", Error("Unknown Protocol Operation")),
     ("RX+ $G foo\r\n", Error("Unknown Protocol Operation")),
     ("MSG foo 1 2\r\nhi\r\n", Error("Unknown Protocol Operation")),
     ("\r\n", Error("Unknown Protocol Operation")),
-    ("-ERR 'I do not like you'\r\n", Silence),
-    // A second CONNECT is let pass.
-    ("CONNECT {\"name\":\"{id}\",\"cluster\":\"mesh\"}\r\n", GoesOn("")),
-    ("A+ $G\r\nA- $G\r\n", GoesOn("")),
+    ("-ERR 'I do not like you'\r\n", Closed),
+    // A second CONNECT is tolerated.
+    ("CONNECT {\"name\":\"{id}\",\"cluster\":\"mesh\"}\r\n", StaysOpen("")),
+    ("A+ $G\r\nA- $G\r\n", StaysOpen("")),
     // Interest.
-    ("RS+ $G foo\r\n", GoesOn("")),
-    ("RS+\t$G\t foo  \r\n", GoesOn("")),
-    ("rs+ $G foo\r\nrs- $G foo\r\n", GoesOn("")),
-    ("RS+ $G foo group 3\r\nRS- $G foo group\r\n", GoesOn("")),
-    ("RS+ $G foo group 0\r\n", GoesOn("")),
-    ("RS+ $G foo\r\nRS+ $G foo\r\nRS- $G foo\r\nRS- $G foo\r\n", GoesOn("")),
-    ("RS- $G never.announced\r\n", GoesOn("")),
-    ("RS+ NOPE foo\r\nRS- NOPE foo\r\n", GoesOn("")),
+    ("RS+ $G foo\r\n", StaysOpen("")),
+    ("RS+\t$G\t foo  \r\n", StaysOpen("")),
+    ("rs+ $G foo\r\nrs- $G foo\r\n", StaysOpen("")),
+    ("RS+ $G foo group 3\r\nRS- $G foo group\r\n", StaysOpen("")),
+    ("RS+ $G foo group 0\r\n", StaysOpen("")),
+    ("RS+ $G foo\r\nRS+ $G foo\r\nRS- $G foo\r\nRS- $G foo\r\n", StaysOpen("")),
+    ("RS- $G never.announced\r\n", StaysOpen("")),
+    ("RS+ NOPE foo\r\nRS- NOPE foo\r\n", StaysOpen("")),
     ("RS+\r\n", Error("Unknown Protocol Operation")),
-    ("RS+ $G\r\n", Silence),
-    ("RS+ $G foo group\r\n", Silence),
-    ("RS+ $G foo group 1 2\r\n", Silence),
-    ("RS- $G\r\n", Silence),
-    ("RS- $G foo group 1\r\n", Silence),
-    ("RS+ $G a..b\r\n", GoesOn("Invalid Subscription")),
-    ("RS+ $G >.a\r\n", GoesOn("Invalid Subscription")),
-    ("LS+ leaf $G foo\r\nLS- leaf $G foo\r\n", GoesOn("")),
-    ("LS+ leaf $G foo group 2\r\nLS- leaf $G foo group\r\n", GoesOn("")),
-    ("LS+ _ $G foo\r\nLS- _ $G foo\r\n", GoesOn("")),
-    ("LS+ leaf\r\n", Silence),
+    ("RS+ $G\r\n", Closed),
+    ("RS+ $G foo group\r\n", Closed),
+    ("RS+ $G foo group 1 2\r\n", Closed),
+    ("RS- $G\r\n", Closed),
+    ("RS- $G foo group 1\r\n", Closed),
+    ("RS+ $G a..b\r\n", StaysOpen("Invalid Subscription")),
+    ("RS+ $G >.a\r\n", StaysOpen("Invalid Subscription")),
+    ("LS+ leaf $G foo\r\nLS- leaf $G foo\r\n", StaysOpen("")),
+    ("LS+ leaf $G foo group 2\r\nLS- leaf $G foo group\r\n", StaysOpen("")),
+    ("LS+ _ $G foo\r\nLS- _ $G foo\r\n", StaysOpen("")),
+    ("LS+ leaf\r\n", Closed),
     // Messages.
-    ("RMSG $G foo 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG $G foo reply 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG $G foo | one two 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG $G foo + reply one 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG $G foo + reply 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG $G foo 0\r\n\r\n", GoesOn("")),
-    ("HMSG $G foo 12 14\r\nNATS/1.0\r\n\r\nhi\r\n", GoesOn("")),
-    ("LMSG leaf $G foo 0 2\r\nhi\r\n", GoesOn("")),
-    ("RMSG NOPE foo 2\r\nhi\r\n", GoesOn("")),
+    ("RMSG $G foo 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG $G foo reply 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG $G foo | one two 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG $G foo + reply one 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG $G foo + reply 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG $G foo 0\r\n\r\n", StaysOpen("")),
+    ("HMSG $G foo 12 14\r\nNATS/1.0\r\n\r\nhi\r\n", StaysOpen("")),
+    ("LMSG leaf $G foo 0 2\r\nhi\r\n", StaysOpen("")),
+    ("RMSG NOPE foo 2\r\nhi\r\n", StaysOpen("")),
     ("RMSG $G foo 3\r\nhi\r\n", Error("Unknown Protocol Operation")),
     ("RMSG $G foo 1\r\nhi\r\n", Error("Unknown Protocol Operation")),
-    ("RMSG $G\r\n", Silence),
-    ("RMSG $G foo\r\n", Silence),
-    ("RMSG $G foo x\r\n", Silence),
-    ("RMSG $G foo -1\r\n", Silence),
-    ("RMSG $G foo 99999999999999999999\r\n", Silence),
-    ("RMSG $G foo reply one 2\r\nhi\r\n", Silence),
-    ("RMSG $G foo * reply one 2\r\nhi\r\n", Silence),
-    ("HMSG $G foo 2\r\nhi\r\n", Silence),
-    ("HMSG $G foo 20 14\r\nNATS/1.0\r\n\r\nhi\r\n", Silence),
-    ("LMSG leaf $G foo 2\r\nhi\r\n", Silence),
-    // Lines that servers send to each other later.
-    ("INFO {bad\r\n", Silence),
-    ("INFO {\"server_id\":\"GWx\",\"gateway\":\"G\"}\r\n", GoesOn("")),
-    // A member that no server has heard of, at a place where no server answers.
+    ("RMSG $G\r\n", Closed),
+    ("RMSG $G foo\r\n", Closed),
+    ("RMSG $G foo x\r\n", Closed),
+    ("RMSG $G foo -1\r\n", Closed),
+    ("RMSG $G foo 99999999999999999999\r\n", Closed),
+    ("RMSG $G foo reply one 2\r\nhi\r\n", Closed),
+    ("RMSG $G foo * reply one 2\r\nhi\r\n", Closed),
+    ("HMSG $G foo 2\r\nhi\r\n", Closed),
+    ("HMSG $G foo 20 14\r\nNATS/1.0\r\n\r\nhi\r\n", Closed),
+    ("LMSG leaf $G foo 2\r\nhi\r\n", Closed),
+    // Asynchronous updates between servers.
+    ("INFO {bad\r\n", Closed),
+    ("INFO {\"server_id\":\"GWx\",\"gateway\":\"G\"}\r\n", StaysOpen("")),
+    // Gossip about an unknown server at an unreachable address.
     (
         "INFO {\"server_id\":\"{id}2\",\"server_name\":\"{name}2\",\"host\":\"127.0.0.1\",\"port\":1,\"cluster\":\"mesh\",\"ip\":\"nats-route://127.0.0.1:1/\",\"gossip_mode\":1}\r\n",
-        GoesOn(""),
+        StaysOpen(""),
     ),
-    ("INFO {\"server_id\":\"{id}3\",\"cluster\":\"mesh\",\"ip\":\"://nonsense\"}\r\n", GoesOn("")),
+    (
+        "INFO {\"server_id\":\"{id}3\",\"cluster\":\"mesh\",\"ip\":\"://nonsense\"}\r\n",
+        StaysOpen(""),
+    ),
 ];
 
-/// A peer that talks to a server's cluster port.
+/// A raw route connection.
 struct Peer {
     stream: TcpStream,
-    heard: Vec<u8>,
+    received: Vec<u8>,
     id: u32,
     /// How many PINGs were sent.
     pings: usize,
@@ -189,7 +191,7 @@ struct Peer {
 impl Peer {
     fn dial(cluster: &Cluster) -> Self {
         let node = &cluster.nodes[0];
-        // This port opens a moment after that for clients.
+        // The route listener opens shortly after the client listener.
         let stream = poll(|| node.dial_port(node.ports.cluster.number)).expect("a cluster port");
         let server_id = cluster.varz(0)["server_id"].as_str().unwrap().to_owned();
         Self::new(stream, server_id)
@@ -201,7 +203,7 @@ impl Peer {
         stream.set_nodelay(true).unwrap();
         // Relaxed is enough: only the number's uniqueness counts.
         let id = NEXT.fetch_add(1, Ordering::Relaxed);
-        Self { stream, heard: Vec::new(), id, pings: 0, server_id }
+        Self { stream, received: Vec::new(), id, pings: 0, server_id }
     }
 
     /// Another connection of the same peer.
@@ -209,27 +211,27 @@ impl Peer {
         Self { id: self.id, ..Self::dial(cluster) }
     }
 
-    /// A text that is this peer's own.
+    /// Expands this peer's placeholders.
     fn fill(&self, text: &str) -> String {
         text.replace("{id}", &format!("NBADPEER{}", self.id))
             .replace("{name}", &format!("bad-peer-{}", self.id))
             .replace("{server_id}", &self.server_id)
     }
 
-    /// Sends; the server may have closed already, which the answer will tell.
-    fn say(&mut self, text: &str) {
+    /// Ignores write errors: a closed connection shows in the outcome.
+    fn send(&mut self, text: &str) {
         let text = self.fill(text);
         self.pings += text.lines().filter(|line| line.to_lowercase().starts_with("ping")).count();
-        self.say_bytes(text.as_bytes());
+        self.send_bytes(text.as_bytes());
     }
 
-    fn say_bytes(&mut self, bytes: &[u8]) {
+    fn send_bytes(&mut self, bytes: &[u8]) {
         let _ = self.stream.write_all(bytes);
     }
 
-    /// Reads until these bytes have come; false when the end comes instead.
-    fn hears(&mut self, wanted: &[u8]) -> Result<bool, String> {
-        while memchr::memmem::find(&self.heard, wanted).is_none() {
+    /// Reads until `wanted` arrives; false if the connection closes first.
+    fn read_until(&mut self, wanted: &[u8]) -> Result<bool, String> {
+        while memchr::memmem::find(&self.received, wanted).is_none() {
             if !self.read()? {
                 return Ok(false);
             }
@@ -241,7 +243,7 @@ impl Peer {
         let mut chunk = [0; 65_536];
         match self.stream.read(&mut chunk) {
             Ok(length) => {
-                self.heard.extend_from_slice(&chunk[..length]);
+                self.received.extend_from_slice(&chunk[..length]);
                 Ok(length > 0)
             }
             Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(false),
@@ -251,22 +253,22 @@ impl Peer {
 
     /// The texts of all errors so far.
     fn errors(&self) -> Vec<String> {
-        let heard = String::from_utf8_lossy(&self.heard).into_owned();
-        let errors = heard.lines().filter_map(|line| line.strip_prefix("-ERR '"));
+        let received = String::from_utf8_lossy(&self.received).into_owned();
+        let errors = received.lines().filter_map(|line| line.strip_prefix("-ERR '"));
         errors.map(|line| line.trim_end().trim_end_matches('\'').to_owned()).collect()
     }
 
-    /// Checks what has come of all that was said.
-    fn answer(&mut self, wanted: Answer) -> Result<(), String> {
+    /// Checks the outcome of all input so far.
+    fn check_outcome(&mut self, wanted: Outcome) -> Result<(), String> {
         let (open, text) = match wanted {
             Error(text) => (false, text),
-            Silence => (false, ""),
-            GoesOn(text) => (true, text),
+            Closed => (false, ""),
+            StaysOpen(text) => (true, text),
         };
         if open {
-            // Answers come in order, so after the last PONG no error can come.
-            self.say("PING\r\n");
-            while memchr::memmem::find_iter(&self.heard, b"PONG\r\n").count() < self.pings {
+            // Responses are ordered, so no error can follow the last PONG.
+            self.send("PING\r\n");
+            while memchr::memmem::find_iter(&self.received, b"PONG\r\n").count() < self.pings {
                 if !self.read()? {
                     return Err(format!("the end, after {:?}", self.errors()));
                 }
@@ -275,25 +277,25 @@ impl Peer {
             while self.read()? {}
         }
         let wanted: Vec<_> = [text].into_iter().filter(|text| !text.is_empty()).collect();
-        let heard = self.errors();
-        if heard == wanted { Ok(()) } else { Err(format!("errors {heard:?}")) }
+        let received = self.errors();
+        if received == wanted { Ok(()) } else { Err(format!("errors {received:?}")) }
     }
 }
 
-/// One line of a table on one program.
+/// One table row.
 struct Case {
     name: String,
-    says: Vec<String>,
-    answer: Answer,
+    inputs: Vec<String>,
+    outcome: Outcome,
 }
 
 impl fmt::Display for Case {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} wants {:?}", self.name.escape_debug(), self.answer)
+        write!(f, "{} wants {:?}", self.name.escape_debug(), self.outcome)
     }
 }
 
-/// All cases with one server after another; all that differ are told, and the server still serves.
+/// Runs all cases on each server, reports every mismatch and checks that the server still works.
 #[track_caller]
 fn check(plan: impl Fn(&Layout) -> Plan + Sync, cases: &[Case]) {
     on_each_layout(1, |layout| {
@@ -302,9 +304,9 @@ fn check(plan: impl Fn(&Layout) -> Plan + Sync, cases: &[Case]) {
             .iter()
             .filter_map(|case| {
                 let mut peer = Peer::dial(&cluster);
-                case.says.iter().for_each(|text| peer.say(text));
-                let answer = peer.answer(case.answer);
-                answer.err().map(|error| format!("{case}\n   but {error}"))
+                case.inputs.iter().for_each(|text| peer.send(text));
+                let outcome = peer.check_outcome(case.outcome);
+                outcome.err().map(|error| format!("{case}\n   but {error}"))
             })
             .collect();
         assert!(differing.is_empty(), "{layout}:\n{}", differing.join("\n"));
@@ -312,49 +314,53 @@ fn check(plan: impl Fn(&Layout) -> Plan + Sync, cases: &[Case]) {
     });
 }
 
-/// A good peer is let in.
+/// Checks that a valid peer is accepted.
 #[track_caller]
 fn still_serves(cluster: &Cluster) {
     let mut peer = Peer::dial(cluster);
-    peer.say(CONNECT);
-    // The connection of a pool that carries what clients without an account want.
-    peer.say(&INFO.replace("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_pool_idx\":2"));
-    peer.answer(GoesOn("")).unwrap();
+    peer.send(CONNECT);
+    // The pool index that carries the global account.
+    peer.send(&INFO.replace("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_pool_idx\":2"));
+    peer.check_outcome(StaysOpen("")).unwrap();
     let mut client = cluster.client(0);
     client.subscribe("for.the.peer");
     client.flush();
-    assert!(peer.hears(b"for.the.peer").unwrap());
+    assert!(peer.read_until(b"for.the.peer").unwrap());
 }
 
-fn case(name: &str, says: &[&str], answer: Answer) -> Case {
-    let says = says.iter().map(|text| (*text).to_owned()).collect();
-    Case { name: name.to_owned(), says, answer }
+fn case(name: &str, inputs: &[&str], outcome: Outcome) -> Case {
+    let inputs = inputs.iter().map(|text| (*text).to_owned()).collect();
+    Case { name: name.to_owned(), inputs, outcome }
 }
 
 #[test]
 fn input_before_the_handshake_gets_the_documented_responses() {
-    let cases: Vec<_> =
-        STRANGERS.iter().map(|(says, answer)| case(says, &[says], *answer)).collect();
+    let cases: Vec<_> = BEFORE_HANDSHAKE
+        .iter()
+        .map(|(inputs, outcome)| case(inputs, &[inputs], *outcome))
+        .collect();
     check(Plan::new, &cases);
 }
 
 #[test]
 fn handshakes_get_the_documented_responses() {
-    let cases: Vec<_> = INTRODUCTIONS
+    let cases: Vec<_> = HANDSHAKES
         .iter()
-        .map(|(good, bad, answer)| {
+        .map(|(good, bad, outcome)| {
             assert!(INFO.contains(good), "{good}");
-            case(bad, &[CONNECT, &INFO.replace(good, bad)], *answer)
+            case(bad, &[CONNECT, &INFO.replace(good, bad)], *outcome)
         })
         .collect();
-    // Only who compresses looks at how others would.
+    // The peer's mode is only validated when compression is enabled.
     check(|layout| Plan::new(layout).cluster("compression: s2_fast"), &cases);
 }
 
 #[test]
 fn established_routes_get_the_documented_responses() {
-    let cases: Vec<_> =
-        MEMBERS.iter().map(|(says, answer)| case(says, &[CONNECT, INFO, says], *answer)).collect();
+    let cases: Vec<_> = ESTABLISHED
+        .iter()
+        .map(|(inputs, outcome)| case(inputs, &[CONNECT, INFO, inputs], *outcome))
+        .collect();
     check(Plan::new, &cases);
 }
 
@@ -362,7 +368,7 @@ fn established_routes_get_the_documented_responses() {
 fn control_line_length_is_limited() {
     let line = |length: usize| format!("RS+ $G {}\r\n", "x".repeat(length));
     let cases = [
-        case("a line of 60 kB", &[CONNECT, INFO, &line(60_000)], GoesOn("")),
+        case("a line of 60 kB", &[CONNECT, INFO, &line(60_000)], StaysOpen("")),
         case(
             "a line of 70 kB",
             &[CONNECT, INFO, &line(70_000)],
@@ -380,7 +386,7 @@ fn control_line_length_is_limited() {
 #[test]
 fn payloads_may_be_larger_than_those_of_clients() {
     let message = format!("RMSG $G foo 3000000\r\n{}\r\n", "x".repeat(3_000_000));
-    check(Plan::new, &[case("a message of 3 MB", &[CONNECT, INFO, &message], GoesOn(""))]);
+    check(Plan::new, &[case("a message of 3 MB", &[CONNECT, INFO, &message], StaysOpen(""))]);
 }
 
 const SECRET: &str = "authorization { user: route, password: s3cret, timeout: 1 }";
@@ -397,7 +403,7 @@ fn invalid_credentials_get_the_documented_errors() {
         case(
             "the right ones",
             &[&with("\"user\":\"route\",\"pass\":\"s3cret\","), INFO],
-            GoesOn(""),
+            StaysOpen(""),
         ),
         case("nothing at all", &[], Error("Authentication Timeout")),
     ];
@@ -405,9 +411,9 @@ fn invalid_credentials_get_the_documented_errors() {
         let cluster = Plan::new(layout).cluster(SECRET).launch();
         for case in &cases {
             let mut peer = Peer::dial(&cluster);
-            case.says.iter().for_each(|text| peer.say(text));
-            let answer = peer.answer(case.answer);
-            answer.unwrap_or_else(|error| panic!("{case}\n   but {error}"));
+            case.inputs.iter().for_each(|text| peer.send(text));
+            let outcome = peer.check_outcome(case.outcome);
+            outcome.unwrap_or_else(|error| panic!("{case}\n   but {error}"));
         }
     });
 }
@@ -415,15 +421,15 @@ fn invalid_credentials_get_the_documented_errors() {
 #[test]
 fn plaintext_on_a_tls_port_closes_the_connection() {
     let dir = tempfile::tempdir().unwrap();
-    let authority = Authority::new(dir.path(), "authority");
-    let tls = authority.tls(dir.path(), "a", &["127.0.0.1"]);
+    let ca = Authority::new(dir.path(), "authority");
+    let tls = ca.tls(dir.path(), "a", &["127.0.0.1"]);
     on_each_layout(1, |layout| {
         let cluster = Plan::new(layout).cluster(&tls).launch();
         let mut peer = Peer::dial(&cluster);
-        peer.say(CONNECT);
+        peer.send(CONNECT);
         while peer.read().unwrap() {}
-        // A TLS alert may come, but not a word of the protocol.
-        assert!(memchr::memmem::find(&peer.heard, b"INFO").is_none(), "{:?}", peer.heard);
+        // A TLS alert is allowed, but no protocol data.
+        assert!(memchr::memmem::find(&peer.received, b"INFO").is_none(), "{:?}", peer.received);
         cluster.nodes[0].await_log("TLS route handshake error");
     });
 }
@@ -436,14 +442,14 @@ fn duplicate_route_is_closed_silently() {
             .replace("\"route_pool_size\":3", "\"route_pool_size\":3,\"route_account\":\"$SYS\"");
         for info in [INFO, &account] {
             let mut first = Peer::dial(&cluster);
-            first.say(CONNECT);
-            first.say(info);
-            first.answer(GoesOn("")).unwrap();
+            first.send(CONNECT);
+            first.send(info);
+            first.check_outcome(StaysOpen("")).unwrap();
             let mut second = first.again(&cluster);
-            second.say(CONNECT);
-            second.say(info);
-            second.answer(Silence).unwrap();
-            first.answer(GoesOn("")).unwrap();
+            second.send(CONNECT);
+            second.send(info);
+            second.check_outcome(Closed).unwrap();
+            first.check_outcome(StaysOpen("")).unwrap();
         }
     });
 }
@@ -454,19 +460,19 @@ fn route_without_pongs_is_closed_as_stale() {
         let lines = "ping_interval: \"1s\"\nping_max: 1";
         let cluster = Plan::new(layout).cluster(lines).launch();
         let mut peer = Peer::dial(&cluster);
-        peer.say(CONNECT);
-        peer.say(INFO);
-        peer.answer(Error("Stale Connection")).unwrap();
+        peer.send(CONNECT);
+        peer.send(INFO);
+        peer.check_outcome(Error("Stale Connection")).unwrap();
     });
 }
 
 // --- Compressed streams ---
 
-/// The framing's name of itself.
+/// The S2 stream identifier.
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 const SNAPPY_IDENTIFIER: &[u8] = b"\xff\x06\x00\x00sNaPpY";
 
-/// CRC-32C, masked as the framing wants.
+/// The masked CRC-32C of the S2 framing format.
 fn checksum(bytes: &[u8]) -> u32 {
     let crc = !bytes.iter().fold(u32::MAX, |crc, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| (crc >> 1) ^ (0x82f6_3b78 * (crc & 1)))
@@ -474,13 +480,13 @@ fn checksum(bytes: &[u8]) -> u32 {
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
 
-/// A chunk of the framing.
+/// Encodes an S2 chunk.
 fn chunk(kind: u8, checksum: u32, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len() + 4).unwrap().to_le_bytes();
     [&[kind], &length[..3], &checksum.to_le_bytes(), body].concat()
 }
 
-/// A chunk of bytes as they are.
+/// Encodes an uncompressed chunk.
 fn plain(bytes: &[u8]) -> Vec<u8> {
     chunk(1, checksum(bytes), bytes)
 }
@@ -488,7 +494,7 @@ fn plain(bytes: &[u8]) -> Vec<u8> {
 #[test]
 fn corrupt_compressed_stream_is_closed_silently() {
     let ping = plain(b"PING\r\n");
-    // A literal of six bytes; lengths that lie; a copy from before the beginning.
+    // A six-byte literal, wrong lengths, and a copy offset before the start.
     let good_block = b"\x06\x14PING\r\n";
     let long_block = b"\x07\x14PING\r\n";
     let bad_copy = b"\x0a\x00P\x15\xff";
@@ -522,20 +528,20 @@ fn corrupt_compressed_stream_is_closed_silently() {
         let cluster = Plan::new(layout).cluster("compression: s2_fast").launch();
         for (name, bytes, good) in &cases {
             let mut peer = Peer::dial(&cluster);
-            peer.say(CONNECT);
+            peer.send(CONNECT);
             let info = INFO.replace("\"compression\":\"off\"", "\"compression\":\"s2_fast\"");
-            peer.say(&info);
-            assert!(peer.hears(IDENTIFIER).unwrap(), "the server does not compress");
-            peer.say_bytes(bytes);
+            peer.send(&info);
+            assert!(peer.read_until(IDENTIFIER).unwrap(), "the server does not compress");
+            peer.send_bytes(bytes);
             let answered =
-                peer.hears(b"PONG\r\n").unwrap_or_else(|error| panic!("{name}: {error}"));
+                peer.read_until(b"PONG\r\n").unwrap_or_else(|error| panic!("{name}: {error}"));
             assert_eq!(answered, *good, "{layout}: {name}");
-            assert!(memchr::memmem::find(&peer.heard, b"-ERR").is_none(), "{layout}: {name}");
+            assert!(memchr::memmem::find(&peer.received, b"-ERR").is_none(), "{layout}: {name}");
         }
     });
 }
 
-/// Bytes that may wait for a subscriber, and how many times that number come of one read of the route's wire.
+/// The subscriber's pending limit in bytes. One read from the route expands to `TIMES` as much.
 const PENDING_MAX: usize = 128 << 20;
 const TIMES: usize = 2;
 
@@ -556,48 +562,48 @@ fn highly_compressed_burst_disconnects_no_subscriber() {
         let mut subscriber = TcpStream::connect(cluster.client_address(0)).unwrap();
         subscriber.set_read_timeout(Some(TIMEOUT)).unwrap();
         subscriber.write_all(b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPING\r\n").unwrap();
-        let mut heard = vec![0; 1 << 20];
+        let mut received = vec![0; 1 << 20];
         let mut len = 0;
-        while !heard[..len].ends_with(b"PONG\r\n") {
-            len += subscriber.read(&mut heard[len..]).unwrap();
+        while !received[..len].ends_with(b"PONG\r\n") {
+            len += subscriber.read(&mut received[len..]).unwrap();
         }
         let mut peer = Peer::dial(&cluster);
-        peer.say(CONNECT);
+        peer.send(CONNECT);
         let compresses = INFO.replace("\"compression\":\"off\"", "\"compression\":\"s2_fast\"");
-        peer.say(&compresses);
-        assert!(peer.hears(IDENTIFIER).unwrap(), "the server does not compress");
+        peer.send(&compresses);
+        assert!(peer.read_until(IDENTIFIER).unwrap(), "the server does not compress");
         let registers = compresses.replace("_size\":3", "_size\":3,\"route_pool_idx\":2");
-        peer.say_bytes(&[IDENTIFIER, &plain(peer.fill(&registers).as_bytes())].concat());
+        peer.send_bytes(&[IDENTIFIER, &plain(peer.fill(&registers).as_bytes())].concat());
         let is_in = || (cluster.routez(0)["num_routes"] == 1).then_some(());
         assert!(poll(is_in).is_some(), "the server does not let the peer in");
-        peer.say_bytes(&wire);
+        peer.send_bytes(&wire);
         let mut missing = count * ("MSG a 1 4096\r\n".len() + 4096 + 2);
         while missing > 0 {
-            let len = subscriber.read(&mut heard).unwrap();
+            let len = subscriber.read(&mut received).unwrap();
             assert!(len > 0, "{layout}: the subscriber is cut, {missing} bytes are missing");
             missing -= len;
         }
     });
 }
 
-// --- Peers that the server dials ---
+// --- Outbound routes ---
 
-/// The first lines of a dialled peer, and the server's answer to them.
-const DIALLED: &[(&str, Answer)] = &[
+/// A dialled peer's first lines and their expected outcome.
+const DIALLED: &[(&str, Outcome)] = &[
     ("HTTP/1.1 400 Bad Request\r\n\r\n", Error("Unknown Protocol Operation")),
-    ("INFO {bad\r\n", Silence),
-    ("-ERR 'Authorization Violation'\r\n", Silence),
-    ("", Silence),
+    ("INFO {bad\r\n", Closed),
+    ("-ERR 'Authorization Violation'\r\n", Closed),
+    ("", Closed),
 ];
 
-/// The same in a good INFO: a part of it, and what stands there instead.
-const DIALLED_INTRODUCTIONS: &[(&str, &str, Answer)] = &[
+/// Substitutions in a dialled peer's valid INFO.
+const DIALLED_HANDSHAKES: &[(&str, &str, Outcome)] = &[
     (
         "\"route_pool_size\":3",
         "\"route_pool_size\":3,\"route_pool_idx\":1",
         Error("Route pool index should not be set but is set to 1"),
     ),
-    ("\"cluster\":\"mesh\"", "\"cluster\":\"other\"", Silence),
+    ("\"cluster\":\"mesh\"", "\"cluster\":\"other\"", Closed),
     (
         "\"compression\":\"off\"",
         "\"compression\":\"zstd\"",
@@ -608,11 +614,11 @@ const DIALLED_INTRODUCTIONS: &[(&str, &str, Answer)] = &[
 #[test]
 fn faulty_outbound_routes_get_the_documented_errors_and_are_redialled() {
     let mut cases: Vec<_> =
-        DIALLED.iter().map(|(says, answer)| case(says, &[says], *answer)).collect();
+        DIALLED.iter().map(|(inputs, outcome)| case(inputs, &[inputs], *outcome)).collect();
     cases.extend(
-        DIALLED_INTRODUCTIONS
+        DIALLED_HANDSHAKES
             .iter()
-            .map(|(good, bad, answer)| case(bad, &[&INFO.replace(good, bad)], *answer)),
+            .map(|(good, bad, outcome)| case(bad, &[&INFO.replace(good, bad)], *outcome)),
     );
     let all: Vec<_> = layouts(1)
         .into_iter()
@@ -624,15 +630,16 @@ fn faulty_outbound_routes_get_the_documented_errors_and_are_redialled() {
             node.routes = vec![format!("nats://{}", listener.local_addr().unwrap())];
         });
         let _cluster = plan.launch();
-        // An account's connection is dialled beside that of the pool; either gets the answer.
+        // Dedicated and pooled routes are dialled concurrently; either may be accepted here.
         for round in 0..3 {
             let mut peer = Peer::new(listener.accept().unwrap().0, String::new());
-            assert!(peer.hears(b"CONNECT").unwrap(), "round {round}");
-            case.says.iter().for_each(|text| peer.say(text));
-            if case.says.iter().all(String::is_empty) {
+            assert!(peer.read_until(b"CONNECT").unwrap(), "round {round}");
+            case.inputs.iter().for_each(|text| peer.send(text));
+            if case.inputs.iter().all(String::is_empty) {
                 let _ = peer.stream.shutdown(std::net::Shutdown::Write);
             }
-            peer.answer(case.answer).unwrap_or_else(|error| panic!("{case}\n   but {error}"));
+            peer.check_outcome(case.outcome)
+                .unwrap_or_else(|error| panic!("{case}\n   but {error}"));
         }
     });
 }

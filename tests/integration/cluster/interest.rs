@@ -1,12 +1,12 @@
-//! Messages that no client wants any more are not sent.
+//! Interest propagation and withdrawal.
 
 use support::layout::{on_each, ringmesh};
 use support::poll;
 use support::{Client, Layout, Message, Plan, await_interest, on_each_layout};
 
-/// Asks until there is no responder.
+/// Polls until a request gets the no-responders status.
 #[track_caller]
-fn await_nobody(client: &mut Client, subject: &str) {
+fn await_no_responders(client: &mut Client, subject: &str) {
     let gone = poll(|| client.has_no_responders(subject).then_some(()));
     assert!(gone.is_some(), "somebody still wants {subject}");
 }
@@ -53,9 +53,9 @@ fn auto_unsubscribe_withdraws_interest() {
                 client.publish("few", number.to_string());
             }
             await_interest(&mut client, &mut server);
-            let heard: Vec<_> = server.take_all().iter().map(|message| message.text()).collect();
-            assert_eq!(heard, ["0", "1", "2"]);
-            // The end was told when the third message came, which was after the introduction.
+            let received: Vec<_> = server.take_all().iter().map(|message| message.text()).collect();
+            assert_eq!(received, ["0", "1", "2"]);
+            // The third message withdrew the interest, after the previous barrier.
             await_interest(&mut client, &mut server);
             assert!(client.request("few", "?").is_no_responders());
         }
@@ -73,7 +73,7 @@ fn disconnect_withdraws_interest() {
             server.queue_subscribe("service", "group");
             await_interest(&mut client, &mut server);
             drop(server);
-            await_nobody(&mut client, "service");
+            await_no_responders(&mut client, "service");
         }
     });
 }
@@ -104,9 +104,9 @@ fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() 
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         for node in 0..3 {
-            // Connections go to the shards in turn.
-            let (mut asker, mut responder) = (cluster.client(node), cluster.client(node));
-            asker.subscribe("answers");
+            // Connections are assigned to shards round-robin.
+            let (mut requester, mut responder) = (cluster.client(node), cluster.client(node));
+            requester.subscribe("answers");
             for round in 0..ROUNDS {
                 let sid = if round % 2 == 0 {
                     responder.subscribe("fleeting")
@@ -115,10 +115,10 @@ fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() 
                 };
                 responder.flush();
                 responder.unsubscribe(sid);
-                asker.publish_with_reply("fleeting", "answers", "?");
-                asker.flush();
+                requester.publish_with_reply("fleeting", "answers", "?");
+                requester.flush();
                 responder.flush();
-                let refused = asker.take_all();
+                let refused = requester.take_all();
                 assert!(refused.iter().all(Message::is_no_responders), "{layout}: {refused:?}");
                 let served = responder.take_all().len();
                 assert_eq!((refused.len() + served, round), (1, round), "{layout}, node {node}");
@@ -129,14 +129,14 @@ fn a_request_is_served_or_refused_while_the_last_responder_of_its_node_leaves() 
 
 #[test]
 fn a_node_that_joins_learns_every_one_of_many_subscriptions() {
-    // Of nats-server it is known, and on a busy machine it takes its time.
+    // Ringmesh only: nats-server is slow at this on a loaded machine.
     on_each(&[Layout(vec![ringmesh(0), ringmesh(1)])], |layout| {
         const SUBJECTS: usize = 50_000;
         let mut cluster = Plan::new(layout).start();
         cluster.kill(1);
         let mut subscriber = cluster.client(0);
         let lines = |line: fn(usize) -> String| (0..SUBJECTS).map(line).collect::<String>();
-        // Numbers that other subscriptions of the client do not have.
+        // Use sids that do not collide with the client's other subscriptions.
         subscriber
             .send(lines(|n| format!("SUB orders.{n}.created {}\r\n", n + SUBJECTS)).as_bytes());
         subscriber.flush();

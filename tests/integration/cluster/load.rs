@@ -1,4 +1,4 @@
-//! Under load nothing is lost, doubled, or out of order.
+//! No loss, duplication or reordering under load.
 
 use std::collections::BTreeMap;
 
@@ -20,16 +20,16 @@ fn publish_numbers(index: usize, publisher: &mut Client) {
     let mut random = fastrand::Rng::with_seed(index as u64);
     let mut number = 0;
     while number < EACH {
-        // As applications do: now one message, now a pile.
-        let pile = random.usize(1..=200).min(EACH - number);
+        // Vary the batch size, as applications do.
+        let batch = random.usize(1..=200).min(EACH - number);
         let mut bytes = Vec::new();
-        for number in number..number + pile {
+        for number in number..number + batch {
             let filler = "x".repeat(random.usize(0..300));
             let text = format!("{index} {number} {filler}");
             bytes.extend(encode_pub("load", "", text.as_bytes()));
         }
         publisher.send(&bytes);
-        number += pile;
+        number += batch;
     }
     publisher.flush();
 }
@@ -52,14 +52,14 @@ fn expect_all(subscriber: &mut Client, publishers: usize) {
     assert_eq!(next, vec![EACH; publishers]);
 }
 
-fn everybody_hears_everybody(cluster: &Cluster) {
+fn check_fan_out(cluster: &Cluster) {
     let nodes = cluster.nodes.len();
     let mut publishers = cluster.clients();
     let mut subscribers = cluster.clients();
     for subscriber in &mut subscribers {
         subscriber.subscribe("load");
     }
-    // Introduces every publisher to every subscriber.
+    // Wait for interest between all publishers and subscribers.
     let mut all: Vec<_> = publishers.drain(..).chain(subscribers.drain(..)).collect();
     await_interest_all(&mut all);
     let (publishers, subscribers) = all.split_at_mut(nodes);
@@ -76,13 +76,13 @@ fn everybody_hears_everybody(cluster: &Cluster) {
 
 #[test]
 fn fan_out_is_ordered_and_exactly_once() {
-    on_each_layout(3, |layout| everybody_hears_everybody(&Plan::new(layout).start()));
+    on_each_layout(3, |layout| check_fan_out(&Plan::new(layout).start()));
 }
 
 #[test]
 fn compressed_fan_out_is_ordered_and_exactly_once() {
     on_each_layout(3, |layout| {
-        everybody_hears_everybody(&Plan::new(layout).cluster("compression: s2_fast").start());
+        check_fan_out(&Plan::new(layout).cluster("compression: s2_fast").start());
     });
 }
 

@@ -1,12 +1,11 @@
-//! Bad routes: whatever comes in at the cluster port, compressed or not, the server answers as it is
-//! documented, closes, serves on, and keeps nothing.
+//! Soak test of the route listener: malformed input, compressed or not, gets the documented errors
+//! and causes no crash or leak.
 //!
-//! Every stream has a connection of its own and comes from a number: a handshake that is good, cut,
-//! damaged or missing, and behind it lines of the route protocol with damage in them, or under them
-//! where they are compressed. `STREAMS=1000000 cargo test --test integration malformed_routes` plays this many;
-//! `SHARDS=2 FIRST=n STREAMS=m` plays some of them again with this many shards.
+//! Each seed generates one connection's input: a valid, truncated, mutated or missing handshake,
+//! then route operations that are mutated before or after compression. `STREAMS=n` sets the number
+//! of seeds; `SHARDS=2 FIRST=n STREAMS=m` replays a range.
 
-#![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
+#![allow(clippy::print_stderr, reason = "long runs report progress")]
 
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Read, Write};
@@ -21,22 +20,22 @@ use support::ports::Port;
 use support::soak::{for_each_shard_count, soak};
 use support::{Client, Kind, TIMEOUT, poll};
 
-/// Streams that are played in all, unless `STREAMS` asks for another number.
-const STREAMS_USUAL: u64 = 4_000;
-/// The number of servers that there seem to be: those that were here before are known by name.
+/// The default for `STREAMS`.
+const DEFAULT_STREAMS: u64 = 4_000;
+/// The number of distinct peer identities, so that some connections are reconnects.
 const PEERS: u64 = 60;
 /// The longest stream.
 const STREAM_BYTES_MAX: usize = 128 << 10;
 #[test]
 fn malformed_route_input_gets_the_documented_errors_and_leaks_nothing() {
-    for_each_shard_count(STREAMS_USUAL, &[1, 2], play);
+    for_each_shard_count(DEFAULT_STREAMS, &[1, 2], play);
 }
 
-/// Plays some streams against one server.
+/// Runs a range of seeds against one server.
 fn play(shards: u8, from: u64, count: u64) {
     let server = Server::start(shards);
     let tally = Tally::default();
-    // Members hear of it, and so show that they are members.
+    // Receiving this client's interest shows that a route was registered.
     let mut client = connect(&server.client, "CONNECT {\"verbose\":false}\r\n");
     client.send("SUB wanted 1\r\nPING\r\n");
     client.await_text("PONG\r\n");
@@ -49,7 +48,7 @@ fn play(shards: u8, from: u64, count: u64) {
     );
     let tally = tally.0.into_inner().unwrap();
     eprintln!("{tally:#?}");
-    // A run that reaches nothing tests nothing.
+    // Guard against a vacuous run.
     for reached in ["members", "members that compress", "Unknown Protocol Operation"] {
         assert!(
             tally.get(reached).is_some_and(|times| *times > count / 200),
@@ -58,7 +57,7 @@ fn play(shards: u8, from: u64, count: u64) {
     }
 }
 
-/// How often what came of a stream.
+/// Counts by outcome.
 #[derive(Default)]
 struct Tally(Mutex<std::collections::BTreeMap<String, u64>>);
 
@@ -68,38 +67,38 @@ impl Tally {
     }
 }
 
-/// Sends one stream, ends its connection in one of two ways, and looks at what was answered.
+/// Sends one stream, half-closes or drops the connection, and checks the response.
 fn soak_one(server: &Server, number: u64, tally: &Tally) {
     let mut random = fastrand::Rng::with_seed(number);
     let stream = Stream::make(&mut random);
     let mut socket = TcpStream::connect(("127.0.0.1", server.cluster.number)).unwrap();
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.set_write_timeout(Some(TIMEOUT)).unwrap();
-    let pieces = if random.u8(..) < 200 { 1 } else { random.usize(2..6) };
-    for piece in stream.bytes.chunks(stream.bytes.len().div_ceil(pieces).max(1)) {
+    let chunks = if random.u8(..) < 200 { 1 } else { random.usize(2..6) };
+    for chunk in stream.bytes.chunks(stream.bytes.len().div_ceil(chunks).max(1)) {
         // The server may have closed the connection by now, as it should.
-        if socket.write_all(piece).is_err() {
+        if socket.write_all(chunk).is_err() {
             break;
         }
     }
-    // One in four is gone without a word; unread bytes turn it into a reset.
+    // One in four disconnects abruptly; unread bytes cause a reset.
     if random.u8(..4) > 0 {
         let _ = socket.shutdown(Shutdown::Write);
-        let heard = read_to_end(&mut socket);
-        check_answer(&heard, tally);
+        let received = read_to_end(&mut socket);
+        check_response(&received, tally);
     }
 }
 
 fn read_to_end(socket: &mut TcpStream) -> Vec<u8> {
-    let (mut heard, mut buffer) = (Vec::new(), [0; 16 << 10]);
+    let (mut received, mut buffer) = (Vec::new(), [0; 16 << 10]);
     loop {
         match socket.read(&mut buffer) {
-            Ok(0) => return heard,
-            Ok(count) => heard.extend_from_slice(&buffer[..count]),
+            Ok(0) => return received,
+            Ok(count) => received.extend_from_slice(&buffer[..count]),
             Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => {
                 panic!("the server does not close a connection that has ended");
             }
-            Err(_) => return heard,
+            Err(_) => return received,
         }
     }
 }
@@ -119,7 +118,7 @@ const INFO: &str = "INFO {\"server_id\":\"{id}\",\"server_name\":\"{name}\",\
     \"headers\":true,\"max_payload\":1048576,\"cluster\":\"mesh\",\"compression\":\"{mode}\",\
     \"lnoc\":true,\"lnocu\":true,\"ln\":true,\"route_pool_size\":3{more}} \r\n";
 
-/// Fields that an introduction may have besides.
+/// Optional handshake fields.
 const MORE: &[&str] = &[
     ",\"route_pool_idx\":2",
     "",
@@ -134,7 +133,7 @@ const MORE: &[&str] = &[
     ",\"nonce\":\"x\",\"auth_required\":true",
 ];
 
-/// Lines of members, and what resembles them.
+/// Valid and nearly valid route operations.
 const LINES: &[&str] = &[
     "PING\r\n",
     "PONG\r\n",
@@ -187,7 +186,7 @@ impl Stream {
         }
         let peer = random.u64(..PEERS);
         let mode = *random.choice(&["off", "off", "s2_fast", "s2_fast", "s2_auto", "x"]).unwrap();
-        // A connection of the place that hears of what the client here wants, or any other one.
+        // Prefer the pool index that receives the local client's interest.
         let more = if random.bool() { MORE[0] } else { random.choice(MORE).unwrap() };
         let fill = |text: &str| {
             let text = text.replace("{id}", &format!("NBADROUTE{peer}"));
@@ -195,7 +194,7 @@ impl Stream {
             text.replace("{mode}", mode).replace("{more}", more).into_bytes()
         };
         let mut head = [fill(CONNECT), fill(INFO)].concat();
-        // Half of all handshakes are good, so that what stands behind is heard.
+        // Half of the handshakes are valid, so that the operations after them are parsed.
         let good = random.bool();
         if !good {
             for _ in 0..random.usize(1..4) {
@@ -220,19 +219,19 @@ impl Stream {
 fn line(body: &mut Vec<u8>, random: &mut fastrand::Rng) {
     let mut text = String::new();
     match random.u8(..16) {
-        // A line of any length, also beyond what a control line may have.
+        // A line that may exceed the control line limit.
         0 => {
             let verb = *random.choice(&["RS+ $G ", "RMSG $G ", "INFO {\"x\":\"", ""]).unwrap();
             let len = if random.u8(..8) == 0 { 70_000 } else { random.usize(..6000) };
             write!(text, "{verb}{} 1\r\n", "a".repeat(len)).unwrap();
         }
-        // A payload of any length, announced right or wrong.
+        // A payload whose declared size may be wrong.
         1 => {
             let len = random.usize(..18_000);
             let announced = if random.bool() { len } else { random.usize(..20_000) };
             write!(text, "RMSG $G a {announced}\r\n{}\r\n", "x".repeat(len)).unwrap();
         }
-        // Much interest of one server.
+        // A burst of subscriptions.
         2 => {
             for _ in 0..random.usize(..200) {
                 write!(text, "RS+ $G s.{}.*\r\n", random.u16(..)).unwrap();
@@ -243,7 +242,7 @@ fn line(body: &mut Vec<u8>, random: &mut fastrand::Rng) {
     body.extend_from_slice(text.as_bytes());
 }
 
-/// The body as it goes over a compressed connection; half of the time the wire is damaged as well.
+/// Compresses the body, and corrupts the result half of the time.
 fn compressed(body: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
     let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
     let level = *random.choice(&[Level::Uncompressed, Level::Fast, Level::Best]).unwrap();
@@ -260,9 +259,9 @@ fn compressed(body: &[u8], random: &mut fastrand::Rng) -> Vec<u8> {
     wire
 }
 
-// --- Answers ---
+// --- Responses ---
 
-/// Errors that the server sends to peers that break the rules, by their beginnings.
+/// Prefixes of the documented errors.
 const ERRORS: &[&str] = &[
     "Authorization Violation",
     "Unknown Protocol Operation",
@@ -277,17 +276,17 @@ const ERRORS: &[&str] = &[
     "unsupported route compression mode",
 ];
 
-/// Beginnings of a server's lines.
+/// Prefixes of valid server operations.
 const VERBS: &[&str] =
     &["INFO {", "PING", "PONG", "-ERR '", "RS+ ", "RS- ", "LS+ ", "LS- ", "RMSG ", "HMSG "];
 
-/// The framing's name of itself.
+/// The S2 stream identifier.
 const IDENTIFIER: &[u8] = b"\xff\x06\x00\x00S2sTwO";
 
-/// Every line is one that a server says, and every error one that is documented.
-fn check_answer(heard: &[u8], tally: &Tally) {
-    let switch = memchr::memmem::find(heard, IDENTIFIER);
-    let (plain, wire) = heard.split_at(switch.unwrap_or(heard.len()));
+/// Checks that every line is a valid operation and every error is documented.
+fn check_response(received: &[u8], tally: &Tally) {
+    let switch = memchr::memmem::find(received, IDENTIFIER);
+    let (plain, wire) = received.split_at(switch.unwrap_or(received.len()));
     let mut text = plain.to_vec();
     if !wire.is_empty() {
         let (mut transport, mut scratch) = (Transport::plain(), Scratch::default());
@@ -321,7 +320,7 @@ fn check_answer(heard: &[u8], tally: &Tally) {
 
 // --- The server ---
 
-/// A server that writes its log to a file that stays short.
+/// A server with a size-limited log file.
 struct Server {
     child: Child,
     client: Port,
@@ -336,8 +335,8 @@ impl Server {
         let [client, cluster, monitor] = std::array::from_fn(|_| Port::reserve());
         let config = dir.path().join("server.conf");
         let log = dir.path().join("server.log");
-        // Memory that is kept for peers that are gone is bounded by time, and a fast machine would see it
-        // grow for minutes: so timers end soon.
+        // State for disconnected peers expires on timers. Keep them short, or memory would grow for
+        // minutes on a fast machine.
         let text = format!(
             "server_name: a\nlisten: \"127.0.0.1:{}\"\nhttp: \"127.0.0.1:{}\"\nlog_file: {log:?}\n\
              logfile_size_limit: 4M\nlogfile_max_num: 2\nmax_closed_clients: 100\nping_interval: 1h\n\
@@ -359,26 +358,26 @@ impl Server {
         std::fs::read_to_string(self.dir.path().join("server.log")).unwrap_or_default()
     }
 
-    fn look(&self, path: &str) -> Value {
+    fn monitor_json(&self, path: &str) -> Value {
         let stream = TcpStream::connect(("127.0.0.1", self.monitor.number));
         let stream = stream.unwrap_or_else(|error| panic!("no server: {error}\n{}", self.log()));
         support::http::get(stream, path).expect("monitoring answers")
     }
 
-    /// Waits until no server is connected and nothing is left of what others wanted; the memory then.
+    /// Waits until all routes and remote interest are gone; returns the memory usage.
     fn at_rest(&self) -> u64 {
         let rest = poll(|| {
-            let (varz, routez) = (self.look("/varz"), self.look("/routez"));
+            let (varz, routez) = (self.monitor_json("/varz"), self.monitor_json("/routez"));
             let left = [&varz["connections"], &varz["subscriptions"], &routez["num_routes"]];
-            // Only the client that stays is there, and what the server itself subscribes to.
+            // Only the long-lived client and internal subscriptions remain.
             let [clients, wanted, routes] = left.map(|value| value.as_u64().unwrap());
             let rests = clients == 1 && wanted <= OWN_SUBSCRIPTIONS_MAX && routes == 0;
             rests.then(|| varz["mem"].as_u64().unwrap())
         });
-        rest.unwrap_or_else(|| panic!("something is left: {:#}", self.look("/varz")))
+        rest.unwrap_or_else(|| panic!("something is left: {:#}", self.monitor_json("/varz")))
     }
 
-    /// Clients are served, and a good server is let in and gets their messages.
+    /// Checks that clients are served and that a valid route receives their messages.
     fn serves(&self) {
         let mut client = connect(&self.client, "CONNECT {\"verbose\":false}\r\n");
         client.send("SUB well 1\r\nPING\r\n");
@@ -395,7 +394,7 @@ impl Server {
     }
 }
 
-/// More than this the server and the client that stays do not subscribe to.
+/// An upper bound on the subscriptions of the server and the long-lived client.
 const OWN_SUBSCRIPTIONS_MAX: u64 = 100;
 
 impl Drop for Server {

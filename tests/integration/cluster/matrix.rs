@@ -1,7 +1,7 @@
-//! Options of routes meet each other: passwords, TLS, compression, pools, and who is the seed.
+//! Combinations of route options: passwords, TLS, compression, pool size and seed server.
 //!
-//! The whole matrix is 1,024 meshes a layout: `CLUSTER_MATRIX=whole`. Without, some of them run, chosen
-//! so that each value of each option occurs.
+//! `CLUSTER_MATRIX=whole` runs all 1,024 meshes per layout. The default is a sample that covers
+//! every value of every option.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -15,8 +15,8 @@ use support::{Layout, Plan};
 pub(super) const MODES: [&str; 8] =
     ["\"not supported\"", "off", "accept", "on", "s2_auto", "s2_fast", "s2_better", "s2_best"];
 const POOLS: [i32; 4] = [1, 3, 5, -1];
-/// One of this many meshes runs by default. It shares no factor with the sizes of the options, so
-/// the chosen ones walk through all values of each.
+/// The sampling stride. It is coprime with each option's value count, so the sample covers all
+/// values.
 const ONE_IN: usize = 99;
 
 /// The kinds of nodes of one mesh, and their options.
@@ -35,7 +35,8 @@ impl fmt::Display for Mesh {
     }
 }
 
-/// All meshes. Each two nodes of the 64 with the same other options meet in every pair of modes.
+/// All meshes. For each setting of the other options, 64 meshes cover every pair of compression
+/// modes between any two nodes.
 fn all() -> Vec<Mesh> {
     let mut meshes = Vec::new();
     for layout in layouts(3) {
@@ -55,8 +56,8 @@ fn all() -> Vec<Mesh> {
 
 fn some_of(meshes: Vec<Mesh>) -> Vec<Mesh> {
     let chosen: Vec<_> = meshes.into_iter().step_by(ONE_IN).collect();
-    for place in 0..3 {
-        let seen: BTreeSet<_> = chosen.iter().map(|mesh| mesh.modes[place]).collect();
+    for node in 0..3 {
+        let seen: BTreeSet<_> = chosen.iter().map(|mesh| mesh.modes[node]).collect();
         assert_eq!(seen.len(), MODES.len(), "the choice leaves out modes");
     }
     assert_eq!(chosen.iter().map(|mesh| mesh.pool_size).collect::<BTreeSet<_>>().len(), 4);
@@ -70,12 +71,12 @@ fn delivery_is_exactly_once_for_every_option_combination() {
     let meshes = if whole { all() } else { some_of(all()) };
     on_each(&meshes, |mesh| {
         let dir = tempfile::tempdir().unwrap();
-        let authority = Authority::new(dir.path(), "authority");
+        let ca = Authority::new(dir.path(), "authority");
         let plan = Plan::new(&mesh.layout).each(|index, node| {
             node.pool_size = Some(mesh.pool_size);
             let mut lines = vec![format!("compression: {}", mesh.modes[index])];
             if mesh.tls {
-                lines.push(authority.tls(dir.path(), &node.name, &["127.0.0.1"]));
+                lines.push(ca.tls(dir.path(), &node.name, &["127.0.0.1"]));
             }
             if mesh.passwords {
                 lines.push("authorization { user: route, password: s3cret, timeout: 5 }".into());
@@ -99,8 +100,8 @@ fn delivery_is_exactly_once_for_every_option_combination() {
             client.publish("news", "to everybody");
         }
         await_interest_all(&mut clients);
-        let heard: Vec<_> = clients.iter_mut().flat_map(|client| client.take_all()).collect();
-        let news = heard.iter().filter(|message| message.text() == "to everybody").count();
-        assert_eq!((news, heard.len() - news), (3 * 3, 3 * EACH), "{mesh}");
+        let received: Vec<_> = clients.iter_mut().flat_map(|client| client.take_all()).collect();
+        let broadcasts = received.iter().filter(|message| message.text() == "to everybody").count();
+        assert_eq!((broadcasts, received.len() - broadcasts), (3 * 3, 3 * EACH), "{mesh}");
     });
 }

@@ -1,4 +1,4 @@
-//! How a mesh comes about, heals, and changes; and what clients are told of it.
+//! Mesh formation, recovery and membership changes, and the URLs advertised to clients.
 
 use std::collections::BTreeSet;
 
@@ -9,19 +9,19 @@ use support::{Client, Cluster, Plan, on_each_layout};
 use support::{Kind, poll};
 
 #[track_caller]
-fn talk(cluster: &Cluster) {
+fn assert_connected(cluster: &Cluster) {
     await_interest_all(&mut cluster.clients());
 }
 
-/// Where an INFO says that clients may connect, without what is there twice.
+/// The deduplicated `connect_urls` of an INFO.
 fn connect_urls(info: &Value) -> BTreeSet<String> {
     let urls = info["connect_urls"].as_array().into_iter().flatten();
     urls.map(|url| url.as_str().unwrap().to_owned()).collect()
 }
 
-/// Waits until a client has been told these nodes and no others.
+/// Waits until a client's `connect_urls` are exactly these nodes.
 #[track_caller]
-fn await_told(cluster: &Cluster, client: &mut Client, nodes: &[usize]) {
+fn await_connect_urls(cluster: &Cluster, client: &mut Client, nodes: &[usize]) {
     let wanted: BTreeSet<_> = nodes.iter().map(|node| cluster.client_address(*node)).collect();
     client.await_info(|info| connect_urls(info) == wanted);
 }
@@ -29,13 +29,13 @@ fn await_told(cluster: &Cluster, client: &mut Client, nodes: &[usize]) {
 #[test]
 fn any_member_can_be_the_bootstrap_server() {
     on_each_layout(3, |layout| {
-        // A chain: the last one knows a node that itself has just come.
+        // A chain: the last node bootstraps from one that has only just joined.
         let plan = Plan::new(layout).each(|index, node| {
             if index == 2 {
                 node.routes = vec!["nats://{1}".to_owned()];
             }
         });
-        talk(&plan.start());
+        assert_connected(&plan.start());
     });
 }
 
@@ -44,7 +44,7 @@ fn nodes_that_all_dial_each_other_keep_one_set_of_connections() {
     on_each_layout(3, |layout| {
         let everybody = ["{0}", "{1}", "{2}"].map(|address| format!("nats://{address}"));
         let plan = Plan::new(layout).each(|_, node| node.routes = everybody.to_vec());
-        talk(&plan.start());
+        assert_connected(&plan.start());
     });
 }
 
@@ -56,7 +56,7 @@ fn schemes_and_names_in_route_urls_are_understood() {
             node.routes = urls[index..=index].iter().map(|url| (*url).to_owned()).collect();
             node.routes.retain(|url| !url.is_empty());
         });
-        talk(&plan.start());
+        assert_connected(&plan.start());
     });
 }
 
@@ -72,7 +72,7 @@ fn new_node_connects_to_every_member() {
         }
         cluster.join(newcomer);
         cluster.await_full_mesh();
-        // Interest that is older than the newcomer is told to it.
+        // The new node receives existing interest.
         let mut client = cluster.client(3);
         old.iter_mut().for_each(|old| support::await_interest(&mut client, old));
         client.publish("hello", "x");
@@ -91,7 +91,7 @@ fn mesh_recovers_after_any_node_is_killed_and_restarted() {
             cluster.restart(node);
             cluster.await_full_mesh();
             assert_ne!(cluster.varz(node)["server_id"], id, "a new process has a new id");
-            talk(&cluster);
+            assert_connected(&cluster);
         }
     });
 }
@@ -106,7 +106,7 @@ fn interest_is_resent_after_a_restart() {
             let queued = subscriber.queue_subscribe("before", "group");
             cluster.kill(node);
             cluster.await_full_mesh();
-            // A subscription that ends while a node is away must not be there when the node is back.
+            // A subscription removed while a node is down must not reappear after its restart.
             let gone = subscriber.subscribe("gone");
             subscriber.flush();
             subscriber.unsubscribe(gone);
@@ -130,7 +130,7 @@ fn graceful_shutdown_leaves_the_remaining_mesh_intact() {
         cluster.await_full_mesh();
         cluster.restart(1);
         cluster.await_full_mesh();
-        talk(&cluster);
+        assert_connected(&cluster);
     });
 }
 
@@ -142,20 +142,20 @@ fn clients_receive_connect_urls() {
         let mut cluster = plan.start();
         let mut clients = [cluster.client(0), cluster.client(1)];
         for client in &mut clients {
-            await_told(&cluster, client, &[0, 1]);
+            await_connect_urls(&cluster, client, &[0, 1]);
         }
         cluster.join(newcomer);
         for client in &mut clients {
-            await_told(&cluster, client, &[0, 1, 2]);
+            await_connect_urls(&cluster, client, &[0, 1, 2]);
         }
-        await_told(&cluster, &mut cluster.client(2), &[0, 1, 2]);
+        await_connect_urls(&cluster, &mut cluster.client(2), &[0, 1, 2]);
         cluster.kill(2);
         for client in &mut clients {
-            await_told(&cluster, client, &[0, 1]);
+            await_connect_urls(&cluster, client, &[0, 1]);
         }
         cluster.restart(2);
         for client in &mut clients {
-            await_told(&cluster, client, &[0, 1, 2]);
+            await_connect_urls(&cluster, client, &[0, 1, 2]);
         }
     });
 }
@@ -187,9 +187,9 @@ fn no_advertise_omits_connect_urls() {
         });
         let cluster = plan.start();
         let mut clients = cluster.clients();
-        // The node is not named to others, and names no other node.
-        await_told(&cluster, &mut clients[0], &[0, 2]);
-        await_told(&cluster, &mut clients[2], &[0, 2]);
+        // The node is not advertised and advertises no others.
+        await_connect_urls(&cluster, &mut clients[0], &[0, 2]);
+        await_connect_urls(&cluster, &mut clients[2], &[0, 2]);
         await_interest_all(&mut clients);
         assert_eq!(clients[1].info.get("connect_urls"), None, "{}", clients[1].info);
     });
@@ -203,7 +203,7 @@ fn gracefully_stopped_server_is_not_reported_missing_and_may_rejoin() {
         for node in [0, 1] {
             let is_content = || {
                 let routez = cluster.routez(node);
-                // A nats-server does not tell what it misses.
+                // nats-server does not report missing links.
                 let missing = routez.get("missing_links").is_none_or(|missing| *missing == 0);
                 (missing && cluster.links(node).len() == 1).then_some(())
             };
@@ -218,7 +218,7 @@ fn gracefully_stopped_server_is_not_reported_missing_and_may_rejoin() {
 fn gracefully_stopped_server_is_rediscovered_without_its_gossip_sources() {
     on_each_layout(3, |layout| {
         if layout.0[2] == Kind::NatsServer {
-            // nats-server does not remember whom it only heard of.
+            // nats-server does not remember servers discovered by gossip.
             return;
         }
         let mut cluster = Plan::new(layout).start();
@@ -236,12 +236,12 @@ fn lame_duck_leaves_connect_urls_and_still_forwards_messages() {
             Plan::new(layout).top("lame_duck_grace_period: \"10s\"\nlame_duck_duration: \"30s\"");
         let cluster = plan.start();
         let mut clients = cluster.clients();
-        clients.iter_mut().for_each(|client| await_told(&cluster, client, &[0, 1, 2]));
+        clients.iter_mut().for_each(|client| await_connect_urls(&cluster, client, &[0, 1, 2]));
         clients[0].subscribe("still");
         clients[1].subscribe("still");
         cluster.nodes[1].signal("USR2");
-        await_told(&cluster, &mut clients[0], &[0, 2]);
-        await_told(&cluster, &mut clients[2], &[0, 2]);
+        await_connect_urls(&cluster, &mut clients[0], &[0, 2]);
+        await_connect_urls(&cluster, &mut clients[2], &[0, 2]);
         let own = cluster.client_address(1);
         clients[1].await_info(|info| {
             let urls = info["connect_urls"].as_array().expect("where else to go");
@@ -252,9 +252,12 @@ fn lame_duck_leaves_connect_urls_and_still_forwards_messages() {
         assert_eq!(clients[1].message().text(), "here");
         clients[1].publish("still", "too");
         // There is no order between publishers.
-        let mut heard = clients[0].messages(2);
-        heard.sort_by_key(|message| message.text());
-        assert_eq!(heard.iter().map(|message| message.text()).collect::<Vec<_>>(), ["here", "too"]);
+        let mut received = clients[0].messages(2);
+        received.sort_by_key(|message| message.text());
+        assert_eq!(
+            received.iter().map(|message| message.text()).collect::<Vec<_>>(),
+            ["here", "too"]
+        );
     });
 }
 
@@ -295,7 +298,7 @@ fn reload_adds_and_removes_routes() {
         cluster.await_links(&[(2, [].into()), (1, [("a".to_owned(), 4)].into())]);
         cluster.reload(2, |node| node.routes = vec!["nats://{1}".to_owned()]);
         cluster.await_full_mesh();
-        talk(&cluster);
+        assert_connected(&cluster);
     });
 }
 
@@ -303,7 +306,7 @@ fn reload_adds_and_removes_routes() {
 fn monitoring_lists_every_route_connection() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
-        talk(&cluster);
+        assert_connected(&cluster);
         let ids: Vec<_> = (0..3).map(|node| cluster.varz(node)["server_id"].clone()).collect();
         for node in 0..3 {
             let routez = cluster.routez(node);

@@ -31,17 +31,17 @@ fn every_client_reaches_every_other() {
         }
         await_interest_all(&mut clients);
         for (index, client) in clients.iter_mut().enumerate() {
-            let mut heard = texts(&client.take_all());
+            let mut received = texts(&client.take_all());
             // There is no order between publishers.
-            heard.sort();
+            received.sort();
             let wanted = |from| {
-                // `all.of.now` fits two subscriptions of each client.
+                // `all.of.now` matches two subscriptions of each client.
                 let twice = format!("{from} to all, twice");
                 [format!("{from} to {index}"), format!("{from} to all"), twice.clone(), twice]
             };
             let mut wanted: Vec<_> = (0..3).flat_map(wanted).collect();
             wanted.sort();
-            assert_eq!(heard, wanted, "client {index}");
+            assert_eq!(received, wanted, "client {index}");
         }
     });
 }
@@ -50,11 +50,11 @@ fn every_client_reaches_every_other() {
 fn request_reply_works_between_all_nodes() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
-        for answering in 0..3 {
-            let mut server = cluster.client(answering);
+        for responder_node in 0..3 {
+            let mut server = cluster.client(responder_node);
             server.subscribe("service.add");
-            for asking in 0..3 {
-                let mut client = cluster.client(asking);
+            for requester_node in 0..3 {
+                let mut client = cluster.client(requester_node);
                 let inbox = client.subscribe("answers.*");
                 await_interest(&mut client, &mut server);
                 for number in 0..20 {
@@ -62,9 +62,9 @@ fn request_reply_works_between_all_nodes() {
                     client.flush();
                     let question = server.message();
                     server.publish(&question.reply.unwrap(), format!("{number}+1"));
-                    let answer = client.message_of(inbox);
-                    assert_eq!(answer.text(), format!("{number}+1"));
-                    assert_eq!(answer.subject, format!("answers.{number}"));
+                    let response = client.message_of(inbox);
+                    assert_eq!(response.text(), format!("{number}+1"));
+                    assert_eq!(response.subject, format!("answers.{number}"));
                 }
             }
         }
@@ -76,8 +76,8 @@ fn no_responders_is_reported_on_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).start();
         for mut client in cluster.clients() {
-            let answer = client.request("nobody", "?");
-            assert!(answer.is_no_responders(), "{answer:?}");
+            let response = client.request("nobody", "?");
+            assert!(response.is_no_responders(), "{response:?}");
         }
     });
 }
@@ -97,14 +97,14 @@ fn headers_are_delivered_intact_only_to_clients_that_support_them() {
             publisher.publish_with_headers("headed", &["One: 1", "Two: two  words"], "body");
             publisher.publish_with_headers("headed", &["Empty:"], "");
             publisher.flush();
-            let heard = modern.messages(2);
-            let blocks: Vec<_> = heard.iter().map(|message| message.headers.clone()).collect();
+            let received = modern.messages(2);
+            let blocks: Vec<_> = received.iter().map(|message| message.headers.clone()).collect();
             assert_eq!(blocks[0].as_deref(), Some("NATS/1.0\r\nOne: 1\r\nTwo: two  words\r\n\r\n"));
             assert_eq!(blocks[1].as_deref(), Some("NATS/1.0\r\nEmpty:\r\n\r\n"));
-            assert_eq!(texts(&heard), ["body", ""]);
-            let heard = plain.messages(2);
-            assert!(heard.iter().all(|message| message.headers.is_none()), "{heard:?}");
-            assert_eq!(texts(&heard), ["body", ""]);
+            assert_eq!(texts(&received), ["body", ""]);
+            let received = plain.messages(2);
+            assert!(received.iter().all(|message| message.headers.is_none()), "{received:?}");
+            assert_eq!(texts(&received), ["body", ""]);
         }
     });
 }
@@ -118,17 +118,17 @@ fn no_echo_suppresses_only_own_messages() {
         for client in &mut clients {
             client.subscribe("talk");
         }
-        // A message to oneself cannot await_interest here, and need not.
+        // Without echo, the barrier only works between different clients, which is enough.
         await_interest_all(&mut clients);
         for (index, client) in clients.iter_mut().enumerate() {
             client.publish("talk", index.to_string());
         }
         await_interest_all(&mut clients);
         for (index, client) in clients.iter_mut().enumerate() {
-            let heard: BTreeSet<_> = texts(&client.take_all()).into_iter().collect();
+            let received: BTreeSet<_> = texts(&client.take_all()).into_iter().collect();
             let others: BTreeSet<_> =
                 (0..3).filter(|other| *other != index).map(|other| other.to_string()).collect();
-            assert_eq!(heard, others, "client {index}");
+            assert_eq!(received, others, "client {index}");
         }
     });
 }
@@ -150,8 +150,8 @@ fn messages_of_every_size_arrive_intact() {
             }
             publisher.flush();
             for body in &bodies {
-                let heard = subscriber.message().payload;
-                assert!(heard == *body, "{from} to {to}: {} bytes differ", body.len());
+                let received = subscriber.message().payload;
+                assert!(received == *body, "{from} to {to}: {} bytes differ", body.len());
             }
         }
     });

@@ -1,4 +1,4 @@
-//! Answers of monitoring about a cluster.
+//! Monitoring endpoints in a cluster.
 
 use serde_json::Value;
 
@@ -98,7 +98,7 @@ fn account_statistics_include_closed_connections() {
     on_each_layout(3, |layout| {
         let accounts = "accounts { APP: { users: [{ user: app, password: app }] } }";
         let cluster = Plan::new(layout).top(accounts).start();
-        // With another number of shards each.
+        // Each node has a different shard count.
         (0..3).for_each(|node| check_account_counts(&cluster, node));
     });
 }
@@ -115,7 +115,7 @@ fn check_account_counts(cluster: &Cluster, node: usize) {
         Some((here.map(|it| it.as_u64().unwrap()), traffic.map(|it| it.as_u64().unwrap())))
     };
     let mut subscriber = client();
-    // nats-server counts what it imports into each account.
+    // nats-server includes each account's internal imports in the count.
     let ([_, imports], _) = counts().expect("the account");
     let wait = |[clients, subscriptions]: [u64; 2]| {
         let expected = Some(([clients, imports + subscriptions], [101, 301, 100, 300]));
@@ -145,7 +145,7 @@ fn client_message_counters_count_only_client_deliveries() {
     on_each_layout(2, |layout| {
         let cluster = Plan::new(layout).start();
         let mut client = cluster.client(0);
-        // The server says that there is no responder, which is no message.
+        // A no-responders status does not count as a message.
         client.send(b"SUB r 1\r\nPUB nobody r 2\r\nhi\r\n");
         assert!(client.message().text().is_empty());
         let connz = cluster.nodes[0].try_monitor("/connz").expect("/connz answers");
@@ -156,7 +156,7 @@ fn client_message_counters_count_only_client_deliveries() {
         }
         client.send(b"PUB r 2\r\nhi\r\n");
         assert_eq!(client.message().text(), "hi");
-        // nats-server counts a moment after the message has left.
+        // nats-server updates the counter shortly after delivery.
         let counts_it = || (cluster.varz(0)["out_client_msgs"] == 1).then_some(());
         assert!(poll(counts_it).is_some(), "{:?}", cluster.varz(0));
     });
@@ -173,9 +173,9 @@ fn a_lame_duck_is_not_ready() {
         assert_eq!(health(1)["status"], "ok");
         cluster.nodes[1].signal("USR2");
         client.await_info(|info| info["ldm"] == true);
-        let said = health(1);
-        assert_eq!(said["status"], "error");
-        assert_eq!(said["error"], "failed to be ready for connections after 1ms: server");
+        let output = health(1);
+        assert_eq!(output["status"], "error");
+        assert_eq!(output["error"], "failed to be ready for connections after 1ms: server");
         assert_eq!(health(0)["status"], "ok");
     });
 }

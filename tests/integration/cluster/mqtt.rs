@@ -1,29 +1,29 @@
-//! Clients of MQTT in a cluster: their sessions are there on every server.
+//! MQTT sessions are available on every cluster member.
 
 use support::layout::{Layout, on_each, ringmesh};
 use support::mqtt::{Client, Options, dial};
 use support::{Cluster, Plan};
 use support::{Kind, poll};
 
-/// Connects as soon as the streams can be reached.
+/// Connects once JetStream is available.
 #[track_caller]
-fn enter(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
+fn connect(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
     let connected = poll(|| {
         let mut client = Client { stream: dial(&cluster.nodes[node]) };
         client.send(&Options::persistent(id).packet());
-        let answer = client.receive();
-        answer.ends_with(" 0").then_some((client, answer == "CONNACK 1 0"))
+        let response = client.receive();
+        response.ends_with(" 0").then_some((client, response == "CONNACK 1 0"))
     });
     connected.unwrap_or_else(|| panic!("node {node} lets nobody in"))
 }
 
 #[test]
 fn sessions_move_between_servers() {
-    let real = Kind::NatsServer;
+    let reference = Kind::NatsServer;
     let layouts = [
-        Layout(vec![real; 3]),
+        Layout(vec![reference; 3]),
         Layout((0..3).map(ringmesh).collect()),
-        Layout(vec![ringmesh(0), real, real, real]),
+        Layout(vec![ringmesh(0), reference, reference, reference]),
     ];
     on_each(&layouts, |layout| {
         let home = tempfile::tempdir().unwrap();
@@ -36,19 +36,19 @@ fn sessions_move_between_servers() {
             );
         });
         let cluster = plan.start();
-        let (mut subscriber, was_there) = enter(&cluster, 0, "s");
+        let (mut subscriber, was_there) = connect(&cluster, 0, "s");
         assert!(!was_there);
         subscriber.subscribe("a/#", 1);
         subscriber.disconnect();
-        let (mut publisher, _) = enter(&cluster, 1, "p");
+        let (mut publisher, _) = connect(&cluster, 1, "p");
         publisher.publish("a/b", "while away", (1, 1));
         publisher.expect("PUBACK 1");
-        let (mut subscriber, was_there) = enter(&cluster, 2, "s");
+        let (mut subscriber, was_there) = connect(&cluster, 2, "s");
         assert!(was_there, "{layout}");
         subscriber.expect("PUBLISH a/b while away qos 1 id 1");
         subscriber.acknowledge(0x40, 1);
-        // One of the two connections of a client ends, wherever they are.
-        let (mut again, was_there) = enter(&cluster, 0, "s");
+        // Session takeover closes one of the two connections, also across servers.
+        let (mut again, was_there) = connect(&cluster, 0, "s");
         assert!(was_there, "{layout}");
         subscriber.expect("END");
         publisher.publish("a", "to one", (1, 2));

@@ -1,5 +1,4 @@
-//! Clusters on bad networks: long, stuck and dead wires, cut cables, narrow links, private
-//! addresses.
+//! Network faults: latency, stalls, blackholes, partitions, low bandwidth and NAT.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -13,10 +12,10 @@ use support::relay::{Direction, Flow, Relay};
 use support::{Cluster, Layout, Plan, await_interest, on_each_layout};
 use support::{Kind, poll};
 
-/// A node notices within about two seconds that its peer does not answer.
-const IMPATIENT: &str = "ping_interval: \"1s\"\nping_max: 1";
+/// Detects an unresponsive peer within about two seconds.
+const FAST_PINGS: &str = "ping_interval: \"1s\"\nping_max: 1";
 
-/// Two nodes, of which the second dials the first through a relay, which leads there already.
+/// Two nodes; the second dials the first through a relay.
 fn with_relay(layout: &Layout, cluster_lines: &str) -> (Cluster, Relay) {
     let relay = Relay::new();
     let plan = Plan::new(layout).cluster(cluster_lines);
@@ -78,7 +77,7 @@ fn thresholds_of_automatic_compression_are_those_configured() {
     });
 }
 
-/// How the connection that has carried most is compressed.
+/// The compression level of the route with the most traffic.
 fn busiest_compression(cluster: &Cluster, node: usize) -> String {
     let routez = cluster.routez(node);
     let routes = routez["routes"].as_array().unwrap().iter();
@@ -88,7 +87,7 @@ fn busiest_compression(cluster: &Cluster, node: usize) -> String {
 
 #[test]
 fn automatic_compression_adapts_to_compressibility() {
-    // nats-server looks at the round trip alone; it may stand at the other end.
+    // nats-server considers only RTT, so it can only be the remote end.
     let layouts: Vec<_> =
         layouts(2).into_iter().filter(|layout| layout.0[0] != Kind::NatsServer).collect();
     on_each(&layouts, |layout| {
@@ -99,7 +98,7 @@ fn automatic_compression_adapts_to_compressibility() {
         subscriber.subscribe("bulk");
         await_interest(&mut publisher, &mut subscriber);
         let mut random = fastrand::Rng::with_seed(11);
-        // One at a time: twice the same noise would compress.
+        // Send one at a time: repeated random data would be compressible.
         let noise: Vec<u8> = (0..400_000).map(|_| random.u8(..)).collect();
         let text = "{\"name\":\"Ringmesh\",\"kind\":\"broker\"}\n".repeat(10_000).into_bytes();
         await_compression(&cluster, "s2_better");
@@ -117,7 +116,7 @@ fn automatic_compression_adapts_to_compressibility() {
 
 #[test]
 fn pong_can_wait_for_cluster_wide_interest_propagation() {
-    // Ringmesh's own option: the real server has none like it.
+    // This option is specific to Ringmesh.
     let layouts: Vec<_> = layouts(2)
         .into_iter()
         .filter(|layout| layout.0.iter().all(|kind| *kind != Kind::NatsServer))
@@ -184,7 +183,7 @@ fn stalled_route_is_closed_and_reconnects() {
         await_interest(&mut publisher, &mut near);
         await_interest(&mut publisher, &mut far);
         relay.set_flow(Direction::Back, Flow::Stall);
-        // More than all buffers on the way take together.
+        // Exceed the combined capacity of all buffers on the path.
         let body = vec![b'x'; 500_000];
         let mut sent = 0;
         let closed = poll(|| {
@@ -207,7 +206,7 @@ fn stalled_route_is_closed_and_reconnects() {
 #[test]
 fn silent_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
-        let (cluster, relay) = with_relay(layout, IMPATIENT);
+        let (cluster, relay) = with_relay(layout, FAST_PINGS);
         for way in [Direction::Out, Direction::Back] {
             relay.set_flow(way, Flow::Drop);
         }
@@ -216,8 +215,8 @@ fn silent_route_is_closed_and_reconnects() {
             assert!(alone.is_some(), "node {node} still has {:?}", cluster.links(node));
         }
         // The node that notices first closes, and the other one sees that.
-        let told = cluster.nodes.iter().any(|node| node.log().contains("Stale Connection"));
-        assert!(told, "the reason is not logged");
+        let logged = cluster.nodes.iter().any(|node| node.log().contains("Stale Connection"));
+        assert!(logged, "the reason is not logged");
         for way in [Direction::Out, Direction::Back] {
             relay.set_flow(way, Flow::Pass);
         }
@@ -230,7 +229,7 @@ fn silent_route_is_closed_and_reconnects() {
 fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
         for way in [Direction::Out, Direction::Back] {
-            let (cluster, relay) = with_relay(layout, IMPATIENT);
+            let (cluster, relay) = with_relay(layout, FAST_PINGS);
             relay.set_flow(way, Flow::Drop);
             let alone =
                 poll(|| (cluster.links(0).is_empty() && cluster.links(1).is_empty()).then_some(()));
@@ -242,7 +241,7 @@ fn route_with_a_one_way_partition_is_closed_and_reconnects() {
     });
 }
 
-/// Each node in a network of its own, all on one switch.
+/// Puts each node in its own network namespace, on one bridge.
 fn on_a_switch(layout: &Layout, lines: &str) -> (Plan, Switch) {
     let switch = Switch::new(layout.0.len());
     let plan = Plan::new(layout).cluster(lines).each(|index, node| {
@@ -258,8 +257,8 @@ fn mesh_recovers_after_a_network_partition() {
         return;
     }
     on_each_layout(3, |layout| {
-        let (plan, switch) = on_a_switch(layout, IMPATIENT);
-        // Routes learned by gossip are dialled once only, so those that must heal are configured.
+        let (plan, switch) = on_a_switch(layout, FAST_PINGS);
+        // Implicit routes are dialled only once, so configure those that must recover.
         let everybody = ["{0}", "{1}", "{2}"].map(|address| format!("nats://{address}"));
         let cluster = plan.each(|_, node| node.routes = everybody.to_vec()).start();
         let mut clients = cluster.clients();
@@ -275,7 +274,7 @@ fn mesh_recovers_after_a_network_partition() {
                 pair(others[0], others[1]),
                 pair(others[1], others[0]),
             ]);
-            // Those that still see each other go on.
+            // The nodes that are still connected keep working.
             await_interest_all(
                 &mut others.iter().map(|node| cluster.client(*node)).collect::<Vec<_>>(),
             );
@@ -322,7 +321,7 @@ fn node_behind_nat_is_reached_at_its_advertised_address() {
         return;
     }
     on_each_layout(3, |layout| {
-        // The last node lives in a private network behind a router that translates addresses.
+        // The last node is behind NAT.
         let (plan, switch) = on_a_switch(&Layout(layout.0[..2].to_vec()), "");
         let (router, private) = (&switch.spaces[0], Namespace::new());
         let _cable = Veth::new(router, "10.98.0.1", &private, "10.98.0.2");
@@ -336,7 +335,7 @@ fn node_behind_nat_is_reached_at_its_advertised_address() {
         hidden.cluster = format!("advertise: \"{}\"", inwards.address);
         let hidden = cluster.join(hidden);
         inwards.forward_to(cluster.route_address(hidden));
-        // The second node hears of the hidden one by gossip, and dials what was advertised.
+        // The second node discovers it by gossip and dials the advertised address.
         cluster.await_full_mesh();
         await_interest_all(&mut cluster.clients());
     });

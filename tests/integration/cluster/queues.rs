@@ -1,9 +1,9 @@
-//! A queue group is one group in the whole cluster.
+//! Queue groups span the cluster.
 
 use support::client::{await_interest_all, encode_pub};
 use support::{Client, Plan, await_interest, on_each_layout};
 
-/// How many messages of each client were for a group, after everything has arrived.
+/// Each client's queue delivery count, once all messages have arrived.
 fn counts(clients: &mut [Client]) -> Vec<usize> {
     await_interest_all(clients);
     clients.iter_mut().map(|client| client.take_all().len()).collect()
@@ -73,7 +73,7 @@ fn queue_delivery_is_weighted_by_member_count() {
         }
         let counts = counts(&mut clients);
         assert_eq!(counts.iter().sum::<usize>(), MESSAGES, "{counts:?}");
-        // Four of five members: 1600 by chance, with a deviation of 18.
+        // Four of five members: mean 1600, standard deviation 18.
         assert!((1450..1750).contains(&counts[2]), "{counts:?}");
     });
 }
@@ -96,7 +96,7 @@ fn queue_weights_follow_membership_changes() {
         }
         let counts = counts(&mut clients);
         assert_eq!(counts.iter().sum::<usize>(), MESSAGES, "{counts:?}");
-        // One of two members: 500 by chance, with a deviation of 16. Of four it would be 750.
+        // One of two members: mean 500, standard deviation 16. A stale weight would give 750.
         assert!((400..600).contains(&counts[1]), "{counts:?}");
     });
 }
@@ -111,7 +111,7 @@ fn message_for_a_departed_member_is_redirected() {
         clients[2].queue_subscribe("work", "group");
         await_interest_all(&mut clients);
         let [publisher, leaver, stayer] = &mut clients[..] else { unreachable!("three clients") };
-        // Publishing goes on while the member leaves.
+        // Keep publishing while the member leaves.
         let taken = std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..MESSAGES / 100 {

@@ -1,6 +1,6 @@
-//! Knowledge that two Ringmesh have of each other outlives a short break of their connections.
+//! Ringmesh servers retain each other's interest across a brief disconnect.
 //!
-//! The wire between them is looked at here, as how much is said again is the point.
+//! The tests record route traffic to check how much is resent.
 
 use std::net::TcpStream;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use support::relay::{Direction, Relay};
 use support::{Client, Cluster, Layout, Plan, await_interest};
 use support::{Kind, TIMEOUT, poll};
 
-/// A connection may come back to the shard that it was on, or to another one.
+/// A route may reconnect to the same shard or to a different one.
 fn shards() -> Vec<Layout> {
     let ours = |shards: u8| Kind::Ringmesh { shards };
     [(1, 1), (2, 2), (1, 2), (2, 1)].map(|(a, b)| Layout(vec![ours(a), ours(b)])).into()
@@ -29,11 +29,11 @@ const ACCOUNTS: &str = "accounts {
 /// Two nodes that reach each other by the relay only.
 fn behind_relay(layout: &Layout, top: &str) -> (Cluster, Relay) {
     let relay = Relay::new();
-    // By a barrier what was given up last has gone before the break begins.
+    // The barrier ensures that the last unsubscribe propagates before the outage.
     let plan = Plan::new(layout).top("sub_barrier: cluster").top(top).each(|index, node| {
         if index == 1 {
             node.routes = vec![format!("nats://{}", relay.address)];
-            // No server listens there: the first node does not help.
+            // Advertise a dead address so that the first node cannot dial back.
             node.cluster = "advertise: \"127.0.0.1:1\"".to_owned();
         }
     });
@@ -47,9 +47,9 @@ fn client(cluster: &Cluster, node: usize, user: &str) -> Client {
     cluster.client_with(node, &format!("\"user\":\"{user}\",\"pass\":\"{user}\""))
 }
 
-/// Cuts all connections, and comes back when both nodes know it.
+/// Closes all routes and waits until both nodes notice.
 #[track_caller]
-fn begin_break(cluster: &Cluster, relay: &Relay) {
+fn begin_outage(cluster: &Cluster, relay: &Relay) {
     relay.record();
     relay.cut();
     let alone = poll(|| (cluster.links(0).is_empty() && cluster.links(1).is_empty()).then_some(()));
@@ -57,24 +57,25 @@ fn begin_break(cluster: &Cluster, relay: &Relay) {
 }
 
 #[track_caller]
-fn end_break(cluster: &Cluster, relay: &Relay) {
+fn end_outage(cluster: &Cluster, relay: &Relay) {
     relay.forward_to(cluster.route_address(0));
     cluster.await_full_mesh();
 }
 
-/// The lines in both directions that begin like this.
-fn said(relay: &Relay, beginning: &str) -> Vec<String> {
-    let lines = [Direction::Out, Direction::Back].into_iter().flat_map(|way| relay.lines(way));
-    lines.filter(|line| line.starts_with(beginning)).collect()
+/// The recorded lines with this prefix, in both directions.
+fn recorded_lines(relay: &Relay, prefix: &str) -> Vec<String> {
+    let lines =
+        [Direction::Out, Direction::Back].into_iter().flat_map(|direction| relay.lines(direction));
+    lines.filter(|line| line.starts_with(prefix)).collect()
 }
 
 fn restored(cluster: &Cluster, node: usize) -> u64 {
     cluster.nodes[node].counter("interest_restored")
 }
 
-/// Asks until there is no responder.
+/// Polls until a request gets the no-responders status.
 #[track_caller]
-fn await_nobody(client: &mut Client, subject: &str) {
+fn await_no_responders(client: &mut Client, subject: &str) {
     let gone = poll(|| client.has_no_responders(subject).then_some(()));
     assert!(gone.is_some(), "somebody still wants {subject}");
 }
@@ -91,17 +92,18 @@ fn unchanged_interest_is_not_resent_after_a_reconnect() {
             }
         }
         await_interest_all(&mut clients);
-        begin_break(&cluster, &relay);
-        // The interest is kept, but there is no responder.
-        await_nobody(&mut clients[0], "kept.far.1");
-        await_nobody(&mut clients[1], "kept.near.job.1");
-        end_break(&cluster, &relay);
+        begin_outage(&cluster, &relay);
+        // Retained interest does not count as a responder.
+        await_no_responders(&mut clients[0], "kept.far.1");
+        await_no_responders(&mut clients[1], "kept.near.job.1");
+        end_outage(&cluster, &relay);
         await_interest_all(&mut clients);
-        let (again, asked) = (said(&relay, "RS+ $G kept."), said(&relay, "RI- $G"));
-        assert_eq!((again.len(), asked.len()), (0, 0), "{layout}: {:?}", again.first());
-        for way in [Direction::Out, Direction::Back] {
-            let said = announced(&relay.lines(way), "RI= $G ");
-            assert!(said > 0, "{layout}");
+        let (again, resyncs) =
+            (recorded_lines(&relay, "RS+ $G kept."), recorded_lines(&relay, "RI- $G"));
+        assert_eq!((again.len(), resyncs.len()), (0, 0), "{layout}: {:?}", again.first());
+        for direction in [Direction::Out, Direction::Back] {
+            let output = announced(&relay.lines(direction), "RI= $G ");
+            assert!(output > 0, "{layout}");
         }
         for node in 0..2 {
             assert!(restored(&cluster, node) >= 200, "{layout}: {}", restored(&cluster, node));
@@ -134,26 +136,25 @@ fn only_accounts_whose_interest_changed_are_announced_again() {
         ] {
             await_interest(near, far);
         }
-        begin_break(&cluster, &relay);
+        begin_outage(&cluster, &relay);
         busy.unsubscribe(ends);
         let new = busy.subscribe("kept.2");
         group.queue_subscribe("jobs", "workers");
         busy.flush();
         group.flush();
-        end_break(&cluster, &relay);
+        end_outage(&cluster, &relay);
         await_interest(&mut near_calm, &mut calm);
         await_interest(&mut near_group, &mut group);
-        // Interest that is asked for comes behind new interest: so a message of its own has to prove
-        // it.
+        // Resynced interest can arrive after new interest, so probe it directly.
         let arrives = poll(|| (!near_busy.has_no_responders("kept.2")).then_some(()));
         assert!(arrives.is_some(), "{layout}");
         await_interest(&mut near_busy, &mut busy);
         assert_eq!(busy.message_of(new).subject, "kept.2");
         assert!(near_busy.request("kept.1", "?").is_no_responders(), "{layout}");
-        assert!(said(&relay, "RS+ calm kept.").is_empty(), "{layout}");
-        assert!(said(&relay, "RS+ busy kept.1").is_empty(), "{layout}");
+        assert!(recorded_lines(&relay, "RS+ calm kept.").is_empty(), "{layout}");
+        assert!(recorded_lines(&relay, "RS+ busy kept.1").is_empty(), "{layout}");
         for line in ["RS+ busy kept.0", "RS+ busy kept.2", "RS+ group jobs workers 2"] {
-            assert_eq!(said(&relay, line).len(), 1, "{layout}: {line}");
+            assert_eq!(recorded_lines(&relay, line).len(), 1, "{layout}: {line}");
         }
         near_calm.publish("kept.0", "x");
         assert_eq!(calm.message().subject, "kept.0");
@@ -179,8 +180,8 @@ fn restarted_server_gets_a_full_sync_and_its_old_interest_is_dropped() {
         let mut new = cluster.client(1);
         await_interest(&mut new, &mut near);
         await_interest(&mut near, &mut new);
-        assert_eq!(said(&relay, "RI="), [""; 0], "{layout}");
-        assert_eq!(said(&relay, "RS+ $G kept."), ["RS+ $G kept.near"], "{layout}");
+        assert_eq!(recorded_lines(&relay, "RI="), [""; 0], "{layout}");
+        assert_eq!(recorded_lines(&relay, "RS+ $G kept."), ["RS+ $G kept.near"], "{layout}");
         assert!(cluster.nodes[0].counter("interest_kept") > 0, "{layout}: what it wanted was kept");
         assert_eq!((restored(&cluster, 0), restored(&cluster, 1)), (0, 0), "{layout}");
         assert!(near.request("kept.far", "?").is_no_responders(), "{layout}");
@@ -197,7 +198,7 @@ impl Wire {
         Self(Client::new(stream))
     }
 
-    /// A server with one connection for everything, which adds this to its INFO.
+    /// A peer without route pooling that adds `extension` to its INFO.
     fn peer(cluster: &Cluster, extension: &str) -> Self {
         let mut peer = Self::new(TcpStream::connect(cluster.route_address(0)).unwrap());
         let connect = "CONNECT {\"echo\":true,\"verbose\":false,\"pedantic\":false,\
@@ -213,33 +214,33 @@ impl Wire {
         self.0.send(bytes);
     }
 
-    /// PING, and what comes before its PONG.
+    /// Sends PING and returns the lines before the PONG.
     #[track_caller]
     fn flush(&mut self) -> Vec<String> {
         self.send(b"PING\r\n");
         self.lines_until("PONG")
     }
 
-    /// The lines until one begins like this.
+    /// Reads lines until one has this prefix.
     #[track_caller]
-    fn lines_until(&mut self, beginning: &str) -> Vec<String> {
+    fn lines_until(&mut self, prefix: &str) -> Vec<String> {
         let mut lines = Vec::new();
-        while announced(&lines, beginning) == 0 {
+        while announced(&lines, prefix) == 0 {
             let line = self.0.line();
             lines.push(line.unwrap_or_else(|| panic!("the end after {lines:?}")));
         }
         lines
     }
 
-    /// Whether more comes in a short time.
-    fn hears_soon(&mut self) -> bool {
+    /// Whether more data arrives within a short timeout.
+    fn receives_soon(&mut self) -> bool {
         self.0.socket().set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-        let hears = self.0.socket().peek(&mut [0]).is_ok();
+        let has_data = self.0.socket().peek(&mut [0]).is_ok();
         self.0.socket().set_read_timeout(Some(TIMEOUT)).unwrap();
-        hears
+        has_data
     }
 
-    /// Goes, and comes back when its absence is known.
+    /// Disconnects and waits until the server notices.
     #[track_caller]
     fn leave(self, cluster: &Cluster) {
         drop(self);
@@ -248,22 +249,22 @@ impl Wire {
     }
 }
 
-/// One node, and what a peer of some kind adds to its INFO.
-fn alone(shards: u8) -> Cluster {
+/// A single-node cluster.
+fn single_node(shards: u8) -> Cluster {
     Plan::new(&Layout(vec![Kind::Ringmesh { shards }])).launch()
 }
 
 const GRACEFUL: &str = ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\",\"interest-grace\"]}";
 
-fn announced(lines: &[String], beginning: &str) -> usize {
-    lines.iter().filter(|line| line.starts_with(beginning)).count()
+fn announced(lines: &[String], prefix: &str) -> usize {
+    lines.iter().filter(|line| line.starts_with(prefix)).count()
 }
 
 #[test]
 fn peer_without_interest_retention_always_gets_a_full_sync() {
     for shards in [1, 2] {
         for extension in ["", ",\"ringmesh\":{\"v\":1,\"caps\":[\"pick\"]}"] {
-            let cluster = alone(shards);
+            let cluster = single_node(shards);
             let mut client = cluster.client(0);
             client.subscribe("kept");
             client.flush();
@@ -287,7 +288,7 @@ fn peer_without_interest_retention_always_gets_a_full_sync() {
 #[test]
 fn digest_mismatch_requests_one_full_sync() {
     for shards in [1, 2] {
-        let cluster = alone(shards);
+        let cluster = single_node(shards);
         let mut client = cluster.client(0);
         client.subscribe("kept");
         client.flush();
@@ -305,8 +306,8 @@ fn digest_mismatch_requests_one_full_sync() {
     }
 }
 
-/// Says that this is wanted, by its digest.
-fn same(subjects: &[&str]) -> Vec<u8> {
+/// Encodes the interest digest of these subjects.
+fn digest_line(subjects: &[&str]) -> Vec<u8> {
     let mut digest = Digest::new(42);
     subjects.iter().for_each(|subject| digest.add(subject.as_bytes(), None, 1));
     let mut line = Vec::new();
@@ -317,35 +318,35 @@ fn same(subjects: &[&str]) -> Vec<u8> {
 #[test]
 fn retained_interest_is_restored_only_if_the_digest_matches() {
     for shards in [1, 2] {
-        let cluster = alone(shards);
+        let cluster = single_node(shards);
         let mut client = cluster.client(0);
-        let mut check = |said: Vec<u8>, asks: usize, wanted: &[&str]| {
+        let mut check = |output: Vec<u8>, resyncs: usize, wanted: &[&str]| {
             let mut peer = Wire::peer(&cluster, GRACEFUL);
             peer.send(b"RS+ $G a\r\nRS+ $G b\r\n");
             peer.flush();
             assert!(!client.has_no_responders("a"));
             peer.leave(&cluster);
-            await_nobody(&mut client, "a");
+            await_no_responders(&mut client, "a");
             let mut peer = Wire::peer(&cluster, GRACEFUL);
             assert!(client.has_no_responders("a"), "nothing was said yet");
-            peer.send(&said);
+            peer.send(&output);
             let lines = peer.flush();
-            let said = String::from_utf8_lossy(&said).into_owned();
-            assert_eq!(announced(&lines, "RI- $G"), asks, "{said}: {lines:?}");
+            let output = String::from_utf8_lossy(&output).into_owned();
+            assert_eq!(announced(&lines, "RI- $G"), resyncs, "{output}: {lines:?}");
             for subject in ["a", "b"] {
                 let nobody = client.has_no_responders(subject);
-                assert_eq!(nobody, !wanted.contains(&subject), "{said}: {subject}");
+                assert_eq!(nobody, !wanted.contains(&subject), "{output}: {subject}");
             }
             peer.leave(&cluster);
         };
-        check(same(&["b", "a"]), 0, &["a", "b"]);
-        check(same(&["a"]), 1, &[]);
-        check(same(&["a", "c"]), 1, &[]);
+        check(digest_line(&["b", "a"]), 0, &["a", "b"]);
+        check(digest_line(&["a"]), 1, &[]);
+        check(digest_line(&["a", "c"]), 1, &[]);
         check(b"RS+ $G b\r\n".into(), 0, &["b"]);
-        // Changes behind the digest change what it stood for.
-        check([same(&["a", "b"]), b"RS- $G a\r\n".into()].concat(), 0, &["b"]);
-        // The first answer uses up what was kept.
-        check([same(&["a"]), same(&["a", "b"])].concat(), 2, &[]);
+        // Updates after the digest apply to the restored interest.
+        check([digest_line(&["a", "b"]), b"RS- $G a\r\n".into()].concat(), 0, &["b"]);
+        // The first digest consumes the retained interest.
+        check([digest_line(&["a"]), digest_line(&["a", "b"])].concat(), 2, &[]);
     }
 }
 
@@ -369,11 +370,11 @@ fn cluster_barrier_waits_for_interest_resync() {
         peer.lines_until("RI= $G ");
         client.send(b"PING\r\n");
         peer.lines_until("PING");
-        // The PONG comes behind the question, and so proves nothing.
+        // This PONG follows the resync request, so it does not complete the barrier.
         peer.send(b"RI- $G\r\nPONG\r\n");
         peer.lines_until("RS+ $G kept");
-        assert!(!client.hears_soon(), "the client was answered too early");
-        // One for each PING that may be under way.
+        assert!(!client.receives_soon(), "the client was answered too early");
+        // One for each PING that may be in flight.
         peer.send(b"PONG\r\nPONG\r\nPONG\r\n");
         client.lines_until("PONG");
     }

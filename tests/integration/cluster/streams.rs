@@ -1,4 +1,4 @@
-//! Streams in a cluster: all members have copies, and clients reach them from every one.
+//! Clustered JetStream: every member holds a replica and serves clients.
 
 use serde_json::{Value, json};
 
@@ -6,7 +6,7 @@ use support::layout::{Layout, layouts, on_each, ringmesh};
 use support::{Client, Cluster, Plan};
 use support::{Kind, poll};
 
-/// Nodes that may all store streams, each in a directory of its own.
+/// JetStream nodes with separate store directories.
 fn plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
     Plan::new(layout).each(|index, node| {
         let directory = home.path().join(index.to_string());
@@ -14,7 +14,8 @@ fn plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
     })
 }
 
-/// Three such nodes that dial each other. nats-server does not start streams without routes, and any node may be lost.
+/// Three JetStream nodes with routes to each other: nats-server requires configured routes, and any
+/// node may be killed.
 fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
     let routes = ["nats://{0}", "nats://{1}", "nats://{2}"].map(str::to_owned);
     plan(layout, home).each(|_, node| node.routes = routes.to_vec())
@@ -23,7 +24,7 @@ fn linked_plan(layout: &Layout, home: &tempfile::TempDir) -> Plan {
 /// Repeats a request until the response contains `text`. Never use it to publish: retries would
 /// refill a lost tail of the stream.
 #[track_caller]
-fn ask(client: &mut Client, subject: &str, payload: &str, text: &str) -> String {
+fn request_until(client: &mut Client, subject: &str, payload: &str, text: &str) -> String {
     let mut last = String::new();
     let found = poll(|| {
         last = client.request(subject, payload).text();
@@ -53,15 +54,20 @@ fn assert_stored(client: &mut Client, last: u64) {
     for seq in 1..=last {
         let data = data_encoding::BASE64.encode(format!("message {seq}").as_bytes());
         let request = json!({ "seq": seq }).to_string();
-        ask(client, "$JS.API.STREAM.MSG.GET.S", &request, &format!("\"data\":\"{data}\""));
+        request_until(
+            client,
+            "$JS.API.STREAM.MSG.GET.S",
+            &request,
+            &format!("\"data\":\"{data}\""),
+        );
     }
 }
 
-/// The node that leads the stream, as another one tells it once it is not `before`.
+/// Waits until `observer` reports a stream leader other than `before`.
 #[track_caller]
-fn leader(cluster: &Cluster, asked: usize, before: Option<usize>) -> usize {
+fn leader(cluster: &Cluster, observer: usize, before: Option<usize>) -> usize {
     let found = poll(|| {
-        let streams = cluster.nodes[asked].try_monitor("/jsz?streams=true")?;
+        let streams = cluster.nodes[observer].try_monitor("/jsz?streams=true")?;
         let leader = &streams["account_details"][0]["stream_detail"][0]["cluster"]["leader"];
         let is_it = |node: &usize| *leader == *cluster.nodes[*node].plan.name;
         (0..cluster.nodes.len()).find(is_it).filter(|leader| Some(*leader) != before)
@@ -69,7 +75,7 @@ fn leader(cluster: &Cluster, asked: usize, before: Option<usize>) -> usize {
     found.expect("a leader")
 }
 
-/// Waits until a node has everything that the others have, and a leader.
+/// Waits until a node has caught up and has a leader.
 #[track_caller]
 fn await_health(cluster: &Cluster, node: usize) {
     let health = || cluster.nodes[node].try_monitor("/healthz").filter(|it| it["status"] == "ok");
@@ -85,35 +91,40 @@ fn clients_of_every_member_use_the_same_streams() {
         let cluster = plan(layout, &home).start();
         let mut clients = cluster.clients();
         let config = r#"{"name":"S","subjects":["s.>"]}"#;
-        ask(&mut clients[1], "$JS.API.STREAM.CREATE.S", config, "\"name\":\"S\"");
+        request_until(&mut clients[1], "$JS.API.STREAM.CREATE.S", config, "\"name\":\"S\"");
         for (seq, client) in (1..).zip(&mut clients) {
             publish(client, seq);
-            ask(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
+            request_until(client, "$JS.API.STREAM.INFO.S", "", &format!("\"messages\":{seq}"));
         }
     });
 }
 
 #[test]
 fn replicated_streams_fail_over() {
-    // Beside nats-server no other server stores.
-    let is_alike = |layout: &Layout| {
+    // Ringmesh disables JetStream in a mixed cluster.
+    let is_homogeneous = |layout: &Layout| {
         layout.0.iter().all(|kind| (*kind == Kind::NatsServer) == (layout.0[0] == Kind::NatsServer))
     };
-    let layouts: Vec<_> = layouts(3).into_iter().filter(is_alike).collect();
+    let layouts: Vec<_> = layouts(3).into_iter().filter(is_homogeneous).collect();
     on_each(&layouts, |layout| {
         let home = tempfile::tempdir().unwrap();
         let mut cluster = linked_plan(layout, &home).start();
-        // Before they have a leader, servers may leave requests without an answer.
+        // Requests may get no response before a leader is elected.
         (0..3).for_each(|node| await_health(&cluster, node));
         let mut client = cluster.client(0);
-        ask(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
+        request_until(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
         let consumer =
             r#"{"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#;
-        ask(&mut client, "$JS.API.CONSUMER.DURABLE.CREATE.S.C", consumer, "\"name\":\"C\"");
+        request_until(
+            &mut client,
+            "$JS.API.CONSUMER.DURABLE.CREATE.S.C",
+            consumer,
+            "\"name\":\"C\"",
+        );
         for seq in 1..=20 {
             publish(&mut client, seq);
         }
-        // Each of the three is lost once, without a warning.
+        // Kill the current leader three times.
         for seq in 21..=23 {
             let lost = leader(&cluster, 0, None);
             cluster.kill(lost);
@@ -125,17 +136,18 @@ fn replicated_streams_fail_over() {
             cluster.restart(lost);
             await_health(&cluster, lost);
             // nats-server elects a leader for the consumer, too.
-            let info = ask(&mut client, "$JS.API.CONSUMER.INFO.S.C", "", "\"num_pending\"");
+            let info =
+                request_until(&mut client, "$JS.API.CONSUMER.INFO.S.C", "", "\"num_pending\"");
             assert!(info.contains(&format!("\"num_pending\":{seq}")), "{info}");
         }
         let before = leader(&cluster, 0, None);
-        ask(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", "", "\"success\":true");
+        request_until(&mut client, "$JS.API.STREAM.LEADER.STEPDOWN.S", "", "\"success\":true");
         leader(&cluster, 0, Some(before));
         assert_stored(&mut client, 23);
     });
 }
 
-/// Every server, and every group of copies, has a name of its own.
+/// Removes server and Raft group names, which vary between runs.
 fn without_names(mut info: Value) -> Value {
     let cluster = &mut info["cluster"];
     for name in ["leader", "raft_group", "leader_since"] {
@@ -153,12 +165,12 @@ fn stream_info_reports_replicas_and_mirrors() {
         let cluster = linked_plan(layout, &home).start();
         (0..3).for_each(|node| await_health(&cluster, node));
         let mut client = cluster.client(0);
-        ask(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
+        request_until(&mut client, "$JS.API.STREAM.CREATE.S", REPLICATED, "\"num_replicas\":3");
         let mirror = r#"{"name":"M","mirror":{"name":"S"}}"#;
-        ask(&mut client, "$JS.API.STREAM.CREATE.M", mirror, "\"name\":\"M\"");
-        let info = ask(&mut client, "$JS.API.STREAM.INFO.S", "", "\"replicas\":[");
+        request_until(&mut client, "$JS.API.STREAM.CREATE.M", mirror, "\"name\":\"M\"");
+        let info = request_until(&mut client, "$JS.API.STREAM.INFO.S", "", "\"replicas\":[");
         let mut info = without_names(serde_json::from_str(&info).unwrap());
-        // They come in any order.
+        // Alternates are unordered.
         info[1].as_array_mut().unwrap().sort_by_key(|it| it["name"].to_string());
         let name = &info[0]["name"];
         let cluster = json!({
@@ -167,7 +179,7 @@ fn stream_info_reports_replicas_and_mirrors() {
         });
         let same = ["M", "S"].map(|it| json!({ "name": it, "cluster": name }));
         assert_eq!(info, json!([cluster, same]));
-        let info = ask(&mut client, "$JS.API.STREAM.INFO.M", "", "\"name\":\"M\"");
+        let info = request_until(&mut client, "$JS.API.STREAM.INFO.M", "", "\"name\":\"M\"");
         assert!(!info.contains("alternates"), "{info}");
     });
 }
@@ -180,11 +192,11 @@ fn streams_are_left_to_nats_server_members() {
             let home = tempfile::tempdir().unwrap();
             let cluster = plan(layout, &home).start();
             cluster.nodes[0].await_log("JetStream is off here");
-            // Until they have a leader they answer nothing at all.
+            // nats-server does not respond until it has a metadata leader.
             (1..4).for_each(|node| cluster.nodes[node].await_log("metadata leader"));
             let mut client = cluster.client(0);
             let config = r#"{"name":"S","num_replicas":3}"#;
-            ask(&mut client, "$JS.API.STREAM.CREATE.S", config, "\"num_replicas\":3");
+            request_until(&mut client, "$JS.API.STREAM.CREATE.S", config, "\"num_replicas\":3");
         },
     );
 }

@@ -1,4 +1,4 @@
-//! The view of operators: the `nats` command in the system account.
+//! The `nats server` commands, which use the system account.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -13,7 +13,7 @@ const ACCOUNTS: &str = "accounts {
     $SYS: { users: [{ user: sys, password: sys }] }
 }";
 
-/// Starts the command as the system account's user of a node, and gives what it says.
+/// Runs the CLI as a node's system user and returns its output.
 fn nats(program: &Path, cluster: &Cluster, node: usize, args: &[&str]) -> String {
     let home = tempfile::tempdir().unwrap();
     let url = format!("nats://sys:sys@{}", cluster.client_address(node));
@@ -28,38 +28,38 @@ fn nats(program: &Path, cluster: &Cluster, node: usize, args: &[&str]) -> String
     [&output.stdout[..], &output.stderr].map(String::from_utf8_lossy).concat()
 }
 
-/// Until every node has heard of every other, a command may see fewer.
+/// Polls until the output matches, since discovery may still be in progress.
 #[track_caller]
-fn await_said(cluster: &Cluster, args: &[&str], fits: impl Fn(&str) -> bool) {
+fn await_output(cluster: &Cluster, args: &[&str], fits: impl Fn(&str) -> bool) {
     let Some(program) = nats_cli() else {
         skipped(&format!("nats {}: Go is not installed", args.join(" ")));
         return;
     };
     for node in 0..cluster.nodes.len() {
-        let mut said = String::new();
+        let mut output = String::new();
         let settled = poll(|| {
-            said = nats(&program, cluster, node, args);
-            fits(&said).then_some(())
+            output = nats(&program, cluster, node, args);
+            fits(&output).then_some(())
         });
-        assert!(settled.is_some(), "nats {args:?} at node {node}: {said}");
+        assert!(settled.is_some(), "nats {args:?} at node {node}: {output}");
     }
 }
 
 /// The lines of a table that begin with this name.
-fn rows<'a>(said: &'a str, name: &str) -> Vec<Vec<&'a str>> {
+fn rows<'a>(output: &'a str, name: &str) -> Vec<Vec<&'a str>> {
     let cells = |line: &'a str| -> Vec<&'a str> {
         line.split(['│', '|']).map(str::trim).filter(|cell| !cell.is_empty()).collect()
     };
-    said.lines().map(cells).filter(|cells| cells.first() == Some(&name)).collect()
+    output.lines().map(cells).filter(|cells| cells.first() == Some(&name)).collect()
 }
 
 #[test]
 fn server_list_shows_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
-        await_said(&cluster, &["server", "list", "3"], |said| {
+        await_output(&cluster, &["server", "list", "3"], |output| {
             ["a", "b", "c"].iter().all(|name| {
-                let rows = rows(said, name);
+                let rows = rows(output, name);
                 rows.len() == 1 && rows[0].contains(&"mesh")
             })
         });
@@ -79,13 +79,13 @@ fn a_heartbeat_counts_the_subscriptions_that_monitoring_counts() {
         system.subscribe("answers");
         for node in 0..3 {
             let id = cluster.varz(node)["server_id"].as_str().expect("an id").to_owned();
-            // The two are not asked in one moment.
+            // The two counts are not sampled atomically.
             let same = poll(|| {
                 system
                     .send(format!("PUB $SYS.REQ.SERVER.{id}.STATSZ answers 0\r\n\r\n").as_bytes());
-                let answer: Value = serde_json::from_str(&system.message().text()).expect("JSON");
-                let told = answer["statsz"]["subscriptions"].as_u64()?;
-                (told >= 50 && cluster.varz(node)["subscriptions"] == told).then_some(())
+                let response: Value = serde_json::from_str(&system.message().text()).expect("JSON");
+                let reported = response["statsz"]["subscriptions"].as_u64()?;
+                (reported >= 50 && cluster.varz(node)["subscriptions"] == reported).then_some(())
             });
             assert!(same.is_some(), "node {node}: {}", cluster.varz(node));
         }
@@ -96,8 +96,8 @@ fn a_heartbeat_counts_the_subscriptions_that_monitoring_counts() {
 fn server_ping_is_answered_by_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
-        await_said(&cluster, &["server", "ping", "3"], |said| {
-            ["a ", "b ", "c "].iter().all(|name| said.lines().any(|line| line.starts_with(name)))
+        await_output(&cluster, &["server", "ping", "3"], |output| {
+            ["a ", "b ", "c "].iter().all(|name| output.lines().any(|line| line.starts_with(name)))
         });
     });
 }
@@ -112,8 +112,8 @@ fn server_report_connections_shows_the_clients_of_every_node() {
             cluster.client_with(node, &fields)
         };
         let _clients: Vec<_> = (0..3).map(login).collect();
-        await_said(&cluster, &["server", "report", "connections", "3"], |said| {
-            (0..3).all(|node| said.contains(&format!("client-of-{node}")))
+        await_output(&cluster, &["server", "report", "connections", "3"], |output| {
+            (0..3).all(|node| output.contains(&format!("client-of-{node}")))
         });
     });
 }
@@ -122,9 +122,9 @@ fn server_report_connections_shows_the_clients_of_every_node() {
 fn server_report_routes_shows_every_connection() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
-        await_said(&cluster, &["server", "report", "routes", "3"], |said| {
-            // Of each node towards two others: three in the pool, one of the system account.
-            said.matches("rid:").count() == 3 * 2 * 4
+        await_output(&cluster, &["server", "report", "routes", "3"], |output| {
+            // Each node has two peers, with three pooled routes and one system route to each.
+            output.matches("rid:").count() == 3 * 2 * 4
         });
     });
 }
@@ -134,17 +134,17 @@ fn server_info_and_requests_reach_every_node() {
     on_each_layout(3, |layout| {
         let cluster = Plan::new(layout).top(ACCOUNTS).start();
         for name in ["a", "b", "c"] {
-            await_said(&cluster, &["server", "info", name], |said| {
-                said.contains(&format!("Server information for {name} "))
+            await_output(&cluster, &["server", "info", name], |output| {
+                output.contains(&format!("Server information for {name} "))
             });
         }
         for what in ["variables", "connections", "routes", "subscriptions"] {
-            await_said(&cluster, &["server", "request", what, "3"], |said| {
-                ["a", "b", "c"].iter().all(|name| said.contains(&format!("\"name\":\"{name}\"")))
+            await_output(&cluster, &["server", "request", what, "3"], |output| {
+                ["a", "b", "c"].iter().all(|name| output.contains(&format!("\"name\":\"{name}\"")))
             });
         }
-        await_said(&cluster, &["server", "report", "health", "3"], |said| {
-            ["a", "b", "c"].iter().all(|name| rows(said, name).len() == 1)
+        await_output(&cluster, &["server", "report", "health", "3"], |output| {
+            ["a", "b", "c"].iter().all(|name| rows(output, name).len() == 1)
         });
     });
 }

@@ -1,9 +1,9 @@
-//! Command lines that people use, from compose files and scripts.
+//! Common command lines from Compose files and scripts.
 
 use std::net::TcpListener;
 use std::path::Path;
 
-use super::run::{OURS, Server};
+use super::run::{RINGMESH, Server};
 use support::certificates::Authority;
 use support::{Kind, poll};
 
@@ -43,8 +43,8 @@ fn command_lines_that_people_use_start_the_same_server() {
     let mut differences = Vec::new();
     for line in LINES {
         // A directory each: Ringmesh refuses to start on a store that nats-server created.
-        let dirs = [Kind::NatsServer, OURS].map(|kind| (kind, tempfile::tempdir().unwrap()));
-        let [real, ours] = dirs.each_ref().map(|(kind, dir)| {
+        let dirs = [Kind::NatsServer, RINGMESH].map(|kind| (kind, tempfile::tempdir().unwrap()));
+        let [reference, ours] = dirs.each_ref().map(|(kind, dir)| {
             let home = dir.path().to_str().unwrap();
             std::fs::write(dir.path().join("server.conf"), "max_payload: 2MB\n").unwrap();
             Authority::new(dir.path(), "ca").tls(dir.path(), "server", &["127.0.0.1"]);
@@ -52,8 +52,9 @@ fn command_lines_that_people_use_start_the_same_server() {
                 line.split_whitespace().map(|arg| arg.replace("DIR", home)).collect();
             Server::start(*kind, &args, dir.path())
         });
-        // The cluster's part of INFO may come a moment later.
-        let seen = || [&real, &ours].map(|server| server.as_ref().map(seen).map_err(Clone::clone));
+        // The cluster fields of INFO may appear slightly later.
+        let seen =
+            || [&reference, &ours].map(|server| server.as_ref().map(seen).map_err(Clone::clone));
         if poll(|| (seen()[0] == seen()[1]).then_some(())).is_none() {
             differences.push(format!("{line}: {:#?}", seen()));
         }
@@ -61,14 +62,14 @@ fn command_lines_that_people_use_start_the_same_server() {
     assert!(differences.is_empty(), "{}", differences.join("\n"));
 }
 
-/// The view that people have of a running server.
+/// The externally visible state of a running server.
 fn seen(server: &Server) -> impl PartialEq + std::fmt::Debug + use<> {
     let log = server.log();
     let levels = ["[DBG]", "[TRC]"].map(|level| log.contains(level));
     (server.info(), server.is_monitored(), levels)
 }
 
-/// A broker that is there already, or any other program.
+/// The port may be held by another broker or by any other program.
 #[test]
 fn port_in_use_fails_startup_with_the_same_error() {
     let dir = tempfile::tempdir().unwrap();
@@ -77,16 +78,17 @@ fn port_in_use_fails_startup_with_the_same_error() {
         Server::start(Kind::NatsServer, &[], dir.path()).unwrap_or_else(|why| panic!("{why}"));
     for port in [silent.local_addr().unwrap().port(), broker.connect().peer_addr().unwrap().port()]
     {
-        let [real, ours] = [Kind::NatsServer, OURS].map(|kind| refusal(kind, port, dir.path()));
-        assert_eq!(ours, real);
-        assert!(real.contains("address already in use"), "{real}");
+        let [reference, ours] =
+            [Kind::NatsServer, RINGMESH].map(|kind| refusal(kind, port, dir.path()));
+        assert_eq!(ours, reference);
+        assert!(reference.contains("address already in use"), "{reference}");
     }
 }
 
 fn refusal(kind: Kind, port: u16, dir: &Path) -> String {
     let output = kind.run(&["-a", "127.0.0.1", "-p", &port.to_string()], dir);
     assert_eq!(output.status.code(), Some(1), "{kind}");
-    let said = String::from_utf8(output.stderr).unwrap();
-    let (_, fatal) = said.split_once("[FTL]").expect("a fatal line");
+    let printed = String::from_utf8(output.stderr).unwrap();
+    let (_, fatal) = printed.split_once("[FTL]").expect("a fatal line");
     fatal.to_owned()
 }

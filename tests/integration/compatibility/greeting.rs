@@ -1,9 +1,9 @@
-//! The INFO by which a server greets its clients.
+//! The initial INFO.
 
 use super::run::{Server, both};
 use support::poll;
 
-/// Some clients refuse an INFO with a field that they do not know, and others miss one that they do.
+/// Some clients reject unknown fields, and others require known ones.
 #[test]
 fn info_has_the_fields_and_values_of_nats_server() {
     let listen = "listen: \"127.0.0.1:-1\"";
@@ -25,23 +25,23 @@ fn info_has_the_fields_and_values_of_nats_server() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let servers = both(config, &[], dir.path());
-        // The cluster's part may come a moment later.
+        // The cluster fields may appear slightly later.
         let info = || servers.each_ref().map(Server::info);
         let same = poll(|| info().windows(2).all(|pair| pair[0] == pair[1]).then_some(()));
         assert!(same.is_some(), "{config}: {:#?}", info());
     }
 }
 
-/// Servers of other makes may look for any field that nats-server always sends.
+/// Other implementations may rely on any field that nats-server always sends.
 #[test]
 fn info_for_routes_lacks_no_field() {
     let dir = tempfile::tempdir().unwrap();
     let config = "cluster { name: testing, listen: \"127.0.0.1:-1\" }";
-    let [real, ours] = both(config, &[], dir.path()).map(|server| {
+    let [reference, ours] = both(config, &[], dir.path()).map(|server| {
         server.await_log("Listening for route connections on ");
         let fields = server.route_info();
         fields.keys().cloned().collect::<Vec<_>>()
     });
-    let missing: Vec<_> = real.iter().filter(|field| !ours.contains(field)).collect();
+    let missing: Vec<_> = reference.iter().filter(|field| !ours.contains(field)).collect();
     assert!(missing.is_empty(), "missing: {missing:?}");
 }

@@ -1,7 +1,6 @@
-//! Small inputs, given to the real nats-server and to Ringmesh side by side: what a client, a script or a
-//! monitoring tool gets must be the same.
+//! Differential tests of what clients, scripts and monitoring tools observe.
 //!
-//! The tables hold inputs and no outputs: the real server says what is right.
+//! The tables hold only inputs: nats-server provides the expected output.
 
 mod command_lines;
 mod greeting;

@@ -1,12 +1,12 @@
-//! Answers that tools read over HTTP.
+//! HTTP monitoring responses.
 
 use serde_json::Value;
 
 use super::run::{Server, both};
 
-fn body(answer: &str) -> Value {
-    let (_, body) = answer.split_once("\r\n\r\n").expect("a body");
-    serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {answer}"))
+fn body(response: &str) -> Value {
+    let (_, body) = response.split_once("\r\n\r\n").expect("a body");
+    serde_json::from_str(body).unwrap_or_else(|error| panic!("{error}: {response}"))
 }
 
 /// The paths of all values, each with its type; numbers are all one type.
@@ -30,17 +30,17 @@ fn shape(prefix: &str, value: &Value, found: &mut Vec<String>) {
 /// A tool that decodes into a fixed structure fails when a field is missing.
 #[test]
 fn no_field_is_missing_in_monitoring() {
-    // Named by feature; none of these is known here.
+    // Keyed by nats-server's feature flags, which Ringmesh does not have.
     const FLAGS: &str = "/feature_flags/";
     let dir = tempfile::tempdir().unwrap();
     let servers = both("server_name: one", &["-m", "-1"], dir.path());
     for path in ["/varz", "/connz", "/subsz", "/routez", "/accountz", "/accstatz", "/healthz"] {
-        let [real, ours] = servers.each_ref().map(|server| {
+        let [reference, ours] = servers.each_ref().map(|server| {
             let mut found = Vec::new();
             shape("", &body(&server.http(path)), &mut found);
             found
         });
-        let missing: Vec<_> = real
+        let missing: Vec<_> = reference
             .iter()
             .filter(|field| !ours.contains(field) && !field.starts_with(FLAGS))
             .collect();
@@ -48,7 +48,7 @@ fn no_field_is_missing_in_monitoring() {
     }
 }
 
-/// Scripts and browsers do not escape what a URL should have escaped.
+/// Scripts and browsers do not always percent-encode URLs.
 #[test]
 fn unescaped_request_targets_are_accepted() {
     let dir = tempfile::tempdir().unwrap();
@@ -64,13 +64,13 @@ fn unescaped_request_targets_are_accepted() {
         "/varz\"",
         "/a<b>",
     ] {
-        let [real, ours] = servers.each_ref().map(|server| {
-            let answer = Server::http(server, target);
-            let status = answer.lines().next().unwrap().to_owned();
-            let (_, body) = answer.split_once("\r\n\r\n").unwrap();
-            // A JSON body has times and ids in it.
+        let [reference, ours] = servers.each_ref().map(|server| {
+            let response = Server::http(server, target);
+            let status = response.lines().next().unwrap().to_owned();
+            let (_, body) = response.split_once("\r\n\r\n").unwrap();
+            // JSON bodies contain timestamps and ids.
             (status, if body.starts_with('{') { "JSON".to_owned() } else { body.to_owned() })
         });
-        assert_eq!(ours, real, "{target}");
+        assert_eq!(ours, reference, "{target}");
     }
 }

@@ -6,21 +6,21 @@ use std::net::TcpStream;
 use super::run::{Server, both};
 use support::{poll, send_signal};
 
-/// Reads until the server is silent behind a PONG, or closes.
-fn say(stream: &mut TcpStream, text: &str) -> String {
-    // The server may have closed already; then the answer says why.
+/// Sends `text` and a PING, then reads until the PONG or the end of the connection.
+fn exchange(stream: &mut TcpStream, text: &str) -> String {
+    // If the server has already closed, the response holds the reason.
     let _ = stream.write_all(format!("{text}PING\r\n").as_bytes());
-    let (mut heard, mut bytes) = (String::new(), [0; 4096]);
-    while !heard.ends_with("PONG\r\n") {
+    let (mut received, mut bytes) = (String::new(), [0; 4096]);
+    while !received.ends_with("PONG\r\n") {
         match stream.read(&mut bytes) {
-            Ok(0) | Err(_) => return heard + "<closed>",
-            Ok(length) => heard.push_str(&String::from_utf8_lossy(&bytes[..length])),
+            Ok(0) | Err(_) => return received + "<closed>",
+            Ok(length) => received.push_str(&String::from_utf8_lossy(&bytes[..length])),
         }
     }
-    heard
+    received
 }
 
-/// A client repeats one message, which a server may remember; then the configuration changes.
+/// A reload must invalidate anything cached for a repeated publish.
 #[test]
 fn repeated_publish_is_checked_against_the_reloaded_options() {
     const MESSAGE: &str = "PUB foo 5\r\nhello\r\n";
@@ -35,9 +35,9 @@ fn repeated_publish_is_checked_against_the_reloaded_options() {
         let servers = both("max_payload: 1000", &[], dir.path());
         let mut clients = servers.each_ref().map(Server::connect);
         for client in &mut clients {
-            say(client, "CONNECT {\"verbose\":false}\r\nSUB foo.> 1\r\nSUB foo 2\r\n");
+            exchange(client, "CONNECT {\"verbose\":false}\r\nSUB foo.> 1\r\nSUB foo 2\r\n");
             for _ in 0..3 {
-                assert!(say(client, &message.repeat(3)).contains("hello"));
+                assert!(exchange(client, &message.repeat(3)).contains("hello"));
             }
         }
         std::fs::write(dir.path().join("x.conf"), after).unwrap();
@@ -45,11 +45,11 @@ fn repeated_publish_is_checked_against_the_reloaded_options() {
             send_signal(server.pid(), "HUP");
             server.await_log("Reloaded server configuration");
         }
-        // Shards hear of it a moment after the log.
-        let [real, ours] = &mut clients;
-        let real = say(real, message);
-        let same = poll(|| (say(ours, message) == real).then_some(()));
-        assert!(same.is_some(), "{after}: wanted {real:?}");
+        // Shards apply the reload shortly after it is logged.
+        let [reference, ours] = &mut clients;
+        let reference = exchange(reference, message);
+        let same = poll(|| (exchange(ours, message) == reference).then_some(()));
+        assert!(same.is_some(), "{after}: wanted {reference:?}");
         let traced = poll(|| {
             let traces = |server: &Server| server.log().contains("<<- [PUB foo 5]");
             (traces(&servers[1]) == traces(&servers[0])).then_some(())
@@ -58,7 +58,7 @@ fn repeated_publish_is_checked_against_the_reloaded_options() {
     }
 }
 
-/// Clients stay, and their subscriptions follow what the accounts share now.
+/// Existing subscriptions follow the reloaded imports and exports.
 #[test]
 fn a_reload_changes_imported_streams_and_mappings() {
     let config = |import: &str, mapped: &str| {
@@ -79,7 +79,7 @@ fn a_reload_changes_imported_streams_and_mappings() {
     for server in both(&config(&import("one"), "x"), &[], dir.path()) {
         let [mut exporter, mut importer] = ["e", "i"].map(|user| {
             let mut client = server.connect();
-            say(
+            exchange(
                 &mut client,
                 &format!(
                     "CONNECT {{\"verbose\":false,\"user\":\"{user}\",\"pass\":\"{user}\"}}\r\n"
@@ -87,20 +87,20 @@ fn a_reload_changes_imported_streams_and_mappings() {
             );
             client
         });
-        say(&mut importer, "SUB *.a.1 1\r\nSUB x 2\r\nSUB y 3\r\n");
-        let mut heard = |import: String, mapped: &str, expected: &str| {
+        exchange(&mut importer, "SUB *.a.1 1\r\nSUB x 2\r\nSUB y 3\r\n");
+        let mut received = |import: String, mapped: &str, expected: &str| {
             std::fs::write(dir.path().join("x.conf"), config(&import, mapped)).unwrap();
             send_signal(server.pid(), "HUP");
-            // Shards hear of it a moment after the log.
+            // Shards apply the reload shortly after it is logged.
             let same = poll(|| {
-                say(&mut exporter, "PUB a.1 0\r\n\r\n");
-                let said = say(&mut importer, "PUB m 0\r\n\r\n");
-                (said == format!("{expected}PONG\r\n")).then_some(())
+                exchange(&mut exporter, "PUB a.1 0\r\n\r\n");
+                let output = exchange(&mut importer, "PUB m 0\r\n\r\n");
+                (output == format!("{expected}PONG\r\n")).then_some(())
             });
             assert!(same.is_some(), "{import} and {mapped}: wanted {expected:?}");
         };
-        heard(import("two"), "y", "MSG two.a.1 1 0\r\n\r\nMSG y 3 0\r\n\r\n");
-        heard(String::new(), "y", "MSG y 3 0\r\n\r\n");
-        heard(import("one"), "x", "MSG one.a.1 1 0\r\n\r\nMSG x 2 0\r\n\r\n");
+        received(import("two"), "y", "MSG two.a.1 1 0\r\n\r\nMSG y 3 0\r\n\r\n");
+        received(String::new(), "y", "MSG y 3 0\r\n\r\n");
+        received(import("one"), "x", "MSG one.a.1 1 0\r\n\r\nMSG x 2 0\r\n\r\n");
     }
 }

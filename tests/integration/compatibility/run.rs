@@ -1,4 +1,4 @@
-//! A server that may also end instead of serving, and what clients see of it.
+//! A server process that may fail to start.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 
 use support::{Kind, Log, TIMEOUT, wait_exit};
 
-pub(crate) const OURS: Kind = Kind::Ringmesh { shards: 2 };
+pub(crate) const RINGMESH: Kind = Kind::Ringmesh { shards: 2 };
 
 /// A server on loopback ports of its own; killed when dropped.
 pub(crate) struct Server {
@@ -22,7 +22,7 @@ impl Server {
     /// Starts a server and waits until it serves.
     ///
     /// # Errors
-    /// Why it ended instead, without the parts that differ from run to run.
+    /// The startup error, without the parts that vary between runs.
     pub(crate) fn start(kind: Kind, args: &[String], dir: &Path) -> Result<Self, String> {
         let mut command = kind.command();
         // Keeps the system's directory for temporary files clean.
@@ -58,7 +58,7 @@ impl Server {
         Some(rest.lines().next()?.trim().to_owned())
     }
 
-    /// A new connection of a client, of which nothing is read yet.
+    /// Opens a client connection without reading from it.
     pub(crate) fn connect(&self) -> TcpStream {
         let address = self.address("Listening for client connections on ").expect("a port");
         let stream = TcpStream::connect(address).unwrap();
@@ -66,7 +66,7 @@ impl Server {
         stream
     }
 
-    /// The INFO that another server gets.
+    /// The INFO sent on routes.
     pub(crate) fn route_info(&self) -> Map<String, Value> {
         let address = self.address("Listening for route connections on ").expect("a cluster");
         let stream = TcpStream::connect(address).unwrap();
@@ -74,7 +74,7 @@ impl Server {
         read_info(stream)
     }
 
-    /// The INFO that clients get, without what is each server's own.
+    /// The client INFO, without instance-specific fields.
     pub(crate) fn info(&self) -> Map<String, Value> {
         let mut info = read_info(self.connect());
         let port = info["port"].to_string();
@@ -100,15 +100,15 @@ impl Server {
         self.address("Starting http monitor on ").is_some()
     }
 
-    /// The whole answer of monitoring to a request line's target, as it stands.
+    /// The raw HTTP response for a request target, which is sent verbatim.
     pub(crate) fn http(&self, target: &str) -> String {
         let address = self.address("Starting http monitor on ").expect("a monitor");
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.write_all(format!("GET {target} HTTP/1.0\r\nHost: x\r\n\r\n").as_bytes()).unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).unwrap();
-        String::from_utf8(answer).unwrap()
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).unwrap();
+        String::from_utf8(response).unwrap()
     }
 }
 
@@ -129,7 +129,7 @@ fn read_info(stream: TcpStream) -> Map<String, Value> {
 pub(crate) fn both(config: &str, args: &[&str], dir: &Path) -> [Server; 2] {
     std::fs::write(dir.join("x.conf"), config).unwrap();
     let args: Vec<String> = ["-c", "x.conf"].iter().chain(args).map(ToString::to_string).collect();
-    [Kind::NatsServer, OURS].map(|kind| {
+    [Kind::NatsServer, RINGMESH].map(|kind| {
         Server::start(kind, &args, dir).unwrap_or_else(|why| panic!("{kind} with {config}: {why}"))
     })
 }

@@ -1,4 +1,4 @@
-//! Questions and messages of the system account's users.
+//! System account requests and messages.
 
 use super::run::{Server, both};
 use support::{Client, credentials};
@@ -39,9 +39,9 @@ fn clients_are_found_by_a_filter_that_overlaps_their_subscriptions() {
             let length = question.len();
             system
                 .send(format!("PUB $SYS.REQ.SERVER.PING.CONNZ answers {length}\r\n{question}\r\n"));
-            let answer = system.message().json();
-            let listed = answer["data"]["connections"].as_array().map_or(0, Vec::len);
-            assert_eq!(listed, found, "{filter}: {answer:#}");
+            let response = system.message().json();
+            let listed = response["data"]["connections"].as_array().map_or(0, Vec::len);
+            assert_eq!(listed, found, "{filter}: {response:#}");
         }
     }
 }
@@ -49,19 +49,19 @@ fn clients_are_found_by_a_filter_that_overlaps_their_subscriptions() {
 #[test]
 fn only_the_system_account_may_address_server_groups() {
     let dir = tempfile::tempdir().unwrap();
-    let [real, ours] = both(ACCOUNTS, &[], dir.path()).map(|server| {
-        let mut heard = Vec::new();
+    let [reference, ours] = both(ACCOUNTS, &[], dir.path()).map(|server| {
+        let mut received = Vec::new();
         for user in ["sys", "app"] {
             let mut client = login(&server, user);
             client.send("SUB $NRG.> 1\r\nSUB $GR.> 2\r\nSUB foo 3\r\n");
             for subject in ["$NRG.foo", "$NRG.a.b", "$GR.x", "_GR_.x", "foo _R_.a", "foo $NRG.a"] {
                 client.send(format!("PUB {subject} 1\r\nx\r\n"));
-                heard.push((user, subject, client.drain()));
+                received.push((user, subject, client.drain()));
             }
         }
-        heard
+        received
     });
-    assert_eq!(ours, real);
+    assert_eq!(ours, reference);
 }
 
 /// Requests to JetStream are also ordinary messages of their account.
@@ -72,9 +72,9 @@ fn requests_to_jetstream_reach_subscribers_in_their_account() {
         let mut listener = login(&server, "");
         listener.send("SUB $JS.API.> 1\r\n");
         listener.flush();
-        let mut asker = login(&server, "");
-        asker.send("PUB $JS.API.INFO answers 0\r\n\r\n");
-        asker.flush();
+        let mut requester = login(&server, "");
+        requester.send("PUB $JS.API.INFO answers 0\r\n\r\n");
+        requester.flush();
         assert_eq!(listener.line().unwrap(), "MSG $JS.API.INFO 1 answers 0");
     }
 }

@@ -1,4 +1,4 @@
-//! Gateways: clusters of the real nats-server and of Ringmesh, joined in every mix.
+//! Gateways between every combination of nats-server and Ringmesh clusters.
 
 mod peers;
 mod supercluster;
@@ -24,7 +24,7 @@ struct Site {
 }
 
 impl Site {
-    /// One server. It knows the other clusters that are named, and learns of those that come.
+    /// Starts one server with gateways to `others`; it discovers clusters that connect later.
     fn start(kind: Kind, name: &str, others: &[&Self], more: &str) -> Self {
         Self::start_with(kind, name, "listen: \"127.0.0.1:-1\"", others, more)
     }
@@ -45,7 +45,7 @@ impl Site {
         Self { broker, _home: home }
     }
 
-    /// The rest of the line behind a text in the log.
+    /// The rest of the log line after `text`.
     fn logged(&self, text: &str) -> String {
         self.broker.await_log(text);
         let log = self.broker.log();
@@ -61,7 +61,7 @@ impl Site {
         self.logged("Listening for gateways connections on ")
     }
 
-    /// The cluster as others list it; `login` stands in front of its address.
+    /// This cluster's entry in a `gateways` list; `login` is the URL's userinfo prefix.
     fn remote(&self, login: &str) -> String {
         format!("{{ name: {}, url: \"nats://{login}{}\" }}", self.name(), self.address())
     }
@@ -74,12 +74,12 @@ impl Site {
         self.broker.client_with(login)
     }
 
-    fn ask(&self, path: &str) -> serde_json::Value {
+    fn monitor_json(&self, path: &str) -> serde_json::Value {
         self.broker.monitor(path)
     }
 }
 
-/// Two clusters that have met: one of the kind that is tested, and one of the other.
+/// The pairs of server kinds to test.
 fn pairs(kind: Kind) -> [[Kind; 2]; 3] {
     [[kind, Kind::NatsServer], [Kind::NatsServer, kind], [kind, kind]]
 }
@@ -87,12 +87,12 @@ fn pairs(kind: Kind) -> [[Kind; 2]; 3] {
 fn two(kinds: [Kind; 2], more: &str) -> [Site; 2] {
     let first = Site::start(kinds[0], "A", &[], more);
     let second = Site::start(kinds[1], "B", &[&first], more);
-    meet(&first, &second);
+    await_gateways(&first, &second);
     [first, second]
 }
 
 /// Waits until each has dialled the other.
-fn meet(one: &Site, other: &Site) {
+fn await_gateways(one: &Site, other: &Site) {
     one.broker.await_log(&format!("Outbound gateway connection to \"{}\"", other.name()));
     other.broker.await_log(&format!("Outbound gateway connection to \"{}\"", one.name()));
 }
@@ -114,7 +114,7 @@ fn messages_and_requests_cross_in_both_directions(kind: Kind) {
             to.unsubscribe(sid);
             let service = to.subscribe("service");
             await_interest(from, to);
-            // The first answer is ahead of the interest in it; the others need not be.
+            // The first reply can precede its inbox's interest; later ones may not.
             let inbox = from.subscribe("_INBOX.mine");
             for number in 0..20 {
                 from.publish_with_reply("service", "_INBOX.mine", number.to_string());
@@ -143,21 +143,21 @@ fn no_responders_is_reported(kind: Kind) {
 fn queue_delivery_is_exactly_once_and_prefers_local_members(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");
-        let (mut asker, mut far, mut plain) = (a.client(), b.client(), b.client());
+        let (mut requester, mut far, mut plain) = (a.client(), b.client(), b.client());
         far.queue_subscribe("work", "q");
         plain.subscribe("work");
-        await_interest(&mut asker, &mut far);
-        await_interest(&mut asker, &mut plain);
-        (0..10).for_each(|_| asker.publish("work", "far"));
+        await_interest(&mut requester, &mut far);
+        await_interest(&mut requester, &mut plain);
+        (0..10).for_each(|_| requester.publish("work", "far"));
         assert!(far.messages(10).iter().all(|message| message.text() == "far"));
         assert_eq!(plain.messages(10).len(), 10);
         let mut near = a.client();
         near.queue_subscribe("work", "q");
-        await_interest(&mut asker, &mut near);
-        (0..10).for_each(|_| asker.publish("work", "near"));
+        await_interest(&mut requester, &mut near);
+        (0..10).for_each(|_| requester.publish("work", "near"));
         assert!(near.messages(10).iter().all(|message| message.text() == "near"));
         assert_eq!(plain.messages(10).len(), 10);
-        await_interest(&mut asker, &mut far);
+        await_interest(&mut requester, &mut far);
         assert!(far.take_all().is_empty(), "{kinds:?}: the group was served where it was asked");
     }
 }
@@ -187,38 +187,38 @@ fn accounts_stay_apart(kind: Kind) {
         let [a, b] = two(kinds, ACCOUNTS);
         let mut from = a.client_as(r#""user":"a","pass":"pa""#);
         let mut to = b.client_as(r#""user":"a","pass":"pa""#);
-        let mut stranger = b.client_as(r#""user":"b","pass":"pb""#);
-        stranger.subscribe("x");
+        let mut other_account = b.client_as(r#""user":"b","pass":"pb""#);
+        other_account.subscribe("x");
         to.subscribe("x");
         await_interest(&mut from, &mut to);
         from.publish("x", "for a");
         assert_eq!(to.message().text(), "for a");
         await_interest(&mut from, &mut to);
-        stranger.flush();
-        assert!(stranger.take_all().is_empty());
+        other_account.flush();
+        assert!(other_account.take_all().is_empty());
     }
 }
 
-/// A service is in another account and another cluster than who asks.
+/// The service and the requester are in different accounts and clusters.
 fn cross_account_replies_cross_gateways(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, ACCOUNTS);
-        let mut asker = a.client_as(r#""user":"a","pass":"pa""#);
+        let mut requester = a.client_as(r#""user":"a","pass":"pa""#);
         let mut service = b.client_as(r#""user":"b","pass":"pb""#);
         service.subscribe("stock");
         await_interest(&mut a.client_as(r#""user":"b","pass":"pb""#), &mut service);
-        for answer in ["seven", "eight"] {
+        for response in ["seven", "eight"] {
             let inbox = support::client::new_inbox();
-            let sid = asker.subscribe(&inbox);
-            asker.publish_with_reply("shop", &inbox, "?");
+            let sid = requester.subscribe(&inbox);
+            requester.publish_with_reply("shop", &inbox, "?");
             let question = service.message();
-            service.publish(question.reply.as_deref().unwrap(), answer);
-            assert_eq!(asker.message_of(sid).text(), answer, "{kinds:?}");
+            service.publish(question.reply.as_deref().unwrap(), response);
+            assert_eq!(requester.message_of(sid).text(), response, "{kinds:?}");
         }
     }
 }
 
-/// It is found again at the same place, and its interest is not left behind.
+/// The cluster restarts on the same address and leaves no stale interest.
 fn gateway_reconnects_after_a_restart(kind: Kind) {
     for kinds in pairs(kind) {
         let [a, b] = two(kinds, "");
@@ -242,7 +242,7 @@ fn monitoring_shows_both_directions(kind: Kind) {
     there.queue_subscribe("x", "q");
     await_interest(&mut here, &mut there);
     await_interest(&mut there, &mut here);
-    let all = a.ask("/gatewayz?accs=1");
+    let all = a.monitor_json("/gatewayz?accs=1");
     assert_eq!((&all["name"], &all["host"]), (&"A".into(), &"127.0.0.1".into()), "{all}");
     assert!(a.address().ends_with(&format!(":{}", all["port"])), "{all}");
     let (out, inbound) = (&all["outbound_gateways"]["B"], &all["inbound_gateways"]["B"][0]);
@@ -257,10 +257,10 @@ fn monitoring_shows_both_directions(kind: Kind) {
     let accounts = out["accounts"].as_array().unwrap();
     let global = accounts.iter().find(|account| account["name"] == "$G").unwrap();
     assert_eq!((&global["num_subs"], &global["num_queue_subs"]), (&2.into(), &1.into()), "{all}");
-    assert!(a.ask("/gatewayz")["outbound_gateways"]["B"]["accounts"].is_null());
-    let none = a.ask("/gatewayz?gw_name=X");
+    assert!(a.monitor_json("/gatewayz")["outbound_gateways"]["B"]["accounts"].is_null());
+    let none = a.monitor_json("/gatewayz?gw_name=X");
     assert!(none["outbound_gateways"]["B"].is_null() && none["inbound_gateways"]["B"].is_null());
-    let gateway = &a.ask("/varz")["gateway"];
+    let gateway = &a.monitor_json("/varz")["gateway"];
     assert_eq!((&gateway["name"], &gateway["host"]), (&"A".into(), &"127.0.0.1".into()));
-    assert_eq!(b.ask("/varz")["gateway"]["gateways"][0]["name"], "A");
+    assert_eq!(b.monitor_json("/varz")["gateway"]["gateways"][0]["name"], "A");
 }

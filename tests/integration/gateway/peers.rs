@@ -1,9 +1,9 @@
-//! Servers of other clusters that speak as the test says.
+//! The gateway protocol, tested with scripted peers.
 
 use std::net::{TcpListener, TcpStream};
 use std::time::Duration;
 
-use super::{Site, meet, two};
+use super::{Site, await_gateways, two};
 use support::client::{Client, await_interest};
 use support::ports::Port;
 use support::{Kind, on_each_kind};
@@ -23,7 +23,7 @@ on_each_kind! {
 /// The INFO of a server of the cluster `X`.
 const INFO: &str = r#"{"server_id":"NX","server_name":"X1","version":"2.15.1","proto":3,"go":"","host":"127.0.0.1","port":1,"headers":true,"max_payload":1048576,"gateway":"X","gateway_nrp":true,"gateway_iom":true}"#;
 
-/// Dials, and hears the INFO.
+/// Connects and reads INFO.
 fn dial(site: &Site) -> Client {
     let mut peer = Client::new(TcpStream::connect(site.address()).unwrap());
     let info = peer.await_text("\r\n");
@@ -32,14 +32,14 @@ fn dial(site: &Site) -> Client {
     peer
 }
 
-/// The same, and introduces itself.
+/// Connects and completes the handshake.
 fn join(site: &Site) -> Client {
     let mut peer = dial(site);
     peer.send(format!("CONNECT {{\"name\":\"NX\",\"gateway\":\"X\"}}\r\nINFO {INFO}\r\n"));
     peer
 }
 
-/// The same as a server of another cluster, which others reach at this address. Returns also what it is told.
+/// Like [`join`], with a cluster name and an advertised address. Also returns the received text.
 fn join_as(site: &Site, cluster: &str, at: &str) -> (Client, String) {
     let mut peer = dial(site);
     let info = INFO.replace("NX", &format!("N{cluster}"));
@@ -49,11 +49,11 @@ fn join_as(site: &Site, cluster: &str, at: &str) -> (Client, String) {
     peer.send(format!(
         "CONNECT {{\"name\":\"N{cluster}\",\"gateway\":\"{cluster}\"}}\r\nINFO {info}\r\n"
     ));
-    let told = peer.drain();
-    (peer, told)
+    let text = peer.drain();
+    (peer, text)
 }
 
-/// Accepts the server's own connection; it has heard the INFO then, and has introduced itself.
+/// Accepts the server's outbound connection and completes the handshake.
 fn accept(listener: &TcpListener) -> Client {
     let mut peer = Client::new(listener.accept().unwrap().0);
     peer.send(format!("INFO {INFO}\r\n"));
@@ -79,9 +79,9 @@ fn interest_is_propagated_to_gateways(kind: Kind) {
     client.queue_subscribe("bar", "q");
     client.flush();
     let mut peer = join(&site);
-    let heard = peer.await_text("RS+ $G before\r\n") + &peer.drain();
-    assert!(heard.contains("RS+ $G bar q 1\r\n"), "{heard}");
-    assert!(heard.contains(r#""gateway_cmd":2,"gateway_cmd_payload":"JEc=""#), "{heard}");
+    let received = peer.await_text("RS+ $G before\r\n") + &peer.drain();
+    assert!(received.contains("RS+ $G bar q 1\r\n"), "{received}");
+    assert!(received.contains(r#""gateway_cmd":2,"gateway_cmd_payload":"JEc=""#), "{received}");
     let sid = client.subscribe("baz");
     client.flush();
     peer.await_text("RS+ $G baz\r\n");
@@ -123,7 +123,7 @@ fn advertised_address_is_sent_to_gateways(kind: Kind) {
     assert!(info.contains(r#""gateway_url":"gate.example.com:5""#), "{info}");
 }
 
-/// A cluster that came by itself, and does not answer, is dialled three times and then forgotten.
+/// An unreachable implicit gateway is dropped after three attempts.
 #[test]
 fn connect_retries_and_backoff_follow_the_options() {
     let (port, refused) = (Port::reserve(), Port::reserve());
@@ -134,7 +134,7 @@ fn connect_retries_and_backoff_follow_the_options() {
     site.broker.await_log("(attempt 1)");
     drop(peer);
     site.broker.await_log("(attempt 3)");
-    // A second, and two more.
+    // Backoff of one second, then two.
     assert!(since.elapsed() >= Duration::from_secs(3));
     let knows_x = || join_as(&site, "Y", &refused.address()).1.contains(r#""gateway":"X""#);
     assert!(support::poll(|| (!knows_x()).then_some(())).is_some(), "{}", site.broker.log());
@@ -156,17 +156,18 @@ fn reply_subject_gets_a_gateway_prefix(kind: Kind) {
     client.subscribe("inb.*");
     client.publish_with_reply("svc", "inb.1", "hi");
     let line = out.await_text("hi\r\n");
-    let way = line.strip_prefix("RMSG $G svc ").unwrap().strip_suffix(" 2\r\nhi\r\n").unwrap();
+    let routed_reply =
+        line.strip_prefix("RMSG $G svc ").unwrap().strip_suffix(" 2\r\nhi\r\n").unwrap();
     // The first hash is that of the cluster.
-    assert!(way.starts_with("_GR_.NUmM6c.") && way.ends_with(".inb.1"), "{line}");
-    assert_eq!(way.len(), "_GR_.NUmM6c.P6govl.inb.1".len());
-    back.send(format!("RMSG $G {way} 3\r\nyes\r\n"));
-    let answer = client.message();
-    assert_eq!((&*answer.subject, &*answer.text()), ("inb.1", "yes"));
+    assert!(routed_reply.starts_with("_GR_.NUmM6c.") && routed_reply.ends_with(".inb.1"), "{line}");
+    assert_eq!(routed_reply.len(), "_GR_.NUmM6c.P6govl.inb.1".len());
+    back.send(format!("RMSG $G {routed_reply} 3\r\nyes\r\n"));
+    let response = client.message();
+    assert_eq!((&*response.subject, &*response.text()), ("inb.1", "yes"));
     client.publish("work", "hi");
     client.publish_with_reply("work", "old", "hi");
     out.await_text("RMSG $G work | q 2\r\nhi\r\nRMSG $G work + old q 2\r\nhi\r\n");
-    // The other way round: the client here answers, and sees a plain subject.
+    // In the reverse direction, the local responder sees the reply subject without a prefix.
     let service = client.subscribe("here");
     client.flush();
     back.await_text("RS+ $G here\r\n");
@@ -211,7 +212,7 @@ fn gateway_name_mismatch_closes_the_connection(kind: Kind) {
         ),
         (INFO.replace("X1", "A1"), ""),
     ] {
-        // It comes again each time.
+        // The server redials each time.
         let mut peer = Client::new(listener.accept().unwrap().0);
         peer.send(format!("INFO {info}\r\n"));
         let end = peer.read_to_end();
@@ -247,7 +248,7 @@ fn malformed_lines_close_only_their_connection(kind: Kind) {
         peer.send(line);
         peer.read_to_end();
     }
-    // Cut anywhere, a stream says the same.
+    // Parsing is independent of fragmentation.
     let mut peer = join(&site);
     peer.drain();
     for byte in "RMSG $G safe + r q 5\r\nhello\r\nPONG\r\n".chars() {
@@ -266,7 +267,7 @@ fn clients_cannot_use_the_gateway_reply_prefix(kind: Kind) {
     a.broker.await_log("Publish Violation - Subject \"_GR_.b2oh2L.P6govl.x\"");
 }
 
-/// Others go on, and what waits for it has a bound.
+/// Its pending output is bounded and other connections are unaffected.
 #[test]
 fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -293,14 +294,14 @@ fn a_gateway_that_reads_nothing_is_closed_as_a_slow_consumer() {
     accept(&listener).drain();
 }
 
-/// Its messages wait, more of them than for a client.
+/// A gateway may buffer more than a client.
 #[test]
 fn briefly_paused_cluster_loses_no_messages() {
     const COUNT: usize = 40;
     let kind = Kind::Ringmesh { shards: 2 };
     let b = Site::start(kind, "B", &[], "");
     let a = Site::start(kind, "A", &[&b], "max_pending: 2MB");
-    meet(&a, &b);
+    await_gateways(&a, &b);
     let (mut from, mut to) = (a.client(), b.client());
     to.subscribe("x");
     await_interest(&mut from, &mut to);
@@ -311,7 +312,7 @@ fn briefly_paused_cluster_loses_no_messages() {
     assert!(to.messages(COUNT).iter().all(|message| message.payload.len() == 500_000));
 }
 
-/// The server that answers a PING later is the farther one.
+/// A delayed PONG gives a peer the higher RTT.
 fn remote_queue_delivery_prefers_the_lowest_rtt(kind: Kind) {
     let listeners = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     let urls = listeners.each_ref().map(|listener| listener.local_addr().unwrap());
@@ -347,7 +348,7 @@ fn remote_queue_delivery_prefers_the_lowest_rtt(kind: Kind) {
     }
 }
 
-/// A server may tell of any number of clusters; few of them are dialled at a time.
+/// A peer may gossip any number of clusters, but concurrent dials are limited.
 #[test]
 fn gossip_flood_does_not_block_clients() {
     let site = Site::start(Kind::Ringmesh { shards: 1 }, "A", &[], "");
@@ -361,5 +362,5 @@ fn gossip_flood_does_not_block_clients() {
     let mut clients = [site.client(), site.client()];
     let [from, to] = &mut clients;
     await_interest(from, to);
-    assert_eq!(site.ask("/varz")["connections"], 2);
+    assert_eq!(site.monitor_json("/varz")["connections"], 2);
 }

@@ -1,6 +1,6 @@
 //! Clusters with several servers, and more than two clusters.
 
-use super::{Site, meet, pairs};
+use super::{Site, await_gateways, pairs};
 use support::client::{Client, await_interest, await_interest_all, exchange_all};
 use support::tls::Authority;
 use support::{Kind, on_each_kind};
@@ -17,9 +17,9 @@ on_each_kind! {
 }
 
 /// A cluster of several servers.
-struct Wide(Vec<Site>);
+struct Cluster(Vec<Site>);
 
-impl Wide {
+impl Cluster {
     fn start(name: &str, kinds: &[Kind], others: &[&Site], more: &str) -> Self {
         let mut servers: Vec<Site> = Vec::new();
         let remotes: Vec<_> = others.iter().map(|other| other.remote("")).collect();
@@ -44,12 +44,12 @@ impl Wide {
     }
 }
 
-/// Two clusters of two servers each, in which both kinds stand beside each other, too.
-fn two_wide(kinds: [Kind; 2], more: &str) -> [Wide; 2] {
-    let a = Wide::start("A", &kinds, &[], more);
-    let b = Wide::start("B", &kinds, &[&a.0[0]], more);
+/// Two clusters of two servers, each with both server kinds.
+fn two_clusters(kinds: [Kind; 2], more: &str) -> [Cluster; 2] {
+    let a = Cluster::start("A", &kinds, &[], more);
+    let b = Cluster::start("B", &kinds, &[&a.0[0]], more);
     for server in &a.0 {
-        b.0.iter().for_each(|other| meet(server, other));
+        b.0.iter().for_each(|other| await_gateways(server, other));
     }
     [a, b]
 }
@@ -57,31 +57,31 @@ fn two_wide(kinds: [Kind; 2], more: &str) -> [Wide; 2] {
 fn every_subscriber_receives_each_message_once(kind: Kind) {
     const EACH: usize = 30;
     for kinds in pairs(kind) {
-        let [a, b] = two_wide(kinds, "");
+        let [a, b] = two_clusters(kinds, "");
         let mut clients = a.clients();
         clients.extend(b.clients());
         exchange_all(&mut clients, EACH, &format!("{kinds:?}"));
     }
 }
 
-/// The answer comes in at another server of the cluster.
+/// The reply enters the cluster at a different server.
 fn reply_is_routed_to_the_requesting_server(kind: Kind) {
     for kinds in pairs(kind) {
-        let [a, b] = two_wide(kinds, "");
+        let [a, b] = two_clusters(kinds, "");
         for service in &b.0 {
             let mut service = service.client();
             let sid = service.subscribe("service");
-            for asker in &a.0 {
-                let mut asker = asker.client();
-                await_interest(&mut asker, &mut service);
+            for requester in &a.0 {
+                let mut requester = requester.client();
+                await_interest(&mut requester, &mut service);
                 for _ in 0..5 {
                     let inbox = support::client::new_inbox();
-                    let own = asker.subscribe(&inbox);
-                    asker.publish_with_reply("service", &inbox, "?");
+                    let own = requester.subscribe(&inbox);
+                    requester.publish_with_reply("service", &inbox, "?");
                     let question = service.message_of(sid);
                     assert_eq!(question.reply.as_deref(), Some(&*inbox));
                     service.publish(&inbox, "yes");
-                    assert_eq!(asker.message_of(own).text(), "yes", "{kinds:?}");
+                    assert_eq!(requester.message_of(own).text(), "yes", "{kinds:?}");
                 }
             }
         }
@@ -90,34 +90,34 @@ fn reply_is_routed_to_the_requesting_server(kind: Kind) {
 
 fn a_queue_group_prefers_its_own_cluster(kind: Kind) {
     for kinds in pairs(kind) {
-        let [a, b] = two_wide(kinds, "");
-        let (mut asker, mut near) = (a.0[0].client(), a.0[1].client());
+        let [a, b] = two_clusters(kinds, "");
+        let (mut requester, mut near) = (a.0[0].client(), a.0[1].client());
         let mut far = b.clients();
         for member in &mut far {
             member.queue_subscribe("work", "q");
-            await_interest(&mut asker, member);
+            await_interest(&mut requester, member);
         }
-        (0..20).for_each(|_| asker.publish("work", "far"));
+        (0..20).for_each(|_| requester.publish("work", "far"));
         for member in &mut far {
-            await_interest(&mut asker, member);
+            await_interest(&mut requester, member);
         }
         assert_eq!(far.iter_mut().map(|it| it.take_all().len()).sum::<usize>(), 20, "{kinds:?}");
         near.queue_subscribe("work", "q");
-        await_interest(&mut asker, &mut near);
-        (0..20).for_each(|_| asker.publish("work", "near"));
+        await_interest(&mut requester, &mut near);
+        (0..20).for_each(|_| requester.publish("work", "near"));
         assert!(near.messages(20).iter().all(|message| message.text() == "near"), "{kinds:?}");
     }
 }
 
-/// Each knows one other from its configuration. A message takes one step between clusters.
+/// Each cluster is configured with one other. Messages cross at most one gateway.
 fn clusters_discover_each_other(kind: Kind) {
     for kinds in pairs(kind) {
         let a = Site::start(kinds[0], "A", &[], "");
         let b = Site::start(kinds[1], "B", &[&a], "");
         let c = Site::start(kinds[0], "C", &[&a], "");
-        meet(&a, &b);
-        meet(&a, &c);
-        meet(&b, &c);
+        await_gateways(&a, &b);
+        await_gateways(&a, &c);
+        await_gateways(&b, &c);
         let mut clients = [a.client(), b.client(), c.client()];
         let sids = clients.each_mut().map(|client| client.subscribe("x"));
         await_interest_all(&mut clients);
@@ -126,8 +126,12 @@ fn clusters_discover_each_other(kind: Kind) {
         }
         await_interest_all(&mut clients);
         for (client, sid) in clients.iter_mut().zip(sids) {
-            let heard = client.take_all();
-            assert_eq!(heard.iter().filter(|message| message.sid == sid).count(), 3, "{kinds:?}");
+            let received = client.take_all();
+            assert_eq!(
+                received.iter().filter(|message| message.sid == sid).count(),
+                3,
+                "{kinds:?}"
+            );
         }
     }
 }
@@ -138,7 +142,7 @@ fn leaf_nodes_reach_other_clusters(kind: Kind) {
                          accounts { SYS {} }\nsystem_account: SYS";
         let a = Site::start(kinds[0], "A", &[], leafnodes);
         let b = Site::start(kinds[1], "B", &[&a], "");
-        meet(&a, &b);
+        await_gateways(&a, &b);
         let at = a.logged("Listening for leafnode connections on ");
         let text = format!(
             "server_name: LEAF\nleafnodes {{ remotes: [ {{ url: \"nats-leaf://{at}\" }} ] }}\n"
@@ -167,16 +171,16 @@ fn leaf_nodes_reach_other_clusters(kind: Kind) {
 }
 
 fn gateways_use_tls_and_authenticate(kind: Kind) {
-    let authority = Authority::new();
+    let ca = Authority::new();
     let login = "authorization { user: g, password: s3cret }";
-    let inside = format!("listen: \"127.0.0.1:-1\"\n{login}\n{}", authority.block(""));
+    let inside = format!("listen: \"127.0.0.1:-1\"\n{login}\n{}", ca.block(""));
     for kinds in pairs(kind) {
         let a = Site::start_with(kinds[0], "A", &inside, &[], "");
         let b = Site::start_with(kinds[1], "B", &inside, &[&a], "");
-        meet(&a, &b);
+        await_gateways(&a, &b);
         let mut clients = [a.client(), b.client()];
         await_interest_all(&mut clients);
-        assert_eq!(a.ask("/varz")["gateway"]["tls_required"], true);
+        assert_eq!(a.monitor_json("/varz")["gateway"]["tls_required"], true);
     }
 }
 
@@ -184,7 +188,7 @@ fn tools_find_all_servers(kind: Kind) {
     let Some(cli) = support::nats_cli() else { return };
     let system = "accounts { SYS { users: [{ user: s, password: p }] } }\nsystem_account: SYS";
     for kinds in pairs(kind) {
-        let [a, b] = two_wide(kinds, system);
+        let [a, b] = two_clusters(kinds, system);
         let mut clients = [(&a.0[1], &b.0[1]), (&b.0[1], &a.0[1])].map(|(from, to)| {
             let login = r#""user":"s","pass":"p""#;
             await_interest(&mut from.client_as(login), &mut to.client_as(login));
@@ -194,20 +198,20 @@ fn tools_find_all_servers(kind: Kind) {
             for args in [&["server", "list", "4"][..], &["server", "report", "gateways"]] {
                 let args = [&["-s", url, "--user", "s", "--password", "p"], args].concat();
                 let output = support::run(&cli, &args, std::path::Path::new("/"));
-                let said =
+                let printed =
                     [&output.stderr[..], &output.stdout].map(String::from_utf8_lossy).concat();
                 for name in ["A0", "A1", "B0", "B1"] {
-                    assert!(said.contains(name), "{kinds:?} {args:?}: no {name} in\n{said}");
+                    assert!(printed.contains(name), "{kinds:?} {args:?}: no {name} in\n{printed}");
                 }
             }
         }
     }
 }
 
-/// It is configured with the address of one server alone. The others have told theirs to that one, by routes.
+/// Only one server's address is configured; that server learns the others' over routes.
 fn gateway_fails_over_to_another_server(kind: Kind) {
     for kinds in pairs(kind) {
-        let mut b = Wide::start("B", &kinds, &[], "");
+        let mut b = Cluster::start("B", &kinds, &[], "");
         let a = Site::start(kind, "A", &[&b.0[0]], "");
         for server in &b.0 {
             server.broker.await_log("Outbound gateway connection to \"A\"");

@@ -30,16 +30,17 @@ fn api_responses_match_nats_server(kind: Kind) {
         let text = std::fs::read_to_string(&path).unwrap();
         let config = Some(path.with_extension("conf")).filter(|path| path.exists());
         let (theirs, own) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let mut peer = Conversation::configured(Kind::NatsServer, theirs.path(), config.as_deref());
-        let mut ours = Conversation::configured(kind, own.path(), config.as_deref());
+        let mut peer = Fixture::configured(Kind::NatsServer, theirs.path(), config.as_deref());
+        let mut ours = Fixture::configured(kind, own.path(), config.as_deref());
         for (number, request) in requests(&text) {
-            let (mut expected, mut found) = (peer.ask(&request), ours.ask(&request));
+            let (mut expected, mut found) = (peer.request(&request), ours.request(&request));
             if found != expected && request.subject.contains(".INFO") && wrong.is_empty() {
-                // nats-server counts what is pending with some delay: it is asked again, and Ringmesh is not believed
-                // a second time. Both get each request, as they count those as well.
+                // nats-server updates pending counts lazily, so it is polled, while Ringmesh's
+                // first response is the one compared. Both receive every request to keep the API
+                // counters equal.
                 support::poll(|| {
-                    expected = peer.ask_once(&request);
-                    let again = ours.ask_once(&request);
+                    expected = peer.request_once(&request);
+                    let again = ours.request_once(&request);
                     if kind == Kind::NatsServer {
                         found = again;
                     }
@@ -69,11 +70,11 @@ fn limits_of_an_account_change_by_a_reload(kind: Kind) {
         .unwrap();
     };
     write(50);
-    let mut client = Conversation::configured(kind, directory.path(), Some(&file));
+    let mut client = Fixture::configured(kind, directory.path(), Some(&file));
     let pid = client.broker.pid();
-    client.ask_all(r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}"#);
+    client.request_all(r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}"#);
     let mut stores =
-        |seq: &str| client.ask_all("> S 01234567890123456789").concat()[0].contains(seq);
+        |seq: &str| client.request_all("> S 01234567890123456789").concat()[0].contains(seq);
     assert!(stores("\"seq\":1}"));
     assert!(stores("10002"));
     write(100);
@@ -83,8 +84,8 @@ fn limits_of_an_account_change_by_a_reload(kind: Kind) {
 
 fn pending_pull_request_is_notified_of_shutdown(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Conversation::begin(kind, directory.path());
-    client.ask_all(
+    let mut client = Fixture::begin(kind, directory.path());
+    client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit"}}"#,
     );
@@ -98,11 +99,11 @@ fn pending_pull_request_is_notified_of_shutdown(kind: Kind) {
 
 fn inactive_push_consumer_expires_despite_pending_acks(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Conversation::begin(kind, directory.path());
+    let mut client = Fixture::begin(kind, directory.path());
     let mut listener = client.broker.client();
     listener.subscribe("to");
     listener.flush();
-    client.ask_all(
+    client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > S 1
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"name":"C","ack_policy":"explicit","deliver_subject":"to","inactive_threshold":100000000}}"#,
@@ -114,21 +115,21 @@ fn inactive_push_consumer_expires_despite_pending_acks(kind: Kind) {
 
 fn disconnected_client_is_not_pinned(kind: Kind) {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Conversation::begin(kind, directory.path());
-    client.ask_all(
+    let mut client = Fixture::begin(kind, directory.path());
+    client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit","priority_policy":"pinned_client","priority_groups":["a"]}}"#,
     );
     client.send("PUB $JS.API.CONSUMER.MSG.NEXT.S.C gone 13\r\n{\"group\":\"a\"}\r\n");
-    let found = client.ask_all("> S 1\n> $JS.API.CONSUMER.MSG.NEXT.S.C {\"group\":\"a\"}");
+    let found = client.request_all("> S 1\n> $JS.API.CONSUMER.MSG.NEXT.S.C {\"group\":\"a\"}");
     assert!(found[1][0].contains("Nats-Pin-Id: "), "{found:?}");
 }
 
 #[test]
 fn concurrent_pull_requests_are_served_by_priority() {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Conversation::begin(Kind::Ringmesh { shards: 2 }, directory.path());
-    client.ask_all(
+    let mut client = Fixture::begin(Kind::Ringmesh { shards: 2 }, directory.path());
+    client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S","storage":"memory"}
 > $JS.API.CONSUMER.CREATE.S.C {"stream_name":"S","config":{"durable_name":"C","ack_policy":"explicit","priority_policy":"prioritized","priority_groups":["a"]}}
 > S 1"#,
@@ -147,14 +148,14 @@ fn concurrent_pull_requests_are_served_by_priority() {
 fn acknowledged_writes_survive_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let kind = Kind::Ringmesh { shards: 2 };
-    let mut before = Conversation::begin(kind, directory.path());
-    before.ask_all(STORED);
-    let expected = before.ask_all(LOOKED_AT);
+    let mut before = Fixture::begin(kind, directory.path());
+    before.request_all(STORED);
+    let expected = before.request_all(QUERIES);
     assert!(expected[0][0].contains("\"messages\":4,"), "{expected:?}");
     before.broker.kill();
     for _ in 0..2 {
-        let mut after = Conversation::begin(kind, directory.path());
-        assert_eq!(after.ask_all(LOOKED_AT), expected);
+        let mut after = Fixture::begin(kind, directory.path());
+        assert_eq!(after.request_all(QUERIES), expected);
         after.broker.kill();
     }
 }
@@ -163,9 +164,9 @@ fn acknowledged_writes_survive_a_kill() {
 fn corrupt_messages_are_reported_as_lost() {
     let directory = tempfile::tempdir().unwrap();
     let kind = Kind::Ringmesh { shards: 1 };
-    let mut client = Conversation::begin(kind, directory.path());
-    // Each is answered, and so on disk, before the next one comes.
-    client.ask_all(
+    let mut client = Fixture::begin(kind, directory.path());
+    // Each request is acknowledged, and thus persisted, before the next.
+    client.request_all(
         r#"> $JS.API.STREAM.CREATE.S {"name":"S"}
 > $JS.API.STREAM.CREATE.T {"name":"T"}
 > S body 1
@@ -184,9 +185,9 @@ fn corrupt_messages_are_reported_as_lost() {
         std::fs::write(&path, bytes).is_ok()
     });
     assert!(damaged, "a journal has the message");
-    let mut client = Conversation::begin(kind, directory.path());
+    let mut client = Fixture::begin(kind, directory.path());
     client.broker.await_log("Stream S of account $G has lost message 2");
-    let found = client.ask_all(
+    let found = client.request_all(
         r#"> $JS.API.STREAM.MSG.GET.S {"seq":1}
 > $JS.API.STREAM.MSG.GET.S {"seq":2}
 > $JS.API.STREAM.MSG.GET.S {"seq":3}
@@ -217,8 +218,8 @@ const STORED: &str = r#"> $JS.API.STREAM.CREATE.F {"name":"F","subjects":["f.*"]
 > $JS.API.STREAM.MSG.DELETE.F {"seq":6}
 > $JS.API.STREAM.DELETE.GONE"#;
 
-/// Requests whose answers must be the same afterwards. The last one was stored before.
-const LOOKED_AT: &str = r#"> $JS.API.STREAM.INFO.F {"deleted_details":true,"subjects_filter":">"}
+/// Requests whose responses must not change across the restart. The last one is a duplicate.
+const QUERIES: &str = r#"> $JS.API.STREAM.INFO.F {"deleted_details":true,"subjects_filter":">"}
 > $JS.API.STREAM.MSG.GET.F {"seq":2}
 > $JS.API.CONSUMER.INFO.F.C
 > $JS.API.STREAM.INFO.GONE
@@ -230,11 +231,11 @@ struct Request {
     subject: String,
     body: String,
     headers: String,
-    /// The end of the subject for answers.
+    /// The suffix of the reply subject.
     reply: String,
-    answers: usize,
-    /// It is made until its answer is no error.
-    is_patient: bool,
+    responses: usize,
+    /// Repeat until the response is not an error.
+    retries_on_error: bool,
     /// Its response is awaited but not compared.
     is_barrier: bool,
 }
@@ -250,9 +251,9 @@ fn requests(text: &str) -> Vec<(usize, Request)> {
         } else if let Some(rest) = line.strip_prefix('>') {
             let (count, rest) = rest.split_once(' ').expect("a subject");
             let (subject, body) = rest.split_once(' ').unwrap_or((rest, ""));
-            let is_patient = count == "?";
+            let retries_on_error = count == "?";
             let is_barrier = count == "!";
-            let answers = if is_patient || is_barrier || count.is_empty() {
+            let responses = if retries_on_error || is_barrier || count.is_empty() {
                 1
             } else {
                 count.parse().unwrap()
@@ -260,7 +261,7 @@ fn requests(text: &str) -> Vec<(usize, Request)> {
             let (subject, body) = (subject.to_owned(), body.to_owned());
             let (headers, reply) = (std::mem::take(&mut headers), std::mem::take(&mut reply));
             let request =
-                Request { subject, body, headers, reply, answers, is_patient, is_barrier };
+                Request { subject, body, headers, reply, responses, retries_on_error, is_barrier };
             requests.push((number, request));
         } else {
             assert!(line.is_empty() || line.starts_with('#'), "line {number}: {line}");
@@ -269,14 +270,14 @@ fn requests(text: &str) -> Vec<(usize, Request)> {
     requests
 }
 
-/// A client of a server of its own.
-struct Conversation {
+/// A server and one client.
+struct Fixture {
     broker: Broker,
     client: Client,
-    asked: usize,
+    request_count: usize,
 }
 
-impl Conversation {
+impl Fixture {
     fn begin(kind: Kind, directory: &Path) -> Self {
         Self::configured(kind, directory, None)
     }
@@ -288,42 +289,42 @@ impl Conversation {
         let mut client = broker.client();
         client.subscribe("in.>");
         client.flush();
-        Self { broker, client, asked: 0 }
+        Self { broker, client, request_count: 0 }
     }
 
     fn send(&mut self, text: &str) {
         self.client.send(text);
     }
 
-    /// Sends all requests of a text, one after the other.
-    fn ask_all(&mut self, text: &str) -> Vec<Vec<String>> {
-        self.asked = 0;
-        requests(text).iter().map(|(_, request)| self.ask(request)).collect()
+    /// Sends a script's requests in order.
+    fn request_all(&mut self, text: &str) -> Vec<Vec<String>> {
+        self.request_count = 0;
+        requests(text).iter().map(|(_, request)| self.request(request)).collect()
     }
 
-    /// Sends a request and returns its answers, without what may differ.
-    fn ask(&mut self, request: &Request) -> Vec<String> {
-        self.asked += 1;
-        if !request.is_patient {
-            return self.ask_once(request);
+    /// Sends a request and returns its normalized responses.
+    fn request(&mut self, request: &Request) -> Vec<String> {
+        self.request_count += 1;
+        if !request.retries_on_error {
+            return self.request_once(request);
         }
         let found = support::poll(|| {
-            let found = self.ask_once(request);
+            let found = self.request_once(request);
             (!found[0].contains("\"error\"")).then_some(found)
         });
         found.unwrap_or_else(|| panic!("no answer to {} {}", request.subject, request.body))
     }
 
-    /// Waits until the description of the consumer `C` of the stream `S` contains a text.
+    /// Waits until the info of consumer `C` on stream `S` contains `text`.
     fn await_info(&mut self, text: &str) {
         let request = requests("> $JS.API.CONSUMER.INFO.S.C").remove(0).1;
-        let found = support::poll(|| self.ask_once(&request)[0].contains(text).then_some(()));
-        assert!(found.is_some(), "no {text} in {:?}", self.ask_once(&request));
+        let found = support::poll(|| self.request_once(&request)[0].contains(text).then_some(()));
+        assert!(found.is_some(), "no {text} in {:?}", self.request_once(&request));
     }
 
-    fn ask_once(&mut self, request: &Request) -> Vec<String> {
-        let Request { subject, body, headers, answers, .. } = request;
-        let reply = format!("in.{}{}", self.asked, request.reply);
+    fn request_once(&mut self, request: &Request) -> Vec<String> {
+        let Request { subject, body, headers, responses, .. } = request;
+        let reply = format!("in.{}{}", self.request_count, request.reply);
         if headers.is_empty() {
             self.send(&format!("PUB {subject} {reply} {}\r\n{body}\r\n", body.len()));
         } else {
@@ -332,11 +333,11 @@ impl Conversation {
             self.send(&format!("HPUB {subject} {reply} {head} {all}\r\n{block}{body}\r\n"));
         }
         let mut found = Vec::new();
-        while found.len() < *answers {
+        while found.len() < *responses {
             let message = self.message();
-            // An earlier request may go on.
+            // An earlier request may still be receiving responses.
             if !message.starts_with("MSG in.") || message.starts_with(&format!("MSG {reply}\n")) {
-                found.push(plain(&in_order(&message)));
+                found.push(normalize(&sort_sources(&message)));
             }
         }
         found
@@ -352,8 +353,8 @@ impl Conversation {
     }
 }
 
-/// A message that lists what a stream copies by name, as the peer has no order for that.
-fn in_order(message: &str) -> String {
+/// Sorts a stream's sources by name, since nats-server's order is arbitrary.
+fn sort_sources(message: &str) -> String {
     let (begin, end) = ("\"sources\":[{\"name\":", "}],\"ts\":");
     let Some((head, rest)) = message.rsplit_once(begin) else { return message.to_owned() };
     let Some((list, tail)) = rest.split_once(end) else { return message.to_owned() };
@@ -362,8 +363,8 @@ fn in_order(message: &str) -> String {
     format!("{head}{begin}{}{end}{tail}", sources.join("},{\"name\":"))
 }
 
-/// A message without what may differ between two servers: times and made-up names.
-fn plain(message: &str) -> String {
+/// Masks timestamps and generated names.
+fn normalize(message: &str) -> String {
     let mut found = String::new();
     let mut rest = message;
     while let Some(character) = rest.chars().next() {
@@ -390,12 +391,12 @@ fn varying(before: &str, rest: &str) -> usize {
     if digits == 19 {
         return digits;
     }
-    // Behind it stands how many are left, which the peer counts with some delay, as it does refusals.
+    // The pending count that follows, like the error count, is updated lazily by nats-server.
     let fields = ["~.", "\"errors\":", "\"pause_remaining\":"];
     if fields.iter().any(|field| before.ends_with(field)) {
         return digits;
     }
-    // How long nothing has come from another stream, and what tells that from a later one.
+    // A source's idle time, and its stream identity.
     if before.ends_with("\"active\":") {
         return digits;
     }
@@ -403,12 +404,12 @@ fn varying(before: &str, rest: &str) -> usize {
     if header.is_some_and(|fields| fields.ends_with(' ') && fields.matches(' ').count() == 5) {
         return rest.find('\r').unwrap_or(0);
     }
-    // A client's pin, and what tells a stream from a later one.
-    let drawn = ["Nats-Pin-Id: ", "Nats-Stream-Identity: ", "\"pinned_client_id\":\""];
-    if drawn.iter().any(|field| before.ends_with(field)) {
+    // Pin ids and stream identities.
+    let generated = ["Nats-Pin-Id: ", "Nats-Stream-Identity: ", "\"pinned_client_id\":\""];
+    if generated.iter().any(|field| before.ends_with(field)) {
         return rest.bytes().take_while(u8::is_ascii_alphanumeric).count();
     }
-    // Eight characters that a server has drawn for a consumer.
-    let is_drawn = before.ends_with("\"name\":\"") && rest.get(8..19) == Some("\",\"created\"");
-    if is_drawn { 8 } else { 0 }
+    // A generated consumer name of eight characters.
+    let is_generated = before.ends_with("\"name\":\"") && rest.get(8..19) == Some("\",\"created\"");
+    if is_generated { 8 } else { 0 }
 }

@@ -1,14 +1,14 @@
-//! Backups of streams: one that Ringmesh makes can be restored by the real nats-server, and one of nats-server by
-//! Ringmesh. Afterwards both tell the same of the stream.
+//! Stream backups can be restored across Ringmesh and nats-server, in both directions, with
+//! identical state.
 
 use std::path::Path;
 
 use serde_json::{Value, json};
 use support::{Broker, Client, Kind};
 
-/// Messages of the stream that is moved; enough for several chunks.
+/// Enough messages for several chunks.
 const MESSAGES: u64 = 3000;
-const OURS: Kind = Kind::Ringmesh { shards: 1 };
+const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 
 #[test]
 fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
@@ -16,15 +16,15 @@ fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
     let mut first = Fixture::begin(Kind::NatsServer, directories[0].path());
     first.fill();
     let expected = first.describe();
-    let mut ours = Fixture::begin(OURS, directories[1].path());
+    let mut ours = Fixture::begin(RINGMESH, directories[1].path());
     ours.restore(&first.back_up(), "");
     assert_eq!(ours.describe(), expected);
     let mut last = Fixture::begin(Kind::NatsServer, directories[2].path());
     last.restore(&ours.back_up(), "");
     assert_eq!(last.describe(), expected);
-    // It goes on where it was, also after a restart.
+    // The restored state survives a restart.
     ours.broker.kill();
-    let mut again = Fixture::begin(OURS, directories[1].path());
+    let mut again = Fixture::begin(RINGMESH, directories[1].path());
     assert_eq!(again.describe(), expected);
     let ack = again.json("a.9", b"more");
     assert_eq!(ack["seq"], MESSAGES + 1);
@@ -33,7 +33,7 @@ fn a_stream_moves_from_nats_server_to_ringmesh_and_back() {
 #[test]
 fn interrupted_backup_leaves_no_state() {
     let directory = tempfile::tempdir().unwrap();
-    let mut client = Fixture::begin(OURS, directory.path());
+    let mut client = Fixture::begin(RINGMESH, directory.path());
     client.fill();
     let mut backup = client.back_up();
     client.json("$JS.API.STREAM.DELETE.S", b"");
@@ -43,11 +43,11 @@ fn interrupted_backup_leaves_no_state() {
     assert_eq!(client.json("$JS.API.STREAM.INFO.S", b"")["error"]["err_code"], 10059);
     backup.bytes = vec![b'x'; 500];
     client.restore(&backup, "restore failed");
-    // A server that ends meanwhile forgets what it has of it.
+    // A crash discards a partial restore.
     backup.bytes = whole;
     client.begin_to_restore(&backup);
     client.broker.kill();
-    let mut client = Fixture::begin(OURS, directory.path());
+    let mut client = Fixture::begin(RINGMESH, directory.path());
     assert_eq!(client.json("$JS.API.STREAM.INFO.S", b"")["error"]["err_code"], 10059);
     client.restore(&backup, "");
     client.restore_is_refused(&backup, 10130);
@@ -60,7 +60,7 @@ struct Backup {
     bytes: Vec<u8>,
 }
 
-/// A client of a server of its own.
+/// A server and one client.
 struct Fixture {
     broker: Broker,
     client: Client,
@@ -80,7 +80,7 @@ impl Fixture {
         serde_json::from_slice(&self.client.message().payload).unwrap()
     }
 
-    /// Makes a stream with holes, headers and a consumer.
+    /// Creates a stream with sequence gaps, headers and a consumer.
     fn fill(&mut self) {
         let create = br#"{"name":"S","subjects":["a.*"],"metadata":{"k":"v"}}"#;
         assert!(self.json("$JS.API.STREAM.CREATE.S", create)["error"].is_null());
@@ -111,32 +111,32 @@ impl Fixture {
         self.client.message();
     }
 
-    /// All that must be the same afterwards.
+    /// The state that a restore must preserve.
     fn describe(&mut self) -> Vec<Value> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (subject, body) in [
             ("$JS.API.STREAM.INFO.S", r#"{"deleted_details":true,"subjects_filter":">"}"#),
             ("$JS.API.CONSUMER.INFO.S.C", ""),
             ("$JS.API.STREAM.MSG.GET.S", r#"{"seq":7}"#),
             ("$JS.API.STREAM.MSG.GET.S", r#"{"seq":3000}"#),
         ] {
-            let mut answer = self.json(subject, body.as_bytes());
-            let fields = answer.as_object_mut().unwrap();
+            let mut response = self.json(subject, body.as_bytes());
+            let fields = response.as_object_mut().unwrap();
             fields.retain(|name, _| !matches!(&**name, "created" | "ts" | "cluster"));
-            for place in ["/config/metadata", "/delivered", "/ack_floor"] {
-                if let Some(fields) = answer.pointer_mut(place).and_then(Value::as_object_mut) {
+            for pointer in ["/config/metadata", "/delivered", "/ack_floor"] {
+                if let Some(fields) = response.pointer_mut(pointer).and_then(Value::as_object_mut) {
                     fields.retain(|name, _| !name.starts_with("_nats") && name != "last_active");
                 }
             }
-            answers.push(answer);
+            responses.push(response);
         }
-        answers
+        responses
     }
 
     fn back_up(&mut self) -> Backup {
         let body = br#"{"deliver_subject":"backup","chunk_size":65536,"window_size":131072}"#;
-        let mut answer = self.json("$JS.API.STREAM.SNAPSHOT.S", body);
-        assert!(answer["error"].is_null(), "{answer}");
+        let mut response = self.json("$JS.API.STREAM.SNAPSHOT.S", body);
+        assert!(response["error"].is_null(), "{response}");
         let mut bytes = Vec::new();
         loop {
             let message = self.client.message();
@@ -150,34 +150,34 @@ impl Fixture {
                 self.client.publish_with_reply(&reply, "", b"");
             }
         }
-        Backup { config: answer["config"].take(), state: answer["state"].take(), bytes }
+        Backup { config: response["config"].take(), state: response["state"].take(), bytes }
     }
 
     fn begin_to_restore(&mut self, backup: &Backup) -> String {
         let body = json!({ "config": backup.config, "state": backup.state }).to_string();
-        let answer = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
+        let response = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
         let to =
-            answer["deliver_subject"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned();
+            response["deliver_subject"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned();
         self.client.publish_with_reply(&to, "in", &backup.bytes[..backup.bytes.len().min(60_000)]);
         assert_eq!(self.client.message().payload, b"");
         to
     }
 
-    /// Restores a stream; `error` is a part of the answer, where it must fail.
+    /// Restores a stream; a non-empty `error` is a substring of the expected failure.
     fn restore(&mut self, backup: &Backup, error: &str) {
         let body = json!({ "config": backup.config, "state": backup.state }).to_string();
-        let answer = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
+        let response = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
         let to =
-            answer["deliver_subject"].as_str().unwrap_or_else(|| panic!("{answer}")).to_owned();
+            response["deliver_subject"].as_str().unwrap_or_else(|| panic!("{response}")).to_owned();
         for chunk in backup.bytes.chunks(60_000).chain([&[][..]]) {
             self.client.publish_with_reply(&to, "in", chunk);
-            let answer = self.client.message().payload;
-            if answer.is_empty() {
+            let response = self.client.message().payload;
+            if response.is_empty() {
                 continue;
             }
-            let answer: Value = serde_json::from_slice(&answer).unwrap();
-            let found = answer["error"]["description"].as_str().unwrap_or_default();
-            assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{answer}");
+            let response: Value = serde_json::from_slice(&response).unwrap();
+            let found = response["error"]["description"].as_str().unwrap_or_default();
+            assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{response}");
             return;
         }
         panic!("the end of the backup has no answer");
@@ -185,7 +185,7 @@ impl Fixture {
 
     fn restore_is_refused(&mut self, backup: &Backup, code: u64) {
         let body = json!({ "config": backup.config, "state": backup.state }).to_string();
-        let answer = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
-        assert_eq!(answer["error"]["err_code"], code, "{answer}");
+        let response = self.json("$JS.API.STREAM.RESTORE.S", body.as_bytes());
+        assert_eq!(response["error"]["err_code"], code, "{response}");
     }
 }

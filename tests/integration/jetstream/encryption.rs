@@ -1,17 +1,17 @@
-//! Streams that are encrypted on disk: nothing is readable there, and keys can be changed.
+//! Encryption at rest and key rotation.
 
 use std::path::Path;
 
 use support::client::Client;
 use support::{Broker, Kind};
 
-const OURS: Kind = Kind::Ringmesh { shards: 1 };
+const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 const SECRET: &str = "the password of the vault";
-/// The line of the log that says when keys of earlier times are not needed any more.
+/// Logged once previous keys are no longer needed.
 const DONE: &str = "everything stored is encrypted with the current key now";
 const MESSAGES: usize = 50;
 
-/// Writes a configuration with these lines about JetStream, and returns the arguments for it.
+/// Writes a configuration with these JetStream options and returns the server's arguments.
 fn configure(home: &Path, lines: &str) -> [String; 2] {
     let path = home.join("server.conf");
     let store = home.join("store");
@@ -41,7 +41,7 @@ fn check_messages(broker: &Broker) {
     assert!(last.text().contains(&body), "{}", last.text());
 }
 
-/// Whether a message can be read in any file of the store.
+/// Whether any store file contains a plaintext message.
 fn is_readable(home: &Path) -> bool {
     let files = std::fs::read_dir(home.join("store/jetstream/journal")).unwrap();
     let mut texts = files.map(|file| std::fs::read(file.unwrap().path()).unwrap());
@@ -52,7 +52,7 @@ fn is_readable(home: &Path) -> bool {
 fn messages_are_readable_only_with_their_key() {
     for cipher in ["aes", "chachapoly"] {
         let home = tempfile::tempdir().unwrap();
-        let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+        let start = |lines: &str| Broker::start(RINGMESH, &configure(home.path(), lines));
         let lines = format!("key: one\ncipher: {cipher}");
         let mut broker = start(&lines);
         store_messages(&broker);
@@ -60,12 +60,12 @@ fn messages_are_readable_only_with_their_key() {
         assert!(!is_readable(home.path()), "{cipher}");
         for (lines, reason) in [("key: two", "another key"), ("", "give its `key`")] {
             let args = configure(home.path(), lines);
-            let output = OURS.run(&[&args[0], &args[1], "-p", "-1"], home.path());
-            let said = String::from_utf8_lossy(&output.stderr).into_owned();
-            assert!(!output.status.success() && said.contains(reason), "{said}");
+            let output = RINGMESH.run(&[&args[0], &args[1], "-p", "-1"], home.path());
+            let printed = String::from_utf8_lossy(&output.stderr).into_owned();
+            assert!(!output.status.success() && printed.contains(reason), "{printed}");
             assert!(
-                !said.contains("two") || !said.contains("key: two"),
-                "keys are not told: {said}"
+                !printed.contains("two") || !printed.contains("key: two"),
+                "keys are not told: {printed}"
             );
         }
         check_messages(&start(&lines));
@@ -75,7 +75,7 @@ fn messages_are_readable_only_with_their_key() {
 #[test]
 fn key_rotation_reencrypts_stored_messages() {
     let home = tempfile::tempdir().unwrap();
-    let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+    let start = |lines: &str| Broker::start(RINGMESH, &configure(home.path(), lines));
     let mut broker = start("");
     store_messages(&broker);
     broker.kill();
@@ -101,11 +101,11 @@ fn fill(client: &mut Client, name: &str) {
     }
 }
 
-/// Files between those that are needed have gone: a server that nobody uses must find its way across the gap.
+/// Re-encryption must skip deleted segments, even on an idle server.
 #[test]
 fn purged_messages_do_not_block_reencryption() {
     let home = tempfile::tempdir().unwrap();
-    let start = |lines: &str| Broker::start(OURS, &configure(home.path(), lines));
+    let start = |lines: &str| Broker::start(RINGMESH, &configure(home.path(), lines));
     let mut broker = start("key: one");
     let mut client = connect(&broker);
     fill(&mut client, "A");

@@ -1,4 +1,4 @@
-//! A journal of a real process, on a real disk, killed at any moment.
+//! Journal crash recovery with a real process and disk.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -12,10 +12,10 @@ use ringmesh::storage::{
     Journal, JournalOptions, Lost, Position, RecordKind, RecordLocation, Visitor, recover,
 };
 
-/// Names the directory for the process that writes.
+/// Passes the directory to the writer process.
 const DIRECTORY: &str = "RINGMESH_TEST_JOURNAL";
 
-/// Checks that records are there in order, each with the content that belongs to its position.
+/// Checks the order of the records and the content at each location.
 #[derive(Default)]
 struct Check {
     last: u64,
@@ -53,13 +53,13 @@ fn open(directory: &Path) -> (Journal, Check) {
     (journal, check)
 }
 
-/// Writes records without an end, and says how many are durable; only when the test below has started it.
+/// The child process of the test below: appends forever and prints the durable record count.
 #[test]
 fn a_journal_writes_until_it_is_killed() {
     let Some(directory) = std::env::var_os(DIRECTORY) else { return };
     let (mut journal, _) = open(Path::new(&directory));
     let mut ring = Uring::new(UringOptions::default()).unwrap();
-    let (mut ops, mut done, mut told) = (Vec::new(), Vec::new(), Position(0));
+    let (mut ops, mut done, mut reported) = (Vec::new(), Vec::new(), Position(0));
     loop {
         for _ in 0..journal.appended().0 % 40 + 1 {
             let body = content(journal.appended().0 + 1);
@@ -72,11 +72,11 @@ fn a_journal_writes_until_it_is_killed() {
             let Outcome::File(outcome) = completion.outcome else { panic!("no file") };
             journal.complete(completion.token, outcome);
         }
-        if journal.durable() > told {
-            told = journal.durable();
+        if journal.durable() > reported {
+            reported = journal.durable();
             let mut out = std::io::stdout().lock();
-            // Past the test's own capturing of output.
-            writeln!(out, "durable {}", told.0).unwrap();
+            // Bypass the test harness's output capture.
+            writeln!(out, "durable {}", reported.0).unwrap();
             out.flush().unwrap();
         }
     }
@@ -101,18 +101,22 @@ fn records_reported_durable_survive_a_kill() {
         let numbers = lines.map_while(Result::ok).filter_map(|line| {
             line.rsplit_once("durable ").and_then(|(_, number)| number.parse::<u64>().ok())
         });
-        let mut told = 0;
-        // The kill comes after a number of lines, and more may be said before it acts.
+        let mut reported = 0;
+        // More lines may be printed before the kill takes effect.
         for (line, number) in numbers.enumerate() {
-            told = number;
+            reported = number;
             if line == round * 17 {
                 writer.kill().unwrap();
             }
         }
         writer.wait().unwrap();
-        assert!(told > before, "it has written");
+        assert!(reported > before, "it has written");
         let (journal, check) = open(directory.path());
-        assert!(check.last >= told, "{told} were told to be durable, {} are there", check.last);
+        assert!(
+            check.last >= reported,
+            "{reported} were told to be durable, {} are there",
+            check.last
+        );
         assert_eq!(journal.appended(), Position(check.last));
         before = check.last;
     }

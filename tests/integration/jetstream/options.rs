@@ -1,5 +1,4 @@
-//! Options of streams and consumers that say when and from where messages come: each acts, with the real
-//! nats-server and with Ringmesh, as a client sees it.
+//! Client-visible effects of rate limit, replay and sourcing options, on nats-server and Ringmesh.
 
 #![allow(clippy::disallowed_methods, reason = "real servers have the real time")]
 
@@ -17,7 +16,7 @@ on_each_kind! {
     a_source_takes_its_messages_from_a_work_queue
 }
 
-/// A server with streams, and a client of it.
+/// A JetStream server and one client.
 struct Site {
     client: Client,
     broker: Broker,
@@ -32,7 +31,7 @@ impl Site {
         Self { client, broker, _store: store }
     }
 
-    /// Starts a member of a cluster with streams in a domain of its own; `peer` is the port of another one.
+    /// Starts a cluster member with its own JetStream domain; `peer` is another member's port.
     async fn start_member(domain: &str, peer: Option<u16>) -> Self {
         let store = tempfile::tempdir().unwrap();
         let (file, path) = (store.path().join("server.conf"), store.path().display());
@@ -51,11 +50,11 @@ impl Site {
 
     async fn request(&self, subject: &str, body: impl Into<Vec<u8>>) -> Value {
         let body: Vec<u8> = body.into();
-        let answer = within(self.client.request(subject.to_owned(), body.into())).await.unwrap();
-        serde_json::from_slice(&answer.payload).unwrap()
+        let response = within(self.client.request(subject.to_owned(), body.into())).await.unwrap();
+        serde_json::from_slice(&response.payload).unwrap()
     }
 
-    /// Calls the interface, which must agree.
+    /// Sends an API request and asserts success.
     async fn call(&self, call: &str, body: Value) -> Value {
         self.call_at("$JS.API", call, body).await
     }
@@ -65,17 +64,17 @@ impl Site {
     }
 
     async fn call_at(&self, api: &str, call: &str, body: Value) -> Value {
-        let answer = self.request(&format!("{api}.{call}"), body.to_string()).await;
-        assert!(answer.get("error").is_none(), "{call} {body}: {answer}");
-        answer
+        let response = self.request(&format!("{api}.{call}"), body.to_string()).await;
+        assert!(response.get("error").is_none(), "{call} {body}: {response}");
+        response
     }
 
     async fn publish(&self, subject: &str, body: &str) {
-        let answer = self.request(subject, body).await;
-        assert!(answer.get("error").is_none(), "{subject}: {answer}");
+        let response = self.request(subject, body).await;
+        assert!(response.get("error").is_none(), "{subject}: {response}");
     }
 
-    /// Waits until a stream has had this many messages.
+    /// Waits until a stream's last sequence reaches `seq`.
     async fn await_last(&self, stream: &str, seq: u64) {
         let arrives = async {
             let call = format!("STREAM.INFO.{stream}");
@@ -113,7 +112,7 @@ async fn within<T>(future: impl Future<Output = T>) -> T {
     tokio::time::timeout(TIMEOUT, future).await.expect("an answer")
 }
 
-/// The next messages' payloads, without heartbeats and the like, which have none.
+/// The next payloads, skipping empty control messages such as heartbeats.
 async fn read(subscriber: &mut Subscriber, count: usize) -> Vec<String> {
     let mut found = Vec::new();
     while found.len() < count {
@@ -128,7 +127,7 @@ async fn read(subscriber: &mut Subscriber, count: usize) -> Vec<String> {
 fn rate_limit_throttles_delivery(kind: Kind) {
     run(async {
         let site = Site::start(kind).await;
-        // So many bytes may come ahead of their time, and a message with its subjects must be no longer.
+        // This size is the burst allowance, which must fit one message with its subjects.
         let config =
             json!({"name": "S", "subjects": ["s"], "storage": "memory", "max_msg_size": 1100});
         site.call("STREAM.CREATE.S", config).await;
@@ -188,7 +187,7 @@ fn original_replay_preserves_message_timing(kind: Kind) {
     });
 }
 
-/// nats-server 2.15.1 is left out: there, no message of one of the two sources came.
+/// Not run on nats-server: 2.15.1 delivered nothing from one of the two sources.
 #[test]
 fn sources_honour_their_start_times() {
     run(async {
@@ -256,7 +255,7 @@ fn a_source_takes_its_messages_from_a_work_queue(kind: Kind) {
     });
 }
 
-/// Streams of another domain are reached as `external`, by a member of the cluster that has none of them.
+/// A cluster member reaches the streams of another domain through `external`.
 #[test]
 fn streams_are_replicated_across_domains() {
     run(async {

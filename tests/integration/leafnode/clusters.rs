@@ -1,4 +1,4 @@
-//! Hubs that are members of a cluster: what one of them hears from its leaf nodes reaches those of the others, too.
+//! Leaf nodes of a clustered hub: interest and messages cross the hub's routes.
 
 use super::{Leaf, client_of, start};
 use support::client::{Client, await_interest, exchange_all};
@@ -16,7 +16,7 @@ on_each_kind! {
 
 const LEAFNODES: &str = "leafnodes { listen: \"127.0.0.1:-1\", compression: off }";
 
-/// Members of a cluster that are hubs.
+/// A cluster of hubs.
 pub(super) struct Cluster(Vec<(Broker, tempfile::TempDir)>);
 
 impl Cluster {
@@ -28,7 +28,7 @@ impl Cluster {
 
     fn join(&mut self, kind: Kind, leafnodes: &str) {
         let routes = self.0.first().map(|(first, _)| {
-            let port = port_behind(first, "Listening for route connections on ");
+            let port = logged_port(first, "Listening for route connections on ");
             format!("routes: [ \"nats-route://127.0.0.1:{port}\" ]")
         });
         let text = format!(
@@ -44,14 +44,14 @@ impl Cluster {
         client_of(&self.0[hub].0, "")
     }
 
-    /// A real server that dials one of the hubs; `more` is the rest of its configuration.
+    /// A nats-server leaf node of one hub; `more` is additional configuration.
     fn leaf(&self, hub: usize, name: &str, more: &str) -> Leaf {
         self.leaf_of(Kind::NatsServer, hub, name, more)
     }
 
     /// A remote with the address of one of the hubs.
     pub(super) fn remote(&self, hub: usize) -> String {
-        let port = port_behind(&self.0[hub].0, "Listening for leafnode connections on ");
+        let port = logged_port(&self.0[hub].0, "Listening for leafnode connections on ");
         format!("{{ url: \"nats-leaf://127.0.0.1:{port}\" }}")
     }
 
@@ -67,7 +67,7 @@ impl Cluster {
     fn leafs_of_a_cluster(&self, kinds: [Kind; 2]) -> [Leaf; 2] {
         let cluster = "name: SPOKES, listen: \"127.0.0.1:-1\"";
         let first = self.leaf_of(kinds[0], 0, "S0", &format!("cluster {{ {cluster} }}"));
-        let port = port_behind(&first.broker, "Listening for route connections on ");
+        let port = logged_port(&first.broker, "Listening for route connections on ");
         let routes = format!("routes: [ \"nats-route://127.0.0.1:{port}\" ]");
         let more = format!("cluster {{ {cluster}\n{routes} }}");
         let second = self.leaf_of(kinds[1], 1, "S1", &more);
@@ -75,15 +75,15 @@ impl Cluster {
     }
 }
 
-/// The port that a line of the log names.
-fn port_behind(broker: &Broker, text: &str) -> u16 {
+/// The port after `text` in the log.
+fn logged_port(broker: &Broker, text: &str) -> u16 {
     broker.await_log(text);
     let log = broker.log();
     let (_, rest) = log.split_once(text).unwrap();
     rest.lines().next().unwrap().rsplit(':').next().unwrap().trim().parse().unwrap()
 }
 
-/// The other member of each pair of hubs.
+/// The pairs of hub kinds to test.
 fn pairs(kind: Kind) -> [[Kind; 2]; 3] {
     [[kind, kind], [kind, Kind::NatsServer], [Kind::NatsServer, kind]]
 }
@@ -101,8 +101,8 @@ fn leaf_nodes_that_are_a_cluster_reach_everyone_once(kind: Kind) {
     check_everyone([kind; 2], [kind; 2]);
 }
 
-/// All clients of two hubs, of a leaf node at each, and of a cluster of leaf nodes get all messages of all of them, in
-/// order and once.
+/// Checks ordered, exactly-once delivery among the clients of two hubs, a leaf node on each, and a
+/// leaf cluster.
 fn check_everyone(hubs: [Kind; 2], spokes: [Kind; 2]) {
     const EACH: usize = 50;
     let cluster = Cluster::start(&hubs);
@@ -127,7 +127,7 @@ fn a_queue_group_behind_two_hubs_is_served_once(kind: Kind) {
             await_interest(client, &mut member);
             assert_eq!(member.take_all().len(), MESSAGES, "{kinds:?}");
         }
-        // A member at a hub is nearer than one behind a leaf node.
+        // A queue member on a hub is preferred over one on a leaf node.
         let mut near = hubs.client(0);
         near.queue_subscribe("work", "q");
         for client in &mut clients[..3] {
@@ -155,53 +155,54 @@ fn non_hub_member_distinguishes_leaf_and_client_interest(kind: Kind) {
     check_shared_subjects(&hubs);
 }
 
-/// The same subject is wanted by a client of the second hub and behind its leaf node: each gives it up in turn.
+/// A hub client and a leaf node subscribe to the same subject and unsubscribe in turn.
 fn check_shared_subjects(hubs: &Cluster) {
     let leaf = hubs.leaf(1, "ONE", "");
-    let (mut from, mut beside, mut behind) = (hubs.client(0), hubs.client(1), leaf.client());
-    let sid = behind.subscribe("x");
-    await_interest(&mut from, &mut behind);
-    beside.subscribe("x");
-    await_interest(&mut from, &mut beside);
-    behind.unsubscribe(sid);
-    await_interest(&mut from, &mut behind);
+    let (mut from, mut hub_client, mut leaf_client) =
+        (hubs.client(0), hubs.client(1), leaf.client());
+    let sid = leaf_client.subscribe("x");
+    await_interest(&mut from, &mut leaf_client);
+    hub_client.subscribe("x");
+    await_interest(&mut from, &mut hub_client);
+    leaf_client.unsubscribe(sid);
+    await_interest(&mut from, &mut leaf_client);
     from.publish("x", "still wanted");
-    assert_eq!(beside.message().text(), "still wanted");
-    behind.subscribe("y");
-    await_interest(&mut from, &mut behind);
-    let sid = beside.subscribe("y");
-    await_interest(&mut from, &mut beside);
-    beside.unsubscribe(sid);
-    await_interest(&mut from, &mut beside);
+    assert_eq!(hub_client.message().text(), "still wanted");
+    leaf_client.subscribe("y");
+    await_interest(&mut from, &mut leaf_client);
+    let sid = hub_client.subscribe("y");
+    await_interest(&mut from, &mut hub_client);
+    hub_client.unsubscribe(sid);
+    await_interest(&mut from, &mut hub_client);
     from.publish("y", "still wanted");
-    assert_eq!(behind.message().text(), "still wanted");
+    assert_eq!(leaf_client.message().text(), "still wanted");
 }
 
 fn late_member_receives_leaf_interest(kind: Kind) {
     for later in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
         let leaf = hubs.leaf(0, "ONE", "");
-        let mut behind = leaf.client();
-        behind.subscribe("x");
-        await_interest(&mut hubs.client(0), &mut behind);
+        let mut leaf_client = leaf.client();
+        leaf_client.subscribe("x");
+        await_interest(&mut hubs.client(0), &mut leaf_client);
         hubs.join(later, LEAFNODES);
         let mut from = hubs.client(1);
-        await_interest(&mut from, &mut behind);
+        await_interest(&mut from, &mut leaf_client);
         from.publish("x", "hello");
-        assert_eq!(behind.message().text(), "hello");
+        assert_eq!(leaf_client.message().text(), "hello");
     }
 }
 
-/// It knows only one of them from its configuration.
+/// Only one hub is configured.
 fn leaf_node_fails_over_to_another_hub(kind: Kind) {
     for other in [kind, Kind::NatsServer] {
         let mut hubs = Cluster::start(&[kind]);
         let leaf = hubs.leaf(0, "ONE", "");
         hubs.join(other, LEAFNODES);
-        let mut behind = leaf.client();
-        await_interest(&mut hubs.client(1), &mut behind);
+        let mut leaf_client = leaf.client();
+        await_interest(&mut hubs.client(1), &mut leaf_client);
         drop(hubs.0.remove(0));
-        await_interest(&mut hubs.client(0), &mut behind);
-        await_interest(&mut behind, &mut hubs.client(0));
+        await_interest(&mut hubs.client(0), &mut leaf_client);
+        await_interest(&mut leaf_client, &mut hubs.client(0));
     }
 }

@@ -1,4 +1,4 @@
-//! Leaf nodes and hubs that compress, in every mode and mix.
+//! Leaf node compression, for every mode and server kind.
 
 use std::net::TcpStream;
 
@@ -17,7 +17,7 @@ on_each_kind! {
 
 const FAR: &str = "{ mode: s2_auto, rtt_thresholds: [0s, 0s, 100s] }";
 
-/// The modes of the hub and of the leaf node, and what the hub does then.
+/// The hub's mode, the leaf node's mode and the hub's negotiated mode.
 const MODES: [(&str, &str, &str); 8] = [
     ("off", "s2_auto", "off"),
     ("s2_fast", "accept", "s2_fast"),
@@ -36,10 +36,10 @@ fn compression_mode_is_negotiated(kind: Kind) {
             let leaf = hub.leaf_of(kind, "SP", "", &format!("compression: {own}"), "");
             let (mut here, mut there) = (hub.client(), leaf.client());
             await_interest(&mut here, &mut there);
-            let ask =
+            let monitor_json =
                 || http::get(TcpStream::connect(hub.broker.monitor_address()).unwrap(), "/leafz");
-            let mode = ask().unwrap()["leafs"][0]["compression"].clone();
-            // The level of `s2_auto` depends on the round trip, and is none on the same host.
+            let mode = monitor_json().unwrap()["leafs"][0]["compression"].clone();
+            // `s2_auto` picks its level by RTT: uncompressed on the same host.
             let is_auto = (theirs, own) == ("s2_auto", "s2_auto");
             assert!(is_auto || mode == expected, "{mode} of {theirs} and {own} with {of}");
             count(&mut here, &mut there, "x");
@@ -53,7 +53,7 @@ fn compression_mode_is_negotiated(kind: Kind) {
     }
 }
 
-/// A leaf node need not wait for the hub's answer before it sends compressed bytes. With nats-server it must.
+/// Unlike nats-server, Ringmesh accepts compressed data before its handshake response.
 fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
@@ -64,13 +64,13 @@ fn compressed_data_may_directly_follow_the_handshake(kind: Kind) {
     client.flush();
     let (mut near, mut scratch) = (Transport::plain(), Scratch::default());
     let _ = near.compress(Level::Fast, usize::MAX, b"", &mut Vec::new()).unwrap();
-    let mut said = b"INFO {\"compression\":\"s2_fast\"}\r\n".to_vec();
+    let mut input = b"INFO {\"compression\":\"s2_fast\"}\r\n".to_vec();
     let lines = b"CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\nLMSG x 2\r\nhi\r\n";
-    near.seal(&mut scratch, [&lines[..]], &mut said).unwrap();
-    for cut in [said.len(), said.len() / 2, 3] {
+    near.seal(&mut scratch, [&lines[..]], &mut input).unwrap();
+    for cut in [input.len(), input.len() / 2, 3] {
         let mut raw = hub.greeted();
-        for piece in said.chunks(cut) {
-            raw.send(piece);
+        for chunk in input.chunks(cut) {
+            raw.send(chunk);
         }
         assert_eq!(client.message().text(), "hi");
     }

@@ -1,4 +1,4 @@
-//! This server as the leaf node: it dials a hub, which is the real server first and then Ringmesh.
+//! The server under test as a leaf node of nats-server and Ringmesh hubs.
 
 use std::net::{TcpListener, TcpStream};
 use std::path::PathBuf;
@@ -46,7 +46,7 @@ fn leaf(kind: Kind, hub: &Hub) -> Leaf {
     hub.leaf_of(kind, "SP", "", "", RECONNECT)
 }
 
-/// Sends numbered messages and finds each of them once.
+/// Sends numbered messages and checks that each arrives once.
 #[track_caller]
 pub(super) fn count(from: &mut Client, to: &mut Client, subject: &str) {
     const MESSAGES: usize = 500;
@@ -65,7 +65,7 @@ pub(super) fn count(from: &mut Client, to: &mut Client, subject: &str) {
 
 fn messages_and_requests_cross(kind: Kind) {
     for hub in HUBS {
-        // The real server would compress.
+        // nats-server compresses by default.
         let compression = if hub == Kind::NatsServer { "compression: s2_auto" } else { "" };
         let hub = Hub::start(hub, compression, "");
         let leaf = leaf(kind, &hub);
@@ -118,7 +118,7 @@ fn a_queue_group_is_served_once(kind: Kind) {
         await_interest(&mut far, &mut one);
         await_interest(&mut far, &mut two);
         assert_eq!(one.take_all().len() + two.take_all().len(), 100);
-        // A member on the leaf node's side goes first there, and the hub's own do at the hub.
+        // Each side prefers its local queue members.
         let mut near = leaf.client();
         near.queue_subscribe("work", "q");
         await_interest(&mut far, &mut near);
@@ -225,7 +225,7 @@ fn an_isolated_leaf_node_reaches_the_hub_of_its_hub(kind: Kind) {
         let middle = Hub::start(kind, &remotes, "server_name: MIDDLE");
         let alone = middle.leaf("ALONE", "", "request_isolation: true");
         count(&mut top.client(), &mut alone.client(), "x");
-        // It hears of interest at its own hub only, and its messages go on from there.
+        // It receives only its hub's interest, and the hub forwards its messages.
         let mut all = middle.client();
         all.subscribe(">");
         await_interest(&mut alone.client(), &mut all);
@@ -250,8 +250,8 @@ fn remote_can_be_isolated_or_request_isolation(kind: Kind) {
         let mut client = own.client();
         client.subscribe("near");
         client.flush();
-        let heard = hub.await_text("LS+ near\r\n");
-        assert_eq!(heard.contains("LS+ far\r\n"), asks, "{heard}");
+        let received = hub.await_text("LS+ near\r\n");
+        assert_eq!(received.contains("LS+ far\r\n"), asks, "{received}");
     }
 }
 
@@ -261,17 +261,17 @@ fn monitoring_reports_the_hub(kind: Kind) {
         let url = format!("nats-leaf://{}", hub.leaf_address());
         let text = format!("server_name: SP\nleafnodes {{ remotes: [ {{ url: {url:?} }} ] }}\n");
         let (broker, _home) = start(kind, &text, &["-m", "-1"]);
-        let ask =
+        let monitor_json =
             |path: &str| http::get(TcpStream::connect(broker.monitor_address()).unwrap(), path);
         let (mut here, mut there) = (hub.client(), client_of(&broker, ""));
         here.subscribe("wanted");
         await_interest(&mut there, &mut here);
-        let all = ask("/leafz?subs=1").unwrap();
+        let all = monitor_json("/leafz?subs=1").unwrap();
         let leaf = &all["leafs"][0];
         assert_eq!((&all["leafnodes"], &leaf["name"]), (&1.into(), &"HUB".into()), "{all}");
         assert_eq!((&leaf["is_spoke"], &leaf["account"]), (&true.into(), &"$G".into()), "{all}");
         assert!(leaf["subscriptions_list"].as_array().unwrap().contains(&"wanted".into()), "{all}");
-        let varz = ask("/varz").unwrap();
+        let varz = monitor_json("/varz").unwrap();
         assert_eq!(varz["leafnodes"], 1);
         let remote = &varz["leaf"]["remotes"][0];
         assert_eq!(
@@ -281,7 +281,9 @@ fn monitoring_reports_the_hub(kind: Kind) {
         drop(hub);
         broker.await_log(" - Remote: HUB");
         broker.await_log("Error trying to connect as leafnode to remote server \"127.0.0.1:");
-        assert!(poll(|| (ask("/varz").unwrap()["leafnodes"] == 0).then_some(())).is_some());
+        assert!(
+            poll(|| (monitor_json("/varz").unwrap()["leafnodes"] == 0).then_some(())).is_some()
+        );
     }
 }
 
@@ -314,7 +316,7 @@ fn messages_denied_by_the_hub_are_not_forwarded(kind: Kind) {
     }
 }
 
-/// With both connections, each message would go round for ever; with none, none would cross.
+/// Two connections would form a loop; none would partition the servers.
 fn two_servers_that_dial_each_other_keep_one_connection(kind: Kind) {
     for of in HUBS {
         let dialling =
@@ -408,7 +410,7 @@ impl Realm {
         Self { account, trust, creds, _home: home }
     }
 
-    /// A leaf node of a hub that logs in by the user's JWT.
+    /// A leaf node that authenticates with the user's JWT.
     fn leaf(&self, kind: Kind, hub: &Hub, name: &str) -> Leaf {
         hub.leaf_of(kind, name, "", &format!("credentials: {:?}", self.creds), RECONNECT)
     }
@@ -432,7 +434,7 @@ fn an_account_has_as_many_leaf_nodes_as_its_jwt_allows(kind: Kind) {
     two.broker.await_log("maximum account active connections exceeded");
 }
 
-/// Its own clients have JWTs, so that leaf nodes speak for them.
+/// Its own clients authenticate with JWTs, and leaf connections carry their traffic.
 fn a_server_with_an_operator_is_a_leaf_node_and_a_hub(kind: Kind) {
     for first in HUBS {
         let realm = Realm::new(-1);
@@ -459,15 +461,15 @@ fn jwt(issuer: &KeyPair, subject: &KeyPair, nats: &Value) -> String {
 }
 
 fn a_hub_is_reached_by_tls(kind: Kind) {
-    let authority = Authority::new();
-    let trust = format!("tls {{ ca_file: {:?} }}", authority.path("ca.pem"));
-    let shows = authority.block("");
+    let ca = Authority::new();
+    let trust = format!("tls {{ ca_file: {:?} }}", ca.path("ca.pem"));
+    let shows = ca.block("");
     for of in HUBS {
         let first = trust.replace('{', "{ handshake_first: true,");
         for (demands, block) in
             [("", &trust), ("verify: true", &shows), ("handshake_first: true", &first)]
         {
-            let hub = Hub::start(of, &authority.block(demands), "");
+            let hub = Hub::start(of, &ca.block(demands), "");
             let leaf = hub.leaf_of(kind, "SP", "", block, RECONNECT);
             count(&mut hub.client(), &mut leaf.client(), "x");
             let body = "x".repeat(900_000);
@@ -478,8 +480,8 @@ fn a_hub_is_reached_by_tls(kind: Kind) {
             assert!(here.message().text() == body);
         }
     }
-    // No authority that the leaf node trusts has signed this one.
-    let hub = Hub::start(Kind::NatsServer, &authority.block(""), "");
+    // The leaf node does not trust this certificate's CA.
+    let hub = Hub::start(Kind::NatsServer, &ca.block(""), "");
     let leaf = hub.leaf_of(kind, "SP", "", "", RECONNECT);
     leaf.broker.await_log("TLS leafnode handshake error");
     leaf.broker.await_log("Leafnode connection closed: TLS Handshake Failure");
@@ -509,7 +511,7 @@ fn remote_deny_lists_filter_messages(kind: Kind) {
             to.take_all().into_iter().map(|message| message.subject).collect::<Vec<_>>()
         };
         assert_eq!(got(true), ["out", "both"]);
-        // Subjects that must not come from the hub do not go there either.
+        // Subjects denied for import are not exported either.
         assert_eq!(got(false), ["both"]);
     }
 }
@@ -526,19 +528,19 @@ fn mappings_apply_after_remote_deny_lists(kind: Kind) {
         here.publish("in.a", "denied");
         here.publish("dev.b", "mapped");
         await_interest(&mut here, &mut there);
-        let heard = there.take_all();
-        let heard: Vec<_> = heard.iter().map(|it| (&*it.subject, it.text())).collect();
-        assert_eq!(heard, [("in.b", "mapped".to_owned())]);
+        let received = there.take_all();
+        let received: Vec<_> = received.iter().map(|it| (&*it.subject, it.text())).collect();
+        assert_eq!(received, [("in.b", "mapped".to_owned())]);
     }
 }
 
-/// A hub that says as the test wants.
-struct Fake {
+/// A scripted hub.
+struct FakeHub {
     listener: TcpListener,
     leaf: Leaf,
 }
 
-impl Fake {
+impl FakeHub {
     fn start(kind: Kind, remote: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("nats-leaf://a:p@{}", listener.local_addr().unwrap());
@@ -548,7 +550,7 @@ impl Fake {
         Self { listener, leaf: Leaf { broker, _home } }
     }
 
-    /// The next connection, which has heard this.
+    /// Accepts the next connection and sends `first`.
     fn greet(&self, first: &str) -> Client {
         greet(&self.listener, first)
     }
@@ -569,15 +571,15 @@ const JOINED: &str = "INFO {\"server_id\":\"NX\",\"server_name\":\"F\",\"proto\"
                       \"connect_info\":true,\"remote_account\":\"A\"}\r\n";
 
 fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
-    let hub = Fake::start(kind, "deny_imports: \"in.>\"");
+    let hub = FakeHub::start(kind, "deny_imports: \"in.>\"");
     let mut raw = hub.greet(INFO);
-    let said = raw.await_text("\r\n");
-    let (before, rest) = said.split_once("\"server_id\":\"").unwrap();
-    let (_, behind) = rest.split_once('"').unwrap();
+    let output = raw.await_text("\r\n");
+    let (before, rest) = output.split_once("\"server_id\":\"").unwrap();
+    let (_, tail) = rest.split_once('"').unwrap();
     assert_eq!(before, "CONNECT {\"version\":\"2.15.1\",\"user\":\"a\",\"pass\":\"p\",");
     let expected = ",\"name\":\"SP\",\"cluster\":\"SP\",\"headers\":true,\"deny_pub\":[\"in.\\u003e\"],\
                     \"compress_mode\":\"off\",\"remote_account\":\"$G\",\"protocol\":3}\r\n";
-    assert_eq!(behind, expected);
+    assert_eq!(tail, expected);
     raw.send(JOINED);
     raw.await_text("LS+ $LDS.");
     let mut client = hub.leaf.client();
@@ -591,9 +593,9 @@ fn leaf_node_identifies_itself_to_the_hub(kind: Kind) {
     raw.await_text("LMSG up r 3\r\nyes\r\n");
 }
 
-/// A hub that says something else, or nothing, is left and dialled again.
+/// After invalid input or a timeout, the leaf node disconnects and redials.
 fn malformed_hub_input_closes_the_connection(kind: Kind) {
-    let hub = Fake::start(kind, "");
+    let hub = FakeHub::start(kind, "");
     let left = |mut raw: Client, expected: &str| {
         let rest = raw.read_to_end();
         assert!(rest.contains(expected), "{rest}");
@@ -615,7 +617,7 @@ fn malformed_hub_input_closes_the_connection(kind: Kind) {
 }
 
 fn leaf_node_learns_connect_urls_from_the_hub(kind: Kind) {
-    let hub = Fake::start(kind, "");
+    let hub = FakeHub::start(kind, "");
     let second = TcpListener::bind("127.0.0.1:0").unwrap();
     second.set_nonblocking(true).unwrap();
     let urls = format!("\"leafnode_urls\":[\"{}\"],\"nonce\"", second.local_addr().unwrap());
@@ -629,7 +631,7 @@ fn leaf_node_learns_connect_urls_from_the_hub(kind: Kind) {
     raw.await_text("\"user\":\"a\",\"pass\":\"p\"");
 }
 
-/// With nats-server the hub ends the connection, and messages behind the large one are lost.
+/// nats-server differs: the hub closes the connection, dropping the messages after the large one.
 fn message_over_the_hub_max_payload_is_not_forwarded(kind: Kind) {
     if kind == Kind::NatsServer {
         return;

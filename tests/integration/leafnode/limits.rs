@@ -1,4 +1,4 @@
-//! Limits of leaf nodes: their version, and the times of dials and writes.
+//! Leaf node limits: minimum version, dial timeout and write deadline.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::time::Duration;
@@ -24,7 +24,7 @@ fn server_below_min_version_gets_an_error(kind: Kind) {
     hub.raw(r#","name":"N","cluster":"N","version":"2.10.0""#).drain();
 }
 
-/// A listener that answers no further dial, and the connections that fill it.
+/// A listener with a full accept backlog, and the connections that fill it.
 fn full_listener() -> (TcpListener, Vec<TcpStream>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     rustix::net::listen(&listener, 0).unwrap();
@@ -49,7 +49,7 @@ fn remote_dial_timeout_is_enforced(kind: Kind) {
         slow.1, quick.1
     );
     let (broker, _home) = start(kind, &text, &[]);
-    // As many dials as would take a second each.
+    // With the default timeout, each of these dials would take a second.
     let failed = |at: SocketAddr| {
         let log = broker.log();
         let lines = log.lines().filter(|line| line.contains("Error trying to connect as leafnode"));
@@ -59,7 +59,7 @@ fn remote_dial_timeout_is_enforced(kind: Kind) {
     assert_eq!(failed(slow.1), 0, "{}", broker.log());
 }
 
-/// That of clients is an hour.
+/// The client write deadline is set to an hour.
 fn a_leaf_node_has_a_write_deadline_of_its_own(kind: Kind) {
     let own = "write_deadline: 100ms\nwrite_timeout: close";
     let hub = Hub::start(kind, own, "write_deadline: 1h\nmax_pending: 1GB");

@@ -1,4 +1,4 @@
-//! Leaf nodes: a real nats-server dials a hub, which is the real server first and then Ringmesh.
+//! The server under test as the hub of nats-server and scripted leaf nodes.
 
 mod clusters;
 mod compression;
@@ -34,18 +34,18 @@ on_each_kind! {
     malformed_lines_close_only_their_connection
 }
 
-/// Options that are missing end the start with their place and a remedy.
+/// Unsupported options fail startup with their location and a remedy.
 #[test]
 fn unsupported_options_are_rejected_with_their_location() {
     let home = tempfile::tempdir().unwrap();
     let path = home.path().join("server.conf");
-    let check = |text: &str, place: &str, remedy: &str| {
+    let check = |text: &str, location: &str, remedy: &str| {
         std::fs::write(&path, text).unwrap();
         let output = Kind::Ringmesh { shards: 1 }.run(&["-c", path.to_str().unwrap()], home.path());
-        let said = [&output.stderr[..], &output.stdout].map(String::from_utf8_lossy).concat();
-        assert!(!output.status.success(), "{text}: {said}");
-        let place = format!("{}:{place}", path.display());
-        assert!(said.contains(&place) && said.contains(remedy), "{text}: {said}");
+        let contents = [&output.stderr[..], &output.stdout].map(String::from_utf8_lossy).concat();
+        assert!(!output.status.success(), "{text}: {contents}");
+        let location = format!("{}:{location}", path.display());
+        assert!(contents.contains(&location) && contents.contains(remedy), "{text}: {contents}");
     };
     let proxy = "leafnodes { remotes: [ { url: \"nats://h\"\n proxy { url: \"http://p\" } } ] }\n";
     check(proxy, "2:", "hubs are dialled directly");
@@ -55,7 +55,7 @@ fn unsupported_options_are_rejected_with_their_location() {
     check(account, "2:", "cannot find local account \"X\"");
 }
 
-/// The name stands in lines to other members of the hub's cluster.
+/// The name is embedded in route operations within the hub's cluster.
 #[test]
 fn cluster_name_cannot_inject_protocol_lines() {
     let hub = Hub::start(Kind::Ringmesh { shards: 1 }, "", "");
@@ -65,7 +65,7 @@ fn cluster_name_cannot_inject_protocol_lines() {
     }
 }
 
-/// Others go on, and what waits for it has a bound.
+/// Its pending output is bounded and other connections are unaffected.
 #[test]
 fn a_leaf_node_that_reads_nothing_is_closed_as_a_slow_consumer() {
     let hub = Hub::start(Kind::Ringmesh { shards: 2 }, "", "max_pending: 2MB");
@@ -89,14 +89,14 @@ struct Hub {
 }
 
 impl Hub {
-    fn start(kind: Kind, inside: &str, behind: &str) -> Self {
-        Self::start_at(kind, "127.0.0.1:-1", inside, behind)
+    fn start(kind: Kind, inside: &str, top_level: &str) -> Self {
+        Self::start_at(kind, "127.0.0.1:-1", inside, top_level)
     }
 
-    /// The same at a given address, for tests that come back to one.
-    fn start_at(kind: Kind, address: &str, inside: &str, behind: &str) -> Self {
+    /// Starts a hub on a fixed address, for restart tests.
+    fn start_at(kind: Kind, address: &str, inside: &str, top_level: &str) -> Self {
         let listen = format!("listen: {address:?}\ncompression: off");
-        let text = format!("server_name: HUB\nleafnodes {{\n{listen}\n{inside}\n}}\n{behind}\n");
+        let text = format!("server_name: HUB\nleafnodes {{\n{listen}\n{inside}\n}}\n{top_level}\n");
         let (broker, home) = start(kind, &text, &["-m", "-1"]);
         Self { broker, _home: home }
     }
@@ -107,7 +107,7 @@ impl Hub {
         rest.lines().next().unwrap().trim().to_owned()
     }
 
-    /// A real server that dials the hub.
+    /// A nats-server leaf node of this hub.
     fn leaf(&self, name: &str, login: &str, remote: &str) -> Leaf {
         self.leaf_of(Kind::NatsServer, name, login, remote, "")
     }
@@ -115,15 +115,15 @@ impl Hub {
     fn leaf_of(&self, kind: Kind, name: &str, login: &str, remote: &str, more: &str) -> Leaf {
         let url = format!("nats-leaf://{login}{}", self.leaf_address());
         let remote = format!("{{ url: {url:?}\n{remote} }}");
-        let (inside, behind) = if more.contains('{') { ("", more) } else { (more, "") };
+        let (inside, top_level) = if more.contains('{') { ("", more) } else { (more, "") };
         let leafnodes = format!("leafnodes {{ remotes: [ {remote} ]\n{inside} }}\n");
-        let text = format!("server_name: {name}\n{leafnodes}{behind}\n");
+        let text = format!("server_name: {name}\n{leafnodes}{top_level}\n");
         let (broker, _home) = start(kind, &text, &[]);
         broker.await_log("Leafnode connection created for account");
         Leaf { broker, _home }
     }
 
-    /// A connection to where leaf nodes connect that has heard INFO.
+    /// Connects to the leaf node listener and reads INFO.
     fn greeted(&self) -> Client {
         let mut raw = Client::new(TcpStream::connect(self.leaf_address()).unwrap());
         let info = raw.await_text("\r\n");
@@ -131,7 +131,7 @@ impl Hub {
         raw
     }
 
-    /// A leaf node that speaks as the test says.
+    /// A scripted leaf node.
     fn raw(&self, connect: &str) -> Client {
         let mut raw = self.greeted();
         raw.send(format!("CONNECT {{\"headers\":true,\"protocol\":3{connect}}}\r\n"));
@@ -214,25 +214,25 @@ fn queue_group_prefers_non_leaf_members(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let leaf = hub.leaf("SP", "", "");
     let (mut here, mut there) = (hub.client(), leaf.client());
-    let (mut member, mut asker) = (hub.client(), hub.client());
+    let (mut member, mut requester) = (hub.client(), hub.client());
     there.queue_subscribe("work", "q");
-    await_interest(&mut asker, &mut there);
+    await_interest(&mut requester, &mut there);
     for _ in 0..10 {
-        asker.publish("work", "far");
+        requester.publish("work", "far");
     }
     assert!(there.messages(10).iter().all(|message| message.text() == "far"));
     member.queue_subscribe("work", "q");
     here.subscribe("work");
-    await_interest(&mut asker, &mut member);
-    await_interest(&mut asker, &mut here);
+    await_interest(&mut requester, &mut member);
+    await_interest(&mut requester, &mut here);
     for _ in 0..10 {
-        asker.publish("work", "near");
+        requester.publish("work", "near");
     }
     assert!(member.messages(10).iter().all(|message| message.text() == "near"));
     assert_eq!(here.messages(10).len(), 10);
-    await_interest(&mut asker, &mut there);
+    await_interest(&mut requester, &mut there);
     assert!(there.take_all().is_empty(), "the group was served at the hub");
-    // A client behind the leaf node finds the member there first.
+    // A client of the leaf node prefers the queue member there.
     let mut far = leaf.client();
     await_interest(&mut far, &mut there);
     for _ in 0..10 {
@@ -257,7 +257,7 @@ fn leaf_nodes_reach_each_other(kind: Kind) {
     assert!(to.take_all().is_empty(), "each subscription gets it once");
 }
 
-/// Isolation is about interest: an isolated leaf node is not told of that of others.
+/// Isolation only withholds other leaf nodes' interest.
 fn an_isolated_leaf_node_gets_what_others_send(kind: Kind) {
     let hub = Hub::start(kind, "", "");
     let mut alone = hub.raw(r#","name":"ONE","cluster":"ONE","isolate":true"#);
@@ -269,8 +269,8 @@ fn an_isolated_leaf_node_gets_what_others_send(kind: Kind) {
     alone.await_text("LMSG x 2\r\nhi\r\n");
     other.send("LS+ y\r\n");
     other.drain();
-    let heard = alone.drain();
-    assert!(!heard.contains("LS+ y"), "{heard}");
+    let received = alone.drain();
+    assert!(!received.contains("LS+ y"), "{received}");
 }
 
 fn a_large_message_crosses(kind: Kind) {
@@ -293,18 +293,18 @@ fn a_leaf_node_joins_the_account_of_its_user(kind: Kind) {
     let hub = Hub::start(kind, "", accounts);
     let leaf = hub.leaf("SP", "a:pa@", "");
     let mut here = client_of(&hub.broker, r#""user":"a","pass":"pa""#);
-    let mut stranger = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
+    let mut other_account = client_of(&hub.broker, r#""user":"b","pass":"pb""#);
     let mut there = leaf.client();
-    stranger.subscribe(">");
+    other_account.subscribe(">");
     here.subscribe("x");
     await_interest(&mut there, &mut here);
     there.publish("x", "for a");
     assert_eq!(here.message().text(), "for a");
-    stranger.flush();
-    assert!(stranger.take_all().is_empty());
+    other_account.flush();
+    assert!(other_account.take_all().is_empty());
     let refused = hub.raw(r#","user":"a","pass":"no""#).read_to_end();
     assert!(refused.contains("-ERR 'Authorization Violation'\r\n"), "{refused}");
-    // Users of its own hold instead of the server's.
+    // The listener's users replace the server's.
     let own = "authorization { users: [{ user: l, password: pl, account: B }] }";
     let hub = Hub::start(kind, own, accounts);
     let mut raw = hub.raw(r#","user":"l","pass":"pl","name":"N","cluster":"N""#);
@@ -329,7 +329,7 @@ fn leaf_account_does_not_bypass_authentication(kind: Kind) {
         let info = hub.raw(right).await_text("\r\n");
         assert!(info.contains(&format!("\"remote_account\":{account:?}")), "{server}: {info}");
     }
-    // Where no log-in is needed, leaf nodes are in that account.
+    // Without authentication, leaf nodes bind to that account.
     let hub = Hub::start(kind, "authorization { account: B }", "accounts { B {} }");
     for any in ["", by_name] {
         assert!(hub.raw(any).await_text("\r\n").contains("\"remote_account\":\"B\""));
@@ -401,9 +401,9 @@ fn permissions_apply_to_leaf_nodes(kind: Kind) {
 }
 
 fn leaf_nodes_connect_by_tls(kind: Kind) {
-    let authority = Authority::new();
-    let hub = Hub::start(kind, &authority.block(""), "");
-    let trust = format!("tls {{ ca_file: {:?} }}", authority.path("ca.pem"));
+    let ca = Authority::new();
+    let hub = Hub::start(kind, &ca.block(""), "");
+    let trust = format!("tls {{ ca_file: {:?} }}", ca.path("ca.pem"));
     let leaf = hub.leaf("SP", "", &trust);
     let (mut here, mut there) = (hub.client(), leaf.client());
     await_interest(&mut here, &mut there);
@@ -412,24 +412,24 @@ fn leaf_nodes_connect_by_tls(kind: Kind) {
 
 fn monitoring_lists_leaf_nodes(kind: Kind) {
     let hub = Hub::start(kind, "", "");
-    let ask = |path: &str| hub.broker.monitor(path);
-    assert_eq!(ask("/leafz")["leafs"].as_array().unwrap().len(), 0);
+    let monitor_json = |path: &str| hub.broker.monitor(path);
+    assert_eq!(monitor_json("/leafz")["leafs"].as_array().unwrap().len(), 0);
     let mut raw = hub.raw(r#","name":"N2","cluster":"N2""#);
     raw.send("LS+ w\r\nLS+ v q 2\r\n");
     raw.drain();
-    let all = ask("/leafz?subs=1");
+    let all = monitor_json("/leafz?subs=1");
     let leaf = &all["leafs"][0];
     assert_eq!((&all["leafnodes"], &leaf["name"]), (&1.into(), &"N2".into()), "{all}");
     assert_eq!((&leaf["account"], &leaf["subscriptions"]), (&"$G".into(), &2.into()), "{all}");
     assert_eq!(leaf["subscriptions_list"].as_array().unwrap().len(), 2, "{all}");
     assert_eq!((&leaf["is_spoke"], &leaf["ip"]), (&false.into(), &"127.0.0.1".into()), "{all}");
-    assert_eq!(ask("/leafz?acc=X")["leafs"].as_array().unwrap().len(), 0);
-    let varz = ask("/varz");
+    assert_eq!(monitor_json("/leafz?acc=X")["leafs"].as_array().unwrap().len(), 0);
+    let varz = monitor_json("/varz");
     assert_eq!(varz["leafnodes"], 1);
     let leaf = &varz["leaf"];
     assert_eq!((&leaf["host"], &leaf["auth_timeout"]), (&"127.0.0.1".into(), &2.into()), "{leaf}");
     drop(raw);
-    assert!(poll(|| (ask("/varz")["leafnodes"] == 0).then_some(())).is_some());
+    assert!(poll(|| (monitor_json("/varz")["leafnodes"] == 0).then_some(())).is_some());
 }
 
 fn interest_sent_to_a_leaf_node_excludes_its_own(kind: Kind) {
@@ -438,8 +438,11 @@ fn interest_sent_to_a_leaf_node_excludes_its_own(kind: Kind) {
     client.subscribe("before");
     client.flush();
     let mut raw = hub.raw(r#","name":"N","cluster":"N""#);
-    let heard = raw.await_text("LS+ before\r\n");
-    assert!(heard.starts_with("INFO {") && heard.contains(r#""connect_info":true"#), "{heard}");
+    let received = raw.await_text("LS+ before\r\n");
+    assert!(
+        received.starts_with("INFO {") && received.contains(r#""connect_info":true"#),
+        "{received}"
+    );
     let mut other = hub.raw(r#","name":"O","cluster":"O""#);
     raw.send("LS+ own\r\n");
     other.await_text("LS+ own\r\n");
@@ -460,9 +463,9 @@ fn interest_sent_to_a_leaf_node_excludes_its_own(kind: Kind) {
     client.unsubscribe(again);
     client.subscribe("last");
     client.flush();
-    let heard = raw.await_text("LS+ last\r\n");
-    assert_eq!(heard, "LS+ twice\r\nLS+ last\r\n");
-    // Its interest ends with it.
+    let received = raw.await_text("LS+ last\r\n");
+    assert_eq!(received, "LS+ twice\r\nLS+ last\r\n");
+    // Disconnecting withdraws its interest.
     drop(raw);
     other.await_text("LS- own\r\n");
 }
@@ -551,10 +554,11 @@ fn malformed_lines_close_only_their_connection(kind: Kind) {
         let end = raw.read_to_end();
         assert!(end.contains(error), "{line}: {end}");
     }
-    // Cut anywhere, a stream says the same; a huge weight is a weight.
+    // Parsing is independent of fragmentation, and a huge queue weight is valid.
     let mut raw = hub.raw(r#","name":"D","cluster":"D""#);
-    let said = "LS+ far q 999999999\r\nLMSG safe + r q 5\r\nhello\r\nLS- far q\r\nLS- never\r\n";
-    for byte in said.chars() {
+    let contents =
+        "LS+ far q 999999999\r\nLMSG safe + r q 5\r\nhello\r\nLS- far q\r\nLS- never\r\n";
+    for byte in contents.chars() {
         raw.send(&byte.to_string());
     }
     raw.drain();

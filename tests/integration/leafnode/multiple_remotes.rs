@@ -13,7 +13,7 @@ on_each_kind! {
     a_server_is_the_hub_of_those_that_it_dials
 }
 
-/// A leaf node with these remotes, once this number of them is connected.
+/// Starts a leaf node and waits for `connected` of its remotes.
 fn leaf(kind: Kind, remotes: &[String], connected: usize) -> Leaf {
     let remotes = remotes.join(", ");
     let text = format!("server_name: SP\nleafnodes {{ remotes: [ {remotes} ] }}\n");
@@ -53,7 +53,7 @@ fn an_account_has_several_hubs(kind: Kind) {
     }
 }
 
-/// nats-server joins them where the leaf node itself has a subscriber.
+/// nats-server differs: it forwards between hubs if the leaf node has a local subscriber.
 fn hubs_of_a_leaf_node_stay_isolated(kind: Kind) {
     for of in HUBS {
         let (hubs, leaf) = two_hubs(kind, of);
@@ -73,7 +73,7 @@ fn hubs_of_a_leaf_node_stay_isolated(kind: Kind) {
     }
 }
 
-/// They reach each other, and leaf nodes of their own, by way of it.
+/// It forwards between the servers that it dials and their leaf nodes.
 fn a_server_is_the_hub_of_those_that_it_dials(kind: Kind) {
     for of in HUBS {
         let below = ["ONE", "TWO"].map(|name| Hub::start(of, "", &format!("server_name: {name}")));
@@ -90,7 +90,7 @@ fn a_server_is_the_hub_of_those_that_it_dials(kind: Kind) {
     }
 }
 
-/// With nats-server each message comes twice.
+/// nats-server differs: it delivers each message twice.
 fn two_remotes_of_a_cluster_bring_each_message_once(kind: Kind) {
     if kind == Kind::NatsServer {
         return;

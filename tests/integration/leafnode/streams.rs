@@ -1,4 +1,4 @@
-//! Streams on both sides of a leaf node: each side keeps its own.
+//! JetStream on both sides of a leaf connection, with separate streams.
 
 use serde_json::Value;
 
@@ -14,7 +14,7 @@ on_each_kind! {
     a_session_of_mqtt_belongs_to_one_side
 }
 
-/// A hub and a leaf node that store, and their directories.
+/// A hub and a leaf node with JetStream.
 struct Pair {
     hub: Hub,
     leaf: Leaf,
@@ -68,7 +68,7 @@ fn an_object_is_stored_once(kind: Kind) {
     }
 }
 
-/// Clients publish objects there without the name of a domain.
+/// Clients publish objects without a domain prefix.
 fn an_object_reaches_the_only_store(kind: Kind) {
     for hub in HUBS {
         let pair = Pair::start(hub, kind);
@@ -80,7 +80,7 @@ fn an_object_reaches_the_only_store(kind: Kind) {
     }
 }
 
-/// In nats-server a client ends the connection of one with the same name at the other side.
+/// nats-server differs: the same client id takes over the connection on the other side.
 fn a_session_of_mqtt_belongs_to_one_side(kind: Kind) {
     if kind == Kind::NatsServer {
         return;
@@ -89,7 +89,7 @@ fn a_session_of_mqtt_belongs_to_one_side(kind: Kind) {
         let pair = Pair::start(hub, kind);
         let (mut here, mut there) = (pair.hub.client(), pair.leaf.client());
         if hub != Kind::NatsServer {
-            // Everything crosses that may.
+            // Create interest in every subject.
             here.subscribe(">");
             there.subscribe(">");
         }
@@ -109,7 +109,7 @@ fn a_session_of_mqtt_belongs_to_one_side(kind: Kind) {
         far.acknowledge(0x40, 1);
         far.disconnect();
         near.disconnect();
-        // Each finds its own subscriptions again.
+        // Each session resumes its own subscriptions.
         let (mut far, far_was_there) = Device::resume(&pair.hub.broker, &options);
         let (mut near, near_was_there) = Device::resume(&pair.leaf.broker, &options);
         assert!(far_was_there && near_was_there);

@@ -1,4 +1,4 @@
-//! Leaf nodes that come by WebSocket.
+//! Leaf nodes over WebSocket.
 
 use super::hubs::{HUBS, count};
 use super::{Hub, Leaf, start};
@@ -14,7 +14,7 @@ on_each_kind! {
     failed_websocket_upgrade_closes_the_connection
 }
 
-/// A hub that listens for WebSockets, too, and its address.
+/// A hub with a WebSocket listener, and its address.
 fn hub(of: Kind, websocket: &str) -> (Hub, String) {
     let text = format!("websocket {{ listen: \"127.0.0.1:-1\"\n{websocket} }}");
     let hub = Hub::start(of, "", &text);
@@ -62,10 +62,10 @@ fn a_hub_is_reached_by_websocket(kind: Kind) {
 }
 
 fn a_hub_is_reached_by_websocket_under_tls(kind: Kind) {
-    let authority = Authority::new();
-    let trust = format!("tls {{ ca_file: {:?} }}", authority.path("ca.pem"));
+    let ca = Authority::new();
+    let trust = format!("tls {{ ca_file: {:?} }}", ca.path("ca.pem"));
     for of in HUBS {
-        let (hub, address) = hub(of, &authority.block(""));
+        let (hub, address) = hub(of, &ca.block(""));
         check(&hub, &leaf(kind, &format!("wss://{address}"), &trust));
     }
 }
@@ -78,23 +78,23 @@ fn user_can_be_restricted_to_websocket(kind: Kind) {
         let (hub, address) = hub(of, &format!("no_tls: true }}\n{users}\nserver_metadata {{"));
         let refused = hub.raw(r#","user":"a","pass":"p""#).read_to_end();
         assert!(refused.contains("-ERR 'Authorization Violation'"), "{refused}");
-        let stranger = leaf(kind, &format!("ws://b:p@{address}"), "");
-        stranger.broker.await_log("Authorization Violation");
+        let rejected = leaf(kind, &format!("ws://b:p@{address}"), "");
+        rejected.broker.await_log("Authorization Violation");
         let known = leaf(kind, &format!("ws://a:p@{address}"), "");
         known.broker.await_log("JetStream using domains");
     }
 }
 
-/// It is dialled again.
+/// The leaf node then redials.
 fn failed_websocket_upgrade_closes_the_connection(kind: Kind) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("ws://{}/at", listener.local_addr().unwrap());
     let leaf = leaf(kind, &url, "");
-    for answer in ["HTTP/1.1 404 Not Found\r\n\r\n", "INFO {}\r\n\r\n"] {
+    for response in ["HTTP/1.1 404 Not Found\r\n\r\n", "INFO {}\r\n\r\n"] {
         let mut raw = Client::new(listener.accept().unwrap().0);
         let request = raw.await_text("\r\n\r\n");
         assert!(request.starts_with("GET /at/leafnode HTTP/1.1\r\n"), "{request}");
-        raw.send(answer);
+        raw.send(response);
         raw.read_to_end();
     }
     leaf.broker.await_log("Error soliciting websocket connection: ");

@@ -1,7 +1,6 @@
-//! The configurations in `docs/examples/`, each doing what it is there for.
+//! Runs the configurations in `docs/examples/`.
 //!
-//! A server gets a copy of its file in which only addresses differ: ports are free ones of loopback,
-//! and the names of other servers stand for it.
+//! Only addresses are rewritten: hosts become loopback, with free ports.
 
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
@@ -20,7 +19,7 @@ struct Server {
 }
 
 impl Server {
-    /// Starts an example; `changes` are texts of it and what stands in their places.
+    /// Starts an example after applying the `(from, to)` substitutions in `changes`.
     #[track_caller]
     fn start(example: &str, changes: &[(&str, &str)]) -> Self {
         let mut text = std::fs::read_to_string(root().join("docs/examples").join(example)).unwrap();
@@ -41,7 +40,7 @@ impl Server {
         self.broker.client()
     }
 
-    /// The routes that the server tells of.
+    /// The routes in `/routez`.
     fn routes(&self) -> Vec<Value> {
         let stream = TcpStream::connect(("127.0.0.1", self.monitor)).unwrap();
         let mut routez = http::get(stream, "/routez").expect("/routez answers");
@@ -98,25 +97,26 @@ fn three_nodes_form_a_mesh_that_carries_messages() {
 #[test]
 fn authenticated_cluster_accepts_only_the_correct_password() {
     let example = "authentication.conf";
-    // Hashing takes its time on a busy machine.
-    let patient = ("timeout: 2", "timeout: 20");
+    // bcrypt is slow on a loaded machine.
+    let long_timeout = ("timeout: 2", "timeout: 20");
     let ports = [(); 4].map(|()| Port::reserve());
     let [one, two, wrong, nobody] = ports.each_ref().map(Port::address);
-    let own = [("0.0.0.0:6222", &*one), ("nats-2:6222", &*two), ("nats-3:6222", &*nobody), patient];
+    let own =
+        [("0.0.0.0:6222", &*one), ("nats-2:6222", &*two), ("nats-3:6222", &*nobody), long_timeout];
     let server = Server::start(example, &own);
-    let dials_it = [("nats-2:6222", &*one), ("nats-3:6222", &*nobody), patient];
+    let dials_it = [("nats-2:6222", &*one), ("nats-3:6222", &*nobody), long_timeout];
     let friend = [("0.0.0.0:6222", &*two), ("nats-secure", "nats-2")];
     let friend = Server::start(example, &[&friend[..], &dials_it].concat());
-    let stranger = [
+    let rejected = [
         ("0.0.0.0:6222", &*wrong),
         ("nats-secure", "stranger"),
         ("cluster_route:cluster_password", "cluster_route:guessed"),
     ];
-    let stranger = Server::start(example, &[&stranger[..], &dials_it].concat());
+    let rejected = Server::start(example, &[&rejected[..], &dials_it].concat());
     server.broker.await_log("authentication error");
-    stranger.broker.await_log("Authorization Violation");
+    rejected.broker.await_log("Authorization Violation");
     server.await_routes_to(&["nats-2"]);
-    stranger.await_routes_to(&[]);
+    rejected.await_routes_to(&[]);
     carries_a_message(&friend, &server);
 }
 

@@ -1,7 +1,6 @@
-//! The log's words about clients, line by line beside the real server.
+//! Client log lines, compared with nats-server.
 //!
-//! Conversations go to both; their lines must be the same but for times, ports and numbers, so the
-//! tables below hold inputs and no outputs.
+//! Both servers get the same input, and their logs must match except for timestamps, ports and ids.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -10,12 +9,13 @@ use std::path::Path;
 
 use support::{Broker, Kind, TIMEOUT, poll};
 
-const OURS: [Kind; 2] = [Kind::Ringmesh { shards: 1 }, Kind::Ringmesh { shards: 4 }];
+const RINGMESH: [Kind; 2] = [Kind::Ringmesh { shards: 1 }, Kind::Ringmesh { shards: 4 }];
 
-/// Holds each conversation on a connection of its own; returns the lines about each.
-fn heard_in_log(kind: Kind, args: &[&str], conversations: &[&[u8]]) -> Vec<Vec<String>> {
+/// Sends each input on its own connection; returns the log lines for each.
+fn logged_lines(kind: Kind, args: &[&str], conversations: &[&[u8]]) -> Vec<Vec<String>> {
     let mut broker = Broker::start(kind, &[&["-T=false"], args].concat());
-    let ports: Vec<u16> = conversations.iter().map(|bytes| converse(broker.port, bytes)).collect();
+    let ports: Vec<u16> =
+        conversations.iter().map(|bytes| send_and_drain(broker.port, bytes)).collect();
     broker.signal("TERM");
     broker.wait_exit();
     broker.await_log("Server Exiting..");
@@ -23,8 +23,8 @@ fn heard_in_log(kind: Kind, args: &[&str], conversations: &[&[u8]]) -> Vec<Vec<S
     ports.iter().map(|port| lines_about(&log, *port)).collect()
 }
 
-/// Says something, then nothing more, and listens until the server closes, too.
-fn converse(port: u16, bytes: &[u8]) -> u16 {
+/// Sends the bytes, half-closes and reads until the server closes.
+fn send_and_drain(port: u16, bytes: &[u8]) -> u16 {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     let mut info = Vec::new();
@@ -39,10 +39,10 @@ fn converse(port: u16, bytes: &[u8]) -> u16 {
     stream.local_addr().unwrap().port()
 }
 
-/// The lines about the client with that port, without what no two runs have in common.
+/// The normalized log lines for the client with this port.
 fn lines_about(log: &str, port: u16) -> Vec<String> {
     let client = format!("127.0.0.1:{port} - cid:");
-    // Our server says more than that for those who look for faults in it.
+    // Ringmesh logs additional debug lines.
     let is_known = |line: &&str| !line.contains("[DBG]") || line.contains("Client connection");
     let lines = log.lines().filter(|line| line.contains(&client)).filter(is_known);
     let bare = |line: &str| {
@@ -53,30 +53,30 @@ fn lines_about(log: &str, port: u16) -> Vec<String> {
     lines.map(bare).collect()
 }
 
-/// Ringmesh must say of each conversation what the real server says; all differences are told.
-fn says_the_same(args: &[&str], conversations: &[&[u8]]) {
-    let real = heard_in_log(Kind::NatsServer, args, conversations);
-    for kind in OURS {
-        let ours = heard_in_log(kind, args, conversations);
+/// Compares the log of each input with nats-server and reports all differences.
+fn assert_same_log(args: &[&str], conversations: &[&[u8]]) {
+    let reference = logged_lines(Kind::NatsServer, args, conversations);
+    for kind in RINGMESH {
+        let ours = logged_lines(kind, args, conversations);
         let differences: Vec<String> = conversations
             .iter()
-            .zip(real.iter().zip(&ours))
-            .filter(|(_, (real, ours))| real != ours)
-            .map(|(bytes, (real, ours))| {
+            .zip(reference.iter().zip(&ours))
+            .filter(|(_, (reference, ours))| reference != ours)
+            .map(|(bytes, (reference, ours))| {
                 let bytes = bytes.escape_ascii();
-                format!("{bytes}\n  nats-server: {real:#?}\n  {kind}: {ours:#?}")
+                format!("{bytes}\n  nats-server: {reference:#?}\n  {kind}: {ours:#?}")
             })
             .collect();
         assert!(differences.is_empty(), "{}", differences.join("\n"));
     }
 }
 
-/// The same with a configuration file.
-fn says_the_same_with(config: &str, args: &[&str], conversations: &[&[u8]]) {
+/// Like [`assert_same_log`], with a configuration file.
+fn assert_same_log_with(config: &str, args: &[&str], conversations: &[&[u8]]) {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.conf");
     std::fs::write(&path, config).unwrap();
-    says_the_same(&[args, &["-c", text(&path)]].concat(), conversations);
+    assert_same_log(&[args, &["-c", text(&path)]].concat(), conversations);
 }
 
 fn text(path: &Path) -> &str {
@@ -86,7 +86,7 @@ fn text(path: &Path) -> &str {
 #[test]
 fn protocol_errors_are_logged_like_nats_server() {
     let long = [b"SUB ".as_slice(), &[b'a'; 5000], b" 1\r\n"].concat();
-    says_the_same(
+    assert_same_log(
         &[],
         &[
             b"PUB a\r\n",
@@ -136,13 +136,13 @@ fn protocol_errors_are_logged_like_nats_server() {
 
 #[test]
 fn limits_that_are_reached_are_logged_as_by_nats_server() {
-    says_the_same_with(
+    assert_same_log_with(
         "max_subscriptions: 1\nmax_sub_tokens: 2\n",
         &[],
         &[b"SUB a 1\r\nSUB b 2\r\nSUB c 3\r\n", b"SUB a.b.c 1\r\nSUB a.b.c q 2\r\n"],
     );
-    says_the_same_with("max_connections: 0\n", &[], &[b""]);
-    says_the_same_with(
+    assert_same_log_with("max_connections: 0\n", &[], &[b""]);
+    assert_same_log_with(
         "no_header_support: true\n",
         &[],
         &[b"CONNECT {\"no_responders\":true,\"headers\":true}\r\n", b"HPUB a 1 2\r\n"],
@@ -153,7 +153,7 @@ fn limits_that_are_reached_are_logged_as_by_nats_server() {
 fn a_login_that_fails_is_logged_as_by_nats_server() {
     let hash = "$2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq";
     let users = format!("{{user: u, pass: p}}, {{user: v, pass: \"{hash}\"}}");
-    says_the_same_with(
+    assert_same_log_with(
         &format!("authorization {{ users: [ {users} ] }}\n"),
         &[],
         &[
@@ -192,25 +192,25 @@ fn a_trace_shows_the_protocol_as_nats_server_does() {
         b"CONNECT {\"auth_token\": \"x y\" , \"nkey\":\"Uabc\",\"sig\":\"s\", \"mysig\":\"b\"}\r\n",
         b"CONNECT {\"account\":\"x\"}\r\n",
     ];
-    says_the_same(&["-DV"], conversations);
-    says_the_same(&["-V", "--max_traced_msg_len", "3"], conversations);
-    says_the_same_with("trace_headers: true\n", &["-V"], conversations);
+    assert_same_log(&["-DV"], conversations);
+    assert_same_log(&["-V", "--max_traced_msg_len", "3"], conversations);
+    assert_same_log_with("trace_headers: true\n", &["-V"], conversations);
 }
 
 #[test]
 fn errors_sent_to_clients_are_traced() {
-    for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
+    for kind in [Kind::NatsServer, RINGMESH[0], RINGMESH[1]] {
         let broker = Broker::start(kind, &["-V"]);
-        converse(broker.port, b"FOO\r\n");
+        send_and_drain(broker.port, b"FOO\r\n");
         broker.await_log(" - ->> [-ERR Unknown Protocol Operation]\n");
-        converse(broker.port, b"PUB $GR.x 0\r\n\r\n");
+        send_and_drain(broker.port, b"PUB $GR.x 0\r\n\r\n");
         broker.await_log(" - ->> [-ERR Permissions Violation for Publish to \"$GR.x\"]\n");
     }
 }
 
 #[test]
 fn malformed_credentials_are_not_logged() {
-    for kind in OURS {
+    for kind in RINGMESH {
         let broker = Broker::start(kind, &["-DV", "--user", "ann", "--pass", "x"]);
         for secret in [
             b"CONNECT {\"user\":\"ann\",\"pass\":\"hush\\\"hush\"}\r\n".as_slice(),
@@ -220,7 +220,7 @@ fn malformed_credentials_are_not_logged() {
             b"CONNECT {pass:hush}\r\n",
             b"CONNEC {\"pass\":\"hush\"}\r\n",
         ] {
-            converse(broker.port, secret);
+            send_and_drain(broker.port, secret);
         }
         let count = |log: &str| log.matches("Client connection closed").count();
         assert!(poll(|| (count(&broker.log()) == 6).then_some(())).is_some(), "{}", broker.log());
@@ -230,7 +230,7 @@ fn malformed_credentials_are_not_logged() {
 
 #[test]
 fn reload_logs_the_number_of_closed_connections() {
-    for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
+    for kind in [Kind::NatsServer, RINGMESH[0], RINGMESH[1]] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         std::fs::write(&path, "max_connections: 9\n").unwrap();
@@ -247,8 +247,8 @@ fn reload_logs_the_number_of_closed_connections() {
 
 #[test]
 fn reload_closes_excess_connections_across_shards() {
-    for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
-        // Shards take clients in turn: those that stay are on one shard, whichever.
+    for kind in [Kind::NatsServer, RINGMESH[0], RINGMESH[1]] {
+        // Clients are assigned round-robin, so those that remain share a shard. Try each shard.
         for stays in 0..4 {
             let dir = tempfile::tempdir().unwrap();
             let path = dir.path().join("x.conf");
@@ -272,23 +272,23 @@ fn reload_closes_excess_connections_across_shards() {
     }
 }
 
-/// A client that has said CONNECT.
+/// A client that has sent CONNECT.
 fn connected(port: u16) -> TcpStream {
     let mut stream = TcpStream::connect(("127.0.0.1", port)).unwrap();
     stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(b"CONNECT {\"verbose\":false}\r\nPING\r\n").unwrap();
-    let mut heard = Vec::new();
-    while !heard.ends_with(b"PONG\r\n") {
+    let mut received = Vec::new();
+    while !received.ends_with(b"PONG\r\n") {
         let mut byte = [0];
         stream.read_exact(&mut byte).unwrap();
-        heard.push(byte[0]);
+        received.push(byte[0]);
     }
     stream
 }
 
 #[test]
 fn slow_consumers_are_logged_like_nats_server() {
-    for kind in [Kind::NatsServer, OURS[0], OURS[1]] {
+    for kind in [Kind::NatsServer, RINGMESH[0], RINGMESH[1]] {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.conf");
         std::fs::write(&path, "write_deadline: \"500ms\"\nmax_pending: 100MB\n").unwrap();
@@ -309,8 +309,8 @@ fn slow_consumers_are_logged_like_nats_server() {
     }
 }
 
-/// Lines of the server's own messages while a client of an account comes, without what differs between runs.
-fn said_by_the_server(kind: Kind, flag: &str) -> BTreeSet<String> {
+/// The normalized trace lines of the system messages sent when a client connects.
+fn system_trace(kind: Kind, flag: &str) -> BTreeSet<String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("x.conf");
     let accounts = "accounts {
@@ -325,53 +325,54 @@ fn said_by_the_server(kind: Kind, flag: &str) -> BTreeSet<String> {
     let connect = b"CONNECT {\"user\":\"s\",\"pass\":\"s\"}\r\n";
     listener.write_all(connect).unwrap();
     listener.write_all(b"SUB $SYS.ACCOUNT.A.SERVER.CONNS 1\r\nPING\r\n").unwrap();
-    let mut heard = Vec::new();
-    let mut hear = |what: &str| {
-        while !String::from_utf8_lossy(&heard).contains(what) {
+    let mut received = Vec::new();
+    let mut await_text = |what: &str| {
+        while !String::from_utf8_lossy(&received).contains(what) {
             let mut bytes = [0; 1024];
             let len = listener.read(&mut bytes).unwrap();
-            heard.extend_from_slice(&bytes[..len]);
+            received.extend_from_slice(&bytes[..len]);
         }
     };
-    hear("PONG");
-    converse(broker.port, b"CONNECT {\"user\":\"a\",\"pass\":\"a\"}\r\nPING\r\n");
-    // The server has said that; whether it is in the log is the question.
-    hear("MSG $SYS.ACCOUNT.A.SERVER.CONNS 1");
+    await_text("PONG");
+    send_and_drain(broker.port, b"CONNECT {\"user\":\"a\",\"pass\":\"a\"}\r\nPING\r\n");
+    // The message has been sent, so any trace of it is in the log.
+    await_text("MSG $SYS.ACCOUNT.A.SERVER.CONNS 1");
     broker.signal("TERM");
     broker.wait_exit();
     broker.await_log("Server Exiting..");
     let log = broker.log();
-    let said = log.lines().filter_map(|line| line.split_once("[TRC] SYSTEM - "));
-    let bare = said.map(|(_, said)| {
-        let digits = said.split_inclusive(|c: char| !c.is_ascii_digit());
+    let output = log.lines().filter_map(|line| line.split_once("[TRC] SYSTEM - "));
+    let bare = output.map(|(_, output)| {
+        let digits = output.split_inclusive(|c: char| !c.is_ascii_digit());
         let numbered = |part: &str| match part.trim_start_matches(|c: char| c.is_ascii_digit()) {
             rest if rest.len() == part.len() => part.to_owned(),
             rest => format!("#{rest}"),
         };
         digits.map(numbered).collect::<String>()
     });
-    let is_about_a = |said: &String| said.contains("ACCOUNT.A.") || said.contains("PING.VARZ");
-    // Of a payload the beginning: what follows tells of the server.
-    let bare = bare.map(|said| said.split("\\\"id\\\"").next().unwrap().to_owned());
-    bare.filter(|said| is_about_a(said) || said.contains("account_connections")).collect()
+    let is_about_a =
+        |output: &String| output.contains("ACCOUNT.A.") || output.contains("PING.VARZ");
+    // Keep only the payload's prefix; the rest is server metadata.
+    let bare = bare.map(|output| output.split("\\\"id\\\"").next().unwrap().to_owned());
+    bare.filter(|output| is_about_a(output) || output.contains("account_connections")).collect()
 }
 
 #[test]
 fn verbose_trace_includes_system_messages() {
-    let kinds = [&[Kind::NatsServer], &OURS[..]].concat();
-    let said = kinds.iter().map(|kind| (kind, said_by_the_server(*kind, "-VV")));
-    let said: Vec<_> = said.collect();
+    let kinds = [&[Kind::NatsServer], &RINGMESH[..]].concat();
+    let output = kinds.iter().map(|kind| (kind, system_trace(*kind, "-VV")));
+    let output: Vec<_> = output.collect();
     for expected in [
         "<<- [SUB $SYS.REQ.SERVER.PING.VARZ  #]",
         "<<- [PUB $SYS.ACCOUNT.A.SERVER.CONNS  #]",
         "<<- [PUB $SYS.SERVER.ACCOUNT.A.CONNS  #]",
         r#"<<- MSG_PAYLOAD: ["{\"type\":\"io.nats.server.advisory.v#.account_connections\","#,
     ] {
-        for (kind, said) in &said {
-            assert!(said.contains(expected), "{kind}, {expected}: {said:#?}");
+        for (kind, output) in &output {
+            assert!(output.contains(expected), "{kind}, {expected}: {output:#?}");
         }
     }
-    for kind in OURS {
-        assert_eq!(said_by_the_server(kind, "-V"), BTreeSet::new(), "{kind}");
+    for kind in RINGMESH {
+        assert_eq!(system_trace(kind, "-V"), BTreeSet::new(), "{kind}");
     }
 }

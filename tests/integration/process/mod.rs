@@ -1,8 +1,7 @@
-//! The program as a process: flags, exit codes, files, signals, log, configuration check.
+//! Process behaviour: flags, exit codes, files, signals, logging and the configuration check.
 //!
-//! Where only texts are compared, the real nats-server runs beside Ringmesh and says what is right,
-//! so the tables below hold inputs and no outputs. Ringmesh answers under the name `nats-server`
-//! there, which is when it promises the same texts.
+//! Where output is compared, nats-server provides the expected text. Ringmesh then runs under the
+//! name `nats-server`, which selects its compatible output.
 
 mod examples;
 mod logging;
@@ -20,41 +19,41 @@ use support::Listener;
 use support::{Broker, Kind, http, poll, send_signal};
 use tempfile::TempDir;
 
-const OURS: Kind = Kind::Ringmesh { shards: 1 };
+const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 
 /// Runs a test on Ringmesh, and in a full run on nats-server first.
 fn on_each_broker(test: impl Fn(Kind)) {
-    let all = vec![Kind::NatsServer, OURS, Kind::Ringmesh { shards: 4 }];
+    let all = vec![Kind::NatsServer, RINGMESH, Kind::Ringmesh { shards: 4 }];
     for kind in support::scaled(vec![Kind::DEFAULT], all) {
         test(kind);
     }
 }
 
-// --- What the program says before it serves ---
+// --- Output before startup ---
 
-/// The output and the exit code of a run that ends by itself.
+/// The output and exit code of a completed run.
 #[derive(Debug, PartialEq, Eq)]
-struct Said {
+struct RunOutput {
     exit_code: Option<i32>,
     stderr: String,
     /// Usage texts name each program's own flags, so only their presence is compared.
     stdout: String,
 }
 
-fn say(kind: Kind, args: &[&str], dir: &Path) -> Said {
+fn run_to_exit(kind: Kind, args: &[&str], dir: &Path) -> RunOutput {
     let link = dir.join("nats-server");
     let _ = std::fs::remove_file(&link);
     symlink(kind.binary(), &link).unwrap();
     let output = support::run(&link, args, dir);
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
-    Said {
+    RunOutput {
         exit_code: output.status.code(),
         stderr: sorted_lines(&String::from_utf8_lossy(&output.stderr)),
         stdout: if stdout.contains("Usage: ") { "usage".to_owned() } else { stdout },
     }
 }
 
-/// Of several errors nats-server tells now this and now that one first.
+/// nats-server reports multiple errors in arbitrary order.
 fn sorted_lines(text: &str) -> String {
     let (prefix, rest) = text.split_once(": ").unwrap_or(("", text));
     let mut lines: Vec<_> = rest.split('\n').collect();
@@ -62,17 +61,19 @@ fn sorted_lines(text: &str) -> String {
     format!("{prefix}: {}", lines.join("\n"))
 }
 
-/// Ringmesh must say what the real server says, to the byte; all differences are told.
-fn says_the_same(runs: &[&[&str]], prepare: impl Fn(&Path)) {
+/// Compares output with nats-server byte for byte and reports all differences.
+fn assert_same_output(runs: &[&[&str]], prepare: impl Fn(&Path)) {
     let dir = tempfile::tempdir().unwrap();
     prepare(dir.path());
     let differences: Vec<String> = runs
         .iter()
         .filter_map(|args| {
-            let (real, ours) =
-                (say(Kind::NatsServer, args, dir.path()), say(OURS, args, dir.path()));
-            (real != ours)
-                .then(|| format!("{args:?}\n  nats-server: {real:?}\n  ringmesh:    {ours:?}"))
+            let (reference, ours) = (
+                run_to_exit(Kind::NatsServer, args, dir.path()),
+                run_to_exit(RINGMESH, args, dir.path()),
+            );
+            (reference != ours)
+                .then(|| format!("{args:?}\n  nats-server: {reference:?}\n  ringmesh:    {ours:?}"))
         })
         .collect();
     assert!(differences.is_empty(), "{}", differences.join("\n"));
@@ -80,7 +81,7 @@ fn says_the_same(runs: &[&[&str]], prepare: impl Fn(&Path)) {
 
 #[test]
 fn flags_that_exit_behave_like_nats_server() {
-    says_the_same(
+    assert_same_output(
         &[
             &["-v"],
             &["--version"],
@@ -117,7 +118,7 @@ fn flags_that_exit_behave_like_nats_server() {
 
 #[test]
 fn signalling_a_missing_process_fails_like_nats_server() {
-    says_the_same(
+    assert_same_output(
         &[
             &["--signal", "foo=999999"],
             &["--signal", "reload=abc"],
@@ -135,7 +136,7 @@ fn signalling_a_missing_process_fails_like_nats_server() {
 #[test]
 fn binary_named_ringmesh_prints_its_own_version() {
     let dir = tempfile::tempdir().unwrap();
-    let output = OURS.run(&["-v"], dir.path());
+    let output = RINGMESH.run(&["-v"], dir.path());
     let stdout = String::from_utf8(output.stdout).unwrap();
     assert_eq!(stdout, format!("ringmesh: v{}\n", env!("CARGO_PKG_VERSION")));
     assert_eq!(output.status.code(), Some(0));
@@ -143,7 +144,7 @@ fn binary_named_ringmesh_prints_its_own_version() {
 
 #[test]
 fn help_about_tls_is_no_error() {
-    for kind in [Kind::NatsServer, OURS] {
+    for kind in [Kind::NatsServer, RINGMESH] {
         let dir = tempfile::tempdir().unwrap();
         let output = kind.run(&["--help_tls"], dir.path());
         assert_eq!(output.status.code(), Some(0), "{kind}");
@@ -155,7 +156,7 @@ fn help_about_tls_is_no_error() {
 
 /// Files that `-t` accepts, warns of, or refuses; each is checked under the name `x.conf`.
 const CONFIGURATIONS: &[&str] = &[
-    // Forms of the language.
+    // Syntax.
     "port: 4222\n",
     "port = 4222",
     "port 4222",
@@ -251,7 +252,7 @@ const CONFIGURATIONS: &[&str] = &[
     "server_name: (\nblock\n)\n",
     "authorization { user: a, pass: $2a$04$abcdefghijklmnopqrstuu369LYjJlegQeGD0CWsjs58fASePKjWq }",
     "jetstream { enabled: false, store_dir: nowhere }",
-    // Wrong configurations.
+    // Invalid configurations.
     "",
     "\n\n# nothing\n",
     "nonsense: 1",
@@ -285,9 +286,12 @@ fn config_check_matches_nats_server() {
     let check = |text: &&str| {
         std::fs::write(dir.path().join("x.conf"), text).unwrap();
         let args = ["-t", "-c", "x.conf"];
-        let (real, ours) = (say(Kind::NatsServer, &args, dir.path()), say(OURS, &args, dir.path()));
-        (real != ours)
-            .then(|| format!("{text:?}\n  nats-server: {real:?}\n  ringmesh:    {ours:?}"))
+        let (reference, ours) = (
+            run_to_exit(Kind::NatsServer, &args, dir.path()),
+            run_to_exit(RINGMESH, &args, dir.path()),
+        );
+        (reference != ours)
+            .then(|| format!("{text:?}\n  nats-server: {reference:?}\n  ringmesh:    {ours:?}"))
     };
     let differences: Vec<String> = CONFIGURATIONS.iter().filter_map(check).collect();
     let (count, all) = (differences.len(), CONFIGURATIONS.len());
@@ -350,8 +354,8 @@ fn unwritable_files_are_reported() {
         let fails = |flag, expected: &str| {
             let output =
                 kind.run(&["-a", "127.0.0.1", "-p", "-1", flag, &text(&nowhere)], dir.path());
-            let said = String::from_utf8_lossy(&output.stderr);
-            assert!(said.ends_with(&format!("{expected}{missing}\n")), "{kind}: {said}");
+            let printed = String::from_utf8_lossy(&output.stderr);
+            assert!(printed.ends_with(&format!("{expected}{missing}\n")), "{kind}: {printed}");
             assert_eq!(output.status.code(), Some(1), "{kind}");
         };
         fails("-l", "error opening file: ");
@@ -420,7 +424,7 @@ fn the_log_has_the_lines_that_tools_look_for() {
     });
 }
 
-/// Until then they go to another server.
+/// Until then, clients fail over to another server.
 #[test]
 fn clients_are_accepted_after_stream_recovery() {
     on_each_broker(|kind| {
@@ -503,14 +507,14 @@ fn log_rotation_reports_the_backup_file() {
         let args = [text("-l"), text(&log), text("--log_size_limit"), text("300")];
         let mut broker = Quiet::start(kind, &args);
         let prefix = format!("[INF] Rotated log, backup saved as \"{}.", text(&log));
-        let said = || {
+        let printed = || {
             let files = std::fs::read_dir(dir.path()).unwrap();
             let read = |file: std::io::Result<std::fs::DirEntry>| {
                 std::fs::read_to_string(file.unwrap().path()).unwrap_or_default()
             };
             files.map(read).any(|text| text.contains(&prefix)).then_some(())
         };
-        assert!(poll(said).is_some(), "{kind}");
+        assert!(poll(printed).is_some(), "{kind}");
         assert_eq!(broker.stop(), "", "{kind}");
     });
 }
@@ -531,7 +535,7 @@ fn plaintext_passwords_cause_a_warning() {
 #[test]
 fn user_and_token_flags_conflict_with_accounts() {
     let config = "accounts { A: { users: [ {user: a, password: b} ] } }\n";
-    says_the_same(
+    assert_same_output(
         &[
             &["-c", "x.conf", "--user", "u", "--pass", "p"],
             &["-c", "x.conf", "--auth", "t"],
@@ -627,7 +631,7 @@ fn delivery_updates_last_activity() {
         let stream = TcpStream::connect(broker.monitor_address()).unwrap();
         let connz = http::get(stream, "/connz").expect("/connz answers");
         let active = |at: usize| connz["connections"][at]["last_activity"].as_str().unwrap();
-        // Without the zone letter the order of the texts is that of the times.
+        // Without the zone suffix, timestamps sort lexicographically.
         let [listener, talker] = [0, 1].map(|at| active(at).trim_end_matches('Z'));
         assert!(listener >= talker, "{kind}: {connz:#}");
     });
@@ -644,7 +648,7 @@ fn await_in_file(path: &Path, wanted: &str) {
     assert!(poll(read).is_some(), "no {wanted:?} in {}", path.display());
 }
 
-/// A broker that logs to a file, so that its standard error tells nothing.
+/// A broker that logs to a file instead of stderr.
 struct Quiet {
     child: std::process::Child,
     dir: TempDir,
@@ -659,7 +663,7 @@ impl Quiet {
         Self { child: command.spawn().unwrap(), dir }
     }
 
-    /// Ends it and gives what it wrote to standard error.
+    /// Stops the broker and returns its stderr.
     fn stop(&mut self) -> String {
         send_signal(self.child.id(), "TERM");
         self.child.wait().unwrap();

@@ -1,4 +1,4 @@
-//! Packages, the root file system of the container image, and the service, each made and tried.
+//! Builds and checks the packages, the container root file system and the systemd unit.
 
 use std::io::BufReader;
 use std::net::TcpStream;
@@ -8,13 +8,13 @@ use std::process::{Command, Output, Stdio};
 use support::{Client, skipped};
 use support::{Kind, Log, root, wait_exit};
 
-const OURS: Kind = Kind::Ringmesh { shards: 1 };
+const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
 
 #[test]
 fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums() {
     let dir = tempfile::tempdir().unwrap();
     let mut package = Command::new(root().join("scripts/package"));
-    package.arg("--binary").arg(OURS.binary()).arg("--out").arg(dir.path());
+    package.arg("--binary").arg(RINGMESH.binary()).arg("--out").arg(dir.path());
     // Compressing a debug binary with xz would dominate the test.
     package.env("DPKG_DEB_COMPRESSOR_TYPE", "none");
     let made = succeed(&mut package);
@@ -42,10 +42,12 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
 #[test]
 fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
     let dir = tempfile::tempdir().unwrap();
-    // The others must be able to enter it.
+    // Other users need access to the directory.
     let image = dir.path().join("image");
     succeed(
-        Command::new(root().join("scripts/packaging/image-root")).arg(OURS.binary()).arg(&image),
+        Command::new(root().join("scripts/packaging/image-root"))
+            .arg(RINGMESH.binary())
+            .arg(&image),
     );
     add_libraries(&image);
     // The runtime of the container adds this file.
@@ -71,23 +73,23 @@ fn the_image_serves_as_another_user_under_the_paths_of_the_official_one() {
     let port = text.split("client connections on 127.0.0.1:").nth(1).unwrap();
     let port: u16 = port.lines().next().unwrap().parse().unwrap();
     drop(Client::login(TcpStream::connect(("127.0.0.1", port)).unwrap(), ""));
-    // As the chart ends a server, with the name alone.
+    // Stop the server as the Helm chart does, by bare command name.
     succeed(
         inside().args(["nats-server", "-sl=term=/var/run/nats/nats.pid"]).env("PATH", PATH_INSIDE),
     );
     assert!(wait_exit(&mut server).is_some_and(|status| status.success()), "{}", log.text());
-    // Names are found: the route's address refuses, and is not unknown.
+    // Name resolution works: the dial is refused rather than unresolved.
     assert!(log.text().contains("dial tcp 127.0.0.1:1: connect"), "{}", log.text());
 }
 
 /// The search path of the image, and that of `chroot` itself.
 const PATH_INSIDE: &str = "/usr/local/bin:/:/usr/sbin:/usr/bin";
 
-/// A binary for tests is not static: its libraries go with it.
+/// Test binaries are dynamically linked, so copy their libraries too.
 fn add_libraries(image: &Path) {
-    let told = Command::new("ldd").arg(OURS.binary()).output().unwrap();
-    let told = String::from_utf8(told.stdout).unwrap();
-    for library in told.split_whitespace().filter(|word| word.starts_with('/')) {
+    let text = Command::new("ldd").arg(RINGMESH.binary()).output().unwrap();
+    let text = String::from_utf8(text.stdout).unwrap();
+    for library in text.split_whitespace().filter(|word| word.starts_with('/')) {
         let target = image.join(library.trim_start_matches('/'));
         std::fs::create_dir_all(target.parent().unwrap()).unwrap();
         std::fs::copy(library, target).unwrap();
@@ -103,8 +105,8 @@ fn systemd_unit_is_valid_and_hardened() {
     let dir = tempfile::tempdir().unwrap();
     let unit = dir.path().join("ringmesh.service");
     let text = std::fs::read_to_string(root().join("scripts/packaging/ringmesh.service")).unwrap();
-    // The program must be there when the unit is looked at.
-    let program = OURS.binary().display().to_string();
+    // Verifying the unit requires the executable to exist.
+    let program = RINGMESH.binary().display().to_string();
     std::fs::write(&unit, text.replace("/usr/bin/ringmesh", &program)).unwrap();
     let verified = Command::new("systemd-analyze").arg("verify").arg(&unit).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&verified.stderr), "", "{}", verified.status);
@@ -118,7 +120,7 @@ fn find(dir: &Path, end: &str) -> Option<PathBuf> {
     files.find(|path| path.to_string_lossy().ends_with(end))
 }
 
-/// Runs a command that must go well, and returns what it prints.
+/// Runs a command, asserts success and returns its output.
 #[track_caller]
 fn succeed(command: &mut Command) -> String {
     let Output { status, stdout, stderr } = command.output().unwrap();

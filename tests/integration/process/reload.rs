@@ -1,4 +1,4 @@
-//! A running server reads its configuration again.
+//! Configuration reload.
 
 use super::{on_each_broker, text};
 use support::Listener;
@@ -129,15 +129,15 @@ fn reload_keeps_clients_with_valid_credentials() {
     });
 }
 
-/// The hashes of `p` and `t`, which cost little.
+/// Low-cost bcrypt hashes of `p` and `t`.
 const P_HASH: &str = "$2b$04$abcdefghijklmnopqrstuudMegMbPN37MbpdEfAtP66w1z0RBCtLG";
 const T_HASH: &str = "$2b$04$abcdefghijklmnopqrstuueS/Ms9iFHHLj0u1TUrroHJNenyIHvcm";
 
-/// The fate of a client when a reload comes.
+/// The effect of a reload on a client.
 #[derive(Clone, Copy)]
 enum After {
     Stays,
-    /// It is closed without a word.
+    /// Closed without an error.
     Leaves,
     Refused,
 }
@@ -160,7 +160,7 @@ fn reload_with_a_client(
     broker.await_log("[INF] Reloaded server configuration (sha256:");
     match expected {
         After::Stays => {
-            // A log-in that needs a hash comes behind the hash that the reload needs.
+            // A barrier: this bcrypt check is queued after the reload's.
             let mut next = broker.connect(Listener::Client);
             next.send(format!("CONNECT {{\"verbose\":false{credentials}}}\r\nPING\r\n"));
             next.read_until("PONG\r\n");

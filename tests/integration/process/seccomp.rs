@@ -1,27 +1,27 @@
-//! Hosts that forbid system calls, or do not know them: containers and older kernels.
+//! Blocked or missing system calls, as in containers and on older kernels.
 //!
-//! A test puts a filter on its own thread, which all that it starts inherits.
+//! Each test installs a seccomp filter on its own thread, which child processes inherit.
 
 use std::path::Path;
 
 use support::{Broker, Kind};
 
-const OURS: Kind = Kind::Ringmesh { shards: 1 };
-/// The three calls of io_uring.
+const RINGMESH: Kind = Kind::Ringmesh { shards: 1 };
+/// The three io_uring system calls.
 const IO_URING: (u32, u32) = (425, 427);
-/// The first call that came after Linux 4.18; earlier ones have lower numbers.
+/// System calls added after Linux 4.18.
 const AFTER_4_18: (u32, u32) = (424, u32::MAX);
 
 #[test]
 fn every_transcript_passes_where_io_uring_is_forbidden() {
     refuse(IO_URING, libc::EPERM);
-    crate::protocol::runner::play_all(OURS, "");
+    crate::protocol::runner::play_all(RINGMESH, "");
 }
 
 #[test]
 fn epoll_fallback_is_logged_once_with_its_cause() {
     refuse(IO_URING, libc::EPERM);
-    let broker = Broker::start::<&str>(OURS, &["-m", "-1"]);
+    let broker = Broker::start::<&str>(RINGMESH, &["-m", "-1"]);
     let log = broker.log();
     let lines: Vec<_> = log.lines().filter(|line| line.contains("epoll")).collect();
     assert_eq!(lines.len(), 1, "{log}");
@@ -33,7 +33,7 @@ fn epoll_fallback_is_logged_once_with_its_cause() {
 #[test]
 fn a_broker_that_must_use_io_uring_does_not_start_without() {
     refuse(IO_URING, libc::EPERM);
-    let ended = support::run(&OURS.binary(), &["-p", "-1", "--io", "uring"], Path::new("."));
+    let ended = support::run(&RINGMESH.binary(), &["-p", "-1", "--io", "uring"], Path::new("."));
     let log = String::from_utf8(ended.stderr).unwrap();
     assert_eq!(ended.status.code(), Some(1), "{log}");
     assert!(log.contains("io: uring does not work here: a seccomp profile forbids"), "{log}");
@@ -42,7 +42,7 @@ fn a_broker_that_must_use_io_uring_does_not_start_without() {
 #[test]
 fn the_doctor_names_a_filter_and_its_remedy() {
     let examine = || {
-        let ended = support::run(&OURS.binary(), &["--doctor"], Path::new("."));
+        let ended = support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
         assert_eq!(ended.status.code(), Some(0));
         String::from_utf8(ended.stdout).unwrap()
     };
@@ -57,12 +57,12 @@ fn the_doctor_names_a_filter_and_its_remedy() {
 #[test]
 fn the_system_calls_of_linux_4_18_are_enough() {
     refuse(AFTER_4_18, libc::ENOSYS);
-    crate::protocol::runner::play_all(OURS, "queues");
-    let ended = support::run(&OURS.binary(), &["--doctor"], Path::new("."));
+    crate::protocol::runner::play_all(RINGMESH, "queues");
+    let ended = support::run(&RINGMESH.binary(), &["--doctor"], Path::new("."));
     assert_eq!(ended.status.code(), Some(0));
 }
 
-/// Lets system calls of these numbers fail, for this thread and all that it starts.
+/// Makes this range of system calls fail for the current thread and its children.
 fn refuse((first, last): (u32, u32), errno: i32) {
     let step = |code: u32, jt: u8, jf: u8, k: u32| libc::sock_filter {
         code: u16::try_from(code).unwrap(),
@@ -80,7 +80,7 @@ fn refuse((first, last): (u32, u32), errno: i32) {
     ];
     let len = u16::try_from(steps.len()).unwrap();
     let program = libc::sock_fprog { len, filter: steps.as_mut_ptr() };
-    // SAFETY: takes plain numbers.
+    // SAFETY: all arguments are integers.
     let promised = unsafe { libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) };
     assert_eq!(promised, 0);
     // SAFETY: the kernel copies the program, which outlives the call.

@@ -1,15 +1,15 @@
-//! Sends without copying, by the program: tried where the peer is not on loopback, and given up on a
-//! connection where the kernel says that it copied.
+//! Zero-copy sends are attempted for non-loopback peers and disabled per connection once the kernel
+//! reports a copy.
 //!
-//! Between two sockets of one machine the kernel always copies, also by the address of its network
-//! card. So a client on that address sees the whole path: the try, the notification, the end of it.
+//! The kernel always copies between local sockets, even on a NIC's address. A client on that
+//! address therefore exercises the attempt, the notification and the fallback.
 
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpStream};
 
 use support::{Broker, Client, Kind};
 
-/// More than the smallest send that may go without copying.
+/// Above the zero-copy threshold.
 const PAYLOAD_LEN: usize = 100_000;
 
 /// An address of this machine that is not loopback.
@@ -40,8 +40,8 @@ fn counter(broker: &Broker, host: IpAddr, name: &str) -> u64 {
     value.unwrap_or_else(|| panic!("no {name} in {text}")).parse().unwrap()
 }
 
-/// Takes some large messages at an address, and returns how many sends without copying were tried, and
-/// how many were copied all the same.
+/// Receives large messages on `host`; returns the number of zero-copy sends attempted and the
+/// number that the kernel copied.
 fn tried_and_copied(host: IpAddr) -> (u64, u64) {
     let args = ["-a", "0.0.0.0", "-m", "-1"];
     let broker = Broker::start(Kind::Ringmesh { shards: 1 }, &args);

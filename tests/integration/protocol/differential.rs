@@ -1,12 +1,10 @@
-//! Random conversations, right and wrong, on which the real server and Ringmesh must agree.
+//! Differential fuzzing of the client protocol against nats-server.
 //!
-//! Each seed makes one stream of bytes: operations, some of them broken, that end in a violation so
-//! that every conversation ends. The answers of the two servers are compared line by line; only the
-//! order of deliveries and how often a pedantic publisher is warned are left out, because
-//! nats-server itself varies there. After all of it the broker must still serve.
+//! Each seed generates valid and malformed operations, ending in a violation that closes the
+//! connection. Responses are compared line by line, except for delivery order and the number of
+//! pedantic warnings, which vary in nats-server itself. The broker must still work afterwards.
 //!
-//! `DIFFERENTIAL_SEEDS=100000 cargo test --test integration differential` plays more of them;
-//! `DIFFERENTIAL_SEED=7` plays one and is what a failure names.
+//! `DIFFERENTIAL_SEEDS=100000` runs more seeds; `DIFFERENTIAL_SEED=7` replays a failing one.
 
 use std::fmt::Write as _;
 use std::io::{Read, Write};
@@ -18,17 +16,17 @@ const SEEDS: u64 = 400;
 
 #[test]
 fn random_sessions_match_nats_server() {
-    let real = Broker::start(Kind::NatsServer, &[] as &[&str]);
+    let reference = Broker::start(Kind::NatsServer, &[] as &[&str]);
     let ours: Vec<_> = [1, 2, 4]
         .map(|shards| Kind::Ringmesh { shards })
         .into_iter()
         .map(|kind| (kind, Broker::start(kind, &[] as &[&str])))
         .collect();
     for seed in seeds() {
-        let stream = Conversation::new(seed).into_bytes();
-        let expected = answer(&real, &stream);
+        let stream = Generator::new(seed).into_bytes();
+        let expected = response(&reference, &stream);
         for (kind, broker) in &ours {
-            let found = answer(broker, &stream);
+            let found = response(broker, &stream);
             assert_eq!(
                 found,
                 expected,
@@ -39,8 +37,8 @@ fn random_sessions_match_nats_server() {
     }
     for (_, broker) in &ours {
         let probe = b"CONNECT {\"verbose\":false}\r\nSUB a 1\r\nPUB a 2\r\nhi\r\nend\r\n";
-        assert_eq!(answer(broker, probe)[0], r"-ERR \'Unknown Protocol Operation\'");
-        assert_eq!(answer(broker, probe)[1..], ["MSG a 1 2", "hi"]);
+        assert_eq!(response(broker, probe)[0], r"-ERR \'Unknown Protocol Operation\'");
+        assert_eq!(response(broker, probe)[1..], ["MSG a 1 2", "hi"]);
     }
 }
 
@@ -52,19 +50,19 @@ fn seeds() -> std::ops::Range<u64> {
     }
 }
 
-/// The answer of a server to a stream, without its INFO, sorted.
-fn answer(broker: &Broker, stream: &[u8]) -> Vec<String> {
+/// A server's sorted response lines, without INFO.
+fn response(broker: &Broker, stream: &[u8]) -> Vec<String> {
     let mut connection = TcpStream::connect(("127.0.0.1", broker.port)).unwrap();
     connection.set_read_timeout(Some(TIMEOUT)).unwrap();
     // The server may close before it has all of it.
     let _ = connection.write_all(stream);
-    let mut heard = Vec::new();
+    let mut received = Vec::new();
     let mut chunk = [0; 4096];
     while let Ok(length @ 1..) = connection.read(&mut chunk) {
-        heard.extend_from_slice(&chunk[..length]);
+        received.extend_from_slice(&chunk[..length]);
     }
     let _ = connection.shutdown(Shutdown::Both);
-    let mut lines: Vec<String> = heard
+    let mut lines: Vec<String> = received
         .escape_ascii()
         .to_string()
         .split("\\r\\n")
@@ -76,31 +74,31 @@ fn answer(broker: &Broker, stream: &[u8]) -> Vec<String> {
     lines
 }
 
-/// A stream in the making.
-struct Conversation {
-    chance: fastrand::Rng,
+/// Generates the input of one connection.
+struct Generator {
+    rng: fastrand::Rng,
     bytes: Vec<u8>,
 }
 
-impl Conversation {
+impl Generator {
     fn new(seed: u64) -> Self {
-        Self { chance: fastrand::Rng::with_seed(seed), bytes: Vec::new() }
+        Self { rng: fastrand::Rng::with_seed(seed), bytes: Vec::new() }
     }
 
     fn into_bytes(mut self) -> Vec<u8> {
-        if self.chance.u8(0..10) > 0 {
+        if self.rng.u8(0..10) > 0 {
             self.connect();
         }
-        for _ in 0..self.chance.usize(1..30) {
+        for _ in 0..self.rng.usize(1..30) {
             self.operation();
         }
-        // This many empty lines end the server's wait, be it for a payload or for a verb.
+        // Enough empty lines to terminate any pending payload or operation.
         self.bytes.extend(b"\r\n".repeat(200));
         self.bytes
     }
 
     fn operation(&mut self) {
-        match self.chance.u8(0..100) {
+        match self.rng.u8(0..100) {
             0..30 => self.publish(),
             30..45 => self.publish_with_headers(),
             45..70 => self.subscribe(),
@@ -110,15 +108,15 @@ impl Conversation {
             93..95 => self.connect(),
             95..96 => self.line("+OK"),
             96..97 => self.line("INFO {}"),
-            _ => self.nonsense(),
+            _ => self.garbage(),
         }
     }
 
     fn connect(&mut self) {
         let mut fields = Vec::new();
-        // Not no_responders: a subscription of the conversation before may linger for a moment.
+        // Omit no_responders: a subscription from the previous seed may linger briefly.
         for name in ["verbose", "pedantic", "echo", "headers"] {
-            match self.chance.u8(0..20) {
+            match self.rng.u8(0..20) {
                 0..7 => fields.push(format!("\"{name}\":true")),
                 7..12 => fields.push(format!("\"{name}\":false")),
                 12 => fields.push(format!("\"{name}\":null")),
@@ -126,57 +124,58 @@ impl Conversation {
                 _ => {}
             }
         }
-        // Protocol 1 would bring a second INFO, whose place among the answers is its own test.
+        // Protocol 1 would add an asynchronous INFO, whose position is tested separately.
         fields.push(self.pick(&[
             "\"protocol\":0",
             "\"name\":\"n\"",
             "\"x\":[{}]",
             "\"lang\":\"\"",
         ]));
-        if self.chance.u8(0..40) == 0 {
+        if self.rng.u8(0..40) == 0 {
             fields.push(self.pick(&["\"protocol\":3", "\"verbose\":1", "\"user\":5", "}", "\"\""]));
         }
         self.line(&format!("CONNECT {{{}}}", fields.join(",")));
     }
 
     fn publish(&mut self) {
-        let (subject, size) = (self.subject(), self.chance.usize(0..40));
+        let (subject, size) = (self.subject(), self.rng.usize(0..40));
         let reply = self.reply();
         let verb = self.pick(&["PUB", "PUB", "PUB", "pub", "Pub"]);
-        let claimed = self.claim(size);
+        let claimed = self.declared_size(size);
         self.line(&format!("{verb} {subject}{reply} {claimed}"));
         self.payload(size);
     }
 
     fn publish_with_headers(&mut self) {
         let (subject, reply) = (self.subject(), self.reply());
-        let body = self.chance.usize(0..20);
+        let body = self.rng.usize(0..20);
         let headers = "NATS/1.0\r\nA: b\r\n\r\n";
-        let (length, total) = (self.claim(headers.len()), self.claim(headers.len() + body));
+        let (length, total) =
+            (self.declared_size(headers.len()), self.declared_size(headers.len() + body));
         self.line(&format!("HPUB {subject}{reply} {length} {total}"));
         self.bytes.extend(headers.bytes());
         self.payload(body);
     }
 
     fn subscribe(&mut self) {
-        let (subject, sid) = (self.subject(), self.chance.u8(1..9));
-        // A group of its own for each sid: which member is picked is chance.
-        let group = if self.chance.u8(0..4) == 0 { format!(" g{sid}") } else { String::new() };
+        let (subject, sid) = (self.subject(), self.rng.u8(1..9));
+        // One group per sid, since member selection is random.
+        let group = if self.rng.u8(0..4) == 0 { format!(" g{sid}") } else { String::new() };
         let space = self.pick(&[" ", " ", " ", "\t", "  "]);
         self.line(&format!("SUB{space}{subject}{group}{space}{sid}"));
     }
 
     fn unsubscribe(&mut self) {
-        let sid = self.chance.u8(1..9);
-        let max = match self.chance.u8(0..10) {
+        let sid = self.rng.u8(1..9);
+        let max = match self.rng.u8(0..10) {
             0..5 => String::new(),
-            5..9 => format!(" {}", self.chance.u8(0..5)),
+            5..9 => format!(" {}", self.rng.u8(0..5)),
             _ => " x".to_owned(),
         };
         self.line(&format!("UNSUB {sid}{max}"));
     }
 
-    fn nonsense(&mut self) {
+    fn garbage(&mut self) {
         let text = self.pick(&[
             "PUB",
             "PUB a",
@@ -209,12 +208,12 @@ impl Conversation {
         self.line(&text);
     }
 
-    /// Mostly what matches something, at times what is no subject.
+    /// Usually a matching subject, occasionally an invalid one.
     fn subject(&mut self) -> String {
         let mut subject = String::new();
-        for index in 0..self.chance.usize(1..4) {
+        for index in 0..self.rng.usize(1..4) {
             let dot = if index == 0 { "" } else { "." };
-            let token = match self.chance.u8(0..40) {
+            let token = match self.rng.u8(0..40) {
                 0..30 => self.pick(&["a", "b"]),
                 30..35 => "*".to_owned(),
                 35..38 => ">".to_owned(),
@@ -227,16 +226,16 @@ impl Conversation {
     }
 
     fn reply(&mut self) -> String {
-        match self.chance.u8(0..10) {
+        match self.rng.u8(0..10) {
             0..6 => String::new(),
             6..9 => format!(" {}", self.pick(&["a", "b", "a.b", "b.a", "r.1"])),
             _ => format!(" {}", self.pick(&["_R_.x", "$JS.ACK.x", "*", "a..b"])),
         }
     }
 
-    /// A size as it is written: at times not the right one.
-    fn claim(&mut self, size: usize) -> String {
-        match self.chance.u8(0..60) {
+    /// The declared size, occasionally wrong.
+    fn declared_size(&mut self, size: usize) -> String {
+        match self.rng.u8(0..60) {
             0 => (size + 1).to_string(),
             1 => size.saturating_sub(1).to_string(),
             3 => self.pick(&["2000000", "-1", "1.0", "9999999999"]),
@@ -253,10 +252,10 @@ impl Conversation {
 
     fn line(&mut self, text: &str) {
         self.bytes.extend(text.bytes());
-        self.bytes.extend(if self.chance.u8(0..12) == 0 { &b"\n"[..] } else { b"\r\n" });
+        self.bytes.extend(if self.rng.u8(0..12) == 0 { &b"\n"[..] } else { b"\r\n" });
     }
 
     fn pick(&mut self, choices: &[&str]) -> String {
-        (*self.chance.choice(choices).unwrap()).to_owned()
+        (*self.rng.choice(choices).unwrap()).to_owned()
     }
 }

@@ -1,4 +1,4 @@
-//! Clients that ask for much, and what is left for the others.
+//! Expensive clients must not starve others.
 
 use std::io::{Read, Write};
 use std::net::Shutdown;
@@ -12,7 +12,7 @@ fn password_checks_of_disconnected_clients_do_not_delay_authentication() {
     for shards in [1, 4] {
         let dir = TempDir::new().unwrap();
         let config = dir.path().join("x.conf");
-        // A hash takes long, and no log-in runs out of time meanwhile.
+        // A slow hash, with an authentication timeout that does not expire meanwhile.
         let hash = bcrypt::hash("right", 10).unwrap();
         let users = format!("user: ann, password: \"{hash}\", timeout: 600");
         std::fs::write(&config, format!("authorization {{ {users} }}\n")).unwrap();

@@ -1,7 +1,7 @@
-//! Handshakes that are damaged, repeated or without an end: the server bears them, and keeps little for clients
-//! that have not logged in.
+//! Corrupt, repeated and endless handshakes: the server survives and bounds the memory of
+//! unauthenticated connections.
 //!
-//! `STREAMS=100000 cargo test --test integration malformed_handshakes` damages that many; `SEED=n` begins elsewhere.
+//! `STREAMS=n` sets the number of mutated handshakes and `SEED=n` the first seed.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
@@ -15,7 +15,7 @@ use support::tls::{Authority, secure};
 use support::websocket::{WebSocket, deflated, frame, request};
 use support::{Broker, Kind};
 
-/// Handshakes that are damaged unless `STREAMS` asks for another number.
+/// The default for `STREAMS`.
 const STREAMS: u64 = 600;
 
 struct Server {
@@ -25,11 +25,11 @@ struct Server {
 }
 
 impl Server {
-    /// Clients may speak TLS or not; their log-ins may take a minute.
+    /// Starts a server with optional TLS and a one-minute authentication timeout.
     fn start(shards: u8, websocket: &str) -> Self {
-        let authority = Authority::new();
-        let path = authority.path("server.conf");
-        let block = authority.block("timeout: 60");
+        let ca = Authority::new();
+        let path = ca.path("server.conf");
+        let block = ca.block("timeout: 60");
         let inside = if websocket == "wss" { &*block } else { "no_tls: true" };
         let text = format!(
             "{block}allow_non_tls: true\nauthorization {{ user: u, password: p, timeout: 60 }}\n\
@@ -37,13 +37,13 @@ impl Server {
         );
         std::fs::write(&path, text).unwrap();
         let broker = Broker::start(Kind::Ringmesh { shards }, &["-c", path.to_str().unwrap()]);
-        Self { broker, client: authority.client(None), _authority: authority }
+        Self { broker, client: ca.client(None), _authority: ca }
     }
 
     fn dial(&self, listener: Listener) -> TcpStream {
         let mut stream = self.broker.dial(listener);
         if matches!(listener, Listener::Client) {
-            // INFO ends with the line.
+            // Skip the INFO line.
             let mut byte = [0];
             while byte != *b"\n" {
                 stream.read_exact(&mut byte).unwrap();
@@ -52,45 +52,45 @@ impl Server {
         stream
     }
 
-    /// A client that behaves is served, whatever the others did.
+    /// Checks that a well-behaved client is still served.
     fn serves(&self) {
         let mut stream = self.dial(Listener::Client);
         stream
             .write_all(b"CONNECT {\"user\":\"u\",\"pass\":\"p\",\"verbose\":false}\r\nPING\r\n")
             .unwrap();
-        let mut answer = [0; 6];
-        stream.read_exact(&mut answer).unwrap();
-        assert_eq!(&answer, b"PONG\r\n", "{}", self.broker.log());
+        let mut response = [0; 6];
+        stream.read_exact(&mut response).unwrap();
+        assert_eq!(&response, b"PONG\r\n", "{}", self.broker.log());
     }
 
-    /// The most memory that it has used so far, in bytes.
+    /// Peak resident set size in bytes.
     fn peak(&self) -> usize {
         usize::try_from(self.broker.peak_rss()).unwrap()
     }
 }
 
-/// Writes that are whole at most, before one is not.
+/// The limit on intact writes before the corrupt one.
 const WRITES_MAX: usize = 4;
 
-/// A stream whose writes are whole but for one: that is damaged, and is the last.
-struct Damaging<'a> {
+/// A stream that corrupts one write and then half-closes.
+struct Corrupting<'a> {
     stream: TcpStream,
     random: &'a mut fastrand::Rng,
-    /// Writes before that one.
-    whole: usize,
+    /// Intact writes remaining.
+    intact: usize,
 }
 
-impl Write for Damaging<'_> {
+impl Write for Corrupting<'_> {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        if self.whole > 0 {
-            self.whole -= 1;
+        if self.intact > 0 {
+            self.intact -= 1;
             return self.stream.write(bytes);
         }
         let mut wire = bytes.to_vec();
         (0..self.random.usize(1..4)).for_each(|_| mutate(&mut wire, self.random));
         self.stream.write_all(&wire)?;
         if self.random.bool() {
-            // Once more from the beginning.
+            // Repeat the write.
             self.stream.write_all(bytes)?;
         }
         self.stream.shutdown(Shutdown::Write)?;
@@ -102,19 +102,19 @@ impl Write for Damaging<'_> {
     }
 }
 
-impl Read for Damaging<'_> {
-    fn read(&mut self, room: &mut [u8]) -> std::io::Result<usize> {
-        self.stream.read(room)
+impl Read for Corrupting<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
+        self.stream.read(buffer)
     }
 }
 
 const CONNECT: &[u8] = b"CONNECT {\"user\":\"u\",\"pass\":\"p\"}\r\nSUB a 1\r\nPUB a 2\r\nhi\r\n";
 
-/// Says these, one write each, and reads to the end of the connection. Everything may fail but the server.
-fn play(mut stream: impl Read + Write, said: &[&[u8]]) {
-    let mut said = said.iter();
-    let said = said.try_for_each(|bytes| stream.write_all(bytes).and_then(|()| stream.flush()));
-    let _ = said.and_then(|()| stream.read_to_end(&mut Vec::new()));
+/// Writes each chunk and reads to the end of the connection, tolerating I/O errors.
+fn play(mut stream: impl Read + Write, writes: &[&[u8]]) {
+    let mut writes = writes.iter();
+    let writes = writes.try_for_each(|bytes| stream.write_all(bytes).and_then(|()| stream.flush()));
+    let _ = writes.and_then(|()| stream.read_to_end(&mut Vec::new()));
 }
 
 fn environment(name: &str, default: u64) -> u64 {
@@ -130,8 +130,8 @@ fn malformed_handshakes_do_not_affect_the_server() {
             let mut random = fastrand::Rng::with_seed(number);
             let random = &mut random;
             let listener = if random.bool() { Listener::Client } else { Listener::WebSocket };
-            let whole = random.usize(..WRITES_MAX);
-            let stream = Damaging { stream: server.dial(listener), random, whole };
+            let intact = random.usize(..WRITES_MAX);
+            let stream = Corrupting { stream: server.dial(listener), random, intact };
             match listener {
                 Listener::Client => {
                     play(secure(stream, &server.client), &[CONNECT; WRITES_MAX]);
@@ -147,10 +147,10 @@ fn malformed_handshakes_do_not_affect_the_server() {
     }
 }
 
-/// A stream that leaves byte by byte.
-struct Dribbling(TcpStream);
+/// A stream that writes one byte at a time.
+struct Bytewise(TcpStream);
 
-impl Write for Dribbling {
+impl Write for Bytewise {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         bytes.chunks(1).try_for_each(|byte| self.0.write_all(byte))?;
         Ok(bytes.len())
@@ -161,7 +161,7 @@ impl Write for Dribbling {
     }
 }
 
-impl Read for Dribbling {
+impl Read for Bytewise {
     fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
         self.0.read(into)
     }
@@ -173,31 +173,35 @@ fn a_handshake_may_come_byte_by_byte() {
     for _ in 0..100 {
         let stream = server.dial(Listener::Client);
         stream.set_nodelay(true).unwrap();
-        let mut stream = secure(Dribbling(stream), &server.client);
+        let mut stream = secure(Bytewise(stream), &server.client);
         let login = b"CONNECT {\"user\":\"u\",\"pass\":\"p\",\"verbose\":false}\r\nPING\r\n";
         stream.write_all(login).and_then(|()| stream.flush()).unwrap();
-        let mut answer = [0; 6];
-        let heard = stream.read_exact(&mut answer);
-        assert!(heard.is_ok() && &answer == b"PONG\r\n", "{heard:?}, {}", server.broker.log());
+        let mut response = [0; 6];
+        let received = stream.read_exact(&mut response);
+        assert!(
+            received.is_ok() && &response == b"PONG\r\n",
+            "{received:?}, {}",
+            server.broker.log()
+        );
     }
 }
 
-/// A handshake of WebSocket, and a log-in whose answer may be anything.
+/// Sends a WebSocket upgrade and a CONNECT, whose response is not checked.
 fn upgrade(mut stream: impl Read + Write) {
     let lines = "Sec-WebSocket-Extensions: permessage-deflate\r\n";
-    let asked = stream.write_all(request("GET", lines).as_bytes());
-    let asked = asked.and_then(|()| stream.flush());
-    if asked.and_then(|()| stream.read_exact(&mut [0; 12])).is_ok() {
+    let sent = stream.write_all(request("GET", lines).as_bytes());
+    let sent = sent.and_then(|()| stream.flush());
+    if sent.and_then(|()| stream.read_exact(&mut [0; 12])).is_ok() {
         let (plain, small) = (frame(0x82, CONNECT), frame(0xc2, &deflated(CONNECT)));
         play(stream, &[&plain, &small, &plain, &small]);
     }
 }
 
-/// Clients that send without end before they log in, of each kind.
+/// Flooding, unauthenticated clients of each kind.
 const FLOODS: usize = 24;
-/// Bytes that each of them sends, as long as the server takes them.
+/// The most bytes that each one sends.
 const FLOOD: usize = 8 << 20;
-/// Memory that one of them may cost: a read, what is kept of it, and what is being worked on.
+/// The memory budget for each one: a read, buffered input and working space.
 const COST_MAX: usize = 128 << 10;
 
 #[test]
@@ -235,13 +239,13 @@ fn unauthenticated_connections_use_bounded_memory() {
     assert!(cost < COST_MAX, "a client that has not logged in costs {cost} bytes");
 }
 
-/// Sends a beginning, and then the same bytes again and again until the server takes no more.
+/// Sends `first`, then repeats `again` until the server stops reading.
 fn flood(mut stream: impl Write + 'static, first: &[u8], again: &[u8]) -> Box<dyn Write> {
     let mut sent = stream.write_all(first);
     for _ in 0..FLOOD / again.len() {
         sent = sent.and_then(|()| stream.write_all(again));
     }
-    // That it ends is fine, too.
+    // The server may also close the connection.
     drop(sent);
     Box::new(stream)
 }

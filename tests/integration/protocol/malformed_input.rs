@@ -1,10 +1,9 @@
-//! Bad input: whatever clients send, the broker goes on serving, and nothing of them is left in it.
+//! Soak test of the client listener: malformed input causes no crash or leak.
 //!
-//! Every stream has a connection of its own and comes from a number: parts of real conversations, cut,
-//! doubled, mixed and with bytes changed, or noise. `STREAMS=1000000 cargo test --test integration
-//! malformed_input` plays this many; `SHARDS=2 FIRST=n STREAMS=m` plays some of them again with this many shards.
+//! Each seed generates one connection's input: mutated protocol fragments or random bytes.
+//! `STREAMS=n` sets the number of seeds; `SHARDS=2 FIRST=n STREAMS=m` replays a range.
 
-#![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
+#![allow(clippy::print_stderr, reason = "long runs report progress")]
 
 use std::fmt::Write as _;
 use std::io::{ErrorKind, Read, Write};
@@ -15,21 +14,21 @@ use support::mutate;
 use support::soak::{for_each_shard_count, soak};
 use support::{Broker, Kind, TIMEOUT, poll};
 
-/// Streams that are played in all, unless `STREAMS` asks for another number.
-const STREAMS_USUAL: u64 = 6_000;
-/// The longest stream that is made of parts; noise is shorter.
+/// The default for `STREAMS`.
+const DEFAULT_STREAMS: u64 = 6_000;
+/// The maximum length of a stream of fragments; random streams are shorter.
 const STREAM_BYTES_MAX: usize = 24 << 10;
 #[test]
 fn malformed_input_causes_no_crash_or_leak() {
-    for_each_shard_count(STREAMS_USUAL, &[1, 2, 4], play);
+    for_each_shard_count(DEFAULT_STREAMS, &[1, 2, 4], play);
 }
 
-/// Plays some streams against one broker.
+/// Runs a range of seeds against one broker.
 fn play(shards: u8, from: u64, count: u64) {
     let dir = tempfile::tempdir().unwrap();
     let config = dir.path().join("server.conf");
-    // Few closed connections are remembered, and their timers end soon: what is kept of clients that
-    // are gone is bounded by time, and a fast machine would see it grow for minutes.
+    // Limit the closed-connection history and keep timers short, or memory for disconnected clients
+    // would grow for minutes on a fast machine.
     let bounds = "max_closed_clients: 100\nmax_payload: 16K\nmax_pending: 1M\nping_interval: 2s\n";
     std::fs::write(&config, bounds).unwrap();
     let args = ["-m", "-1", "-c", config.to_str().unwrap()];
@@ -42,7 +41,7 @@ fn play(shards: u8, from: u64, count: u64) {
         || serves(&broker),
         || monitor.at_rest(),
     );
-    let closed = monitor.ask("/connz?state=closed");
+    let closed = monitor.get("/connz?state=closed");
     assert_eq!(closed["total"], 100, "of all shards together");
 }
 
@@ -53,17 +52,17 @@ fn soak_one(port: u16, number: u64) {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).expect("the broker accepts");
     socket.set_read_timeout(Some(TIMEOUT)).unwrap();
     socket.set_write_timeout(Some(TIMEOUT)).unwrap();
-    let pieces = if random.u8(..) < 200 { 1 } else { random.usize(2..6) };
-    for piece in stream.chunks(stream.len().div_ceil(pieces).max(1)) {
+    let chunks = if random.u8(..) < 200 { 1 } else { random.usize(2..6) };
+    for chunk in stream.chunks(stream.len().div_ceil(chunks).max(1)) {
         // The broker may have closed the connection by now, as it should.
-        if socket.write_all(piece).is_err() {
+        if socket.write_all(chunk).is_err() {
             return;
         }
     }
     match random.u8(..4) {
-        // Gone without a word; unread bytes turn it into a reset.
+        // Disconnect abruptly; unread bytes cause a reset.
         0 => {}
-        // Everything was said: the broker answers what there is to answer, and closes.
+        // Half-close: the broker sends its remaining responses and closes.
         _ => {
             if socket.shutdown(Shutdown::Write).is_ok() {
                 read_to_end(&mut socket);
@@ -88,7 +87,7 @@ fn read_to_end(socket: &mut TcpStream) {
 
 // --- Streams ---
 
-/// Parts of real conversations, and what resembles them.
+/// Valid and nearly valid protocol fragments.
 const PARTS: &[&str] = &[
     "CONNECT {}\r\n",
     "CONNECT {\"verbose\":false,\"pedantic\":true,\"headers\":true,\"no_responders\":true}\r\n",
@@ -134,7 +133,7 @@ const PARTS: &[&str] = &[
     "\u{16}\u{3}\u{1}\u{2}\u{0}",
 ];
 
-/// A stream: some parts, then some damage; one in eight is noise.
+/// Generates mutated fragments or, one time in eight, random bytes.
 fn make(random: &mut fastrand::Rng) -> Vec<u8> {
     if random.u8(..8) == 0 {
         let len = random.usize(..2048);
@@ -153,7 +152,7 @@ fn make(random: &mut fastrand::Rng) -> Vec<u8> {
 
 fn part(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
     match random.u8(..16) {
-        // A line of any length, also beyond what a control line may have.
+        // A line that may exceed the control line limit.
         0 => {
             let verb = *random.choice(&["PUB ", "SUB ", "CONNECT {\"name\":\"", ""]).unwrap();
             stream.extend_from_slice(verb.as_bytes());
@@ -161,7 +160,7 @@ fn part(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
             stream.resize(stream.len() + random.usize(..6000), byte);
             stream.extend_from_slice(b" 1\r\n");
         }
-        // A payload of any length, announced right or wrong.
+        // A payload whose declared size may be wrong.
         1 => {
             let len = random.usize(..18_000);
             let announced = if random.bool() { len } else { random.usize(..20_000) };
@@ -183,7 +182,7 @@ fn part(stream: &mut Vec<u8>, random: &mut fastrand::Rng) {
     }
 }
 
-// --- What is left ---
+// --- Leak checks ---
 
 /// A well-behaved client is still served.
 fn serves(broker: &Broker) {
@@ -200,22 +199,22 @@ impl Monitor {
     }
 
     fn varz(&self) -> Value {
-        self.ask("/varz")
+        self.get("/varz")
     }
 
-    fn ask(&self, path: &str) -> Value {
+    fn get(&self, path: &str) -> Value {
         let mut socket = TcpStream::connect(&self.0).unwrap();
         socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n");
         socket.write_all(request.as_bytes()).unwrap();
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer).unwrap();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        socket.read_to_string(&mut response).unwrap();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
         assert!(head.starts_with("HTTP/1.1 200"), "{head}");
         serde_json::from_str(body).unwrap()
     }
 
-    /// Waits until no client is connected and nothing is subscribed; returns the memory then.
+    /// Waits until all clients and subscriptions are gone; returns the memory usage.
     fn at_rest(&self) -> u64 {
         let rest = poll(|| {
             let varz = self.varz();

@@ -1,4 +1,4 @@
-//! Clients that come by a proxy, which says where they are: the real nats-server first, then Ringmesh.
+//! The PROXY protocol, on nats-server and Ringmesh.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;

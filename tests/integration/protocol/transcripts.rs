@@ -1,10 +1,8 @@
-//! Plays the conversations in `tests/data/transcripts/` against a server and compares every byte.
+//! Runs the transcripts in `tests/data/transcripts/` and compares every byte.
 //!
-//! The real nats-server must pass each of them, so that a transcript states what clients meet in
-//! the wild and not what we believe; then Ringmesh must, with one, two and four shards. Each file
-//! is played three times: with whole writes, byte by byte, and cut at random places.
-//! `TRANSCRIPT=part-of-a-name cargo test --test integration transcripts` plays some of them only.
-//! The format is described in `tests/data/transcripts/README.md`.
+//! Each must pass on nats-server, which validates it, and on Ringmesh with one, two and four
+//! shards. Input is written whole, byte by byte and split at random offsets.
+//! `TRANSCRIPT=part-of-a-name` selects files. The directory's README describes the format.
 
 use support::Kind;
 

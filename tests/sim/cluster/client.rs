@@ -1,29 +1,28 @@
-//! A virtual client of one of the servers.
+//! A simulated client of one server.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ring::sim::Peer;
 
 use super::history::History;
-use crate::wire::{self, Said};
+use crate::wire::{self, ServerOp};
 
 pub struct Client {
     pub id: usize,
-    /// Which server it is at.
+    /// The index of its server.
     pub node: usize,
     pub peer: Peer,
     /// Its server, or its connection, is gone.
     pub is_gone: bool,
     unread: Vec<u8>,
-    /// Its PINGs without an answer, and which subscriptions the answer is about: those that began
-    /// and those that ended.
+    /// Outstanding PINGs, each with the subscribes and unsubscribes that its PONG confirms.
     pings: VecDeque<(Vec<usize>, Vec<usize>)>,
     fresh: (Vec<usize>, Vec<usize>),
     /// Its subscriptions, by sid.
     pub subs: BTreeMap<usize, usize>,
     sids: usize,
     published: usize,
-    /// A PONG says that the whole cluster knows of its subscriptions.
+    /// A PONG confirms cluster-wide interest propagation.
     has_barrier: bool,
 }
 
@@ -45,7 +44,7 @@ impl Client {
         }
     }
 
-    pub fn is_answered(&self) -> bool {
+    pub fn is_flushed(&self) -> bool {
         self.is_gone || self.pings.is_empty()
     }
 
@@ -58,7 +57,7 @@ impl Client {
         self.peer.send(format!("SUB {filter}{group} {}\r\n", self.sids).as_bytes());
     }
 
-    /// Ends one of its subscriptions.
+    /// Removes one of its subscriptions.
     pub fn unsubscribe(&mut self, history: &mut History, at: usize) {
         let live = self.subs.iter().filter(|(_, sub)| history.subs[**sub].ended_at.is_none());
         let live: Vec<_> = live.map(|(sid, sub)| (*sid, *sub)).collect();
@@ -81,7 +80,7 @@ impl Client {
         self.peer.send(b"PING\r\n");
     }
 
-    /// Reads what came, and checks it.
+    /// Reads and checks pending input.
     pub fn read(&mut self, history: &mut History) {
         if self.is_gone {
             return;
@@ -89,7 +88,7 @@ impl Client {
         let mut fresh = self.peer.take();
         let mut bytes = std::mem::take(&mut self.unread);
         bytes.append(&mut fresh);
-        self.unread = wire::hear(bytes, |said| self.hear(history, said));
+        self.unread = wire::for_each_op(bytes, |op| self.on_op(history, op));
         if self.peer.ended().is_some() {
             self.leave(history);
         }
@@ -100,16 +99,16 @@ impl Client {
         history.end_client(self.id);
     }
 
-    fn hear(&mut self, history: &mut History, said: &Said<'_>) {
-        match said {
-            Said::Info(_) | Said::Ok => {}
-            Said::Ping => self.peer.send(b"PONG\r\n"),
-            Said::Pong => self.on_pong(history),
-            Said::Error(text) => {
+    fn on_op(&mut self, history: &mut History, op: &ServerOp<'_>) {
+        match op {
+            ServerOp::Info(_) | ServerOp::Ok => {}
+            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Pong => self.on_pong(history),
+            ServerOp::Error(text) => {
                 let is_stale = text.starts_with("Stale Connection");
                 assert!(is_stale, "client {} is told: {text}", self.id);
             }
-            Said::Message(delivered) => {
+            ServerOp::Message(delivered) => {
                 let sid: usize = delivered.sid.parse().unwrap();
                 let sub = *self.subs.get(&sid).expect("a sid that was used");
                 let text = std::str::from_utf8(delivered.payload).unwrap();

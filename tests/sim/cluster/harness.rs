@@ -1,4 +1,4 @@
-//! A cluster in a simulated world: servers that start, die and come back, as the program makes them.
+//! A simulated cluster of servers that start, crash and restart, wired as in production.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -19,25 +19,25 @@ use ringmesh::server::mesh::{ClientUrls, Mesh, MeshOptions, RouteUrl};
 use ringmesh::shard::event_loop::Shard;
 use ringmesh::shard::{Engine, HashRequest, ShardCommand, Shared};
 
-use super::node::{ControlLoop, ShardHandles, Turning};
+use super::node::{ControlLoop, ShardHandles, SimNode};
 use super::plan::Shape;
 
-/// Steps after which a run has no end.
+/// The step limit that detects a livelock.
 const STEPS_MAX: usize = 5_000_000;
 const CLIENT_PORT: u16 = 4222;
 const ROUTE_PORT: u16 = 6222;
 
 pub struct Cluster {
-    pub sim: Simulation<Turning>,
+    pub sim: Simulation<SimNode>,
     pub shape: Shape,
     pub nodes: Vec<Server>,
     rng: Rng,
-    /// Numbers lives of servers.
-    lives: u64,
+    /// Counts server starts.
+    incarnations: u64,
     pub dials: u64,
 }
 
-/// A place for a server, and the server there while it is up.
+/// A host, and its server while that is running.
 pub struct Server {
     pub ip: IpAddr,
     pub up: Option<Up>,
@@ -49,7 +49,7 @@ pub struct Up {
     shared: Arc<Shared>,
     handles: ShardHandles,
     has_ended: Arc<AtomicBool>,
-    /// No client of these servers must log in by a hash.
+    /// Unused: no client here authenticates with bcrypt.
     _hash_requests: mpsc::Receiver<HashRequest>,
 }
 
@@ -59,7 +59,7 @@ impl Cluster {
         let rng = world.rng("cluster");
         let ip = |node: usize| IpAddr::V4(Ipv4Addr::new(10, 0, 0, u8::try_from(node + 1).unwrap()));
         let nodes = (0..shape.nodes).map(|node| Server { ip: ip(node), up: None }).collect();
-        Self { sim: Simulation::new(world), shape, nodes, rng, lives: 0, dials: 0 }
+        Self { sim: Simulation::new(world), shape, nodes, rng, incarnations: 0, dials: 0 }
     }
 
     pub fn now(&self) -> Time {
@@ -72,9 +72,9 @@ impl Cluster {
 
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].up.is_none());
-        self.lives += 1;
-        // Ids decide who of two dials wins: they must not follow the order of the starts.
-        let id = format!("N{:016X}{}", self.rng.any(), self.lives);
+        self.incarnations += 1;
+        // Ids break ties between simultaneous dials, so they must not follow the start order.
+        let id = format!("N{:016X}{}", self.rng.any(), self.incarnations);
         let ip = self.nodes[node].ip;
         let first = self.sim.world().ring_at(ip);
         let siblings: Vec<_> = (1..self.shape.shards).map(|_| first.sibling()).collect();
@@ -86,7 +86,7 @@ impl Cluster {
         let mut listeners = Some((clients, routes));
         let (boxes, controls) = mailbox::connect(self.shape.shards);
         let (notices, noticed) = mpsc::channel();
-        let (hash_requests, asked) = mpsc::sync_channel(1024);
+        let (hash_requests, hash_receiver) = mpsc::sync_channel(1024);
         let bells: Vec<_> = all.iter().map(SimRing::doorbell).collect();
         let handles = ShardHandles(controls.into_iter().zip(bells.iter().cloned()).collect());
         let options = Arc::new(self.engine_options(node, &id));
@@ -109,7 +109,7 @@ impl Cluster {
                 turning.listen(clients, ListenerKind::Clients, self.shape.shards);
                 turning.listen(routes, ListenerKind::Routes, self.shape.shards);
             }
-            self.sim.add(ring_id, Turning::Shard(Box::new(turning)));
+            self.sim.add(ring_id, SimNode::Shard(Box::new(turning)));
         }
         let has_ended = Arc::new(AtomicBool::new(false));
         let seed = self.rng.any();
@@ -120,7 +120,7 @@ impl Cluster {
             shared,
             handles: handles.clone(),
             has_ended: Arc::clone(&has_ended),
-            _hash_requests: asked,
+            _hash_requests: hash_receiver,
         };
         let control = ControlLoop {
             ring: control,
@@ -133,22 +133,22 @@ impl Cluster {
             lines: 0,
             ended: Vec::new(),
         };
-        self.sim.add(up.control, Turning::Control(Box::new(control)));
+        self.sim.add(up.control, SimNode::Control(Box::new(control)));
         self.nodes[node].up = Some(up);
     }
 
-    /// Ends a server's process, or its whole machine, of which no peer hears.
+    /// Kills a server's process or, if `silently`, its host, so that peers are not notified.
     pub fn kill(&mut self, node: usize, silently: bool) {
         let Some(up) = self.nodes[node].up.take() else { return };
         for ring in up.rings.iter().chain([&up.control]) {
             match self.sim.remove(*ring).unwrap() {
-                Turning::Control(control) => {
+                SimNode::Control(control) => {
                     self.dials += control.dials;
                     if silently {
                         control.ring.power_off();
                     }
                 }
-                Turning::Shard(mut shard) => {
+                SimNode::Shard(mut shard) => {
                     if silently {
                         shard.ring_mut().power_off();
                     } else {
@@ -179,12 +179,12 @@ impl Cluster {
     pub fn control(&mut self, node: usize) -> &mut ControlLoop {
         let ring = self.nodes[node].up.as_ref().expect("a server that is up").control;
         match self.sim.node(ring) {
-            Some(Turning::Control(control)) => control,
-            Some(Turning::Shard(_)) | None => panic!("no control loop"),
+            Some(SimNode::Control(control)) => control,
+            Some(SimNode::Shard(_)) | None => panic!("no control loop"),
         }
     }
 
-    /// The defect that keeps the mesh from being whole, if there is one: all servers are up.
+    /// Describes why the mesh is incomplete, if it is. All servers must be running.
     pub fn defect(&mut self) -> Option<String> {
         let all = self.shape.nodes;
         for node in 0..all {
@@ -202,13 +202,13 @@ impl Cluster {
         None
     }
 
-    /// A mesh that has formed took no more dials, and lines of handshakes and gossip, than a fixed number for
-    /// each of its connections, of which there are as many as the square of its servers.
+    /// Checks that mesh formation took a bounded number of dials and of handshake and gossip lines
+    /// per connection.
     pub fn check_effort(&mut self) {
         let nodes = self.shape.nodes as u64;
         let pool = u64::from(self.shape.pool_size.unwrap_or(1)) + self.dedicated().len() as u64;
         let conns = nodes * (nodes - 1) / 2 * pool;
-        // Those that are known from the start are dialled every second until they are up.
+        // Bootstrap servers are dialled every second until they are up.
         let waiting = 20 * nodes;
         let (mut dials, mut lines) = (0, 0);
         for node in 0..self.shape.nodes {
@@ -217,8 +217,8 @@ impl Cluster {
             lines += control.lines;
         }
         let sums = format!("{dials} dials and {lines} lines for {conns} connections");
-        // Two that dial at once have one of their connections too many. A server that has no name for its
-        // cluster takes up greater ones, one after another, and begins its routes again each time.
+        // Simultaneous dials create a duplicate. A server with a dynamic cluster name reconnects
+        // its routes each time it adopts a greater name.
         let (dials_max, lines_max) = if self.shape.named { (2, 12) } else { (4, 24) };
         let bounds = (dials_max * conns + waiting, lines_max * conns + waiting);
         assert!(dials <= bounds.0 && lines <= bounds.1, "{sums}");
@@ -226,21 +226,21 @@ impl Cluster {
 
     /// The reports of a server's shards.
     pub fn reports(&mut self, node: usize) -> Vec<ShardReport> {
-        let answers = Arc::new(Mutex::new(Vec::new()));
+        let responses = Arc::new(Mutex::new(Vec::new()));
         let up = self.nodes[node].up.as_ref().expect("a server that is up");
         let shards = self.shape.shards;
         for shard in ShardId::first(shards) {
-            let answers = Arc::clone(&answers);
+            let responses = Arc::clone(&responses);
             let request = ReportRequest { routes: true, ..ReportRequest::default() };
-            let answer = Box::new(move |report| answers.lock().unwrap().push(report));
-            up.handles.tell(shard, ShardCommand::Report { request, answer });
+            let response = Box::new(move |report| responses.lock().unwrap().push(report));
+            up.handles.send(shard, ShardCommand::Report { request, answer: response });
         }
-        let done = |_: &mut _| answers.lock().unwrap().len() == usize::from(shards);
+        let done = |_: &mut _| responses.lock().unwrap().len() == usize::from(shards);
         self.sim.run_until(done, STEPS_MAX).unwrap();
-        std::mem::take(&mut *answers.lock().unwrap())
+        std::mem::take(&mut *responses.lock().unwrap())
     }
 
-    /// Ends all servers, and looks at what they leave: nothing.
+    /// Shuts all servers down and checks for leaks.
     pub fn end(&mut self) {
         for node in 0..self.shape.nodes {
             self.dials += self.control(node).dials;
@@ -248,27 +248,27 @@ impl Cluster {
         for up in self.nodes.iter().filter_map(|node| node.up.as_ref()) {
             up.has_ended.store(true, Relaxed);
             ShardId::first(self.shape.shards)
-                .for_each(|shard| up.handles.tell(shard, ShardCommand::End));
+                .for_each(|shard| up.handles.send(shard, ShardCommand::End));
         }
-        let has_ended = |sim: &mut Simulation<Turning>| {
+        let has_ended = |sim: &mut Simulation<SimNode>| {
             sim.nodes().all(|node| match node {
-                Turning::Shard(shard) => {
+                SimNode::Shard(shard) => {
                     shard.engine_mut().has_ended() && shard.ring_mut().sockets_open() == 0
                 }
-                Turning::Control(_) => true,
+                SimNode::Control(_) => true,
             })
         };
         self.sim.run_until(has_ended, STEPS_MAX).unwrap();
         for node in 0..self.shape.nodes {
-            self.check_nothing_left(node);
+            self.check_no_leaks(node);
         }
         assert_eq!(self.sim.world().counts().leases_held_over, 0, "leases outlive their turn");
     }
 
-    fn check_nothing_left(&mut self, node: usize) {
+    fn check_no_leaks(&mut self, node: usize) {
         let up = self.nodes[node].up.as_ref().expect("a server that is up");
         for ring in &up.rings {
-            let Some(Turning::Shard(shard)) = self.sim.node(*ring) else { panic!("no shard") };
+            let Some(SimNode::Shard(shard)) = self.sim.node(*ring) else { panic!("no shard") };
             assert_eq!(shard.ring_mut().leases_held(), 0, "receive buffers are held");
             assert_eq!(shard.ring_mut().in_flight(), 0, "operations are in flight");
         }

@@ -1,21 +1,21 @@
-//! Records of what clients did and saw, and checks of what may not be so.
+//! The history of client operations and its invariant checks.
 
 use std::collections::BTreeMap;
 
 use ringmesh::base::subject;
 
-/// Counts what happens.
-pub type Moment = u64;
+/// A logical timestamp.
+pub type Timestamp = u64;
 
 pub struct Sub {
     pub client: usize,
     pub filter: String,
     pub queue: Option<String>,
-    /// Since when the whole cluster knows of it.
-    pub live_since: Option<Moment>,
-    /// When it, or its connection, began to end.
-    pub ended_at: Option<Moment>,
-    /// The server has confirmed its end.
+    /// When its interest had propagated to the whole cluster.
+    pub live_since: Option<Timestamp>,
+    /// When the unsubscribe or disconnect began.
+    pub ended_at: Option<Timestamp>,
+    /// The server has confirmed the unsubscribe.
     pub is_over: bool,
     /// The last message of each publisher.
     last: BTreeMap<usize, usize>,
@@ -25,27 +25,27 @@ pub struct Message {
     pub publisher: usize,
     pub number: usize,
     pub subject: String,
-    pub sent_at: Moment,
+    pub sent_at: Timestamp,
     /// Which subscriptions got it.
     pub got: Vec<usize>,
 }
 
 #[derive(Default)]
 pub struct History {
-    now: Moment,
-    round_began: Moment,
+    now: Timestamp,
+    round_began: Timestamp,
     pub subs: Vec<Sub>,
     /// Messages of this round and those before, by publisher and number.
     pub messages: BTreeMap<(usize, usize), Message>,
     pub deliveries: u64,
-    /// When everything asked for before was known in the whole cluster.
-    settled_at: Moment,
-    /// Members of groups may be gone without knowing it.
-    pub is_troubled: bool,
+    /// When all earlier subscription changes had propagated.
+    settled_at: Timestamp,
+    /// Queue members may be disconnected without having noticed.
+    pub has_faults: bool,
 }
 
 impl History {
-    pub fn tick(&mut self) -> Moment {
+    pub fn tick(&mut self) -> Timestamp {
         self.now += 1;
         self.now
     }
@@ -70,7 +70,7 @@ impl History {
         assert!(self.messages.insert((publisher, number), message).is_none());
     }
 
-    /// A client got a message: never twice, never out of order, never unasked.
+    /// Records a delivery, which must be unique, ordered and subscribed to.
     pub fn on_delivery(&mut self, at: usize, subject: &str, publisher: usize, number: usize) {
         self.deliveries += 1;
         let sub = &mut self.subs[at];
@@ -100,12 +100,11 @@ impl History {
         message.got.push(at);
     }
 
-    /// Whether a message may come behind later ones: it was for another member of the queue group,
-    /// which had left, and so was passed on.
-    fn may_be_late(&self, at: usize, sent_at: Moment) -> bool {
+    /// Whether a message may be reordered because it was redirected from a departed queue member.
+    fn may_be_late(&self, at: usize, sent_at: Timestamp) -> bool {
         let Some(queue) = &self.subs[at].queue else { return false };
         let mut group = self.subs.iter().filter(|sub| sub.queue.as_ref() == Some(queue));
-        self.is_troubled
+        self.has_faults
             || sent_at < self.settled_at
             || group.any(|sub| sub.ended_at.is_some_and(|ended| ended > self.settled_at))
     }
@@ -125,7 +124,7 @@ impl History {
             .enumerate()
             .filter(|(_, sub)| subject::matches(sub.filter.as_bytes(), subject.as_bytes()));
         for (at, sub) in matching {
-            // Members that come, or go, while a message is under way may miss it.
+            // Members that join or leave while a message is in flight may miss it.
             let was_there = sub.live_since.is_some_and(|since| since < *sent_at);
             let has_it = got.contains(&at);
             match &sub.queue {
@@ -161,12 +160,12 @@ impl History {
         })
     }
 
-    /// From now on everything must arrive; what was sent before may.
+    /// Messages published from now on must arrive; earlier ones may.
     pub fn begin_round(&mut self) {
         self.round_began = self.tick();
     }
 
-    /// Everything asked for so far is known in the whole cluster.
+    /// Marks all subscription changes so far as propagated.
     pub fn all_live(&mut self) {
         let now = self.tick();
         self.settled_at = now;

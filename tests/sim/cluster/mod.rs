@@ -1,9 +1,8 @@
-//! Clusters of whole servers, simulated: whatever broke between them, the mesh is whole again, and
-//! every client of every server sees one subject space.
+//! Cluster simulation: after any faults the mesh recovers and all clients share one subject space.
 //!
-//! A failure prints its seed; `SEED=n cargo test --test sim NAME` plays that one alone.
-//! `CLUSTER_SIM_SEEDS=0..1000` plays these instead of the usual ones and names all that fail;
-//! `CLUSTER_SIM_NODES=3..41` says how many servers a cluster has. As in Rust, ends are left out.
+//! A failure prints its seed; `SEED=n cargo test --test sim NAME` replays it.
+//! `CLUSTER_SIM_SEEDS=0..1000` runs a range and lists all failures, and `CLUSTER_SIM_NODES=3..41`
+//! sets the cluster size. Ranges are half-open.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -18,12 +17,12 @@ mod slow_routes;
 use std::ops::Range;
 use std::panic::catch_unwind;
 
-use plan::{Findings, Plan};
+use plan::{Plan, Stats};
 use scenarios::play;
 use support::{OnPanic, scaled};
 
-/// Says how to play a seed again when its test fails.
-fn blame(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
+/// Prints the replay command if the test fails.
+fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || {
         let key = "CLUSTER_SIM_NODES";
         let nodes = std::env::var(key).map(|nodes| format!("{key}={nodes} "));
@@ -31,7 +30,7 @@ fn blame(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     })
 }
 
-/// A range that the environment names: `3..8`, or `3` for it alone.
+/// Parses a range from the environment: `3..8`, or `3` for a single value.
 fn range(key: &str) -> Option<Range<u64>> {
     let text = std::env::var(key).ok()?;
     let number = |text: &str| text.parse::<u64>().unwrap();
@@ -41,15 +40,14 @@ fn range(key: &str) -> Option<Range<u64>> {
     })
 }
 
-/// Plays the seed that the environment names, or those that it names, or the usual ones; says what
-/// they came to.
-fn play_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> Findings {
+/// Runs the seeds selected by the environment, or the default ones, and reports their statistics.
+fn run_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> Stats {
     let play = |seed| {
-        let _blame = blame(name, seed);
+        let _hint = replay_hint(name, seed);
         play(&plan(seed))
     };
     if let Some(seeds) = range("SEED") {
-        let mut sum = Findings::default();
+        let mut sum = Stats::default();
         seeds.for_each(|seed| {
             let found = play(seed);
             eprintln!("{found:?}");
@@ -58,12 +56,12 @@ fn play_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> F
         return sum;
     }
     let Some(seeds) = range("CLUSTER_SIM_SEEDS") else {
-        let mut sum = Findings::default();
+        let mut sum = Stats::default();
         usual.for_each(|seed| sum.merge(&play(seed)));
         eprintln!("{name}: {sum:?}");
         return sum;
     };
-    let (mut sum, mut failed) = (Findings::default(), Vec::new());
+    let (mut sum, mut failed) = (Stats::default(), Vec::new());
     for seed in seeds {
         match catch_unwind(|| play(seed)) {
             Ok(found) => sum.merge(&found),
@@ -81,13 +79,13 @@ fn play_seeds(name: &'static str, usual: Range<u64>, plan: fn(u64) -> Plan) -> F
 #[test]
 fn delivery_is_ordered_and_exactly_once_without_faults() {
     let name = "delivery_is_ordered_and_exactly_once_without_faults";
-    play_seeds(name, 0..scaled(80, 256), Plan::calm);
+    run_seeds(name, 0..scaled(80, 256), Plan::fault_free);
 }
 
 #[test]
 fn mesh_and_interest_converge_after_faults() {
     let name = "mesh_and_interest_converge_after_faults";
-    let found = play_seeds(name, 0..scaled(120, 384), Plan::trouble);
+    let found = run_seeds(name, 0..scaled(120, 384), Plan::with_faults);
     let many = found.runs >= 20;
     assert!(found.restored > 0 || !many, "no server went on from interest that it had kept");
 }
@@ -95,8 +93,8 @@ fn mesh_and_interest_converge_after_faults() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for seed in [0, 2] {
-        let _blame = blame("the_same_seed_gives_the_same_run", seed);
-        let plan = Plan::trouble(seed);
+        let _hint = replay_hint("the_same_seed_gives_the_same_run", seed);
+        let plan = Plan::with_faults(seed);
         assert_eq!(play(&plan).trace, play(&plan).trace);
     }
 }

@@ -1,4 +1,4 @@
-//! The parts that the simulation turns: shards, and in place of each server's control thread its mesh.
+//! Simulation nodes: shards, and a mesh driver that replaces each server's control thread.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use ringmesh::server::mesh::{Event, Mesh, Task};
 use ringmesh::shard::event_loop::Shard;
 use ringmesh::shard::{ShardCommand, ShardEvent};
 
-/// Round trips for `s2_auto`: those of nats-server.
+/// nats-server's RTT thresholds for `s2_auto`.
 const THRESHOLDS: [Duration; 4] = [
     Duration::ZERO,
     Duration::from_millis(10),
@@ -24,12 +24,12 @@ const THRESHOLDS: [Duration; 4] = [
     Duration::from_millis(100),
 ];
 
-pub enum Turning {
+pub enum SimNode {
     Shard(Box<Shard<SimRing>>),
     Control(Box<ControlLoop>),
 }
 
-impl Node for Turning {
+impl Node for SimNode {
     fn turn(&mut self) -> io::Result<()> {
         match self {
             Self::Shard(shard) => shard.turn(Duration::MAX),
@@ -38,32 +38,32 @@ impl Node for Turning {
     }
 }
 
-/// How to speak to each shard.
+/// The command channel and doorbell of each shard.
 #[derive(Clone)]
 pub struct ShardHandles(pub Vec<(mpsc::Sender<ShardCommand>, Doorbell)>);
 
 impl ShardHandles {
-    pub fn tell(&self, shard: ShardId, control: ShardCommand) {
+    pub fn send(&self, shard: ShardId, control: ShardCommand) {
         let (sender, bell) = &self.0[shard.index()];
         sender.send(control).unwrap();
         bell.ring();
     }
 }
 
-/// The control thread's work for the mesh, on a ring of its own that only keeps time.
+/// Drives the mesh, on a ring that is used only for timers.
 pub struct ControlLoop {
     pub ring: SimRing,
     pub mesh: Mesh,
     pub notices: mpsc::Receiver<ShardEvent>,
     pub handles: ShardHandles,
-    /// The server is ending: the mesh is asked no more.
+    /// Set during shutdown, when the mesh is no longer polled.
     pub has_ended: Arc<AtomicBool>,
-    /// Where clients are told to find the cluster.
+    /// The URLs advertised to clients.
     pub client_urls: Vec<String>,
     pub dials: u64,
-    /// Lines that the mesh has sent: of handshakes, and gossip.
+    /// Handshake and gossip lines sent.
     pub lines: u64,
-    /// Why routes ended.
+    /// The close reasons of routes.
     pub ended: Vec<CloseReason>,
 }
 
@@ -80,7 +80,7 @@ impl ControlLoop {
                     if let RouteEvent::Closed { reason, .. } = &seen {
                         self.ended.push(*reason);
                     }
-                    self.ask(Some(seen.into()));
+                    self.drive_mesh(Some(seen.into()));
                 }
                 ShardEvent::Hub { .. }
                 | ShardEvent::Gateway(_)
@@ -92,12 +92,12 @@ impl ControlLoop {
             }
         }
         if self.mesh.deadline().is_some_and(|at| at <= self.ring.now()) {
-            self.ask(None);
+            self.drive_mesh(None);
         }
         Ok(())
     }
 
-    fn ask(&mut self, event: Option<Event>) {
+    fn drive_mesh(&mut self, event: Option<Event>) {
         if self.has_ended.load(Relaxed) {
             return;
         }
@@ -107,12 +107,12 @@ impl ControlLoop {
                 Some(Task::Command(shard, order)) => {
                     self.dials += u64::from(matches!(order, RouteCommand::Dial { .. }));
                     self.lines += u64::from(matches!(order, RouteCommand::Send { .. }));
-                    self.handles.tell(shard, ShardCommand::Route(order));
+                    self.handles.send(shard, ShardCommand::Route(order));
                 }
                 Some(Task::Resolve { host, .. }) => panic!("{host} is no address"),
                 Some(Task::CheckPassword { conn, job }) => {
                     let accepted = job.is_right();
-                    self.ask(Some(Event::Verdict { conn, accepted }));
+                    self.drive_mesh(Some(Event::Verdict { conn, accepted }));
                 }
                 Some(Task::ClientUrls(urls)) => self.client_urls = urls.plain,
                 Some(

@@ -1,4 +1,4 @@
-//! The plan that a seed plays, and the findings of a run.
+//! The parameters and statistics of a run.
 
 use std::time::Duration;
 
@@ -8,34 +8,34 @@ use ringmesh::transport::Mode;
 /// The number of servers in the largest clusters.
 const NODES_MAX: usize = 40;
 
-/// Properties that all servers of a cluster have in common.
+/// The cluster's configuration.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub nodes: usize,
     pub shards: u16,
     pub pool_size: Option<u16>,
-    /// The system account has connections of its own.
+    /// The system account has dedicated routes.
     pub dedicated: bool,
     pub named: bool,
-    /// How many servers every server knows from the start.
+    /// The number of bootstrap servers.
     pub seeds: usize,
     pub barrier: bool,
     pub ping_interval: Duration,
-    /// Routes end that take longer than the write deadline for one batch (`write_timeout: close`).
+    /// Close routes whose batch exceeds the write deadline (`write_timeout: close`).
     pub closes_late: bool,
     pub compressions: Vec<Mode>,
-    /// The highest cost of a turn.
+    /// The work budget per turn.
     pub work_a_turn: u64,
 }
 
-/// The plan that a seed plays.
+/// The parameters derived from a seed.
 pub struct Plan {
     pub seed: u64,
     pub shape: Shape,
     pub clients: usize,
     pub rounds: usize,
-    /// How often something goes wrong.
-    pub troubles: usize,
+    /// The number of injected faults.
+    pub fault_count: usize,
 }
 
 impl Plan {
@@ -44,9 +44,9 @@ impl Plan {
         // Most clusters are small, and some are large.
         let (least, most) = if seed.is_multiple_of(64) { (12, NODES_MAX) } else { nodes };
         let nodes = match super::range("CLUSTER_SIM_NODES") {
-            Some(asked) => {
+            Some(requested) => {
                 let [least, most] =
-                    [asked.start, asked.end - 1].map(|it| usize::try_from(it).unwrap());
+                    [requested.start, requested.end - 1].map(|it| usize::try_from(it).unwrap());
                 let most = rng.between(least, most);
                 rng.between(least, most)
             }
@@ -65,7 +65,7 @@ impl Plan {
             pool_size,
             dedicated: rng.below(2) == 0,
             named: rng.below(4) > 0,
-            // With two of them one may be down and another one still finds the cluster.
+            // Two bootstrap servers tolerate one being down.
             seeds: rng.between(2, 3),
             barrier: rng.below(2) == 0,
             ping_interval: Duration::from_secs(5),
@@ -73,23 +73,23 @@ impl Plan {
             compressions,
             work_a_turn: [1, 8_000, 1_000_000][rng.below(3)],
         };
-        Self { seed, shape, clients: 3, rounds: 2, troubles: 0 }
+        Self { seed, shape, clients: 3, rounds: 2, fault_count: 0 }
     }
 
-    /// Nothing is lost; there is only time.
-    pub fn calm(seed: u64) -> Self {
+    /// A plan with delays but no faults.
+    pub fn fault_free(seed: u64) -> Self {
         Self { rounds: 6, ..Self::new(seed, "calm", (3, 5)) }
     }
 
-    pub fn trouble(seed: u64) -> Self {
+    pub fn with_faults(seed: u64) -> Self {
         let most = [5, 5, 5, 8][(seed % 4) as usize];
-        Self { rounds: 1, troubles: 25, ..Self::new(seed, "trouble", (3, most)) }
+        Self { rounds: 1, fault_count: 25, ..Self::new(seed, "trouble", (3, most)) }
     }
 }
 
-/// The findings of a run, or of several.
+/// Statistics of one or more runs.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Findings {
+pub struct Stats {
     pub runs: u64,
     pub servers: u64,
     pub messages: u64,
@@ -98,15 +98,15 @@ pub struct Findings {
     pub partitions: u64,
     pub clients_lost: u64,
     pub dials: u64,
-    /// Subjects that servers knew of each other, and went on from, when a route came back.
+    /// Subjects restored from retained interest after a reconnect.
     pub restored: u64,
-    /// The longest time that a cluster took to become whole at first, and again.
-    pub whole_first: Duration,
-    pub whole_again: Duration,
+    /// The longest times to form the mesh and to recover it.
+    pub formation_time: Duration,
+    pub recovery_time: Duration,
     pub trace: u64,
 }
 
-impl Findings {
+impl Stats {
     pub fn merge(&mut self, other: &Self) {
         self.runs += other.runs;
         self.servers += other.servers;
@@ -117,8 +117,8 @@ impl Findings {
         self.clients_lost += other.clients_lost;
         self.dials += other.dials;
         self.restored += other.restored;
-        self.whole_first = self.whole_first.max(other.whole_first);
-        self.whole_again = self.whole_again.max(other.whole_again);
+        self.formation_time = self.formation_time.max(other.formation_time);
+        self.recovery_time = self.recovery_time.max(other.recovery_time);
         self.trace ^= other.trace;
     }
 }

@@ -1,4 +1,4 @@
-//! Events that happen to a cluster, and checks of what must be so in the end.
+//! The cluster workload, fault injection and final checks.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -9,20 +9,19 @@ use ring::sim::{Faults, Rng, SimOptions};
 use super::client::Client;
 use super::harness::Cluster;
 use super::history::History;
-use super::plan::{Findings, Plan};
+use super::plan::{Plan, Stats};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Between two looks at what came: a client must answer PINGs.
+/// The interval between client reads, short enough to respond to PINGs.
 const SLICE: Duration = Duration::from_millis(100);
-/// In this time everything that was sent arrives, while nothing fails.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// In this time servers find each other again: the longest pause between two dials, twice, and what
-/// a half-open connection takes to be noticed.
-const WHOLE_WITHIN: Duration = Duration::from_secs(120);
-/// A mesh that is whole for this long stays whole: dials that crossed have met by then.
+/// The deadline for delivery in the absence of faults.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The deadline for mesh recovery: twice the maximum backoff, plus half-open connection detection.
+const MESH_TIMEOUT: Duration = Duration::from_secs(120);
+/// A mesh that is complete for this long is stable: simultaneous dials have been resolved.
 const SETTLED: Duration = Duration::from_secs(1);
-/// In this time a server notices that a client has vanished.
-const STALE_WITHIN: Duration = Duration::from_secs(40);
+/// The deadline for detecting a stale client.
+const STALE_TIMEOUT: Duration = Duration::from_secs(40);
 
 const SUBJECTS: [&str; 6] = ["a.b", "a.c", "a.b.c", "x", "x.y.z", "nobody.is.here"];
 const FILTERS: [&str; 10] =
@@ -37,49 +36,49 @@ const GROUPS: [(&str, &str); 7] = [
     ("a.b.c", "q1"),
 ];
 
-struct Scene {
+struct Scenario {
     cluster: Cluster,
     clients: Vec<Client>,
     history: History,
     rng: Rng,
     calm: Faults,
-    found: Findings,
+    found: Stats,
 }
 
-/// Plays a plan to its end.
-pub fn play(plan: &Plan) -> Findings {
-    let mut scene = Scene::new(plan);
+/// Runs a plan to completion.
+pub fn play(plan: &Plan) -> Stats {
+    let mut scenario = Scenario::new(plan);
     for node in 0..plan.shape.nodes {
-        scene.cluster.start(node);
-        if scene.rng.below(3) == 0 {
-            let pause = scene.rng.below(2_000) as u64;
-            scene.pass(Duration::from_millis(pause));
+        scenario.cluster.start(node);
+        if scenario.rng.below(3) == 0 {
+            let pause = scenario.rng.below(2_000) as u64;
+            scenario.advance(Duration::from_millis(pause));
         }
     }
-    scene.found.whole_first = scene.become_whole();
-    scene.cluster.check_effort();
+    scenario.found.formation_time = scenario.await_full_mesh();
+    scenario.cluster.check_effort();
     for at in 0..plan.clients * plan.shape.nodes {
-        scene.arrive(at % plan.shape.nodes);
+        scenario.add_client(at % plan.shape.nodes);
     }
-    scene.settle();
+    scenario.settle();
     for _ in 0..plan.rounds {
-        scene.round();
+        scenario.round();
     }
-    if plan.troubles > 0 {
-        scene.history.is_troubled = true;
-        for _ in 0..plan.troubles {
-            scene.trouble();
+    if plan.fault_count > 0 {
+        scenario.history.has_faults = true;
+        for _ in 0..plan.fault_count {
+            scenario.inject_fault();
         }
-        scene.mend();
-        scene.history.is_troubled = false;
-        scene.probe();
-        scene.round();
+        scenario.heal_all();
+        scenario.history.has_faults = false;
+        scenario.probe();
+        scenario.round();
     }
-    scene.check_interest();
-    scene.finish()
+    scenario.check_interest();
+    scenario.finish()
 }
 
-impl Scene {
+impl Scenario {
     fn new(plan: &Plan) -> Self {
         let mut rng = Rng::new(plan.seed).fork("scene");
         let is_perfect = rng.below(3) == 0;
@@ -93,13 +92,13 @@ impl Scene {
             ..SimOptions::default()
         };
         let cluster = Cluster::new(plan.shape.clone(), world);
-        let found = Findings { runs: 1, servers: plan.shape.nodes as u64, ..Findings::default() };
+        let found = Stats { runs: 1, servers: plan.shape.nodes as u64, ..Stats::default() };
         let (clients, history) = (Vec::new(), History::default());
         Self { cluster, clients, history, rng, calm, found }
     }
 
-    /// Lets time pass; clients read what comes.
-    fn pass(&mut self, span: Duration) {
+    /// Advances time while clients read.
+    fn advance(&mut self, span: Duration) {
         let mut left = span;
         while !left.is_zero() {
             let now = left.min(SLICE);
@@ -119,32 +118,32 @@ impl Scene {
         self.cluster.now() - start
     }
 
-    /// Lets time pass until the mesh is whole, and stays so: where two dialled each other at once, both of
-    /// their connections may end after each has been there for a moment. Returns how long it took.
-    fn become_whole(&mut self) -> Duration {
+    /// Advances time until the mesh is complete and stable, and returns the duration. Simultaneous
+    /// dials can establish both connections and then close both.
+    fn await_full_mesh(&mut self) -> Duration {
         let start = self.cluster.now();
-        let mut whole_since = None;
+        let mut complete_since = None;
         loop {
             match self.cluster.defect() {
                 Some(defect) => {
                     let took = self.since(start);
-                    assert!(took < WHOLE_WITHIN, "not whole after {WHOLE_WITHIN:?}: {defect}");
-                    whole_since = None;
+                    assert!(took < MESH_TIMEOUT, "not whole after {MESH_TIMEOUT:?}: {defect}");
+                    complete_since = None;
                 }
                 None => {
                     let now = self.cluster.now();
-                    let since = *whole_since.get_or_insert(now);
+                    let since = *complete_since.get_or_insert(now);
                     if self.since(since) >= SETTLED {
                         return since - start;
                     }
                 }
             }
-            self.pass(SLICE);
+            self.advance(SLICE);
         }
     }
 
-    /// A client comes, and wants something.
-    fn arrive(&mut self, node: usize) {
+    /// Connects a client and subscribes.
+    fn add_client(&mut self, node: usize) {
         let peer = self.cluster.sim.world().dial(self.cluster.client_address(node));
         let id = self.clients.len();
         self.clients.push(Client::new(id, node, peer, self.cluster.shape.barrier));
@@ -165,7 +164,7 @@ impl Scene {
         }
     }
 
-    /// A client that is there does something.
+    /// Performs a random operation on a connected client.
     fn act(&mut self) {
         let present: Vec<_> = self.clients.iter().filter(|client| !client.is_gone).collect();
         if present.is_empty() {
@@ -189,37 +188,38 @@ impl Scene {
         }
     }
 
-    /// Everything that clients asked so far is known in the whole cluster.
+    /// Waits until all subscription changes have propagated.
     fn settle(&mut self) {
         self.clients.iter_mut().filter(|client| !client.is_gone).for_each(Client::ping);
-        self.wait("answers", |scene| {
-            let client = scene.clients.iter().find(|client| !client.is_answered());
+        self.wait("answers", |scenario| {
+            let client = scenario.clients.iter().find(|client| !client.is_flushed());
             client.map(|client| format!("client {}: a PING has no answer", client.id))
         });
-        self.pass(2 * SECOND);
+        self.advance(2 * SECOND);
         self.history.all_live();
     }
 
     fn wait(&mut self, what: &str, lacks: impl Fn(&Self) -> Option<String>) {
-        let (mut start, mut heard) = (self.cluster.now(), self.history.deliveries);
+        let (mut start, mut received) = (self.cluster.now(), self.history.deliveries);
         while let Some(lack) = lacks(self) {
-            // Where sockets hold little and the way is long, many large messages take their time.
-            if std::mem::replace(&mut heard, self.history.deliveries) != self.history.deliveries {
+            // Large messages are slow with small socket buffers and high latency.
+            if std::mem::replace(&mut received, self.history.deliveries) != self.history.deliveries
+            {
                 start = self.cluster.now();
             }
-            assert!(self.since(start) < PATIENCE, "waited in vain for {what}: {lack}");
-            self.pass(SLICE);
+            assert!(self.since(start) < DELIVERY_TIMEOUT, "waited in vain for {what}: {lack}");
+            self.advance(SLICE);
         }
     }
 
-    /// While nothing fails everything arrives.
+    /// A fault-free round, in which every message must arrive.
     fn round(&mut self) {
         self.history.begin_round();
         for _ in 0..self.rng.between(10, 60) {
             self.act();
             if self.rng.below(4) == 0 {
                 let pause = self.rng.below(20_000) as u64;
-                self.pass(Duration::from_micros(pause));
+                self.advance(Duration::from_micros(pause));
             }
         }
         self.complete();
@@ -227,7 +227,7 @@ impl Scene {
 
     fn complete(&mut self) {
         let gone = self.gone();
-        self.wait("messages", |scene| scene.history.missing());
+        self.wait("messages", |scenario| scenario.history.missing());
         self.settle();
         assert_eq!(self.gone(), gone, "a client lost its connection");
         assert_eq!(self.cluster.defect(), None);
@@ -237,8 +237,8 @@ impl Scene {
         self.clients.iter().filter(|client| client.is_gone).count()
     }
 
-    /// Something goes wrong, or is mended, and life goes on.
-    fn trouble(&mut self) {
+    /// Injects or repairs a fault while the workload continues.
+    fn inject_fault(&mut self) {
         let nodes = self.cluster.shape.nodes;
         let (one, other) = (self.rng.below(nodes), self.rng.below(nodes));
         match self.rng.below(10) {
@@ -257,14 +257,14 @@ impl Scene {
             self.act();
         }
         if self.cluster.is_up(one) && self.rng.below(2) == 0 {
-            self.arrive(one);
+            self.add_client(one);
         }
         let most = [100, 1_000, 4_000][self.rng.below(3)];
         let pause = self.rng.below(most) as u64;
-        self.pass(Duration::from_millis(pause));
+        self.advance(Duration::from_millis(pause));
     }
 
-    /// Ends a server, and with it its clients.
+    /// Kills a server and disconnects its clients.
     fn kill(&mut self, node: usize) {
         let silently = self.rng.below(2) == 0;
         self.found.kills += u64::from(self.cluster.is_up(node));
@@ -275,7 +275,7 @@ impl Scene {
         }
     }
 
-    /// The servers up to one do not reach those behind it.
+    /// Partitions the servers up to `border` from the rest.
     fn split(&mut self, border: usize) {
         for one in 0..=border {
             for other in border + 1..self.cluster.shape.nodes {
@@ -293,8 +293,8 @@ impl Scene {
         self.cluster.sim.world().set_faults(faults);
     }
 
-    /// Everything is mended, and time passes: the mesh is whole, and stays so.
-    fn mend(&mut self) {
+    /// Repairs all faults and waits for a stable mesh.
+    fn heal_all(&mut self) {
         self.cluster.sim.world().set_faults(self.calm.clone());
         self.cluster.sim.world().heal_all();
         for node in 0..self.cluster.shape.nodes {
@@ -302,11 +302,11 @@ impl Scene {
                 self.cluster.start(node);
             }
         }
-        self.found.whole_again = self.become_whole();
+        self.found.recovery_time = self.await_full_mesh();
         self.clients.iter_mut().filter(|client| !client.is_gone).for_each(Client::ping);
-        self.pass(STALE_WITHIN);
-        // A client whose connection is half-open gets no answer, and is gone for its server.
-        for client in self.clients.iter_mut().filter(|client| !client.is_answered()) {
+        self.advance(STALE_TIMEOUT);
+        // A half-open client gets no PONG, and its server drops it.
+        for client in self.clients.iter_mut().filter(|client| !client.is_flushed()) {
             client.leave(&mut self.history);
         }
         self.found.clients_lost += self.gone() as u64;
@@ -315,7 +315,7 @@ impl Scene {
         self.check_interest();
     }
 
-    /// A message on each subject from each server reaches every client that wants it.
+    /// Publishes on every subject from every server and checks delivery.
     fn probe(&mut self) {
         self.history.begin_round();
         for node in 0..self.cluster.shape.nodes {
@@ -329,7 +329,7 @@ impl Scene {
         self.complete();
     }
 
-    /// Each server knows what the clients of the others want, and nothing else.
+    /// Checks that each server's remote interest equals the other servers' subscriptions.
     fn check_interest(&mut self) {
         let nodes = self.cluster.shape.nodes;
         let mut wanted = vec![BTreeSet::new(); nodes];
@@ -353,7 +353,7 @@ impl Scene {
         }
     }
 
-    fn finish(mut self) -> Findings {
+    fn finish(mut self) -> Stats {
         self.cluster.end();
         self.found.messages = self.history.messages.len() as u64;
         self.found.deliveries = self.history.deliveries;

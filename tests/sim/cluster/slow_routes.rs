@@ -1,4 +1,4 @@
-//! Routes that are slow, and what `write_timeout` makes of them.
+//! Slow routes under each `write_timeout` policy.
 
 use std::time::Duration;
 
@@ -12,14 +12,14 @@ use super::history::History;
 use super::plan::Shape;
 
 const LATENCY: Duration = Duration::from_millis(10);
-/// Bytes that a socket takes while nothing arrives: much less than a batch.
+/// The socket buffer size, much smaller than a batch.
 const WINDOW: usize = 4 << 10;
 const MESSAGES: usize = 8;
 const MESSAGE_LEN: usize = 4_000;
 /// The servers' `write_deadline` is five seconds.
 const LONGER_THAN_THE_DEADLINE: Duration = Duration::from_secs(7);
 const SHORTER_THAN_THE_DEADLINE: Duration = Duration::from_secs(2);
-/// PINGs come so seldom that no route ends by them.
+/// A ping interval too long to make any route stale.
 const RARELY: Duration = Duration::from_secs(60);
 
 /// Two servers with a client each: one publishes, one subscribes.
@@ -31,7 +31,7 @@ struct Pair {
 }
 
 impl Pair {
-    /// Nothing ends but by a deadline for writes, unless `ping_interval` is short.
+    /// Only the write deadline closes routes, unless `ping_interval` is short.
     fn new(closes_late: bool, ping_interval: Duration) -> Self {
         let shape = Shape {
             nodes: 2,
@@ -62,30 +62,30 @@ impl Pair {
         };
         let (publisher, subscriber) = (client(&cluster, 0), client(&cluster, 1));
         let mut pair = Self { cluster, history: History::default(), publisher, subscriber };
-        pair.pass_until("a mesh", |pair| pair.cluster.defect().is_none());
+        pair.advance_until("a mesh", |pair| pair.cluster.defect().is_none());
         pair.subscriber.subscribe(&mut pair.history, "a.b", None);
         pair.subscriber.ping();
-        pair.pass_until("interest", |pair| pair.subscriber.is_answered());
+        pair.advance_until("interest", |pair| pair.subscriber.is_flushed());
         // Both have dialled.
         (0..2).for_each(|node| pair.cluster.control(node).ended.clear());
         pair
     }
 
-    fn pass(&mut self, span: Duration) {
+    fn advance(&mut self, span: Duration) {
         self.cluster.run_for(span);
         self.publisher.read(&mut self.history);
         self.subscriber.read(&mut self.history);
     }
 
-    fn pass_until(&mut self, what: &str, is_so: impl Fn(&mut Self) -> bool) {
-        let patience = self.cluster.now() + Duration::from_secs(60);
+    fn advance_until(&mut self, what: &str, is_so: impl Fn(&mut Self) -> bool) {
+        let timeout = self.cluster.now() + Duration::from_secs(60);
         while !is_so(self) {
-            assert!(self.cluster.now() < patience, "waited in vain for {what}");
-            self.pass(Duration::from_millis(100));
+            assert!(self.cluster.now() < timeout, "waited in vain for {what}");
+            self.advance(Duration::from_millis(100));
         }
     }
 
-    /// The publisher sends more than sockets take.
+    /// Publishes more than the socket buffers hold.
     fn flood(&mut self) {
         self.history.begin_round();
         for _ in 0..MESSAGES {
@@ -93,20 +93,21 @@ impl Pair {
         }
     }
 
-    /// Between the servers passes what sockets hold, once in a while, and nothing else.
+    /// Lets one socket buffer of data through per `pause`.
     fn trickle(&mut self, pause: Duration) {
         self.cluster.partition(0, 1);
-        self.pass(pause);
+        self.advance(pause);
         self.cluster.heal(0, 1);
-        self.pass(LATENCY.mul_f64(1.5));
+        self.advance(LATENCY.mul_f64(1.5));
     }
 
-    /// Why the publisher's server has ended routes.
+    /// The route close reasons on the publisher's server.
     fn ended(&mut self) -> &[CloseReason] {
         &self.cluster.control(0).ended
     }
 
-    /// The servers keep their routes until everything has come, which takes more than this many pauses.
+    /// Checks that the routes survive until all messages arrive, which must take more than `pauses`
+    /// pauses.
     fn gets_everything(&mut self, pauses: usize) {
         let mut times = 0;
         while !self.has_everything() {
@@ -130,14 +131,14 @@ fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
         let mut pair = Pair::new(closes_late, RARELY);
         pair.cluster.partition(0, 1);
         pair.flood();
-        pair.pass(LONGER_THAN_THE_DEADLINE);
+        pair.advance(LONGER_THAN_THE_DEADLINE);
         assert_eq!(pair.ended(), [CloseReason::SlowConsumerWriteDeadline]);
         pair.cluster.heal(0, 1);
-        pair.pass_until("a mesh", |pair| pair.cluster.defect().is_none());
-        pair.pass(Duration::from_secs(2));
+        pair.advance_until("a mesh", |pair| pair.cluster.defect().is_none());
+        pair.advance(Duration::from_secs(2));
         pair.history.begin_round();
         pair.publisher.publish(&mut pair.history, "a.b", 0);
-        pair.pass_until("a message", |pair| pair.has_everything());
+        pair.advance_until("a message", |pair| pair.has_everything());
     }
 }
 
@@ -165,6 +166,6 @@ fn route_is_not_stale_while_the_backlog_before_its_ping_drains() {
     let interval = SHORTER_THAN_THE_DEADLINE.mul_f64(1.5);
     let mut pair = Pair::new(false, interval);
     pair.flood();
-    // Two PINGs may wait for answers; at the third the route was stale.
+    // Two PINGs may be outstanding; a third would normally make the route stale.
     pair.gets_everything(4);
 }

@@ -1,8 +1,8 @@
-//! Streams that are mostly protocol, more or less broken.
+//! Generates valid and malformed client input.
 
 use fastrand::Rng;
 
-/// Whole operations. All subjects are near each other, so that messages find subscriptions.
+/// Complete operations. Subjects overlap so that messages match subscriptions.
 const LINES: &[&str] = &[
     "CONNECT {\"verbose\":false}\r\n",
     "CONNECT {\"verbose\":false,\"pedantic\":false,\"headers\":true,\"no_responders\":true}\r\n",
@@ -36,7 +36,7 @@ const LINES: &[&str] = &[
 ];
 
 /// Operations that end the connection.
-const LAST_LINES: &[&str] = &[
+const FATAL_LINES: &[&str] = &[
     "CONNECT {\"protocol\":7}\r\n",
     "CONNECT {\"no_responders\":true}\r\n",
     "CONNECT {\"verbose\":}\r\n",
@@ -78,7 +78,7 @@ const PARTS: &[&str] = &[
     "\"",
 ];
 
-/// A stream. Nine of ten begin as clients do.
+/// Generates a stream; nine in ten start like a real client.
 pub fn stream(rng: &mut Rng) -> Vec<u8> {
     let mut stream = Vec::new();
     if rng.u8(0..10) > 0 {
@@ -92,7 +92,7 @@ pub fn stream(rng: &mut Rng) -> Vec<u8> {
             0 => stream.extend_from_slice(choose(rng, PARTS).as_bytes()),
             1 => stream.extend(std::iter::repeat_with(|| rng.u8(..)).take(20)),
             2 => long(rng, &mut stream),
-            3 => stream.extend_from_slice(choose(rng, LAST_LINES).as_bytes()),
+            3 => stream.extend_from_slice(choose(rng, FATAL_LINES).as_bytes()),
             _line => stream.extend_from_slice(choose(rng, LINES).as_bytes()),
         }
     }
@@ -103,12 +103,12 @@ pub fn stream(rng: &mut Rng) -> Vec<u8> {
     stream
 }
 
-/// Something near a limit: a message around those that are kept in one piece, or a long line.
+/// Appends a boundary case: a payload near the contiguous buffering limit, or a long line.
 fn long(rng: &mut Rng, stream: &mut Vec<u8>) {
     let len = *rng.choice(&[4_000, 4_090, 4_100, 8_170, 8_190, 11_999, 12_000, 12_001]).unwrap();
     let filler = vec![b'x'; len];
     if rng.bool() {
-        // One or two bytes too many stand where the line end should.
+        // Up to two excess bytes precede the CRLF.
         let announced = len - rng.usize(0..4).saturating_sub(1);
         stream.extend_from_slice(format!("PUB a {announced}\r\n").as_bytes());
     } else {
@@ -139,7 +139,7 @@ fn choose(rng: &mut Rng, list: &[&'static str]) -> &'static str {
     list[rng.usize(0..list.len())]
 }
 
-/// The stream in pieces.
+/// Splits the stream into chunks.
 pub fn cut<'a>(rng: &mut Rng, stream: &'a [u8]) -> Vec<&'a [u8]> {
     let mut cuts: Vec<_> = (0..rng.usize(0..6)).map(|_| rng.usize(0..=stream.len())).collect();
     cuts.extend([0, stream.len()]);

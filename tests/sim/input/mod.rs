@@ -1,8 +1,7 @@
-//! Any bytes at all from clients: the server lives, says only what is documented, says the same
-//! however the bytes are cut, and keeps nothing of those who are gone.
+//! Arbitrary client input: the server survives, sends only documented responses regardless of
+//! fragmentation, and leaks nothing.
 //!
-//! `STREAMS=n cargo test --test sim input::` sends this many instead of the usual number, and `SEED=n`
-//! begins with that one; a failure prints its number.
+//! `STREAMS=n` sets the number of inputs and `SEED=n` the first seed. A failure prints its seed.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -18,14 +17,14 @@ use ringmesh::base::report::ReportRequest;
 use ringmesh::shard::ShardCommand;
 
 use crate::server::{Config, Server};
-use model::{Foresight, foresee};
-use output::Heard;
+use model::{Prediction, predict};
+use output::Output;
 use support::OnPanic;
 
 /// How many streams one server sees, one after the other.
 const STREAMS_PER_SERVER: u64 = 250;
 
-/// Small enough that streams come across it.
+/// Small enough for generated payloads to exceed it.
 const MAX_PAYLOAD: u32 = 12_000;
 
 #[test]
@@ -46,7 +45,7 @@ fn responses_match_the_model_for_any_input_fragmentation() {
     }
 }
 
-/// Counts of what streams came to, so that no run tests nothing.
+/// Counts by outcome, to detect a vacuous run.
 #[derive(Debug, Default)]
 struct Tally {
     stayed: u64,
@@ -55,7 +54,7 @@ struct Tally {
     messages: u64,
 }
 
-/// Plays some streams, each to a server that sees it in one piece and to one that sees it cut.
+/// Sends each stream unfragmented to one server and fragmented to another.
 fn play(from: u64, to: u64, tally: &mut Tally) {
     let start = |faults| {
         let world = SimOptions { seed: from, faults, ..SimOptions::default() };
@@ -64,7 +63,7 @@ fn play(from: u64, to: u64, tally: &mut Tally) {
     let mut smooth = start(Faults::NONE);
     let mut rough = start(Faults::lossless(from));
     for number in from..to {
-        let _blame = blame(number);
+        let _hint = replay_hint(number);
         let mut rng = fastrand::Rng::with_seed(number);
         let stream = generate::stream(&mut rng);
         let whole = send(&mut smooth, &[&stream]);
@@ -72,57 +71,60 @@ fn play(from: u64, to: u64, tally: &mut Tally) {
         let shown = stream.escape_ascii();
         assert_eq!(whole.shown(), cut.shown(), "whole and cut: {shown}");
         assert_eq!(whole.end.is_some(), cut.end.is_some(), "whole and cut: {shown}");
-        check(&whole, &foresee(&stream, MAX_PAYLOAD), &shown.to_string());
+        check(&whole, &predict(&stream, MAX_PAYLOAD), &shown.to_string());
         tally.stayed += u64::from(whole.end.is_none());
         tally.closed += u64::from(whole.end.is_some());
         tally.errors += u64::from(whole.errors() > 0);
         tally.messages += u64::from(whole.messages() > 0);
     }
-    let _blame = blame(to - 1);
+    let _hint = replay_hint(to - 1);
     for mut server in [smooth, rough] {
-        check_nothing_kept(&mut server);
+        check_no_leaks(&mut server);
         server.end();
     }
 }
 
-/// Sends a stream as one client's, and hears what comes back until nothing more does.
-fn send(server: &mut Server, pieces: &[&[u8]]) -> Heard {
-    /// Longer than a large message is under way in many small pieces.
+/// Sends a stream on a new connection and reads until the server is idle.
+fn send(server: &mut Server, chunks: &[&[u8]]) -> Output {
+    /// Longer than the transfer of a large, heavily fragmented message.
     const QUIET: Duration = Duration::from_secs(1);
     let peer = server.sim.world().dial(server.address);
     server.run_until("INFO", || peer.received().ends_with(b"\r\n"));
-    for piece in pieces {
+    for chunk in chunks {
         if peer.ended().is_some() {
             break;
         }
-        peer.send(piece);
+        peer.send(chunk);
         for _ in 0..4 {
             server.step();
         }
     }
     server.run_for(QUIET);
     let end = peer.ended();
-    let heard = Heard::parse(&peer.take(), end);
+    let received = Output::parse(&peer.take(), end);
     peer.close();
     server.run_for(QUIET);
-    heard
+    received
 }
 
 #[track_caller]
-fn check(heard: &Heard, foreseen: &Foresight, stream: &str) {
-    assert_eq!(heard.end.is_some(), foreseen.closes, "closed: {stream}");
-    assert_eq!(heard.pongs(), foreseen.pongs, "answers to PING: {stream}");
-    assert_eq!(heard.last_error(), foreseen.error, "the last words: {stream}");
+fn check(received: &Output, foreseen: &Prediction, stream: &str) {
+    assert_eq!(received.end.is_some(), foreseen.closes, "closed: {stream}");
+    assert_eq!(received.pongs(), foreseen.pongs, "answers to PING: {stream}");
+    assert_eq!(received.last_error(), foreseen.error, "the last words: {stream}");
 }
 
-/// No client is connected any more, and nothing that clients had is there.
+/// Checks that no connection or client state remains.
 #[track_caller]
-fn check_nothing_kept(server: &mut Server) {
+fn check_no_leaks(server: &mut Server) {
     let reports = Arc::new(Mutex::new(Vec::new()));
     for shard in ringmesh::base::ids::ShardId::first(server.shards) {
         let reports = Arc::clone(&reports);
-        let answer = Box::new(move |report| reports.lock().unwrap().push(report));
-        server.tell(shard, ShardCommand::Report { request: ReportRequest::default(), answer });
+        let response = Box::new(move |report| reports.lock().unwrap().push(report));
+        server.send(
+            shard,
+            ShardCommand::Report { request: ReportRequest::default(), answer: response },
+        );
     }
     let wanted = usize::from(server.shards);
     server.run_until("every shard reports", || reports.lock().unwrap().len() == wanted);
@@ -138,7 +140,7 @@ fn check_nothing_kept(server: &mut Server) {
     }
 }
 
-/// Says how to play a stream again when the test fails.
-fn blame(number: u64) -> OnPanic<impl Fn() -> String> {
+/// Prints the replay command if the test fails.
+fn replay_hint(number: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || format!("SEED={number} STREAMS=1 cargo test --test sim input::"))
 }

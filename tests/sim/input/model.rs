@@ -1,22 +1,22 @@
-//! The answer that a server will give to a stream, as far as it can be told without any state but CONNECT's.
+//! A model that predicts the server's responses from CONNECT state alone.
 
 use ringmesh::proto::client::{ClientOp, ParseError, PublishLimits, Step, next, payload_end};
 use ringmesh::proto::connect::Connect;
 
 /// The expected outcome of a stream.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Foresight {
-    /// How many PINGs are answered.
+pub struct Prediction {
+    /// The number of PONGs.
     pub pongs: usize,
     /// The server closes the connection.
     pub closes: bool,
-    /// The error that it says last.
+    /// The final error.
     pub error: Option<&'static str>,
 }
 
-/// Reads a stream as one that is all there.
-pub fn foresee(mut stream: &[u8], max_payload: u32) -> Foresight {
-    let mut seen = Foresight::default();
+/// Predicts the outcome of a complete stream.
+pub fn predict(mut stream: &[u8], max_payload: u32) -> Prediction {
+    let mut seen = Prediction::default();
     let mut about = None;
     loop {
         match operation(stream, max_payload, &mut about) {
@@ -25,19 +25,19 @@ pub fn foresee(mut stream: &[u8], max_payload: u32) -> Foresight {
                 stream = &stream[len..];
             }
             Ok(None) => return seen,
-            Err(error) => return Foresight { closes: true, error, ..seen },
+            Err(error) => return Prediction { closes: true, error, ..seen },
         }
     }
 }
 
-type LastWords = Option<&'static str>;
+type FatalError = Option<&'static str>;
 
 /// The length of the first operation, and whether it is a PING.
 fn operation(
     bytes: &[u8],
     max_payload: u32,
     about: &mut Option<Connect>,
-) -> Result<Option<(usize, bool)>, LastWords> {
+) -> Result<Option<(usize, bool)>, FatalError> {
     let words = |error: ParseError| error.error().map(|text| text.as_str());
     let (op, line_len) = match next(bytes, 4096) {
         Step::Incomplete => return Ok(None),
@@ -49,8 +49,8 @@ fn operation(
             let headers = about.as_ref().is_some_and(|connect| connect.headers);
             publish.check(&PublishLimits { max_payload, headers }).map_err(words)?;
             let end = line_len + publish.size as usize;
-            let behind = bytes.get(end..).unwrap_or_default();
-            let is_whole = payload_end(behind).map_err(words)?;
+            let tail = bytes.get(end..).unwrap_or_default();
+            let is_whole = payload_end(tail).map_err(words)?;
             Ok(is_whole.then_some((end + 2, false)))
         }
         ClientOp::Connect(json) => {
@@ -67,7 +67,7 @@ fn operation(
     }
 }
 
-fn log_in(json: &[u8], about: &mut Option<Connect>) -> Result<(), LastWords> {
+fn log_in(json: &[u8], about: &mut Option<Connect>) -> Result<(), FatalError> {
     let connect = about.get_or_insert_default();
     connect.update(json).map_err(|_| None)?;
     if !(0..=1).contains(&connect.protocol) {

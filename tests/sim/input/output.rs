@@ -1,17 +1,17 @@
-//! The output of a server to a client, in pieces.
+//! Parses and validates the server's output.
 
 use ring::sim::PeerEnd;
 
-/// Everything that came, but for INFO and PING, which come when they like.
-pub struct Heard {
+/// The output without INFO and PING, which are asynchronous.
+pub struct Output {
     /// Lines, each with its payload.
-    said: Vec<Vec<u8>>,
+    ops: Vec<Vec<u8>>,
     /// How the connection ended, if the server ended it.
     pub end: Option<PeerEnd>,
 }
 
-/// The words of an `-ERR` before a close.
-const LAST_WORDS: &[&str] = &[
+/// Errors that close the connection.
+const FATAL_ERRORS: &[&str] = &[
     "Unknown Protocol Operation",
     "maximum control line exceeded",
     "Maximum Payload Violation",
@@ -20,77 +20,76 @@ const LAST_WORDS: &[&str] = &[
     "Authorization Violation",
 ];
 
-/// The words of an `-ERR` after which the connection stays, or how they begin.
-const COMPLAINTS: &[&str] =
+/// Prefixes of errors that leave the connection open.
+const NON_FATAL_ERRORS: &[&str] =
     &["Invalid Subject", "Invalid Publish Subject", "Permissions Violation for "];
 
-impl Heard {
-    /// Takes apart what came.
+impl Output {
+    /// Splits the output into operations.
     ///
     /// # Panics
-    /// Where that is not what a server may say.
+    /// On invalid server output.
     #[track_caller]
     pub fn parse(mut bytes: &[u8], end: Option<PeerEnd>) -> Self {
         assert!(bytes.starts_with(b"INFO {"), "INFO comes first");
-        let mut said = Vec::new();
-        // The server's first PING may be on its way.
+        let mut ops = Vec::new();
+        // The server's first PING may be partly received.
         while !b"PING\r\n".starts_with(bytes) {
-            let (piece, rest) = bytes.split_at(len(bytes));
-            if !piece.starts_with(b"INFO ") && piece != b"PING\r\n" {
-                said.push(piece.to_vec());
+            let (op, rest) = bytes.split_at(len(bytes));
+            if !op.starts_with(b"INFO ") && op != b"PING\r\n" {
+                ops.push(op.to_vec());
             }
             bytes = rest;
         }
-        // Between two answers the messages of one subscription have an order, subscriptions none.
-        for messages in said.chunk_by_mut(|one, other| is_message(one) && is_message(other)) {
+        // Between two responses, messages are ordered only within a subscription.
+        for messages in ops.chunk_by_mut(|one, other| is_message(one) && is_message(other)) {
             messages.sort_by(|one, other| sid(one).cmp(sid(other)));
         }
-        let heard = Self { said, end };
-        heard.check_errors();
-        heard
+        let received = Self { ops, end };
+        received.check_errors();
+        received
     }
 
-    /// Everything, to be compared and looked at.
+    /// The escaped output, for comparison and display.
     pub fn shown(&self) -> String {
-        self.said.concat().escape_ascii().to_string()
+        self.ops.concat().escape_ascii().to_string()
     }
 
-    /// How often it was told that a PING came.
+    /// The number of PONGs.
     pub fn pongs(&self) -> usize {
-        self.said.iter().filter(|piece| *piece == b"PONG\r\n").count()
+        self.ops.iter().filter(|op| *op == b"PONG\r\n").count()
     }
 
     pub fn messages(&self) -> usize {
-        let is_message =
-            |piece: &&Vec<u8>| piece.starts_with(b"MSG ") || piece.starts_with(b"HMSG ");
-        self.said.iter().filter(is_message).count()
+        let is_message = |op: &&Vec<u8>| op.starts_with(b"MSG ") || op.starts_with(b"HMSG ");
+        self.ops.iter().filter(is_message).count()
     }
 
     pub fn errors(&self) -> usize {
-        self.said.iter().filter(|piece| error(piece).is_some()).count()
+        self.ops.iter().filter(|op| error(op).is_some()).count()
     }
 
     /// The `-ERR` that came right before the close.
     pub fn last_error(&self) -> Option<&str> {
-        let text = error(self.said.last()?)?;
-        LAST_WORDS.contains(&text).then_some(text)
+        let text = error(self.ops.last()?)?;
+        FATAL_ERRORS.contains(&text).then_some(text)
     }
 
-    /// Each error is a documented one, and behind one that closes there is nothing.
+    /// Checks that every error is documented and that nothing follows a fatal one.
     #[track_caller]
     fn check_errors(&self) {
-        for (at, text) in self.said.iter().map(|piece| error(piece)).enumerate() {
+        for (at, text) in self.ops.iter().map(|op| error(op)).enumerate() {
             let Some(text) = text else { continue };
-            let is_last = at + 1 == self.said.len() && self.end.is_some();
-            let is_known = LAST_WORDS.contains(&text) && is_last
-                || COMPLAINTS.iter().any(|words| text.starts_with(words));
+            let is_last = at + 1 == self.ops.len() && self.end.is_some();
+            let is_known = FATAL_ERRORS.contains(&text) && is_last
+                || NON_FATAL_ERRORS.iter().any(|words| text.starts_with(words));
             assert!(is_known, "-ERR '{text}'");
         }
     }
 }
 
-fn is_message(piece: &[u8]) -> bool {
-    piece.starts_with(b"MSG ") || piece.starts_with(b"HMSG ")
+fn is_message(op: &[u8]) -> bool {
+    op.starts_with(b"MSG ") || op.starts_with(b"HMSG ")
 }
 
 /// The id of the subscription that a message is for.
@@ -98,12 +97,12 @@ fn sid(message: &[u8]) -> &[u8] {
     message.split(|byte| *byte == b' ').nth(2).unwrap_or_default()
 }
 
-fn error(piece: &[u8]) -> Option<&str> {
-    let text = piece.strip_prefix(b"-ERR '")?.strip_suffix(b"'\r\n")?;
+fn error(op: &[u8]) -> Option<&str> {
+    let text = op.strip_prefix(b"-ERR '")?.strip_suffix(b"'\r\n")?;
     Some(std::str::from_utf8(text).expect("errors are text"))
 }
 
-/// The length of the first thing in `bytes`.
+/// The length of the first operation in `bytes`.
 #[track_caller]
 fn len(bytes: &[u8]) -> usize {
     let end = bytes.iter().position(|byte| *byte == b'\n').expect("whole lines") + 1;

@@ -1,35 +1,35 @@
-//! A virtual client: it speaks the protocol, and tells the history what it does and sees.
+//! A simulated client that records its operations and deliveries in the history.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use ring::sim::{Peer, SimWorld};
 
-use super::oracle::{History, IDENTITY_LEN, Message, Moment, Nature, payload};
+use super::oracle::{ClientProfile, History, IDENTITY_LEN, Message, Timestamp, payload};
 use crate::server::Server;
-use crate::wire::{self, Said};
+use crate::wire::{self, ServerOp};
 
-/// How a client behaves, and with it how its connection may end.
+/// A client's behaviour, which determines its valid close reasons.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
-    /// It reads, answers, and stays.
+pub enum Behaviour {
+    /// Reads, responds and stays connected.
     Stays,
-    /// It stops reading at times.
-    Dawdles,
-    /// It stops reading for good at some time.
+    /// Pauses reading occasionally.
+    ReadsSlowly,
+    /// Eventually stops reading permanently.
     Freezes,
-    /// It leaves before the end: by a close, a reset or without a word.
+    /// Disconnects early: by close, by reset or silently.
     Leaves,
-    /// It says what no client may say.
-    Errs,
-    /// It shows the wrong password.
-    Lies,
-    /// It does not log in.
-    IsMute,
+    /// Violates the protocol.
+    ViolatesProtocol,
+    /// Sends a wrong password.
+    WrongPassword,
+    /// Never authenticates.
+    NeverAuthenticates,
 }
 
 /// Options that a client sends in CONNECT.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Manners {
+pub struct ConnectOptions {
     pub verbose: bool,
     pub pedantic: bool,
     pub no_echo: bool,
@@ -39,23 +39,23 @@ pub struct Manners {
 pub struct Client {
     pub id: usize,
     pub peer: Peer,
-    pub fate: Fate,
-    pub manners: Manners,
-    /// Its number at the server, known from INFO.
+    pub behaviour: Behaviour,
+    pub connect_options: ConnectOptions,
+    /// The client id from INFO.
     pub cid: Option<u64>,
-    /// The end that it gave its connection itself.
+    /// The client closed the connection itself.
     pub has_left: bool,
     pub is_frozen: bool,
-    /// It was there to the end.
+    /// It was still connected at the end of the run.
     pub has_stayed: bool,
     pub errors: Vec<String>,
     unread: Vec<u8>,
-    /// Its PINGs that have no answer yet: when they were sent, and how many +OK come before it.
-    pings: VecDeque<(Moment, usize)>,
+    /// Outstanding PINGs: the send time and the number of `+OK` due before the PONG.
+    pings: VecDeque<(Timestamp, usize)>,
     subs: BTreeMap<String, usize>,
-    /// Replies on which it must be told that there is no responder: since when, and whether it was.
-    pub refusals: BTreeMap<String, (Moment, bool)>,
-    /// It answers requests.
+    /// Reply subjects that expect a no-responders status: the request time and whether it arrived.
+    pub no_responders: BTreeMap<String, (Timestamp, bool)>,
+    /// It responds to requests.
     pub serves: bool,
     oks_due: usize,
     oks: usize,
@@ -64,16 +64,25 @@ pub struct Client {
 }
 
 impl Client {
-    pub fn dial(server: &Server, history: &mut History, fate: Fate, manners: Manners) -> Self {
+    pub fn dial(
+        server: &Server,
+        history: &mut History,
+        behaviour: Behaviour,
+        connect_options: ConnectOptions,
+    ) -> Self {
         let world: &SimWorld = server.sim.world();
-        let may_leave = fate != Fate::Stays || server.may_close;
-        let nature = Nature { echo: !manners.no_echo, headers: manners.headers, may_leave };
+        let may_leave = behaviour != Behaviour::Stays || server.may_close;
+        let profile = ClientProfile {
+            echo: !connect_options.no_echo,
+            headers: connect_options.headers,
+            may_leave,
+        };
         history.has_shards = server.shards > 1;
         Self {
-            id: history.add_client(nature),
+            id: history.add_client(profile),
             peer: world.dial(server.address),
-            fate,
-            manners,
+            behaviour,
+            connect_options,
             cid: None,
             has_left: false,
             is_frozen: false,
@@ -82,7 +91,7 @@ impl Client {
             unread: Vec::new(),
             pings: VecDeque::new(),
             subs: BTreeMap::new(),
-            refusals: BTreeMap::new(),
+            no_responders: BTreeMap::new(),
             serves: false,
             oks_due: 0,
             oks: 0,
@@ -91,22 +100,22 @@ impl Client {
         }
     }
 
-    /// Whether its connection stands, as far as it knows.
+    /// Whether the client considers itself connected.
     pub fn is_up(&self) -> bool {
         !self.has_left && self.peer.ended().is_none()
     }
 
-    /// Whether everything it asked has been answered.
-    pub fn is_answered(&self) -> bool {
+    /// Whether no PING is outstanding.
+    pub fn is_flushed(&self) -> bool {
         self.pings.is_empty()
     }
 
     fn acknowledged(&mut self) {
-        self.oks_due += usize::from(self.manners.verbose);
+        self.oks_due += usize::from(self.connect_options.verbose);
     }
 
     pub fn connect(&mut self, password: Option<&str>) {
-        let Manners { verbose, pedantic, no_echo, headers } = self.manners;
+        let ConnectOptions { verbose, pedantic, no_echo, headers } = self.connect_options;
         let login =
             password.map_or_else(String::new, |pass| format!(r#","user":"sim","pass":"{pass}""#));
         let line = format!(
@@ -118,7 +127,7 @@ impl Client {
         self.peer.send(line.as_bytes());
     }
 
-    /// Subscribes, and with `max` above zero asks for no more messages than that.
+    /// Subscribes; a non-zero `max` auto-unsubscribes after that many messages.
     pub fn subscribe(
         &mut self,
         history: &mut History,
@@ -142,7 +151,7 @@ impl Client {
         sub
     }
 
-    /// Ends one of its subscriptions.
+    /// Removes one of its subscriptions.
     pub fn unsubscribe(&mut self, history: &mut History, at: usize) {
         let live = |sub: &&usize| history.subs[**sub].ended_at.is_none();
         let subs: Vec<usize> = self.subs.values().filter(live).copied().collect();
@@ -155,7 +164,7 @@ impl Client {
         self.peer.send(format!("UNSUB {}\r\n", history.subs[*sub].sid).as_bytes());
     }
 
-    /// Publishes a message; one that is too short to name itself gets a subject that does.
+    /// Publishes a message. Its id goes in the subject if the payload is too short for it.
     pub fn publish(
         &mut self,
         history: &mut History,
@@ -170,7 +179,7 @@ impl Client {
         } else {
             subject.to_owned()
         };
-        let headers = headers.filter(|_| self.manners.headers);
+        let headers = headers.filter(|_| self.connect_options.headers);
         let sent_at = history.tick();
         let mut line = Vec::new();
         let mut part = |text: &str| line.extend_from_slice(text.as_bytes());
@@ -199,11 +208,11 @@ impl Client {
         self.peer.send(&line);
     }
 
-    /// Asks something that no client answers.
-    pub fn request_in_vain(&mut self, history: &mut History) {
-        let reply = format!("_INBOX.{}.v{}", self.id, self.refusals.len());
+    /// Sends a request that has no responders.
+    pub fn request_without_responders(&mut self, history: &mut History) {
+        let reply = format!("_INBOX.{}.v{}", self.id, self.no_responders.len());
         self.publish(history, "void.x", Some(&reply), None, 20);
-        self.refusals.insert(reply, (history.now, false));
+        self.no_responders.insert(reply, (history.now, false));
     }
 
     pub fn ping(&mut self, history: &mut History) {
@@ -211,7 +220,7 @@ impl Client {
         self.peer.send(b"PING\r\n");
     }
 
-    /// Reads what came, answers it, and checks it.
+    /// Reads, handles and checks pending input.
     pub fn read(&mut self, history: &mut History) {
         let mut fresh = self.peer.take();
         if fresh.is_empty() {
@@ -219,17 +228,17 @@ impl Client {
         }
         let mut bytes = std::mem::take(&mut self.unread);
         bytes.append(&mut fresh);
-        self.unread = wire::hear(bytes, |said| self.hear(history, said));
+        self.unread = wire::for_each_op(bytes, |op| self.on_op(history, op));
     }
 
-    fn hear(&mut self, history: &mut History, said: &Said<'_>) {
-        match said {
-            Said::Info(json) => self.on_info(json),
-            Said::Ok => self.oks += 1,
-            Said::Ping => self.peer.send(b"PONG\r\n"),
-            Said::Pong => self.on_pong(history),
-            Said::Error(text) => self.errors.push((*text).to_owned()),
-            Said::Message(delivered) => self.on_message(history, delivered),
+    fn on_op(&mut self, history: &mut History, op: &ServerOp<'_>) {
+        match op {
+            ServerOp::Info(json) => self.on_info(json),
+            ServerOp::Ok => self.oks += 1,
+            ServerOp::Ping => self.peer.send(b"PONG\r\n"),
+            ServerOp::Pong => self.on_pong(history),
+            ServerOp::Error(text) => self.errors.push((*text).to_owned()),
+            ServerOp::Message(delivered) => self.on_message(history, delivered),
         }
     }
 
@@ -240,19 +249,19 @@ impl Client {
     }
 
     fn on_pong(&mut self, history: &mut History) {
-        let (asked_at, oks) = self.pings.pop_front().expect("a PONG without a PING");
+        let (requested_at, oks) = self.pings.pop_front().expect("a PONG without a PING");
         self.pongs += 1;
-        history.on_pong(self.id, asked_at);
+        history.on_pong(self.id, requested_at);
         assert_eq!(self.oks, oks, "client {}: +OK for every operation", self.id);
-        for (reply, (since, is_told)) in &self.refusals {
-            assert!(*is_told || *since > asked_at, "client {}: no 503 on {reply}", self.id);
+        for (reply, (since, has_arrived)) in &self.no_responders {
+            assert!(*has_arrived || *since > requested_at, "client {}: no 503 on {reply}", self.id);
         }
     }
 
     fn on_message(&mut self, history: &mut History, delivered: &wire::Delivered<'_>) {
         let sub = *self.subs.get(delivered.sid).expect("a message on a sid that was never used");
         if delivered.headers.is_some_and(|headers| headers.starts_with(b"NATS/1.0 503")) {
-            return self.on_refusal(delivered);
+            return self.on_no_responders(delivered);
         }
         history.on_delivery(sub, delivered);
         if let Some(reply) = delivered.reply.filter(|_| self.serves && self.is_up()) {
@@ -260,24 +269,24 @@ impl Client {
         }
     }
 
-    /// No client answers a request. For a service that comes and goes that may be so.
-    fn on_refusal(&mut self, delivered: &wire::Delivered<'_>) {
+    /// Handles a no-responders status, which is also valid for an intermittent service.
+    fn on_no_responders(&mut self, delivered: &wire::Delivered<'_>) {
         assert!(delivered.payload.is_empty());
         let text = std::str::from_utf8(delivered.headers.unwrap_or_default()).unwrap();
         let subject = text.strip_prefix("NATS/1.0 503\r\nNats-Subject: ").unwrap();
         if subject == "void.x\r\n\r\n" {
-            let refusal = self.refusals.get_mut(delivered.subject);
-            let (_, is_told) = refusal.expect("a 503 for a request");
-            assert!(!*is_told, "client {}: told twice", self.id);
-            *is_told = true;
+            let refusal = self.no_responders.get_mut(delivered.subject);
+            let (_, has_arrived) = refusal.expect("a 503 for a request");
+            assert!(!*has_arrived, "client {}: told twice", self.id);
+            *has_arrived = true;
         } else {
             assert_eq!(subject, "svc.x\r\n\r\n");
         }
     }
 
-    /// Checks what must hold of a client that stayed to the end.
-    pub fn check_answers(&self) {
-        assert!(self.is_answered(), "client {}: a PING has no answer", self.id);
+    /// Checks the invariants of a client that stayed connected.
+    pub fn check_responses(&self) {
+        assert!(self.is_flushed(), "client {}: a PING has no answer", self.id);
         assert_eq!(self.errors, Vec::<String>::new(), "client {}", self.id);
     }
 }

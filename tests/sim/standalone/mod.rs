@@ -1,8 +1,7 @@
-//! One server, simulated, with many clients under faults: the promises of ARCHITECTURE.md hold
-//! whatever the seed.
+//! Single-server simulation: the guarantees of ARCHITECTURE.md hold for many clients under faults.
 //!
-//! A failure prints its seed; `SEED=n cargo test --test sim NAME` plays that one alone, and
-//! `SEEDS=n` plays this many instead of the usual number.
+//! A failure prints its seed; `SEED=n cargo test --test sim NAME` replays it. `SEEDS=n` sets the
+//! number of seeds.
 
 #![allow(clippy::print_stderr, reason = "a failure names its seed")]
 
@@ -12,26 +11,25 @@ mod scenarios;
 mod workload;
 
 use support::{OnPanic, scaled};
-use workload::{Findings, Kind, play};
+use workload::{Kind, Stats, play};
 
-/// Says how to play a seed again when its test fails.
-fn blame(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
+/// Prints the replay command if the test fails.
+fn replay_hint(name: &'static str, seed: u64) -> OnPanic<impl Fn() -> String> {
     OnPanic(move || format!("SEED={seed} cargo test --test sim {name}"))
 }
 
-/// Plays the seed that the environment names, or as many as usual; the findings of all of them,
-/// unless it was one.
-fn play_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Findings> {
+/// Runs the seeds and returns their combined statistics; `None` when replaying a single seed.
+fn run_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Stats> {
     let number = |key| std::env::var(key).ok().map(|text| text.parse::<u64>().unwrap());
     let play = |seed| {
-        let _blame = blame(name, seed);
+        let _hint = replay_hint(name, seed);
         play(kind, seed)
     };
     if let Some(seed) = number("SEED") {
         eprintln!("{:?}", play(seed));
         return None;
     }
-    let mut sum = Findings::default();
+    let mut sum = Stats::default();
     (0..number("SEEDS").unwrap_or(usual)).for_each(|seed| sum.merge(&play(seed)));
     eprintln!("{name}: {sum:?}");
     Some(sum)
@@ -39,7 +37,7 @@ fn play_seeds(name: &'static str, kind: Kind, usual: u64) -> Option<Findings> {
 
 #[test]
 fn connected_clients_receive_every_message_once_and_in_order() {
-    play_seeds(
+    run_seeds(
         "connected_clients_receive_every_message_once_and_in_order",
         Kind::Roomy,
         scaled(60, 120),
@@ -49,13 +47,13 @@ fn connected_clients_receive_every_message_once_and_in_order() {
 #[test]
 fn small_buffers_close_only_slow_consumers() {
     let name = "small_buffers_close_only_slow_consumers";
-    play_seeds(name, Kind::Tight, scaled(60, 120));
+    run_seeds(name, Kind::Tight, scaled(60, 120));
 }
 
 #[test]
 fn faults_cause_no_duplicates_reordering_or_leaks() {
     let name = "faults_cause_no_duplicates_reordering_or_leaks";
-    let Some(found) = play_seeds(name, Kind::Chaos, scaled(60, 120)) else { return };
+    let Some(found) = run_seeds(name, Kind::Chaos, scaled(60, 120)) else { return };
     let moved = |name: &str| {
         let mut value = 0;
         found.counters.each(|of, _, count| value += if of == name { count } else { 0 });
@@ -82,7 +80,7 @@ fn faults_cause_no_duplicates_reordering_or_leaks() {
 fn the_same_seed_gives_the_same_run() {
     for kind in [Kind::Roomy, Kind::Tight, Kind::Chaos] {
         for seed in 0..6 {
-            let _blame = blame("the_same_seed_gives_the_same_run", seed);
+            let _hint = replay_hint("the_same_seed_gives_the_same_run", seed);
             assert_eq!(play(kind, seed).trace, play(kind, seed).trace, "{kind:?}");
         }
     }

@@ -1,9 +1,8 @@
 //! Messages that must, may and must not be delivered.
 //!
-//! Everything that a client does or sees gets a number, in the order in which it happened. Certainty follows
-//! from these numbers alone: a subscription is live since a PONG that answers a later PING of its client, a
-//! message stands in all queues since a PONG of its publisher. Between asking and knowing everything is
-//! allowed.
+//! Every client event gets a logical timestamp, and all guarantees derive from that order. A
+//! subscription is active once its client gets the PONG for a later PING; a message is enqueued
+//! everywhere once its publisher does. Until that confirmation, either outcome is valid.
 
 use std::collections::BTreeMap;
 
@@ -11,8 +10,8 @@ use ringmesh::base::subject;
 
 use crate::wire::Delivered;
 
-/// A place in the order of all that happened.
-pub type Moment = u64;
+/// A logical timestamp.
+pub type Timestamp = u64;
 
 /// A subscription.
 pub struct Sub {
@@ -20,72 +19,71 @@ pub struct Sub {
     pub sid: String,
     pub filter: String,
     pub queue: Option<String>,
-    /// The most messages it may get; zero for any number.
+    /// The auto-unsubscribe limit; zero for none.
     pub max: usize,
-    pub asked_at: Moment,
-    /// Its client knows that it is live.
-    pub live_at: Option<Moment>,
-    /// Its end was asked for.
-    pub ended_at: Option<Moment>,
-    /// Its client knows that it is gone.
-    pub gone_at: Option<Moment>,
-    /// The numbers of what it got, by publisher.
+    pub requested_at: Timestamp,
+    /// When the subscribe was confirmed.
+    pub live_at: Option<Timestamp>,
+    /// When the unsubscribe was sent.
+    pub ended_at: Option<Timestamp>,
+    /// When the unsubscribe was confirmed.
+    pub gone_at: Option<Timestamp>,
+    /// Received sequence numbers, by publisher.
     pub got: BTreeMap<usize, Vec<usize>>,
-    /// How many of each publisher's messages have been looked at.
+    /// The number of messages checked, by publisher.
     checked: BTreeMap<usize, usize>,
 }
 
-/// A message; it is number so-and-so of its publisher's.
+/// A message, identified by publisher and sequence number.
 pub struct Message {
     pub subject: String,
     pub reply: Option<String>,
     pub headers: Option<Vec<u8>>,
     pub len: usize,
-    pub sent_at: Moment,
-    /// Its publisher knows that it stands in all queues.
-    pub safe_at: Option<Moment>,
+    pub sent_at: Timestamp,
+    /// When a PONG confirmed that it was enqueued for all subscribers.
+    pub safe_at: Option<Timestamp>,
 }
 
-/// Facts about a client.
+/// The client properties that affect delivery.
 #[derive(Clone, Copy)]
-pub struct Nature {
+pub struct ClientProfile {
     pub echo: bool,
     pub headers: bool,
-    /// Its connection may end before the others'.
+    /// It may disconnect early.
     pub may_leave: bool,
 }
 
 #[derive(Default)]
 pub struct History {
-    pub now: Moment,
-    pub natures: Vec<Nature>,
+    pub now: Timestamp,
+    pub profiles: Vec<ClientProfile>,
     pub subs: Vec<Sub>,
     pub messages: Vec<Vec<Message>>,
     /// Deliveries to queue groups: the group, the publisher and the message's number.
     queued: BTreeMap<(String, usize, usize), usize>,
-    /// Members of queue groups are on different shards: what is passed on when one leaves may be
-    /// overtaken by what was published later.
+    /// With several shards, a message redirected from a departed queue member may be reordered.
     pub has_shards: bool,
     pub deliveries: usize,
-    /// Messages whose safe arrival a PONG proved.
+    /// Messages whose delivery was checked at a PONG.
     pub barriers: usize,
-    /// Mixed from all deliveries in their order.
+    /// An order-sensitive hash of all deliveries.
     pub hash: u64,
 }
 
-/// Payloads shorter than this do not name their message; the subject does.
+/// Shorter payloads cannot hold the message id, which then goes in the subject.
 pub const IDENTITY_LEN: usize = 12;
 
 impl History {
-    pub fn tick(&mut self) -> Moment {
+    pub fn tick(&mut self) -> Timestamp {
         self.now += 1;
         self.now
     }
 
-    pub fn add_client(&mut self, nature: Nature) -> usize {
-        self.natures.push(nature);
+    pub fn add_client(&mut self, profile: ClientProfile) -> usize {
+        self.profiles.push(profile);
         self.messages.push(Vec::new());
-        self.natures.len() - 1
+        self.profiles.len() - 1
     }
 
     pub fn add_sub(
@@ -96,14 +94,14 @@ impl History {
         queue: Option<&str>,
         max: usize,
     ) -> usize {
-        let asked_at = self.tick();
+        let requested_at = self.tick();
         self.subs.push(Sub {
             client,
             sid: sid.to_owned(),
             filter: filter.to_owned(),
             queue: queue.map(str::to_owned),
             max,
-            asked_at,
+            requested_at,
             live_at: None,
             ended_at: None,
             gone_at: None,
@@ -118,26 +116,26 @@ impl History {
         self.subs[sub].ended_at.get_or_insert(now);
     }
 
-    /// Notes a message to be sent, and returns its number.
+    /// Records a publish and returns its sequence number.
     pub fn add_message(&mut self, publisher: usize, message: Message) -> usize {
         self.messages[publisher].push(message);
         self.messages[publisher].len() - 1
     }
 
-    /// A client got something.
+    /// Records and checks a delivery.
     pub fn on_delivery(&mut self, sub: usize, delivered: &Delivered<'_>) {
         let now = self.tick();
         let (publisher, number) = identity(delivered);
         self.hash = mix(self.hash, (sub as u64) << 40 | (publisher as u64) << 32 | number as u64);
         self.deliveries += 1;
         let may_be_overtaken = self.may_be_overtaken(sub);
-        let Self { subs, messages, natures, queued, .. } = self;
+        let Self { subs, messages, profiles, queued, .. } = self;
         let sub = &mut subs[sub];
         let what =
             format!("message {number} of client {publisher} to {} of {}", sub.sid, sub.client);
         let message = messages[publisher].get(number).unwrap_or_else(|| panic!("{what}: unknown"));
-        let nature = natures[sub.client];
-        check_content(&what, nature, publisher, number, message, delivered);
+        let profile = profiles[sub.client];
+        check_content(&what, profile, publisher, number, message, delivered);
         assert!(
             subject::matches(sub.filter.as_bytes(), message.subject.as_bytes()),
             "{what}: {} does not match {}",
@@ -145,14 +143,17 @@ impl History {
             sub.filter
         );
         assert!(sub.gone_at.is_none_or(|gone| gone > now), "{what}: after its end");
-        assert!(message.safe_at.is_none_or(|safe| safe > sub.asked_at), "{what}: from the past");
-        assert!(nature.echo || publisher != sub.client, "{what}: without echo");
+        assert!(
+            message.safe_at.is_none_or(|safe| safe > sub.requested_at),
+            "{what}: from the past"
+        );
+        assert!(profile.echo || publisher != sub.client, "{what}: without echo");
         let got = sub.got.entry(publisher).or_default();
         let is_next = got.last().is_none_or(|last| *last < number);
         assert!(is_next || may_be_overtaken, "{what}: twice or out of order");
         got.push(number);
         let count: usize = sub.got.values().map(Vec::len).sum();
-        // Before its client has an answer, the limit may be on its way still.
+        // The limit may still be in flight until it is confirmed.
         let limited = sub.max > 0 && sub.live_at.is_some();
         assert!(!limited || count <= sub.max, "{what}: more than its {}", sub.max);
         if let Some(queue) = &sub.queue {
@@ -165,44 +166,44 @@ impl History {
     /// Whether a subscription is in a queue group that a member has left or may leave.
     fn may_be_overtaken(&self, sub: usize) -> bool {
         let queue = &self.subs[sub].queue;
-        let may_leave = |sub: &Sub| sub.ended_at.is_some() || self.natures[sub.client].may_leave;
+        let may_leave = |sub: &Sub| sub.ended_at.is_some() || self.profiles[sub.client].may_leave;
         self.has_shards
             && queue.is_some()
             && self.subs.iter().any(|other| other.queue == *queue && may_leave(other))
     }
 
-    /// A client has the answer to a PING it sent at `asked_at`.
-    pub fn on_pong(&mut self, client: usize, asked_at: Moment) {
+    /// Records the PONG for a PING sent at `requested_at`.
+    pub fn on_pong(&mut self, client: usize, requested_at: Timestamp) {
         let now = self.tick();
         for sub in self.subs.iter_mut().filter(|sub| sub.client == client) {
-            if sub.asked_at < asked_at {
+            if sub.requested_at < requested_at {
                 sub.live_at.get_or_insert(now);
             }
-            if sub.ended_at.is_some_and(|ended| ended < asked_at) {
+            if sub.ended_at.is_some_and(|ended| ended < requested_at) {
                 sub.gone_at.get_or_insert(now);
             }
         }
         let unsafe_ones = self.messages[client].iter_mut().rev();
         for message in unsafe_ones.take_while(|message| message.safe_at.is_none()) {
-            if message.sent_at < asked_at {
+            if message.sent_at < requested_at {
                 message.safe_at = Some(now);
             }
         }
-        self.check_barrier(client, asked_at);
+        self.check_barrier(client, requested_at);
     }
 
-    /// Messages that were safe before the PING must be there with the PONG.
-    fn check_barrier(&mut self, client: usize, asked_at: Moment) {
-        let Self { subs, messages, natures, barriers, .. } = self;
+    /// Messages confirmed before the PING must arrive before the PONG.
+    fn check_barrier(&mut self, client: usize, requested_at: Timestamp) {
+        let Self { subs, messages, profiles, barriers, .. } = self;
         for sub in subs.iter_mut().filter(|sub| sub.client == client && sub.is_plain_and_live()) {
             for (publisher, messages) in messages.iter().enumerate() {
                 let from = sub.checked.entry(publisher).or_default();
                 for (number, message) in messages.iter().enumerate().skip(*from) {
-                    if message.safe_at.is_none_or(|safe| safe >= asked_at) {
+                    if message.safe_at.is_none_or(|safe| safe >= requested_at) {
                         break;
                     }
                     *from = number + 1;
-                    if sub_wants(sub.live_at, &sub.filter, sub.client, publisher, message, natures)
+                    if sub_wants(sub.live_at, &sub.filter, sub.client, publisher, message, profiles)
                     {
                         *barriers += 1;
                         let got = sub.got.get(&publisher).map_or(&[][..], Vec::as_slice);
@@ -220,8 +221,8 @@ impl History {
         }
     }
 
-    /// Messages that a subscription got of a publisher have no hole, whichever client lost its connection.
-    pub fn check_holes(&self) {
+    /// Checks that each subscription's messages from a publisher have no gaps, despite disconnects.
+    pub fn check_gaps(&self) {
         for sub in self.subs.iter().filter(|sub| sub.is_plain_and_live_at_all()) {
             for (publisher, got) in &sub.got {
                 let last = got.last().copied().unwrap_or(0);
@@ -232,7 +233,7 @@ impl History {
                         sub.client,
                         *publisher,
                         message,
-                        &self.natures,
+                        &self.profiles,
                     );
                     assert!(
                         !wants || got.binary_search(&number).is_ok(),
@@ -246,8 +247,8 @@ impl History {
         }
     }
 
-    /// A queue group with a member all along gets each message, unless a member left that may have
-    /// been the chosen one.
+    /// A queue group that always had a member receives every message, unless the selected member
+    /// may have left.
     pub fn check_groups(&self, has_left: impl Fn(usize) -> bool) -> usize {
         let mut checked = 0;
         let names: std::collections::BTreeSet<&String> =
@@ -268,7 +269,7 @@ impl History {
                                 sub.client,
                                 publisher,
                                 message,
-                                &self.natures,
+                                &self.profiles,
                             )
                     };
                     if message.safe_at.is_some() && members.iter().any(stays) {
@@ -300,19 +301,19 @@ impl Sub {
 
 /// Whether a message was sent when a subscription that it matches was known to be live.
 fn sub_wants(
-    live_at: Option<Moment>,
+    live_at: Option<Timestamp>,
     filter: &str,
     client: usize,
     publisher: usize,
     message: &Message,
-    natures: &[Nature],
+    profiles: &[ClientProfile],
 ) -> bool {
     live_at.is_some_and(|live| live < message.sent_at)
-        && (natures[client].echo || client != publisher)
+        && (profiles[client].echo || client != publisher)
         && subject::matches(filter.as_bytes(), message.subject.as_bytes())
 }
 
-/// Which message this is: by its payload, or when that is short by the last tokens of its subject.
+/// The message id, from the payload or, if that is short, the last subject tokens.
 fn identity(delivered: &Delivered<'_>) -> (usize, usize) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).unwrap();
     if delivered.payload.len() >= IDENTITY_LEN {
@@ -337,7 +338,7 @@ pub fn payload(publisher: usize, number: usize, len: usize) -> Vec<u8> {
 
 fn check_content(
     what: &str,
-    nature: Nature,
+    profile: ClientProfile,
     publisher: usize,
     number: usize,
     message: &Message,
@@ -345,7 +346,7 @@ fn check_content(
 ) {
     assert_eq!(delivered.subject, message.subject, "{what}: subject");
     assert_eq!(delivered.reply, message.reply.as_deref(), "{what}: reply");
-    let headers = message.headers.as_deref().filter(|_| nature.headers);
+    let headers = message.headers.as_deref().filter(|_| profile.headers);
     assert_eq!(delivered.headers, headers, "{what}: headers");
     let expected = payload(publisher, number, message.len);
     assert!(delivered.payload == expected, "{what}: payload");

@@ -1,4 +1,4 @@
-//! Many clients that do what comes into their heads, all of it from one seed.
+//! A seeded random workload of many clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,42 +12,42 @@ use ringmesh::base::ids::ShardId;
 use ringmesh::base::stats::Counters;
 use ringmesh::shard::ShardCommand;
 
-use super::client::{Client, Fate, Manners};
+use super::client::{Behaviour, Client, ConnectOptions};
 use super::oracle::{History, mix};
 use crate::server::{Config, Server};
 
 /// The kind of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// No connection breaks, and there is room for everything: no client that reads is closed.
+    /// No faults and ample buffers: no client that reads is closed.
     Roomy,
-    /// No connection breaks, but little may wait: slow clients are closed, publishers held.
+    /// No faults and small buffers: slow consumers are closed and publishers stalled.
     Tight,
-    /// Anything may happen.
+    /// Any fault may occur.
     Chaos,
 }
 
-/// The findings of a run.
+/// The statistics of a run.
 #[derive(Clone, Debug, Default)]
-pub struct Findings {
+pub struct Stats {
     pub trace: u64,
     pub counters: Counters,
     pub deliveries: usize,
     pub barriers: usize,
     pub grouped: usize,
-    /// How often a connection ended for each reason.
+    /// Counts by close reason.
     pub reasons: BTreeMap<&'static str, usize>,
-    pub refusals: usize,
+    pub no_responders: usize,
 }
 
-impl Findings {
+impl Stats {
     pub fn merge(&mut self, other: &Self) {
         self.trace = mix(self.trace, other.trace);
         self.counters.merge(&other.counters);
         self.deliveries += other.deliveries;
         self.barriers += other.barriers;
         self.grouped += other.grouped;
-        self.refusals += other.refusals;
+        self.no_responders += other.no_responders;
         for (reason, count) in &other.reasons {
             *self.reasons.entry(reason).or_default() += count;
         }
@@ -64,8 +64,8 @@ struct Run {
     lengths: &'static [usize],
 }
 
-/// Plays one seed.
-pub fn play(kind: Kind, seed: u64) -> Findings {
+/// Runs one seed.
+pub fn play(kind: Kind, seed: u64) -> Stats {
     let mut rng = Rng::new(seed).fork("workload");
     let config = configure(kind, seed, &mut rng);
     let mut server = Server::start(&config);
@@ -137,17 +137,17 @@ fn pick<'a, T>(rng: &mut Rng, choices: &'a [T]) -> &'a T {
 }
 
 impl Run {
-    /// Clients come, and do things.
+    /// Connects clients and performs random operations.
     fn act(&mut self) {
         let clients = self.rng.between(3, 10);
         for _ in 0..clients {
-            self.welcome();
+            self.add_client();
         }
         let actions = self.rng.between(40, 160);
         for _ in 0..actions {
             let at = self.rng.below(self.clients.len());
             if self.clients[at].is_up() && !self.clients[at].is_frozen {
-                self.do_something(at);
+                self.random_operation(at);
             }
             for _ in 0..self.rng.below(6) {
                 self.step();
@@ -162,24 +162,24 @@ impl Run {
         }
     }
 
-    fn welcome(&mut self) {
-        let fate = self.fate();
+    fn add_client(&mut self) {
+        let behaviour = self.behaviour();
         let rng = &mut self.rng;
-        let manners = Manners {
+        let connect_options = ConnectOptions {
             verbose: rng.happens(2_000),
             pedantic: rng.happens(2_000),
             no_echo: rng.happens(3_000),
             headers: rng.happens(6_000),
         };
-        let mut client = Client::dial(&self.server, &mut self.history, fate, manners);
+        let mut client = Client::dial(&self.server, &mut self.history, behaviour, connect_options);
         client.serves = rng.happens(3_000);
-        let password = match fate {
-            Fate::Lies => Some("wrong"),
+        let password = match behaviour {
+            Behaviour::WrongPassword => Some("wrong"),
             _ => Some(PASSWORD),
         };
-        if fate != Fate::IsMute {
+        if behaviour != Behaviour::NeverAuthenticates {
             client.connect(password.filter(|_| self.config.auth != AuthMethod::None));
-            if fate != Fate::Lies {
+            if behaviour != Behaviour::WrongPassword {
                 let inbox = format!("_INBOX.{}.*", client.id);
                 client.subscribe(&mut self.history, &inbox, None, 0, None);
             }
@@ -187,22 +187,22 @@ impl Run {
         self.clients.push(client);
     }
 
-    fn fate(&mut self) -> Fate {
+    fn behaviour(&mut self) -> Behaviour {
         let has_auth = self.config.auth != AuthMethod::None;
         match self.rng.below(20) {
-            0..=1 => Fate::Dawdles,
-            2 => Fate::Freezes,
-            3..=4 => Fate::Leaves,
-            5 => Fate::Errs,
-            6 if has_auth => Fate::Lies,
-            7 if has_auth => Fate::IsMute,
-            _ => Fate::Stays,
+            0..=1 => Behaviour::ReadsSlowly,
+            2 => Behaviour::Freezes,
+            3..=4 => Behaviour::Leaves,
+            5 => Behaviour::ViolatesProtocol,
+            6 if has_auth => Behaviour::WrongPassword,
+            7 if has_auth => Behaviour::NeverAuthenticates,
+            _ => Behaviour::Stays,
         }
     }
 
-    fn do_something(&mut self, at: usize) {
-        let fate = self.clients[at].fate;
-        if matches!(fate, Fate::Lies | Fate::IsMute) {
+    fn random_operation(&mut self, at: usize) {
+        let behaviour = self.clients[at].behaviour;
+        if matches!(behaviour, Behaviour::WrongPassword | Behaviour::NeverAuthenticates) {
             return;
         }
         match self.rng.below(100) {
@@ -240,7 +240,7 @@ impl Run {
         };
         let max =
             if queue.is_none() && self.rng.happens(2_500) { self.rng.between(1, 12) } else { 0 };
-        // Some subscribers have the same sid as others have, some one of their own.
+        // Mix shared and unique sids.
         let sid = (queue.is_none() && self.rng.happens(2_000))
             .then(|| format!("own{}", self.history.subs.len()));
         let client = &mut self.clients[at];
@@ -262,7 +262,7 @@ impl Run {
         self.rng.between(1, most)
     }
 
-    /// The same line over and over: what the server recognises as a run.
+    /// Repeats one control line, which the server batches as a run.
     fn publish_alike(&mut self, at: usize) {
         let (subject, len) = (self.subject(), self.length());
         for _ in 0..self.burst(len) {
@@ -281,8 +281,8 @@ impl Run {
 
     fn request(&mut self, at: usize) {
         let client = &mut self.clients[at];
-        if client.manners.headers && self.rng.happens(5_000) {
-            client.request_in_vain(&mut self.history);
+        if client.connect_options.headers && self.rng.happens(5_000) {
+            client.request_without_responders(&mut self.history);
         } else {
             let number = self.history.messages[client.id].len();
             let reply = format!("_INBOX.{}.r{number}", client.id);
@@ -294,31 +294,31 @@ impl Run {
         let choice = self.rng.below(8);
         let amount = self.rng.between(1, 20_000);
         let client = &mut self.clients[at];
-        match (client.fate, choice) {
-            (Fate::Dawdles, 0..=3) => client.peer.stop_reading(),
-            (Fate::Dawdles, 4..=5) => client.peer.read(amount),
-            (Fate::Dawdles, _) => client.peer.resume(),
-            (Fate::Freezes, 0..=2) => {
+        match (client.behaviour, choice) {
+            (Behaviour::ReadsSlowly, 0..=3) => client.peer.stop_reading(),
+            (Behaviour::ReadsSlowly, 4..=5) => client.peer.read(amount),
+            (Behaviour::ReadsSlowly, _) => client.peer.resume(),
+            (Behaviour::Freezes, 0..=2) => {
                 client.peer.stop_reading();
                 client.is_frozen = true;
             }
-            (Fate::Leaves, 0) => {
+            (Behaviour::Leaves, 0) => {
                 client.has_left = true;
                 client.peer.close();
             }
-            (Fate::Leaves, 1) => {
+            (Behaviour::Leaves, 1) => {
                 client.has_left = true;
                 client.peer.reset();
             }
-            (Fate::Leaves, 2) => {
+            (Behaviour::Leaves, 2) => {
                 client.has_left = true;
                 client.peer.vanish();
             }
-            (Fate::Errs, 0..=1) => {
+            (Behaviour::ViolatesProtocol, 0..=1) => {
                 client.peer.send(b"NONSENSE\r\n");
                 client.has_left = true;
             }
-            (Fate::Errs, 2) => {
+            (Behaviour::ViolatesProtocol, 2) => {
                 let line = format!("PUB t.a.x {}\r\n", self.config.max_payload + 1);
                 client.peer.send(line.as_bytes());
                 client.has_left = true;
@@ -327,45 +327,46 @@ impl Run {
         }
     }
 
-    /// All clients but the frozen ones read again, and ask twice: the first answers make all messages safe,
-    /// the second ones show that they were delivered.
+    /// Resumes all but the frozen clients and does two PING rounds: the first confirms all
+    /// publishes, the second their delivery.
     fn settle(&mut self) {
         for _ in 0..2 {
-            for client in self.clients.iter_mut().filter(|client| client.is_polite()) {
+            for client in self.clients.iter_mut().filter(|client| client.is_responsive()) {
                 client.peer.resume();
                 client.ping(&mut self.history);
             }
-            self.wait_for_answers();
+            self.await_pongs();
         }
     }
 
-    /// Waits until each PING is answered, or its client given up: by then the server must have, too.
-    fn wait_for_answers(&mut self) {
+    /// Waits for every PONG or a timeout, by which time the server must have dropped that client
+    /// too.
+    fn await_pongs(&mut self) {
         let began = self.server.sim.world().now();
-        let patience = began + Duration::from_secs(1_000);
-        let waits = |client: &Client| client.is_polite() && !client.is_answered();
+        let timeout = began + Duration::from_secs(1_000);
+        let waits = |client: &Client| client.is_responsive() && !client.is_flushed();
         for _ in 0..crate::server::STEPS_MAX {
             if !self.clients.iter().any(waits) {
                 return;
             }
-            let goes_on = self.server.sim.world().now() < patience && self.server.step();
+            let goes_on = self.server.sim.world().now() < timeout && self.server.step();
             for client in &mut self.clients {
                 client.read(&mut self.history);
             }
             if !goes_on {
-                return self.give_up_the_silent();
+                return self.abandon_half_open();
             }
         }
         let spent = self.server.sim.world().now() - began;
         panic!("a PING is not answered, and the shards do not rest: {spent:?}");
     }
 
-    /// Connections that fell silent are half open: the client cannot know, but the server does.
-    fn give_up_the_silent(&mut self) {
+    /// Abandons half-open connections, which only the server can detect.
+    fn abandon_half_open(&mut self) {
         assert!(self.kind == Kind::Chaos, "a PING is never answered");
         let closed = self.server.closed();
         for client in &mut self.clients {
-            if client.is_polite() && !client.is_answered() {
+            if client.is_responsive() && !client.is_flushed() {
                 client.has_left = true;
                 let is_closed = |cid| closed.iter().any(|report| report.cid == cid);
                 assert!(
@@ -377,38 +378,38 @@ impl Run {
         }
     }
 
-    /// The server goes down: first some clients, then all.
-    fn finish(mut self) -> Findings {
-        for client in self.clients.iter_mut().filter(|client| client.is_polite()) {
-            client.check_answers();
+    /// Shuts down, closing some clients first and then the rest.
+    fn finish(mut self) -> Stats {
+        for client in self.clients.iter_mut().filter(|client| client.is_responsive()) {
+            client.check_responses();
             client.has_stayed = true;
         }
-        // By now the mute have waited long enough to be sent away.
+        // Let the authentication timeout expire for clients that never sent CONNECT.
         self.server.run_for(Duration::from_secs(3));
         let counters = self.server.counters();
-        self.server.tell(ShardId(0), ShardCommand::StopAccepting(Box::new(|| ())));
+        self.server.send(ShardId(0), ShardCommand::StopAccepting(Box::new(|| ())));
         let (left, reason) = (Arc::new(AtomicUsize::new(1)), CloseReason::ServerShutdown);
-        self.server.tell_all(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
+        self.server.broadcast(|| ShardCommand::CloseSome { left: Arc::clone(&left), reason });
         self.server.run_for(Duration::from_millis(500));
         self.server.end();
         for client in &mut self.clients {
             client.read(&mut self.history);
         }
-        self.history.check_holes();
-        let mut findings = Findings { counters, ..Findings::default() };
-        self.check_ends(&mut findings);
+        self.history.check_gaps();
+        let mut stats = Stats { counters, ..Stats::default() };
+        self.check_close_reasons(&mut stats);
         let clients = &self.clients;
         let has_left = |id: usize| !clients[id].has_stayed;
-        findings.grouped = self.history.check_groups(has_left);
-        findings.trace = mix(self.server.sim.world().trace_hash(), self.history.hash);
-        findings.deliveries = self.history.deliveries;
-        findings.barriers = self.history.barriers;
-        findings.refusals = clients.iter().map(|client| client.refusals.len()).sum();
-        findings
+        stats.grouped = self.history.check_groups(has_left);
+        stats.trace = mix(self.server.sim.world().trace_hash(), self.history.hash);
+        stats.deliveries = self.history.deliveries;
+        stats.barriers = self.history.barriers;
+        stats.no_responders = clients.iter().map(|client| client.no_responders.len()).sum();
+        stats
     }
 
-    /// Every connection ended for a reason that its client gave.
-    fn check_ends(&mut self, findings: &mut Findings) {
+    /// Checks that each close reason is explained by the client's behaviour.
+    fn check_close_reasons(&mut self, stats: &mut Stats) {
         let closed = self.server.closed();
         for client in &mut self.clients {
             let Some(cid) = client.cid else {
@@ -419,49 +420,51 @@ impl Run {
             let report = ends.next().unwrap_or_else(|| panic!("cid {cid} is not closed"));
             assert!(ends.next().is_none(), "cid {cid} is closed twice");
             let reason = report.end.as_ref().unwrap().reason;
-            *findings.reasons.entry(reason).or_default() += 1;
+            *stats.reasons.entry(reason).or_default() += 1;
             assert!(
                 self.kind == Kind::Chaos || may_end(self.kind, client, reason),
                 "client {} ({:?}) ended: {reason}; it heard {:?}",
                 client.id,
-                client.fate,
+                client.behaviour,
                 client.errors
             );
         }
     }
 }
 
-/// Whether a client's connection may have ended for this reason, where no connection breaks by itself.
+/// Whether the close reason is valid for this client in the absence of network faults.
 fn may_end(kind: Kind, client: &Client, reason: &str) -> bool {
     let is_slow = reason.starts_with("Slow Consumer");
     let silent = is_slow || reason == "Stale Connection" || reason == "Server Shutdown";
-    match client.fate {
-        Fate::Stays => {
+    match client.behaviour {
+        Behaviour::Stays => {
             reason == "Server Shutdown" || (kind == Kind::Tight && reason == SLOW_BY_BYTES)
         }
-        Fate::Dawdles | Fate::Freezes => silent,
-        Fate::Leaves if client.has_left => {
-            // A client that vanishes may do so before it is logged in.
+        Behaviour::ReadsSlowly | Behaviour::Freezes => silent,
+        Behaviour::Leaves if client.has_left => {
+            // A client may disconnect before it authenticates.
             let gone = ["Client Closed", "Read Error", "Write Error", "Authentication Timeout"];
             silent || gone.contains(&reason)
         }
-        Fate::Errs if client.has_left => {
+        Behaviour::ViolatesProtocol if client.has_left => {
             ["Protocol Violation", "Maximum Message Payload Exceeded"].contains(&reason)
                 || (kind == Kind::Tight && reason == SLOW_BY_BYTES)
         }
-        Fate::Leaves | Fate::Errs => {
+        Behaviour::Leaves | Behaviour::ViolatesProtocol => {
             reason == "Server Shutdown" || (kind == Kind::Tight && reason == SLOW_BY_BYTES)
         }
-        Fate::Lies => reason == "Authentication Failure",
-        Fate::IsMute => reason == "Authentication Timeout",
+        Behaviour::WrongPassword => reason == "Authentication Failure",
+        Behaviour::NeverAuthenticates => reason == "Authentication Timeout",
     }
 }
 
 const SLOW_BY_BYTES: &str = "Slow Consumer (Pending Bytes)";
 
 impl Client {
-    /// Whether it is there and reads.
-    fn is_polite(&self) -> bool {
-        self.is_up() && !self.is_frozen && !matches!(self.fate, Fate::Lies | Fate::IsMute)
+    /// Whether the client is connected and reading.
+    fn is_responsive(&self) -> bool {
+        self.is_up()
+            && !self.is_frozen
+            && !matches!(self.behaviour, Behaviour::WrongPassword | Behaviour::NeverAuthenticates)
     }
 }

@@ -1,8 +1,9 @@
 //! A blocking NATS client that hides nothing of the protocol.
 //!
 //! It has two interfaces on one read buffer. The message interface ([`Client::request`],
-//! [`Client::message`], ...) parses operations, responds to PING and panics on an unexpected `-ERR`.
-//! The text interface ([`Client::exchange`], [`Client::await_text`], ...) returns what is on the wire.
+//! [`Client::message`], ...) parses operations, responds to PING and panics on an unexpected
+//! `-ERR`. The text interface ([`Client::exchange`], [`Client::await_text`], ...) returns what is
+//! on the wire.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -653,7 +654,7 @@ pub fn await_interest_all(clients: &mut [Client]) {
 
 /// Each client publishes `each` messages; all must arrive everywhere once, in publisher order.
 #[track_caller]
-pub fn exchange_all(clients: &mut [Client], each: usize, place: &str) {
+pub fn exchange_all(clients: &mut [Client], each: usize, context: &str) {
     let sids: Vec<u32> = clients.iter_mut().map(|client| client.subscribe("x.*")).collect();
     await_interest_all(clients);
     for (number, client) in clients.iter_mut().enumerate() {
@@ -668,7 +669,7 @@ pub fn exchange_all(clients: &mut [Client], each: usize, place: &str) {
             let subject = format!("x.{from}");
             let theirs = received.iter().filter(|message| message.subject == subject);
             let texts: Vec<_> = theirs.map(Message::text).collect();
-            assert_eq!(texts, expected, "{place}: from {from} to {at}");
+            assert_eq!(texts, expected, "{context}: from {from} to {at}");
         }
     }
 }

@@ -26,12 +26,12 @@ fn fresh_name() -> String {
 fn run(program: &str, line: &str) -> Result<(), String> {
     let output = Command::new(program).args(line.split_whitespace()).output();
     let output = output.map_err(|error| format!("{program}: {error}"))?;
-    let said = String::from_utf8_lossy(&output.stderr);
+    let stderr = String::from_utf8_lossy(&output.stderr);
     output
         .status
         .success()
         .then_some(())
-        .ok_or_else(|| format!("{program} {line}: {}", said.trim()))
+        .ok_or_else(|| format!("{program} {line}: {}", stderr.trim()))
 }
 
 /// Whether namespaces can be created; reports `what` as skipped otherwise.

@@ -19,11 +19,11 @@ use crate::{Broker, Kind};
 /// The configuration of a node.
 #[derive(Clone)]
 pub struct NodePlan {
-    /// Which program it runs.
+    /// The server implementation.
     pub kind: Kind,
     /// `server_name`.
     pub name: String,
-    /// The cluster's name; `None` lets the server make one.
+    /// The cluster name; `None` lets the server generate one.
     pub cluster_name: Option<String>,
     /// The routes it dials; `{0}` stands for the cluster address of the first node, and `{0.port}`
     /// for its port.

@@ -9,8 +9,8 @@ use rustix::net::{
 
 /// A loopback port that the system chose and that no other process is given.
 ///
-/// A bound socket that does not listen lets a server listen beside it, and keeps the system from
-/// lending the port to outgoing connections while that server is down.
+/// A bound, non-listening socket lets a server listen on the port but prevents its use as an
+/// ephemeral port while the server is down.
 pub struct Port {
     pub number: u16,
     _holder: OwnedFd,

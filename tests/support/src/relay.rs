@@ -34,7 +34,7 @@ pub enum Direction {
 
 /// A running proxy. Dropping it closes its connections.
 pub struct Relay {
-    /// Where to dial it.
+    /// The listen address.
     pub address: SocketAddr,
     control: Arc<Control>,
 }
@@ -46,17 +46,17 @@ struct Control {
 
 struct State {
     target: Option<SocketAddr>,
-    /// Where the target is dialled from, if not from here.
+    /// The namespace to dial the target from, if not the current one.
     dial_from: Option<Arc<Namespace>>,
     flows: [Flow; 2],
-    /// In each direction; the round trip takes twice that.
+    /// One-way latency.
     delay: Duration,
     ended: bool,
     streams: Vec<TcpStream>,
-    /// How many connections there were.
+    /// Connections accepted so far.
     connections: usize,
     /// Recorded bytes by connection and direction; `None` unless recording.
-    tape: Option<BTreeMap<(usize, usize), Vec<u8>>>,
+    recording: Option<BTreeMap<(usize, usize), Vec<u8>>>,
 }
 
 impl Relay {
@@ -80,7 +80,7 @@ impl Relay {
             ended: false,
             streams: Vec::new(),
             connections: 0,
-            tape: None,
+            recording: None,
         };
         let address = listener.local_addr().unwrap();
         let control = Arc::new(Control { state: Mutex::new(state), changed: Condvar::new() });
@@ -102,8 +102,8 @@ impl Relay {
     }
 
     /// Applies to existing and future connections.
-    pub fn set_flow(&self, way: Direction, flow: Flow) {
-        self.control.change(|state| state.flows[way as usize] = flow);
+    pub fn set_flow(&self, direction: Direction, flow: Flow) {
+        self.control.change(|state| state.flows[direction as usize] = flow);
     }
 
     /// Closes all connections; new ones wait for the next [`Self::forward_to`].
@@ -118,14 +118,15 @@ impl Relay {
 
     /// Starts recording.
     pub fn record(&self) {
-        self.control.change(|state| state.tape = Some(BTreeMap::new()));
+        self.control.change(|state| state.recording = Some(BTreeMap::new()));
     }
 
     /// The recorded lines of one direction.
-    pub fn lines(&self, way: Direction) -> Vec<String> {
+    pub fn lines(&self, direction: Direction) -> Vec<String> {
         let state = self.control.state.lock().unwrap();
-        let heard = state.tape.iter().flatten().filter(|((_, of), _)| *of == way as usize);
-        let lines = heard.flat_map(|(_, bytes)| bytes.split(|byte| *byte == b'\n'));
+        let received =
+            state.recording.iter().flatten().filter(|((_, of), _)| *of == direction as usize);
+        let lines = received.flat_map(|(_, bytes)| bytes.split(|byte| *byte == b'\n'));
         lines.map(|line| String::from_utf8_lossy(line).trim_end().to_owned()).collect()
     }
 }
@@ -179,17 +180,19 @@ impl Control {
             self.change(|state| state.streams.push(stream.try_clone().unwrap()));
         }
         let back = (target.try_clone().unwrap(), dialler.try_clone().unwrap());
-        for (way, (from, to)) in [(Direction::Out, (dialler, target)), (Direction::Back, back)] {
+        for (direction, (from, to)) in
+            [(Direction::Out, (dialler, target)), (Direction::Back, back)]
+        {
             let (queue, sent) = sync_channel(IN_FLIGHT);
             let control = Arc::clone(&self);
-            std::thread::spawn(move || control.read_on((number, way), from, &queue));
-            std::thread::spawn(move || write_on(&sent, to));
+            std::thread::spawn(move || control.read_loop((number, direction), from, &queue));
+            std::thread::spawn(move || write_loop(&sent, to));
         }
     }
 
-    fn read_on(
+    fn read_loop(
         &self,
-        (number, way): (usize, Direction),
+        (number, direction): (usize, Direction),
         mut from: TcpStream,
         queue: &SyncSender<(Instant, Vec<u8>)>,
     ) {
@@ -199,12 +202,15 @@ impl Control {
             chunk.truncate(read);
             let state = self.state.lock().unwrap();
             let stalled =
-                |state: &mut State| state.flows[way as usize] == Flow::Stall && !state.ended;
+                |state: &mut State| state.flows[direction as usize] == Flow::Stall && !state.ended;
             let mut state = self.changed.wait_while(state, stalled).unwrap();
-            if let Some(tape) = state.tape.as_mut().filter(|_| read > 0) {
-                tape.entry((number, way as usize)).or_default().extend_from_slice(&chunk);
+            if let Some(recording) = state.recording.as_mut().filter(|_| read > 0) {
+                recording
+                    .entry((number, direction as usize))
+                    .or_default()
+                    .extend_from_slice(&chunk);
             }
-            let (flow, delay, ended) = (state.flows[way as usize], state.delay, state.ended);
+            let (flow, delay, ended) = (state.flows[direction as usize], state.delay, state.ended);
             drop(state);
             if ended || read == 0 {
                 return;
@@ -219,7 +225,7 @@ impl Control {
 }
 
 /// Writes each chunk when it is due, and closes the socket when the queue ends.
-fn write_on(queue: &Receiver<(Instant, Vec<u8>)>, mut to: TcpStream) {
+fn write_loop(queue: &Receiver<(Instant, Vec<u8>)>, mut to: TcpStream) {
     while let Ok((due, chunk)) = queue.recv() {
         #[expect(clippy::disallowed_methods, reason = "a delay of real connections")]
         while let Some(early) = due.checked_duration_since(Instant::now()).filter(|d| !d.is_zero())

@@ -1,13 +1,13 @@
 //! Soak tests: many seeded inputs against one server, which must not leak memory.
 
-#![allow(clippy::print_stderr, reason = "a long run tells how far it is")]
+#![allow(clippy::print_stderr, reason = "long runs report progress")]
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::OnPanic;
 
 /// Concurrent connections.
-const AT_ONCE: u64 = 8;
+const CONCURRENCY: u64 = 8;
 /// Tolerated growth in bytes, for buffer pools and allocator fragmentation.
 const MEMORY_SLACK: u64 = 12 << 20;
 
@@ -56,7 +56,7 @@ pub fn soak(
 fn soak_part(from: u64, count: u64, one: &(impl Fn(u64) + Sync)) {
     let next = AtomicU64::new(from);
     std::thread::scope(|scope| {
-        for _ in 0..AT_ONCE {
+        for _ in 0..CONCURRENCY {
             scope.spawn(|| {
                 loop {
                     // Relaxed is enough: only the number's uniqueness counts.

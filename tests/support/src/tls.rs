@@ -28,9 +28,9 @@ impl Authority {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
         std::fs::write(home.path().join("ca.pem"), issuer.pem()).unwrap();
-        let authority = Self { issuer, home };
-        authority.sign("server", vec![SanType::IpAddress([127, 0, 0, 1].into())]);
-        authority
+        let ca = Self { issuer, home };
+        ca.sign("server", vec![SanType::IpAddress([127, 0, 0, 1].into())]);
+        ca
     }
 
     pub fn path(&self, name: &str) -> PathBuf {
@@ -59,7 +59,7 @@ impl Authority {
     }
 
     /// A client configuration that trusts this CA and presents the named certificate, if any.
-    pub fn client(&self, shows: Option<&str>) -> Arc<ClientConfig> {
+    pub fn client(&self, identity: Option<&str>) -> Arc<ClientConfig> {
         let mut roots = RootCertStore::empty();
         roots.add(self.issuer.der().clone()).unwrap();
         let provider = rustls::crypto::ring::default_provider();
@@ -67,7 +67,7 @@ impl Authority {
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots);
-        Arc::new(match shows {
+        Arc::new(match identity {
             None => builder.with_no_client_auth(),
             Some(name) => {
                 let chain =

@@ -1,4 +1,4 @@
-//! One transcript: what it says, and how it is played against a broker.
+//! The transcript runner.
 
 mod parse;
 mod pattern;
@@ -15,12 +15,12 @@ use support::{Broker, Kind, http, poll, root};
 use wire::Wire;
 
 /// Most of the time goes into waiting for timers and processes, so more threads than cores help.
-const PLAYERS: usize = 8;
+const WORKERS: usize = 8;
 
-/// Plays all transcripts whose name contains `wanted`.
+/// Runs all transcripts whose name contains `wanted`.
 ///
 /// # Panics
-/// With all that differs.
+/// On any mismatch, listing all of them.
 pub(crate) fn play_all(kind: Kind, wanted: &str) {
     let transcripts: Vec<_> = files(wanted).iter().map(|path| Transcript::load(path)).collect();
     let jobs: Vec<(&Transcript, Chunks)> = transcripts
@@ -42,7 +42,7 @@ fn play_in_parallel(kind: Kind, jobs: &[(&Transcript, Chunks)]) -> Vec<String> {
     let next = AtomicUsize::new(0);
     let failures = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
-        for _ in 0..PLAYERS {
+        for _ in 0..WORKERS {
             scope.spawn(|| {
                 while let Some((transcript, chunks)) =
                     jobs.get(next.fetch_add(1, Ordering::Relaxed))
@@ -71,7 +71,7 @@ fn files(wanted: &str) -> Vec<PathBuf> {
     files
 }
 
-/// A file of `tests/data/transcripts/`: a server's options and the conversations held with it.
+/// A file of `tests/data/transcripts/`: server options and test cases.
 pub(crate) struct Transcript {
     name: String,
     config: String,
@@ -80,24 +80,24 @@ pub(crate) struct Transcript {
     pub(crate) cases: Vec<Case>,
 }
 
-/// How the bytes of a client are cut into writes; the server must not tell the difference.
+/// How client input is split into writes, which must not affect the responses.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Chunks {
     /// All lines up to the next expectation in one write.
     Whole,
     /// Each byte in a write of its own (long runs: their beginning and end).
     Bytes,
-    /// Cut at random places.
+    /// Split at random offsets.
     Random,
 }
 
-/// One conversation; its connections are its own.
+/// A test case, with its own connections.
 pub(crate) struct Case {
     title: String,
     steps: Vec<(usize, Step)>,
 }
 
-/// One line of a conversation, or several that belong together.
+/// One transcript line, or several merged ones.
 enum Step {
     Open { conn: String },
     Send { conn: String, bytes: Vec<u8> },
@@ -115,14 +115,14 @@ impl Transcript {
     /// Reads a file.
     ///
     /// # Panics
-    /// When it is not a transcript; the message names the line.
+    /// On a syntax error, with its line number.
     pub(crate) fn load(path: &Path) -> Self {
         let text = std::fs::read_to_string(path).unwrap();
         let name = path.file_stem().unwrap().to_string_lossy();
         parse::transcript(&name, &text).unwrap_or_else(|error| panic!("{name}.txt:{error}"))
     }
 
-    /// Holds all conversations of the file with one fresh broker; all failures are told.
+    /// Runs all cases against one fresh broker and reports every failure.
     pub(crate) fn play(&self, kind: Kind, chunks: Chunks) -> Result<(), String> {
         let dir = tempfile::tempdir().unwrap();
         let mut broker = self.start(kind, dir.path());
@@ -136,7 +136,7 @@ impl Transcript {
                     last_lines(&broker.log(), 3)
                 );
             }
-            if !forgets_its_clients(&broker) {
+            if !await_no_clients(&broker) {
                 return Err(format!("{failures}\n{}: clients that have gone are kept", self.name));
             }
         }
@@ -158,22 +158,22 @@ impl Transcript {
 
 impl Case {
     fn play(&self, broker: &mut Broker, chunks: Chunks) -> Result<(), String> {
-        let mut talk = Talk { wires: BTreeMap::new(), broker, chunks };
+        let mut case_run = CaseRun { wires: BTreeMap::new(), broker, chunks };
         for (line, step) in &self.steps {
-            talk.step(step).map_err(|failure| format!("   line {line}: {failure}"))?;
+            case_run.step(step).map_err(|failure| format!("   line {line}: {failure}"))?;
         }
         Ok(())
     }
 }
 
-/// A conversation under way.
-struct Talk<'a> {
+/// The state of a running case.
+struct CaseRun<'a> {
     wires: BTreeMap<String, Wire>,
     broker: &'a mut Broker,
     chunks: Chunks,
 }
 
-impl Talk<'_> {
+impl CaseRun<'_> {
     fn step(&mut self, step: &Step) -> Result<(), String> {
         match step {
             Step::Open { conn } => self.greeted(conn).map(|_| ()),
@@ -214,7 +214,7 @@ impl Talk<'_> {
         Ok(self.wires.get_mut(conn).unwrap())
     }
 
-    /// The same; a new one has its INFO read first, because most cases do not care.
+    /// Like [`Self::open`], but skips a new connection's INFO.
     fn greeted(&mut self, conn: &str) -> Result<&mut Wire, String> {
         let new = !self.wires.contains_key(conn);
         let port = self.broker.port;
@@ -225,7 +225,7 @@ impl Talk<'_> {
         Ok(wire)
     }
 
-    /// Lines that several connections got together, up to a PONG on each.
+    /// Counts matching lines across connections, up to a PONG on each.
     fn count(
         &mut self,
         conns: &[String],
@@ -246,13 +246,13 @@ impl Talk<'_> {
     }
 }
 
-/// Waits until no client of an earlier case gets messages; whether that came to pass.
+/// Waits until the previous case's clients are removed; false on timeout.
 ///
 /// An account stops counting a client after its subscriptions have ended.
-fn forgets_its_clients(broker: &Broker) -> bool {
+fn await_no_clients(broker: &Broker) -> bool {
     let monitor = broker.monitor_address();
     let forgotten = || {
-        // A server that has ended has forgotten them, too.
+        // A server that has exited has no clients.
         let Ok(stream) = TcpStream::connect(&monitor) else { return Some(()) };
         let accounts = http::get(stream, "/accstatz")?;
         accounts["account_statz"].as_array()?.is_empty().then_some(())

@@ -75,7 +75,7 @@ fn add_step(steps: &mut Vec<(usize, Step)>, number: usize, line: &str) -> Result
     Ok(())
 }
 
-/// Lines that follow each other become one send, or one set in any order.
+/// Merges consecutive lines into one send or one unordered set.
 fn push_or_merge(steps: &mut Vec<(usize, Step)>, number: usize, step: Step) {
     match (steps.last_mut().map(|(_, last)| last), step) {
         (Some(Step::Send { conn, bytes }), Step::Send { conn: next, bytes: more })
@@ -141,7 +141,7 @@ fn lines(text: &str) -> Result<Vec<Line>, String> {
     Ok(lines)
 }
 
-/// Undoes `|` (CRLF), `{text*count}` (repetition) and backslash escapes.
+/// Expands `|` (CRLF), `{text*count}` (repetition) and backslash escapes.
 fn unescape(text: &str) -> Result<Vec<u8>, String> {
     let mut bytes = Vec::new();
     let mut rest = text;

@@ -1,4 +1,4 @@
-//! One client connection of a conversation: bytes in chosen cuts out, lines in.
+//! A transcript connection: writes fragmented input and reads lines.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
@@ -9,25 +9,25 @@ use super::Chunks;
 use super::pattern::Line;
 use support::TIMEOUT;
 
-/// Of a long run only this many bytes at either end go one by one.
+/// For long input, only this many bytes at each end are written individually.
 const SINGLE_BYTES: usize = 2_000;
 
-/// In sent bytes: the last made-up reply subject.
+/// A placeholder in input for the last generated reply subject.
 const REPLY: &[u8] = b"<reply>";
 
-/// A client's socket and what was heard on it.
+/// A client socket and its read buffer.
 pub(super) struct Wire {
     stream: TcpStream,
-    heard: Vec<u8>,
-    /// How much of `heard` has been taken; at most its length.
+    received: Vec<u8>,
+    /// The consumed length of `received`.
     taken: usize,
     cuts: fastrand::Rng,
-    /// The reply subject that the server made for the last request from another account.
+    /// The generated reply subject of the last cross-account request.
     reply: Vec<u8>,
 }
 
-/// The line that came when one was awaited, or the end.
-enum Heard {
+/// A line, or the end of the connection.
+enum Received {
     Line(Vec<u8>),
     End,
 }
@@ -39,13 +39,12 @@ impl Wire {
         stream.set_nodelay(true).unwrap();
         stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         stream.set_write_timeout(Some(TIMEOUT)).unwrap();
-        // A fixed seed: a cut that finds a bug finds it again.
+        // A fixed seed keeps failures reproducible.
         let (cuts, reply) = (fastrand::Rng::with_seed(2026), Vec::new());
-        Ok(Self { stream, heard: Vec::new(), taken: 0, cuts, reply })
+        Ok(Self { stream, received: Vec::new(), taken: 0, cuts, reply })
     }
 
-    /// Sends all bytes. A failed write is no failure of the test: the server may have closed
-    /// already, and the expectations tell whether it should have.
+    /// Ignores write errors: the expectations check whether the server should have closed.
     pub(super) fn send(&mut self, bytes: &[u8], chunks: Chunks) {
         let mut named = Vec::new();
         let mut rest = bytes;
@@ -80,7 +79,7 @@ impl Wire {
         Ok(())
     }
 
-    /// The groups, each whole, in whatever order the server likes.
+    /// Expects the groups in any order, each one contiguous.
     pub(super) fn expect_any_order(&mut self, groups: &[Vec<Line>]) -> Result<(), String> {
         let count: usize = groups.iter().map(Vec::len).sum();
         let lines = (0..count).map(|_| self.line()).collect::<Result<Vec<_>, _>>()?;
@@ -88,12 +87,12 @@ impl Wire {
         if arrange(&open, &lines) {
             return Ok(());
         }
-        let heard: Vec<_> = lines.iter().map(|line| show(line)).collect();
-        Err(format!("no order of the wanted lines gives {heard:#?}"))
+        let received: Vec<_> = lines.iter().map(|line| show(line)).collect();
+        Err(format!("no order of the wanted lines gives {received:#?}"))
     }
 
-    /// An INFO with at least these fields; `"<any>"` wants presence, `"<absent>"` absence, and
-    /// `"<port>"` is the server's port.
+    /// Expects an INFO with at least these fields. `"<any>"` requires presence, `"<absent>"`
+    /// absence, and `"<port>"` the server's port.
     pub(super) fn expect_info(
         &mut self,
         fields: &Map<String, Value>,
@@ -101,7 +100,7 @@ impl Wire {
     ) -> Result<(), String> {
         let line = self.line()?;
         let text = String::from_utf8_lossy(&line);
-        // The space before the line's end is part of what clients have always been sent.
+        // The trailing space is part of the established wire format.
         let json = text.strip_prefix("INFO ").and_then(|rest| rest.strip_suffix(' '));
         let json = json.ok_or_else(|| format!("wanted an INFO but heard {}", show(&line)))?;
         let info: Map<String, Value> = serde_json::from_str(json).map_err(|e| e.to_string())?;
@@ -122,10 +121,10 @@ impl Wire {
 
     pub(super) fn expect_closed(&mut self, may_ping: bool) -> Result<(), String> {
         match self.next_line()? {
-            Heard::Line(line) if may_ping && line == b"PING" => self.expect_closed(may_ping),
-            Heard::End if self.taken == self.heard.len() => Ok(()),
-            Heard::End => Err(format!("before the end: {}", show(&self.heard[self.taken..]))),
-            Heard::Line(line) => Err(format!("wanted the end but heard {}", show(&line))),
+            Received::Line(line) if may_ping && line == b"PING" => self.expect_closed(may_ping),
+            Received::End if self.taken == self.received.len() => Ok(()),
+            Received::End => Err(format!("before the end: {}", show(&self.received[self.taken..]))),
+            Received::Line(line) => Err(format!("wanted the end but heard {}", show(&line))),
         }
     }
 
@@ -142,27 +141,27 @@ impl Wire {
 
     fn line(&mut self) -> Result<Vec<u8>, String> {
         match self.next_line()? {
-            Heard::Line(line) => Ok(line),
-            Heard::End => Err("the server has closed the connection".to_owned()),
+            Received::Line(line) => Ok(line),
+            Received::End => Err("the server has closed the connection".to_owned()),
         }
     }
 
-    fn next_line(&mut self) -> Result<Heard, String> {
+    fn next_line(&mut self) -> Result<Received, String> {
         let mut searched = self.taken;
         loop {
-            if let Some(end) = memchr::memmem::find(&self.heard[searched..], b"\r\n") {
-                let line = self.heard[self.taken..searched + end].to_vec();
+            if let Some(end) = memchr::memmem::find(&self.received[searched..], b"\r\n") {
+                let line = self.received[self.taken..searched + end].to_vec();
                 self.taken = searched + end + 2;
                 if let Some(at) = memchr::memmem::find(&line, b" _R_.") {
                     let reply = line[at + 1..].split(|byte| *byte == b' ').next();
                     self.reply = reply.unwrap_or_default().to_vec();
                 }
-                return Ok(Heard::Line(line));
+                return Ok(Received::Line(line));
             }
             // The CR may be there already and its LF not yet.
-            searched = self.heard.len().saturating_sub(1).max(self.taken);
+            searched = self.received.len().saturating_sub(1).max(self.taken);
             if self.read_more()? == 0 {
-                return Ok(Heard::End);
+                return Ok(Received::End);
             }
         }
     }
@@ -171,12 +170,12 @@ impl Wire {
         let mut chunk = [0; 65_536];
         match self.stream.read(&mut chunk) {
             Ok(length) => {
-                self.heard.extend_from_slice(&chunk[..length]);
+                self.received.extend_from_slice(&chunk[..length]);
                 Ok(length)
             }
-            // A server that closes with our bytes unread resets the connection: also an end.
+            // Closing with unread input causes a reset; treat it as EOF.
             Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(0),
-            Err(_) => Err(format!("silence; unread: {}", show(&self.heard[self.taken..]))),
+            Err(_) => Err(format!("silence; unread: {}", show(&self.received[self.taken..]))),
         }
     }
 }
