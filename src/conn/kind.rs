@@ -35,7 +35,82 @@ pub(crate) enum Protocol {
     Gateway,
 }
 
+/// How the shard's generic connection handling differs between kinds.
+#[derive(Clone, Copy, Debug)]
+#[expect(clippy::struct_excessive_bools, reason = "the properties are independent")]
+pub(crate) struct Profile {
+    /// It carries the traffic of many accounts. It is therefore never paused for one slow
+    /// recipient or JetStream backlog, and is left out of account statistics.
+    pub(crate) is_multiplexed: bool,
+    /// It counts towards `max_connections`, has a connection report, and closes in lame duck mode.
+    pub(crate) is_counted: bool,
+    /// It may start with a PROXY protocol header.
+    pub(crate) allows_proxy_header: bool,
+    /// The peer sends the first bytes, so no INFO is sent on accept.
+    pub(crate) peer_sends_first: bool,
+    /// INFO has a nonce even if no user has an nkey.
+    pub(crate) always_has_nonce: bool,
+    /// CONNECT is mandatory even if authentication is not.
+    pub(crate) requires_connect: bool,
+    /// The server sends it PINGs.
+    pub(crate) is_pinged: bool,
+    /// The `type` in `/connz`.
+    pub(crate) client_type: &'static str,
+}
+
+impl Profile {
+    const CLIENT: Self = Self {
+        is_multiplexed: false,
+        is_counted: true,
+        allows_proxy_header: true,
+        peer_sends_first: false,
+        always_has_nonce: false,
+        requires_connect: false,
+        is_pinged: true,
+        client_type: "nats",
+    };
+    const WEBSOCKET: Self = Self {
+        allows_proxy_header: false,
+        peer_sends_first: true,
+        client_type: "websocket",
+        ..Self::CLIENT
+    };
+    const MQTT: Self = Self {
+        allows_proxy_header: false,
+        peer_sends_first: true,
+        requires_connect: true,
+        is_pinged: false,
+        client_type: "mqtt",
+        ..Self::CLIENT
+    };
+    const LEAF: Self = Self {
+        allows_proxy_header: false,
+        always_has_nonce: true,
+        requires_connect: true,
+        ..Self::CLIENT
+    };
+    const GATEWAY: Self = Self {
+        is_multiplexed: true,
+        is_counted: false,
+        allows_proxy_header: false,
+        requires_connect: true,
+        ..Self::CLIENT
+    };
+}
+
 impl ConnectionKind {
+    /// The properties of this kind.
+    #[inline]
+    pub(crate) const fn profile(self) -> Profile {
+        match self {
+            Self::Client => Profile::CLIENT,
+            Self::WebSocket => Profile::WEBSOCKET,
+            Self::Mqtt | Self::MqttWebSocket => Profile::MQTT,
+            Self::InboundLeaf | Self::OutboundLeaf => Profile::LEAF,
+            Self::InboundGateway | Self::OutboundGateway => Profile::GATEWAY,
+        }
+    }
+
     /// The protocol, regardless of transport and direction.
     pub(crate) const fn protocol(self) -> Protocol {
         match self {

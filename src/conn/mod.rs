@@ -5,8 +5,8 @@
 //! implements; nothing here can name the event loop. The files at this level hold the state that
 //! the kinds share.
 //!
-//! A new kind needs a directory here, a [`ConnectionKind`] variant, a configuration block, and its
-//! arms in `shard/dispatch.rs`. Services that only it needs go in `shard/context/`.
+//! A new kind needs a directory here, a [`ConnectionKind`] variant with its `Profile`, a
+//! configuration block, and its arms in `shard/dispatch.rs`. ARCHITECTURE.md has the full list.
 
 pub mod client;
 mod context;

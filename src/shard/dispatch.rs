@@ -1,28 +1,96 @@
 //! Dispatch by connection kind: the calls from the event loop into the protocols of [`crate::conn`].
 //!
-//! The functions follow the life of a connection. A new kind adds its arms here.
+//! The functions follow the life of a connection. Matches have no wildcard arm, so the compiler
+//! lists the decisions that a new kind needs. Differences that are plain data are in
+//! [`ConnectionKind::profile`].
 
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use memchr::memchr;
-use ring::Token;
+use ring::{OwnedSocket, Token};
 
+use crate::auth::Identity;
 use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::{ConnSlot, SubscriptionId};
+use crate::base::report::{ConnectionKind as ReportedKind, Peer};
 use crate::conn::peer::{Dialect, read_assembled};
 use crate::conn::route::RoutePhase;
-use crate::conn::{self, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, Session, Timer};
+use crate::conn::{
+    self, ConnectionKind, Disconnect, INLINE_MESSAGE_MAX, Phase, Protocol, ProtocolState, Session,
+    Timer,
+};
 use crate::proto::client::{self, ClientOp};
-use crate::proto::encode::{self, CRLF};
+use crate::proto::encode::{self, CRLF, Violation};
 use crate::proto::mqtt;
 use crate::proto::route::{self, RouteOp};
+use crate::routing::mailbox::ListenerKind;
+use crate::routing::outbound::Link;
+use crate::routing::sublist::{Owner, Subscription};
 
 use super::Engine;
+
+/// The limit on gateway connections, which do not count towards `max_connections`.
+const GATEWAYS_MAX: usize = 1024;
 
 impl Engine {
     /// The protocol of a connection; `None` for a route or a closed connection.
     fn protocol(&self, slot: ConnSlot) -> Option<Protocol> {
         self.sessions.get(slot).map(|client| client.kind.protocol())
+    }
+
+    /// Starts serving an accepted connection.
+    pub fn adopt(&mut self, socket: OwnedSocket, peer: SocketAddr, kind: ListenerKind) {
+        match kind {
+            ListenerKind::Clients => self.adopt_client(socket, peer, ConnectionKind::Client),
+            ListenerKind::WebSockets => self.adopt_client(socket, peer, ConnectionKind::WebSocket),
+            ListenerKind::Leafnodes => self.adopt_client(socket, peer, ConnectionKind::InboundLeaf),
+            ListenerKind::Gateways => {
+                self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
+            }
+            ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
+            ListenerKind::Routes => conn::route::on_connected(self, socket, peer, None),
+        }
+    }
+
+    /// Counts an accepted connection. Returns whether it exceeds the limit of its kind.
+    pub(super) fn count_accepted(&mut self, kind: ConnectionKind) -> bool {
+        match kind.protocol() {
+            Protocol::Gateway => conn::gateway::slots(self).len() >= GATEWAYS_MAX,
+            Protocol::Client | Protocol::Mqtt | Protocol::Leaf => {
+                debug_assert!(kind.profile().is_counted, "closing must release the count");
+                self.counters.total_connections += 1;
+                let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
+                open >= self.options.limits.max_connections
+            }
+        }
+    }
+
+    pub(super) fn log_accepted(&self, slot: ConnSlot) {
+        let Some(session) = self.sessions.get(slot) else { return };
+        let (peer, cid) = (session.peer, session.cid);
+        match session.kind.protocol() {
+            Protocol::Leaf => tracing::info!("{peer} - lid:{cid} - Leafnode connection created"),
+            Protocol::Gateway => {
+                tracing::info!("{peer} - gid:{cid} - Processing inbound gateway connection");
+            }
+            Protocol::Client | Protocol::Mqtt => self.log_debug(slot, "Client connection created"),
+        }
+    }
+
+    /// Starts the protocol of an accepted connection, after its TLS handshake if it has one.
+    pub(super) fn on_transport_ready(&mut self, token: Token, needs_info: bool) {
+        let slot = ConnSlot::of(token);
+        let Some(session) = self.sessions.get(slot) else { return };
+        if session.kind == ConnectionKind::WebSocket {
+            // The upgrade request selects the protocol.
+            return self.await_upgrade(token);
+        }
+        if needs_info {
+            self.send_info(slot);
+        }
+        self.begin_session(token);
     }
 
     /// Sends INFO in the connection's protocol.
@@ -60,11 +128,16 @@ impl Engine {
 
     /// How many bytes of `next` the incomplete operation in `waiting` needs, as far as is known.
     pub(super) fn missing(&self, slot: ConnSlot, waiting: &[u8], next: &[u8]) -> usize {
-        if let Some(client) = self.sessions.get(slot).filter(|it| it.kind.is_mqtt()) {
-            return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
-        }
-        let by_server = Dialect::of(&self.sessions, slot).map(|dialect| dialect.parse(waiting));
-        let message_len = match by_server {
+        let dialect = match self.sessions.get(slot).map(|it| (it.kind.protocol(), it)) {
+            Some((Protocol::Mqtt, client)) => {
+                return mqtt::missing(waiting, conn::mqtt::max_packet_len(self, client));
+            }
+            Some((Protocol::Client, _)) => None,
+            Some((Protocol::Leaf | Protocol::Gateway, _)) | None => {
+                Dialect::of(&self.sessions, slot)
+            }
+        };
+        let message_len = match dialect.map(|dialect| dialect.parse(waiting)) {
             Some(step) => match step {
                 route::Step::Incomplete => None,
                 route::Step::Op { op: RouteOp::Message(routed), line_len } => {
@@ -111,19 +184,32 @@ impl Engine {
     }
 
     pub(super) fn send_error(&mut self, slot: ConnSlot, text: ErrorText) {
-        if self.is_mqtt(slot) {
-            return conn::mqtt::reject_connect(self, slot, text);
+        match self.protocol(slot) {
+            Some(Protocol::Mqtt) => conn::mqtt::reject_connect(self, slot, text),
+            Some(Protocol::Client | Protocol::Leaf | Protocol::Gateway) | None => {
+                self.send(slot, |out| encode::error(out, text));
+            }
         }
-        self.send(slot, |out| encode::error(out, text));
+    }
+
+    pub(super) fn send_violation(&mut self, slot: ConnSlot, violation: Violation<'_>) {
+        match self.protocol(slot) {
+            // MQTT 3.1.1 has no error packet.
+            Some(Protocol::Mqtt) => {}
+            Some(Protocol::Client | Protocol::Leaf | Protocol::Gateway) | None => {
+                self.send(slot, |out| encode::violation(out, violation));
+            }
+        }
     }
 
     pub(super) fn on_auth_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
-        if self.leafs.is_outbound(slot) {
-            return conn::leaf::on_handshake_timeout(self, slot);
-        }
-        if self.is_gateway(slot) {
-            return conn::gateway::on_handshake_timeout(self, slot);
+        match self.protocol(slot) {
+            Some(Protocol::Leaf) if self.leafs.is_outbound(slot) => {
+                return conn::leaf::on_handshake_timeout(self, slot);
+            }
+            Some(Protocol::Gateway) => return conn::gateway::on_handshake_timeout(self, slot),
+            Some(Protocol::Client | Protocol::Mqtt | Protocol::Leaf) | None => {}
         }
         let waits = |phase| phase == Phase::Unauthenticated || phase == Phase::Verifying;
         let client = self.sessions.get(slot);
@@ -132,6 +218,14 @@ impl Engine {
             || route.is_some_and(|route| route.phase == RoutePhase::Greeted)
         {
             self.close(slot, CloseReason::AuthenticationTimeout.into());
+        }
+    }
+
+    /// Applies the listener's account binding to an authenticated identity.
+    pub(super) fn bind_identity(&self, slot: ConnSlot, identity: Identity) -> Identity {
+        match self.protocol(slot) {
+            Some(Protocol::Leaf) => conn::leaf::bind_account(self, identity),
+            Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => identity,
         }
     }
 
@@ -144,13 +238,35 @@ impl Engine {
                 if !self.note_connected(slot) {
                     return Err(CloseReason::MaxAccountConnectionsExceeded.into());
                 }
-                if self.is_mqtt(slot) {
+                if self.protocol(slot) == Some(Protocol::Mqtt) {
                     conn::mqtt::establish_session(self, slot);
                 }
                 self.acknowledge(slot);
             }
         }
         Ok(())
+    }
+
+    /// Whether a reload checks the credentials of a session again.
+    pub(super) fn is_reauthenticated(&self, slot: ConnSlot) -> bool {
+        match self.protocol(slot) {
+            Some(Protocol::Client | Protocol::Mqtt) => true,
+            Some(Protocol::Leaf) => !self.leafs.is_outbound(slot),
+            Some(Protocol::Gateway) | None => false,
+        }
+    }
+
+    /// Applies the permissions and limits that a reload has given a session.
+    pub(super) fn on_identity_changed(&mut self, slot: ConnSlot, identity: Identity) {
+        match self.protocol(slot) {
+            // A leaf node learns its permissions in the handshake, so it has to reconnect.
+            Some(Protocol::Leaf) => self.close(slot, CloseReason::ClientClosed.into()),
+            Some(Protocol::Client | Protocol::Mqtt | Protocol::Gateway) | None => {
+                self.open_session(slot, identity);
+                self.recheck_subscriptions(slot);
+                self.recheck_limits(slot);
+            }
+        }
     }
 
     /// Runs the handler of a timer.
@@ -193,6 +309,45 @@ impl Engine {
         conn::gateway::continue_sync(self);
     }
 
+    pub(super) fn count_slow_consumer(&mut self, slot: ConnSlot) {
+        match self.protocol(slot) {
+            Some(Protocol::Client | Protocol::Mqtt) => self.counters.slow_consumers_clients += 1,
+            Some(Protocol::Leaf) => self.counters.slow_consumers_leafs += 1,
+            Some(Protocol::Gateway) => self.counters.slow_consumers_gateways += 1,
+            None => self.counters.slow_consumers_routes += 1,
+        }
+        if let Some(session) = self.sessions.get(slot)
+            && !session.kind.profile().is_multiplexed
+        {
+            self.account_counters.of(session.account).slow_consumers += 1;
+        }
+    }
+
+    /// Counts a session that has missed too many PINGs. Routes have their own PING timer.
+    pub(super) fn count_stale(&mut self, slot: ConnSlot) {
+        match self.protocol(slot) {
+            Some(Protocol::Client | Protocol::Mqtt) => self.counters.stale_clients += 1,
+            Some(Protocol::Leaf) => self.counters.stale_leafs += 1,
+            Some(Protocol::Gateway) => self.counters.stale_gateways += 1,
+            None => {}
+        }
+    }
+
+    pub(super) fn log_closed(&self, session: &Session, reason: CloseReason) {
+        let label = self.label(session);
+        let (kind, name) = match (session.kind.protocol(), session.state.leaf()) {
+            (Protocol::Leaf, Some(leaf)) => ("Leafnode", &*leaf.connect.name),
+            (Protocol::Gateway, _) => {
+                ("Gateway", session.metadata.as_ref().map_or("", |metadata| &metadata.name))
+            }
+            (Protocol::Client | Protocol::Mqtt, _) | (Protocol::Leaf, None) => {
+                return tracing::debug!("{label} - Client connection closed: {reason}");
+            }
+        };
+        let remote = if name.is_empty() { "" } else { " - Remote: " };
+        tracing::info!("{label} - {kind} connection closed: {reason}{remote}{name}");
+    }
+
     /// Reports a closing connection while its session still exists.
     pub(super) fn on_closing(&mut self, slot: ConnSlot, end: Disconnect) {
         conn::route::on_closing(self, slot, end.reason);
@@ -219,18 +374,72 @@ impl Engine {
         }
     }
 
-    /// Whether a slot holds an MQTT client.
-    pub(super) fn is_mqtt(&self, slot: ConnSlot) -> bool {
-        self.sessions.get(slot).is_some_and(|client| client.kind.is_mqtt())
+    /// Propagates the removal of one subscription of a closed connection.
+    pub(super) fn withdraw_interest(
+        &mut self,
+        slot: ConnSlot,
+        session: &Session,
+        id: SubscriptionId,
+        subscription: &Subscription,
+    ) {
+        let key = subscription.key();
+        match &session.state {
+            ProtocolState::Leaf(leaf) => {
+                self.propagate_leaf_interest(leaf.cluster, key, -subscription.weight.cast_signed());
+            }
+            ProtocolState::Gateway(_) => conn::gateway::propagate_interest(self, key, -1),
+            ProtocolState::None | ProtocolState::Mqtt(_) => {
+                debug_assert!(subscription.owner == Owner::Client(slot));
+                self.trace_ended(session, &subscription.sid);
+                self.account_counters.of(subscription.account).subscriptions -= 1;
+                self.announce(key, -1);
+                self.unsubscribe_shadows(id);
+            }
+        }
     }
 
-    /// Whether a slot holds a gateway connection.
-    pub(super) fn is_gateway(&self, slot: ConnSlot) -> bool {
-        self.sessions.get(slot).is_some_and(|client| client.kind.is_gateway())
+    /// Releases what a closed connection holds until its last subscription is removed.
+    pub(super) fn on_torn_down(&mut self, session: &Session) {
+        match &session.state {
+            ProtocolState::Leaf(leaf) if leaf.has_joined => {
+                self.interest.origins.release(leaf.cluster);
+            }
+            ProtocolState::Leaf(_)
+            | ProtocolState::Gateway(_)
+            | ProtocolState::Mqtt(_)
+            | ProtocolState::None => {}
+        }
     }
+}
 
-    /// Whether a slot holds a leaf node connection.
-    pub(super) fn is_leaf(&self, slot: ConnSlot) -> bool {
-        self.sessions.get(slot).is_some_and(|client| client.kind.is_leaf())
+/// The kind of a connection in monitoring reports.
+pub(super) fn reported_kind(session: &Session, link: &Link) -> ReportedKind {
+    match session.kind.protocol() {
+        Protocol::Client | Protocol::Mqtt => ReportedKind::Client,
+        Protocol::Leaf => match &link.leaf {
+            Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
+            None if session.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,
+            Some(_) | None => ReportedKind::Hub,
+        },
+        Protocol::Gateway => ReportedKind::Gateway,
+    }
+}
+
+/// The number of subscriptions in a connection report.
+pub(super) fn subscription_count(session: &Session) -> u32 {
+    match &session.state {
+        ProtocolState::Leaf(leaf) => leaf.subscriptions,
+        ProtocolState::None | ProtocolState::Mqtt(_) | ProtocolState::Gateway(_) => {
+            u32::try_from(session.sids.len()).unwrap_or(u32::MAX)
+        }
+    }
+}
+
+/// The kind of a connection in message traces.
+pub(super) const fn trace_kind(session: &Session) -> u8 {
+    match session.state {
+        ProtocolState::Leaf(_) => Peer::LEAF,
+        ProtocolState::Gateway(_) => Peer::GATEWAY,
+        ProtocolState::None | ProtocolState::Mqtt(_) => Peer::CLIENT,
     }
 }

@@ -11,6 +11,7 @@ use crate::routing::router::{Message, Origin, RemoteTarget, names};
 
 use super::accounts::responses::ImportedRequest;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
+use super::subscriptions::shard_barrier::Upstream;
 use super::{Engine, ShardEvent};
 
 /// The part of what came in that the last turn has left.
@@ -90,8 +91,7 @@ impl Engine {
             ShardMessage::LostRoute(lost) => {
                 conn::route::on_lost_route(self, lost);
             }
-            // The caller delivers these, a part at a time.
-            ShardMessage::Batch(_) => {}
+            ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
             ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
             ShardMessage::RoutesBarrier(token) => {
                 self.begin_cluster_barrier(BarrierWaiter { shard: from, token });
@@ -196,7 +196,7 @@ impl Engine {
                 target.and_then(|target| GroupLists::remote(target, group))
             {
                 self.mail.pass_on(shard, batched, groups);
-                self.relays.note((from, batched.source.hops), shard);
+                self.relays.note(Upstream { shard: from, hops: batched.source.hops }, shard);
             }
         }
         redirected

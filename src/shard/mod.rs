@@ -58,6 +58,9 @@ pub use control::internal_client::{CALLOUT_ANSWERS, InternalCommand, Scope};
 pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
 pub use handshake::tls::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
 
+/// The token of timers and operations that belong to no connection.
+const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
+
 /// An event that a shard reports to the control plane.
 #[derive(Debug)]
 pub enum ShardEvent {

@@ -18,6 +18,7 @@ mod options;
 mod publish;
 mod read;
 mod reply;
+mod report;
 mod session;
 mod state;
 
@@ -34,4 +35,5 @@ pub(crate) use options::ping_interval;
 pub(crate) use publish::on_message;
 pub(crate) use read::read_operation;
 pub(crate) use reply::{name_hash, route_reply};
+pub(crate) use report::reports;
 pub(crate) use state::Gateways;

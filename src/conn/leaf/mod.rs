@@ -18,6 +18,7 @@ mod outbound;
 mod permissions;
 mod publish;
 mod read;
+mod report;
 mod session;
 mod state;
 
@@ -34,4 +35,5 @@ pub(crate) use outbound::{on_closing, on_connected, on_handshake_timeout};
 pub(crate) use permissions::is_local_only;
 pub(crate) use publish::on_message;
 pub(crate) use read::read_operation;
+pub(crate) use report::compression_mode;
 pub(crate) use state::Leafs;

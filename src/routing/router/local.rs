@@ -75,7 +75,7 @@ impl LocalInterest {
     /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and after.
     pub fn change(&mut self, part: Part, key: InterestKey<'_>, change: i32) -> (Sum, Sum) {
         let slot = self.slot(key);
-        let Some(entry) = &mut self.entries[slot.index()] else { return Default::default() };
+        let entry = self.entries[slot.index()].as_mut().expect("the slot is occupied");
         let sum = &mut entry.sum;
         let before = *sum;
         let changed = match part {

@@ -102,7 +102,7 @@ impl FanOut<'_> {
         let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
         let is_allowed = source == Source::Publishers
             || guard.is_none_or(|guard| guard.permissions().may_subscribe(subject, None));
-        let is_taken = is_allowed && self.write_mqtt(id, slot, message, subject, (qos, ack));
+        let is_taken = is_allowed && self.write_mqtt(id, slot, message, subject, qos, ack);
         if let (Some(ack), false) = (ack, is_taken) {
             self.settled.push((message.account, ack.into()));
         }
@@ -116,7 +116,8 @@ impl FanOut<'_> {
         slot: ConnSlot,
         message: &Message<'_>,
         subject: &[u8],
-        (qos, ack): (Qos, Option<&[u8]>),
+        qos: Qos,
+        ack: Option<&[u8]>,
     ) -> bool {
         let Some((link, pool)) = self.links.writer(slot) else { return false };
         if link.guard.as_ref().is_some_and(|guard| guard.withholds(subject, None)) {

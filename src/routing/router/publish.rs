@@ -203,7 +203,11 @@ impl Router {
             let has_plain = index < with_plain;
             let names = Names { accounts: &self.accounts, leafs, groups: names, only, has_plain };
             written += u32::from(if is_leaf {
-                let limits = (&self.marks, &mut self.load, &mut self.overflowed);
+                let limits = QueueLimits {
+                    marks: &self.marks,
+                    load: &mut self.load,
+                    overflowed: &mut self.overflowed,
+                };
                 write_to_leaf(links, *slot, message, &names, limits, self.now)
             } else if is_gateway {
                 let (marks, load) = (&self.route_marks, &mut self.load);
@@ -243,7 +247,11 @@ impl Router {
             let (accounts, leafs) = (&*self.accounts, leafs.as_deref());
             let names = Names { accounts, leafs, groups, only: true, has_plain: false };
             if links.at(slot).is_some_and(|link| link.leaf.is_some()) {
-                let limits = (&self.marks, &mut self.load, &mut self.overflowed);
+                let limits = QueueLimits {
+                    marks: &self.marks,
+                    load: &mut self.load,
+                    overflowed: &mut self.overflowed,
+                };
                 write_to_leaf(links, slot, message, &names, limits, self.now);
                 return Some(target);
             }
@@ -572,6 +580,13 @@ pub(super) fn may_go_to_leaf(
     is_allowed && !leaf.denied.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
 }
 
+/// The limits of an outbound queue, and where to record that a recipient has reached them.
+struct QueueLimits<'a> {
+    marks: &'a PendingWatermarks,
+    load: &'a mut RecipientLoad,
+    overflowed: &'a mut Vec<ConnSlot>,
+}
+
 /// Appends the message to a leaf node's queue, with the queue groups that it must serve, unless too much waits for
 /// it; says whether it is there.
 fn write_to_leaf<'a>(
@@ -579,7 +594,7 @@ fn write_to_leaf<'a>(
     slot: ConnSlot,
     message: &Message<'a>,
     names: &Names<'a, impl Iterator<Item = &'a Name> + Clone>,
-    (marks, load, overflowed): (&PendingWatermarks, &mut RecipientLoad, &mut Vec<ConnSlot>),
+    QueueLimits { marks, load, overflowed }: QueueLimits<'_>,
     now: ring::Time,
 ) -> bool {
     let Some((link, pool)) = links.writer(slot) else { return false };

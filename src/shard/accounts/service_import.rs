@@ -64,7 +64,7 @@ impl Engine {
                     continue;
                 }
                 let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
-                all.add(&self.ask(&request, (account, service), (exporter, &wanted)));
+                all.add(&self.ask(&request, account, service, exporter, &wanted));
                 next.push((exporter, wanted, traced.filter(|_| service.allow_trace)));
             }
         }
@@ -100,8 +100,10 @@ impl Engine {
     fn ask(
         &mut self,
         request: &Request<'_>,
-        (importer, service): (AccountId, &ServiceImport),
-        (exporter, subject): (AccountId, &Subject),
+        importer: AccountId,
+        service: &ServiceImport,
+        exporter: AccountId,
+        subject: &Subject,
     ) -> Delivery {
         let Request { slot, message, wants_responders, traced } = *request;
         self.note_step(traced, |it| it.asked(exporter, message.subject, subject));

@@ -7,7 +7,7 @@ use crate::auth::{Authenticator, Credentials, HashJob, Identity, Login, Verdict}
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{self, ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
+use crate::conn::{ConnectionKind, Disconnect, PauseReason, Phase, Session, Timer};
 use crate::proto::client::may_be_connect;
 use crate::proto::connect::Connect;
 use crate::proto::quote::Quoted;
@@ -96,8 +96,8 @@ impl Engine {
         self.reject_plaintext(slot)?;
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(false) };
         match (client.kind, client.phase) {
-            (ConnectionKind::Client | ConnectionKind::WebSocket, Phase::Unauthenticated)
-                if !may_be_connect(bytes) =>
+            (kind, Phase::Unauthenticated)
+                if !kind.profile().requires_connect && !may_be_connect(bytes) =>
             {
                 self.admit_anonymous(slot).map(|()| true)
             }
@@ -175,12 +175,11 @@ impl Engine {
         slot: ConnSlot,
         identity: Identity,
     ) -> Result<(), Disconnect> {
-        let is_leaf = self.is_leaf(slot);
-        let identity = if is_leaf { conn::leaf::bind_account(self, identity) } else { identity };
+        let identity = self.bind_identity(slot, identity);
         self.end_anonymous_subscriptions(slot, &identity)?;
         self.open_session(slot, identity);
         if let Some(client) = self.sessions.get_mut(slot)
-            && client.state.mqtt().is_none()
+            && client.kind.profile().is_pinged
             && !client.pings.first_scheduled
             && client.pings.sent_at == Time::ZERO
         {

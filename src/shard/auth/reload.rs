@@ -21,7 +21,7 @@ use crate::conn::{EngineOptions, Timer};
 use crate::routing::outbound::Closing;
 
 use super::expiry::expired;
-use crate::shard::{Engine, HashRequest, HashWaiter};
+use crate::shard::{Engine, NO_CONNECTION, HashRequest, HashWaiter};
 
 /// The time for which log-ins go first when they take all the hashing there is.
 const STEP_BACK: Duration = Duration::from_millis(100);
@@ -90,8 +90,7 @@ impl Engine {
         for slot in open {
             if let Some(client) = self.sessions.get(slot)
                 && client.is_open()
-                && !self.leafs.is_outbound(slot)
-                && !client.kind.is_gateway()
+                && self.is_reauthenticated(slot)
             {
                 let [now, before] = [&*self.options, earlier].map(|it| it.auth_of(client));
                 let standing = if client.is_from_callout {
@@ -119,8 +118,7 @@ impl Engine {
         let (shard, waiter) = (self.mail.shard, Arc::default());
         let request = HashRequest { shard, token: None, waiter, job };
         if self.rechecks.hashing.try_send(request).is_err() {
-            let nobody = ring::Token::new(u32::MAX, 1);
-            self.timers.schedule(self.now + STEP_BACK, nobody, Timer::Recheck);
+            self.timers.schedule(self.now + STEP_BACK, NO_CONNECTION, Timer::Recheck);
         }
     }
 
@@ -138,7 +136,7 @@ impl Engine {
     }
 
     /// Closes a client that exceeds a limit which its account has lowered.
-    fn recheck_limits(&mut self, slot: ConnSlot) {
+    pub(crate) fn recheck_limits(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else { return };
         if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
             self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
@@ -153,15 +151,7 @@ impl Engine {
         }
         match standing {
             Standing::Unchanged => {}
-            // It is told anew what it may do when it comes again.
-            Standing::Stays(_) if self.is_leaf(slot) => {
-                self.close(slot, CloseReason::ClientClosed.into());
-            }
-            Standing::Stays(identity) => {
-                self.open_session(slot, identity);
-                self.recheck_subscriptions(slot);
-                self.recheck_limits(slot);
-            }
+            Standing::Stays(identity) => self.on_identity_changed(slot, identity),
             // The client should come again, and is not told that anything was wrong.
             Standing::Moved => self.close(slot, CloseReason::ClientClosed.into()),
             Standing::Wrong => self.close(slot, CloseReason::AuthenticationFailure.into()),

@@ -8,13 +8,10 @@ use ring::{OwnedSocket, Token};
 use crate::auth;
 use crate::base::close::CloseReason;
 use crate::base::ids::{ConnSlot, ShardId};
-use crate::conn::{self, ConnectionKind, Session, Timer};
+use crate::conn::{ConnectionKind, Session, Timer};
 use crate::routing::mailbox::{ListenerKind, ShardMessage};
 use crate::routing::outbound::{Link, ReceiveMode};
 use crate::shard::Engine;
-
-/// Connections to servers of other clusters at once. They do not count as clients.
-const GATEWAYS_MAX: usize = 1024;
 
 /// Whether the shard takes more connections.
 #[derive(Default)]
@@ -83,50 +80,30 @@ impl Engine {
         }
     }
 
-    /// Serves a connection from now on.
-    pub fn adopt(&mut self, socket: OwnedSocket, peer: SocketAddr, kind: ListenerKind) {
-        match kind {
-            ListenerKind::Clients => self.adopt_client(socket, peer, ConnectionKind::Client),
-            ListenerKind::WebSockets => self.adopt_client(socket, peer, ConnectionKind::WebSocket),
-            ListenerKind::Leafnodes => self.adopt_client(socket, peer, ConnectionKind::InboundLeaf),
-            ListenerKind::Gateways => {
-                self.adopt_client(socket, peer, ConnectionKind::InboundGateway)
-            }
-            ListenerKind::Mqtt => self.adopt_client(socket, peer, ConnectionKind::Mqtt),
-            ListenerKind::Routes => conn::route::on_connected(self, socket, peer, None),
-        }
-    }
-
-    fn adopt_client(&mut self, socket: OwnedSocket, peer: SocketAddr, kind: ConnectionKind) {
+    pub(crate) fn adopt_client(
+        &mut self,
+        socket: OwnedSocket,
+        peer: SocketAddr,
+        kind: ConnectionKind,
+    ) {
         if self.accepting.has_stopped(ListenerKind::Clients) {
             // It came in while the listener was being closed.
             return self.close_socket(socket);
         }
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));
         let slot = ConnSlot::of(token);
-        let is_leaf = kind == ConnectionKind::InboundLeaf;
+        let profile = kind.profile();
         // Relaxed: numbers need only be distinct.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
-        let (open, most) = if kind == ConnectionKind::InboundGateway {
-            (conn::gateway::slots(self).len(), GATEWAYS_MAX)
-        } else {
-            let open = self.shared.clients.fetch_add(1, Ordering::Relaxed);
-            (open, self.options.limits.max_connections)
-        };
+        let is_over_limit = self.count_accepted(kind);
         let mut client = Session::new(cid, peer, self.now);
         client.kind = kind;
         let auth = self.options.auth_of(&client);
-        client.nonce = (auth.wants_nonce() || is_leaf).then(|| auth::nonce(self.seed, cid));
+        client.nonce =
+            (auth.wants_nonce() || profile.always_has_nonce).then(|| auth::nonce(self.seed, cid));
         self.sessions.insert(slot, client);
-        self.counters.total_connections += u64::from(kind != ConnectionKind::InboundGateway);
-        if is_leaf {
-            tracing::info!("{peer} - lid:{cid} - Leafnode connection created");
-        } else if kind == ConnectionKind::InboundGateway {
-            tracing::info!("{peer} - gid:{cid} - Processing inbound gateway connection");
-        } else if let Some(client) = self.sessions.get(slot) {
-            tracing::debug!("{} - Client connection created", self.label(client));
-        }
-        if self.options.takes_proxies && kind == ConnectionKind::Client {
+        self.log_accepted(slot);
+        if self.options.takes_proxies && profile.allows_proxy_header {
             self.proxied.await_header(slot);
         }
         if !self.defers_info(kind) {
@@ -137,13 +114,11 @@ impl Engine {
             link.receive_mode = ReceiveMode::HANDSHAKE;
         }
         self.arm(slot);
-        if open >= most {
+        if is_over_limit {
             return self.close(slot, CloseReason::MaxConnectionsExceeded.into());
         }
-        match self.expect_handshake(token) {
-            true => {}
-            false if kind == ConnectionKind::WebSocket => self.await_upgrade(token),
-            false => self.begin_session(token),
+        if !self.expect_handshake(token) {
+            self.on_transport_ready(token, false);
         }
     }
 
@@ -151,12 +126,11 @@ impl Engine {
     pub(crate) fn begin_session(&mut self, token: Token) {
         let Some(client) = self.sessions.get(ConnSlot::of(token)) else { return };
         let auth = self.options.auth_of(client);
-        let needs_connect = auth.required()
-            || !matches!(client.kind, ConnectionKind::Client | ConnectionKind::WebSocket);
+        let needs_connect = auth.required() || client.kind.profile().requires_connect;
         if needs_connect {
             self.timers.schedule(self.now + auth.timeout(), token, Timer::Login);
         }
-        if !client.kind.is_mqtt() {
+        if client.kind.profile().is_pinged {
             self.schedule_ping(token, self.options.ping_interval_of(client));
         }
         if !needs_connect && let Err(end) = self.admit_anonymous(ConnSlot::of(token)) {

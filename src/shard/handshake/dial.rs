@@ -10,7 +10,7 @@ use crate::conn::gateway::{GatewayEvent, RemoteCluster};
 use crate::conn::leaf::{Hub, HubEvent};
 use crate::conn::route::{RouteDial, RouteEvent};
 use crate::conn::{self, Timer};
-use crate::shard::{Engine, ShardEvent};
+use crate::shard::{Engine, NO_CONNECTION, ShardEvent};
 
 /// Pending connection attempts.
 #[derive(Default)]
@@ -104,9 +104,7 @@ impl Engine {
     pub(crate) fn connected(&mut self, token: Token, outcome: Result<OwnedSocket, Errno>) {
         let Some(dial) = self.dials.0.try_remove((token.index - DIALS) as usize) else { return };
         match outcome {
-            Ok(socket) if dial.timed_out => {
-                self.ops.push((Token::new(u32::MAX, 1), Op::Close { socket }));
-            }
+            Ok(socket) if dial.timed_out => self.close_socket(socket),
             Ok(socket) => {
                 let address = dial.address;
                 match dial.target.clone() {
@@ -136,6 +134,6 @@ fn dial_token(index: usize, id: u64) -> Token {
 impl Engine {
     /// Closes a socket that has no session.
     pub(crate) fn close_socket(&mut self, socket: OwnedSocket) {
-        self.ops.push((Token::new(u32::MAX, 1), Op::Close { socket }));
+        self.ops.push((NO_CONNECTION, Op::Close { socket }));
     }
 }

@@ -3,6 +3,7 @@
 //! Bound: a header for each client.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::net::SocketAddr;
 
 use ppp::{v1, v2};
@@ -37,6 +38,35 @@ enum Found {
     /// A header of this length, and the address where it names one.
     Header(usize, Option<SocketAddr>),
 }
+
+/// Why a header is rejected. The messages are nats-server's.
+#[derive(Debug)]
+enum HeaderError {
+    Malformed(String),
+    SourcePort,
+    DestinationPort,
+    Command(u8),
+    AddressFamily(u8),
+    NotStream,
+}
+
+impl fmt::Display for HeaderError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const UNSUPPORTED: &str = "unsupported PROXY protocol feature";
+        match self {
+            Self::Malformed(why) => write!(f, "invalid PROXY protocol header: {why}"),
+            Self::SourcePort => f.write_str("invalid source port"),
+            Self::DestinationPort => f.write_str("invalid dest port"),
+            Self::Command(command) => write!(f, "unknown PROXY protocol command: 0x{command:02x}"),
+            Self::AddressFamily(family) => {
+                write!(f, "{UNSUPPORTED}: unsupported address family 0x{family:02x}")
+            }
+            Self::NotStream => write!(f, "{UNSUPPORTED}: only STREAM protocol supported"),
+        }
+    }
+}
+
+impl std::error::Error for HeaderError {}
 
 impl Proxied {
     /// The first bytes of a new client may be a header.
@@ -88,7 +118,7 @@ impl Engine {
 }
 
 /// Looks for a header. The error is the peer's text.
-fn find(bytes: &[u8]) -> Result<Found, String> {
+fn find(bytes: &[u8]) -> Result<Found, HeaderError> {
     let decisive = &bytes[..bytes.len().min(DECISIVE)];
     if TEXT.starts_with(decisive) || v2::PROTOCOL_PREFIX.starts_with(decisive) {
         match bytes.len() {
@@ -101,7 +131,7 @@ fn find(bytes: &[u8]) -> Result<Found, String> {
     }
 }
 
-fn find_text(bytes: &[u8]) -> Result<Found, String> {
+fn find_text(bytes: &[u8]) -> Result<Found, HeaderError> {
     let line = &bytes[..bytes.len().min(TEXT_MAX)];
     let Some(end) = memchr::memchr(b'\n', line) else {
         let is_too_long = line.len() == TEXT_MAX;
@@ -119,7 +149,7 @@ fn find_text(bytes: &[u8]) -> Result<Found, String> {
     Ok(Found::Header(end + 1, address))
 }
 
-fn text_fault(error: &v1::ParseError, line: &[u8]) -> String {
+fn text_fault(error: &v1::ParseError, line: &[u8]) -> HeaderError {
     use v1::ParseError as E;
     let mut words = line.split(|byte| *byte == b' ').skip(1).map(String::from_utf8_lossy);
     let protocol = words.next().unwrap_or_default();
@@ -132,13 +162,13 @@ fn text_fault(error: &v1::ParseError, line: &[u8]) -> String {
                 _ => invalid("invalid address"),
             }
         }
-        E::InvalidSourcePort(_) => "invalid source port".to_owned(),
-        E::InvalidDestinationPort(_) => "invalid dest port".to_owned(),
+        E::InvalidSourcePort(_) => HeaderError::SourcePort,
+        E::InvalidDestinationPort(_) => HeaderError::DestinationPort,
         _ => invalid("invalid v1 format"),
     }
 }
 
-fn find_binary(bytes: &[u8]) -> Result<Found, String> {
+fn find_binary(bytes: &[u8]) -> Result<Found, HeaderError> {
     let Some(fixed) = bytes.get(..FIXED) else { return Ok(Found::Part) };
     let length = FIXED + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
     if length > BINARY_MAX {
@@ -149,22 +179,15 @@ fn find_binary(bytes: &[u8]) -> Result<Found, String> {
         v2::ParseError::Version(_) => {
             invalid(&format!("invalid version 0x{:02x}", fixed[12] & 0xf0))
         }
-        v2::ParseError::Command(_) => {
-            format!("unknown PROXY protocol command: 0x{:02x}", fixed[12] & 0xf)
-        }
-        v2::ParseError::AddressFamily(_) => {
-            format!(
-                "unsupported PROXY protocol feature: unsupported address family 0x{:02x}",
-                fixed[13] & 0xf0
-            )
-        }
+        v2::ParseError::Command(_) => HeaderError::Command(fixed[12] & 0xf),
+        v2::ParseError::AddressFamily(_) => HeaderError::AddressFamily(fixed[13] & 0xf0),
         error => invalid(&error.to_string()),
     })?;
     if header.command == v2::Command::Local {
         return Ok(Found::Header(length, None));
     }
     if header.protocol != v2::Protocol::Stream {
-        return Err("unsupported PROXY protocol feature: only STREAM protocol supported".to_owned());
+        return Err(HeaderError::NotStream);
     }
     match header.addresses {
         v2::Addresses::IPv4(it) => {
@@ -173,13 +196,12 @@ fn find_binary(bytes: &[u8]) -> Result<Found, String> {
         v2::Addresses::IPv6(it) => {
             Ok(Found::Header(length, Some((it.source_address, it.source_port).into())))
         }
-        v2::Addresses::Unspecified | v2::Addresses::Unix(_) => Err(format!(
-            "unsupported PROXY protocol feature: unsupported address family 0x{:02x}",
-            fixed[13] & 0xf0
-        )),
+        v2::Addresses::Unspecified | v2::Addresses::Unix(_) => {
+            Err(HeaderError::AddressFamily(fixed[13] & 0xf0))
+        }
     }
 }
 
-fn invalid(why: &str) -> String {
-    format!("invalid PROXY protocol header: {why}")
+fn invalid(why: &str) -> HeaderError {
+    HeaderError::Malformed(why.to_owned())
 }

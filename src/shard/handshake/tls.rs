@@ -28,7 +28,7 @@ use crate::conn::{
     self, ClientTls, ConnectionKind, Disconnect, EngineOptions, PauseReason, ReadState, Timer,
 };
 use crate::routing::outbound::{Closing, ReceiveMode, Wire};
-use crate::shard::Engine;
+use crate::shard::{Engine, NO_CONNECTION};
 use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
 use crate::transport::{Progress, Transport};
 
@@ -158,8 +158,7 @@ impl Engine {
     /// Whether a newcomer hears nothing before TLS, or before it has kept silent for a while.
     pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
         let tls = self.options.tls_of(kind);
-        matches!(kind, ConnectionKind::WebSocket | ConnectionKind::Mqtt)
-            || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
+        kind.profile().peer_sends_first || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
     }
 
     /// How the client in a slot speaks TLS, where it does.
@@ -195,8 +194,7 @@ impl Engine {
         if is_refused {
             // Relaxed: a number for the log.
             if self.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
-                let nobody = Token::new(u32::MAX, 1);
-                self.timers.schedule(self.now + RATE_WINDOW, nobody, Timer::Throttled);
+                self.timers.schedule(self.now + RATE_WINDOW, NO_CONNECTION, Timer::Throttled);
             }
             let error = Some(ErrorText::ConnectionThrottling);
             self.close(slot, Disconnect { reason: CloseReason::TlsHandshakeFailure, error });
@@ -354,7 +352,7 @@ impl Engine {
         let waiting = std::mem::take(waiting);
         if !tls.is_handshaking() {
             let is_greeted = entry.is_greeted;
-            return self.finish_tls_handshake(token, tls, is_greeted, (&plain, &waiting));
+            return self.finish_tls_handshake(token, tls, is_greeted, &plain, &waiting);
         }
         if waiting.is_empty() {
             *place = Some(tls);
@@ -374,7 +372,8 @@ impl Engine {
         token: Token,
         tls: Box<Tls>,
         is_greeted: bool,
-        (plain, waiting): (&[u8], &[u8]),
+        plain: &[u8],
+        waiting: &[u8],
     ) {
         let slot = ConnSlot::of(token);
         self.handshakes.forget(slot);
@@ -392,14 +391,7 @@ impl Engine {
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
-        if client.kind == ConnectionKind::WebSocket {
-            self.await_upgrade(token);
-        } else {
-            if !is_greeted {
-                self.send_info(slot);
-            }
-            self.begin_session(token);
-        }
+        self.on_transport_ready(token, !is_greeted);
         self.links.touch(slot);
         self.take_opened(token, plain);
         if !waiting.is_empty() {

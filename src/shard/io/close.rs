@@ -79,7 +79,7 @@ impl Engine {
         self.proxied.forget(slot);
         self.upgrades.forget(slot);
         self.drop_input(&mut client.publisher.input);
-        if !client.kind.is_gateway() {
+        if client.kind.profile().is_counted {
             self.shared.clients.fetch_sub(1, Ordering::Relaxed);
         }
         let ids = self.take_subscriptions(slot, &client);
@@ -99,22 +99,8 @@ impl Engine {
         let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
             return;
         };
-        let label = self.label(client);
-        if let Some(leaf) = client.state.leaf() {
-            let remote = match &*leaf.connect.name {
-                "" => String::new(),
-                name => format!(" - Remote: {name}"),
-            };
-            tracing::info!("{label} - Leafnode connection closed: {reason}{remote}");
-        } else if client.kind.is_gateway() {
-            let name = client.metadata.as_ref().map_or("", |metadata| &metadata.name);
-            let remote = if name.is_empty() { "" } else { " - Remote: " };
-            tracing::info!("{label} - Gateway connection closed: {reason}{remote}{name}");
-            return;
-        } else {
-            tracing::debug!("{label} - Client connection closed: {reason}");
-        }
-        if self.options.max_closed == 0 {
+        self.log_closed(client, reason);
+        if !client.kind.profile().is_counted || self.options.max_closed == 0 {
             return;
         }
         let end = ReportedEnd { at: self.now, reason: reason.as_str() };
@@ -174,7 +160,7 @@ impl Engine {
     /// Closes clients, as many as are `left` to close, and counts them down. Routes and gateways stay.
     pub(crate) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
         let is_client = |slot: ConnSlot| {
-            self.sessions.get(slot).is_some_and(|client| !client.kind.is_gateway())
+            self.sessions.get(slot).is_some_and(|client| client.kind.profile().is_counted)
         };
         let open: Vec<ConnSlot> = self
             .links

@@ -87,9 +87,7 @@ impl Engine {
     pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         self.log_violation(slot, violation, sid);
         self.trace_violation(slot, violation);
-        if !self.is_mqtt(slot) {
-            self.send(slot, |out| encode::violation(out, violation));
-        }
+        self.send_violation(slot, violation);
     }
 
     /// Tells a client that no subscriber took its request.

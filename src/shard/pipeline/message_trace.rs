@@ -15,14 +15,14 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::report::{MessageTrace, Peer, Step};
 use crate::base::subject::{self, Name, Subject};
-use crate::conn::{Policy, ProtocolState, Sender, Trust};
+use crate::conn::{Policy, Sender, Trust};
 use crate::proto::client::Publish;
 use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Message, Origin, Refusal, Traced};
 use crate::routing::sublist::Owner;
-use crate::shard::{Engine, ShardEvent};
+use crate::shard::{Engine, ShardEvent, dispatch};
 
 /// Open traces per account.
 const OPEN_MAX: usize = 16_384;
@@ -355,11 +355,7 @@ impl Engine {
         let Some(client) = self.sessions.get(slot) else {
             return Peer { kind: Peer::CLIENT, cid: 0, name: String::new() };
         };
-        let kind = match client.state {
-            ProtocolState::Leaf(_) => Peer::LEAF,
-            ProtocolState::Gateway(_) => Peer::GATEWAY,
-            ProtocolState::None | ProtocolState::Mqtt(_) => Peer::CLIENT,
-        };
+        let kind = dispatch::trace_kind(client);
         let name =
             client.metadata.as_ref().map(|metadata| metadata.name.to_string()).unwrap_or_default();
         Peer { kind, cid: client.cid, name }

@@ -37,7 +37,7 @@ use ring::{Time, Token};
 
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::conn::{ConnectionKind, Disconnect, EngineOptions, PauseReason, Timer};
+use crate::conn::{Disconnect, EngineOptions, PauseReason, Timer};
 use crate::routing::mailbox::{MessageSource, ShardMessage};
 use crate::routing::outbound::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
@@ -221,13 +221,13 @@ impl Engine {
         }
         let Some(client) = self.sessions.get(slot) else { return };
         // By a gateway come the messages of many publishers: they do not wait for a client of one of them.
-        let waits_for_room = client.kind.is_gateway();
+        let is_multiplexed = client.kind.profile().is_multiplexed;
         let throttled = &self.backpressure.throttled;
-        if !throttled.is_empty() && !waits_for_room && throttled.contains(&self.links.token(slot)) {
+        if !throttled.is_empty() && !is_multiplexed && throttled.contains(&self.links.token(slot)) {
             return self.pause(slot, PauseReason::JetStreamBacklog);
         }
         let is_needed = |reason: &PauseReason| {
-            !(waits_for_room && matches!(reason, PauseReason::SlowRecipients { .. }))
+            !(is_multiplexed && matches!(reason, PauseReason::SlowRecipients { .. }))
         };
         if let Some(reason) = self.reason_to_pause(client.slow_shards).filter(is_needed) {
             self.pause(slot, reason);
@@ -505,22 +505,7 @@ impl Engine {
 
     /// Closes a connection that does not take what waits for it.
     fn close_slow(&mut self, slot: ConnSlot, reason: CloseReason) {
-        if let Some(client) = self.sessions.get(slot) {
-            match client.kind {
-                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                    self.counters.slow_consumers_leafs += 1
-                }
-                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                    self.counters.slow_consumers_gateways += 1
-                }
-                _ => self.counters.slow_consumers_clients += 1,
-            }
-            if !client.kind.is_gateway() {
-                self.account_counters.of(client.account).slow_consumers += 1;
-            }
-        } else {
-            self.counters.slow_consumers_routes += 1;
-        }
+        self.count_slow_consumer(slot);
         self.close(slot, Disconnect { reason, error: None });
     }
 }

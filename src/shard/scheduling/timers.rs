@@ -9,7 +9,7 @@ use ring::{Time, Token};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::base::timer::Wheel;
-use crate::conn::{ConnectionKind, Timer};
+use crate::conn::Timer;
 use crate::proto::encode;
 use crate::routing::outbound::Closing;
 use crate::shard::Engine;
@@ -87,15 +87,7 @@ impl Engine {
         }
         // A paused client is not read from: its silence is ours.
         if !client.is_paused() && pings.outstanding + 1 > self.options.ping_max {
-            match client.kind {
-                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => {
-                    self.counters.stale_leafs += 1
-                }
-                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                    self.counters.stale_gateways += 1
-                }
-                _ => self.counters.stale_clients += 1,
-            }
+            self.count_stale(slot);
             return self.close(slot, CloseReason::StaleConnection.into());
         }
         client.pings.outstanding += 1;

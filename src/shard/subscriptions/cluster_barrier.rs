@@ -99,7 +99,8 @@ impl Engine {
         if waiting.life != round.generation {
             return;
         }
-        waiting.left = waiting.left.saturating_sub(1);
+        debug_assert!(waiting.left > 0, "a completed round is removed");
+        waiting.left -= 1;
         if waiting.left == 0 {
             let waiters = self.barriers.rounds.remove(slot).waiters;
             self.release_waiters(waiters);

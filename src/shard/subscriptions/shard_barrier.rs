@@ -25,19 +25,23 @@ const RELAY: u32 = u32::MAX;
 #[derive(Default)]
 pub(crate) struct Relays {
     /// Shards that messages were passed on to since the last barrier from there.
-    passed_on: BTreeMap<From, ShardSet>,
+    passed_on: BTreeMap<Upstream, ShardSet>,
     waiting: Vec<Relay>,
     next: u32,
 }
 
 /// The shard that something came from, and with how many hops.
-pub(crate) type From = (ShardId, u8);
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Upstream {
+    pub(crate) shard: ShardId,
+    pub(crate) hops: u8,
+}
 
 /// A barrier that other shards must answer first.
 struct Relay {
     token: Token,
     /// The shard that asks, and the barrier's hops.
-    from: From,
+    from: Upstream,
     /// By which token.
     asked: Token,
     /// Shards that have not answered.
@@ -46,12 +50,12 @@ struct Relay {
 
 impl Relays {
     /// A message from one shard was passed on to another.
-    pub(crate) fn note(&mut self, from: From, to: ShardId) {
+    pub(crate) fn note(&mut self, from: Upstream, to: ShardId) {
         self.passed_on.entry(from).or_default().insert(to);
     }
 
     /// A shard asks. Returns the shards that must be asked first, and the token for it.
-    fn ask(&mut self, from: From, asked: Token) -> Option<(ShardSet, Token)> {
+    fn ask(&mut self, from: Upstream, asked: Token) -> Option<(ShardSet, Token)> {
         let unasked = self.passed_on.remove(&from).unwrap_or_default();
         // Messages that an earlier barrier still waits for came before this one, too.
         let earlier = self.waiting.iter().filter(|relay| relay.from == from);
@@ -74,14 +78,14 @@ impl Relays {
             return None;
         }
         let relay = self.waiting.remove(at);
-        Some((relay.from.0, relay.asked))
+        Some((relay.from.shard, relay.asked))
     }
 }
 
 impl Engine {
     /// Another shard wants to know when everything before this has been done.
     pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
-        match self.relays.ask((from, hops), token) {
+        match self.relays.ask(Upstream { shard: from, hops }, token) {
             None => self.mail.post(from, ShardMessage::BarrierDone(token)),
             Some((shards, token)) => {
                 let hops = hops.saturating_add(1);
@@ -111,8 +115,8 @@ mod tests {
     use super::*;
 
     /// The origin of messages that came from a shard without a hop.
-    fn of(shard: u16) -> From {
-        (ShardId(shard), 0)
+    fn of(shard: u16) -> Upstream {
+        Upstream { shard: ShardId(shard), hops: 0 }
     }
 
     fn client(index: u32) -> Token {
@@ -143,9 +147,13 @@ mod tests {
         here.note(of(1), ShardId(1));
         there.note(of(0), ShardId(0));
         let (_, asked) = there.ask(of(0), client(1)).unwrap();
-        assert_eq!(here.ask((ShardId(1), 1), asked), None, "what it waits for has gone no further");
+        assert_eq!(
+            here.ask(Upstream { shard: ShardId(1), hops: 1 }, asked),
+            None,
+            "what it waits for has gone no further"
+        );
         let (_, back) = here.ask(of(1), client(2)).unwrap();
-        assert_eq!(there.ask((ShardId(0), 1), back), None);
+        assert_eq!(there.ask(Upstream { shard: ShardId(0), hops: 1 }, back), None);
         assert_eq!(there.answer(ShardId(0), asked), Some((ShardId(0), client(1))));
         assert_eq!(here.answer(ShardId(1), back), Some((ShardId(1), client(2))));
     }

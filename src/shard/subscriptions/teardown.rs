@@ -94,20 +94,7 @@ impl Engine {
             let Some(subscription) = self.router.unsubscribe(id) else { continue };
             match session {
                 EndedSession::Client(client) => {
-                    if let Some(leaf) = client.state.leaf() {
-                        let weight = subscription.weight.cast_signed();
-                        self.propagate_leaf_interest(leaf.cluster, subscription.key(), -weight);
-                        continue;
-                    }
-                    if client.state.gateway().is_some() {
-                        conn::gateway::propagate_interest(self, subscription.key(), -1);
-                        continue;
-                    }
-                    debug_assert!(subscription.owner == Owner::Client(*slot));
-                    self.trace_ended(client, &subscription.sid);
-                    self.account_counters.of(subscription.account).subscriptions -= 1;
-                    self.announce(subscription.key(), -1);
-                    self.unsubscribe_shadows(id);
+                    self.withdraw_interest(*slot, client, id, &subscription);
                 }
                 EndedSession::Route { forgotten, .. } => {
                     let owner = subscription.owner;
@@ -129,11 +116,7 @@ impl Engine {
             EndedSession::Route { route, forgotten } => {
                 conn::route::retain_interest(self, &route, forgotten)
             }
-            EndedSession::Client(client) => {
-                if let Some(leaf) = client.state.leaf().filter(|leaf| leaf.has_joined) {
-                    self.interest.origins.release(leaf.cluster);
-                }
-            }
+            EndedSession::Client(client) => self.on_torn_down(&client),
         }
         if let Some(link) = self.links.at_mut(teardown.slot)
             && std::mem::take(&mut link.is_tearing_down)

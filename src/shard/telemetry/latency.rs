@@ -20,8 +20,10 @@ pub(crate) struct Latencies {
     mailbox: Hist,
     /// The upper bound of when what this turn handles came in.
     arrived_at: Time,
-    /// The same of the turn before, and when its sends were handed to the ring.
-    before: (Time, Time),
+    /// `arrived_at` of the previous turn.
+    last_arrived_at: Time,
+    /// When the previous turn submitted its sends.
+    flushed_at: Time,
     /// Sends of this turn.
     sends: u64,
     /// Sends that were over at a time that is not known, since the last one that was timed.
@@ -33,7 +35,7 @@ const UNTIMED_MAX: u64 = 16;
 
 impl Latencies {
     pub(crate) fn begin_turn(&mut self, arrived_at: Time) {
-        self.before.0 = std::mem::replace(&mut self.arrived_at, arrived_at);
+        self.last_arrived_at = std::mem::replace(&mut self.arrived_at, arrived_at);
     }
 
     /// A send begins. Returns what its link keeps for [`sent`](Self::sent).
@@ -44,9 +46,8 @@ impl Latencies {
 
     /// A send is over whose bytes came in at `arrived_at`.
     pub(crate) fn sent(&mut self, now: Time, arrived_at: Time) {
-        let (last_came_at, flushed_at) = self.before;
-        let (began, sends) = if arrived_at == last_came_at {
-            (flushed_at, 1 + std::mem::take(&mut self.untimed))
+        let (began, sends) = if arrived_at == self.last_arrived_at {
+            (self.flushed_at, 1 + std::mem::take(&mut self.untimed))
         } else {
             // A send that waited is measured whole: what came before it is next to nothing. It stands for
             // itself alone.
@@ -76,7 +77,7 @@ impl Latencies {
         self.turn.record(clock - now);
         let sends = std::mem::take(&mut self.sends);
         self.processing.record_n(nanos(clock - self.arrived_at), sends);
-        self.before.1 = clock;
+        self.flushed_at = clock;
     }
 
     pub(crate) fn report(&self) -> Vec<(Stage, Hist)> {

@@ -1,17 +1,16 @@
 //! Reports that monitoring asks for.
 
-use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::report::{
-    AccountInterest, ConnectionKind as ReportedKind, ConnectionReport, GatewayReport,
-    ReportRequest, ShardReport, Slots, SublistStats, SubscriptionReport,
+    ConnectionReport, GatewayReport, ReportRequest, ShardReport, Slots, SublistStats,
+    SubscriptionReport,
 };
 use crate::base::stats::Counters;
 use crate::base::subject::Name;
-use crate::conn::{self, ConnectionKind, Session};
+use crate::conn::{self, Session};
 use crate::routing::outbound::Link;
 use crate::routing::sublist::{self, Owner, Subscription};
-use crate::shard::Engine;
-use crate::transport::{Mode, Transport};
+use crate::shard::{Engine, dispatch};
 
 impl Engine {
     pub(crate) fn report(&self, request: &ReportRequest) -> ShardReport {
@@ -92,31 +91,13 @@ impl Engine {
 
     fn connection_at(&self, slot: usize) -> Option<ConnectionReport> {
         let slot = ConnSlot::at(slot);
-        let client = self.sessions.get(slot).filter(|client| !client.kind.is_gateway())?;
+        let client = self.sessions.get(slot).filter(|client| client.kind.profile().is_counted)?;
         let link = self.links.at(slot)?;
         Some(self.connection(client, link))
     }
 
-    /// The connections to servers of other clusters.
     fn gateway_reports(&self) -> Vec<GatewayReport> {
-        let gateways = self.sessions.iter().filter_map(|(slot, client)| {
-            let gateway = client.state.gateway().filter(|gateway| gateway.has_joined)?;
-            let interest =
-                |(account, (plain, queues)): (&AccountId, &(u32, u32))| AccountInterest {
-                    name: self.options.accounts.name(*account).to_owned(),
-                    subscriptions: plain + queues,
-                    queue_subscriptions: *queues,
-                };
-            let connection = self.connection(client, self.links.at(slot)?);
-            Some(GatewayReport {
-                cluster: gateway.name.to_string(),
-                is_outbound: client.kind == ConnectionKind::OutboundGateway,
-                is_configured: gateway.is_configured,
-                accounts: gateway.accounts.iter().map(interest).collect(),
-                connection: ConnectionReport { name: gateway.server_id.to_string(), ..connection },
-            })
-        });
-        gateways.collect()
+        conn::gateway::reports(self, |session, link| self.connection(session, link))
     }
 
     fn subscription_at(&self, id: usize) -> Option<SubscriptionReport> {
@@ -185,20 +166,7 @@ impl Engine {
         };
         ConnectionReport {
             cid: client.cid,
-            kind: match client.kind {
-                ConnectionKind::Client
-                | ConnectionKind::WebSocket
-                | ConnectionKind::Mqtt
-                | ConnectionKind::MqttWebSocket => ReportedKind::Client,
-                ConnectionKind::InboundLeaf | ConnectionKind::OutboundLeaf => match &link.leaf {
-                    Some(leaf) if !leaf.is_hub => ReportedKind::Leafnode,
-                    None if client.kind == ConnectionKind::InboundLeaf => ReportedKind::Leafnode,
-                    Some(_) | None => ReportedKind::Hub,
-                },
-                ConnectionKind::InboundGateway | ConnectionKind::OutboundGateway => {
-                    ReportedKind::Gateway
-                }
-            },
+            kind: dispatch::reported_kind(client, link),
             peer: client.peer,
             start: client.start,
             last_activity: client.publisher.active_at.max(link.active_at),
@@ -210,23 +178,12 @@ impl Engine {
             in_bytes: client.publisher.in_bytes,
             out_bytes: link.out_bytes,
             stalls: client.stalls,
-            subscriptions: match client.state.leaf() {
-                Some(leaf) => leaf.subscriptions,
-                None => slots(client.sids.len()),
-            },
-            compression: leaf_compression(client, link),
+            subscriptions: dispatch::subscription_count(client),
+            compression: conn::leaf::compression_mode(client, link),
             name: said(|metadata| &metadata.name),
             lang: said(|metadata| &metadata.lang),
             version: said(|metadata| &metadata.version),
-            client_type: match client.kind {
-                ConnectionKind::Client
-                | ConnectionKind::InboundLeaf
-                | ConnectionKind::OutboundLeaf
-                | ConnectionKind::InboundGateway
-                | ConnectionKind::OutboundGateway => "nats",
-                ConnectionKind::WebSocket => "websocket",
-                ConnectionKind::Mqtt | ConnectionKind::MqttWebSocket => "mqtt",
-            },
+            client_type: client.kind.profile().client_type,
             mqtt_client: client.state.mqtt().map_or_else(String::new, |it| it.record.id.clone()),
             tls: link
                 .wire
@@ -239,20 +196,5 @@ impl Engine {
             issuer: said(|metadata| &metadata.issuer),
             closed_subscriptions: Vec::new(),
         }
-    }
-}
-
-/// How a leaf node's connection is compressed now, in the words of `/leafz`.
-fn leaf_compression(client: &Session, link: &Link) -> &'static str {
-    let agreed = client.state.leaf().and_then(|leaf| leaf.compression.as_ref());
-    let level = link.wire.transport().and_then(Transport::level);
-    let says = client.state.leaf().map_or("", |leaf| &leaf.connect.compress_mode);
-    match (level, agreed) {
-        (Some(level), _) => level.as_str(),
-        (None, Some(agreed)) => agreed.mode.as_str(),
-        (None, None) if says.is_empty() || says == Mode::NotSupported.as_str() => {
-            Mode::NotSupported.as_str()
-        }
-        (None, None) => Mode::Off.as_str(),
     }
 }
