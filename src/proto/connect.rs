@@ -1,8 +1,7 @@
-//! The options that a client gives in CONNECT.
+//! The options of a client's CONNECT.
 //!
-//! The JSON is read as clients' servers have always read it: keys in any case, `null` as absent,
-//! the last of two equal keys wins, unknown keys are skipped, a value of the wrong type spoils the
-//! whole line. The meaning of the options is the session's business.
+//! The JSON is parsed as by nats-server: keys are case-insensitive, `null` means absent, the last
+//! duplicate wins, unknown keys are ignored, and a value of the wrong type is an error.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -11,24 +10,24 @@ use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 
 use super::refusal;
 
-/// The options of a CONNECT, or those that hold before it.
+/// The options of a CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Connect {
-    /// Whether operations are answered with `+OK`.
+    /// Whether operations are acknowledged with `+OK`.
     pub verbose: bool,
     /// Whether published subjects are checked.
     pub pedantic: bool,
     /// Whether the client gets its own messages.
     pub echo: bool,
-    /// Whether the client knows headers.
+    /// Whether the client supports headers.
     pub headers: bool,
-    /// Whether a request that no subscriber takes is answered with 503.
+    /// Whether a request without responders gets status 503.
     pub no_responders: bool,
     /// Whether the client wants TLS.
     pub tls_required: bool,
-    /// The client's protocol version: 0, or 1 for later INFOs. Other values are not refused here.
+    /// The protocol version: 0, or 1 for asynchronous INFO. Not validated here.
     pub protocol: i64,
-    /// Whether one of the old `account` and `new_account` was used, which is refused.
+    /// Whether the obsolete `account` or `new_account` was set, which the session rejects.
     pub account_used: bool,
     /// User name.
     pub user: Option<Box<str>>,
@@ -42,7 +41,7 @@ pub struct Connect {
     pub nkey: Option<Box<str>>,
     /// Signature of the nonce, base64.
     pub sig: Option<Box<str>>,
-    /// The client's name for itself.
+    /// The connection name.
     pub name: Option<Box<str>>,
     /// The client library's language.
     pub lang: Option<Box<str>>,
@@ -51,7 +50,7 @@ pub struct Connect {
 }
 
 impl Default for Connect {
-    /// The options of a client that has not sent CONNECT, and the values of all keys that it leaves out.
+    /// The options before CONNECT, and the defaults of omitted keys.
     fn default() -> Self {
         Self {
             verbose: true,
@@ -79,19 +78,19 @@ impl Connect {
     /// Reads the JSON of a first CONNECT.
     ///
     /// # Errors
-    /// [`ConnectError`] if it is no JSON, no object, or holds a known key of the wrong type.
+    /// [`ConnectError`] if it is not a JSON object, or holds a known key of the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, ConnectError> {
         let mut connect = Self::default();
         connect.update(json)?;
         Ok(connect)
     }
 
-    /// Reads the JSON of a further CONNECT: what it leaves out stays as it was.
+    /// Parses a repeated CONNECT. Omitted keys keep their values.
     ///
     /// # Errors
     /// As [`parse`](Self::parse); the options may then be changed in part.
     pub fn update(&mut self, json: &[u8]) -> Result<(), ConnectError> {
-        // Bytes that are no UTF-8 become replacement characters, they do not spoil the line.
+        // Invalid UTF-8 is replaced, not rejected.
         let text = String::from_utf8_lossy(json);
         let mut parser = serde_json::Deserializer::from_str(&text);
         let read = parser.deserialize_any(OptionsVisitor(self)).and_then(|()| parser.end());
@@ -141,8 +140,8 @@ impl Connect {
     }
 }
 
-/// A CONNECT that cannot be read. The connection closes without an `-ERR`; the log is told why, without
-/// any value that the client sent.
+/// An invalid CONNECT, which closes the connection without `-ERR`. The message contains no value
+/// from the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectError(Box<str>);
 
@@ -205,7 +204,7 @@ impl<'de> Visitor<'de> for FoldedKey {
     }
 }
 
-/// Folds case as peers do: also the two letters beyond ASCII whose simple fold is an ASCII letter.
+/// Folds case like Go, including the two non-ASCII letters that fold to ASCII.
 pub(super) fn fold(key: &str) -> String {
     key.chars()
         .map(|c| match c {
@@ -227,7 +226,7 @@ where
     Ok(())
 }
 
-/// An empty text is the same as none: no option tells them apart.
+/// Reads a string option. An empty string means absent.
 fn read_text<'de, A>(map: &mut A, slot: &mut Option<Box<str>>) -> Result<(), A::Error>
 where
     A: MapAccess<'de>,
@@ -261,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_or_null_has_its_default() {
+    fn omitted_and_null_options_have_defaults() {
         let default = Connect::default();
         assert!(default.verbose && default.pedantic && default.echo && !default.headers);
         for json in ["{}", "null", "  {}  ", "{\"verbose\":null,\"name\":null,\"protocol\":null}"] {
@@ -325,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_type_spoils_the_line() {
+    fn wrong_type_is_rejected() {
         for json in [
             r#"{"verbose":"false"}"#,
             r#"{"verbose":0}"#,
@@ -348,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_json_object_is_refused() {
+    fn non_object_is_rejected() {
         for json in [
             "",
             "[]",
@@ -397,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_further_connect_keeps_what_it_leaves_out() {
+    fn repeated_connect_keeps_omitted_options() {
         let mut connect = Connect::parse(br#"{"verbose":false,"name":"a"}"#).unwrap();
         connect.update(br#"{"protocol":1,"name":null}"#).unwrap();
         assert_eq!((connect.verbose, connect.protocol, connect.name), (false, 1, text("a")));
@@ -405,7 +404,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_bytes_panic(json: Vec<u8>) {
+        fn arbitrary_input_does_not_panic(json: Vec<u8>) {
             let _ = Connect::parse(&json);
         }
     }

@@ -1,40 +1,39 @@
-//! The protocol from the server to a client: heads of messages, answers and errors.
+//! Encoders for the client protocol: message control lines, responses and errors.
 //!
-//! Everything is appended to a buffer of the caller; payloads are not touched here. On the data
-//! plane the buffer has its capacity already ([`MsgHead::len_max`] says how much a head takes), so
-//! that nothing allocates.
+//! They append to the caller's buffer. The publish path reserves [`MsgHead::len_max`] bytes first,
+//! so they do not allocate.
 
 use super::quote::quoted;
 use crate::base::close::ErrorText;
 use crate::base::subject::Subject;
 
-/// The server asks whether the client is alive.
+/// A keep-alive probe.
 pub const PING: &[u8] = b"PING\r\n";
 
-/// The answer to a client's PING.
+/// The response to PING.
 pub const PONG: &[u8] = b"PONG\r\n";
 
-/// The answer to a verbose client.
+/// The acknowledgement in verbose mode.
 pub const OK: &[u8] = b"+OK\r\n";
 
-/// The line end, also behind a payload.
+/// The terminator of lines and payloads.
 pub const CRLF: &[u8] = b"\r\n";
 
-/// The most digits that an encoded size or number of 32 bits takes.
+/// The maximum number of decimal digits of a `u32`.
 pub(super) const U32_DIGITS_MAX: usize = 10;
 
-/// The line before a message: `MSG`, or `HMSG` if there are headers.
+/// The control line of a message: `MSG`, or `HMSG` if there are headers.
 #[derive(Clone, Copy, Debug)]
 pub struct MsgHead<'a> {
     /// The subject that was published to.
     pub subject: &'a Subject,
-    /// The receiver's name for its subscription.
+    /// The subscription id.
     pub sid: &'a [u8],
-    /// Where answers go.
+    /// The reply subject.
     pub reply: Option<&'a Subject>,
     /// How many of the `size` bytes are headers; 0 makes a plain MSG.
     pub header_len: u32,
-    /// Bytes of headers and payload, without the CRLF behind them.
+    /// The size of headers and payload, excluding the CRLF.
     pub size: u32,
 }
 
@@ -60,7 +59,7 @@ impl MsgHead<'_> {
         out.extend_from_slice(CRLF);
     }
 
-    /// The most bytes that [`encode`](Self::encode) appends.
+    /// The maximum number of bytes that [`encode`](Self::encode) appends.
     #[inline]
     pub fn len_max(&self) -> usize {
         const FIXED: usize = "HMSG ".len() + 4 + 2 * U32_DIGITS_MAX + CRLF.len();
@@ -68,7 +67,7 @@ impl MsgHead<'_> {
     }
 }
 
-/// Appends the whole answer to a request that no subscriber took: an HMSG with status 503.
+/// Appends a no-responders message: an HMSG with status 503.
 ///
 /// It goes to `reply` under `sid`, the requester's own subscription, and names the `subject` that
 /// had no responders.
@@ -90,7 +89,7 @@ pub fn error(out: &mut Vec<u8>, text: ErrorText) {
     error_text(out, text.as_str());
 }
 
-/// Appends `-ERR 'text'` and a line end, with a text that names something.
+/// Appends `-ERR 'text'` with a dynamic text.
 pub fn error_text(out: &mut Vec<u8>, text: &str) {
     out.extend_from_slice(b"-ERR '");
     single_line(out, text.as_bytes());
@@ -102,7 +101,7 @@ pub fn single_line(out: &mut Vec<u8>, text: &[u8]) {
     out.extend(text.iter().map(|&byte| if matches!(byte, b'\r' | b'\n') { b' ' } else { byte }));
 }
 
-/// An operation that a client was not permitted to carry out. The connection stays.
+/// A permissions violation, which does not close a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Violation<'a> {
     /// A publish to this subject.
@@ -113,16 +112,16 @@ pub enum Violation<'a> {
     Subscription {
         /// The filter.
         subject: &'a [u8],
-        /// The queue group, if one was asked for.
+        /// The queue group, if any.
         queue: Option<&'a [u8]>,
     },
-    /// A subscription that was there when its user's permissions changed.
+    /// An existing subscription that new permissions deny.
     Removed {
         /// The filter.
         subject: &'a [u8],
         /// The queue group, if it was in one.
         queue: Option<&'a [u8]>,
-        /// The client's name for it.
+        /// The subscription id.
         sid: &'a [u8],
     },
     /// A subscription to this filter, which has more tokens than `max_sub_tokens`.
@@ -157,7 +156,7 @@ pub fn violation(out: &mut Vec<u8>, violation: Violation<'_>) {
     out.extend_from_slice(b"'\r\n");
 }
 
-/// The reason of such an answer, without the rest of its line.
+/// The text of a violation, without the `-ERR` framing.
 pub fn violation_text(what: Violation<'_>) -> Vec<u8> {
     let mut line = Vec::new();
     violation(&mut line, what);
@@ -211,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_head_fits_the_room_it_asks_for() {
+    fn control_line_fits_len_max() {
         for reply in [None, Some(&b"bar"[..])] {
             for (header_len, size) in [(0, 0), (0, u32::MAX), (u32::MAX, u32::MAX)] {
                 let head = MsgHead {
@@ -250,12 +249,12 @@ mod tests {
     }
 
     #[test]
-    fn an_error_stands_in_single_quotes() {
+    fn error_text_is_single_quoted() {
         check(|out| error(out, ErrorText::StaleConnection), "-ERR 'Stale Connection'\r\n");
     }
 
     #[test]
-    fn a_violation_quotes_what_was_asked_for() {
+    fn violation_quotes_the_subject() {
         let text = "-ERR 'Permissions Violation for";
         for (asked, expected) in [
             (Violation::Publish(b"_GR_.x"), "Publish to \"_GR_.x\""),

@@ -1,4 +1,4 @@
-//! The JSON of gateways: how servers of different clusters introduce themselves, and what they tell later.
+//! The INFO of the gateway protocol.
 //!
 //! The CONNECT is that of a route, with the name of the gateway.
 
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::info::{COMPATIBLE_VERSION, LANGUAGE};
 use super::route_info::{MESSAGE_TRACES, RouteInfoError, is_default, lenient, line, parse};
 
-/// The INFO of a gateway, in the peer's order.
+/// A gateway INFO, in nats-server's field order.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct GatewayInfo {
@@ -21,65 +21,65 @@ pub struct GatewayInfo {
     /// Its version.
     #[serde(deserialize_with = "lenient")]
     pub version: String,
-    /// The protocol between servers.
+    /// The server protocol version.
     #[serde(deserialize_with = "lenient")]
     pub proto: i64,
     /// Its language.
     #[serde(deserialize_with = "lenient")]
     pub go: String,
-    /// The host that other gateways are to use.
+    /// The advertised host.
     #[serde(deserialize_with = "lenient")]
     pub host: String,
-    /// The port that they are to use.
+    /// The advertised port.
     #[serde(deserialize_with = "lenient")]
     pub port: i64,
     /// Whether messages may have headers.
     #[serde(deserialize_with = "lenient")]
     pub headers: bool,
-    /// Whether gateways must give credentials.
+    /// Whether gateways must authenticate.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub auth_required: bool,
-    /// Whether they must speak TLS.
+    /// Whether TLS is required.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_required: bool,
-    /// Whether they must show a certificate.
+    /// Whether they must present a certificate.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_verify: bool,
-    /// The largest message of clients.
+    /// The maximum payload.
     #[serde(deserialize_with = "lenient")]
     pub max_payload: i64,
     /// The name of the cluster that the INFO is about.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway: String,
-    /// Where its servers listen for gateways.
+    /// The gateway URLs of that cluster.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub gateway_urls: Vec<String>,
-    /// Where this server does.
+    /// The gateway URL of this server.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway_url: String,
-    /// The purpose of a later INFO.
+    /// The command of an asynchronous INFO.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_cmd: i64,
-    /// The account that it is about, in base64.
+    /// The command's account, in base64.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway_cmd_payload: String,
-    /// Whether the server knows replies with the prefix `_GR_.`.
+    /// Whether the server supports the `_GR_.` reply prefix.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_nrp: bool,
-    /// Whether it tells all of its interest, and wants no other messages.
+    /// Whether it uses interest-only mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_iom: bool,
 }
 
-/// The purpose of an INFO that tells of another cluster.
+/// The command that announces another cluster.
 pub const GOSSIP: i64 = 1;
-/// The purpose of the INFO before the interest of an account.
+/// The command that starts an account's switch to interest-only mode.
 const INTEREST_BEGINS: i64 = 2;
-/// The purpose of the one behind it.
+/// The command that completes the switch.
 const INTEREST_ENDS: i64 = 3;
 
 impl GatewayInfo {
-    /// The INFO of this server, but for what differs from server to server.
+    /// An INFO with the fields that are the same for every Ringmesh server.
     #[must_use]
     pub fn own() -> Self {
         Self {
@@ -92,7 +92,7 @@ impl GatewayInfo {
         }
     }
 
-    /// The INFO that tells where another cluster listens.
+    /// An INFO that announces another cluster's URLs.
     #[must_use]
     pub fn gossip(server_id: &str, gateway: &str, urls: Vec<String>) -> Self {
         Self {
@@ -107,7 +107,7 @@ impl GatewayInfo {
     /// Reads the JSON of an INFO.
     ///
     /// # Errors
-    /// When it is no JSON object, or a known key has the wrong type.
+    /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
         parse(json)
     }
@@ -117,15 +117,15 @@ impl GatewayInfo {
         line(out, b"INFO ", self, b"\r\n");
     }
 
-    /// Whether it only says that all interest in an account is known, or will be. Nothing follows from that: messages are
-    /// sent for interest alone.
+    /// Whether it is a switch to interest-only mode, which this server always uses anyway.
     #[must_use]
     pub const fn is_about_interest(&self) -> bool {
         matches!(self.gateway_cmd, INTEREST_BEGINS | INTEREST_ENDS)
     }
 }
 
-/// Appends the lines by which a peer takes the interest in an account for all there is. They may come before it.
+/// Appends the commands that switch an account to interest-only mode. They may precede its
+/// interest.
 pub fn encode_account(out: &mut Vec<u8>, gateway: &str, account: &str) {
     for gateway_cmd in [INTEREST_BEGINS, INTEREST_ENDS] {
         let info = GatewayInfo {
@@ -142,7 +142,7 @@ pub fn encode_account(out: &mut Vec<u8>, gateway: &str, account: &str) {
 mod tests {
     use super::*;
 
-    /// As a server of the peer's wrote it.
+    /// Recorded from nats-server.
     const REAL: &str = concat!(
         r#"{"server_id":"N1","server_name":"G0","version":"2.15.1","proto":3,"go":"","#,
         r#""host":"127.0.0.1","port":7222,"headers":true,"max_payload":1048576,"gateway":"A","#,
@@ -151,7 +151,7 @@ mod tests {
     );
 
     #[test]
-    fn a_peers_info_is_written_back_to_the_letter() {
+    fn nats_server_info_round_trips() {
         let info = GatewayInfo::parse(REAL.as_bytes()).unwrap();
         let mut out = Vec::new();
         info.encode(&mut out);
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_json_is_refused() {
+    fn invalid_json_is_rejected() {
         for json in ["", "[]", r#"{"gateway":1}"#, r#"{"gateway_urls":"a"}"#] {
             assert!(GatewayInfo::parse(json.as_bytes()).is_err(), "{json}");
         }

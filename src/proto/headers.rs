@@ -1,8 +1,7 @@
-//! The headers of a message, as far as a broker reads them.
+//! Message headers.
 //!
-//! A block is `NATS/1.0[ status[ text]]`, then `Key: value` lines, then an empty line, each with a
-//! CRLF. The broker does not validate it: garbage of the right length passes through. So these
-//! functions answer `None` where a block is none, and never fail.
+//! A block is `NATS/1.0[ status[ text]]`, `Key: value` lines and an empty line, each ending in
+//! CRLF. The broker forwards malformed blocks unchanged, so these functions never fail.
 //!
 //! This is the only header parser: a header that one reader sees and another misses escapes
 //! authorization. It is as lenient as any client. A bare LF ends a line, and so does the end of the
@@ -14,16 +13,16 @@ use super::encode::single_line;
 
 /// The value of the first header called `key`, without the white space around it.
 ///
-/// Keys are told apart by case, as peers do.
+/// Keys are case-sensitive, as in nats-server.
 pub fn value<'a>(block: &'a [u8], key: &[u8]) -> Option<&'a [u8]> {
     lines(block).find_map(|line| line.strip_prefix(key)?.strip_prefix(b":")).map(<[u8]>::trim_ascii)
 }
 
-/// The header that names the subject to which the way of a message is told.
+/// The header with the subject for trace events.
 pub const TRACE_DEST: &str = "Nats-Trace-Dest";
-/// The value of that header where servers must not tell it.
+/// The value of that header that disables tracing.
 pub const TRACE_DISABLED: &[u8] = b"trace disabled";
-/// The header that names the hop by which a message has come.
+/// The header with the hop id.
 pub const TRACE_HOP: &str = "Nats-Trace-Hop";
 /// The header that identifies the requester to a service in another account.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
@@ -55,19 +54,19 @@ pub fn requests_trace(block: &[u8]) -> bool {
     trace_dests(block).next().is_some()
 }
 
-/// The subject that a message names for its way, if its headers name one.
+/// The trace destination, if any.
 pub fn trace_dest(block: &[u8]) -> Option<&[u8]> {
     value(block, TRACE_DEST.as_bytes()).filter(|subject| !subject.is_empty())
 }
 
-/// Whether a message only shows which way one like it would go: no subscriber may get it.
+/// Whether a message is trace-only, and must not be delivered.
 pub fn is_probe(block: &[u8]) -> bool {
     let only = value(block, b"Nats-Trace-Only").unwrap_or_default();
     let is_set = ["1", "true", "on"].iter().any(|on| only.eq_ignore_ascii_case(on.as_bytes()));
     is_set && trace_dest(block).is_some()
 }
 
-/// Whether the sender of a message has chosen it to be traced, by the header `traceparent` of W3C in any case.
+/// Whether the W3C `traceparent` header, in any case, has the sampled flag.
 pub fn is_sampled(block: &[u8]) -> bool {
     let parent = lines(block).find_map(|line| {
         let (name, value) = line.split_at_checked(12)?;
@@ -145,13 +144,12 @@ fn is_named(line: &[u8], name: &str) -> bool {
     })
 }
 
-/// The payload of a message whose first `header_len` bytes are headers, for a receiver that does
-/// not know them. Empty if there are fewer bytes.
+/// The payload without its headers; empty if the message is shorter than `header_len`.
 pub fn strip(message: &[u8], header_len: u32) -> &[u8] {
     message.get(header_len as usize..).unwrap_or_default()
 }
 
-/// The lines behind the version line, without their ends.
+/// The lines after the version line, without terminators.
 pub fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     all_lines(block).skip(1)
 }
@@ -187,14 +185,14 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_none_has_no_headers() {
+    fn malformed_block_has_no_headers() {
         for block in ["", "\r", "\r\n", "A: 1\r\n", "NATS/1.0 503\r\n\r\n"] {
             check(block, "A", None);
         }
     }
 
     #[test]
-    fn a_probe_names_a_place_for_traces_and_says_that_it_is_nothing_else() {
+    fn trace_only_needs_a_destination_and_the_flag() {
         for (dest, only, expected) in [
             ("tr", "true", true),
             ("tr", " On ", true),
@@ -210,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_set_in_its_place_or_behind_the_others() {
+    fn set_replaces_or_appends() {
         let body = b"NATS/1.0\r\nA: 1\r\nB:2\r\n\r\nhi\r\n";
         let set = |name| with(body, 23, name, b"new");
         let expected = |text: &str, len| (len, text.as_bytes().to_vec());
@@ -227,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sender_samples_by_the_lowest_flag() {
+    fn sampled_is_the_lowest_traceparent_flag() {
         for (line, expected) in [
             ("traceparent: 00-4bf9-00f0-01", true),
             ("TraceParent:00-4bf9-00f0-03", true),

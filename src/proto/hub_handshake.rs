@@ -1,11 +1,11 @@
-//! The JSON between this server and the hub of which it is a leaf node.
+//! The handshake of an outbound leaf node connection.
 
 use serde::{Deserialize, Serialize};
 
 use super::info::COMPATIBLE_VERSION;
 use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line};
 
-/// The part of a hub's INFO that a leaf node acts on. A leaf node that wants to compress sends one, too.
+/// The relevant fields of a hub's INFO. A leaf node also sends one to negotiate compression.
 #[derive(Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct HubInfo {
@@ -21,31 +21,31 @@ pub struct HubInfo {
     /// The protocol level.
     #[serde(deserialize_with = "lenient")]
     pub proto: i64,
-    /// The largest message that it takes.
+    /// Its maximum payload.
     #[serde(deserialize_with = "lenient")]
     pub max_payload: u32,
-    /// Whether leaf nodes must speak TLS.
+    /// Whether leaf nodes must use TLS.
     #[serde(deserialize_with = "lenient")]
     pub tls_required: bool,
-    /// The text to sign with a key.
+    /// The nonce to sign.
     #[serde(deserialize_with = "lenient")]
     pub nonce: String,
-    /// The connection's number there.
+    /// The connection id on the hub.
     #[serde(deserialize_with = "lenient")]
     pub client_id: u64,
     /// Its cluster.
     #[serde(deserialize_with = "lenient")]
     pub cluster: String,
-    /// Whether it has streams of its own.
+    /// Whether it has JetStream enabled.
     #[serde(deserialize_with = "lenient")]
     pub jetstream: bool,
-    /// The domain of its streams.
+    /// Its JetStream domain.
     #[serde(deserialize_with = "lenient")]
     pub domain: String,
-    /// How it would compress the connection.
+    /// Its compression mode.
     #[serde(deserialize_with = "lenient")]
     pub compression: String,
-    /// Whether it tells the outcome of a log-in.
+    /// Whether it sends a second INFO after CONNECT.
     #[serde(deserialize_with = "lenient")]
     pub info_on_connect: bool,
     /// Where else leaf nodes can connect.
@@ -54,40 +54,40 @@ pub struct HubInfo {
     /// Where else they can connect by WebSocket.
     #[serde(deserialize_with = "lenient")]
     pub ws_connect_urls: Vec<String>,
-    /// This INFO is the outcome of the log-in.
+    /// This is that second INFO.
     #[serde(deserialize_with = "lenient")]
     pub connect_info: bool,
-    /// The account there that it has joined.
+    /// The bound account on the hub.
     #[serde(deserialize_with = "lenient")]
     pub remote_account: String,
-    /// Subjects that this server may get messages of.
+    /// This server's subscribe permissions.
     #[serde(deserialize_with = "lenient")]
     pub import: SubjectRules,
-    /// Subjects that it may send messages to.
+    /// This server's publish permissions.
     #[serde(deserialize_with = "lenient")]
     pub export: SubjectRules,
 }
 
 impl HubInfo {
-    /// Reads the JSON of an INFO; `None` where it cannot be read.
+    /// Reads the JSON of an INFO; `None` if it is invalid.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
 
-    /// Whether a port for leaf nodes says this, and not one for clients or routes.
+    /// Whether it comes from a leaf node listener, rather than a client or route listener.
     #[must_use]
     pub const fn is_for_leafs(&self) -> bool {
         self.client_id > 0 && (self.info_on_connect || !self.leafnode_urls.is_empty())
     }
 }
 
-/// The CONNECT of a leaf node, in the peer's order.
+/// A leaf node's CONNECT, in nats-server's field order.
 #[derive(Clone, Serialize)]
 pub struct HubConnect {
     /// The version of this server.
     pub version: &'static str,
-    /// The public key to log in with, where it stands for the user.
+    /// The user's public nkey.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nkey: Option<String>,
     /// The user's JWT.
@@ -102,17 +102,17 @@ pub struct HubConnect {
     /// The user's password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pass: Option<String>,
-    /// The token: a URL with a user alone may mean one.
+    /// The token, from a URL with a user but no password.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub auth_token: Option<String>,
     /// This server's public nkey.
     pub server_id: String,
-    /// The domain of its streams.
+    /// Its JetStream domain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// Its name.
     pub name: String,
-    /// It wants to be the hub, and the server that it has dialled the leaf node.
+    /// The soliciting server acts as the hub.
     #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
     /// Its cluster; its name, if it has none.
@@ -120,20 +120,20 @@ pub struct HubConnect {
     /// Whether messages may have headers.
     #[serde(skip_serializing_if = "is_default")]
     pub headers: bool,
-    /// Whether it has streams of its own.
+    /// Whether it has JetStream enabled.
     #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
     /// Subjects that it accepts no messages for.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub deny_pub: Vec<String>,
-    /// Whether it wants to hear nothing of other leaf nodes.
+    /// Whether it declines the interest of other leaf nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub isolate: bool,
     /// How the connection is compressed.
     pub compress_mode: &'static str,
-    /// The account that is joined to that of the user.
+    /// The bound local account.
     pub remote_account: String,
-    /// The protocol between servers.
+    /// The server protocol version.
     pub protocol: i64,
 }
 
@@ -176,7 +176,7 @@ mod tests {
     use crate::proto::leaf_handshake::{LeafConnect, LeafInfo, LeafJoined};
 
     #[test]
-    fn a_hub_understands_the_connect_and_a_leaf_node_the_info() {
+    fn connect_and_info_round_trip_between_leaf_and_hub() {
         let connect = HubConnect {
             name: "SP".into(),
             cluster: "SPK".into(),
@@ -200,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn other_ports_are_told_apart() {
+    fn info_of_other_listeners_is_detected() {
         for json in [r#"{"client_id":7}"#, r#"{"info_on_connect":true}"#, "{}"] {
             assert!(!HubInfo::parse(json.as_bytes()).unwrap().is_for_leafs(), "{json}");
         }

@@ -1,9 +1,8 @@
 //! The INFO that a server sends to its clients.
 //!
-//! Most of it is the same for every client, so it is rendered once ([`InfoTemplate`]) and only the
-//! client's own fields are filled in on accept. Fields come in the order in which clients have
-//! always seen them, and those that say nothing are left out. There are no fields of our own: some
-//! clients refuse an INFO with a field that they do not know.
+//! The common part is rendered once ([`InfoTemplate`]), and per-client fields are added on accept.
+//! Fields are in nats-server's order, and empty ones are omitted. There are no extensions, because
+//! some clients reject unknown fields.
 
 use std::net::IpAddr;
 
@@ -11,8 +10,8 @@ use serde::de::IgnoredAny;
 
 use super::encode::decimal;
 
-/// The version that clients see: they gate features on it, so it names the server whose behaviour
-/// this one has.
+/// The advertised version. Clients gate features on it, so it is that of the compatible
+/// nats-server.
 pub const COMPATIBLE_VERSION: &str = "2.15.1";
 
 /// This server's own version.
@@ -27,10 +26,10 @@ pub const GIT_COMMIT: &str = match option_env!("RINGMESH_GIT_COMMIT") {
 /// The value of the field `go`: the language of this server.
 pub const LANGUAGE: &str = "rust";
 
-/// The protocol that clients may speak: 1 brings later INFOs.
+/// The client protocol version; 1 adds asynchronous INFO.
 const PROTOCOL: u64 = 1;
 
-/// The level of the JetStream interface, by which clients know what they can ask for.
+/// The JetStream API level.
 pub const API_LEVEL: u64 = 5;
 
 /// The part of INFO that is the same for all clients.
@@ -40,29 +39,29 @@ pub struct ServerInfo {
     pub server_id: String,
     /// The configured name; the id if there is none.
     pub server_name: String,
-    /// The host that clients are to use.
+    /// The advertised host.
     pub host: String,
-    /// The port that clients are to use.
+    /// The advertised port.
     pub port: u16,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// Whether clients must give credentials.
+    /// Whether clients must authenticate.
     pub auth_required: bool,
-    /// Whether clients must speak TLS.
+    /// Whether clients must use TLS.
     pub tls_required: bool,
-    /// Whether they must show a certificate.
+    /// Whether they must present a certificate.
     pub tls_verify: bool,
-    /// Whether they may speak TLS, or do without.
+    /// Whether TLS is optional.
     pub tls_available: bool,
-    /// The largest message, in bytes.
+    /// The maximum payload, in bytes.
     pub max_payload: u32,
-    /// Whether this server has streams of its own.
+    /// Whether this server has JetStream enabled.
     pub jetstream: bool,
     /// The cluster's name; left out if empty.
     pub cluster: String,
     /// Where the cluster's servers can be reached, this one first; left out if empty.
     pub connect_urls: Vec<String>,
-    /// Whether the server is about to stop and clients should move.
+    /// Whether the server is in lame duck mode.
     pub lame_duck: bool,
     /// The server's public curve key; left out if empty.
     pub xkey: String,
@@ -71,17 +70,17 @@ pub struct ServerInfo {
 /// The part of INFO that is for one client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct InfoExtra<'a> {
-    /// The text to sign with an nkey, where nkeys may be used.
+    /// The nonce, if nkey authentication is enabled.
     pub nonce: Option<&'a str>,
-    /// The client's account; only in the INFO behind the first PONG.
+    /// The client's account; only in the INFO after the first PONG.
     pub connect_info: Option<ConnectInfo<'a>>,
-    /// The largest message of this client, in bytes, where that is less than the server's.
+    /// The client's maximum payload, if it is lower than the server's.
     pub max_payload: Option<u32>,
-    /// This client is to move, although the server stays.
+    /// Signals lame duck mode to this client only.
     pub lame_duck: bool,
 }
 
-/// Where the client's CONNECT brought it.
+/// The account that a client is bound to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectInfo<'a> {
     /// The name of the account.
@@ -90,24 +89,24 @@ pub struct ConnectInfo<'a> {
     pub is_system: bool,
 }
 
-/// The INFO line, rendered but for the client's own fields.
+/// A pre-rendered INFO line, without the per-client fields.
 #[derive(Clone, Debug)]
 pub struct InfoTemplate {
-    /// Up to the largest message.
+    /// Up to `max_payload`.
     head: Box<[u8]>,
     max_payload: u32,
-    /// Between the largest message and the client's id.
+    /// Between `max_payload` and the client id.
     limits_end: Box<[u8]>,
     /// Between the nonce and the account.
     middle: Box<[u8]>,
-    /// Behind the account.
+    /// After the account.
     tail: Box<[u8]>,
-    /// All clients are to move.
+    /// The server is in lame duck mode.
     lame_duck: bool,
 }
 
 impl InfoTemplate {
-    /// Renders what all clients are told; to be done again when it changes.
+    /// Renders the common fields.
     pub fn new(info: &ServerInfo) -> Self {
         Self {
             head: head(info),
@@ -119,7 +118,8 @@ impl InfoTemplate {
         }
     }
 
-    /// Appends the line for one client, with its address if that is known, and its line end. Allocates only to grow `out`.
+    /// Appends the line for one client, with its address if that is known, and its line end.
+    /// Allocates only to grow `out`.
     pub fn encode(
         &self,
         out: &mut Vec<u8>,
@@ -151,8 +151,7 @@ impl InfoTemplate {
     }
 }
 
-/// Whether a client's own INFO can be read: a JSON object, or `null`. It is ignored if so;
-/// otherwise the connection closes.
+/// Whether an INFO from a client is a JSON object or `null`. Anything else closes the connection.
 pub fn is_readable(json: &[u8]) -> bool {
     let text = String::from_utf8_lossy(json);
     let value = text.trim_ascii();
@@ -197,7 +196,7 @@ fn tail(info: &ServerInfo) -> Box<[u8]> {
     let mut out = Vec::new();
     number_field(&mut out, "api_lvl", API_LEVEL);
     text_if_set(&mut out, "xkey", &info.xkey);
-    // The space before the line end has always been there.
+    // nats-server sends this trailing space.
     out.extend_from_slice(b"} \r\n");
     out.into()
 }
@@ -247,7 +246,7 @@ fn list_if_any(out: &mut Vec<u8>, name: &str, texts: &[String]) {
     out.push(b']');
 }
 
-/// Appends a JSON string, escaped as peers escape it: also what HTML would read as markup.
+/// Appends a JSON string, with Go's HTML-safe escaping.
 fn json_text(out: &mut Vec<u8>, text: &str) {
     out.push(b'"');
     for c in text.chars() {
@@ -306,7 +305,7 @@ mod tests {
         String::from_utf8(out).unwrap()
     }
 
-    /// Checks what stands between the client's address and the API level.
+    /// Checks the fields between the client's address and the API level.
     #[track_caller]
     fn check(info: &ServerInfo, extra: InfoExtra<'_>, expected: &str) {
         let line = line(info, Ipv4Addr::LOCALHOST.into(), extra);
@@ -337,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_that_say_something_stand_at_their_places() {
+    fn optional_fields_are_in_order() {
         let info = ServerInfo {
             auth_required: true,
             cluster: "cc".into(),
@@ -354,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn the_line_is_json_whatever_the_names_hold() {
+    fn names_are_escaped() {
         let name = "a\"\\\n\r\t\u{8}\u{c}\u{1}<&>\u{2028}\u{e9}";
         let info = ServerInfo { server_name: name.into(), ..server() };
         let line = line(&info, Ipv4Addr::LOCALHOST.into(), InfoExtra::default());

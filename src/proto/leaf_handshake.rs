@@ -1,4 +1,4 @@
-//! The JSON that a leaf node and its hub introduce themselves with.
+//! The handshake of an inbound leaf node connection.
 
 use std::fmt;
 
@@ -12,7 +12,7 @@ use super::route_info::{MESSAGE_TRACES, SubjectRules, is_default, lenient, line}
 pub struct Version(pub [u32; 3]);
 
 impl Version {
-    /// Reads `2.10.0`. A word behind it, such as `-beta`, does not count.
+    /// Parses `2.10.0`, ignoring a suffix such as `-beta`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let end = text.find(['-', '+']).unwrap_or(text.len());
@@ -36,7 +36,7 @@ impl fmt::Display for Version {
 #[derive(Debug, Default, Deserialize, PartialEq, Eq)]
 #[serde(default)]
 pub struct LeafConnect {
-    /// Set by clients only, which have come to the wrong port.
+    /// Set only by clients, which indicates the wrong port.
     #[serde(deserialize_with = "lenient")]
     pub lang: String,
     /// The server's version.
@@ -51,16 +51,16 @@ pub struct LeafConnect {
     /// The server's cluster; its name, if it has none.
     #[serde(deserialize_with = "lenient")]
     pub cluster: String,
-    /// The account that it joins to one of this server.
+    /// The bound account on the leaf node.
     #[serde(deserialize_with = "lenient")]
     pub remote_account: String,
     /// The server wants to be the hub.
     #[serde(deserialize_with = "lenient")]
     pub is_hub: bool,
-    /// It wants to hear nothing of other leaf nodes.
+    /// It declines the interest of other leaf nodes.
     #[serde(deserialize_with = "lenient")]
     pub isolate: bool,
-    /// It has streams of its own.
+    /// It has JetStream enabled.
     #[serde(deserialize_with = "lenient")]
     pub jetstream: bool,
     /// How it compresses the connection.
@@ -75,14 +75,14 @@ pub struct LeafConnect {
 }
 
 impl LeafConnect {
-    /// Reads the JSON of a CONNECT; `None` where it cannot be read.
+    /// Reads the JSON of a CONNECT; `None` if it is invalid.
     #[must_use]
     pub fn parse(json: &[u8]) -> Option<Self> {
         serde_json::from_slice(json).ok()
     }
 }
 
-/// The INFO for leaf nodes, in the peer's order.
+/// The INFO for leaf nodes, in nats-server's field order.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct LeafInfo {
     /// The server's public nkey.
@@ -92,34 +92,34 @@ pub struct LeafInfo {
     /// The fields that are the same for all servers.
     #[serde(flatten)]
     pub version: LeafVersion,
-    /// The host that leaf nodes are to use.
+    /// The advertised host.
     pub host: String,
-    /// The port that leaf nodes are to use.
+    /// The advertised port.
     pub port: u16,
     /// Whether messages may have headers.
     pub headers: bool,
-    /// Whether leaf nodes must give credentials.
+    /// Whether leaf nodes must authenticate.
     pub auth_required: bool,
-    /// Whether they must speak TLS.
+    /// Whether TLS is required.
     #[serde(skip_serializing_if = "is_default")]
     pub tls_required: bool,
-    /// Whether they must show a certificate.
+    /// Whether they must present a certificate.
     #[serde(skip_serializing_if = "is_default")]
     pub tls_verify: bool,
-    /// The largest message, in bytes.
+    /// The maximum payload, in bytes.
     pub max_payload: u32,
-    /// Whether this server has streams of its own.
+    /// Whether this server has JetStream enabled.
     #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// The connection's number.
+    /// The connection id.
     pub client_id: u64,
-    /// The text to sign with an nkey; in the first INFO only.
+    /// The nonce to sign; in the first INFO only.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub nonce: Option<String>,
     /// The server's cluster; its name, if it has none and is a leaf node itself.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// The domain of the server's streams.
+    /// The JetStream domain.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// The compression that the connection may have; in the first INFO only.
@@ -131,12 +131,12 @@ pub struct LeafInfo {
     /// Where else they can connect by WebSocket.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ws_connect_urls: Vec<String>,
-    /// The outcome of the log-in; in the second INFO only.
+    /// The result of authentication; in the second INFO only.
     #[serde(flatten)]
     pub joined: Option<LeafJoined>,
 }
 
-/// The version of this server, and what it understands.
+/// This server's version and capabilities.
 #[derive(Clone, Debug, Serialize)]
 pub struct LeafVersion {
     version: &'static str,
@@ -160,19 +160,19 @@ impl Default for LeafVersion {
     }
 }
 
-/// The outcome of a leaf node's log-in.
+/// The account and permissions of an authenticated leaf node.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct LeafJoined {
     connect_info: bool,
-    /// The account that it has joined.
+    /// The bound account.
     pub remote_account: String,
     /// Whether that is the system account.
     #[serde(rename = "acc_is_sys", skip_serializing_if = "is_default")]
     pub is_system: bool,
-    /// Subjects that it may get messages of.
+    /// Its subscribe permissions.
     #[serde(skip_serializing_if = "is_default")]
     pub import: SubjectRules,
-    /// Subjects that it may send messages to.
+    /// Its publish permissions.
     #[serde(skip_serializing_if = "is_default")]
     pub export: SubjectRules,
 }
@@ -185,7 +185,7 @@ impl LeafInfo {
 }
 
 impl LeafJoined {
-    /// The fields of a log-in to an account.
+    /// A binding to an account, without restrictions.
     #[must_use]
     pub fn to(remote_account: &str, is_system: bool) -> Self {
         let remote_account = remote_account.to_owned();
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leaf_node_says_who_it_is() {
+    fn leaf_connect_is_parsed() {
         let json =
             br#"{"version":"2.15.1","user":"bob","name":"SP","cluster":"SPK","deny_pub":["di.>"],
             "is_hub":null,"isolate":true,"remote_account":"L","protocol":3}"#;
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_info_tells_the_account_and_the_first_does_not() {
+    fn only_the_second_info_has_the_account() {
         let text = |info: &LeafInfo| {
             let mut out = Vec::new();
             info.encode(&mut out);

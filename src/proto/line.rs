@@ -1,31 +1,30 @@
-//! The common parts of the control lines of clients and of servers: words, sizes and line ends.
+//! Control line tokenizing, shared by the client and server protocols.
 //!
-//! The functions on the path of a message are inlined into their parser: the position of the next
-//! line hangs on what they return, and passing that through memory cost a quarter of the time of a
-//! line. No operation is known here.
+//! Functions on the publish path are inlined, because returning the next offset through memory cost
+//! a quarter of the parse time.
 //!
-//! Invariant: what is answered for the beginning of a line still holds for all of it.
+//! Invariant: a result for a prefix of a line also holds for the complete line.
 
 use memchr::memchr;
 
 use crate::base::limits::SIZE_DIGITS_MAX;
 
-/// A verb: its name, what it stands for, and whether white space must follow it.
+/// A verb's name, its value, and whether whitespace must follow it.
 ///
-/// No name in a table is the beginning of another one.
+/// No name in a table may be a prefix of another.
 pub(super) type VerbName<V> = (&'static [u8], V, bool);
 
-/// The meaning of the beginning of a line.
+/// The result of matching a verb.
 pub(super) enum Opening<V> {
-    /// A verb of the table, with where its arguments begin.
+    /// A verb and the offset of its arguments.
     Verb(V, usize),
-    /// Too short to tell.
+    /// More input is needed.
     Unfinished,
-    /// No verb, whatever may follow. This is known at the first wrong byte.
+    /// No verb matches, which is detected at the first wrong byte.
     Unknown,
 }
 
-/// Finds the verb at the start of `bytes`; one separator behind it belongs to it.
+/// Matches the verb at the start of `bytes`, and skips one separator.
 pub(super) fn find_verb<V: Copy>(bytes: &[u8], verbs: &[VerbName<V>]) -> Opening<V> {
     let begins =
         |name: &[u8]| bytes.iter().zip(name).all(|(byte, want)| byte.eq_ignore_ascii_case(want));
@@ -51,9 +50,9 @@ pub(super) struct Line<'a> {
 /// The arguments are longer than allowed.
 pub(super) struct TooLong;
 
-/// Cuts the arguments at the line end, CRLF or bare LF, within the limit.
+/// Finds the CRLF or bare LF within the length limit.
 pub(super) fn find_line_end(bytes: &[u8], max: usize) -> Result<Option<Line<'_>>, TooLong> {
-    // Two bytes more than the limit are enough to tell: the line end, or that there is none in time.
+    // A valid line ends within two bytes after the limit.
     let window = &bytes[..bytes.len().min(max.saturating_add(2))];
     let (text, len) = match memchr(b'\n', window) {
         Some(at) => (&window[..at], Some(at + 1)),
@@ -106,7 +105,7 @@ pub(super) const fn is_blank_or_cr(byte: &u8) -> bool {
     is_blank(byte) || *byte == b'\r'
 }
 
-/// The sizes at the end of a line, all of it there, with a CRLF.
+/// The sizes at the end of a complete line.
 pub(super) struct Sizes {
     pub(super) header_len: Option<u32>,
     pub(super) size: u32,
@@ -146,14 +145,14 @@ struct ShortNumber {
     value: u32,
     /// Where it ends.
     end: usize,
-    /// The two bytes behind it.
+    /// The next two bytes.
     next: u16,
 }
 
-/// Reads a number of one to nine digits and the two bytes behind it.
+/// Parses one to nine digits and reads the next two bytes.
 ///
-/// Digit by digit, because sizes are short and mostly of one length: the branches are foreseen, and
-/// the next line can be looked for before the last digit is in.
+/// A plain loop is fastest: sizes are short and usually of equal length, so its branches are
+/// predicted and the CPU can speculate into the next line.
 #[inline(always)]
 fn short_number(bytes: &[u8], at: usize) -> Option<ShortNumber> {
     let mut value = 0;
@@ -184,8 +183,8 @@ fn control_or_space(bytes: &[u8], mut at: usize) -> Option<usize> {
     let mut rest = bytes.get(at..)?;
     while let Some((chunk, tail)) = rest.split_first_chunk::<8>() {
         let word = u64::from_le_bytes(*chunk);
-        // The subtraction borrows into the top bit of each byte below 0x21. The lowest mark is
-        // right; marks above it may be the borrow's, and are not looked at.
+        // The subtraction sets the top bit of each byte below 0x21. Only the lowest such bit is
+        // reliable, because borrows propagate upwards.
         let marks = word.wrapping_sub(ONES * 0x21) & !word & (ONES * 0x80);
         if marks != 0 {
             return Some(at + (marks.trailing_zeros() / 8) as usize);

@@ -1,9 +1,9 @@
-//! The wire format, sans-io: bytes to operations, and answers to bytes.
+//! Sans-io parsers and encoders for all wire protocols.
 //!
-//! Nothing here reads a socket, keeps state between calls or knows a subscription. Parsers borrow
-//! the receive buffer; encoders append to a buffer of the caller.
+//! They are stateless. Parsers borrow the receive buffer, and encoders append to the caller's
+//! buffer.
 //!
-//! Invariant: no peer input panics, and cutting a stream anywhere gives the same operations.
+//! Invariant: no input panics, and fragmentation does not change the parsed operations.
 
 pub mod client;
 pub mod connect;

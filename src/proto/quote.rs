@@ -1,8 +1,8 @@
-//! Bytes of a peer as text that a person can read, in the form in which peers show them.
+//! Escaping of untrusted bytes for logs and errors.
 
 use std::fmt;
 
-/// Bytes in double quotes, with what is not printable escaped.
+/// Formats bytes like Go's `%q`.
 #[derive(Clone, Copy, Debug)]
 pub struct Quoted<'a>(pub &'a [u8]);
 
@@ -14,7 +14,7 @@ impl fmt::Display for Quoted<'_> {
     }
 }
 
-/// Bytes as they are, but for those that are no UTF-8: they are shown as `\xff`.
+/// Formats bytes verbatim, with invalid UTF-8 escaped as `\xff`.
 #[derive(Clone, Copy, Debug)]
 pub struct Plain<'a>(pub &'a [u8]);
 
@@ -28,7 +28,7 @@ impl fmt::Display for Plain<'_> {
     }
 }
 
-/// Appends the bytes in double quotes, with what is not printable escaped as peers escape it.
+/// Appends bytes like Go's `%q`.
 pub(super) fn quoted(out: &mut Vec<u8>, bytes: &[u8]) {
     out.push(b'"');
     for chunk in bytes.utf8_chunks() {
@@ -58,9 +58,9 @@ fn escaped(out: &mut Vec<u8>, c: char) {
     }
 }
 
-/// Whether a character shows something, by the tables that `escape_debug` uses.
+/// Whether a character is printable, according to `escape_debug`.
 fn is_printable(c: char) -> bool {
-    // A combining mark is escaped only at the start of a text, so it is asked for behind a letter.
+    // A combining mark is escaped only at the start of a string, so prepend a letter.
     let mut text = [b'a'; 5];
     let len = 1 + c.encode_utf8(&mut text[1..]).len();
     let text = std::str::from_utf8(&text[..len]).unwrap_or_default();
@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_no_text_is_shown_by_its_bytes() {
+    fn invalid_utf8_is_escaped() {
         let bytes = b"a\"\xff\0\n\xc3\xa4";
         assert_eq!(Quoted(bytes).to_string(), "\"a\\\"\\xff\\x00\\n\u{e4}\"");
         assert_eq!(Plain(bytes).to_string(), "a\"\\xff\0\n\u{e4}");

@@ -1,4 +1,4 @@
-//! CONNECT without its secrets, for the log.
+//! Redaction of credentials in logged CONNECT lines.
 
 use std::borrow::Cow;
 
@@ -7,17 +7,16 @@ use serde::de::IgnoredAny;
 
 use super::connect::fold;
 
-/// The text that stands in the place of a secret.
+/// The replacement for a secret.
 pub const REDACTED: &str = "[REDACTED]";
 
-/// Keys that begin so hold secrets.
+/// Prefixes of secret keys.
 const SECRET_PREFIXES: [&str; 2] = ["pass", "auth_token"];
-/// So do these.
-/// A JWT may be all that its user has to show.
+/// Other secret keys. A JWT may be a bearer token.
 const SECRETS: [&str; 4] = ["sig", "proxy_sig", "nkey", "jwt"];
 
-/// The options of a CONNECT as the client wrote them, with its secrets replaced. Of text that is no
-/// JSON nothing is shown, as there is no telling where in it a secret ends.
+/// Redacts the secrets of a CONNECT. Invalid JSON is redacted entirely, because its secrets cannot
+/// be delimited.
 #[must_use]
 pub fn connect(json: &[u8]) -> Cow<'_, [u8]> {
     let text = String::from_utf8_lossy(json);
@@ -43,7 +42,7 @@ pub fn connect(json: &[u8]) -> Cow<'_, [u8]> {
     Cow::Owned(out)
 }
 
-/// Whether bytes that were not understood may hold a secret.
+/// Whether unparsed input may contain a secret.
 #[must_use]
 pub fn may_hold_secret(bytes: &[u8]) -> bool {
     let text = fold(&String::from_utf8_lossy(bytes));
@@ -63,14 +62,14 @@ fn string_len(json: &[u8]) -> usize {
     json.len()
 }
 
-/// The bytes behind the colon, if there is one next.
+/// The bytes after the colon, if one follows.
 fn value_of_key(behind: &[u8]) -> Option<&[u8]> {
     behind.trim_ascii_start().strip_prefix(b":").map(<[u8]>::trim_ascii_start)
 }
 
 fn is_secret(string: &[u8]) -> bool {
     let key: Result<String, _> = serde_json::from_str(&String::from_utf8_lossy(string));
-    // A key that cannot be read is taken for one that must not.
+    // An unparsable key is treated as secret.
     key.map_or(true, |key| {
         let key = fold(&key);
         SECRETS.contains(&&*key) || SECRET_PREFIXES.iter().any(|prefix| key.starts_with(prefix))
@@ -106,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn the_clients_text_stays_but_for_its_secrets() {
+    fn only_secrets_are_replaced() {
         check(
             r#"{"z":1, "user" : "ann","Pass":"s3","a":["pass"]}"#,
             r#"{"z":1, "user" : "ann","Pass":"[REDACTED]","a":["pass"]}"#,
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_understood_may_hold_a_secret() {
+    fn unparsed_input_may_hold_a_secret() {
         assert!(may_hold_secret(b" {\"Pass\":\"s3"));
         assert!(!may_hold_secret(b"FOO\r"));
     }
@@ -139,7 +138,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(json: Vec<u8>) {
+        fn arbitrary_input_does_not_panic(json: Vec<u8>) {
             let _ = connect(&json);
         }
     }

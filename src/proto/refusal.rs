@@ -1,7 +1,6 @@
-//! The log's description of a client's bytes that are refused, in nats-server's words.
+//! Log messages for parse errors, in nats-server's wording.
 //!
-//! The parsers answer quickly and tell only what the session must know. Here the same bytes are
-//! looked at once more, to say what a person wants to know.
+//! The parsers return minimal errors for speed. This module examines the input again for details.
 
 use std::fmt;
 
@@ -10,11 +9,11 @@ use super::line::{Words, is_blank, parse_size};
 use super::quote::Quoted;
 use super::redact;
 
-/// This many bytes are shown of text that is no operation.
+/// The length of the input excerpt.
 const SNIPPET_LEN: usize = 32;
 
-/// nats-server's parser states behind the letters of each verb: the state behind the first letter,
-/// from which the others count on. Letters shared with an earlier verb have that one's states.
+/// nats-server's parser state after the first letter of each verb; each further letter adds one. A
+/// prefix shared with an earlier verb has that verb's states.
 const STATES: [(&[u8], usize); 10] = [
     (b"PUB", 29),
     (b"HPUB", 18),
@@ -27,10 +26,10 @@ const STATES: [(&[u8], usize); 10] = [
     (b"+OK", 1),
     (b"-ERR", 4),
 ];
-/// Its state where a CR must stand behind a payload, and where the LF must.
+/// Its states when expecting the CR and the LF after a payload.
 const STATES_AT_END: [usize; 2] = [41, 42];
 
-/// What is said of a line that failed with this error; `bytes` begin with the line.
+/// Describes the invalid line at the start of `bytes`.
 #[must_use]
 pub fn of_line(error: ParseError, bytes: &[u8]) -> String {
     match error {
@@ -46,15 +45,14 @@ pub fn of_line(error: ParseError, bytes: &[u8]) -> String {
     }
 }
 
-/// What is said when something else stands behind a payload than a line end; the operation has had
-/// `at` bytes before.
+/// Describes a missing CRLF after a payload, at offset `at`.
 #[must_use]
 pub fn of_end(at: usize, behind: &[u8]) -> String {
     let good = usize::from(behind.starts_with(b"\r"));
     parser_error(STATES_AT_END[good], at + good, &behind[good..])
 }
 
-/// What is said of JSON that cannot be read: no value of it, for it may be a secret.
+/// Describes invalid JSON without quoting values, which may be secret.
 #[must_use]
 pub fn of_json(error: &serde_json::Error, json: &str) -> String {
     let text = error.to_string();
@@ -78,7 +76,7 @@ pub fn of_json(error: &serde_json::Error, json: &str) -> String {
     }
 }
 
-/// What is said of an option with a value of another type; `None` when that is not what failed.
+/// Describes an option of the wrong type; `None` for other errors.
 pub(super) fn of_option(error: &impl fmt::Display, key: &str) -> Option<String> {
     let found = found(&error.to_string())?;
     let wanted = match key {
@@ -93,7 +91,7 @@ pub(super) fn of_option(error: &impl fmt::Display, key: &str) -> Option<String> 
     ))
 }
 
-/// Go's word for the type that a value has, from serde's text.
+/// Translates serde's name of a JSON type to Go's.
 fn found(text: &str) -> Option<&'static str> {
     let kind = text.strip_prefix("invalid type: ")?;
     Some(match kind.split([' ', ',']).next()? {
@@ -105,7 +103,7 @@ fn found(text: &str) -> Option<&'static str> {
     })
 }
 
-/// Go's words for the place where JSON goes wrong, from serde's.
+/// Translates serde's syntax error to Go's context phrase.
 fn place(text: &str) -> &'static str {
     const PLACES: [(&str, &str); 9] = [
         ("expected value", "looking for beginning of value"),
@@ -122,7 +120,7 @@ fn place(text: &str) -> &'static str {
     place.map_or("in literal", |(_, place)| place)
 }
 
-/// The state and the index at which bytes stop to be a verb.
+/// The parser state and offset of the first byte that matches no verb.
 fn no_verb(bytes: &[u8]) -> (usize, usize) {
     let mut best = (0, 0);
     for (verb, state) in STATES {
@@ -137,7 +135,7 @@ fn no_verb(bytes: &[u8]) -> (usize, usize) {
 }
 
 fn parser_error(state: usize, at: usize, rest: &[u8]) -> String {
-    // All of the bytes but for the last, when there are few: as nats-server cuts them.
+    // Like nats-server, omit the last byte of a short excerpt.
     let all = rest.len();
     let snippet = &rest[..if all < SNIPPET_LEN { all.saturating_sub(1) } else { SNIPPET_LEN }];
     let shown =
@@ -191,7 +189,7 @@ mod tests {
     use super::super::connect::Connect;
     use super::*;
 
-    /// The texts are the real server's.
+    /// The expected texts were recorded from nats-server.
     #[track_caller]
     fn check(bytes: &str, expected: &str) {
         let Step::Failed(error) = next(bytes.as_bytes(), 4096) else { panic!("{bytes} is fine") };
@@ -199,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_refused_in_the_words_of_the_peer() {
+    fn line_errors_match_nats_server() {
         check("PUB a\r\n", r#"processPub Parse Error: "a""#);
         check("PUB a x\r\n", r#"processPub Bad or Missing Size: "a x""#);
         check("HPUB a\r\n", r#"processHeaderPub Parse Error: "a""#);
@@ -213,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_operation_is_told_by_state_and_place() {
+    fn unknown_operation_reports_state_and_offset() {
         check("FOO\r\n", r#"Client parser ERROR, state=0, i=0: proto='"FOO\r"...'"#);
         check("PIXX\r\n", r#"Client parser ERROR, state=34, i=2: proto='"XX\r"...'"#);
         check("SUB\r\n", r#"Client parser ERROR, state=45, i=3: proto='"\r"...'"#);
@@ -230,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connect_is_refused_in_the_words_of_the_peer_and_without_its_values() {
+    fn connect_errors_match_nats_server_and_omit_values() {
         let check = |json: &str, expected: &str| {
             let error = Connect::parse(json.as_bytes()).unwrap_err();
             assert_eq!(error.to_string(), expected, "{json}");

@@ -1,10 +1,10 @@
-//! INFO and CONNECT between servers of a cluster: their JSON, both ways.
+//! The INFO and CONNECT of the route protocol.
 //!
-//! Written in the order that peers write, with what says nothing left out. Read leniently: keys
-//! in any case, unknown ones skipped, `null` as absent, the last of two equal keys wins. A value of
-//! the wrong type spoils the line, and with it the connection.
+//! Fields are written in nats-server's order, and empty ones are omitted. Parsing is lenient: keys
+//! are case-insensitive, unknown ones are ignored, `null` means absent, and the last duplicate
+//! wins. A value of the wrong type closes the connection.
 //!
-//! Invariant: what is written can be read back to the same value.
+//! Invariant: encoding and parsing round-trip.
 
 use std::fmt;
 
@@ -12,10 +12,10 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
-/// The protocol level from which on a server tells the ways of messages.
+/// The protocol version that introduced message tracing.
 pub const MESSAGE_TRACES: i64 = 3;
 
-/// The INFO of a server towards its peers: at the start, later, and passed on as gossip.
+/// A route INFO: in the handshake, as an update, or forwarded as gossip.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteInfo {
@@ -28,40 +28,40 @@ pub struct RouteInfo {
     /// The server's version.
     #[serde(deserialize_with = "lenient")]
     pub version: String,
-    /// The protocol level: 2 knows accounts, 3 message traces.
+    /// The protocol version: 2 adds accounts, 3 message tracing.
     #[serde(deserialize_with = "lenient")]
     pub proto: i64,
-    /// The server's commit; seen on no route.
+    /// The server's commit; not normally sent on routes.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub git_commit: String,
     /// The server's language.
     #[serde(deserialize_with = "lenient")]
     pub go: String,
-    /// Where the server listens for routes, or says it does.
+    /// The advertised route host.
     #[serde(deserialize_with = "lenient")]
     pub host: String,
-    /// The port to that.
+    /// The advertised route port.
     #[serde(deserialize_with = "lenient")]
     pub port: i64,
-    /// Whether the server takes headers.
+    /// Whether the server supports headers.
     #[serde(deserialize_with = "lenient")]
     pub headers: bool,
-    /// Whether routes must show credentials.
+    /// Whether routes must authenticate.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub auth_required: bool,
     /// Whether routes use TLS.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_required: bool,
-    /// Whether routes must show a certificate.
+    /// Whether routes must present a certificate.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub tls_verify: bool,
-    /// The largest message of clients.
+    /// The maximum payload.
     #[serde(deserialize_with = "lenient")]
     pub max_payload: i64,
-    /// Whether the server stores streams.
+    /// Whether JetStream is enabled.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// Where to dial the server, as a URL; who passes an INFO on fills it in.
+    /// The server's route URL, set by the server that forwards the INFO.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub ip: String,
     /// Random, in the first INFO of a connection; nothing uses it.
@@ -70,10 +70,10 @@ pub struct RouteInfo {
     /// The name of the cluster.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// Whether that name was made up.
+    /// Whether that name was generated.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub cluster_dynamic: bool,
-    /// The domain of the streams.
+    /// The JetStream domain.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub domain: String,
     /// Where clients may connect.
@@ -82,40 +82,40 @@ pub struct RouteInfo {
     /// Where clients may connect by websocket.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub ws_connect_urls: Vec<String>,
-    /// Whether the server is about to stop.
+    /// Whether the server is in lame duck mode.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ldm: bool,
-    /// The mode of compression: what the acceptor has, what the solicitor chose.
+    /// The compression mode: configured by the acceptor, or selected by the solicitor.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub compression: Option<String>,
-    /// The subjects that the server announces and takes from others.
+    /// The route import permissions.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub import: Option<SubjectRules>,
-    /// The subjects that the server takes announcements of.
+    /// The route export permissions.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub export: Option<SubjectRules>,
-    /// Whether the server knows `LS+`.
+    /// Whether the server supports `LS+`.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnoc: bool,
-    /// Whether the server knows `LS-` with an origin.
+    /// Whether the server supports `LS-` with an origin.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub lnocu: bool,
-    /// Whether the server knows leaf interest without an origin; implies the two above.
+    /// Whether the server supports leaf interest without an origin; implies the two above.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ln: bool,
-    /// How many pooled connections the server wants to each peer; 0: it knows no pools.
+    /// The route pool size; 0 if pooling is unsupported.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub route_pool_size: i64,
-    /// Which of them this is; only the solicitor says so.
+    /// This connection's pool index, sent by the solicitor.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub route_pool_idx: i64,
-    /// The account that the connection is for.
+    /// The account of a dedicated route.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub route_account: String,
-    /// Names the question whether an account may get a connection of its own, and the answer.
+    /// Correlates the request to pin an account with its response.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub route_acc_add_reqid: String,
-    /// Whether who hears this as gossip passes on what follows from it.
+    /// Whether the receiver of this gossip forwards it.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gossip_mode: i64,
     /// The name of a gateway; then the INFO is not about routes.
@@ -124,62 +124,63 @@ pub struct RouteInfo {
     /// Where the servers of that cluster listen for gateways.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub gateway_urls: Vec<String>,
-    /// Where the server itself does.
+    /// The gateway URL of this server.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway_url: String,
-    /// The purpose of an INFO about a gateway.
+    /// The gateway command.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub gateway_cmd: i64,
-    /// Where the server takes leaf nodes; none or one.
+    /// The server's leaf node URL, if any.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub leafnode_urls: Vec<String>,
-    /// Says that the server is a Ringmesh.
+    /// Present if the server is Ringmesh.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub ringmesh: Option<Ringmesh>,
 }
 
-/// The information that a Ringmesh gives others beyond the protocol.
+/// Ringmesh's extension of the route INFO.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Ringmesh {
     /// The version of this extension.
     #[serde(deserialize_with = "lenient")]
     pub v: i64,
-    /// The abilities of the server beyond the protocol.
+    /// The supported protocol extensions.
     #[serde(deserialize_with = "lenient")]
     pub caps: Vec<String>,
-    /// The name of the member that stores the cluster's streams, or nothing yet; left out by a server that could not.
+    /// The JetStream bootstrap server; empty if undecided, and absent if the sender is not
+    /// eligible.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Option::is_none")]
     pub streams: Option<String>,
 }
 
 impl Ringmesh {
-    /// Whether the server has named something that it can do.
+    /// Whether the server advertises a capability.
     pub fn can(&self, what: &str) -> bool {
         self.caps.iter().any(|cap| cap == what)
     }
 }
 
-/// Which subjects may cross; a denied one may not, and without an allowed one all others may.
+/// Subject permissions. Deny takes precedence, and an empty allow list allows everything.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SubjectRules {
-    /// Those that may.
+    /// The allow list.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub allow: Vec<String>,
-    /// Those that may not.
+    /// The deny list.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "Vec::is_empty")]
     pub deny: Vec<String>,
 }
 
-/// The CONNECT of a server that dials another.
+/// The CONNECT of a soliciting server.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteConnect {
-    /// Whether the other may send back what it got; always true.
+    /// Always true.
     #[serde(deserialize_with = "lenient")]
     pub echo: bool,
-    /// Whether the other answers each line; always false.
+    /// Always false.
     #[serde(deserialize_with = "lenient")]
     pub verbose: bool,
     /// Always false.
@@ -194,7 +195,7 @@ pub struct RouteConnect {
     /// Whether the connection uses TLS.
     #[serde(deserialize_with = "lenient")]
     pub tls_required: bool,
-    /// Whether the server takes headers.
+    /// Whether the server supports headers.
     #[serde(deserialize_with = "lenient")]
     pub headers: bool,
     /// The id of the server, not its name.
@@ -203,7 +204,7 @@ pub struct RouteConnect {
     /// The name of the cluster.
     #[serde(deserialize_with = "lenient")]
     pub cluster: String,
-    /// Whether that name was made up.
+    /// Whether that name was generated.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub cluster_dynamic: bool,
     /// As in INFO.
@@ -215,21 +216,21 @@ pub struct RouteConnect {
     /// As in INFO.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub ln: bool,
-    /// The name of a gateway, which has no business here.
+    /// Set by gateways; on a route it indicates the wrong port.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub gateway: String,
-    /// The language of a client, which has no business here either.
+    /// Set by clients, which indicates the wrong port.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub lang: String,
-    /// Of old clients; not allowed.
+    /// Obsolete, and rejected.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// Of old clients; not allowed.
+    /// Obsolete, and rejected.
     #[serde(deserialize_with = "lenient", skip_serializing_if = "is_default")]
     pub new_account: bool,
 }
 
-/// JSON that is not what it should be. The connection closes without an `-ERR`.
+/// Invalid JSON, which closes the connection without `-ERR`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RouteInfoError;
 
@@ -237,7 +238,7 @@ impl RouteInfo {
     /// Reads the JSON of an INFO.
     ///
     /// # Errors
-    /// When it is no JSON object, or a known key has the wrong type.
+    /// When it is not a JSON object, or a known key has the wrong type.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
         let mut info: Self = parse(json)?;
         info.lnocu |= info.ln;
@@ -245,12 +246,12 @@ impl RouteInfo {
         Ok(info)
     }
 
-    /// Appends the line as a server writes its own INFO, with a space before the line end.
+    /// Appends a server's own INFO, which has a trailing space.
     pub fn encode_info_line(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b" \r\n");
     }
 
-    /// Appends the line as a server passes on the INFO of another, without the space.
+    /// Appends a forwarded INFO, which has none.
     pub fn encode_forwarded_line(&self, out: &mut Vec<u8>) {
         line(out, b"INFO ", self, b"\r\n");
     }
@@ -260,7 +261,7 @@ impl RouteConnect {
     /// Reads the JSON of a CONNECT.
     ///
     /// # Errors
-    /// When it is no JSON object, or a known key has the wrong type. `null` says nothing, as with clients.
+    /// When it is not a JSON object, or a known key has the wrong type. `null` is accepted, as with clients.
     pub fn parse(json: &[u8]) -> Result<Self, RouteInfoError> {
         if json.trim_ascii() == b"null" { Ok(Self::default()) } else { parse(json) }
     }
@@ -290,9 +291,9 @@ impl fmt::Display for RouteInfoError {
 
 impl std::error::Error for RouteInfoError {}
 
-/// By way of a map, in which the last of two equal keys has won.
+/// Parses through a map, so that the last duplicate key wins.
 pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, RouteInfoError> {
-    // Bytes that are no UTF-8 become replacement characters, they do not spoil the line.
+    // Invalid UTF-8 is replaced, not rejected.
     let text = String::from_utf8_lossy(json);
     let Ok(Value::Object(map)) = serde_json::from_str(&text) else {
         return Err(RouteInfoError);
@@ -301,7 +302,7 @@ pub(super) fn parse<T: DeserializeOwned>(json: &[u8]) -> Result<T, RouteInfoErro
     serde_json::from_value(Value::Object(folded)).map_err(|_| RouteInfoError)
 }
 
-/// `null` is as good as nothing.
+/// Treats `null` as the default value.
 pub(super) fn lenient<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -316,11 +317,11 @@ pub(super) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 pub(super) fn line(out: &mut Vec<u8>, verb: &[u8], value: &impl Serialize, end: &[u8]) {
     out.extend_from_slice(verb);
-    // Texts, numbers and lists of them can always be written.
+    // Serializing strings, numbers and lists cannot fail.
     let json = serde_json::to_string(value).unwrap_or_else(|_| "{}".to_owned());
     for byte in json.bytes() {
         match byte {
-            // Only strings can hold these, and peers escape what HTML would read as markup.
+            // Go's HTML-safe escaping. These bytes occur only in strings.
             b'<' => out.extend_from_slice(b"\\u003c"),
             b'>' => out.extend_from_slice(b"\\u003e"),
             b'&' => out.extend_from_slice(b"\\u0026"),
@@ -334,7 +335,7 @@ pub(super) fn line(out: &mut Vec<u8>, verb: &[u8], value: &impl Serialize, end: 
 mod tests {
     use super::*;
 
-    /// As a server of the peer's wrote it, with permissions and a port for leaf nodes.
+    /// Recorded from nats-server, with permissions and a leaf node listener.
     const REAL: &str = concat!(
         r#"{"server_id":"NB25","server_name":"A","version":"2.15.1","proto":3,"go":"go1.27.2","#,
         r#""host":"127.0.0.1","port":37839,"headers":true,"auth_required":true,"#,
@@ -346,7 +347,7 @@ mod tests {
     );
 
     #[test]
-    fn a_peers_info_is_written_back_to_the_letter() {
+    fn nats_server_info_round_trips() {
         let info = RouteInfo::parse(REAL.as_bytes()).unwrap();
         let mut out = Vec::new();
         info.encode_info_line(&mut out);
@@ -357,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peers_connect_is_written_back_to_the_letter() {
+    fn nats_server_connect_round_trips() {
         let json = concat!(
             r#"{"echo":true,"verbose":false,"pedantic":false,"user":"u","pass":"p","#,
             r#""tls_required":false,"headers":true,"name":"NB25","cluster":"C1","#,
@@ -371,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_unknown_null_or_said_twice_spoils_nothing() {
+    fn unknown_null_and_duplicate_keys_are_accepted() {
         let json = br#"{"Server_ID":"A","server_id":"B","x":{"y":[1]},"cluster":null,"ln":true}"#;
         let info = RouteInfo::parse(json).unwrap();
         assert!(info.lnoc && info.lnocu, "the newest kind of leaf interest implies the others");
@@ -380,7 +381,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_object_or_has_a_wrong_type_is_refused() {
+    fn non_object_or_wrong_type_is_rejected() {
         for json in ["", "null", "[]", "{", "{}x", r#"{"port":"1"}"#, r#"{"connect_urls":[1]}"#] {
             assert_eq!(RouteInfo::parse(json.as_bytes()), Err(RouteInfoError), "{json}");
         }

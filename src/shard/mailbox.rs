@@ -14,12 +14,12 @@ use super::subscriptions::cluster_barrier::BarrierWaiter;
 use super::subscriptions::shard_barrier::Upstream;
 use super::{Engine, ShardEvent};
 
-/// The part of what came in that the last turn has left.
+/// Mailbox input left over from the previous turn.
 #[derive(Default)]
 pub(super) struct Incoming {
     /// More may be in the mailboxes.
     has_more: bool,
-    /// Messages of another shard that were more than a turn's part for them.
+    /// A batch that exceeded the turn's budget.
     partial_batch: Option<(ShardId, MessageBatch)>,
 }
 
@@ -29,23 +29,23 @@ impl Incoming {
         !self.has_more
     }
 
-    /// Something waits for room on its way to another shard.
+    /// Requests another turn if an outgoing mailbox is full.
     pub(super) const fn note_waiting(&mut self, is_waiting: bool) {
         self.has_more |= is_waiting;
     }
 }
 
-/// Messages that are read in one turn.
+/// Mailbox messages read per turn.
 const MESSAGES_A_TURN: usize = 256;
-/// Batches among them: what they bring must leave before more comes.
+/// Batches read per turn, so that their output is flushed before more is queued.
 const BATCHES_A_TURN: usize = 8;
-/// They may cost one part in this many of a turn. The rest of a batch waits for the next one.
+/// Mailboxes get the turn's budget divided by this.
 const PARTS_FOR_MESSAGES: u64 = 2;
-/// Shards that may pass a message on before it is given up.
+/// How often a queue message may be redirected between shards before it is dropped.
 const HOPS_MAX: u8 = 8;
 
 impl Engine {
-    /// Reads what came in, as far as one turn goes.
+    /// Processes commands and mailbox messages within the turn's budget.
     pub fn read_shard_messages(&mut self) {
         self.incoming.has_more = false;
         let mut batches = 0;
@@ -108,8 +108,8 @@ impl Engine {
         }
     }
 
-    /// Posts the message that was just delivered to the shards that want it, too. A publisher that `asks` had
-    /// no recipient here: it is told when no other shard has one, either.
+    /// Posts the message that was just matched to the interested shards. With `asks`, they report
+    /// back if they have no responder.
     pub(super) fn post_to_shards(&mut self, publisher: Token, asks: bool, message: &Message<'_>) {
         let targets = &self.router.targets;
         let shards = targets.all_shards();
@@ -135,7 +135,7 @@ impl Engine {
         self.counters.mailbox_out_msgs += 1;
     }
 
-    /// Delivers messages of another shard, as many as the budget allows; one at least.
+    /// Delivers messages of a batch until the budget is spent, but at least one.
     fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
         if batch.read == 0 {
             self.counters.mailbox_in_msgs += u64::from(batch.messages);
@@ -170,9 +170,9 @@ impl Engine {
         self.settle_overflowed();
     }
 
-    /// Queue groups whose last member here has just left are served by another shard or another
-    /// server, if one has a member. It knows by then that this shard has none: that was told before the
-    /// message. Returns whether the message went anywhere.
+    /// Redirects a message for queue groups that have no local member any more. The target shard
+    /// has already received that interest update, because mailboxes are FIFO. Returns whether the
+    /// message was redirected.
     fn redirect_unserved(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> bool {
         let Origin::Shard { groups, route_groups, .. } = batched.message.origin else {
             return false;
@@ -202,8 +202,7 @@ impl Engine {
         redirected
     }
 
-    /// Tells a publisher's shard that its request found no recipient: those that wanted it have just left, or
-    /// may not have it.
+    /// Notifies the publisher's shard that its request had no responder here.
     fn report_no_responders(&mut self, batched: &BatchedMessage<'_>, number: u32) {
         let BatchedMessage { source, message } = batched;
         let Some(reply) = message.reply else { return };

@@ -64,33 +64,33 @@ const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
 /// An event that a shard reports to the control plane.
 #[derive(Debug)]
 pub enum ShardEvent {
-    /// Something happened to a route.
+    /// A route event.
     Route(RouteEvent),
-    /// Something happened to a hub of which this server is a leaf node.
+    /// An event of an outbound leaf node connection.
     Hub {
-        /// The hub's place among all of them.
+        /// The index of the remote in the configuration.
         index: usize,
         /// The event.
         event: HubEvent,
     },
-    /// Something happened to a gateway.
+    /// A gateway event.
     Gateway(GatewayEvent),
-    /// Messages that the control plane wanted.
+    /// Messages for the control plane's subscriptions.
     Deliveries(Inbound<Delivered>),
-    /// These accounts have more clients now, or fewer.
+    /// Accounts whose connection count has changed.
     Accounts(BTreeSet<AccountId>),
-    /// Clients came and went, and a subscriber wants to know.
+    /// Client connects and disconnects.
     Clients(Inbound<ClientEvent>),
-    /// A service is to decide about a client; exactly one answer must come.
+    /// An auth callout request, which must get exactly one result.
     Callout(Box<CalloutRequest>),
-    /// Ways of messages that subscribers want to hear of.
+    /// Completed message traces.
     Traces(Inbound<MessageTrace>),
 }
 
-/// How a shard tells the control plane something; it does not wait.
+/// Sends an event to the control plane without blocking.
 pub type EventSink = Box<dyn Fn(ShardEvent) + Send>;
 
-/// See the module's documentation.
+/// The state of a shard, without I/O.
 pub struct Engine {
     options: Arc<EngineOptions>,
     shared: Arc<Shared>,
@@ -98,7 +98,7 @@ pub struct Engine {
     now: Time,
     seed: u64,
     random: fastrand::Rng,
-    /// Operations that the ring gets when the turn ends.
+    /// Operations to submit at the end of the turn.
     ops: Vec<(Token, Op)>,
     links: LinkTable,
     sessions: SessionTable,
@@ -125,12 +125,12 @@ pub struct Engine {
     jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
     mqtt: MqttState,
-    /// Subscriptions of the server itself.
+    /// The number of internal subscriptions.
     internal_subscriptions: usize,
     events: control::events::PendingEvents,
     closed: VecDeque<ConnectionReport>,
     rechecks: auth::reload::Rechecks,
-    /// Clients about whom a service was asked, and has not answered.
+    /// Auth callouts in flight.
     callouts: usize,
     handshakes: handshake::tls::Handshakes,
     proxied: handshake::proxy_protocol::Proxied,
@@ -211,7 +211,7 @@ impl Engine {
         }
     }
 
-    /// A turn begins; what it handles came in at `arrived_at` at the latest.
+    /// Starts a turn. Latencies are measured from `arrived_at`.
     pub fn begin_turn(&mut self, now: Time, arrived_at: Time) {
         self.now = now;
         self.mail.now = now;
@@ -223,7 +223,7 @@ impl Engine {
         conn::route::decode_deferred(self);
     }
 
-    /// Something that was pushed has come back.
+    /// Handles a completion from the ring.
     pub fn complete(&mut self, completion: Completion) {
         let Completion { token, outcome } = completion;
         match outcome {
@@ -243,8 +243,8 @@ impl Engine {
         }
     }
 
-    /// The turn's work is done: bytes that it queued leave, and clients that may go on go on. A clock is
-    /// read to measure what sealing costs, and for nothing else. Bulk and streams may be left for the next turn.
+    /// Ends a turn: runs deferred work and timers, resumes publishers and flushes. Bulk input and
+    /// JetStream may be left for the next turn. `clock` only measures transport encoding.
     pub fn end_turn(&mut self, clock: &dyn Fn() -> Time) {
         let should_yield = self.should_yield();
         if !should_yield {
@@ -269,7 +269,7 @@ impl Engine {
         self.incoming.note_waiting(is_waiting);
     }
 
-    /// The operations that the turn asked for; the vector keeps its memory here.
+    /// The operations to submit. Drain the vector, so that its capacity is reused.
     pub fn take_ops(&mut self) -> &mut Vec<(Token, Op)> {
         &mut self.ops
     }
@@ -277,7 +277,7 @@ impl Engine {
     /// How long the next turn may wait.
     #[must_use]
     pub fn wait(&self) -> Duration {
-        /// Nothing is so far away that a turn now and then would hurt.
+        /// The maximum sleep.
         const LONGEST: Duration = Duration::from_secs(60);
         if !self.is_at_rest() || self.sends.is_awaited() || self.accepting.is_closing() {
             return Duration::ZERO;
@@ -287,7 +287,7 @@ impl Engine {
         timer.min(self.backpressure.tick().unwrap_or(LONGEST))
     }
 
-    /// Whether nothing is left for another turn; what is left may come up after its part of a turn's end.
+    /// Whether no work is pending. A late stage of `end_turn` can create work for an earlier one.
     fn is_at_rest(&self) -> bool {
         let is_read = self.incoming.is_at_rest()
             && self.routes.is_at_rest()
@@ -303,18 +303,18 @@ impl Engine {
         is_read && is_told && !self.barriers.is_asked() && !self.links.has_dirty()
     }
 
-    /// Whether the shard was told to end, and has.
+    /// Whether shutdown is complete.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.accepting.is_ending() && self.links.is_empty() && self.jetstream_host.is_durable()
     }
 
-    /// A turn's work is done and handed to the ring, at `clock`.
+    /// Records the duration of a turn that ended at `clock`.
     pub fn measure_turn(&mut self, clock: Time) {
         self.latency.end_turn(self.now, clock);
     }
 
-    /// Takes over what the ring has counted.
+    /// Copies the ring's counters.
     pub fn note_ring(&mut self, ring: &ring::Counters) {
         self.counters.spins = ring.spins;
         self.counters.sleeps = ring.sleeps;
@@ -322,7 +322,7 @@ impl Engine {
         self.counters.enters = ring.enters;
     }
 
-    /// An accept ended with an error.
+    /// Counts an accept error.
     pub fn note_accept_error(&mut self) {
         self.counters.accept_errors += 1;
     }

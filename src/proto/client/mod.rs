@@ -1,14 +1,13 @@
-//! The protocol from a client to the server: one control line at a time.
+//! The parser for the client protocol.
 //!
-//! [`next`] looks at the first bytes of a buffer and keeps no state, so that a line cut in two is
-//! simply parsed again when more of it is there. Payloads are not lines: after a
-//! [`ClientOp::Publish`] the caller takes [`Publish::size`] bytes and then asks [`payload_end`].
+//! [`next`] parses one control line and is stateless: an incomplete line is parsed again when more
+//! input arrives. After a [`ClientOp::Publish`] the caller consumes [`Publish::size`] bytes and
+//! calls [`payload_end`].
 //!
-//! The parser knows no subjects, no limits but the length of a line, and no session; what a session
-//! allows is asked of [`Publish::check`].
+//! Session limits are checked separately, by [`Publish::check`].
 //!
-//! Invariant: whether a line fails, and how, does not depend on where the stream was cut. A wrong
-//! verb fails at its first wrong byte, as clients that probe a port expect.
+//! Invariant: the result does not depend on how the input is fragmented. An unknown verb fails at
+//! its first wrong byte, as port probes expect.
 
 use std::fmt;
 
@@ -23,7 +22,7 @@ use crate::base::subject::{Subject, SubjectError};
 /// One operation of a client. All slices borrow the receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientOp<'a> {
-    /// `CONNECT {json}`; the bytes are what stands after the verb, not looked at yet.
+    /// `CONNECT {json}`, with the unparsed JSON.
     Connect(&'a [u8]),
     /// `PUB` or `HPUB`; the message follows in the stream.
     Publish(Publish<'a>),
@@ -33,15 +32,15 @@ pub enum ClientOp<'a> {
         subject: &'a [u8],
         /// The queue group to join.
         queue: Option<&'a [u8]>,
-        /// The client's name for the subscription: any token.
+        /// The subscription id: any token.
         sid: &'a [u8],
     },
     /// `UNSUB sid [max]`.
     Unsubscribe {
-        /// The client's name for the subscription.
+        /// The subscription id.
         sid: &'a [u8],
-        /// Deliveries, counted from SUB, after which it ends; 0 is now. A `max` that is no size
-        /// means now, too.
+        /// The auto-unsubscribe limit, counted from SUB. 0 or an invalid number unsubscribes
+        /// immediately.
         max: u64,
     },
     /// `PING`.
@@ -52,21 +51,20 @@ pub enum ClientOp<'a> {
     Info,
     /// `+OK`, ignored.
     Ok,
-    /// `-ERR text`; the client gives up, and the connection closes with
-    /// [`CloseReason::ParseError`].
+    /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
     Err(&'a [u8]),
 }
 
 /// The control line of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// The subject, not validated: it may hold empty tokens and wildcards.
+    /// The subject, which may contain empty tokens and wildcards.
     pub subject: &'a Subject,
-    /// Where answers go.
+    /// The reply subject.
     pub reply: Option<&'a Subject>,
     /// How many of the `size` bytes are headers; `None` is PUB, `Some(0)` an HPUB without any.
     pub header_len: Option<u32>,
-    /// Bytes of headers and payload, without the CRLF behind them. Below 1,000,000,000.
+    /// The size of headers and payload, excluding the CRLF. Below 1,000,000,000.
     pub size: u32,
 }
 
@@ -75,7 +73,7 @@ pub struct Publish<'a> {
 pub struct PublishLimits {
     /// The largest `size`, in bytes.
     pub max_payload: u32,
-    /// Whether the client said in CONNECT that it knows headers.
+    /// Whether CONNECT enabled headers.
     pub headers: bool,
 }
 
@@ -97,7 +95,7 @@ impl Publish<'_> {
     }
 }
 
-/// The outcome of one look at the buffer.
+/// The result of parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// A whole control line.
@@ -107,23 +105,23 @@ pub enum Step<'a> {
         /// Its length in bytes, with the line end.
         line_len: usize,
     },
-    /// More bytes are needed to tell.
+    /// More input is needed.
     Incomplete,
-    /// The connection cannot go on.
+    /// A fatal protocol error.
     Failed(ParseError),
 }
 
-/// Why a client's bytes end its connection. The client is at fault in each case.
+/// A protocol error by a client, which closes its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParseError {
-    /// The line starts with no operation of a client, or a payload lacks its line end.
+    /// An unknown verb, or a payload without its CRLF.
     UnknownOperation,
     /// The arguments are longer than `max_control_line`.
     ControlLineTooLong {
         /// The limit, in bytes.
         max: usize,
     },
-    /// Too few or too many arguments, a size that is none, or JSON that is none.
+    /// A wrong number of arguments, an invalid size or invalid JSON.
     BadArguments,
     /// The subject or reply subject of a message is invalid.
     InvalidSubject(SubjectError),
@@ -131,7 +129,7 @@ pub enum ParseError {
     HeadersNotSupported,
     /// The message is larger than `max_payload`.
     PayloadTooLarge {
-        /// What was announced, in bytes.
+        /// The declared size, in bytes.
         size: u32,
         /// The limit, in bytes.
         max: u32,
@@ -182,9 +180,9 @@ impl std::error::Error for ParseError {}
 
 /// Parses the control line at the start of `bytes`.
 ///
-/// `max_control_line` bounds the arguments, in bytes. White space behind the verb counts too, but
-/// for one separator, and so do the ignored words behind PING, so that the caller's buffer never
-/// needs more than [`control_line_bytes_max`](crate::base::limits::control_line_bytes_max).
+/// `max_control_line` limits the arguments, in bytes. Extra whitespace after the verb and ignored
+/// text after PING count too, so the caller never buffers more than
+/// [`control_line_bytes_max`](crate::base::limits::control_line_bytes_max).
 #[inline(always)]
 pub fn next(bytes: &[u8], max_control_line: usize) -> Step<'_> {
     match plain_publish(bytes, max_control_line) {
@@ -193,10 +191,9 @@ pub fn next(bytes: &[u8], max_control_line: usize) -> Step<'_> {
     }
 }
 
-/// Looks for the CRLF behind a payload, in the bytes that follow it.
+/// Checks for the CRLF after a payload.
 ///
-/// `true` means that it is there and that 2 bytes must be skipped, `false` that more bytes are
-/// needed.
+/// Returns true if it is present, and false if more input is needed.
 ///
 /// # Errors
 /// [`ParseError::UnknownOperation`] where something else follows; a bare LF is not enough here.
@@ -209,8 +206,7 @@ pub const fn payload_end(bytes: &[u8]) -> Result<bool, ParseError> {
     }
 }
 
-/// The verb of the line that `bytes` begin with, in capitals, and what stands behind it and the blanks
-/// up to the line end; for the log, which shows lines as they were written.
+/// The upper-case verb and the raw arguments of the first line, for logging.
 #[must_use]
 pub fn verb_and_args(bytes: &[u8]) -> Option<(&'static [u8], &[u8])> {
     let Opening::Verb(_, args_start) = find_verb(bytes, &VERBS) else { return None };
@@ -223,17 +219,16 @@ pub fn verb_and_args(bytes: &[u8]) -> Option<(&'static [u8], &[u8])> {
 
 /// Whether the first byte allows the line to become a CONNECT.
 ///
-/// While credentials are awaited, any other first byte is an authorization violation at once, not
-/// only when its line is whole.
+/// Before authentication, any other first byte is an immediate authorization violation.
 pub const fn may_be_connect(bytes: &[u8]) -> bool {
     matches!(bytes, [] | [b'C' | b'c', ..])
 }
 
-/// The fast path: a PUB or HPUB as clients write it, with single spaces and a CRLF, all there.
+/// The fast path: a complete PUB or HPUB line with single spaces and CRLF.
 ///
-/// It answers `None` for everything else, also where something is wrong, and leaves the judgement
-/// to [`any_line`]. Inlined with its helpers: the position of the next line hangs on what they
-/// return, and passing that through memory cost a quarter of the time of a line.
+/// Returns `None` for anything else, including errors, which [`any_line`] handles. It is inlined
+/// with its helpers, because returning the next offset through memory cost a quarter of the parse
+/// time.
 #[inline(always)]
 fn plain_publish(bytes: &[u8], max_control_line: usize) -> Option<(Publish<'_>, usize)> {
     const PUB: u32 = u32::from_le_bytes(*b"pub ");
@@ -293,7 +288,7 @@ const VERBS: [VerbName<Verb>; 10] = [
     (b"-ERR", Verb::Err, true),
 ];
 
-/// Parses any control line; right for every line, quick for none.
+/// The general parser for any control line.
 fn any_line(bytes: &[u8], max_control_line: usize) -> Step<'_> {
     let (verb, args_start) = match find_verb(bytes, &VERBS) {
         Opening::Verb(verb, args_start) => (verb, args_start),
@@ -374,8 +369,7 @@ fn unsubscribe(args: &[u8]) -> Result<ClientOp<'_>, ParseError> {
     }
 }
 
-/// HPUB takes four words, no operation more. SUB and UNSUB split at a lone CR, too; PUB and HPUB
-/// keep it in the word.
+/// Splits up to four arguments. SUB and UNSUB also split at a lone CR; PUB and HPUB do not.
 fn words(args: &[u8], is_separator: fn(&u8) -> bool) -> Result<Words<'_, 4>, ParseError> {
     Words::split(args, is_separator).ok_or(ParseError::BadArguments)
 }

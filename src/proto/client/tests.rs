@@ -1,4 +1,4 @@
-//! The expected outcome of each line was asked of nats-server 2.15.1 over a socket, byte by byte.
+//! The expected results were recorded from nats-server 2.15.1.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::base::subject::valid;
 
 const MAX: usize = MAX_CONTROL_LINE_DEFAULT;
 
-/// Checks a line, and that every part of it asks for more or already fails as the whole does.
+/// Checks a line, and that each prefix is incomplete or fails with the same error.
 #[track_caller]
 fn check(line: &[u8], expected: Result<ClientOp<'_>, ParseError>) {
     let step = match expected {
@@ -88,7 +88,7 @@ fn a_publish_with_a_control_character_is_rejected() {
 }
 
 #[test]
-fn a_publish_with_a_wrong_form_closes_silently() {
+fn malformed_publish_closes_silently() {
     refuse(
         &[
             b"PUB foo 5 extra junk\r\n",
@@ -147,7 +147,7 @@ fn a_subscription_has_a_subject_an_optional_queue_and_a_sid() {
 }
 
 #[test]
-fn an_unsubscription_without_a_usable_max_is_meant_now() {
+fn unsub_with_an_invalid_max_is_immediate() {
     for (line, max) in [
         (&b"UNSUB 1\r\n"[..], 0),
         (b"UNSUB 1 0\r\n", 0),
@@ -188,7 +188,7 @@ fn connect_needs_no_blank_before_its_json() {
 }
 
 #[test]
-fn an_info_is_ignored_if_it_can_be_read() {
+fn valid_info_is_ignored() {
     for line in ["INFO {}\r\n", "INFO{}\r\n", "info null\n", "INFO {\"zz\":1} \r\n"] {
         check(line.as_bytes(), Ok(ClientOp::Info));
     }
@@ -258,7 +258,7 @@ fn check_limit(verb: &str, args_len: usize, end: &str, expected_to_fit: bool) {
 }
 
 #[test]
-fn the_arguments_of_a_line_are_bounded_whether_it_is_whole_or_not() {
+fn complete_and_incomplete_lines_are_bounded() {
     for verb in ["PUB", "SUB", "UNSUB", "PING", "CONNECT", "-ERR", "+OK", "pub"] {
         for end in ["\r\n", "\n", "\r", ""] {
             check_limit(verb, MAX, end, true);
@@ -270,7 +270,7 @@ fn the_arguments_of_a_line_are_bounded_whether_it_is_whole_or_not() {
 }
 
 #[test]
-fn a_line_at_the_limit_waits_for_the_byte_behind_its_carriage_return() {
+fn line_at_the_limit_waits_for_the_byte_after_cr() {
     let line = [&b"PUB "[..], &vec![b'a'; MAX], b"\r"].concat();
     assert_eq!(next(&line, MAX), Step::Incomplete);
     let longer = [&line[..], b"x"].concat();
@@ -317,7 +317,7 @@ fn a_message_is_checked_before_its_payload_is_read() {
 }
 
 #[test]
-fn each_failure_has_its_reason_and_its_words() {
+fn errors_map_to_close_reasons_and_texts() {
     use CloseReason::{MaxControlLineExceeded, MaxPayloadExceeded, ProtocolViolation};
     for (error, reason, text) in [
         (ParseError::UnknownOperation, ProtocolViolation, Some("Unknown Protocol Operation")),
@@ -345,7 +345,7 @@ fn only_a_c_may_become_connect() {
     assert!(!may_be_connect(b"P") && !may_be_connect(b"\r\n"));
 }
 
-/// Takes a stream that arrives in pieces as a caller does: returns the operations, and how it ends.
+/// Parses fragmented input. Returns the operations and the final error, if any.
 fn run(pieces: &[&[u8]], max: usize) -> (Vec<String>, Option<ParseError>) {
     let mut ops = Vec::new();
     let mut buffer = Vec::new();
@@ -382,7 +382,7 @@ fn drain(buffer: &mut Vec<u8>, max: usize, ops: &mut Vec<String>) -> Result<(), 
     }
 }
 
-/// Streams that are mostly protocol, with all its separators, and now and then anything.
+/// Mostly valid protocol, mixed with fragments and random bytes.
 fn stream() -> impl Strategy<Value = Vec<u8>> {
     let piece = prop_oneof![
         6 => prop::sample::select(vec![
@@ -402,7 +402,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn a_stream_cut_anywhere_gives_the_same_operations(
+    fn fragmentation_does_not_change_the_operations(
         stream in stream(),
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         max in 4_usize..40,
@@ -427,7 +427,7 @@ proptest! {
     }
 
     #[test]
-    fn the_fast_path_takes_what_clients_write(
+    fn fast_path_accepts_canonical_lines(
         subject in "[a-zA-Z0-9_.$é]{1,40}",
         reply in prop::option::of("_INBOX[.a-zA-Z0-9]{1,30}"),
         header_len in prop::option::of(0_u32..10_000),
@@ -451,7 +451,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes: Vec<u8>, max in 0_usize..50) {
+    fn arbitrary_input_does_not_panic(bytes: Vec<u8>, max in 0_usize..50) {
         next(&bytes, max);
     }
 }

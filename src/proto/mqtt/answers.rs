@@ -1,28 +1,28 @@
-//! Packets for clients.
+//! Encoders for server-to-client packets.
 
 use super::{Answer, Qos};
 
-/// The answer to a CONNECT.
+/// A CONNACK return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Connack {
-    /// The client is in.
+    /// Connection accepted.
     Accepted {
-        /// Its session was there before.
+        /// The Session Present flag.
         is_known: bool,
     },
-    /// The version is not spoken here.
+    /// Unacceptable protocol version.
     Version,
-    /// The client's name for its session cannot be used.
+    /// Identifier rejected.
     ClientId,
-    /// The user or the password cannot be used.
+    /// Bad user name or password.
     BadLogin,
-    /// The client may not come in.
+    /// Not authorized.
     Refused,
-    /// Messages of QoS 2 are not taken, and its will would be one.
+    /// The will has QoS 2, which is disabled.
     Will,
 }
 
-/// Writes the answer to a CONNECT.
+/// Appends CONNACK.
 pub fn connack(out: &mut Vec<u8>, answer: Connack) {
     let (is_known, code) = match answer {
         Connack::Accepted { is_known } => (u8::from(is_known), 0),
@@ -35,14 +35,14 @@ pub fn connack(out: &mut Vec<u8>, answer: Connack) {
     out.extend_from_slice(&[0x20, 2, is_known, code]);
 }
 
-/// Writes an answer to a message.
+/// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
 pub fn acknowledge(out: &mut Vec<u8>, answer: Answer, id: u16) {
     let [high, low] = id.to_be_bytes();
     out.extend_from_slice(&[answer.head(), 2, high, low]);
 }
 
-/// Writes the answer to a SUBSCRIBE: for each filter the level that is granted, or none. The answer to an UNSUBSCRIBE
-/// has no list.
+/// Appends SUBACK, with the granted QoS or a failure for each filter. Without a list, appends
+/// UNSUBACK.
 pub fn suback(out: &mut Vec<u8>, id: u16, granted: Option<&[Option<Qos>]>) {
     let levels = granted.unwrap_or_default();
     out.push(if granted.is_some() { 0x90 } else { 0xb0 });
@@ -51,36 +51,36 @@ pub fn suback(out: &mut Vec<u8>, id: u16, granted: Option<&[Option<Qos>]>) {
     out.extend(levels.iter().map(|level| level.map_or(0x80, Qos::bits)));
 }
 
-/// Writes the answer to a PINGREQ.
+/// Appends PINGRESP.
 pub fn pong(out: &mut Vec<u8>) {
     out.extend_from_slice(&[0xd0, 0]);
 }
 
-/// A message as far as its payload.
+/// The fixed and variable headers of a PUBLISH.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishHead<'a> {
-    /// Where it was published.
+    /// The topic name.
     pub topic: &'a [u8],
-    /// How surely it arrives.
+    /// The QoS level.
     pub qos: Qos,
-    /// It was there before the client subscribed.
+    /// The RETAIN flag.
     pub is_retained: bool,
-    /// It may have come before.
+    /// The DUP flag.
     pub is_repeated: bool,
-    /// The id of the packet, from QoS 1 on.
+    /// The packet id, for QoS 1 and 2.
     pub id: u16,
     /// The length of the payload.
     pub size: usize,
 }
 
 impl PublishHead<'_> {
-    /// The most bytes that it may have.
+    /// The maximum encoded length.
     #[must_use]
     pub const fn len_max(&self) -> usize {
         self.topic.len() + 9
     }
 
-    /// Writes it; the topic has at most 65,535 bytes.
+    /// Appends the headers. The topic must not exceed 65,535 bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let flags = u8::from(self.is_repeated) << 3 | self.qos.bits() << 1;
         out.push(0x30 | flags | u8::from(self.is_retained));

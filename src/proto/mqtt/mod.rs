@@ -1,7 +1,7 @@
-//! MQTT 3.1.1: packets of clients, one at a time, and those that they get.
+//! The MQTT 3.1.1 codec.
 //!
-//! [`next`] looks at the first bytes of a buffer and keeps no state, so that a packet cut in two is simply looked at
-//! again when more of it is there. It is parsed once it is whole, and [`missing`] says how much it lacks.
+//! [`next`] is stateless and parses a packet once it is complete. [`missing`] returns how many more
+//! bytes that takes.
 
 mod answers;
 pub mod record;
@@ -16,10 +16,10 @@ use std::fmt;
 
 /// The largest packet id, and how many a session has.
 pub const IDS: u16 = u16::MAX;
-/// The most bytes that a packet's length takes.
+/// The maximum size of the Remaining Length field.
 const LENGTH_BYTES: usize = 4;
 
-/// How surely a message arrives.
+/// A quality of service level.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Qos {
     /// At most once.
@@ -32,7 +32,7 @@ pub enum Qos {
 }
 
 impl Qos {
-    /// The level that two bits stand for.
+    /// Decodes the two QoS bits.
     #[must_use]
     pub const fn from_bits(bits: u8) -> Option<Self> {
         match bits {
@@ -53,33 +53,33 @@ impl Qos {
 /// One packet of a client. All slices borrow the receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Packet<'a> {
-    /// The client introduces itself.
+    /// CONNECT.
     Connect(Connect<'a>),
-    /// A message.
+    /// PUBLISH.
     Publish(Publish<'a>),
-    /// An answer to a message, by its id.
+    /// An acknowledgement and its packet id.
     Answer(Answer, u16),
-    /// The client wants messages.
+    /// SUBSCRIBE.
     Subscribe {
         /// The id of the packet.
         id: u16,
-        /// The messages that it wants.
+        /// The topic filters and their requested QoS.
         filters: Filters<'a>,
     },
-    /// The client does not want them any more.
+    /// UNSUBSCRIBE.
     Unsubscribe {
         /// The id of the packet.
         id: u16,
-        /// The messages that it wanted; the levels mean nothing.
+        /// The topic filters. Their QoS is meaningless.
         filters: Filters<'a>,
     },
-    /// The client asks whether the server is there.
+    /// PINGREQ.
     Ping,
-    /// The client leaves.
+    /// DISCONNECT.
     Disconnect,
 }
 
-/// The answers by which both sides agree on what has arrived.
+/// The acknowledgement packets of QoS 1 and 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
     /// PUBACK: a message of QoS 1 has arrived.
@@ -107,13 +107,13 @@ impl Answer {
 /// A CONNECT.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Connect<'a> {
-    /// Its name for its session; it may be empty.
+    /// The client identifier, which may be empty.
     pub client_id: &'a str,
-    /// The session ends with the connection.
+    /// The Clean Session flag.
     pub is_clean: bool,
-    /// Seconds within which it says something; 0 for no such promise.
+    /// The keep-alive interval in seconds; 0 disables it.
     pub keep_alive: u16,
-    /// The message that others get when it is lost.
+    /// The will message.
     pub will: Option<Publish<'a>>,
     /// The user.
     pub user: Option<&'a str>,
@@ -124,21 +124,21 @@ pub struct Connect<'a> {
 /// A PUBLISH, or a will.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// Where it is published.
+    /// The topic name.
     pub topic: &'a str,
-    /// How surely it arrives.
+    /// The QoS level.
     pub qos: Qos,
-    /// Those who subscribe later get it, too.
+    /// The RETAIN flag.
     pub is_retained: bool,
-    /// It may have come before.
+    /// The DUP flag.
     pub is_repeated: bool,
     /// The id of the packet; 0 without one.
     pub id: u16,
-    /// The message.
+    /// The payload.
     pub payload: &'a [u8],
 }
 
-/// The filters of a SUBSCRIBE or an UNSUBSCRIBE, which were checked.
+/// The validated filters of a SUBSCRIBE or UNSUBSCRIBE.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filters<'a> {
     bytes: &'a [u8],
@@ -157,50 +157,50 @@ impl<'a> Iterator for Filters<'a> {
     }
 }
 
-/// The outcome of one look at the buffer.
+/// The result of parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// More bytes are needed.
     Incomplete,
     /// A whole packet, and its length in bytes.
     Packet(Packet<'a>, usize),
-    /// The client is not served any more.
+    /// A fatal protocol error.
     Failed(Refusal),
 }
 
-/// Why a client is not served any more.
+/// An invalid packet, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The packet is longer than it may be.
+    /// The packet exceeds the size limit.
     TooLong,
-    /// The packet does not say what its length says.
+    /// The contents do not match the Remaining Length.
     Truncated,
-    /// No such packet comes from a client, or not with these flags.
+    /// The packet type or its flags are invalid for a client.
     Unexpected(u8),
-    /// A text is no UTF-8.
+    /// A string is not valid UTF-8, or contains NUL.
     NoText,
     /// A client of another protocol, or of an older version of this one.
     Protocol,
-    /// The version is one that the server does not speak; the client is told.
+    /// An unsupported newer version; reported in CONNACK.
     Version(u8),
-    /// The client's name for its session is not usable; the client is told.
+    /// An invalid client identifier; reported in CONNACK.
     ClientId,
     /// A reserved flag is set, or flags contradict each other.
     Flags,
-    /// A user has no name; the client is told.
+    /// An empty user name; reported in CONNACK.
     EmptyUser,
-    /// No such quality of service exists.
+    /// An invalid QoS.
     Qos,
-    /// A packet that needs an id has none.
+    /// The packet id is 0.
     NoId,
     /// A list of filters, or a filter, is empty.
     NoFilter,
-    /// A topic is not usable.
+    /// An invalid topic.
     Topic(topic::Refusal),
 }
 
 impl Refusal {
-    /// The code by which a CONNECT is answered, if it is.
+    /// The CONNACK to send before closing, if any.
     #[must_use]
     pub const fn answer(self) -> Option<Connack> {
         match self {
@@ -232,7 +232,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// How many bytes the packet lacks that `bytes` begin with, as far as they say it; 0 when it is whole or too long.
+/// A lower bound on the bytes that the first packet lacks; 0 if it is complete or too long.
 #[must_use]
 pub fn missing(bytes: &[u8], max: usize) -> usize {
     match frame(bytes, max) {
@@ -242,7 +242,7 @@ pub fn missing(bytes: &[u8], max: usize) -> usize {
     }
 }
 
-/// Where a packet's contents begin, and how long they are; `None` while that is not known.
+/// The length of the fixed header and the Remaining Length; `None` if incomplete.
 fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, Refusal> {
     let mut len = 0;
     for (at, byte) in bytes.iter().skip(1).take(LENGTH_BYTES).enumerate() {
@@ -254,7 +254,7 @@ fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, Refusal> {
     if bytes.len() > LENGTH_BYTES { Err(Refusal::TooLong) } else { Ok(None) }
 }
 
-/// Looks at the packet that `bytes` begin with. Its contents have at most `max` bytes.
+/// Parses the first packet. `max` limits its Remaining Length.
 #[must_use]
 pub fn next(bytes: &[u8], max: usize) -> Step<'_> {
     let (head_len, len) = match frame(bytes, max) {
@@ -337,7 +337,7 @@ fn connect(mut rest: Rest<'_>) -> Result<Connect<'_>, Refusal> {
     }
     let (is_clean, keep_alive) = (has(CLEAN), rest.number()?);
     let client_id = rest.text()?;
-    // It is a part of subjects.
+    // The client id becomes a subject token.
     let is_odd = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
     if (client_id.is_empty() && !is_clean)
         || client_id.contains(is_odd)
@@ -361,7 +361,7 @@ fn connect(mut rest: Rest<'_>) -> Result<Connect<'_>, Refusal> {
     Ok(Connect { client_id, is_clean, keep_alive, will, user, password })
 }
 
-/// The contents of a packet that have not been looked at.
+/// A cursor over a packet's contents.
 struct Rest<'a>(&'a [u8]);
 
 impl<'a> Rest<'a> {

@@ -1,4 +1,4 @@
-//! Sessions of clients as JSON, as nats-server keeps them in the stream `$MQTT_sess`.
+//! The JSON format of sessions in the `$MQTT_sess` stream, compatible with nats-server.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,20 +10,20 @@ use crate::base::subject;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The short name of the server that has written it.
+    /// The node hash of the server that wrote it.
     pub origin: String,
-    /// The client's name.
+    /// The client identifier.
     pub id: String,
-    /// It ends with the connection.
+    /// The Clean Session flag.
     #[serde(rename = "clean", skip_serializing_if = "is_false")]
     pub is_clean: bool,
-    /// The client's filters, as subjects, and how surely their messages arrive.
+    /// The QoS of each subscription, by subject.
     #[serde(rename = "subs", skip_serializing_if = "BTreeMap::is_empty")]
     pub filters: BTreeMap<String, u8>,
-    /// The consumers of messages that arrive surely, by their filters.
+    /// The consumers of QoS 1 and 2 subscriptions, by subject.
     #[serde(rename = "cons", skip_serializing_if = "BTreeMap::is_empty")]
     pub consumers: BTreeMap<String, Consumer>,
-    /// The consumer of packets that the client may forget.
+    /// The consumer of PUBREL packets.
     #[serde(rename = "pubrel", skip_serializing_if = "Option::is_none")]
     pub releases: Option<Consumer>,
 }
@@ -63,23 +63,23 @@ impl Record {
 pub struct Consumer {
     /// Its name.
     pub durable_name: String,
-    /// `new`: it has what comes after it.
+    /// `new`.
     pub deliver_policy: String,
     /// `explicit`.
     pub ack_policy: String,
-    /// Nanoseconds until a message comes again that is not acknowledged.
+    /// The redelivery timeout, in nanoseconds.
     pub ack_wait: u64,
-    /// The subjects that it has.
+    /// The filter subject.
     pub filter_subject: String,
     /// `instant`.
     pub replay_policy: String,
-    /// How many messages may wait for that.
+    /// The limit on unacknowledged messages.
     pub max_ack_pending: u16,
-    /// Where it sends them.
+    /// The delivery subject.
     pub deliver_subject: String,
-    /// Copies of it; 0 for as many as the stream has.
+    /// The replica count; 0 inherits the stream's.
     pub num_replicas: u8,
-    /// Nanoseconds after which it ends while its client is away; 0 for never.
+    /// Nanoseconds of inactivity after which it is deleted; 0 for never.
     #[serde(skip_serializing_if = "is_zero")]
     pub inactive_threshold: u64,
     /// It is kept in memory.
@@ -87,12 +87,12 @@ pub struct Consumer {
     pub is_in_memory: bool,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_false(value: &bool) -> bool {
     !*value
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_zero(value: &u64) -> bool {
     *value == 0
 }
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_session_of_the_peer_is_read_and_written_as_it_was() {
+    fn nats_server_session_round_trips() {
         let consumer = r#"{"durable_name":"GR5IGR3G_u97","deliver_policy":"new","ack_policy":"explicit","ack_wait":1000000000,"filter_subject":"$MQTT.msgs.x","replay_policy":"instant","max_ack_pending":3,"deliver_subject":"$MQTT.sub.u8L","num_replicas":0}"#;
         let text = format!(
             r#"{{"origin":"8upC0l97","id":"a","subs":{{"x.>":1,"y":0}},"cons":{{"x fwc":{consumer}}},"pubrel":{consumer}}}"#

@@ -21,7 +21,7 @@ fn parse(hex: &str) -> Result<String, Refusal> {
 }
 
 #[test]
-fn packets_of_clients_say_what_the_standard_says() {
+fn valid_packets_are_parsed() {
     let check = |hex: &str, part: &str| {
         let packet = parse(hex).unwrap();
         assert!(packet.contains(part), "{packet}");
@@ -44,7 +44,7 @@ fn packets_of_clients_say_what_the_standard_says() {
 }
 
 #[test]
-fn broken_packets_have_their_reasons() {
+fn malformed_packets_are_rejected() {
     let check = |hex: &str, refusal: Refusal| assert_eq!(parse(hex), Err(refusal), "{hex}");
     check("10 0e 00 04 4d 51 54 58 04 02 00 3c 00 02 63 31", Refusal::Protocol);
     check("10 0e 00 04 4d 51 54 54 05 02 00 3c 00 02 63 31", Refusal::Version(5));
@@ -65,7 +65,7 @@ fn broken_packets_have_their_reasons() {
 }
 
 #[test]
-fn topics_and_subjects_mean_the_same_on_both_sides() {
+fn topics_convert_to_subjects_and_back() {
     let check = |topic: &str, subject: &str| {
         assert_eq!(topic::subject(topic).as_deref(), Ok(subject), "{topic}");
         let mut out = Vec::new();
@@ -92,7 +92,7 @@ fn topics_and_subjects_mean_the_same_on_both_sides() {
 }
 
 #[test]
-fn filters_become_filters() {
+fn topic_filters_convert_to_subject_filters() {
     let check = |filter: &str, subject: Option<&str>| {
         assert_eq!(topic::filter(filter).ok().as_deref(), subject, "{filter}");
     };
@@ -109,7 +109,7 @@ fn filters_become_filters() {
 
 proptest! {
     #[test]
-    fn a_topic_comes_back_as_it_was(topic in "[a-c/.$ä]{1,12}") {
+    fn topic_round_trips(topic in "[a-c/.$ä]{1,12}") {
         let subject = topic::subject(&topic).unwrap();
         prop_assert!(crate::base::subject::is_valid_literal(subject.as_bytes()), "{}", subject);
         let mut out = Vec::new();
@@ -118,7 +118,7 @@ proptest! {
     }
 
     #[test]
-    fn a_message_is_read_as_it_was_written(
+    fn publish_round_trips(
         topic in "[a-z]{1,200}", payload in proptest::collection::vec(any::<u8>(), 0..300), id in 1..=IDS,
     ) {
         let head = PublishHead {

@@ -1,7 +1,7 @@
-//! Topics as subjects, and back.
+//! Conversion between MQTT topics and NATS subjects.
 //!
-//! Levels become tokens. No level has a slash, so slashes stand for what a token cannot be: an empty level is `/`,
-//! and a dot within a level is `//`.
+//! Levels become tokens. A level cannot contain a slash, so slashes serve as escapes: an empty
+//! level is `/`, and a dot is `//`.
 
 use std::fmt;
 
@@ -11,14 +11,14 @@ use crate::base::subject::Bounds;
 pub const BOUNDS: Bounds =
     Bounds { bytes: Bounds::INPUT.bytes / 2, tokens: Bounds::INPUT.tokens / 4 };
 
-/// Why a topic cannot be used.
+/// Why a topic is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// It is empty.
     Empty,
     /// It has a character that subjects cannot have, or a level that is a wildcard of subjects.
     Character,
-    /// A message goes to one topic, and this names many.
+    /// A topic name contains a wildcard.
     Wildcard,
     /// `#` is not the last level, or a wildcard is not a level of its own.
     Filter,
@@ -38,10 +38,10 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Looks whether a message may have this topic.
+/// Validates a topic name.
 ///
 /// # Errors
-/// The reason, if it may not.
+/// If the topic name is invalid.
 pub fn check(topic: &str) -> Result<(), Refusal> {
     if topic.contains(['+', '#']) {
         return Err(Refusal::Wildcard);
@@ -69,16 +69,16 @@ fn check_levels(topic: &str) -> Result<(), Refusal> {
 /// The subject of a message's topic.
 ///
 /// # Errors
-/// The reason, if a message may not have this topic.
+/// If the topic name is invalid.
 pub fn subject(topic: &str) -> Result<String, Refusal> {
     check(topic)?;
     Ok(tokens(topic))
 }
 
-/// The subject of a filter. One that ends with `.>` also means the subject without that.
+/// Converts a topic filter. In MQTT, a result that ends in `.>` also matches its parent.
 ///
 /// # Errors
-/// The reason, if it is no filter.
+/// If the filter is invalid.
 pub fn filter(filter: &str) -> Result<String, Refusal> {
     check_levels(filter)?;
     let last = filter.split('/').count() - 1;
@@ -112,7 +112,7 @@ fn tokens(topic: &str) -> String {
     subject
 }
 
-/// Writes the topic of a subject. Says whether it has one.
+/// Converts a subject to a topic. Returns false if it has no valid equivalent.
 #[must_use]
 pub fn write(subject: &[u8], out: &mut Vec<u8>) -> bool {
     out.clear();

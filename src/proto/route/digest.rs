@@ -1,14 +1,13 @@
-//! The interest of a server in an account, summed up in one line.
+//! Interest digests, a Ringmesh extension of the route protocol.
 //!
-//! After a short break of a connection both ends mostly want what they wanted before. Between two
-//! Ringmesh that both say so in their INFO, the one that would announce its interest anew sends
-//! `RI= [account] seed count sum` instead, before any other interest of that account: "I want what
-//! you knew, if that has this digest". If it has, nothing more is said, and changes follow as ever. If
-//! not, the answer is `RI- [account]`, and all of that account's interest is announced as usual.
+//! Interest rarely changes during a short disconnect. If both servers advertise the capability,
+//! each sends `RI= [account] seed count sum` in place of an account's interest. If the receiver's
+//! retained interest has that digest, it is restored. Otherwise the receiver responds with
+//! `RI- [account]`, which requests a full sync.
 //!
-//! The digest depends on neither order nor tables: it adds up a keyed hash of each entry. The key is drawn
-//! anew each time, so that no client that may subscribe can prepare entries whose hashes cancel each other
-//! out. As it is spoken between versions, the hash is one that never changes.
+//! The digest is a sum of keyed hashes, so it is independent of order. The key is random each time,
+//! so that clients cannot craft collisions. The hash function is part of the wire format and must
+//! not change.
 
 use std::hash::Hasher as _;
 
@@ -25,24 +24,23 @@ use crate::proto::line::{Words, is_blank_or_cr, parse_size};
 pub struct Digest {
     /// The key of the hashes.
     pub seed: u128,
-    /// How many entries there are.
+    /// The number of entries.
     pub count: u32,
-    /// Their hashes, added up.
+    /// The wrapping sum of their hashes.
     pub sum: u128,
 }
 
 impl Digest {
-    /// The digest of nothing.
+    /// An empty digest.
     #[must_use]
     pub const fn new(seed: u128) -> Self {
         Self { seed, count: 0, sum: 0 }
     }
 
-    /// Adds an entry: of a subject alone only that it is wanted counts, of a queue group how many
-    /// members want it.
+    /// Adds an entry. The weight counts only for queue groups.
     pub fn add(&mut self, subject: &[u8], queue: Option<&[u8]>, weight: u32) {
         let mut hasher = SipHasher13::new_with_key(&self.seed.to_le_bytes());
-        // The length of the subject parts it from the group, whatever bytes they have.
+        // The length prefix separates the subject from the group.
         hasher.write(&(subject.len() as u64).to_le_bytes());
         hasher.write(subject);
         if let Some(queue) = queue {
@@ -54,7 +52,7 @@ impl Digest {
     }
 }
 
-/// Appends the line that says that interest has this digest.
+/// Appends `RI=`.
 ///
 /// `account` is `None` on a connection whose lines carry none.
 pub fn encode_digest(out: &mut Vec<u8>, account: Option<&Name>, digest: &Digest) {
@@ -72,7 +70,7 @@ pub fn encode_digest(out: &mut Vec<u8>, account: Option<&Name>, digest: &Digest)
     out.extend_from_slice(CRLF);
 }
 
-/// Appends the line that asks for the interest itself.
+/// Appends `RI-`.
 pub fn encode_differs(out: &mut Vec<u8>, account: Option<&Name>) {
     out.extend_from_slice(b"RI-");
     if let Some(account) = account {
@@ -81,7 +79,7 @@ pub fn encode_differs(out: &mut Vec<u8>, account: Option<&Name>) {
     out.extend_from_slice(CRLF);
 }
 
-/// The most bytes that either line has.
+/// The maximum length of either line.
 pub fn digest_len_max(account: Option<&Name>) -> usize {
     const FIXED: usize = "RI=".len() + 2 * (1 + HEX_DIGITS) + 1 + U32_DIGITS_MAX + CRLF.len();
     FIXED + name_len(account)
@@ -161,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_makes_an_entry_another_one_changes_the_digest() {
+    fn every_field_affects_the_digest() {
         let base: Entry = (b"a.b", Some(b"q"), 2);
         let others: [Entry; 6] = [
             (b"a.c", Some(b"q"), 2),
@@ -179,13 +177,13 @@ mod tests {
     }
 
     #[test]
-    fn the_hash_is_the_one_that_other_versions_have() {
+    fn hash_is_stable_across_versions() {
         let sum = digest(7, &[(b"orders.*", None, 1), (b"jobs", Some(b"workers"), 3)]).sum;
         assert_eq!(format!("{sum:032x}"), "2302a4609264ea2c7c2aaca9d69102a0");
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
+    fn digest_lines_round_trip() {
         let expected = digest(u128::MAX - 5, &[(b"a", None, 1), (b"b", Some(b"q"), 2)]);
         for account in [None, Some(&b"$G"[..])] {
             let mut line = Vec::new();
@@ -201,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_digest_is_refused() {
+    fn malformed_digest_is_rejected() {
         let (good, short) = ("0".repeat(32), "0".repeat(31));
         let check = |args: String| {
             assert_eq!(

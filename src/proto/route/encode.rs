@@ -1,7 +1,6 @@
-//! The protocol from the server to a route: heads of messages and changes of interest.
+//! Encoders for the server protocols: message control lines and interest updates.
 //!
-//! As for clients, everything is appended to a buffer of the caller, which has its capacity already
-//! on the data plane.
+//! They append to the caller's buffer, whose capacity the publish path reserves first.
 
 use crate::base::limits::ROUTE_CONTROL_LINE_MAX;
 use crate::base::subject::{Bounds, Filter, Name, Subject};
@@ -16,26 +15,25 @@ const _: () = assert!(
     "a line holds any subject, reply, origin and account, and at least one queue group"
 );
 
-/// The line before a message: `RMSG`, or `HMSG` if there are headers.
+/// The control line of a message: `RMSG`, or `HMSG` if there are headers.
 #[derive(Clone, Debug)]
 pub struct RoutedHead<'a, Q> {
-    /// The cluster of the leaf node that the message came from: it makes an LMSG.
+    /// The origin cluster of a message from a leaf node, which selects `LMSG`.
     pub origin: Option<&'a Name>,
     /// The account; `None` on a connection whose lines carry none.
     pub account: Option<&'a Name>,
     /// The subject that was published to.
     pub subject: &'a Subject,
-    /// Where answers go.
+    /// The reply subject.
     pub reply: Option<&'a Subject>,
     /// The queue groups of which the peer is to choose one member each.
     /// Those beyond the line limit are left out; see [`overflow`](Self::overflow).
     pub queues: Q,
-    /// Only they may get it; not for peers that are no Ringmesh. Without effect where no group is
-    /// named.
+    /// Only these groups receive it. A Ringmesh extension; ignored if there are no groups.
     pub queues_only: bool,
     /// How many of the `size` bytes are headers; `None` makes an RMSG.
     pub header_len: Option<u32>,
-    /// Bytes of headers and payload, without the CRLF behind them.
+    /// The size of headers and payload, excluding the CRLF.
     pub size: u32,
 }
 
@@ -47,7 +45,7 @@ impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
             out.reserve(self.len_max());
             out.extend_from_slice(b"LMSG");
             word(out, origin);
-            // Such a line always tells how long the headers are.
+            // This form always has a header length.
             return self.encode_words(self.header_len.or(Some(0)), out);
         }
         self.encode_as(b"RMSG", out);
@@ -91,7 +89,7 @@ impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
         out.extend_from_slice(CRLF);
     }
 
-    /// The most bytes that [`encode`](Self::encode) appends.
+    /// The maximum number of bytes that [`encode`](Self::encode) appends.
     #[inline]
     pub fn len_max(&self) -> usize {
         self.len_without_queues() + self.fitting().map(|queue| word_len(queue)).sum::<usize>()
@@ -122,10 +120,9 @@ impl<'a, Q: Iterator<Item = &'a Name> + Clone> RoutedHead<'a, Q> {
     }
 }
 
-/// Appends a line that says that interest begins (`add`) or ends.
+/// Appends an interest update: `RS+` or `RS-`, or with an `origin` cluster `LS+` or `LS-`.
 ///
-/// `origin` is the cluster of the leaf nodes whose interest it is. `account` is `None` on a connection whose lines carry none. The `weight` is how many members the
-/// queue group has here, all of them and not only the new ones.
+/// `account` is `None` on a dedicated route. `weight` is the queue group's total, not a delta.
 pub fn encode_interest(
     out: &mut Vec<u8>,
     add: bool,
@@ -147,7 +144,7 @@ pub fn encode_interest(
     wanted(out, add, subject, queue, weight);
 }
 
-/// Appends the line that tells a leaf node how many want something now; for none, that it has ended.
+/// Appends `LS+` for a leaf node, or `LS-` if the weight is 0.
 pub fn encode_leaf_interest(
     out: &mut Vec<u8>,
     subject: &Filter,
@@ -159,7 +156,7 @@ pub fn encode_leaf_interest(
     wanted(out, weight > 0, subject, queue, weight);
 }
 
-/// Appends the rest of a line about interest.
+/// Appends the subject, queue group and weight of an interest update.
 fn wanted(out: &mut Vec<u8>, add: bool, subject: &Filter, queue: Option<&Name>, weight: u32) {
     word(out, subject);
     if let Some(queue) = queue {
@@ -172,7 +169,7 @@ fn wanted(out: &mut Vec<u8>, add: bool, subject: &Filter, queue: Option<&Name>, 
     out.extend_from_slice(CRLF);
 }
 
-/// The most bytes that [`encode_interest`] appends.
+/// The maximum number of bytes that [`encode_interest`] appends.
 pub fn interest_len_max(
     origin: Option<&Name>,
     account: Option<&Name>,

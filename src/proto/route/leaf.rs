@@ -1,4 +1,4 @@
-//! The protocol from a leaf node: that of routes without accounts, by verbs of its own.
+//! The parser for the leaf node protocol: the route protocol with other verbs and no accounts.
 
 use super::{Step, Verb, VerbName, line_with};
 

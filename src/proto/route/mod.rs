@@ -1,15 +1,12 @@
-//! The protocol from another server over a route: one control line at a time.
+//! The parser for the route and gateway protocols.
 //!
-//! [`next`] looks at the first bytes of a buffer and keeps no state, as for clients. Payloads are
-//! not lines: after a [`RouteOp::Message`] the caller takes [`Routed::size`] bytes and then asks
-//! [`payload_end`].
+//! [`next`] parses one control line and is stateless. After a [`RouteOp::Message`] the caller
+//! consumes [`Routed::size`] bytes and calls [`payload_end`].
 //!
-//! The parser knows no subjects, no accounts and no handshake. Whether lines carry the name of an
-//! account is a property of the connection, which the caller knows: on a connection for one account
-//! they do not.
+//! The caller specifies whether lines include an account; on a dedicated route they do not.
 //!
-//! Invariant: whether a line fails, and how, does not depend on where the stream was cut. The texts
-//! that an operation borrows have no blank in them.
+//! Invariant: the result does not depend on how the input is fragmented. Parsed names contain no
+//! whitespace.
 
 use std::fmt;
 
@@ -37,22 +34,22 @@ pub use queues::{QueueNames, Queues};
 /// One operation of another server. All slices borrow the receive buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteOp<'a> {
-    /// `CONNECT {json}`; the bytes are what stands after the verb, not looked at yet.
+    /// `CONNECT {json}`, with the unparsed JSON.
     Connect(&'a [u8]),
     /// `INFO {json}`, in the handshake and whenever something changes.
     Info(&'a [u8]),
-    /// `RS+`, `RS-`, `LS+` or `LS-`: who wants what.
+    /// `RS+`, `RS-`, `LS+` or `LS-`.
     Interest(Interest<'a>),
-    /// `RI=`, between Ringmesh only: all interest of an account has this digest.
+    /// `RI=`, a Ringmesh extension: the digest of an account's interest.
     Same {
-        /// The account; `None` where lines carry none.
+        /// The account; `None` on a dedicated route.
         account: Option<&'a [u8]>,
         /// The digest.
         digest: Digest,
     },
-    /// `RI-`, between Ringmesh only: that digest is not of what was known.
+    /// `RI-`, a Ringmesh extension: the digest did not match.
     Differs {
-        /// The account; `None` where lines carry none.
+        /// The account; `None` on a dedicated route.
         account: Option<&'a [u8]>,
     },
     /// `RMSG`, `HMSG` or `LMSG`; the message follows in the stream.
@@ -61,10 +58,9 @@ pub enum RouteOp<'a> {
     Ping,
     /// `PONG`.
     Pong,
-    /// `+OK`, which answers a verbose CONNECT and is ignored.
+    /// `+OK`, ignored.
     Ok,
-    /// `-ERR text`; the peer gives up, and the connection closes with
-    /// [`CloseReason::ParseError`].
+    /// `-ERR text`, which closes the connection with [`CloseReason::ParseError`].
     Err(&'a [u8]),
     /// `SUB`, `A+` or `A-`, which mean something to clients and gateways only.
     Ignored,
@@ -72,24 +68,24 @@ pub enum RouteOp<'a> {
 
 /// A change of a peer's interest.
 ///
-/// Its identity is all of it but `add` and `weight`; a second `add` replaces the weight.
+/// All fields but `add` and `weight` form its key. A repeated `add` replaces the weight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interest<'a> {
-    /// Whether the interest begins or ends.
+    /// Whether the interest is added or removed.
     pub add: bool,
-    /// Whether it stands for a leaf node of the peer.
+    /// Whether it belongs to a leaf node of the peer.
     pub leaf: bool,
     /// The cluster of that leaf node, if it names one.
     pub origin: Option<&'a [u8]>,
-    /// The account; `None` where lines carry none.
+    /// The account; `None` on a dedicated route.
     pub account: Option<&'a [u8]>,
     /// The filter, not validated.
     pub subject: &'a [u8],
     /// The queue group.
     pub queue: Option<&'a [u8]>,
-    /// How many members the queue group has there; 0 without a group and where interest ends.
+    /// The number of queue members; 0 for plain interest and for removals.
     ///
-    /// It is what the peer claims, up to 999,999,999: nothing may take time in proportion to it.
+    /// It is untrusted and can reach 999,999,999, so no work may be proportional to it.
     pub weight: u32,
 }
 
@@ -98,23 +94,22 @@ pub struct Interest<'a> {
 pub struct Routed<'a> {
     /// The cluster of the leaf node that the message came through, if it names one.
     pub origin: Option<&'a [u8]>,
-    /// The account; `None` where lines carry none.
+    /// The account; `None` on a dedicated route.
     pub account: Option<&'a [u8]>,
     /// The subject, not validated.
     pub subject: &'a [u8],
-    /// Where answers go.
+    /// The reply subject.
     pub reply: Option<&'a [u8]>,
-    /// The queue groups of which one member each must get the message; the others get nothing.
+    /// The queue groups to serve. Other groups do not receive the message.
     pub queues: Queues<'a>,
-    /// Whether the line has the form with a list of queue groups, be it empty.
+    /// Whether the line has a queue list, even an empty one.
     pub has_queue_list: bool,
-    /// Only those groups may get it: all others that want it have had it. Ringmesh servers say so
-    /// to each other, by an indicator that is doubled.
+    /// Plain subscriptions do not receive it. A Ringmesh extension, encoded as `||` or `++`.
     pub queues_only: bool,
     /// How many of the `size` bytes are headers; `None` is RMSG.
     pub header_len: Option<u32>,
-    /// Bytes of headers and payload, without the CRLF behind them. Below 1,000,000,000, whatever
-    /// `max_payload` says: the server where the message was published has checked it.
+    /// The size of headers and payload, excluding the CRLF. Below 1,000,000,000; `max_payload` is
+    /// enforced by the first server.
     pub size: u32,
 }
 
@@ -128,7 +123,7 @@ impl<'a> Routed<'a> {
     }
 }
 
-/// The outcome of one look at the buffer.
+/// The result of parsing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Step<'a> {
     /// A whole control line.
@@ -138,20 +133,20 @@ pub enum Step<'a> {
         /// Its length in bytes, with the line end.
         line_len: usize,
     },
-    /// More bytes are needed to tell.
+    /// More input is needed.
     Incomplete,
-    /// The connection cannot go on.
+    /// A fatal protocol error.
     Failed(RouteError),
 }
 
-/// Why a peer's bytes end its connection.
+/// A protocol error by a server, which closes its connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteError {
-    /// The line starts with no operation of a server, or a payload lacks its line end.
+    /// An unknown verb, or a payload without its CRLF.
     UnknownOperation,
     /// The arguments are longer than [`ROUTE_CONTROL_LINE_MAX`].
     ControlLineTooLong,
-    /// Too few or too many arguments, or a size that is none.
+    /// A wrong number of arguments, or an invalid size.
     BadArguments,
 }
 
@@ -200,10 +195,9 @@ pub fn next(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     }
 }
 
-/// Looks for the CRLF behind a payload, in the bytes that follow it.
+/// Checks for the CRLF after a payload.
 ///
-/// `true` means that it is there and that 2 bytes must be skipped, `false` that more bytes are
-/// needed.
+/// Returns true if it is present, and false if more input is needed.
 ///
 /// # Errors
 /// [`RouteError::UnknownOperation`] where something else follows; a bare LF is not enough here.
@@ -215,10 +209,9 @@ pub const fn payload_end(bytes: &[u8]) -> Result<bool, RouteError> {
     }
 }
 
-/// The fast path: an RMSG or HMSG as servers write it, with single spaces and a CRLF, all there.
+/// The fast path: a complete RMSG or HMSG line with single spaces and CRLF.
 ///
-/// It answers `None` for everything else, also where something is wrong, and leaves the judgement
-/// to [`any_line`].
+/// Returns `None` for anything else, including errors, which [`any_line`] handles.
 #[inline(always)]
 fn plain_message(bytes: &[u8], accounts_in_lines: bool) -> Option<(Routed<'_>, usize)> {
     const RMSG: u32 = u32::from_le_bytes(*b"rmsg");
@@ -266,7 +259,7 @@ fn plain_arguments(
     Some((target.of(None, account, subject, header_len, size), line_len))
 }
 
-/// Reads a list of queue groups whose indicator stands at `at`.
+/// Parses a queue list whose indicator is at offset `at`.
 #[inline]
 fn plain_queues(
     bytes: &[u8],
@@ -312,7 +305,7 @@ impl<'a> Target<'a> {
         Self { reply: Some(reply), ..Self::default() }
     }
 
-    /// Tells the forms apart by the number of words, as an indicator alone may be a reply.
+    /// The word count selects the form, because a lone indicator is a reply subject.
     fn parse(mut words: &'a [u8]) -> Result<Self, RouteError> {
         let Some(first) = take_word(&mut words) else { return Ok(Self::default()) };
         let Some(second) = take_word(&mut { words }) else { return Ok(Self::reply(first)) };
@@ -367,8 +360,7 @@ enum Verb {
     Ignored,
 }
 
-/// PUB and HPUB are missing: other servers swallow them with their payload, and no server sends
-/// them.
+/// PUB and HPUB are omitted: nats-server ignores them on routes, and never sends them.
 const VERBS: [VerbName<Verb>; 19] = [
     (b"RS+", Verb::Interest { add: true, leaf: false }, true),
     (b"RS-", Verb::Interest { add: false, leaf: false }, true),
@@ -391,12 +383,12 @@ const VERBS: [VerbName<Verb>; 19] = [
     (b"A-", Verb::Ignored, true),
 ];
 
-/// Parses any control line; right for every line, quick for none.
+/// The general parser for any control line.
 fn any_line(bytes: &[u8], accounts_in_lines: bool) -> Step<'_> {
     line_with(bytes, &VERBS, accounts_in_lines)
 }
 
-/// The same with the verbs that this peer may use.
+/// Parses a control line with the given verb table.
 fn line_with<'a>(bytes: &'a [u8], verbs: &[VerbName<Verb>], accounts_in_lines: bool) -> Step<'a> {
     let (verb, args_start) = match find_verb(bytes, verbs) {
         Opening::Verb(verb, args_start) => (verb, args_start),
@@ -434,7 +426,7 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
     }
 }
 
-/// Origin, account, subject, queue and weight: interest has no more words.
+/// Origin, account, subject, queue and weight.
 const INTEREST_WORDS_MAX: usize = 5;
 
 fn interest(

@@ -1,10 +1,10 @@
-//! Values that all servers of a cluster compute alike from a name, without asking each other.
+//! Name hashes, which must be identical on all servers of a cluster.
 
 use sha2::{Digest, Sha256};
 
 /// Which connection of a pool carries an account: FNV-1a of its name, modulo the size of the pool.
 ///
-/// A pool of none or one has the index 0 only.
+/// The index is 0 for a pool size of 0 or 1.
 #[inline]
 pub fn pool_index(account: &[u8], pool_size: u16) -> u16 {
     const OFFSET_BASIS: u32 = 0x811c_9dc5;
@@ -13,7 +13,7 @@ pub fn pool_index(account: &[u8], pool_size: u16) -> u16 {
         .iter()
         .fold(OFFSET_BASIS, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(PRIME));
     let index = hash.checked_rem(u32::from(pool_size)).unwrap_or(0);
-    // The remainder is below a number of 16 bits.
+    // The remainder fits 16 bits.
     u16::try_from(index).unwrap_or(0)
 }
 
@@ -39,7 +39,7 @@ mod tests {
     }
 
     #[test]
-    fn an_account_has_the_place_in_the_pool_that_other_servers_give_it() {
+    fn pool_index_matches_nats_server() {
         check_pool("$G", [0, 2, 0, 3, 4]);
         check_pool("$SYS", [0, 0, 0, 0, 0]);
         check_pool("A", [0, 0, 0, 2, 4]);
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_pool_of_none_or_one_has_one_place() {
+    fn trivial_pool_has_index_zero() {
         for size in [0, 1] {
             assert_eq!(pool_index(b"$G", size), 0, "pool of {size}");
         }
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_has_the_hash_that_other_servers_call_it_by() {
+    fn node_hash_matches_nats_server() {
         for (name, hash) in [
             ("A", "NUmM6cRx"),
             ("B", "b2oh2L6w"),

@@ -1,19 +1,19 @@
-//! The names of queue groups in a line, as they stand there.
+//! The queue list of a control line.
 
-/// A list of queue groups that borrows the line; its names are told apart when they are asked for.
+/// A borrowed list of queue groups, split lazily.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Queues<'a> {
     raw: &'a [u8],
 }
 
 impl<'a> Queues<'a> {
-    /// The list in `raw`, with blanks between the names and, maybe, around them.
+    /// Wraps a whitespace-separated list.
     #[inline]
     pub const fn new(raw: &'a [u8]) -> Self {
         Self { raw }
     }
 
-    /// The bytes of the list, as they stand in the line.
+    /// The raw list.
     #[inline]
     pub const fn raw(self) -> &'a [u8] {
         self.raw

@@ -1,31 +1,31 @@
-//! Lists that wait for the control plane to look at them, within a bound.
+//! Bounded backlogs for the control plane.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bytes of one backlog that may wait for the control plane; what comes on top is dropped. Some
-/// hundred large requests, or ten thousand small ones.
+/// The size limit of a backlog, beyond which batches are dropped: a few hundred large requests or
+/// ten thousand small ones.
 const INBOUND_BYTES_MAX: usize = 8 << 20;
 
-/// Things on their way to the control plane. They count as waiting until this is dropped.
+/// A batch for the control plane, which counts towards its backlog until dropped.
 #[derive(Debug)]
 pub struct Inbound<T> {
     list: Vec<T>,
     bytes: usize,
-    /// Bytes of all lists that wait.
+    /// The size of the backlog in bytes.
     waiting: Arc<AtomicUsize>,
 }
 
 impl<T> Inbound<T> {
-    /// A list that takes about this many bytes; `None` if too much waits already.
+    /// Charges a batch of `bytes` to a backlog; `None` if the backlog is full.
     pub fn new(list: Vec<T>, bytes: usize, waiting: &Arc<AtomicUsize>) -> Option<Self> {
-        // Relaxed: the number only bounds; the channel orders what it counts.
+        // Relaxed: the channel synchronizes the data.
         let before = waiting.fetch_add(bytes, Ordering::Relaxed);
         let inbound = Self { list, bytes, waiting: Arc::clone(waiting) };
         (before < INBOUND_BYTES_MAX).then_some(inbound)
     }
 
-    /// The list; the control plane has looked at it.
+    /// Takes the items and releases their charge.
     #[must_use]
     pub fn take(mut self) -> Vec<T> {
         std::mem::take(&mut self.list)
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_wait_beyond_the_bound_is_dropped() {
+    fn batches_beyond_the_limit_are_dropped() {
         let waiting = Arc::default();
         let first = Inbound::new(vec![1], INBOUND_BYTES_MAX, &waiting).expect("nothing waits yet");
         assert!(Inbound::new(vec![2], 1, &waiting).is_none());

@@ -1,13 +1,11 @@
-//! Messages that shards, and the control thread, send to each other.
+//! Message passing between shards, and from the control thread.
 //!
-//! Between each two shards runs one queue in each direction, in order: interest, messages and
-//! acknowledgements keep the order in which they were said, which makes an acknowledgement a barrier.
-//! Messages travel in batches: a turn's messages for a shard in one block. The mailbox knows no
-//! subscription and no ring; it rings the receiver's doorbell.
+//! Each pair of shards has one FIFO queue per direction, shared by interest, messages and barriers.
+//! A turn's messages for a shard are batched into one block. The sender wakes the receiver with its
+//! doorbell.
 //!
-//! Bounds: what lies in a mailbox is counted in bytes; above the bound the mailbox [is
-//! full](Mailboxes::is_full), and the publisher that filled it is paused. Shard messages that find the queue
-//! itself full wait on the sender's side; interest and acknowledgements are never refused.
+//! Above its byte limit a mailbox [is full](Mailboxes::is_full), and the publisher is paused.
+//! Entries that do not fit the queue are buffered by the sender and never dropped.
 
 mod inbound;
 
@@ -30,47 +28,46 @@ use crate::routing::router::{
 
 pub use inbound::Inbound;
 
-/// Shard messages that fit the queue between two shards.
+/// The capacity of a queue, in entries.
 const MESSAGES_MAX: usize = 1024;
 /// Bytes of batches in a mailbox above which it is full.
 const MAILBOX_BYTES_MAX: usize = 8 << 20;
-/// A batch of this size leaves before the turn ends.
+/// The size at which a new batch is started.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A message from one shard to another.
 pub enum ShardMessage {
     /// A connection to serve.
     Adopt {
-        /// The connection; it belongs to the receiver.
+        /// The socket.
         socket: OwnedSocket,
-        /// The address of the peer that dialled.
+        /// The remote address.
         peer: SocketAddr,
-        /// The kind of listener that it came in by.
+        /// The listener that accepted it.
         kind: ListenerKind,
     },
-    /// The sender's clients, or servers behind its routes, want something more, or something less.
+    /// An interest update.
     Interest(Side, WeightedInterest),
-    /// The sender has lost a connection to another server, and keeps what that wanted.
+    /// The retained interest of a disconnected route.
     LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
-    /// Say when everything before this has been done.
+    /// Requests an acknowledgement once all earlier entries are processed.
     Barrier {
-        /// The sender's.
+        /// Identifies the barrier to the sender.
         token: Token,
-        /// How often it was passed on, behind messages that were passed on.
+        /// How often it has been relayed after redirected messages.
         hops: u8,
     },
-    /// Say when the servers behind the receiver's routes have done everything before this; the token
-    /// is the sender's.
+    /// A barrier that also waits for the receiver's routes.
     RoutesBarrier(Token),
-    /// Everything before that barrier has been done.
+    /// Acknowledges a barrier.
     BarrierDone(Token),
-    /// No subscriber took a request of the receiver's client.
+    /// A request from the receiver's client had no responder.
     UnansweredRequest(UnansweredRequest),
-    /// All recipients of this publisher of the receiver's are slow here.
+    /// All of a publisher's recipients on the sending shard are slow.
     Slow(Token),
-    /// One of them is not slow any more.
+    /// Withdraws `Slow`.
     CaughtUp(Token),
     /// A publisher must wait for its account's JetStream queue, or may continue.
     Throttle {
@@ -79,19 +76,19 @@ pub enum ShardMessage {
         /// Whether it must wait.
         is_throttled: bool,
     },
-    /// Messages for the server itself. To the first shard, which publishes the answers: what the sender's
-    /// clients want stands there when they come.
+    /// Requests for the control plane. They pass through the first shard, which publishes the
+    /// responses, so that the requester's interest arrives there first.
     ForControl(Inbound<Delivered>),
-    /// The part of a message's way that is on the sender's shard, for a trace of the receiver's.
+    /// Events for a trace that the receiver has open.
     Traced {
-        /// The trace's number there.
+        /// The receiver's trace id.
         number: u32,
-        /// The steps of the message there.
+        /// The events.
         steps: Vec<Step>,
     },
 }
 
-/// A request that a shard [was asked about](MessageSource::asks), and that no subscriber took.
+/// A [tracked](MessageSource::asks) request that had no responder.
 pub struct UnansweredRequest {
     /// The client that published it.
     pub publisher: Token,
@@ -99,9 +96,9 @@ pub struct UnansweredRequest {
     pub account: AccountId,
     /// The subject that it was published to.
     pub subject: SubjectBuf,
-    /// Where it wants its answer.
+    /// The reply subject.
     pub reply: SubjectBuf,
-    /// Its number at the publisher's shard.
+    /// The request id on the publisher's shard.
     pub number: u32,
 }
 
@@ -109,34 +106,34 @@ pub struct UnansweredRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ListenerKind {
-    /// The one for clients.
+    /// NATS clients.
     Clients,
-    /// The one for other servers.
+    /// Routes.
     Routes,
-    /// The one for clients that come by WebSocket.
+    /// WebSocket connections.
     WebSockets,
-    /// The one for leaf nodes.
+    /// Leaf nodes.
     Leafnodes,
-    /// The one for servers of other clusters.
+    /// Gateways.
     Gateways,
-    /// The one for clients that speak MQTT.
+    /// MQTT clients.
     Mqtt,
 }
 
-/// The side whose interest a shard speaks of.
+/// The source of a shard's interest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Side {
-    /// That of its own clients, and of the server itself.
+    /// Clients and internal subscribers.
     Clients,
-    /// That of the servers behind its routes.
+    /// Routes.
     Routes,
-    /// That of its leaf nodes, which serve a queue group only where no other member can.
+    /// Leaf nodes, which serve a queue group only if the cluster has no member.
     Leafnodes,
-    /// That of other clusters, which do so where no leaf node can.
+    /// Gateways, which serve a queue group only if no leaf node does.
     Gateways,
 }
 
-/// Queue groups that another shard must serve, as lists of names between blanks.
+/// The queue groups that another shard must serve, separated by spaces.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupLists<'a> {
     /// By one of its clients.
@@ -146,8 +143,7 @@ pub struct GroupLists<'a> {
 }
 
 impl<'a> GroupLists<'a> {
-    /// A group that must be served in another place: the shard, and what it is told. Nothing for a
-    /// route of this shard, which has been served.
+    /// The shard and lists for one group's target; `None` for a connection of this shard.
     #[must_use]
     pub const fn remote(place: RemoteTarget, group: &'a [u8]) -> Option<(ShardId, Self)> {
         match place {
@@ -158,15 +154,15 @@ impl<'a> GroupLists<'a> {
     }
 }
 
-/// Messages, one behind the other in one block.
+/// Messages serialized into one block.
 #[derive(Default)]
 pub struct MessageBatch {
     bytes: Vec<u8>,
-    /// How many messages.
+    /// The number of messages.
     pub messages: u32,
     /// The turn that posted them.
     pub posted_at: Time,
-    /// Bytes of messages that the receiver has delivered.
+    /// The receiver's read offset.
     pub read: usize,
 }
 
@@ -185,22 +181,21 @@ pub struct MessageSource {
     pub publisher: Token,
     /// That shard.
     pub home: ShardId,
-    /// It does not want its own messages.
+    /// It has disabled echo.
     pub quiet: bool,
-    /// It is a route: its messages go to clients only.
+    /// It is a route or gateway.
     pub routed: bool,
-    /// It wants to know if no subscriber takes the message: its number there, or 0 if the message goes to no
-    /// other shard.
+    /// The request id, if a lack of responders must be reported; 0 if only one shard is involved.
     pub asks: Option<u32>,
-    /// Only the queue groups that are named want the message: others have had it.
+    /// The message was redirected, and is only for the named queue groups.
     pub passed_on: bool,
-    /// How many shards have passed the message on because they had no member of its queue group.
+    /// How many shards have redirected it.
     pub hops: u8,
 }
 
-/// Lengths at the beginning of a posted message.
+/// The size of a serialized message's fixed header.
 const HEAD: usize = 4 * 12;
-/// In place of a length: not there.
+/// Encodes `None` in that header.
 const NONE: u32 = u32::MAX;
 
 impl MessageBatch {
@@ -236,8 +231,8 @@ impl MessageBatch {
         self.messages += 1;
     }
 
-    /// The message that begins at byte `at`, as the shard that is `here` sees it, and where the next one
-    /// begins; `None` behind the last.
+    /// Decodes the message at offset `at` for shard `here`. Returns it with the next offset, or
+    /// `None` at the end.
     #[must_use]
     pub fn message(&self, at: usize, here: ShardId) -> Option<(BatchedMessage<'_>, usize)> {
         let (head, mut parts) = self.bytes[at..].split_at_checked(HEAD)?;
@@ -289,9 +284,9 @@ impl MessageBatch {
     }
 }
 
-/// The boxes of one shard: one to and one from each other shard, and one from the control thread.
+/// A shard's queues: to and from each other shard, and from the control thread.
 pub struct Mailboxes<C> {
-    /// This shard's number.
+    /// This shard's id.
     pub shard: ShardId,
     /// When this turn began, for measurements.
     pub now: Time,
@@ -316,7 +311,7 @@ struct Incoming {
     bytes: Arc<AtomicUsize>,
 }
 
-/// Makes the boxes of `shards` shards, and what the control thread speaks to them with.
+/// Creates the mailboxes of all shards, and the control thread's senders.
 #[must_use]
 pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
     let mut controls = Vec::new();
@@ -350,7 +345,7 @@ pub fn connect<C>(shards: u16) -> (Vec<Mailboxes<C>>, Vec<mpsc::Sender<C>>) {
 }
 
 impl<C> Mailboxes<C> {
-    /// How many shards there are.
+    /// The number of shards.
     #[must_use]
     pub fn shards(&self) -> usize {
         self.outgoing.len()
@@ -362,14 +357,14 @@ impl<C> Mailboxes<C> {
         (0..).map(ShardId).take(self.shards()).filter(|other| *other != self.shard).collect()
     }
 
-    /// Learns another shard's doorbell.
+    /// Sets another shard's doorbell.
     pub fn set_bell(&mut self, shard: ShardId, bell: Doorbell) {
         if let Some(outgoing) = &mut self.outgoing[shard.index()] {
             outgoing.bell = Some(bell);
         }
     }
 
-    /// Posts a shard message, behind everything posted to that shard before.
+    /// Posts an entry, after everything already posted to that shard.
     pub fn post(&mut self, shard: ShardId, message: ShardMessage) {
         if let Some(outgoing) = &mut self.outgoing[shard.index()] {
             outgoing.close_batch(self.now);
@@ -384,7 +379,7 @@ impl<C> Mailboxes<C> {
         }
     }
 
-    /// Posts the message of a publisher of this shard, who may [ask](MessageSource::asks) what becomes of it.
+    /// Posts a local publisher's message. See [`MessageSource::asks`].
     pub fn post_message(
         &mut self,
         shard: ShardId,
@@ -395,14 +390,14 @@ impl<C> Mailboxes<C> {
     ) {
         let quiet =
             matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
-        // The first shard alone has gateways, and all routes beside them.
+        // With gateways, all routes are on the first shard too.
         let routed = matches!(message.origin, Origin::Route { .. } | Origin::Gateway { .. });
         let (home, passed_on) = (self.shard, message.origin.is_passed_on());
         let source = MessageSource { publisher, home, quiet, routed, asks, passed_on, hops: 0 };
         self.post_from(shard, source, message, groups);
     }
 
-    /// Passes a message on to a shard that has a member of a queue group that this one has none of.
+    /// Redirects another shard's message to a shard that has a member of its queue group.
     pub fn pass_on(
         &mut self,
         shard: ShardId,
@@ -410,14 +405,13 @@ impl<C> Mailboxes<C> {
         groups: GroupLists<'_>,
     ) {
         let hops = batched.source.hops.saturating_add(1);
-        // Of several shards, one that passes the message on has no word to give.
+        // A request that went to several shards is no longer tracked once it is redirected.
         let asks = batched.source.asks.filter(|number| *number == 0);
         let source = MessageSource { hops, asks, passed_on: true, ..batched.source };
         self.post_from(shard, source, &batched.message, groups);
     }
 
-    /// Passes a message that a route of this shard brought on to a shard that must serve these queue groups
-    /// of it, and no other subscriber.
+    /// Redirects a route's message to another shard, for these queue groups only.
     pub fn hand_on(
         &mut self,
         shard: ShardId,
@@ -447,17 +441,17 @@ impl<C> Mailboxes<C> {
         }
     }
 
-    /// Whether a shard has been posted more than it has taken by the bound of its box.
+    /// Whether the mailbox to a shard exceeds its limits.
     #[must_use]
     pub fn is_full(&self, shard: ShardId) -> bool {
         self.outgoing[shard.index()].as_ref().is_some_and(|outgoing| {
-            // Relaxed: a bound, not an order.
+            // Relaxed: the counter synchronizes nothing.
             outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.bytes.len() > MAILBOX_BYTES_MAX
                 || outgoing.waiting.len() > MESSAGES_MAX
         })
     }
 
-    /// Sends off what was posted in this turn. Returns whether shard messages wait for room.
+    /// Flushes posted entries. Returns whether any remain because a queue is full.
     pub fn flush(&mut self) -> bool {
         let mut waiting = false;
         for outgoing in self.outgoing.iter_mut().flatten() {
@@ -471,7 +465,7 @@ impl<C> Mailboxes<C> {
     pub fn next_message(&mut self) -> Option<(ShardId, ShardMessage)> {
         let shards = self.incoming.len();
         for step in 0..shards {
-            // Each sender in turn, so that none is read before the others for ever.
+            // Round-robin, so that no sender starves.
             let from = (self.next_from + step) % shards;
             if let Some(message) = self.incoming[from].as_mut().and_then(Incoming::next) {
                 self.next_from = (from + 1) % shards;
@@ -499,7 +493,7 @@ impl Outgoing {
     }
 
     fn flush(&mut self) -> bool {
-        // Also for what was posted in a turn before and finds room only now: its reader may sleep again.
+        // Entries left from earlier turns also need a wake-up, as the receiver may be asleep again.
         let has_new = !self.waiting.is_empty();
         while let Some(message) = self.waiting.pop_front() {
             if let Err(message) = self.queue.push(message) {

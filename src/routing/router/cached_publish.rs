@@ -1,28 +1,28 @@
-//! The control line that a publisher used last, and the recipients of its messages.
+//! A publisher's last control line and its recipients.
 //!
-//! A stream of messages mostly repeats its line byte for byte; then comparing is all the parsing there is, and
-//! the recipients need not be looked up again. The router fills them in.
+//! Consecutive messages usually repeat their control line exactly, so one comparison replaces
+//! parsing and matching.
 
 use std::ops::Range;
 
 use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
 
-/// A control line that was seen, and what it leads to.
+/// A cached control line and its recipients.
 #[derive(Default)]
 pub struct CachedPublish {
-    /// The line as it came, with its end. Empty: none.
+    /// The raw line, including its terminator; empty if nothing is cached.
     pub(crate) bytes: Vec<u8>,
-    /// Bytes of payload that follow it.
+    /// The payload size.
     pub(crate) size: u32,
     /// The account in which its messages are published.
     pub(crate) account: AccountId,
-    /// The state of interest for which the rest holds; `None` before it is known.
+    /// The sublist generation for which the fields below are valid; `None` until computed.
     pub(crate) generation: Option<u64>,
-    /// Whether messages with this line may take the short way.
+    /// Whether the fast path applies.
     pub(crate) simple: bool,
     /// The cost of one of its messages, in the unit of [`work`](crate::base::work).
     pub(crate) work: u64,
-    /// Encoded heads of messages, one a group.
+    /// The encoded outbound control lines, one per group.
     pub(crate) heads: Vec<u8>,
     pub(crate) groups: Vec<RecipientGroup>,
     pub(crate) members: Vec<Recipient>,
@@ -30,9 +30,9 @@ pub struct CachedPublish {
 
 /// Recipients that get the same bytes.
 pub(crate) struct RecipientGroup {
-    /// Its part of the line's heads.
+    /// Its range in `heads`.
     pub(crate) head: Range<usize>,
-    /// Its part of the line's members.
+    /// Its range in `members`.
     pub(crate) members: Range<usize>,
 }
 
@@ -48,8 +48,8 @@ pub(crate) struct Recipient {
 }
 
 impl CachedPublish {
-    /// How many messages with this very line stand at the beginning of `bytes`, up to `most`, and the
-    /// length of one.
+    /// Counts up to `most` complete messages with this line at the start of `bytes`. Returns the
+    /// count and the length of one message.
     #[must_use]
     pub fn count(&self, bytes: &[u8], most: usize) -> (usize, usize) {
         let (line, size) = (&self.bytes[..], self.size as usize);
@@ -68,25 +68,25 @@ impl CachedPublish {
         (count, stride)
     }
 
-    /// Whether `bytes` begin with this very line.
+    /// Whether `bytes` starts with the cached line.
     #[must_use]
     pub fn begins(&self, bytes: &[u8]) -> bool {
         bytes.starts_with(&self.bytes)
     }
 
-    /// Whether this is the line.
+    /// Whether `line` is the cached line.
     #[must_use]
     pub fn is(&self, line: &[u8]) -> bool {
         self.bytes == line
     }
 
-    /// Whether a line is there to compare with.
+    /// Whether a line is cached.
     #[must_use]
     pub const fn is_set(&self) -> bool {
         !self.bytes.is_empty()
     }
 
-    /// Remembers a line; what it leads to is found out when it comes again.
+    /// Caches a line. Its recipients are computed when it repeats.
     pub fn remember(&mut self, line: &[u8], size: u32, account: AccountId) {
         self.bytes.clear();
         self.bytes.extend_from_slice(line);
@@ -94,7 +94,7 @@ impl CachedPublish {
         self.generation = None;
     }
 
-    /// Forgets the line.
+    /// Clears the cache.
     pub fn forget(&mut self) {
         self.bytes.clear();
     }

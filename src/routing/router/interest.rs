@@ -1,7 +1,6 @@
 //! Adding and removing subscriptions, and the interest of other shards and servers.
 //!
-//! The interest of another shard, or of a server behind a route, is one subscription for each account,
-//! subject and queue group, found again by these.
+//! Remote interest is stored as one subscription per owner, account, subject and queue group.
 
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::slot_index::hash_of;
@@ -10,7 +9,7 @@ use crate::routing::sublist::{Member, Owner, QueueMembership, Subscription};
 
 use super::Router;
 
-/// Something that is wanted: a subject of an account, perhaps by a queue group.
+/// Identifies interest: an account, a filter and an optional queue group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct InterestKey<'a> {
     /// The account.
@@ -47,7 +46,7 @@ impl<'a> InterestKey<'a> {
     }
 }
 
-/// How many want something now, as others see it.
+/// An interest update.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WeightedInterest {
     /// The account.
@@ -56,12 +55,12 @@ pub struct WeightedInterest {
     pub subject: FilterBuf,
     /// The queue group.
     pub queue: Option<NameBuf>,
-    /// How many want it now; of plain subscriptions only whether any.
+    /// The number of queue members. For plain interest, only zero or non-zero matters.
     pub weight: u32,
 }
 
 impl WeightedInterest {
-    /// Of what this tells.
+    /// The interest that is updated.
     #[must_use]
     pub fn key(&self) -> InterestKey<'_> {
         InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
@@ -75,7 +74,7 @@ impl Subscription {
         InterestKey { account: self.account, subject: &self.subject, queue: self.queue.as_deref() }
     }
 
-    /// Its place in its queue group.
+    /// Its queue group membership, if any.
     fn seat(&self) -> Option<QueueMembership<'_>> {
         let client = match self.owner {
             Owner::Client(index) | Owner::Import(index) => Some(index),
@@ -113,8 +112,8 @@ impl Router {
         Some(subscription)
     }
 
-    /// Notes that the interest of another shard or server has changed, to `weight` receivers. Returns how
-    /// many it were before; of a plain subscription both count as one at most.
+    /// Sets the weight of remote interest; 0 removes it. Returns the previous weight. Plain
+    /// interest is capped at 1.
     pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
         let hash = hash_of(&self.hasher, (owner, key));
         let subscriptions = &self.subscriptions;
@@ -147,7 +146,7 @@ impl Router {
         }
     }
 
-    /// Sets how many receivers stand behind a subscription; returns how many it were.
+    /// Sets the weight of a queue subscription. Returns the previous weight.
     fn set_weight(&mut self, id: SubscriptionId, weight: u32) -> u32 {
         let subscription = &mut self.subscriptions[id.index()];
         let Some(queue) = &subscription.queue else { return 1 };
@@ -159,8 +158,8 @@ impl Router {
         before
     }
 
-    /// Forgets how to find the interest of other shards or servers, which will not change any more. Returns
-    /// the ids of the subscriptions, which must be [removed](Self::unsubscribe).
+    /// Removes remote interest from the lookup index. Returns its subscriptions, which the caller
+    /// must [unsubscribe](Self::unsubscribe).
     #[must_use]
     pub fn disown(&mut self, is_theirs: impl Fn(Owner) -> bool) -> Vec<SubscriptionId> {
         let subscriptions = &self.subscriptions;
@@ -176,7 +175,7 @@ impl Router {
         self.foreign.iter().filter_map(subscription).filter(move |sub| is_theirs(sub.owner))
     }
 
-    /// How many subscriptions are those of others.
+    /// The number of remote subscriptions.
     #[must_use]
     pub fn foreign_len(&self) -> usize {
         self.foreign.len()
@@ -201,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_want_is_found_again_by_owner_subject_and_group() {
+    fn remote_interest_is_keyed_by_owner_subject_and_group() {
         let mut router = router();
         let (account, plain) = (AccountId::GLOBAL, None);
         let a = InterestKey { account, subject: valid::filter(b"a"), queue: plain };

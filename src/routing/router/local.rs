@@ -1,9 +1,9 @@
-//! The interest of one place, added up over all subscribers there.
+//! Aggregated interest: subscriber counts per [`InterestKey`].
 //!
-//! Other shards and other servers are told sums: of a subject whether it has a subscriber, of a
-//! queue group how many it has. The table knows no subscriber by name.
+//! Other shards and servers only learn whether a subject has subscribers, and how many members a
+//! queue group has.
 //!
-//! Invariant: an entry is there exactly while a subscriber wants what it stands for.
+//! Invariant: an entry exists exactly while its count is non-zero.
 
 use std::ops::Range;
 
@@ -15,11 +15,11 @@ use crate::base::subject::{FilterBuf, NameBuf};
 
 use super::InterestKey;
 
-/// See the module's documentation.
+/// A table of subscriber counts.
 pub struct LocalInterest {
     /// Entries by their keys.
     table: SlotIndex<InterestSlot>,
-    /// An entry keeps its place, so that a walk can be broken off and go on later.
+    /// Indices are stable, so that iteration can resume in a later turn.
     entries: Vec<Option<Entry>>,
     free: Vec<InterestSlot>,
     hasher: FixedState,
@@ -32,7 +32,7 @@ struct Entry {
     sum: Sum,
 }
 
-/// How many want something.
+/// The subscriber counts of one key.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sum {
     /// On this shard.
@@ -51,7 +51,7 @@ pub enum Part {
 }
 
 impl Sum {
-    /// How many it are in this place, and in all.
+    /// The total of both parts.
     #[must_use]
     pub const fn all(self) -> u32 {
         self.own.saturating_add(self.others)
@@ -72,7 +72,8 @@ impl LocalInterest {
         Self { table, entries, free, hasher: FixedState::with_seed(seed) }
     }
 
-    /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and after.
+    /// Adds `change` subscribers, or removes them if it is negative. Returns the sums before and
+    /// after.
     pub fn change(&mut self, part: Part, key: InterestKey<'_>, change: i32) -> (Sum, Sum) {
         let slot = self.slot(key);
         let entry = self.entries[slot.index()].as_mut().expect("the slot is occupied");
@@ -90,7 +91,7 @@ impl LocalInterest {
         (before, after)
     }
 
-    /// How many want something now.
+    /// The current counts of a key.
     #[must_use]
     pub fn sum(&self, key: InterestKey<'_>) -> Sum {
         let found = self.find(self.hash(key), key);
@@ -104,7 +105,7 @@ impl LocalInterest {
         self.table.find(hash, |slot| entry(slot).is_some_and(|entry| entry.key() == key))
     }
 
-    /// The slot of an entry, which is made where it is missing.
+    /// The slot of an entry, which is inserted if missing.
     fn slot(&mut self, key: InterestKey<'_>) -> InterestSlot {
         let hash = self.hash(key);
         if let Some(slot) = self.find(hash, key) {
@@ -134,43 +135,43 @@ impl LocalInterest {
         self.table.remove(self.hash(entry.key()), slot);
         self.free.push(slot);
         if self.table.is_empty() {
-            // A crowd has left: its memory goes with it.
+            // Release the capacity.
             (self.table, self.entries, self.free) = Default::default();
         }
     }
 
-    /// How many places there are. Some may be empty.
+    /// The number of slots, including vacant ones.
     #[must_use]
     pub const fn places(&self) -> usize {
         self.entries.len()
     }
 
-    /// What is wanted in these places, and how much.
+    /// The entries in a range of slots.
     pub fn range(&self, places: Range<usize>) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
         let entries = self.entries.get(places).unwrap_or_default().iter().flatten();
         entries.map(|entry| (entry.key(), entry.sum))
     }
 
-    /// Everything that is wanted, and how much.
+    /// All entries.
     pub fn iter(&self) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
         self.range(0..self.places())
     }
 
-    /// How many entries there are.
+    /// The number of entries.
     #[must_use]
     pub fn len(&self) -> usize {
         self.table.len()
     }
 
-    /// Whether nothing is wanted.
+    /// Whether there is no interest.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.table.is_empty()
     }
 }
 
-/// Whether others must be told of a change: of a subject only whether it is wanted, of a queue group
-/// every number.
+/// Whether a change must be propagated: any change for a queue group, otherwise only to or from
+/// zero.
 #[must_use]
 pub const fn must_announce(key: &InterestKey<'_>, before: u32, after: u32) -> bool {
     if key.queue.is_some() { before != after } else { (before == 0) != (after == 0) }
@@ -182,7 +183,7 @@ mod tests {
     use crate::base::subject::valid;
 
     #[test]
-    fn sums_add_up_and_go_away() {
+    fn counts_accumulate_and_empty_entries_are_removed() {
         let mut table = LocalInterest::new(7);
         let key =
             InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue: None };
@@ -196,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_is_news_once_and_a_group_with_every_number() {
+    fn plain_interest_is_announced_once_and_queue_weights_on_every_change() {
         let key =
             |queue| InterestKey { account: AccountId::GLOBAL, subject: valid::filter(b"a"), queue };
         assert!(must_announce(&key(None), 0, 1) && !must_announce(&key(None), 1, 2));

@@ -1,11 +1,10 @@
-//! The recipients of a message, and getting it there.
+//! Subject matching and fan-out.
 //!
-//! The router knows subscriptions and links; it knows no protocol state of a peer and no ring. It
-//! decides in two ways that give the same result: [`publish`](Router::publish) for one message, and
-//! [`repeat`] for messages that repeat a control line, the common case of a stream.
+//! The router knows subscriptions and links, but no sessions and no I/O. It has two equivalent
+//! paths: [`publish`](Router::publish) for one message, and [`repeat`] for messages that repeat a
+//! control line.
 //!
-//! A message takes one hop between servers: what a route brought goes to clients only, on this shard
-//! or on others.
+//! A message takes one hop in a cluster: one from a route is not forwarded to other routes.
 //!
 //! Invariant: a subscription is in its account's sublist exactly while it is in `subscriptions`.
 
@@ -47,26 +46,26 @@ pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
 pub use streams::{SESSIONS, is_of_sessions, is_of_streams, stays_in_cluster, subjects_of_streams};
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 
-/// A message on its way to its recipients.
+/// A message that is being published.
 #[derive(Clone, Copy)]
 pub struct Message<'a> {
     /// The account in which it was published.
     pub account: AccountId,
-    /// Where it was published.
+    /// The subject.
     pub subject: &'a Subject,
-    /// Where an answer is wanted.
+    /// The reply subject.
     pub reply: Option<&'a Subject>,
-    /// How many bytes of the body are headers; `None` for a message without.
+    /// The length of the header block; `None` without headers.
     pub header_len: Option<u32>,
-    /// Headers, payload, and the line end after it.
+    /// Headers, payload and CRLF.
     pub body: &'a [u8],
-    /// The block that the body lies in from its first byte, when it has one of its own.
+    /// The shared block that starts with the body, if it has one.
     pub block: Option<&'a Arc<Vec<u8>>>,
     /// Where it came from.
     pub origin: Origin<'a>,
     /// On whose authority it is published.
     pub principal: Principal,
-    /// Its way is told.
+    /// Its trace, if it is traced.
     pub traced: Option<Traced>,
 }
 
@@ -98,48 +97,48 @@ pub enum Origin<'a> {
     Client {
         /// The slot.
         slot: ConnSlot,
-        /// Whether it wants its own messages.
+        /// Whether it receives its own messages.
         echo: bool,
     },
-    /// Another server, by a route of this shard. It goes to clients only.
+    /// A route of this shard.
     Route {
-        /// The queue groups that this server is to serve, between blanks.
+        /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
-        /// Only these groups want it: others have had it from the server that it came from first.
+        /// It was redirected, so only these groups receive it.
         passed_on: bool,
-        /// The number of the cluster of the leaf node that it came from first.
+        /// The id of the origin cluster, if it came from a leaf node.
         leaf_cluster: Option<u32>,
     },
     /// A leaf node of this shard.
     Leaf {
         /// Its link's slot.
         slot: ConnSlot,
-        /// The queue groups that this side is to serve, between blanks.
+        /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
     },
-    /// A server of another cluster, by a gateway of this shard. It goes to no other cluster.
+    /// A gateway. The message is not forwarded to other gateways.
     Gateway {
-        /// The queue groups that this cluster is to serve, between blanks.
+        /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
     },
-    /// Another shard, which left these queue groups to this one. It goes to no further shard.
+    /// Another shard. The message is not forwarded to further shards.
     Shard {
-        /// Groups that clients of this shard are to serve, between blanks.
+        /// The queue groups for this shard's clients, separated by spaces.
         groups: &'a [u8],
-        /// Groups that servers behind this shard's routes are to serve, between blanks.
+        /// The queue groups for this shard's routes, separated by spaces.
         route_groups: &'a [u8],
-        /// Only these groups want it: others have had it from the shard that it came from first.
+        /// It was redirected, so only these groups receive it.
         passed_on: bool,
-        /// Another server sent it: it goes to clients only.
+        /// It came from a route or gateway, and is not forwarded to routes.
         routed: bool,
-        /// Its publisher is this client, which does not want its own messages.
+        /// The publisher, if it is on this shard and has disabled echo.
         except: Option<ConnSlot>,
     },
     /// The server itself.
     Internal,
 }
 
-/// Whether a list of queue groups names one.
+/// Whether a list of queue groups contains `group`.
 fn is_named(groups: &[u8], group: &[u8]) -> bool {
     words(groups).any(|name| name == group)
 }
@@ -159,7 +158,7 @@ impl Origin<'_> {
         !self.is_passed_on()
     }
 
-    /// Whether only the queue groups that it names want the message.
+    /// Whether the message was redirected, and is only for the queue groups that it names.
     #[must_use]
     pub const fn is_passed_on(&self) -> bool {
         match self {
@@ -170,7 +169,7 @@ impl Origin<'_> {
         }
     }
 
-    /// Whether another server has passed the message on because none of its clients could take it.
+    /// Whether the message came from another server and has already been redirected.
     const fn has_wandered(&self) -> bool {
         match self {
             Self::Route { passed_on, .. } => *passed_on,
@@ -209,7 +208,7 @@ impl Origin<'_> {
         }
     }
 
-    /// The client of this shard that is the publisher, and does not want its own messages.
+    /// The connection that must not receive the message: a publisher without echo.
     fn left_out(&self) -> Option<ConnSlot> {
         match *self {
             Self::Client { slot, echo } => (!echo).then_some(slot),
@@ -220,26 +219,26 @@ impl Origin<'_> {
     }
 }
 
-/// The recipients that a publisher's messages of this turn reached.
+/// The state of the recipients that the current publisher has reached in this turn.
 #[derive(Debug, Default)]
 pub struct RecipientLoad {
-    /// One of them at least keeps up.
+    /// At least one keeps up.
     pub moving: bool,
-    /// Those who do not, by their links' slots.
+    /// The slow ones.
     pub slow: Vec<ConnSlot>,
-    /// The socket of one of them refuses bytes, so that this turn's messages stay in memory.
+    /// At least one has a full socket, so its messages stay in memory.
     pub refused: bool,
-    /// Routes for which more waits than may, of which this publisher's account is the most.
+    /// Routes above `max_pending` on which the publisher's account has the largest backlog.
     pub over: Vec<ConnSlot>,
     /// An account whose JetStream queue they filled beyond its high-water mark.
     pub congested: Option<AccountId>,
 }
 
-/// Slow recipients that are remembered; with more of them, one at least will move again.
+/// The maximum number of slow recipients tracked per publisher.
 const LOAD_SLOW_MAX: usize = 64;
 
 impl RecipientLoad {
-    /// Forgets all recipients.
+    /// Resets the state.
     pub fn clear(&mut self) {
         (self.moving, self.refused) = (false, false);
         self.slow.clear();
@@ -256,7 +255,7 @@ impl RecipientLoad {
         }
     }
 
-    /// Notes how a route keeps up with an account's messages.
+    /// Records a route's backlog for an account.
     fn note_route(
         &mut self,
         slot: ConnSlot,
@@ -284,27 +283,27 @@ impl RecipientLoad {
     }
 }
 
-/// Where else than to clients of this shard the last message goes.
+/// The remote destinations of the last message.
 #[derive(Debug, Default)]
 pub struct RemoteTargets {
-    /// Other shards whose plain subscriptions want it.
+    /// Other shards with plain interest.
     pub shards: ShardSet,
-    /// Routes, leaf nodes and gateways of this shard whose plain subscriptions want it, by their links' slots.
+    /// This shard's routes, leaf nodes and gateways with plain interest.
     pub routes: Vec<ConnSlot>,
     /// Queue groups that are served elsewhere.
     pub groups: Vec<(RemoteTarget, SharedName)>,
-    /// Queue groups of a message that named some, of which a member took it.
+    /// The queue groups named by the message for which a member was found.
     pub served: Vec<SharedName>,
 }
 
-/// A place other than this shard that serves a queue group.
+/// A remote destination for a queue group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RemoteTarget {
     /// A client of another shard.
     Shard(ShardId),
     /// A server behind a route of another shard.
     ShardRoutes(ShardId),
-    /// The server behind a route or a gateway of this shard, or a leaf node of it, by its link's slot.
+    /// A route, gateway or leaf node of this shard.
     Route(ConnSlot),
 }
 
@@ -316,7 +315,7 @@ impl RemoteTargets {
         self.served.clear();
     }
 
-    /// Whether a member of a queue group, which the message named, took it.
+    /// Whether a member was found for a queue group that the message named.
     #[must_use]
     pub fn is_served(&self, group: &[u8]) -> bool {
         self.served.iter().any(|name| **name == *group)
@@ -334,29 +333,29 @@ impl RemoteTargets {
     }
 }
 
-/// Subscriptions of the server itself from this number on get bodies with their line end.
+/// Internal subscriptions with this id or above receive bodies with their CRLF.
 pub const WITH_LINE_END: u32 = 1 << 31;
 
-/// A message for the server itself.
+/// A message for an internal subscription.
 #[derive(Clone, Debug)]
 pub struct Delivered {
-    /// The server's number for the subscription.
+    /// The internal subscription id.
     pub subscription: u32,
     /// The account.
     pub account: AccountId,
-    /// Where it was published.
+    /// The subject.
     pub subject: Box<[u8]>,
-    /// Where an answer is wanted.
+    /// The reply subject.
     pub reply: Option<Box<[u8]>>,
-    /// How many bytes of the body are headers.
+    /// The length of the header block in `body`.
     pub header_len: u32,
     /// Headers and payload.
     pub body: Box<[u8]>,
-    /// The client of the server that published it, where the shard that it came to serves it.
+    /// The publisher, if it is a client of this shard.
     pub requester: Option<Requester>,
     /// On whose authority it was published.
     pub principal: Principal,
-    /// Its way is told.
+    /// Its trace, if it is traced.
     pub traced: Option<Traced>,
 }
 
@@ -369,74 +368,74 @@ impl Delivered {
     }
 }
 
-/// The client that asks the server itself for something.
+/// The client that sent a request to an internal subscription.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Requester {
-    /// The client's number.
+    /// The connection id.
     pub cid: u64,
-    /// The user that it logged in as; empty for none in particular.
+    /// The user name; empty if anonymous.
     pub user: Box<str>,
     /// The permissions of its user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
 }
 
-/// See the module's documentation.
+/// The subscriptions of a shard, and the state of the current delivery.
 pub struct Router {
-    /// What is wanted, by account and subject.
+    /// One sublist per account.
     sublists: Vec<Sublist>,
     /// The accounts, for their names.
     accounts: Arc<Accounts>,
     /// All subscriptions; the sublists' members are slots of this.
     pub subscriptions: Slab<Subscription>,
-    /// Subscriptions of others than clients and the server itself, by what they want.
+    /// An index of remote subscriptions by owner and key.
     foreign: SlotIndex<SubscriptionId>,
     hasher: FixedState,
-    /// Subscriptions that stand for others of another account.
+    /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
-    /// The marks for bytes that wait for a client.
+    /// The watermarks of clients and leaf nodes.
     pub marks: PendingWatermarks,
-    /// The marks for bytes that wait for a route.
+    /// The watermarks of routes and gateways.
     pub route_marks: PendingWatermarks,
     /// The recipients that the current publisher reached.
     pub load: RecipientLoad,
-    /// The cost of deliveries since this was last taken, in the unit of [`work`](crate::base::work).
+    /// The cost of deliveries since this was last taken, in the unit of
+    /// [`work`](crate::base::work).
     pub work: u64,
-    /// Links whose queues a delivery would have taken over their limit: to be closed.
+    /// Links that have exceeded `max_pending`, for the caller to close.
     pub overflowed: Vec<ConnSlot>,
-    /// Subscriptions that have had their last message: to be removed.
+    /// Subscriptions at their auto-unsubscribe limit, for the caller to remove.
     pub exhausted: Vec<SubscriptionId>,
-    /// Messages of streams that clients must not have, by the subjects for their acknowledgements: the server sends
-    /// these itself.
+    /// Ack subjects of stored messages withheld from MQTT clients, for the caller to acknowledge.
     pub settled: Vec<(AccountId, Box<[u8]>)>,
-    /// Where else the last message goes.
+    /// The remote destinations of the last message.
     pub targets: RemoteTargets,
-    /// Messages that the server itself wanted.
+    /// Messages for internal subscriptions.
     pub inbox: Vec<Delivered>,
     /// When this turn began.
     pub now: ring::Time,
-    /// Deliveries must be remembered for the log.
+    /// Record deliveries for protocol tracing.
     pub trace: bool,
-    /// Subscriptions that the last message was for, while they are remembered.
+    /// The delivery attempts of the last message, if it is traced.
     pub offers: Vec<Offer>,
-    /// Servers that a message went to whose way is told.
+    /// The hops of the last traced message.
     pub hops: Hops,
-    /// Messages are not delivered to recipients that are slow.
+    /// Drop messages for slow recipients (`no_fast_producer_stall`).
     pub drop_for_slow: bool,
-    /// Deliveries that [`drop_for_slow`](Self::drop_for_slow) kept back.
+    /// Deliveries dropped by [`drop_for_slow`](Self::drop_for_slow).
     pub dropped: u64,
     /// Gateways to other clusters, the nearest first.
     pub gateways: Vec<ConnSlot>,
-    /// There are other clusters; they may be behind another shard.
+    /// Gateways are configured, possibly on another shard.
     pub has_gateways: bool,
-    /// Answers to requests that cross gateways.
+    /// Gateway reply mappings.
     pub replies: Replies,
-    /// Filters of subjects that go to no other server, whatever wider interest it has.
+    /// Filters that route permissions deny for export.
     kept_here: Vec<String>,
     /// For picking members of queue groups.
     random: fastrand::Rng,
-    /// Members of a queue group that did not take the message at hand.
+    /// Queue members that have rejected the current message.
     refused: Vec<Chosen>,
-    /// The bytes of a run while it is copied to several recipients.
+    /// A buffer for repeated messages that are copied to several recipients.
     scratch: Vec<u8>,
     seed: u64,
     is_cached: bool,
@@ -482,7 +481,7 @@ impl Router {
         router
     }
 
-    /// Learns which accounts there are; those that were there keep their numbers.
+    /// Updates the accounts. Existing ids are stable.
     pub fn set_accounts(&mut self, accounts: Arc<Accounts>) {
         let (seed, is_cached) = (self.seed, self.is_cached);
         self.sublists.resize_with(accounts.len(), || {
@@ -493,17 +492,17 @@ impl Router {
         self.accounts = accounts;
     }
 
-    /// Learns which subjects go to no other server. One may still want them, by a wildcard that holds
-    /// others, too.
+    /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
+    /// it.
     pub fn keep_here(&mut self, filters: &[String]) {
         if self.kept_here != filters {
             self.kept_here = filters.to_vec();
-            // The recipients of kept lines were found out by the old filters.
+            // Cached recipients reflect the old filters.
             self.sublists.iter_mut().for_each(Sublist::invalidate);
         }
     }
 
-    /// Whether messages of a subject go to no other server.
+    /// Whether a subject is denied for export to routes.
     fn stays_here(&self, subject: &[u8]) -> bool {
         self.kept_here.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
     }
@@ -514,31 +513,30 @@ impl Router {
         &self.accounts
     }
 
-    /// Keeps results of matches from now on, or does not.
+    /// Enables or disables the match cache.
     pub fn set_cached(&mut self, is_cached: bool) {
         self.is_cached = is_cached;
         self.sublists.iter_mut().for_each(|sublist| sublist.set_cached(is_cached));
     }
 
-    /// The state of an account's interest: another number whenever something has changed.
+    /// The generation of an account's sublist, which changes with its interest.
     #[must_use]
     pub fn generation(&self, account: AccountId) -> u64 {
         self.sublists[account.index()].generation()
     }
 
-    /// Notes that a subscription has changed in a way that makes kept results outdated.
+    /// Invalidates an account's cached matches.
     pub fn invalidate(&mut self, account: AccountId) {
         self.sublists[account.index()].invalidate();
     }
 
-    /// Whether any subscriber, here or elsewhere, wants messages of that subject.
+    /// Whether any local or remote subscription matches a subject.
     pub fn has_interest(&mut self, account: AccountId, subject: &[u8]) -> bool {
         let matches = self.sublists[account.index()].matches(subject);
         !matches.plain.is_empty() || !matches.queues.is_empty()
     }
 
-    /// Whether any subscriber wants messages of that subject; with a queue group, whether it has a member
-    /// there.
+    /// Like [`has_interest`](Self::has_interest), optionally restricted to a queue group.
     pub fn has_interest_in(
         &mut self,
         account: AccountId,
@@ -552,18 +550,18 @@ impl Router {
         }
     }
 
-    /// Whether a subscriber named just this subject, and no wildcard that matches it.
+    /// Whether a subscription has exactly this subject. Wildcard matches do not count.
     #[must_use]
     pub fn has_subscription_to(&self, account: AccountId, subject: &[u8]) -> bool {
         self.sublists[account.index()].has_filter(subject)
     }
 
-    /// Statistics of the accounts' tables, in the order of their numbers.
+    /// Sublist statistics, ordered by account id.
     pub fn account_stats(&self) -> impl Iterator<Item = SublistStats> {
         self.sublists.iter().map(Sublist::stats)
     }
 
-    /// Statistics of all accounts' tables together.
+    /// Sublist statistics, summed over accounts.
     #[must_use]
     pub fn sublist_stats(&self) -> SublistStats {
         let mut all = SublistStats::default();

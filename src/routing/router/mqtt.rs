@@ -1,8 +1,8 @@
-//! Messages for clients that speak MQTT.
+//! Delivery to MQTT clients.
 //!
-//! Such a client has up to three kinds of subscriptions. Messages come from their publishers as they do to all clients,
-//! at most once. Those that were published to arrive more surely come from a stream, to a client that wants that. So does
-//! the news that a packet may be forgotten. The sid is the server's own, and says which kind a subscription is.
+//! A session has three kinds of subscriptions: for QoS 0 messages directly from publishers, for QoS
+//! 1 and 2 messages from a stream, and for PUBREL packets from another stream. The server generates
+//! the sid, which encodes the kind.
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::subject::Subject;
@@ -14,15 +14,15 @@ use crate::routing::outbound::{Link, SHARE_BYTES_MIN};
 use super::Message;
 use super::publish::FanOut;
 
-/// The header that says how surely a message was published.
+/// The header with the QoS of a message.
 pub const QOS_HEADER: &str = "Nmqtt-Pub";
-/// The same for messages that were kept, with further flags.
+/// The header with the QoS and flags of a retained message.
 pub const FLAGS_HEADER: &str = "Nmqtt-RFlags";
-/// The header with the id of a packet that its client may forget.
+/// The header with the packet id of a PUBREL.
 pub const RELEASE_HEADER: &str = "Nmqtt-PubRel";
-/// Subjects of messages that arrive surely, before their own.
+/// The subject prefix of stored QoS 1 and 2 messages.
 pub const STORED: &str = "$MQTT.msgs.";
-/// Subjects of messages that are kept, before their own.
+/// The subject prefix of retained messages.
 pub const RETAINED: &str = "$MQTT.rmsgs.";
 
 /// Where the messages of a subscription come from.
@@ -30,9 +30,9 @@ pub const RETAINED: &str = "$MQTT.rmsgs.";
 pub enum Source {
     /// From their publishers.
     Publishers,
-    /// From the stream of messages that arrive surely.
+    /// From the stream of QoS 1 and 2 messages.
     Stream,
-    /// From the stream of packets that clients may forget.
+    /// From the stream of PUBREL packets.
     Releases,
 }
 
@@ -58,20 +58,20 @@ impl Source {
     }
 }
 
-/// The number in a header of the messages' own.
+/// Parses a numeric header.
 fn number(block: &[u8], header: &str) -> Option<u16> {
     std::str::from_utf8(headers::value(block, header.as_bytes())?).ok()?.parse().ok()
 }
 
-/// The level of a number.
+/// The QoS for a header value; 0 if it is missing or invalid.
 fn level(bits: Option<u16>) -> Qos {
     let bits = bits.and_then(|bits| u8::try_from(bits).ok());
     bits.and_then(Qos::from_bits).unwrap_or_default()
 }
 
 impl FanOut<'_> {
-    /// Gives the message to a client that speaks MQTT; says whether it got it. One of a stream counts as delivered also where
-    /// the client must not have it.
+    /// Delivers a message to an MQTT client. Returns whether it did; a stored message counts even
+    /// if it is withheld.
     pub(super) fn publish_to_mqtt(
         &mut self,
         id: SubscriptionId,
@@ -88,7 +88,7 @@ impl FanOut<'_> {
         let (prefix, qos) = match source {
             Source::Releases => return self.release(slot, number(block, RELEASE_HEADER), ack),
             Source::Publishers if is_wide && subject.first() == Some(&b'$') => return false,
-            // The stream has it, too.
+            // It will be delivered from the stream.
             Source::Publishers if wanted > Qos::AtMostOnce && published() > Qos::AtMostOnce => {
                 return false;
             }
@@ -96,7 +96,7 @@ impl FanOut<'_> {
             Source::Stream => (STORED, published().min(wanted)),
         };
         let subject = subject.strip_prefix(prefix.as_bytes()).unwrap_or(subject);
-        // Streams want to know of what arrives by `Source::Stream` alone.
+        // Only stored messages are acknowledged.
         let ack = ack.filter(|_| source == Source::Stream);
         // A consumer's filter is tenant-controlled state, so each delivery is authorized.
         let guard = self.links.at(slot).and_then(|link| link.guard.as_ref());
@@ -109,7 +109,7 @@ impl FanOut<'_> {
         is_taken || ack.is_some()
     }
 
-    /// Writes the message, unless the client must not have it or too much waits for it.
+    /// Queues a PUBLISH packet, subject to permissions and pending limits.
     fn write_mqtt(
         &mut self,
         id: SubscriptionId,
@@ -140,7 +140,7 @@ impl FanOut<'_> {
         }
         let (packet, is_repeated) = match qos {
             Qos::AtMostOnce => (0, false),
-            // With all ids taken the stream sends it again later.
+            // If no packet id is free, the consumer redelivers later.
             _ => match mqtt.number(ack.unwrap_or_default()) {
                 Some(number) => number,
                 None => return ack.is_some(),
@@ -171,7 +171,7 @@ impl FanOut<'_> {
         self.note_offer(id)
     }
 
-    /// Tells a client that it may forget a packet.
+    /// Sends PUBREL.
     fn release(&mut self, slot: ConnSlot, packet: Option<u16>, ack: Option<&[u8]>) -> bool {
         let (Some(packet), Some(ack)) = (packet, ack) else { return false };
         let Some((link, pool)) = self.links.writer(slot) else { return false };

@@ -1,10 +1,10 @@
-//! Answers of permissions about subjects that come again and again.
+//! Caching of permission checks.
 //!
-//! To ask a user's rules costs about as much as to deliver a small message. So their answers are kept with the
-//! recipients of the subject, in the sublist's bounded cache: who may publish there, and which subscribers may get all
-//! of it. Only what is allowed is kept; all else is asked for each message.
+//! A check costs about as much as delivering a small message. The sublist's bounded match cache
+//! therefore also records who may publish to a subject and which subscribers may receive it.
+//! Denials are not cached.
 //!
-//! Invariant: whoever gives a client other permissions calls [`Router::invalidate`] before the next message.
+//! Invariant: a change of permissions calls [`Router::invalidate`] before the next message.
 
 use crate::auth::permissions::Publishing;
 use crate::base::ids::{AccountId, ConnSlot};
@@ -38,7 +38,7 @@ impl Router {
         verdict
     }
 
-    /// Notes which subscribers may get all messages on the subject of the one that was just delivered.
+    /// Caches which subscribers may receive the subject that was just delivered.
     pub(super) fn cache_permitted(&mut self, links: &LinkTable, message: &Message<'_>) {
         let Self { sublists, subscriptions, .. } = self;
         sublists[message.account.index()].cache_permissions(|member, queue| {

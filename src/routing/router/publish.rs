@@ -1,4 +1,4 @@
-//! One message to all subscribers that want it.
+//! Fan-out of a single message.
 
 use crate::auth::account::Accounts;
 use crate::auth::permissions::namespace::{self, Namespace};
@@ -22,20 +22,20 @@ use super::{
 /// The outcome of a message's delivery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Delivery {
-    /// Clients of this shard that got it.
+    /// Deliveries to this shard's clients.
     pub local: u32,
-    /// Bytes of headers and payload that they got: not all understand headers.
+    /// Their total size, which excludes headers for clients without header support.
     pub local_bytes: u64,
-    /// Subscriptions of the server itself that got it: these do not count as messages out.
+    /// Deliveries to internal subscriptions, which the statistics do not count.
     pub own: u32,
-    /// Routes of this shard that got it.
+    /// Deliveries to this shard's routes, leaf nodes and gateways.
     pub routes: u32,
-    /// Other shards that get it.
+    /// The shards to which it must be posted.
     pub shards: ShardSet,
 }
 
 impl Delivery {
-    /// Counts the delivery of the same message to others.
+    /// Adds the outcome of another delivery of the same message.
     pub fn add(&mut self, other: &Self) {
         self.local += other.local;
         self.local_bytes += other.local_bytes;
@@ -44,14 +44,14 @@ impl Delivery {
         self.shards |= other.shards;
     }
 
-    /// Whether no subscriber wanted the message.
+    /// Whether the message had no recipient.
     #[must_use]
     pub const fn has_no_recipient(&self) -> bool {
         self.local == 0 && self.own == 0 && self.routes == 0 && self.shards.is_empty()
     }
 }
 
-/// The parts of the router that a message changes on its way, while the sublist is read.
+/// The router state that a delivery mutates while the sublist is borrowed.
 pub(super) struct FanOut<'a> {
     pub(super) subscriptions: &'a mut slab::Slab<Subscription>,
     pub(super) links: &'a mut LinkTable,
@@ -64,10 +64,10 @@ pub(super) struct FanOut<'a> {
     pub(super) targets: &'a mut RemoteTargets,
     inbox: &'a mut Vec<Delivered>,
     now: ring::Time,
-    /// Members of a queue group that did not take the message.
+    /// Queue members that have rejected the message.
     pub(super) refused: &'a mut Vec<Chosen>,
     pub(super) drop_for_slow: bool,
-    /// The message goes to no other server.
+    /// The message must not be forwarded to routes.
     pub(super) stays_here: bool,
     /// Gateways to other clusters, the nearest first; `None` where the message goes to none.
     pub(super) gateways: Option<&'a [ConnSlot]>,
@@ -75,23 +75,23 @@ pub(super) struct FanOut<'a> {
     pub(super) leaf_cluster: Option<u32>,
     /// The subject and the reply that clients get instead of the message's own.
     pub(super) renamed: Option<(&'a Subject, Option<&'a Subject>)>,
-    /// Permissions were asked whether a client may get the message.
+    /// A permission check ran, so there is a result to cache.
     is_checked: bool,
     pub(super) dropped: &'a mut u64,
-    /// Bytes of headers and payload that clients got.
+    /// Header and payload bytes delivered to clients.
     pub(super) bytes: u64,
-    /// Subscriptions that the message is for, where they are remembered.
+    /// Records delivery attempts, if tracing is on.
     pub(super) offers: Option<&'a mut Vec<Offer>>,
-    /// No subscriber may get the message.
+    /// The message is trace-only and is not delivered.
     pub(super) is_probe: bool,
 }
 
-/// Messages for the server itself that one turn may bring; those beyond are dropped.
+/// The capacity of the router's inbox. Further internal deliveries are dropped.
 const INBOX_MAX: usize = 1024;
 
 impl Router {
-    /// Hands a message to every plain subscription and to one member of every queue group that wants it.
-    /// Recipients that other shards must serve stand in `targets` afterwards.
+    /// Delivers a message to every matching plain subscription and to one member of each queue
+    /// group. Destinations on other shards are left in `targets`.
     pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
         self.targets.clear();
         let heard = self.inbox.len();
@@ -148,7 +148,7 @@ impl Router {
             });
         }
         for queue in matches.queues.iter().filter(|_| !servers_only) {
-            // Drawn for every group, so that what is drawn next does not depend on who is asked.
+            // Drawn for every group, so that the random sequence does not depend on eligibility.
             let random = self.random.u64(..);
             local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
         }
@@ -164,8 +164,7 @@ impl Router {
         Delivery { local: local - own, local_bytes, own, routes, shards: self.targets.all_shards() }
     }
 
-    /// Writes the message to each route that must get it, once, with the queue groups that the
-    /// server behind it must serve.
+    /// Writes the message once to each target server, with the queue groups that it must serve.
     fn publish_to_routes(&mut self, links: &mut LinkTable, message: &Message<'_>) -> u32 {
         let RemoteTargets { routes, groups, .. } = &mut self.targets;
         let with_plain = routes.len();
@@ -198,7 +197,7 @@ impl Router {
             } else {
                 message
             };
-            // Leaf nodes are told apart within their cluster alone.
+            // The origin cluster is not sent across gateways.
             let leafs = leafs.filter(|_| !is_gateway);
             let has_plain = index < with_plain;
             let names = Names { accounts: &self.accounts, leafs, groups: names, only, has_plain };
@@ -224,7 +223,7 @@ impl Router {
         written
     }
 
-    /// Hands the answer to a request that crossed a gateway on to the server that asked, by the route in this slot.
+    /// Forwards a gateway reply over a route to the requester's server.
     pub fn hand_on(&mut self, links: &mut LinkTable, slot: ConnSlot, answer: &Message<'_>) {
         let groups = std::iter::empty();
         let names =
@@ -232,8 +231,8 @@ impl Router {
         write_to_route(links, slot, answer, &names, &self.route_marks, &mut self.load);
     }
 
-    /// Serves queue groups of a message that no member here took: the last one has just left. Another server
-    /// that has one gets it, or another shard, as the target that is returned says.
+    /// Picks a new target for a queue group without a local member. A server is written to
+    /// directly; the caller must post to a shard.
     pub fn redirect(
         &mut self,
         links: &mut LinkTable,
@@ -260,8 +259,8 @@ impl Router {
         Some(target)
     }
 
-    /// The other target that could serve a queue group. Also a message that another server sent may leave
-    /// again: the member that it was meant for is gone.
+    /// Picks a remote member of a queue group. As an exception to the one-hop rule, this applies to
+    /// routed messages too.
     fn other_target(
         &mut self,
         links: &LinkTable,
@@ -272,13 +271,13 @@ impl Router {
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         let subscriptions = &self.subscriptions;
-        // Members that may not have it are here to stay: servers would pass it on without an end.
+        // Members that are denied the message keep their interest, so it would loop forever.
         if message.origin.has_wandered() && groups.has_clients(queue) {
             return None;
         }
         let target = |member: Member| match subscriptions.get(member.id.index())?.owner {
             Owner::Shard(shard) | Owner::ShardLeafs(shard) => Some(RemoteTarget::Shard(shard)),
-            // Another cluster serves a group that has no member here from the beginning, or not at all.
+            // Messages are never redirected across gateways.
             Owner::Gateway(_) | Owner::ShardGateways(_) => None,
             Owner::Leaf(slot) => may_go_to_leaf(links, slot, message, Some(group))
                 .then_some(RemoteTarget::Route(slot)),
@@ -294,7 +293,7 @@ impl Router {
         target(groups.choose(queue, &takers, self.random.u64(..))?.member)
     }
 
-    /// Whether a client has a plain subscription of its own that a subject matches, and its sid.
+    /// The sid of a client's plain subscription that matches a subject.
     pub fn own_sid(&mut self, account: AccountId, subject: &[u8], slot: ConnSlot) -> Option<&[u8]> {
         let matches = self.sublists[account.index()].matches(subject);
         matches
@@ -311,8 +310,8 @@ impl FanOut<'_> {
         self.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
     }
 
-    /// Gives the message to a client, unless its limits or its permissions keep it back; says whether it got
-    /// it. The permissions of one that `is_free` to get all that comes under this subject need not be asked.
+    /// Delivers to a client, subject to limits and permissions. Returns whether it did. `is_free`
+    /// means that the permission check is cached.
     pub(super) fn publish_to_client(
         &mut self,
         id: SubscriptionId,
@@ -383,7 +382,7 @@ impl FanOut<'_> {
         true
     }
 
-    /// Gives the message to a plain subscription that is no client's; says whether a subscriber here got it.
+    /// Handles a plain subscription that is not a client's. Returns true for an internal delivery.
     fn publish_to_other(&mut self, owner: Owner, message: &Message<'_>) -> bool {
         match owner {
             Owner::Internal(id) => return self.publish_to_server(id, message),
@@ -442,14 +441,14 @@ impl FanOut<'_> {
         self.links.is_open(slot) && self.may_leave_cluster(message)
     }
 
-    /// Whether a message for the server itself finds room.
+    /// Whether the inbox has capacity.
     pub(super) fn has_room(&self) -> bool {
         self.inbox.len() < INBOX_MAX
     }
 
-    /// Gives the message to the server itself; says whether that has room.
+    /// Delivers to an internal subscription. Returns whether it did.
     pub(super) fn publish_to_server(&mut self, id: u32, message: &Message<'_>) -> bool {
-        // Streams tell what becomes of a message. All other requests would be carried out.
+        // Only streams understand trace-only messages. Other handlers would execute the request.
         let is_for_stream = id >= WITH_LINE_END && !message.subject.starts_with(b"$JS.");
         if !self.has_room() || (self.is_probe && !is_for_stream) {
             return false;
@@ -477,19 +476,19 @@ fn is_replication(message: &Message<'_>) -> bool {
         && Namespace::of(message.account, message.subject) == Namespace::Replication
 }
 
-/// The parts of the line to a server beside the message itself.
+/// The routing fields of a control line for another server.
 struct Names<'a, I> {
     accounts: &'a Accounts,
     /// The cluster of the leaf node that the message came from.
     leafs: Option<&'a Name>,
     groups: I,
-    /// No other subscriber there may get it, if the server understands that.
+    /// The message is only for the queue groups, if the peer supports that.
     only: bool,
     /// The server has plain subscribers, which a second line for more groups must not reach.
     has_plain: bool,
 }
 
-/// Appends the message to a route's queue of its account, or to that of a gateway; says whether the server is there.
+/// Queues a message on a route or gateway. Returns false if the link is closed.
 fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     links: &mut LinkTable,
     slot: ConnSlot,
@@ -523,13 +522,13 @@ fn write_to_route<'a, I: Iterator<Item = &'a Name> + Clone>(
     }
 }
 
-/// The leaf node of this shard that has sent a message, if one has.
+/// The local leaf node connection that published a message, if any.
 fn leaf_of<'a>(links: &'a LinkTable, origin: &Origin<'_>) -> Option<&'a LeafLink> {
     let Origin::Leaf { slot, .. } = origin else { return None };
     links.at(*slot)?.leaf.as_deref()
 }
 
-/// The number of the cluster of the leaf node that a message came from, if it came from one.
+/// The id of the origin cluster of a message from a leaf node.
 fn leaf_cluster(links: &LinkTable, origin: &Origin<'_>) -> Option<u32> {
     match origin {
         Origin::Leaf { .. } => Some(leaf_of(links, origin)?.cluster),
@@ -546,8 +545,8 @@ fn leaf_cluster_name(links: &LinkTable, origin: &Origin<'_>) -> Option<SharedNam
     leaf_of(links, origin)?.cluster_name.clone()
 }
 
-/// Whether a leaf node may get the message: not back into the cluster that it came from, nor what the
-/// leaf node's user or the leaf node itself has ruled out.
+/// Whether a leaf node may receive a message. It must not return to its origin cluster, and
+/// permissions and deny lists apply.
 pub(super) fn may_go_to_leaf(
     links: &LinkTable,
     slot: ConnSlot,
@@ -564,7 +563,7 @@ pub(super) fn may_go_to_leaf(
     {
         return false;
     }
-    // As the body ends with a line end.
+    // The limit excludes the CRLF.
     let size = message.body.len().saturating_sub(CRLF.len());
     if leaf.max_payload.is_some_and(|most| size > most as usize) {
         return false;
@@ -587,8 +586,7 @@ struct QueueLimits<'a> {
     overflowed: &'a mut Vec<ConnSlot>,
 }
 
-/// Appends the message to a leaf node's queue, with the queue groups that it must serve, unless too much waits for
-/// it; says whether it is there.
+/// Queues a message on a leaf node connection. Returns false if it is closed or overflows.
 fn write_to_leaf<'a>(
     links: &mut LinkTable,
     slot: ConnSlot,
@@ -603,7 +601,7 @@ fn write_to_leaf<'a>(
         return false;
     }
     load.note(slot, link, link.is_slow(message.account, marks));
-    // The leaf node's clients answer to the reply subject that they see.
+    // The leaf node's clients respond to the reply subject that they see.
     let (_, reply) = message.subject.delivered_as(message.reply);
     if let (Some(guard), Some(reply)) = (&mut link.guard, reply) {
         guard.note_request(reply, now);
@@ -629,7 +627,7 @@ fn write_to_leaf<'a>(
     }
 }
 
-/// How many bytes of headers a recipient is told of, and where its body begins.
+/// The header length for a recipient, and the offset of the body to send.
 fn headers_for(link: &Link, message: &Message<'_>) -> (u32, u32) {
     let announced = message.header_len.unwrap_or(0);
     if link.headers { (announced, 0) } else { (0, announced) }
@@ -640,7 +638,7 @@ const fn size_of_body(body: &[u8]) -> u32 {
     (body.len() - CRLF.len()) as u32
 }
 
-/// Appends a head, and the body from a byte on: as a copy, or as a share of the message's block.
+/// Queues a control line and the body from offset `from`, copied or as a shared block.
 fn write(
     queue: &mut Queue,
     pool: &mut Pool,

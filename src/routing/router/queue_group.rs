@@ -1,7 +1,7 @@
-//! Which member of a queue group gets a message.
+//! Queue group member selection.
 //!
-//! Chosen by weight among those that may take it: a member that may not has no share, or its neighbour
-//! would get that, too.
+//! Selection is weighted random among eligible members. Skipping ineligible ones after the draw
+//! would bias it towards their neighbours.
 
 use crate::base::ids::ConnSlot;
 use crate::routing::sublist::{Chosen, Eligible, Groups, Member, Owner, QueueMatch};
@@ -9,11 +9,10 @@ use crate::routing::sublist::{Chosen, Eligible, Groups, Member, Owner, QueueMatc
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, is_named};
 
-/// Clients that may refuse one message, as too much waits for them or they may not have it, before it is
-/// given up.
+/// How many slow or unauthorized members are tried before a message is dropped.
 const REFUSALS_MAX: usize = 1024;
 
-/// Of a queue group, which members the origin of a message allows.
+/// The members that are eligible, given the message's origin.
 #[derive(Clone, Copy)]
 #[expect(clippy::struct_excessive_bools, reason = "each kind of member is a question of its own")]
 struct Allowed {
@@ -27,11 +26,11 @@ struct Allowed {
     shard_routes: bool,
     /// Other clusters.
     gateways: bool,
-    /// The members that have their turn now.
+    /// The tier that is being tried.
     rank: Rank,
 }
 
-/// The kinds of members, the preferred first: each serves a group that has no member of the kinds before.
+/// Member tiers, in order of preference. A tier is used only if the earlier ones have no member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Rank {
     /// Clients of this cluster, and its servers themselves.
@@ -65,14 +64,14 @@ impl Allowed {
         Self { here, shards, routes, shard_routes, gateways, rank: Rank::Clients }
     }
 
-    /// Whether the message is for no member, as it names other groups.
+    /// Whether no member is eligible, because the message names other groups.
     const fn none(self) -> bool {
         !(self.here || self.shards || self.routes || self.shard_routes)
     }
 }
 
 impl FanOut<'_> {
-    /// Gives the message to one member of a group; says whether that is one of this shard.
+    /// Delivers to one member of a group. Returns whether that member is on this shard.
     pub(super) fn publish_to_one(
         &mut self,
         groups: &mut Groups,
@@ -134,7 +133,7 @@ impl FanOut<'_> {
             if taken.is_some() {
                 break;
             }
-            // A client on its way out of the tables is met only once. Others count again afterwards.
+            // A closing client stays excluded. Others are restored after this message.
             let Some(client) = chosen.client else { break };
             groups.set_selectable(&chosen, false);
             if self.links.is_open(client) {
@@ -148,7 +147,7 @@ impl FanOut<'_> {
         taken
     }
 
-    /// Whether a message may be given to this member, which is no client's.
+    /// Whether a member that is not a client is eligible.
     fn may_take(
         &self,
         member: Member,
@@ -181,13 +180,13 @@ impl FanOut<'_> {
             Some(Owner::Internal(_)) => allowed.here && self.has_room(),
             Some(Owner::Shard(_)) => allowed.shards,
             Some(Owner::ShardRoutes(_)) => allowed.shard_routes,
-            // Its subscriptions may be on their way out of the tables.
+            // A closed route's teardown may be incomplete.
             Some(Owner::Route(slot)) => allowed.routes && self.links.is_open(slot),
             Some(Owner::Client(_) | Owner::Import(_)) | None => false,
         }
     }
 
-    /// Gives the message to a member, unless that cannot take it now.
+    /// Tries to deliver to a member.
     fn offer(&mut self, chosen: &Chosen, is_free: bool, message: &Message<'_>) -> Option<Taker> {
         let member = chosen.member;
         let is_given = match self.owner(member)? {
@@ -211,7 +210,7 @@ impl FanOut<'_> {
     }
 }
 
-/// Where the member is that took a message.
+/// The location of the selected member.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Taker {
     Here,

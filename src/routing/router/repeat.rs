@@ -1,8 +1,7 @@
-//! Messages of one publisher that repeat a control line, the common case of a stream.
+//! The fast path for consecutive messages with the same control line.
 //!
-//! The recipients of a line are found out once and kept with its encoded heads, until interest changes. Then
-//! equal lines that follow each other are encoded for each distinct head once, and shared by all recipients
-//! that get them alike.
+//! The recipients and their outbound control lines (*heads*) are cached until interest changes. A
+//! run of messages is encoded once per distinct head and shared among its recipients.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use crate::routing::sublist::Owner;
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
 use super::{Router, stays_in_cluster};
 
-/// Groups of one line; with more distinct sids, messages go one by one.
+/// The maximum number of distinct heads. Beyond it the fast path is disabled.
 const GROUPS_MAX: usize = 256;
 
 /// Messages to deliver: `count` of `stride` bytes each, from the beginning of `bytes`.
@@ -25,9 +24,9 @@ const GROUPS_MAX: usize = 256;
 pub struct Repeated<'a> {
     /// The control line that all of them have, and its recipients.
     pub last: &'a CachedPublish,
-    /// The messages, as they came.
+    /// The raw messages.
     pub bytes: &'a [u8],
-    /// How many.
+    /// The number of messages.
     pub count: usize,
     /// Bytes of each, line and payload.
     pub stride: usize,
@@ -57,26 +56,26 @@ pub struct RepeatedDelivery {
 pub struct PublishTemplate<'a> {
     /// The account in which they are published.
     pub account: AccountId,
-    /// Where they are published.
+    /// The subject.
     pub subject: &'a Subject,
-    /// Where answers are wanted.
+    /// The reply subject.
     pub reply: Option<&'a Subject>,
-    /// The client that does not want its own messages.
+    /// The publisher, if it has disabled echo.
     pub except: Option<ConnSlot>,
-    /// Another server sent them: they go to clients only, and to no queue group.
+    /// They came from a route, and go only to plain subscriptions of clients.
     pub routed: bool,
 }
 
 impl Router {
-    /// Whether messages with this line answer a request that has crossed a gateway.
+    /// Whether the cached subject has a gateway reply mapping.
     pub fn has_way(&mut self, last: &CachedPublish) -> bool {
         let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
         let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
         subject.is_some_and(|it| self.replies.way_of(last.account, it, self.now).is_some())
     }
 
-    /// Finds out the recipients of a line, and whether its messages are simple: some plain subscriptions of
-    /// this shard's clients and routes want them, none of which has an end, and no others do.
+    /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
+    /// this shard's clients, routes or gateways, without an auto-unsubscribe limit.
     pub fn prepare_repeated(
         &mut self,
         links: &LinkTable,
@@ -93,7 +92,7 @@ impl Router {
         last.simple = self.collect(links, last, template) && self.group(links, last, template);
     }
 
-    /// Collects the recipients; says whether all of them are simple, and there is one.
+    /// Collects the recipients. Returns whether there are any and all qualify.
     fn collect(
         &mut self,
         links: &LinkTable,
@@ -118,7 +117,7 @@ impl Router {
                     continue;
                 }
                 Owner::Gateway(_) | Owner::ShardGateways(_) if is_kept => continue,
-                // A reply subject may be another one for other clusters.
+                // A reply subject may need a gateway prefix.
                 Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
                 Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
                 Owner::Import(_)
@@ -240,7 +239,7 @@ impl Router {
         let mut messages = bytes[..count * stride].chunks_exact(stride);
         let mut left = count;
         while left > 0 {
-            // As many as one block takes.
+            // As many as fit in one block.
             let queue = link.queue_of(last.account);
             let some = left.min((queue.block_bytes() / each).max(1));
             queue.write(pool, some * each, |out| {
@@ -284,8 +283,8 @@ impl Router {
         delivered
     }
 
-    /// Gives encoded messages to one recipient: a share of their block when it keeps up, or when the
-    /// block is well filled; else a copy, so that what waits long wastes no memory.
+    /// Queues encoded messages for one recipient. A blocked recipient gets a copy unless the block
+    /// is at least half full, so that it pins no mostly empty blocks.
     fn repeat_encoded(
         &mut self,
         links: &mut LinkTable,

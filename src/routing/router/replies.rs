@@ -1,9 +1,8 @@
-//! Answers to requests that cross a gateway.
+//! Gateway reply mapping.
 //!
-//! An answer may be ahead of the interest in it: the responder's cluster does not know yet that the asker listens.
-//! So a reply subject that is wanted only since a moment ago gets a prefix that says where the answer must go,
-//! `_GR_.<cluster>.<server>.`. The responder's client sees the plain subject. Its server remembers the other one
-//! for a while, and uses it when the client answers.
+//! A response can overtake the interest in its reply subject. A recently subscribed reply subject
+//! therefore crosses a gateway with the prefix `_GR_.<cluster>.<server>.`, which routes the
+//! response. The responder sees the plain subject; its server restores the prefix.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -15,30 +14,30 @@ use ring::Time;
 use crate::base::ids::AccountId;
 use crate::base::subject::{self, Subject, SubjectBuf};
 
-/// Interest is known to all other clusters after this time, and an answer comes within it, or needs no prefix.
+/// The time after which interest is assumed to have reached all clusters.
 const KNOWN_AFTER: Duration = Duration::from_secs(2);
-/// Subjects that are looked through for each request. With more new ones than that, all requests get the prefix.
+/// Recent subscriptions scanned per request. Beyond this, all requests get the prefix.
 const RECENT_MAX: usize = 64;
 /// Prefixed replies that are remembered per account. Further responses are routed by interest.
 const EXPECTED_MAX: usize = 1 << 16;
 
-/// See the module's documentation.
+/// Recent subscriptions and reply mappings.
 pub struct Replies {
     /// The prefix of this server; empty where it has no gateways.
     prefix: Box<[u8]>,
-    /// Subjects that are wanted since a moment ago, the oldest first.
+    /// Recent subscriptions, oldest first.
     recent: VecDeque<(Time, AccountId, Box<[u8]>)>,
-    /// There were too many of them: until then, all count as new.
+    /// `recent` has overflowed, so all subjects count as recent until this time.
     all_until: Time,
     /// Subjects with their prefix, by account and plain subject.
     expected: HashMap<Box<[u8]>, Expected, FixedState>,
-    /// The same, the oldest first.
+    /// The keys of `expected`, in order of expiry.
     order: VecDeque<(Time, AccountId, Box<[u8]>)>,
     /// Entries of `order` by account.
     counts: BTreeMap<AccountId, usize>,
 }
 
-/// The subject of an answer with its prefix, and how long that holds.
+/// A prefixed reply subject and its expiry.
 type Expected = (SubjectBuf, Time);
 
 impl Replies {
@@ -53,14 +52,14 @@ impl Replies {
         }
     }
 
-    /// Learns the prefix of this server.
+    /// Sets this server's prefix.
     pub fn set_prefix(&mut self, prefix: &[u8]) {
         if *self.prefix != *prefix {
             self.prefix = prefix.into();
         }
     }
 
-    /// A subject is wanted from now on.
+    /// Records a new subscription.
     pub fn note_interest(&mut self, account: AccountId, filter: &[u8], now: Time) {
         self.forget_known(now);
         if self.recent.len() == RECENT_MAX {
@@ -76,7 +75,7 @@ impl Replies {
         }
     }
 
-    /// A reply subject as other clusters must be told it; `None` where the plain one does.
+    /// The prefixed form of a reply subject; `None` if it needs no prefix.
     pub(super) fn with_prefix(
         &mut self,
         account: AccountId,
@@ -95,10 +94,10 @@ impl Replies {
         (is_new && !has_prefix).then(|| SubjectBuf::new([&*self.prefix, reply].concat()))?.ok()
     }
 
-    /// A client may answer to a subject that has a prefix.
+    /// Records the mapping of a prefixed reply subject that is being delivered.
     pub(super) fn expect(&mut self, account: AccountId, reply: &[u8], now: Time) {
         let Some(plain) = subject::without_way(reply) else { return };
-        // As the client sees it: an acknowledgement has a subject of its own behind it.
+        // Clients see an ack subject without its `@subject` suffix.
         let (_, plain) = subject::delivered_as(b"", Some(plain));
         let Some(plain) = plain else { return };
         self.forget_old(now);
@@ -128,13 +127,13 @@ impl Replies {
         }
     }
 
-    /// Whether no answer of a client needs a prefix.
+    /// Whether there are no mappings.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.expected.is_empty()
     }
 
-    /// The subject that a client's answer must be published to, if it is not the plain one.
+    /// The prefixed subject for a client's response, if it has a mapping.
     pub fn way_of(&mut self, account: AccountId, subject: &[u8], now: Time) -> Option<SubjectBuf> {
         self.forget_old(now);
         self.expected.get(&key(account, subject)).map(|(reply, _)| reply.clone())
@@ -172,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn with_too_much_new_interest_all_of_it_counts_as_new() {
+    fn all_replies_are_prefixed_when_recent_interest_overflows() {
         let mut replies = Replies::new(7);
         replies.set_prefix(WAY);
         for number in 0..=RECENT_MAX {
@@ -184,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_finds_its_way_for_a_while() {
+    fn reply_mapping_expires() {
         let mut replies = Replies::new(7);
         let way = [WAY, b"in.1"].concat();
         replies.expect(G, b"in.1", at(0));
@@ -198,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acknowledgement_is_expected_without_the_subject_behind_it() {
+    fn ack_subject_is_mapped_without_its_suffix() {
         let mut replies = Replies::new(7);
         let ack = b"$JS.ACK.S.C.1.1.1.17.0";
         replies.expect(G, &[WAY, ack, b"@s.a"].concat(), at(0));
@@ -206,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_remembered_have_a_bound() {
+    fn reply_mappings_are_bounded() {
         let mut replies = Replies::new(7);
         for number in 0..EXPECTED_MAX + 10 {
             replies.expect(G, &[WAY, format!("in.{number}").as_bytes()].concat(), at(0));

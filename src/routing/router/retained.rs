@@ -1,12 +1,10 @@
-//! The interest of servers whose connections have just been lost.
+//! Interest retained from disconnected routes.
 //!
-//! Kept interest is out of all tables: no message goes by it, and no server counts as one that would answer.
-//! It waits for the same server to come back with the same connection, and to say that it still wants just
-//! that ([`Digest`]). Only then it is worth anything, so that it does no harm to forget some, nor to keep
-//! what has long changed.
+//! Retained interest is not used for routing. It is restored only if the same server reconnects on
+//! the same lane and sends a matching [`Digest`], so stale or missing entries are harmless.
 //!
-//! Each shard knows what all shards have lost, as a server may come back to any of them; they share
-//! the memory. Bounds: [`GRACE`], the number of connections, the bytes of a whole server.
+//! All shards share the entries, because the route may reconnect to any of them. They are bounded
+//! by [`RETAINED_FOR`], by count and by size.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,31 +30,29 @@ pub enum RouteLane {
     Unpooled,
 }
 
-/// How long interest is kept. The two ends of a silent cut notice it up to an interval of PINGs
-/// apart, which is half a minute.
+/// The retention time. The two ends may detect a partition up to one PING interval apart.
 pub const RETAINED_FOR: Duration = Duration::from_secs(30);
-/// The most connections: of a mesh of 250 servers with the usual pool, all at once.
+/// Enough for a cluster of 250 servers with the default pool size.
 const CONNECTIONS_MAX: usize = 1024;
-/// Bytes of kept interest. Half a million subscriptions of usual length; what is more is announced
-/// anew.
+/// About half a million typical subscriptions. Interest beyond this is resent.
 const BYTES_MAX: usize = 64 << 20;
-/// The cost of an entry beside its texts: the entry, and the memory that the allocator adds to two texts.
+/// The size of an entry without its strings, including allocator overhead.
 const ENTRY_BYTES: usize = size_of::<WeightedInterest>() + 32;
 
-/// The interest of a server by a connection that was lost.
+/// The interest of a disconnected route.
 #[derive(Debug)]
 pub struct LostRoute {
     /// The server's id.
     pub remote_id: Box<str>,
-    /// The purpose of the connection.
+    /// The accounts that it carried.
     pub lane: RouteLane,
-    /// Until when this means something.
+    /// The expiry time.
     pub until: Time,
     accounts: BTreeMap<AccountId, Vec<WeightedInterest>>,
     bytes: usize,
 }
 
-/// See the module's documentation.
+/// Retained interest by server and lane.
 #[derive(Debug, Default)]
 pub struct RetainedInterest {
     lost: BTreeMap<(Box<str>, RouteLane), Entry>,
@@ -66,14 +62,14 @@ pub struct RetainedInterest {
 #[derive(Debug)]
 struct Entry {
     until: Time,
-    /// Nothing when there was no room for it: then it is only known that something was lost.
+    /// `None` if the interest exceeded the size limit.
     lost: Option<Arc<LostRoute>>,
-    /// Accounts that have been asked for.
+    /// Accounts that have already been looked up.
     taken: BTreeSet<AccountId>,
 }
 
 impl LostRoute {
-    /// The interest of the server, as it was taken out of the tables at `now`.
+    /// Retains the subscriptions of a route that was torn down at `now`.
     #[must_use]
     pub fn new(remote_id: &str, lane: &RouteLane, wanted: Vec<Subscription>, now: Time) -> Self {
         let (mut accounts, mut bytes) = (BTreeMap::<_, Vec<_>>::new(), 0);
@@ -86,11 +82,11 @@ impl LostRoute {
         Self { remote_id, lane, until, accounts, bytes }
     }
 
-    /// The interest of the server in an account, if that has this digest.
+    /// The interest in an account, if it matches the digest.
     #[must_use]
     pub fn if_same(&self, account: AccountId, digest: &Digest) -> Option<&[WeightedInterest]> {
         let wanted = self.accounts.get(&account)?;
-        // Counting is cheap, and tells most differences.
+        // The count detects most mismatches cheaply.
         if wanted.len() != digest.count as usize {
             return None;
         }
@@ -103,8 +99,7 @@ impl LostRoute {
 }
 
 impl RetainedInterest {
-    /// A connection was lost, here or on another shard. Says whether there is room for what the server
-    /// wanted.
+    /// Records a disconnected route. Returns whether its interest fits the limits.
     pub fn insert(&mut self, lost: Arc<LostRoute>, now: Time) -> bool {
         self.expire(now);
         let key = (lost.remote_id.clone(), lost.lane.clone());
@@ -119,16 +114,15 @@ impl RetainedInterest {
         fits
     }
 
-    /// Whether such a connection was lost a short while ago; then its other end may know what was
-    /// announced on it.
+    /// Whether this route disconnected recently, so that the peer may have retained our interest.
     #[must_use]
     pub fn was_lost(&self, remote_id: &str, lane: &RouteLane, now: Time) -> bool {
         let entry = self.lost.get(&(remote_id.into(), lane.clone()));
         entry.is_some_and(|entry| now < entry.until)
     }
 
-    /// What was kept of a connection, for one account of it. Each is handed out once: a peer that asks
-    /// again and again makes no work.
+    /// Looks up a route's interest, at most once per account, so that repeated digests cost
+    /// nothing.
     pub fn take(
         &mut self,
         remote_id: &str,
@@ -141,7 +135,7 @@ impl RetainedInterest {
         entry.lost.clone().filter(|_| is_due)
     }
 
-    /// Forgets what has had its time.
+    /// Removes expired entries.
     pub fn expire(&mut self, now: Time) {
         let bytes = &mut self.bytes;
         self.lost.retain(|_, entry| {
@@ -153,7 +147,7 @@ impl RetainedInterest {
         });
     }
 
-    /// Forgets everything.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         *self = Self::default();
     }
@@ -206,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_is_handed_out_once_to_the_same_connection() {
+    fn retained_interest_is_returned_once_for_the_same_route() {
         let (mut kept, now) = (RetainedInterest::default(), Time::ZERO);
         kept.insert(lost("A", &["a", "b"], now), now);
         assert!(kept.was_lost("A", &LANE, now));
@@ -220,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn only_just_the_same_interest_is_the_same() {
+    fn only_identical_interest_matches_the_digest() {
         let lost = lost("A", &["a", "b"], Time::ZERO);
         for other in [&["a"][..], &["a", "b", "c"], &["a", "c"], &[]] {
             assert_eq!(lost.if_same(ACCOUNT, &digest(other)), None, "{other:?}");
@@ -236,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_is_forgotten_when_the_grace_is_over() {
+    fn retained_interest_expires() {
         let (mut kept, start) = (RetainedInterest::default(), Time::ZERO);
         kept.insert(lost("A", &["a"], start), start);
         let late = start + RETAINED_FOR;
@@ -246,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn a_connection_that_is_lost_again_takes_the_place_of_the_first_time() {
+    fn second_disconnect_replaces_the_entry() {
         let (mut kept, now) = (RetainedInterest::default(), Time::ZERO);
         kept.insert(lost("A", &["a"], now), now);
         kept.take("A", &LANE, ACCOUNT, now);
@@ -257,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_kept_has_bounds() {
+    fn retained_interest_is_bounded() {
         let (mut kept, now) = (RetainedInterest::default(), Time::ZERO);
         let large = |id| {
             let filter = "x".repeat(8192);

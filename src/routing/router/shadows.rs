@@ -1,8 +1,8 @@
-//! Subscriptions to streams of other accounts.
+//! Shadow subscriptions, which implement stream imports.
 //!
-//! A client's subscription has a shadow in each account whose stream it asks for, too. A message that comes
-//! by a shadow is delivered as if by the subscription itself, under the stream's local name. So both count
-//! towards one maximum, and end together.
+//! A subscription has a shadow in the exporting account of each import that it overlaps. A message
+//! that matches the shadow is delivered on the original subscription, under the local subject, and
+//! counts towards its auto-unsubscribe limit.
 
 use std::sync::Arc;
 
@@ -17,7 +17,7 @@ use super::Router;
 use super::publish::FanOut;
 use super::{Message, WeightedInterest};
 
-/// See the module's documentation.
+/// The links between subscriptions and their shadows.
 pub(super) struct Shadows {
     by_id: HashMap<SubscriptionId, Shadow, FixedState>,
     /// The shadows of each subscription that has some.
@@ -38,8 +38,8 @@ impl Shadows {
 }
 
 impl Router {
-    /// Adds a shadow of a client's subscription, if that asks for something of a stream. Returns the new interest
-    /// in the stream's account.
+    /// Adds a shadow if a subscription overlaps an import. Returns the new interest in the
+    /// exporting account.
     pub fn subscribe_shadow(
         &mut self,
         of: SubscriptionId,
@@ -66,7 +66,7 @@ impl Router {
         Some(interest)
     }
 
-    /// Whether the way of a stream's messages is told beyond its account, by a shadow.
+    /// Whether a shadow's import has `allow_trace`.
     #[must_use]
     pub fn is_traced_beyond(&self, shadow: SubscriptionId) -> bool {
         self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
@@ -78,7 +78,7 @@ impl Router {
         self.end_shadows(ids)
     }
 
-    /// Takes a subscription's shadows from it. They get messages until they are [ended](Self::end_shadows).
+    /// Detaches a subscription's shadows. They match until they are [removed](Self::end_shadows).
     pub fn take_shadows(&mut self, of: SubscriptionId) -> Vec<SubscriptionId> {
         self.shadows.of.remove(&of).unwrap_or_default()
     }
@@ -95,14 +95,14 @@ impl Router {
 }
 
 impl FanOut<'_> {
-    /// Gives a message of a stream to a client that asks for it in another account.
+    /// Delivers a message that matched a shadow to the importing client.
     pub(super) fn publish_to_importer(
         &mut self,
         id: SubscriptionId,
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        // Requests to a service are no part of a stream. Only those have such a reply.
+        // Imported service requests, recognized by their reply subject, are not exported again.
         if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
             return false;
         }

@@ -1,18 +1,18 @@
-//! Subjects of streams, which stay on their side of a leaf node, a hub or a gateway.
+//! JetStream and MQTT subjects that do not cross leaf node connections or gateways.
 
 use crate::base::ids::AccountId;
 use crate::base::subject;
 use crate::routing::sublist::{Owner, Subscription};
 
-/// A client reaches the streams of the other side by their domain.
+/// Remote JetStream is addressed by its domain prefix instead.
 const STREAMS: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
-/// In the system account, servers with copies of the same streams talk within their cluster.
+/// Replication traffic in the system account.
 const COPIES: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
 
-/// Each side that has streams keeps the sessions of its clients of MQTT: those of another one may have the same names.
+/// MQTT session state, which is per domain because client ids may collide.
 pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", "$MQTT.JSA.>"];
 
-/// Parts of objects are published here, also by clients that mean the streams of another domain.
+/// The prefix of object store chunks, which is the same for all domains.
 const OBJECTS: &[u8] = b"$O.";
 
 /// Whether a subject, or all that a filter matches, stays in its cluster.
@@ -21,15 +21,15 @@ pub fn stays_in_cluster(account: AccountId, subject: &[u8]) -> bool {
     is_of_streams(account, subject) || is_of_sessions(subject) || subject.starts_with(OBJECTS)
 }
 
-/// Whether a subject, or all that a filter matches, is about sessions of MQTT.
+/// Whether a subject or filter lies within the MQTT session subjects.
 #[must_use]
 pub fn is_of_sessions(subject: &[u8]) -> bool {
     subject.first() == Some(&b'$')
         && SESSIONS.iter().any(|filter| subject::covers(filter.as_bytes(), subject))
 }
 
-/// Whether a message is a part of an object that a stream of this side stores. Leaf nodes and hubs do not get it, as they
-/// may have a stream of the same name.
+/// Whether a message is an object chunk that this cluster stores. It is withheld from leaf nodes
+/// and hubs, which may have a bucket of the same name.
 pub(super) fn is_stored_here<'a>(
     subject: &[u8],
     mut subscribers: impl Iterator<Item = &'a Subscription>,
@@ -40,13 +40,13 @@ pub(super) fn is_stored_here<'a>(
     subject.starts_with(OBJECTS) && subscribers.any(is_stream)
 }
 
-/// The subjects of an account that stay on their side.
+/// The JetStream filters that are local to a domain.
 pub fn subjects_of_streams(account: AccountId) -> impl Iterator<Item = &'static str> {
     let copies = if account == AccountId::SYSTEM { &COPIES[..] } else { &[] };
     STREAMS.iter().chain(copies).copied()
 }
 
-/// Whether a subject, or all that a filter matches, is of streams of one side.
+/// Whether a subject or filter lies within those filters.
 #[must_use]
 pub fn is_of_streams(account: AccountId, subject: &[u8]) -> bool {
     subject.first() == Some(&b'$')

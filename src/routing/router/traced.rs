@@ -1,7 +1,7 @@
-//! Messages whose way is told to a subscriber, as their publishers ask (`Nats-Trace-Dest`).
+//! The router's part of message tracing (`Nats-Trace-Dest`).
 //!
-//! The router notes the recipients of such a message, and why some do not get it. A *probe* is offered to all,
-//! and given to none.
+//! It records each delivery attempt and why it failed. A trace-only message is matched but not
+//! delivered.
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::proto::headers;
@@ -10,38 +10,38 @@ use crate::routing::outbound::Link;
 use super::Message;
 use super::publish::FanOut;
 
-/// The mark of a message whose way is told.
+/// The trace context of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Traced {
-    /// The number of its trace on this shard; 0 for one that is not kept.
+    /// The trace id on this shard; 0 if the trace is not reported.
     pub number: u32,
-    /// No subscriber may get it.
+    /// `Nats-Trace-Only` is set.
     pub is_probe: bool,
 }
 
-/// A subscription that a message was for.
+/// A delivery attempt.
 #[derive(Debug)]
 pub struct Offer {
     /// The subscription.
     pub subscription: SubscriptionId,
     /// Why its client did not get the message.
     pub refusal: Option<Refusal>,
-    /// The name of the message in the account that imports it as part of a stream.
+    /// The subject in the importing account, for a stream import.
     pub imported_as: Option<Box<[u8]>>,
 }
 
 /// Why a client did not get a message that it subscribed to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// It is the publisher, and does not want its own messages.
+    /// It is the publisher and has disabled echo.
     NoEcho,
-    /// The subscription has had its last message.
+    /// The subscription has reached its auto-unsubscribe limit.
     Exceeded,
-    /// Its connection ends.
+    /// Its connection is closing.
     Closed,
-    /// Its permissions rule the subject out.
+    /// Its permissions deny the subject.
     Denied,
-    /// Too much waits for it.
+    /// It is a slow consumer.
     Slow,
 }
 
@@ -59,36 +59,36 @@ impl Refusal {
     }
 }
 
-/// The way on from this server, where a message whose way is told went to others.
+/// The servers to which a traced message is forwarded.
 #[derive(Debug, Default)]
 pub struct Hops {
-    /// The name of the hop that brought the message here; empty for that of a client.
+    /// The id of the incoming hop; empty on the first server.
     pub from: String,
-    /// The number of the last one.
+    /// The number of outgoing hops so far.
     pub count: u32,
     /// The servers that it went to.
     pub sent: Vec<Hop>,
 }
 
-/// A server that a message was sent on to.
+/// One outgoing hop.
 #[derive(Debug)]
 pub struct Hop {
     /// Its link's slot.
     pub slot: ConnSlot,
-    /// The name of the hop.
+    /// The hop id.
     pub name: String,
-    /// It would deliver a probe, so it did not get this one.
+    /// The message is trace-only and was withheld, because the peer would deliver it.
     pub is_kept_back: bool,
 }
 
 impl Hops {
-    /// Begins to count the hops of a message that came by the hop with this name.
+    /// Starts numbering outgoing hops under the incoming hop id.
     pub fn begin(&mut self, from: String) {
         (self.from, self.count) = (from, 0);
     }
 
-    /// The message with the name of the hop by which the server behind a link gets it, and how many bytes of it are
-    /// headers. Nothing for a probe that this server would deliver.
+    /// Records a hop. Returns the header length and body with `Nats-Trace-Hop` set, or `None` if
+    /// the message is withheld.
     pub(super) fn lead(
         &mut self,
         slot: ConnSlot,
@@ -108,7 +108,7 @@ impl Hops {
 }
 
 impl FanOut<'_> {
-    /// Notes that a client gets the message.
+    /// Records a delivery and returns true.
     pub(super) fn note_offer(&mut self, subscription: SubscriptionId) -> bool {
         if let Some(offers) = &mut self.offers {
             offers.push(Offer { subscription, refusal: None, imported_as: None });
@@ -116,7 +116,7 @@ impl FanOut<'_> {
         true
     }
 
-    /// Notes that a client does not get the message.
+    /// Records a failed delivery and returns false.
     pub(super) fn refuse(&mut self, subscription: SubscriptionId, refusal: Refusal) -> bool {
         if let Some(offers) = &mut self.offers {
             offers.push(Offer { subscription, refusal: Some(refusal), imported_as: None });

@@ -1,10 +1,10 @@
-//! Requests of an account's clients to JetStream, which lives in the system account of other servers.
+//! The implicit import of the JetStream API, which other servers serve in the system account.
 //!
-//! A request to `$JS.API.>` leaves its account for the system account with a reply of this shard's
-//! making; the answer finds its way back by that. Pulls, resets of consumers and direct reads stay in their
-//! account, where the servers that store the stream listen themselves.
+//! A request to `$JS.API.>` is republished in the system account with a generated reply subject.
+//! Pull requests, consumer resets and direct gets stay in their account, where the servers that
+//! host the stream subscribe.
 //!
-//! Requests that come before what they are for are tried again a few times.
+//! A request that arrives before the interest of its stream or consumer is retried a few times.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -25,12 +25,12 @@ use crate::shard::Engine;
 
 /// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;
-/// How soon a request is tried again, and how often.
+/// The retry interval, and the maximum number of attempts.
 const AGAIN_AFTER: Duration = Duration::from_millis(20);
 const TRIES: u32 = 6;
 const PREFIX: &[u8] = b"$JS.API.";
 
-/// A request to a stream or consumer that is not known here yet.
+/// A request to a stream or consumer whose interest has not arrived yet.
 struct Deferred {
     client: Token,
     account: AccountId,
@@ -41,18 +41,19 @@ struct Deferred {
     tries: u32,
 }
 
-/// Requests that came too early.
+/// Deferred JetStream requests.
 #[derive(Default)]
 pub(crate) struct Imports {
-    /// Requests that are tried again, in the order in which they are due.
+    /// Ordered by retry time.
     deferred: VecDeque<(Time, Deferred)>,
-    /// How many of them each account has.
+    /// Deferred requests per account.
     counts: BTreeMap<AccountId, usize>,
 }
 
-/// Whether a subject of a client is for JetStream's interface in the system account.
+/// Whether a subject is forwarded to the JetStream API in the system account.
 ///
-/// Administrative requests are not: forwarding them would lend a tenant the system account's rights.
+/// Administrative requests are not: forwarding them would lend a tenant the system account's
+/// rights.
 pub(crate) fn is_imported(subject: &[u8]) -> bool {
     tenant_operation(subject).is_some_and(|op| !op.is_served_by_asset())
 }
@@ -62,7 +63,7 @@ fn tenant_operation(subject: &[u8]) -> Option<JsOp> {
 }
 
 impl Engine {
-    /// Whether servers that store answer what clients of an account publish there.
+    /// Whether a remote JetStream server handles this subject for the account.
     pub(crate) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
         account != AccountId::SYSTEM
             && self.options.accounts.get(account).jetstream
@@ -70,8 +71,7 @@ impl Engine {
             && is_imported(subject)
     }
 
-    /// Takes a client's message to the other accounts that want it: to the system account, if it is a request to
-    /// JetStream, and to services.
+    /// Forwards a message to the JetStream API or to the services that its account imports.
     pub(crate) fn import(
         &mut self,
         slot: ConnSlot,
@@ -118,9 +118,10 @@ impl Engine {
         delivery
     }
 
-    /// Puts off a request that no subscriber wants: the answer to the making of a consumer comes by one
-    /// connection and the interest of that consumer by another, so a quick client may be ahead of it.
-    /// Says whether it did.
+    /// Schedules a retry for a request without responders. Returns whether it did.
+    ///
+    /// The response to a consumer creation and the consumer's interest travel on different routes,
+    /// so a client's first pull can overtake the interest.
     pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
         let jetstream = message.subject.starts_with(PREFIX)
             && self.options.accounts.get(message.account).jetstream
@@ -153,7 +154,7 @@ impl Engine {
         self.timers.schedule(due, client, Timer::Deferred);
     }
 
-    /// Tries requests again whose time has come.
+    /// Retries the deferred requests that are due.
     pub(crate) fn try_deferred(&mut self) {
         while let Some((due, _)) = self.imports.deferred.front()
             && *due <= self.now

@@ -1,4 +1,4 @@
-//! The header that tells a service in another account who asks.
+//! The `Nats-Request-Info` header, which identifies a requester to a service in another account.
 
 use std::net::SocketAddr;
 
@@ -9,20 +9,20 @@ use crate::proto::headers;
 use crate::routing::router::Message;
 use crate::shard::Engine;
 
-/// How much a service is told.
+/// How much the header discloses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Disclosure {
-    /// The client's account, and the one that it came by, if that is another one.
+    /// The client's account, and the importing account if it differs.
     Account {
         /// The last account that imported the service.
         by: AccountId,
     },
-    /// Everything about the client.
+    /// Full client information (`share: true`).
     Client,
 }
 
 impl Engine {
-    /// The body with a header that names the client that asks; one that the client wrote itself is left out.
+    /// The header length and body with `Nats-Request-Info` set, replacing any that the client sent.
     pub(crate) fn with_request_info(
         &self,
         slot: ConnSlot,
@@ -79,7 +79,7 @@ impl Engine {
     }
 }
 
-/// The facts that a service is told of a client whose account does not share more.
+/// The header value for [`Disclosure::Account`].
 #[derive(serde::Serialize)]
 struct AccountInfo<'a> {
     acc: &'a str,
@@ -94,8 +94,7 @@ const fn is_unknown(rtt: &u64) -> bool {
     *rtt == 0
 }
 
-/// The facts that a JetStream server wants to know of the client that asks. The names are those of the
-/// header.
+/// The header value for [`Disclosure::Client`].
 #[derive(serde::Serialize)]
 struct ClientInfo<'a> {
     start: String,

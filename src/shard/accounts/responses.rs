@@ -1,7 +1,7 @@
-//! Answers that come from other accounts.
+//! Responses from imported services.
 //!
-//! A request that leaves its account takes a reply subject of this shard's making with it, `_R_.<shard>.<request>`,
-//! by which the answer finds its way back.
+//! A request that leaves its account gets a generated reply subject, `_R_.<shard>.<request>`, which
+//! maps the response back to the requester.
 //!
 //! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
 //! of that pair fails with status 503; other accounts are not affected.
@@ -24,22 +24,22 @@ use crate::shard::Engine;
 const WAITING_MAX: usize = 16_384;
 /// Bytes of their subjects and reply subjects.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// The server's number for the subscriptions to which answers come.
+/// The internal subscription id for responses.
 pub(crate) const ANSWERS: u32 = WITH_LINE_END - 1;
 
-/// Reply subjects that only servers make.
+/// The reserved prefix of generated reply subjects.
 const PREFIX: &[u8] = b"_R_.";
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// Six characters that tell requests, or shards, apart.
+/// A random token that identifies a request or a shard.
 type Name = [u8; 6];
 
-/// Requests whose answers have not come.
+/// Requests that await a response.
 #[derive(Default)]
 pub(crate) struct PendingResponses {
-    /// This shard's part of the replies; none before the first request.
+    /// This shard's token in reply subjects, generated on first use.
     shard: Option<Name>,
-    /// Accounts in which this shard listens for answers.
+    /// Accounts in which this shard subscribes to responses.
     heard_in: Vec<AccountId>,
     waiting: HashMap<Name, Waiting, FixedState>,
     /// Usage by requesting and responding account.
@@ -56,7 +56,7 @@ struct Quota {
 }
 
 struct Waiting {
-    /// The account that answers.
+    /// The responding account.
     from: AccountId,
     asked: ImportedRequest,
     answers: Answers,
@@ -86,7 +86,7 @@ pub(crate) struct ImportedRequest {
 }
 
 impl ImportedRequest {
-    /// A message that wants answers for `reply`.
+    /// Describes a request whose responses go to `reply`.
     pub(crate) fn of(message: &Message<'_>, reply: &Subject) -> Self {
         let (account, subject) = (message.account, message.subject.into());
         Self { account, subject, reply: reply.into(), client: message.origin.client() }
@@ -130,7 +130,7 @@ impl PendingResponses {
         Some(waiting)
     }
 
-    /// Takes out a request that has found no subscriber, by the reply subject that it was given.
+    /// Removes a request without responders, identified by its generated reply subject.
     pub(crate) fn give_up(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
         let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
         self.remove(*name).map(|waiting| waiting.asked)
@@ -138,7 +138,7 @@ impl PendingResponses {
 }
 
 impl Engine {
-    /// The reply subject in another account under which answers for a client come back.
+    /// Registers a request and returns its reply subject in the responding account.
     pub(crate) fn expect_response(
         &mut self,
         from: AccountId,
@@ -170,7 +170,7 @@ impl Engine {
         SubjectBuf::new([PREFIX, &shard, b".", &request].concat()).expect("names are alphanumeric")
     }
 
-    /// An answer has come: it goes where it was asked for.
+    /// Forwards a response to the requester's account.
     pub(crate) fn forward_response(&mut self, answer: &Delivered) {
         let Some(name) = answer.subject.last_chunk::<6>() else { return };
         let Some(waiting) = self.answers.waiting.get_mut(name) else { return };
@@ -191,7 +191,8 @@ impl Engine {
         if is_late {
             return;
         }
-        // Such a reply is no client's. To follow it could take as many steps as requests wait.
+        // Only servers generate such a reply subject. Following it could chain through every
+        // pending request.
         let back = answer.reply.as_deref().filter(|back| !back.starts_with(PREFIX));
         let back = back.and_then(|back| self.reply_subject_for_response(answer, account, back));
         let body = [&answer.body[..], b"\r\n"].concat();
@@ -214,7 +215,7 @@ impl Engine {
         });
     }
 
-    /// The subject by which an account that got an answer can answer in its turn.
+    /// Maps the reply subject of a response, so that the requester can reply to it.
     fn reply_subject_for_response(
         &mut self,
         answer: &Delivered,
@@ -222,7 +223,7 @@ impl Engine {
         back: &[u8],
     ) -> Option<SubjectBuf> {
         let back = Subject::new(back).ok()?;
-        // Messages of streams are acknowledged by the subject that they bring.
+        // JetStream acknowledgement subjects pass unchanged.
         if back.starts_with(b"$JS.ACK.") {
             return Some(back.into());
         }
@@ -264,7 +265,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_requests_go_when_too_many_wait() {
+    fn oldest_requests_are_evicted_at_the_limit() {
         let mut answers = PendingResponses::default();
         (0..WAITING_MAX + 10).for_each(|number| ask(&mut answers, number, Time::ZERO));
         assert_eq!(answers.waiting.len(), WAITING_MAX);
@@ -274,7 +275,7 @@ mod tests {
     }
 
     #[test]
-    fn answered_requests_take_no_memory_behind_one_that_waits() {
+    fn completed_requests_do_not_accumulate_behind_a_pending_one() {
         let mut answers = PendingResponses::default();
         ask(&mut answers, 0, Time::ZERO);
         for number in 1..5 * WAITING_MAX {

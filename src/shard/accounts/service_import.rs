@@ -1,7 +1,7 @@
-//! Requests to services of other accounts.
+//! Service imports.
 //!
-//! A message that an account's import covers is published once more, in the account that has the service. An
-//! import there may take it further. Each import serves a message once, so there are no circles.
+//! A message that matches an import is republished in the exporting account, where it may match
+//! another import. Each import applies at most once per message, which prevents cycles.
 
 use std::sync::Arc;
 
@@ -16,18 +16,18 @@ use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin, Traced};
 use crate::shard::Engine;
 
-/// A client's message on its way to services.
+/// A request that is being forwarded to services.
 struct Request<'a> {
     slot: ConnSlot,
     message: &'a Message<'a>,
-    /// The client wants to be told when no subscriber takes it.
+    /// The client has enabled `no_responders`.
     wants_responders: bool,
     /// The trace, unless an earlier import in the chain does not allow tracing.
     traced: Option<Traced>,
 }
 
 impl Engine {
-    /// Takes a client's message to the services that its account imports under that subject.
+    /// Forwards a message to every imported service that matches its subject.
     #[cold]
     pub(crate) fn request_services(
         &mut self,
@@ -71,15 +71,15 @@ impl Engine {
         if !used.is_empty()
             && let Some(publisher) = self.sessions.publisher_mut(slot)
         {
-            // The next message with this line must come here, too.
+            // The repeated-publish fast path would skip the imports.
             publisher.invalidate_publish_cache();
         }
         self.backpressure.note_shards(all.shards);
         all
     }
 
-    /// The subject by which servers tell the way of a request from the account of its service to the subscriber in the
-    /// account that asks.
+    /// A subject in the exporting account that forwards trace events to the requester's
+    /// destination.
     fn trace_dest_in(
         &mut self,
         exporter: AccountId,
@@ -96,7 +96,7 @@ impl Engine {
         ))
     }
 
-    /// Publishes a request in the account of a service, which another account has imported.
+    /// Publishes a request in the exporting account.
     fn ask(
         &mut self,
         request: &Request<'_>,
@@ -122,7 +122,7 @@ impl Engine {
         let reply = message.reply.map(|reply| {
             self.expect_response(exporter, service.answers, ImportedRequest::of(message, reply))
         });
-        // A subscriber in the client's own account is one, too.
+        // A subscriber in the client's own account also counts as a responder.
         let asks = wants_responders && !self.router.has_interest(message.account, message.subject);
         let asked = Message {
             account: exporter,

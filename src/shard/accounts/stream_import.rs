@@ -1,4 +1,4 @@
-//! Subscriptions to streams that an account imports, and what becomes of them when the imports change.
+//! Stream imports: keeps shadow subscriptions in step with subscriptions and reloads.
 
 use std::sync::Arc;
 
@@ -7,7 +7,7 @@ use crate::conn::EngineOptions;
 use crate::shard::Engine;
 
 impl Engine {
-    /// Subscribes to the streams of other accounts that a client's subscription asks for, too.
+    /// Adds a shadow subscription for each stream import that a subscription overlaps.
     pub(crate) fn subscribe_shadows(&mut self, slot: ConnSlot, of: SubscriptionId) {
         let Some(own) = self.router.subscriptions.get(of.index()) else { return };
         let (account, accounts) = (own.account, Arc::clone(&self.options.accounts));
@@ -18,18 +18,18 @@ impl Engine {
         }
     }
 
-    /// Ends what a client's subscription wanted of other accounts.
+    /// Removes the shadows of a subscription.
     pub(crate) fn unsubscribe_shadows(&mut self, of: SubscriptionId) {
         for subscription in self.router.unsubscribe_shadows(of) {
             self.announce(subscription.key(), -1);
         }
     }
 
-    /// The accounts may import other streams than before: their clients' subscriptions follow. Those that stay
-    /// wanted are wanted all the time.
+    /// Rebuilds shadows after the imports have changed. New ones are added before old ones are
+    /// removed, so unchanged interest never lapses.
     pub(crate) fn renew_shadows(&mut self, before: &EngineOptions) {
         let accounts = Arc::clone(&self.options.accounts);
-        // Accounts keep their numbers; later ones had no clients.
+        // Account ids are stable, and a new account has no clients yet.
         let has_changed = |account: AccountId| {
             account.index() < before.accounts.len()
                 && before.accounts.get(account).streams != accounts.get(account).streams

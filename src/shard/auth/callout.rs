@@ -1,7 +1,7 @@
-//! Clients about whom a service decides: they wait until the control plane has its word.
+//! Auth callout: a client is paused while the control plane queries the auth service.
 //!
-//! A client that waits is not read from, and costs no turn. The control plane answers every request before the time for
-//! log-ins is over, if need be with a refusal. So a service that hangs delays no other clients.
+//! The control plane completes every request within the authentication timeout, if necessary with a
+//! rejection. An unresponsive service therefore delays no other client.
 
 use ring::Token;
 
@@ -12,13 +12,13 @@ use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
 use crate::shard::{Engine, ShardEvent};
 
-/// Requests of this shard that may be under way; further clients are refused.
+/// Callouts in flight per shard. Further clients are rejected.
 const UNDER_WAY_MAX: usize = 1024;
 
-/// A question to the service about a client.
+/// An authorization request for the auth service.
 #[derive(Debug)]
 pub struct CalloutRequest {
-    /// The shard that asks.
+    /// The requesting shard.
     pub shard: ShardId,
     /// The client's connection.
     pub token: Token,
@@ -28,23 +28,23 @@ pub struct CalloutRequest {
     pub applicant: Applicant,
 }
 
-/// The answer to a [`CalloutRequest`].
+/// The result of a [`CalloutRequest`].
 #[derive(Debug)]
 pub struct CalloutOutcome {
     /// The client's connection.
     pub token: Token,
-    /// Its place, if it may log in, and the number of its account.
+    /// The client's account and grant; `None` if it is rejected.
     pub admission: Option<(AccountId, Admission)>,
 }
 
 impl Engine {
-    /// The account whose service has the last word about a client on which this is the verdict.
+    /// The account of the auth service, if a client with this verdict needs a callout.
     pub(crate) fn callout_account(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
         auth.judge_of(&credentials, verdict)
     }
 
-    /// Has the service asked about a client, which waits meanwhile.
+    /// Starts a callout and pauses the client.
     pub(crate) fn request_callout(
         &mut self,
         slot: ConnSlot,
@@ -65,7 +65,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The client as the service is told of it.
+    /// The client information for the authorization request.
     fn applicant(&self, slot: ConnSlot) -> Option<Applicant> {
         let client = self.sessions.get(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
@@ -94,7 +94,7 @@ impl Engine {
         })
     }
 
-    /// The service has decided about a client, or did not in time.
+    /// Handles the result or timeout of a callout.
     pub(crate) fn on_callout(&mut self, outcome: CalloutOutcome) {
         let CalloutOutcome { token, admission } = outcome;
         self.callouts = self.callouts.saturating_sub(1);
@@ -109,8 +109,7 @@ impl Engine {
         }
     }
 
-    /// The standing of a client that the service has let in, after a reload: its JWT holds on, as long as there is
-    /// its account.
+    /// After a reload, a callout user stays valid while the service may still assign its account.
     pub(crate) fn recheck_callout(&self, client: &Session) -> Standing {
         let delegation = self.options.auth_of(client).delegation();
         let has_place = delegation.is_some_and(|it| it.places.contains(&client.account));
@@ -138,14 +137,14 @@ impl Engine {
         client.is_from_callout = true;
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
-        // As the peer has it of users that it made itself.
+        // nats-server reports the account as the issuer of such users.
         metadata.issuer = self.options.accounts.name(account).into();
         let user = Some(user);
         let identity = Identity { user, account, permissions, limits, expiry, issuer: None };
         self.accept_login(slot, identity)
     }
 
-    /// Lets a client in as the user of a JWT. From now on it is like any other user of its account, also at a reload.
+    /// Logs a client in with the issued JWT. It is then an ordinary user, also on reload.
     fn admit_by_jwt(&mut self, slot: ConnSlot, admission: Admission) -> Result<(), Disconnect> {
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
         let Admission { user, jwt, .. } = admission;

@@ -1,4 +1,4 @@
-//! Clients whose rights end at a time: that of their JWT, or of their account's.
+//! Expiry of user and account JWTs.
 
 use ring::Token;
 
@@ -8,7 +8,7 @@ use crate::conn::{Disconnect, Timer};
 use crate::shard::Engine;
 
 impl Engine {
-    /// Closes the client when its rights end, if they do.
+    /// Schedules the next expiry check, if the credentials expire.
     pub(crate) fn await_expiry(&mut self, token: Token) {
         let client = self.sessions.get_mut(ConnSlot::of(token));
         if let Some(next) = client.and_then(|client| client.next_expiry_check(self.now)) {
@@ -25,7 +25,7 @@ impl Engine {
     }
 }
 
-/// The end of a client whose rights are over, or those of its whole account.
+/// The disconnect for an expired user or account.
 pub(crate) const fn expired(is_account: bool) -> Disconnect {
     let error = Some(ErrorText::expired(is_account));
     Disconnect { reason: CloseReason::AuthenticationExpired, error }

@@ -14,7 +14,8 @@ use crate::proto::quote::Quoted;
 use crate::shard::Engine;
 
 impl Engine {
-    /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are valid.
+    /// Authenticates a NATS client. `refusal` rejects its CONNECT even if the credentials are
+    /// valid.
     pub(crate) fn authenticate_client(
         &mut self,
         slot: ConnSlot,
@@ -23,7 +24,8 @@ impl Engine {
     ) -> Result<(), Disconnect> {
         self.store_login(slot, connect);
         let verdict = self.check_credentials(slot);
-        // As with the peer, only clients that may log in are told of it. Nothing is hashed for that.
+        // As in nats-server, an authentication failure takes precedence. No password is hashed to
+        // find out.
         match (refusal, verdict) {
             (Some(reason), verdict) if self.callout_account(slot, &verdict).is_some() => {
                 Err(reason.into())
@@ -161,7 +163,7 @@ impl Engine {
                 let due = self.now + self.options.auth_of(client).timeout();
                 self.timers.schedule(due, token, Timer::Login);
                 if !self.hash(token, address, job) {
-                    // More wait than can be hashed in time.
+                    // The hashing queue is full.
                     return Err(CloseReason::AuthenticationTimeout.into());
                 }
             }
@@ -169,7 +171,7 @@ impl Engine {
         Ok(())
     }
 
-    /// The client's CONNECT is accepted.
+    /// Opens the session of an authenticated connection.
     pub(crate) fn accept_login(
         &mut self,
         slot: ConnSlot,
@@ -222,8 +224,8 @@ impl Engine {
         self.await_expiry(self.links.token(slot));
     }
 
-    /// It has turned out whether the password that a client logs in with is right. A reload may have
-    /// come meanwhile, and then something else may be asked of it.
+    /// Handles the result of a bcrypt check. The credentials are evaluated again, because a reload
+    /// may have changed them meanwhile.
     pub(crate) fn on_verdict(&mut self, token: Token, job: &HashJob, is_right: bool) {
         if !self.links.is_live(token) {
             return;

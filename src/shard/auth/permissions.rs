@@ -1,4 +1,4 @@
-//! Permissions of users, checked when their clients publish and subscribe.
+//! Publish and subscribe permissions.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use crate::routing::sublist::Subscription;
 use crate::shard::Engine;
 
 impl Engine {
-    /// The client is another user now, or its user has other permissions.
+    /// Replaces the permissions of a connection.
     pub(crate) fn set_permissions(
         &mut self,
         slot: ConnSlot,
@@ -18,7 +18,7 @@ impl Engine {
     ) {
         if let Some(client) = self.sessions.get_mut(slot) {
             client.permissions.clone_from(&permissions);
-            // Its last message was permitted by the old ones.
+            // The cached control line was authorized under the old permissions.
             client.publisher.invalidate_publish_cache();
         }
         let seed = self.seed;
@@ -38,8 +38,8 @@ impl Engine {
         guard.is_none_or(|guard| guard.subscribe(filter, queue))
     }
 
-    /// Whether a client with permissions may publish in its account. Only what it may publish always is
-    /// remembered as its last line.
+    /// Whether a client may publish to a subject. The control line stays cached only if the
+    /// permission is permanent, unlike a response permission.
     pub(crate) fn may_publish(
         &mut self,
         slot: ConnSlot,
@@ -55,7 +55,7 @@ impl Engine {
         verdict != Publishing::Denied
     }
 
-    /// Ends the subscriptions that a client's new permissions do not allow, and tells it.
+    /// Removes the subscriptions that new permissions deny, and notifies the client.
     pub(crate) fn recheck_subscriptions(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else { return };
         let account = client.account;
@@ -69,7 +69,7 @@ impl Engine {
                 self.deny(slot, Violation::Removed { subject, queue, sid: &sid }, &sid);
             }
         }
-        // Kept lines of publishers lead to those that might get their messages before.
+        // Cached recipient lists reflect the old permissions.
         self.router.invalidate(account);
     }
 }

@@ -1,9 +1,9 @@
-//! Clients are checked again when a reload has changed who may log in.
+//! Reauthentication after a configuration reload.
 //!
-//! Clients whose passwords have to be hashed for that go on until the password is known to be wrong:
-//! nearly all are right, and to hold the clients would stop their messages for as long as the hashes of
-//! all others take. One hash is under way at a time, so that log-ins get their turn; its outcome holds for
-//! all clients that show the same password.
+//! A client whose password needs a bcrypt check stays connected until the check fails: nearly all
+//! succeed, and pausing would stall each client until the queue ahead of it is hashed. Only one
+//! check is in flight at a time, so that logins are not starved. Its result applies to all clients
+//! with the same credentials.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -23,18 +23,18 @@ use crate::routing::outbound::Closing;
 use super::expiry::expired;
 use crate::shard::{Engine, NO_CONNECTION, HashRequest, HashWaiter};
 
-/// The time for which log-ins go first when they take all the hashing there is.
+/// The backoff when logins have filled the hashing queue.
 const STEP_BACK: Duration = Duration::from_millis(100);
 
-/// Clients whose passwords must be hashed.
+/// Pending bcrypt checks.
 pub(crate) struct Rechecks {
-    /// By their links' slots.
+    /// Checks caused by a reload.
     waiting: HashMap<ConnSlot, HashJob, FixedState>,
-    /// Clients that log in and wait for the outcome, by their links' slots.
+    /// Checks for logins.
     log_ins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
-    /// A hash is being computed, or it will be tried again when the timer is due.
+    /// A check is in flight, or its retry is scheduled.
     is_busy: bool,
-    /// Where passwords are hashed.
+    /// The queue of the hashing threads.
     hashing: SyncSender<HashRequest>,
 }
 
@@ -46,20 +46,20 @@ impl Rechecks {
         Self { waiting, log_ins, is_busy: false, hashing }
     }
 
-    /// The client is gone, or shows something else.
+    /// Cancels the checks of a client that has closed or changed its credentials.
     pub(crate) fn forget(&mut self, slot: ConnSlot) {
         self.waiting.remove(&slot);
         self.note_outcome(slot);
     }
 
-    /// The client waits no more for the outcome of its log-in.
+    /// Stops waiting for a client's login check.
     pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
         if let Some(waiter) = self.log_ins.remove(&slot) {
             waiter.note_gone();
         }
     }
 
-    /// The client has sent its last byte.
+    /// Records that the client has sent EOF.
     pub(crate) fn note_end(&self, slot: ConnSlot) {
         if let Some(waiter) = self.log_ins.get(&slot) {
             waiter.note_end();
@@ -68,7 +68,7 @@ impl Rechecks {
 }
 
 impl Engine {
-    /// Has the password hashed that a client logs in with; says whether that can be done.
+    /// Submits the bcrypt check of a login. Returns false if the queue is full.
     pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) -> bool {
         let waiter = Arc::new(HashWaiter::new(address));
         self.rechecks.log_ins.insert(ConnSlot::of(token), Arc::clone(&waiter));
@@ -76,8 +76,7 @@ impl Engine {
         self.rechecks.hashing.try_send(request).is_ok()
     }
 
-    /// Checks clients again: others may log in now than by `earlier`. A client that has not logged in yet
-    /// is checked when it does.
+    /// Reauthenticates all open sessions. `earlier` holds the options before the reload.
     pub(crate) fn recheck_clients(&mut self, earlier: &EngineOptions) {
         let mut open: Vec<ConnSlot> = self
             .links
@@ -122,7 +121,7 @@ impl Engine {
         }
     }
 
-    /// It has turned out whether a password is right.
+    /// Applies a bcrypt result to all clients with these credentials.
     pub(crate) fn on_recheck(&mut self, job: &HashJob, is_right: bool) {
         let same = |(slot, own): (&ConnSlot, &HashJob)| own.is_same(job).then_some(*slot);
         let decided: Vec<ConnSlot> = self.rechecks.waiting.iter().filter_map(same).collect();
@@ -152,7 +151,7 @@ impl Engine {
         match standing {
             Standing::Unchanged => {}
             Standing::Stays(identity) => self.on_identity_changed(slot, identity),
-            // The client should come again, and is not told that anything was wrong.
+            // Close without an error, so that the client reconnects.
             Standing::Moved => self.close(slot, CloseReason::ClientClosed.into()),
             Standing::Wrong => self.close(slot, CloseReason::AuthenticationFailure.into()),
             Standing::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),

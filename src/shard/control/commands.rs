@@ -1,4 +1,4 @@
-//! Commands of the control plane, and new options.
+//! Executes control plane commands, including reloads.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
@@ -51,7 +51,7 @@ impl Engine {
         self.router.set_accounts(Arc::clone(&options.accounts));
         options.apply_to(&mut self.router);
         let before = std::mem::replace(&mut self.options, options);
-        // Remembered lines were checked by options that hold no more.
+        // Cached control lines were validated under the old options.
         self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
         conn::route::on_reload(self, &before.routes);
         self.update_jetstream_accounts();
@@ -66,7 +66,7 @@ impl Engine {
         }
     }
 
-    /// Clients that want to hear of changes do, and leaf nodes learn where else they can connect.
+    /// Sends the updated INFO to leaf nodes, gateways and clients that support asynchronous INFO.
     fn announce_info(&mut self) {
         let is_listening = |client: &Session| {
             client.options.async_info && client.handshake == HandshakeProgress::Complete

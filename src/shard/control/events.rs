@@ -1,9 +1,8 @@
-//! News that the control plane hears when a turn ends: messages for the server itself, accounts that have
-//! more clients or fewer, and clients that came and went.
+//! Events for the control plane, batched per turn: messages for internal subscriptions, changed
+//! connection counts, and client connects and disconnects.
 //!
-//! Clients that came and went are reported only while a subscriber in the cluster listens; otherwise this
-//! costs a connection one comparison. Accounts that changed are reported once a turn, however many clients
-//! it brought.
+//! Client events are generated only while there is interest in them; otherwise they cost one
+//! comparison. A changed account is reported once per turn.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,34 +16,34 @@ use crate::routing::mailbox::{Inbound, ShardMessage};
 use crate::routing::router::Delivered;
 use crate::shard::{ClientCommand, Engine, EventSink, ShardEvent};
 
-/// Bytes that the report of a client takes beside its texts.
+/// The estimated size of a client event, excluding its strings.
 const CLIENT_EVENT_BYTES: usize = 512;
-/// Bytes that a message takes beside its subject and body.
+/// The estimated size of a message, excluding subject and body.
 const DELIVERED_BYTES: usize = 192;
 /// Messages per account, and client events, that one turn reports. The rest are dropped.
 const TOLD_A_TURN: usize = 1024;
 
-/// A client came or went.
+/// A connect, disconnect or authentication failure.
 #[derive(Debug)]
 pub struct ClientEvent {
-    /// Which of both.
+    /// The event type.
     pub change: ClientChange,
-    /// The client; with its end, if it went.
+    /// The connection, with its close reason if it has closed.
     pub client: ConnectionReport,
 }
 
-/// An event in the life of a client.
+/// The type of a [`ClientEvent`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientChange {
     /// It has logged in.
     Connected,
-    /// It is gone.
+    /// It has disconnected.
     Disconnected,
-    /// Its log-in was refused.
+    /// It has failed authentication.
     Refused,
 }
 
-/// News that this turn has brought.
+/// The events of the current turn.
 #[derive(Default)]
 pub(crate) struct PendingEvents {
     deliveries: BTreeMap<AccountId, Vec<Delivered>>,
@@ -52,22 +51,22 @@ pub(crate) struct PendingEvents {
     backlogs: BTreeMap<AccountId, Arc<AtomicUsize>>,
     accounts: BTreeSet<AccountId>,
     clients: Vec<ClientEvent>,
-    /// Whether subscribers listen, by account, as far as it is known.
+    /// Cached interest in client events, by account.
     listening: Vec<Listening>,
-    /// Whether subscribers listen to refusals.
+    /// Cached interest in authentication errors.
     refusals: Listening,
-    /// Tells the control plane; without it, that learns nothing.
+    /// Without a sink, events are discarded.
     sink: Option<EventSink>,
 }
 
 impl PendingEvents {
-    /// Whether the control plane has been told everything.
+    /// Whether no event is pending.
     pub(crate) fn is_empty(&self) -> bool {
         self.deliveries.is_empty() && self.accounts.is_empty() && self.clients.is_empty()
     }
 }
 
-/// Whether a subscriber listens. It holds as long as the interest of the system account stays the same.
+/// Interest in client events, valid for one generation of the system account's sublist.
 #[derive(Clone, Copy, Default)]
 struct Listening {
     generation: Option<u64>,
@@ -76,19 +75,19 @@ struct Listening {
 }
 
 impl Engine {
-    /// Sets the function that tells the control plane what it must know; without one, it learns nothing.
+    /// Sets the receiver of events. Without one they are discarded.
     pub fn set_event_sink(&mut self, sink: EventSink) {
         self.events.sink = Some(sink);
     }
 
-    /// Tells the control plane something.
+    /// Sends an event to the control plane.
     pub(crate) fn emit(&self, event: ShardEvent) {
         if let Some(sink) = &self.events.sink {
             sink(event);
         }
     }
 
-    /// The server itself wanted these messages.
+    /// Queues messages for the control plane's subscriptions.
     pub(crate) fn note_deliveries(&mut self, deliveries: Vec<Delivered>) {
         if self.events.sink.is_none() {
             return;
@@ -103,7 +102,7 @@ impl Engine {
         }
     }
 
-    /// A client has logged in. Says whether its account may have one more.
+    /// Counts a login. Returns false if the account is at its connection limit.
     pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
         let Some(client) = self.sessions.get_mut(slot) else { return true };
         let account = client.account;
@@ -119,7 +118,7 @@ impl Engine {
         true
     }
 
-    /// A client leaves its account, perhaps for another one.
+    /// Releases a client's share of its account's connection limit.
     pub(crate) fn leave_account(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get_mut(slot) else { return };
         if std::mem::take(&mut client.is_counted) {
@@ -130,7 +129,7 @@ impl Engine {
         }
     }
 
-    /// A connection is being closed.
+    /// Queues the events of a closing connection.
     pub(crate) fn note_closed(&mut self, slot: ConnSlot, reason: CloseReason) {
         let Some(client) = self.sessions.get(slot) else { return };
         let (account, is_counted) = (client.account, client.is_counted);
@@ -144,7 +143,7 @@ impl Engine {
         self.leave_account(slot);
     }
 
-    /// The global account has no owner who would count its clients.
+    /// Marks an account's connection count as changed. The global account is not reported.
     fn note_account(&mut self, account: AccountId) {
         if account != AccountId::GLOBAL && self.events.sink.is_some() {
             self.events.accounts.insert(account);
@@ -203,7 +202,7 @@ impl Engine {
         self.events.refusals.disconnects
     }
 
-    /// Tells the control plane what the turn has brought.
+    /// Sends the events of this turn.
     pub(crate) fn emit_events(&mut self) {
         if !self.events.accounts.is_empty() {
             let accounts = std::mem::take(&mut self.events.accounts);
@@ -224,7 +223,8 @@ impl Engine {
         });
     }
 
-    /// Messages for the server go by way of the shard that its answers come from.
+    /// Requests go through the first shard, which publishes the responses, so that the requester's
+    /// interest arrives there first.
     fn pass_to_server(&mut self, list: Inbound<Delivered>) {
         if self.mail.shard == ShardId::FIRST {
             self.emit(ShardEvent::Deliveries(list));
@@ -256,7 +256,7 @@ impl Engine {
         }
     }
 
-    /// Does something with one client; says whether it is here.
+    /// Runs a command on a client. Returns false if the client is not on this shard.
     pub(crate) fn on_client_command(&mut self, cid: u64, command: ClientCommand) -> bool {
         let found = self.sessions.iter().find(|(_, client)| client.cid == cid);
         let Some((slot, _)) = found else { return false };

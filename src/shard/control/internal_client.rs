@@ -1,6 +1,4 @@
-//! The server's own part in its messages: what it wants and what it publishes.
-//!
-//! The control plane is to the shard that serves it what a client is, without a socket.
+//! The internal client, through which the control plane subscribes and publishes.
 
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
@@ -10,12 +8,12 @@ use crate::routing::router::{InterestKey, Message, Origin, Requester};
 use crate::shard::Engine;
 use crate::shard::accounts::responses;
 
-/// A request of the control plane to the shard that serves it.
+/// An operation of the internal client.
 #[derive(Debug)]
 pub enum InternalCommand {
-    /// It wants messages.
+    /// Adds a subscription.
     Subscribe {
-        /// Its number for the subscription.
+        /// The internal subscription id.
         id: u32,
         /// The account.
         account: AccountId,
@@ -23,10 +21,10 @@ pub enum InternalCommand {
         subject: Box<[u8]>,
         /// The queue group to join.
         queue: Option<Box<[u8]>>,
-        /// The publishers whose messages it wants.
+        /// How far the interest is propagated.
         scope: Scope,
     },
-    /// It publishes a message.
+    /// Publishes a message.
     Publish {
         /// On whose authority.
         principal: Principal,
@@ -34,21 +32,21 @@ pub enum InternalCommand {
         account: AccountId,
         /// The subject.
         subject: Vec<u8>,
-        /// Where answers go.
+        /// The reply subject.
         reply: Option<Vec<u8>>,
-        /// How many bytes of the body are headers.
+        /// The length of the header block in `body`.
         header_len: u32,
-        /// Headers, payload, and a line end.
+        /// Headers, payload and CRLF.
         body: Vec<u8>,
     },
 }
 
-/// The publishers whose messages come to a subscription of the server's own.
+/// How far the interest of an internal subscription is propagated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scope {
-    /// All publishers: other shards and other servers hear of the subscription.
+    /// To other shards and servers.
     Cluster,
-    /// This shard's clients. No other shard or server hears of the subscription.
+    /// Not at all, so only this shard's publishers reach it.
     Shard,
 }
 
@@ -93,7 +91,7 @@ impl Engine {
         }
     }
 
-    /// Sets aside the messages that the server itself will get when the turn ends: copies of this one.
+    /// Passes the router's copies of a message to their internal subscribers.
     pub(crate) fn dispatch_internal(&mut self, message: &Message<'_>) {
         let client = message.origin.client();
         self.enqueue_for_jetstream(&message.origin);
@@ -113,7 +111,7 @@ impl Engine {
         self.note_deliveries(inbox);
     }
 
-    /// A client, as those see it who answer its requests.
+    /// The identity of a client, for internal request handlers.
     pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
         let client = self.sessions.get(slot)?;
         let user =
@@ -122,5 +120,5 @@ impl Engine {
     }
 }
 
-/// The server's number for the subscription to answers about clients that want to log in.
+/// The internal subscription id for auth callout responses.
 pub const CALLOUT_ANSWERS: u32 = responses::ANSWERS - 1;

@@ -1,4 +1,4 @@
-//! Options and commands that an engine gets from outside, and work that it asks of the control thread.
+//! Commands from the control plane, and work that a shard offloads.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -19,116 +19,116 @@ use crate::routing::router::Router;
 use crate::shard::scheduling::backpressure;
 use crate::shard::{CalloutOutcome, HandshakeStepDone, InternalCommand, Rate};
 
-/// Counts that all shards of a server keep together.
+/// Counters shared by all shards.
 #[derive(Debug, Default)]
 pub struct Shared {
-    /// The next client's number.
+    /// The next connection id.
     pub next_cid: AtomicU64,
-    /// Clients that are connected.
+    /// Connections that count towards `max_connections`.
     pub clients: AtomicUsize,
-    /// Bytes that wait for clients.
+    /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
-    /// Handshakes of clients.
+    /// The TLS handshake rate limiter.
     pub handshakes: Rate,
-    /// Bytes that shards have handed to the control plane and it has not looked at.
+    /// Bytes of the system account that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
 }
 
-/// A command or an answer of the control thread to a shard.
+/// A message from the control plane to a shard.
 pub enum ShardCommand {
-    /// Whether a password is right.
+    /// The result of a bcrypt check.
     Verdict {
-        /// The client that logs in; none for clients that are checked again.
+        /// The connection that is logging in; `None` for a check after a reload.
         token: Option<Token>,
         /// The password and its hash.
         job: HashJob,
-        /// Whether the password is right.
+        /// Whether the password matches.
         is_right: bool,
     },
-    /// A service has decided about a client, or had its time.
+    /// The result or timeout of an auth callout.
     Callout(Box<CalloutOutcome>),
     /// The outcome of a step of a client's TLS handshake.
     Handshake(Box<HandshakeStepDone>),
-    /// Answer with a report.
+    /// Requests a monitoring report.
     Report {
-        /// What is asked for.
+        /// The sections to include.
         request: ReportRequest,
-        /// Where the answer goes.
+        /// Receives the report.
         answer: Box<dyn FnOnce(ShardReport) + Send>,
     },
-    /// These options hold from now on.
+    /// Applies reloaded options.
     Options {
         /// The options.
         options: Arc<EngineOptions>,
-        /// Log-ins are judged again.
+        /// Reauthenticate open sessions.
         recheck: bool,
         /// Clients that understand it are sent the new INFO.
         announce: bool,
     },
-    /// Something about routes.
+    /// A command for routes.
     Route(RouteCommand),
-    /// Dial a hub, to be a leaf node of it. For the first shard.
+    /// Solicits a leaf node connection. For the first shard.
     DialHub {
-        /// A number that no other dial has.
+        /// A unique id of the attempt.
         dial: u64,
         /// The address to dial.
         address: SocketAddr,
-        /// The hub, and this server's introduction to it.
+        /// The remote's options.
         hub: Arc<Hub>,
     },
-    /// Dial a server of another cluster. For the first shard.
+    /// Solicits a gateway connection. For the first shard.
     DialGateway {
-        /// A number that no other dial has.
+        /// A unique id of the attempt.
         dial: u64,
         /// The address to dial.
         address: SocketAddr,
-        /// The cluster, and this server's introduction to it.
+        /// The remote gateway's options.
         cluster: Arc<RemoteCluster>,
     },
-    /// Something about the server's own messages.
+    /// An operation of the internal client.
     Internal(InternalCommand),
-    /// Accept no more connections, and say when the listener is closed. For the shard that has it.
+    /// Stops accepting, and calls back once the client listener is closed.
     StopAccepting(Box<dyn FnOnce() + Send>),
-    /// Tell clients that wait for messages of streams that the server ends. For the shard that has them.
+    /// Terminates pending pull requests before shutdown. For the JetStream shard.
     DismissPulls,
-    /// Answer clients that use streams, or leave them to another member of the cluster. For the shard that has them.
+    /// Sets this server's role in the JetStream cluster. For the JetStream shard.
     ServeStreams(Participation),
     /// Whether JetStream serves its API only under its domain prefix.
     RequireDomainPrefix(bool),
-    /// Something about one client.
+    /// A command for one client.
     Client {
-        /// Its number.
+        /// The connection id.
         cid: u64,
-        /// The command to carry out.
+        /// The command.
         command: ClientCommand,
-        /// Whether it is here.
+        /// Receives whether the client is on this shard.
         answer: Box<dyn FnOnce(bool) + Send>,
     },
-    /// Close clients, as many as are left to close.
+    /// Closes a number of clients.
     CloseSome {
-        /// How many; all shards that are told count down the same number.
+        /// The remaining count, shared by all shards.
         left: Arc<AtomicUsize>,
-        /// Why; it decides what they are told.
+        /// The close reason, which determines the `-ERR`.
         reason: CloseReason,
     },
-    /// Close all clients, and end.
+    /// Closes all connections and shuts down.
     End,
 }
 
 /// A command that concerns one client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClientCommand {
-    /// It is closed.
+    /// Disconnects it.
     Kick,
-    /// It is told to find another server, as if this one were about to stop.
+    /// Sends it a lame duck INFO.
     Warn,
 }
 
-/// A password that a shard wants hashed.
+/// A bcrypt check for the hashing threads.
 pub struct HashRequest {
-    /// The shard that asks.
+    /// The requesting shard.
     pub shard: ShardId,
-    /// The client that logs in; none for clients that are checked again.
+    /// The connection that is logging in; `None` for a check after a reload.
     pub token: Option<Token>,
     /// Whether the client still waits.
     pub waiter: Arc<HashWaiter>,
@@ -136,7 +136,7 @@ pub struct HashRequest {
     pub job: HashJob,
 }
 
-/// A client that waits for its password to be hashed, as far as the thread that does it must know.
+/// The state of a client that awaits a bcrypt check, shared with the hashing threads.
 #[derive(Debug, Default)]
 pub struct HashWaiter {
     address: Option<IpAddr>,
@@ -144,7 +144,7 @@ pub struct HashWaiter {
     is_gone: AtomicBool,
 }
 
-// Relaxed: what is seen late costs a hash, and no more.
+// Relaxed ordering suffices: a stale read only costs an unnecessary hash.
 impl HashWaiter {
     /// A client with this address.
     #[must_use]
@@ -152,29 +152,29 @@ impl HashWaiter {
         Self { address: Some(address), ..Self::default() }
     }
 
-    /// Its address; none where clients are checked again.
+    /// The client's address; `None` for a check after a reload.
     #[must_use]
     pub fn address(&self) -> Option<IpAddr> {
         self.address
     }
 
-    /// It has sent its last byte, and may have left.
+    /// Records that the client has sent EOF.
     pub fn note_end(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
     }
 
-    /// The outcome is not needed any more.
+    /// Cancels the check.
     pub fn note_gone(&self) {
         self.is_gone.store(true, Ordering::Relaxed);
     }
 
-    /// Whether it has sent its last byte.
+    /// Whether the client has sent EOF.
     #[must_use]
     pub fn has_ended(&self) -> bool {
         self.has_ended.load(Ordering::Relaxed)
     }
 
-    /// Whether the outcome is not needed any more.
+    /// Whether the check is cancelled.
     #[must_use]
     pub fn is_gone(&self) -> bool {
         self.is_gone.load(Ordering::Relaxed)
@@ -182,7 +182,7 @@ impl HashWaiter {
 }
 
 impl EngineOptions {
-    /// Sets the part of the options that a router needs for each message.
+    /// Copies the options that the router reads per message.
     pub(crate) fn apply_to(&self, router: &mut Router) {
         router.marks = backpressure::marks(&self.outbound);
         router.route_marks = backpressure::marks(&self.routes.outbound);

@@ -1,4 +1,4 @@
-//! Connections that come in, until their sessions begin.
+//! Accepted connections, up to the start of their session.
 
 use std::net::SocketAddr;
 use std::sync::atomic::Ordering;
@@ -13,14 +13,14 @@ use crate::routing::mailbox::{ListenerKind, ShardMessage};
 use crate::routing::outbound::{Link, ReceiveMode};
 use crate::shard::Engine;
 
-/// Whether the shard takes more connections.
+/// Whether the shard still accepts connections.
 #[derive(Default)]
 pub(crate) struct Accepting {
     /// No more clients are accepted.
     has_stopped: bool,
     /// The function to call when the listener is closed.
     on_closed: Option<Box<dyn FnOnce() + Send>>,
-    /// All connections end, and then the shard does.
+    /// The shard is shutting down.
     is_ending: bool,
 }
 
@@ -31,7 +31,7 @@ impl Accepting {
         self.on_closed = Some(on_closed);
     }
 
-    /// The shard ends.
+    /// Starts the shutdown.
     pub(crate) const fn end(&mut self) {
         self.is_ending = true;
     }
@@ -52,7 +52,7 @@ impl Accepting {
 }
 
 impl Engine {
-    /// A connection came in for one of the shards.
+    /// Assigns an accepted connection to a shard.
     pub fn take_in(
         &mut self,
         shard: ShardId,
@@ -73,7 +73,7 @@ impl Engine {
         self.accepting.has_stopped(kind)
     }
 
-    /// The listener is closed.
+    /// Reports that the client listener has been closed.
     pub fn listener_is_closed(&mut self) {
         if let Some(tell) = self.accepting.on_closed.take() {
             tell();
@@ -87,13 +87,13 @@ impl Engine {
         kind: ConnectionKind,
     ) {
         if self.accepting.has_stopped(ListenerKind::Clients) {
-            // It came in while the listener was being closed.
+            // It was accepted while the listener was closing.
             return self.close_socket(socket);
         }
         let token = self.links.insert(Link::new(socket, self.now, !peer.ip().is_loopback()));
         let slot = ConnSlot::of(token);
         let profile = kind.profile();
-        // Relaxed: numbers need only be distinct.
+        // Relaxed: ids only need to be unique.
         let cid = self.shared.next_cid.fetch_add(1, Ordering::Relaxed);
         let is_over_limit = self.count_accepted(kind);
         let mut client = Session::new(cid, peer, self.now);
@@ -122,7 +122,7 @@ impl Engine {
         }
     }
 
-    /// A client may speak from now on, and must log in where that is asked.
+    /// Starts the authentication and PING timers, and logs the client in if CONNECT is optional.
     pub(crate) fn begin_session(&mut self, token: Token) {
         let Some(client) = self.sessions.get(ConnSlot::of(token)) else { return };
         let auth = self.options.auth_of(client);

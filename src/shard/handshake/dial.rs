@@ -1,4 +1,4 @@
-//! Dials to other servers.
+//! Outbound connection attempts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::shard::{Engine, NO_CONNECTION, ShardEvent};
 #[derive(Default)]
 pub(crate) struct Dials(slab::Slab<Dial>);
 
-/// One dial.
+/// One connection attempt.
 struct Dial {
     /// The id that the control plane assigned.
     id: u64,
@@ -34,9 +34,9 @@ struct Dial {
 enum Target {
     /// Another member of the cluster.
     Route,
-    /// A hub, which takes this server as a leaf node.
+    /// A leaf node remote.
     Hub(Arc<Hub>),
-    /// A server of another cluster.
+    /// A remote gateway.
     Cluster(Arc<RemoteCluster>),
 }
 

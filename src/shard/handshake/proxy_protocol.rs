@@ -1,6 +1,6 @@
-//! Clients that come by a proxy. That may say first where they are, by the PROXY protocol, version 1 or 2.
+//! The PROXY protocol, versions 1 and 2: an optional header with the client's real address.
 //!
-//! Bound: a header for each client.
+//! At most one header is buffered per connection.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,29 +13,29 @@ use crate::base::ids::ConnSlot;
 use crate::conn::Disconnect;
 use crate::shard::Engine;
 
-/// Clients of which no byte, or only the beginning of a header has come.
+/// The buffered input of connections whose header is incomplete.
 #[derive(Default)]
 pub(crate) struct Proxied(BTreeMap<ConnSlot, Vec<u8>>);
 
-/// The beginning of a header of version 1.
+/// The signature of a version 1 header.
 const TEXT: &[u8] = b"PROXY ";
-/// The longest header of version 1, with its line end.
+/// The maximum length of a version 1 header, including CRLF.
 const TEXT_MAX: usize = 107;
 /// Bytes that decide whether there is a header.
 const DECISIVE: usize = TEXT.len();
-/// The part of a header of version 2 before its addresses.
+/// The length of the fixed part of a version 2 header.
 const FIXED: usize = 16;
-/// A header of version 2 with more bytes than this brings more than addresses and a few labels.
+/// The maximum length of a version 2 header: enough for addresses and a few TLVs.
 const BINARY_MAX: usize = 4096;
 
-/// The outcome of a look at the first bytes.
+/// The result of parsing the first bytes.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     /// More bytes are needed.
     Part,
-    /// The client speaks for itself.
+    /// There is no header.
     Nothing,
-    /// A header of this length, and the address where it names one.
+    /// The header's length, and the source address if it has one.
     Header(usize, Option<SocketAddr>),
 }
 
@@ -69,7 +69,7 @@ impl fmt::Display for HeaderError {
 impl std::error::Error for HeaderError {}
 
 impl Proxied {
-    /// The first bytes of a new client may be a header.
+    /// Expects an optional header on a new connection.
     pub(crate) fn await_header(&mut self, slot: ConnSlot) {
         self.0.insert(slot, Vec::new());
     }
@@ -79,14 +79,15 @@ impl Proxied {
         !self.0.is_empty() && self.0.contains_key(&slot)
     }
 
-    /// The client has gone.
+    /// Drops the state of a closed connection.
     pub(crate) fn forget(&mut self, slot: ConnSlot) {
         self.0.remove(&slot);
     }
 }
 
 impl Engine {
-    /// Takes the first bytes of a client. Returns what is left for the client once that is known.
+    /// Consumes the header. Returns the remaining input, or `None` if the header is incomplete or
+    /// invalid.
     pub(crate) fn read_proxy_header(&mut self, slot: ConnSlot, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut all = self.proxied.0.remove(&slot)?;
         all.extend_from_slice(bytes);
@@ -117,7 +118,7 @@ impl Engine {
     }
 }
 
-/// Looks for a header. The error is the peer's text.
+/// Parses an optional header at the start of `bytes`.
 fn find(bytes: &[u8]) -> Result<Found, HeaderError> {
     let decisive = &bytes[..bytes.len().min(DECISIVE)];
     if TEXT.starts_with(decisive) || v2::PROTOCOL_PREFIX.starts_with(decisive) {

@@ -1,18 +1,17 @@
-//! Clients that come by TLS, from the first byte to the end of the handshake.
+//! TLS handshakes of accepted connections, and decoding of transport input.
 //!
 //! ```text
-//!            INFO in clear, or not yet
-//!  accepted ───────────▶ Awaited ── 0x16 ──▶ Shaking ── agreed ──▶ a session like any other
-//!                           └── anything else, where TLS is optional ───▲
+//!            INFO in plaintext, or deferred
+//!  accepted ───────────▶ Awaited ── 0x16 ──▶ InProgress ── complete ──▶ session
+//!                           └── other input, if TLS is optional ───────────▲
 //! ```
 //!
-//! The cryptography of one handshake takes a processor as long as hundreds of messages. So it is done on
-//! threads of its own, one step at a time, and a storm of connections delays no message. Without such
-//! threads, as in simulations, it is done on the spot.
+//! One handshake costs as much CPU time as hundreds of messages. Its steps therefore run on worker
+//! threads, so that a connection storm delays no message. Without workers, as in simulations, they
+//! run inline.
 //!
-//! Invariant: before the handshake is over nothing is queued for the client but what TLS says, and a
-//! client makes the server keep two short reads at most: one that a thread works on, and one that waits for
-//! that.
+//! Invariant: during the handshake only TLS records are queued for the client, and at most two
+//! short reads are buffered: one on a worker and one waiting for it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -32,24 +31,24 @@ use crate::shard::{Engine, NO_CONNECTION};
 use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
 use crate::transport::{Progress, Transport};
 
-/// Memory for opened bytes that is kept for the next ones.
+/// The capacity that the decode buffer retains between reads.
 const PLAIN_KEPT: usize = 1 << 20;
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
-/// Handshakes are counted over this time, and those that were refused are told of once in it.
+/// The window of the handshake rate limit, and the interval of its warning.
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Handshakes of the last second, counted by all shards together.
+/// A fixed-window handshake rate limiter, shared by all shards.
 #[derive(Debug, Default)]
 pub struct Rate {
-    /// When the second began, and how many there were.
+    /// The window's start in milliseconds and its count, packed.
     window: AtomicU64,
-    /// Clients that came too fast since that was last logged.
+    /// Connections rejected since the last warning.
     refused: AtomicU32,
 }
 
 impl Rate {
-    /// Counts one, and says whether it is one too many.
+    /// Counts a handshake. Returns whether it exceeds the limit.
     fn is_exceeded(&self, now: Time, most: u32) -> bool {
         const COUNT_BITS: u32 = 20;
         const COUNT: u64 = (1 << COUNT_BITS) - 1;
@@ -63,21 +62,21 @@ impl Rate {
                 since << COUNT_BITS | (count + 1).min(COUNT)
             })
         };
-        // Relaxed: a bound, not an order.
+        // Relaxed: the counter synchronizes nothing.
         let before = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         let after = next(before.unwrap_or_else(|packed| packed)).unwrap_or_default();
         after & COUNT > u64::from(most)
     }
 }
 
-/// One step of a handshake, to be done off the shard.
+/// One handshake step, for a worker thread.
 pub struct HandshakeStep {
     /// The client.
     token: Token,
     tls: Box<Tls>,
     /// The bytes that arrived.
     wire: Vec<u8>,
-    /// The time after which the answer would come too late.
+    /// The time left until the handshake deadline.
     patience: Duration,
 }
 
@@ -85,13 +84,13 @@ pub struct HandshakeStep {
 pub struct HandshakeStepDone {
     token: Token,
     tls: Box<Tls>,
-    /// Bytes that the client has sent behind its handshake.
+    /// Application data that followed the handshake.
     plain: Vec<u8>,
     error: Option<TlsError>,
 }
 
 impl HandshakeStep {
-    /// Does the work, unless the step has `waited` beyond the client's time: then a timer closes the client.
+    /// Runs the step, unless it has `waited` past the deadline; a timer then closes the connection.
     #[must_use]
     pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
         let mut plain = Vec::new();
@@ -102,20 +101,20 @@ impl HandshakeStep {
     }
 }
 
-/// Has a step done elsewhere; it does not wait.
+/// Submits a step to a worker without blocking.
 pub type ShakeHands = Box<dyn Fn(HandshakeStep) + Send>;
 
-/// Clients whose handshakes are not over, by their links' slots.
+/// Handshakes in progress.
 pub(crate) struct Handshakes {
     entries: HashMap<ConnSlot, Entry, FixedState>,
     pub(crate) offload: Option<ShakeHands>,
-    /// Steps that are being done elsewhere.
+    /// Steps that are on a worker.
     steps_away: usize,
 }
 
 struct Entry {
     stage: Stage,
-    /// The client has had its INFO, in clear.
+    /// INFO has been sent in plaintext.
     is_greeted: bool,
     due: Time,
 }
@@ -123,9 +122,9 @@ struct Entry {
 enum Stage {
     /// Nothing has arrived.
     Awaited,
-    /// The handshake goes on.
+    /// The handshake has started.
     Shaking {
-        /// The connection; none while a step is done elsewhere.
+        /// The TLS state; `None` while a worker has it.
         tls: Option<Box<Tls>>,
         /// Bytes that arrived meanwhile.
         waiting: Vec<u8>,
@@ -138,36 +137,36 @@ impl Handshakes {
         Self { entries, offload: None, steps_away: 0 }
     }
 
-    /// Whether a client's handshake is not over.
+    /// Whether a connection is in its handshake.
     pub(crate) fn has(&self, slot: ConnSlot) -> bool {
         self.entries.contains_key(&slot)
     }
 
-    /// The client is gone.
+    /// Drops the state of a connection.
     pub(crate) fn forget(&mut self, slot: ConnSlot) {
         self.entries.remove(&slot);
     }
 }
 
 impl Engine {
-    /// Has the cryptography of handshakes done elsewhere; without, it is done on the spot.
+    /// Offloads handshake steps, which otherwise run inline.
     pub fn set_shake_hands(&mut self, shake: ShakeHands) {
         self.handshakes.offload = Some(shake);
     }
 
-    /// Whether a newcomer hears nothing before TLS, or before it has kept silent for a while.
+    /// Whether INFO is withheld on accept, because of the protocol or `handshake_first`.
     pub(crate) fn defers_info(&self, kind: ConnectionKind) -> bool {
         let tls = self.options.tls_of(kind);
         kind.profile().peer_sends_first || tls.is_some_and(|tls| tls.first != HandshakeFirst::No)
     }
 
-    /// How the client in a slot speaks TLS, where it does.
+    /// The TLS options of a connection's listener.
     fn tls_at(&self, slot: ConnSlot) -> Option<Arc<ClientTls>> {
         let client = self.sessions.get(slot)?;
         self.options.tls_of(client.kind).cloned()
     }
 
-    /// A client was accepted; says whether its session must begin after a handshake only.
+    /// Prepares the handshake of an accepted connection. Returns false if its listener has no TLS.
     pub(crate) fn expect_handshake(&mut self, token: Token) -> bool {
         let slot = ConnSlot::of(token);
         let Some(tls) = self.tls_at(slot) else { return false };
@@ -188,11 +187,11 @@ impl Engine {
         true
     }
 
-    /// Closes a client that came too soon after too many others.
+    /// Closes a connection that exceeds the handshake rate limit. Returns whether it did.
     fn reject_if_rate_limited(&mut self, slot: ConnSlot, tls: &ClientTls) -> bool {
         let is_refused = tls.rate > 0 && self.shared.handshakes.is_exceeded(self.now, tls.rate);
         if is_refused {
-            // Relaxed: a number for the log.
+            // Relaxed: the count is only logged.
             if self.shared.handshakes.refused.fetch_add(1, Ordering::Relaxed) == 0 {
                 self.timers.schedule(self.now + RATE_WINDOW, NO_CONNECTION, Timer::Throttled);
             }
@@ -202,13 +201,13 @@ impl Engine {
         is_refused
     }
 
-    /// It is time to tell the number of clients that came too fast.
+    /// Logs the number of rate-limited connections.
     pub(crate) fn log_throttled(&self) {
         let refused = self.shared.handshakes.refused.swap(0, Ordering::Relaxed);
         tracing::warn!("Rejected {refused} connections due to TLS rate limiting");
     }
 
-    /// A client that might have begun by itself has not: it may wait for INFO.
+    /// The `handshake_first` fallback: sends INFO to a client that has not started TLS.
     pub(crate) fn on_tls_first_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         if let Some(entry) = self.handshakes.entries.get_mut(&slot)
@@ -219,7 +218,7 @@ impl Engine {
         }
     }
 
-    /// A handshake has had its time. A silent client that may do without TLS is taken for a plain one.
+    /// Handles the handshake timeout. If TLS is optional, a silent client continues in plaintext.
     pub(crate) fn on_tls_timeout(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(entry) = self.handshakes.entries.get(&slot) else { return };
@@ -243,7 +242,7 @@ impl Engine {
         self.begin_session(token);
     }
 
-    /// Bytes came in that must not be parsed as they are.
+    /// Handles input that needs transport decoding.
     pub(crate) fn received_wrapped(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if self.sessions.is_route(slot) {
@@ -276,7 +275,7 @@ impl Engine {
         }
     }
 
-    /// The first bytes of a client decide what it speaks, where it may choose.
+    /// Starts the handshake. If TLS is optional, the first byte selects TLS or plaintext.
     fn begin_handshake(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         let Some(options) = self.tls_at(slot) else {
@@ -314,26 +313,26 @@ impl Engine {
         }
     }
 
-    /// Whether other threads shake hands for this shard's clients.
+    /// Whether any handshake step is on a worker.
     #[must_use]
     pub const fn has_offloaded_steps(&self) -> bool {
         self.handshakes.steps_away > 0
     }
 
-    /// A step that was done elsewhere has come back.
+    /// Handles a step that a worker has completed.
     pub(crate) fn take_back_handshake_step(&mut self, done: HandshakeStepDone) {
         self.handshakes.steps_away -= 1;
         self.on_handshake_step(done);
     }
 
-    /// A step of a client's handshake is done.
+    /// Applies the result of a handshake step.
     fn on_handshake_step(&mut self, done: HandshakeStepDone) {
         let HandshakeStepDone { token, mut tls, plain, error } = done;
         if !self.links.is_live(token) || !self.handshakes.has(ConnSlot::of(token)) {
             return;
         }
         let slot = ConnSlot::of(token);
-        // A client that speaks no TLS understands no alert either.
+        // A peer that does not use TLS gets no alert.
         let has_words =
             error.as_ref().map_or_else(|| tls.is_handshaking(), |it| *it != TlsError::NotTls);
         if has_words {
@@ -366,7 +365,7 @@ impl Engine {
         }
     }
 
-    /// The handshake is over: the session begins, with what the client has sent already.
+    /// Starts the session and processes the input that followed the handshake.
     fn finish_tls_handshake(
         &mut self,
         token: Token,
@@ -382,7 +381,7 @@ impl Engine {
             return self.fail_handshake(slot, &TlsError::NotPinned);
         }
         let Some(link) = self.links.at_mut(slot) else { return };
-        // The last words in clear have left, or the client could not have answered.
+        // A well-behaved client cannot complete the handshake while output is still queued.
         if link.queue.has_work() || link.closing != Closing::No {
             return self.cut(slot);
         }
@@ -404,7 +403,7 @@ impl Engine {
         }
     }
 
-    /// Takes what has come out of the transport: a request, or what a session says.
+    /// Passes decoded input to the WebSocket upgrade or to the protocol parser.
     fn take_opened(&mut self, token: Token, plain: &[u8]) {
         let slot = ConnSlot::of(token);
         if plain.is_empty() {
@@ -420,7 +419,7 @@ impl Engine {
     fn fail_handshake(&mut self, slot: ConnSlot, error: &TlsError) {
         let text = format_args!("TLS handshake error: {error}");
         if *error == TlsError::NotTls {
-            // Mostly a probe.
+            // Usually a health check or a port scan.
             self.log_debug(slot, text);
         } else {
             self.log_error(slot, text);
@@ -474,7 +473,7 @@ impl Engine {
         }
     }
 
-    /// Bytes of a client came in under TLS or in frames: opened, they take the same road as plain ones.
+    /// Decodes and processes TLS, WebSocket or compressed input.
     fn received_encoded(&mut self, token: Token, bytes: &[u8]) {
         let mut progress = self.decode_input(token, bytes);
         while progress == Progress::Paused && !self.sessions.is_paused(ConnSlot::of(token)) {
@@ -482,7 +481,7 @@ impl Engine {
         }
     }
 
-    /// Opens the frames that had to wait until a client's other bytes were carried out.
+    /// Decodes the input that was buffered while the connection was paused.
     pub(crate) fn decode_buffered(&mut self, slot: ConnSlot) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
         let has_more = transport.is_some_and(|it| it.buffered_bytes() > 0);
@@ -491,7 +490,7 @@ impl Engine {
         }
     }
 
-    /// Opens one step of a client's bytes and carries it out. Says whether there is more.
+    /// Decodes and processes one chunk of input. Returns whether more remains.
     fn decode_input(&mut self, token: Token, bytes: &[u8]) -> Progress {
         let slot = ConnSlot::of(token);
         self.set_message_limits(slot);
@@ -512,7 +511,7 @@ impl Engine {
             return Progress::Done;
         }
         if let Err(error) = &opened {
-            // Only a hub's handshake is made here.
+            // Only outbound connections complete their handshake here.
             let (what, reason) = if is_shaking {
                 ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
             } else {
@@ -537,10 +536,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_handshakes_pass_in_a_second_and_then_as_many_again() {
+    fn handshake_rate_limit_resets_every_second() {
         let rate = Rate::default();
         let passed = |at: u64| {
-            // As far from zero as the real clock is.
+            // A realistic clock value, to exercise the packing.
             let now = Time::ZERO + Duration::from_secs(1 << 31) + Duration::from_millis(at);
             (0..7).filter(|_| !rate.is_exceeded(now, 3)).count()
         };

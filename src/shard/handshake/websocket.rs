@@ -1,7 +1,7 @@
-//! Clients that come by WebSocket, until their session begins.
+//! The WebSocket upgrade, inbound and outbound.
 //!
-//! Invariant: a client makes the server keep at most one request of [`upgrade::REQUEST_MAX`] bytes and one
-//! read, and for no longer than the handshake may take.
+//! Invariant: at most [`upgrade::REQUEST_MAX`] bytes and one read are buffered per connection, and
+//! only until the handshake timeout.
 
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
@@ -17,12 +17,12 @@ use crate::shard::Engine;
 use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use crate::transport::websocket::{Limits, WebSocket};
 
-/// Bytes that a compressed message may have before its client has logged in.
+/// The size limit of a compressed message before authentication.
 const STRANGERS_MESSAGE_MAX: usize = 64 << 10;
-/// Bytes that a message may have beside the largest payload: its line, and small ones before it.
+/// The allowance above `max_payload` for control lines and small messages in the same frame.
 const LINES_MAX: usize = 64 << 10;
 
-/// Requests that are not whole, by their links' slots.
+/// Incomplete upgrade requests and responses.
 pub(crate) struct Upgrades(HashMap<ConnSlot, Vec<u8>, FixedState>);
 
 impl Upgrades {
@@ -30,19 +30,19 @@ impl Upgrades {
         Self(HashMap::with_hasher(FixedState::with_seed(seed)))
     }
 
-    /// Whether a client has not made its handshake yet.
+    /// Whether a connection's upgrade is pending.
     pub(crate) fn has(&self, slot: ConnSlot) -> bool {
         self.0.contains_key(&slot)
     }
 
-    /// The client is gone.
+    /// Drops the state of a connection.
     pub(crate) fn forget(&mut self, slot: ConnSlot) {
         self.0.remove(&slot);
     }
 }
 
 impl Engine {
-    /// A client's request must come now.
+    /// Waits for the upgrade request.
     pub(crate) fn await_upgrade(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(websocket) = self.options.websocket.clone() else { return };
@@ -60,7 +60,7 @@ impl Engine {
         }
     }
 
-    /// Bytes of a request came in.
+    /// Handles input during the upgrade.
     pub(crate) fn received_upgrade_request(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         if let Some((hub, key)) = self.leafs.upgrade_request(slot) {
@@ -129,7 +129,7 @@ impl Engine {
         }
     }
 
-    /// A hub is asked to speak by WebSocket.
+    /// Sends the upgrade request of an outbound leaf node connection.
     pub(crate) fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire.add_layers();
@@ -138,7 +138,7 @@ impl Engine {
         self.send(slot, |out| out.extend_from_slice(&wishes.request(key)));
     }
 
-    /// Bytes of a hub's answer came in.
+    /// Handles the hub's upgrade response.
     fn received_upgrade_response(
         &mut self,
         slot: ConnSlot,
@@ -171,7 +171,7 @@ impl Engine {
         self.log_error(slot, format_args!("websocket handshake error: {why}"));
     }
 
-    /// A client that has logged in may send larger messages.
+    /// Raises the transport's message size limit once the session is authenticated.
     pub(crate) fn set_message_limits(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else { return };
         let may_be_framed =
@@ -185,7 +185,7 @@ impl Engine {
         }
     }
 
-    /// Cookies say what a CONNECT leaves out.
+    /// Fills in credentials that CONNECT omits from cookies.
     pub(crate) fn add_cookies(&self, slot: ConnSlot, connect: &mut Connect) {
         let transport = self.links.at(slot).and_then(|link| link.wire.transport());
         let Some(cookies) = transport.and_then(|it| it.cookies()) else { return };
@@ -201,7 +201,7 @@ impl Engine {
     }
 }
 
-/// The status of the last frame for a reason to close.
+/// The status code of the close frame.
 pub(crate) const fn status(reason: CloseReason) -> u16 {
     match reason {
         CloseReason::ClientClosed => 1000,

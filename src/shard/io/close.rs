@@ -1,13 +1,12 @@
-//! Ends of connections.
+//! Closing connections.
 //!
 //! ```text
-//!  No ── close ──▶ Draining ── all has left ──▶ Lingering ── EOF, or a second ──▶ Ending ──▶ freed
-//!   └── nothing to say, or no peer to say it to ──────────────────────────────────▲
+//!  No ── close ──▶ Draining ── flushed ──▶ Lingering ── EOF or timeout ──▶ Ending ──▶ freed
+//!   └── socket error or slow consumer ───────────────────────────────────────▲
 //! ```
 //!
-//! The last bytes for the peer must reach it: a socket that is closed while received bytes wait unread
-//! is reset, and takes what was just sent with it. So the sending direction ends first, and the peer is
-//! read from until it closes, too, for a bounded time.
+//! Closing a socket with unread input sends a reset, which can discard the final `-ERR`. The write
+//! side is therefore shut down first, and input is discarded until EOF or the linger timeout.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -24,8 +23,7 @@ use crate::shard::scheduling::timers::LINGER;
 use crate::shard::subscriptions::teardown::EndedSession;
 
 impl Engine {
-    /// Ends a connection: its subscriptions get no messages any more, and its peer is told why where
-    /// that is usual.
+    /// Closes a connection: stops its deliveries and sends the `-ERR`, if there is one.
     pub(crate) fn close(&mut self, slot: ConnSlot, end: Disconnect) {
         let Some(link) = self.links.at(slot) else { return };
         if link.closing != Closing::No {
@@ -63,13 +61,13 @@ impl Engine {
             self.timers.schedule(self.now + LINGER, token, Timer::Linger);
             self.links.touch(slot);
             if end.reason != CloseReason::ClientClosed {
-                // Unread bytes would reset the connection, and take the last answer with them.
+                // Keep reading, because unread input would reset the connection.
                 self.arm(slot);
             }
         }
     }
 
-    /// Takes the client's session out, and its subscriptions.
+    /// Removes a session and starts the teardown of its subscriptions.
     fn remove_session(&mut self, slot: ConnSlot) {
         let Some(mut client) = self.sessions.remove(slot) else {
             return conn::route::unregister(self, slot);
@@ -86,7 +84,7 @@ impl Engine {
         self.tear_down(slot, ids, EndedSession::Client(client));
     }
 
-    /// Bytes of a session that has ended are not looked at; a large message's block serves the next one.
+    /// Discards buffered input and recycles the block of a partial payload.
     pub(crate) fn drop_input(&mut self, input: &mut Input) {
         let body = std::mem::take(input).partial.and_then(|mut partial| partial.body.take());
         if let Some(body) = body {
@@ -116,7 +114,7 @@ impl Engine {
         self.closed.push_back(closed);
     }
 
-    /// Something that a closing connection waited for has happened.
+    /// Advances the state machine of a closing connection.
     pub(crate) fn advance_closing(&mut self, slot: ConnSlot, peer_is_gone: bool) {
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
@@ -144,7 +142,7 @@ impl Engine {
         }
     }
 
-    /// Ends both directions now; what is still queued is lost.
+    /// Shuts down both directions immediately, discarding queued output.
     pub(crate) fn cut(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
         let Some(link) = self.links.at_mut(slot).filter(|it| it.closing != Closing::Gone) else {
@@ -157,7 +155,7 @@ impl Engine {
         self.advance_closing(slot, false);
     }
 
-    /// Closes clients, as many as are `left` to close, and counts them down. Routes and gateways stay.
+    /// Closes clients until the shared counter `left` reaches zero. Routes and gateways stay open.
     pub(crate) fn close_some(&mut self, left: &AtomicUsize, reason: CloseReason) {
         let is_client = |slot: ConnSlot| {
             self.sessions.get(slot).is_some_and(|client| client.kind.profile().is_counted)

@@ -1,4 +1,4 @@
-//! Bytes that leave at the end of a turn: each queue with new ones is sent, once.
+//! Flushing: at the end of a turn, each dirty outbound queue gets one send.
 
 use std::sync::atomic::Ordering;
 
@@ -9,37 +9,37 @@ use crate::base::ids::ConnSlot;
 use crate::routing::outbound::{Closing, Link, SendState};
 use crate::shard::Engine;
 
-/// From this length on a send without copying may pay.
+/// The minimum size of a zero-copy send.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
-/// Bytes, and sends, that may leave before a sleep without being heard of: bytes that are still counted then
-/// as waiting, and held in memory, have left.
+/// The bytes and sends whose completions may go unreaped while the ring sleeps. Until reaped they
+/// hold memory and count as pending.
 const UNHEARD_BYTES_MAX: usize = 64 << 10;
 const UNHEARD_SENDS_MAX: usize = 16;
-/// Bytes that are handed to sockets in one turn. Connections with much more to send wait for the next turn,
-/// those with little do not: the kernel copies a megabyte in some 200 us.
+/// The bytes flushed per turn, beyond which large queues wait for the next turn. The kernel copies
+/// a megabyte in about 200 us.
 const FLUSHED_A_TURN: usize = 4 << 20;
 
-/// The sends of a turn, and the bytes that wait.
+/// Accounting for the sends of a turn.
 #[derive(Default)]
 pub(crate) struct Sends {
     count: usize,
     bytes: usize,
-    /// Something follows when they are over.
+    /// Further work depends on their completion.
     has_sequel: bool,
-    /// This turn's change to the number of bytes that wait in the whole server.
+    /// This turn's change to the server's pending bytes.
     pending_change: isize,
-    /// Memory of shared blocks, as far as the server's sum has been told.
+    /// The shared block memory last added to the server's total.
     shared_bytes_in_use: usize,
 }
 
 impl Sends {
-    /// Whether the turn that carries them out must not sleep before it tells of them.
+    /// Whether the ring must report their completions before it sleeps.
     pub(crate) const fn is_awaited(&self) -> bool {
         let is_much = self.count > UNHEARD_SENDS_MAX || self.bytes > UNHEARD_BYTES_MAX;
         self.has_sequel || is_much
     }
 
-    /// Counts the bytes that wait for a link again.
+    /// Updates the pending bytes of a link.
     pub(crate) fn count_pending(&mut self, link: &mut Link) {
         self.pending_change += link.count_bytes();
     }
@@ -52,17 +52,17 @@ impl Sends {
 /// The outcome of a send.
 pub(crate) struct Sent {
     pub(crate) batch: Batch,
-    /// How many bytes of the batch the socket took.
+    /// The bytes written.
     pub(crate) bytes: usize,
     pub(crate) error: Option<Errno>,
-    /// The kernel copied although it was asked not to.
+    /// A zero-copy send fell back to copying.
     pub(crate) copied: bool,
-    /// It is told as soon as it was over.
+    /// The completion was reported immediately, so it can be timed.
     pub(crate) timely: bool,
 }
 
 impl Engine {
-    /// Each link that something was queued for sends it, if it is not sending already.
+    /// Starts a send on each dirty link that has none in flight.
     pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
         self.sends.begin_flush();
         let dirty = self.links.take_dirty();
@@ -87,14 +87,14 @@ impl Engine {
         self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNHEARD_BYTES_MAX)
     }
 
-    /// Adds this turn's change to the number of bytes that wait in the whole server.
+    /// Applies this turn's change to the server's pending bytes.
     fn share_pending(&mut self) {
         let lent = self.links.pool.shared_bytes_in_use();
         let lent_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, lent);
         let change = std::mem::take(&mut self.sends.pending_change)
             + lent.cast_signed().wrapping_sub(lent_before.cast_signed());
         if change != 0 {
-            // Relaxed: a bound, not an order. Adding a negative number wraps around to less.
+            // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
             self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
         }
     }
@@ -142,7 +142,7 @@ impl Engine {
         self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.sends.count += 1;
         self.sends.bytes += batch.remaining();
-        // A send that waited for room is timed whatever it costs: the wait says how the route does.
+        // A send that waited for writability is always timed, for the bandwidth estimate.
         self.sends.has_sequel |= link.has_work() || link.closing != Closing::No || has_room;
         self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
         if mode != SendMode::Try {
@@ -150,7 +150,7 @@ impl Engine {
         }
     }
 
-    /// The bytes that leave next are chosen when the socket has room for them.
+    /// Defers the choice of the next batch until the socket is writable.
     fn await_writable(&mut self, token: Token) {
         let Some(link) = self.links.at_mut(ConnSlot::of(token)) else { return };
         link.send = SendState::InFlight;
@@ -163,7 +163,7 @@ impl Engine {
         self.watch_progress(token);
     }
 
-    /// A socket has room for the bytes that leave next.
+    /// Handles a socket that has become writable.
     pub(crate) fn has_room(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.at_mut(slot) else { return };
@@ -175,7 +175,7 @@ impl Engine {
         self.links.touch(slot);
     }
 
-    /// Settles a send that is over, whether its bytes were sent or not.
+    /// Handles a send completion.
     pub(crate) fn sent(&mut self, token: Token, sent: Sent) {
         let slot = ConnSlot::of(token);
         let Sent { batch, bytes, error, copied, timely } = sent;
@@ -188,7 +188,8 @@ impl Engine {
         link.send = SendState::Idle;
         link.zero_copy &= !copied;
         let whole = bytes == batch.remaining();
-        // Also when the socket refused nothing: what it refused may have left in the turn before.
+        // Publishers may still be waiting although the short write was completed in an earlier
+        // turn.
         if bytes > 0 && (link.refused || link.is_awaited) {
             self.backpressure.note_progress();
         }

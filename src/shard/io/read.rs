@@ -1,8 +1,7 @@
-//! From received bytes to operations.
+//! Framing: splits input into operations.
 //!
-//! Operations borrow the receive buffer and are gone before the next read. An operation that is cut off at
-//! its end waits for the next read; a large payload that is cut off is put together in the block that it
-//! will be sent from.
+//! Operations borrow the receive buffer. An incomplete one is buffered until the next read. A large
+//! payload is assembled in the shared block from which it will be sent.
 
 use std::sync::Arc;
 
@@ -17,30 +16,30 @@ use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState, Wire};
 use crate::shard::Engine;
 use crate::transport::Transport;
 
-/// Waiting bytes of a client whose password is being hashed above which it is refused.
+/// Buffered input above which an unauthenticated connection is closed.
 const UNVERIFIED_MAX: usize = 2 << 20;
-/// Waiting bytes of such a client above which its receive is cancelled.
+/// Buffered input above which its receive is cancelled.
 const UNVERIFIED_HEARD_MAX: usize = 1 << 10;
-/// Waiting bytes of a paused client above which its receive is cancelled.
+/// Buffered input above which a paused client's receive is cancelled.
 const WAITING_MAX: usize = 64 << 10;
-/// Memory for large payloads that is kept for the next ones.
+/// The size of the pool of partial payloads.
 const SPARE_PAYLOADS: usize = 16;
-/// Memory for bytes that were more than a turn's share, kept for the next ones.
+/// The size of the pool of bulk input buffers.
 const SPARE_INPUTS: usize = 4;
 
-/// Memory for bytes that come in, to be used again.
+/// Reusable input buffers.
 #[derive(Default)]
 pub(crate) struct ReadMemory {
     #[expect(clippy::vec_box, reason = "the boxes themselves are what is used again")]
     payloads: Vec<Box<PartialPayload>>,
-    /// For received bytes that wait.
+    /// For unparsed input.
     inputs: Vec<Vec<u8>>,
-    /// For the plain bytes of what came sealed.
+    /// For decoded transport input.
     pub(crate) plain: Vec<u8>,
 }
 
 impl ReadMemory {
-    /// An empty buffer for opened bytes, to be [put back](Self::put_back_plain).
+    /// Takes the decode buffer, empty. It must be [returned](Self::put_back_plain).
     pub(crate) fn take_plain(&mut self) -> Vec<u8> {
         let mut plain = std::mem::take(&mut self.plain);
         plain.clear();
@@ -51,8 +50,7 @@ impl ReadMemory {
         self.plain = plain;
     }
 
-    /// Memory with room for a whole piece, for this many waiting bytes; `None` where they are few and no
-    /// such memory is free.
+    /// A bulk-sized buffer for `len` bytes; `None` if the pool is empty and `len` is small.
     fn input(&mut self, len: usize) -> Option<Vec<u8>> {
         let made =
             || (len > INLINE_MESSAGE_MAX).then(|| Vec::with_capacity(ring::BULK_RECEIVE_BYTES_MAX));
@@ -60,24 +58,23 @@ impl ReadMemory {
     }
 }
 
-/// The connections that a turn's bytes came by.
+/// The kinds of connections that had input in this turn.
 #[derive(Default)]
 pub(crate) struct InputSources {
-    /// Clients under TLS.
+    /// TLS clients.
     encrypted: bool,
     /// All others.
     others: bool,
 }
 
 impl Engine {
-    /// Whether this turn's bytes came from clients under TLS alone, for whom the ring does not poll: they have chosen
-    /// safety before the last microseconds.
+    /// Whether all input of this turn came from TLS clients, for which the ring does not busy-poll.
     #[must_use]
     pub const fn received_only_tls(&self) -> bool {
         self.input_sources.encrypted && !self.input_sources.others
     }
 
-    /// Bytes came in over a connection.
+    /// Handles received bytes.
     pub(crate) fn received(&mut self, token: Token, bytes: &[u8]) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.get_mut(token) else { return };
@@ -88,10 +85,10 @@ impl Engine {
         let is_wrapped = !matches!(link.wire, Wire::Plain);
         let is_encrypted = link.wire.transport().is_some_and(Transport::is_tls);
         if link.receive == ReceiveState::Continuous && link.receive_mode != ReceiveMode::Light {
-            // The next receive is one for bulk.
+            // Rearm in bulk mode.
             self.stop_receiving(slot);
         }
-        // Routes bring the messages of all kinds of clients.
+        // Routes also carry the messages of plaintext clients.
         if is_encrypted && !self.sessions.is_route(slot) {
             self.input_sources.encrypted = true;
         } else {
@@ -104,7 +101,7 @@ impl Engine {
         self.received_after_header(token, is_wrapped, bytes);
     }
 
-    /// Bytes came in that are the client's own.
+    /// Handles input that follows the optional PROXY header.
     fn received_after_header(&mut self, token: Token, is_wrapped: bool, bytes: &[u8]) {
         if bytes.is_empty() {
             return;
@@ -115,11 +112,11 @@ impl Engine {
         self.read(ConnSlot::of(token), bytes);
     }
 
-    /// Carries out what a connection has said, behind what waited. The rest waits.
+    /// Processes buffered and new input, and buffers the remainder.
     pub(crate) fn read(&mut self, slot: ConnSlot, bytes: &[u8]) {
         let is_route = self.sessions.is_route(slot);
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
-        // An answer to a PING says that the client is there, which is what the next one asks again.
+        // A lone PONG does not count as activity, or it would suppress the next PING.
         if is_route || !bytes.eq_ignore_ascii_case(encode::PONG) {
             publisher.last_read_at = self.now;
         }
@@ -139,8 +136,8 @@ impl Engine {
         self.finish_read(slot, outcome);
     }
 
-    /// Carries out whole operations until the bytes end, or the connection has had its share of the turn, must
-    /// wait, or ends. Returns how many bytes were used.
+    /// Executes complete operations until the input ends or the connection exhausts its budget,
+    /// pauses or closes. Returns the bytes consumed.
     fn read_ops(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let mut at = self.read_payload(slot, bytes)?;
         while at < bytes.len() && !self.sessions.is_paused(slot) {
@@ -160,8 +157,8 @@ impl Engine {
         Ok(at)
     }
 
-    /// Completes the operation that the last read cut, from the front of `bytes`, and goes on behind it.
-    /// Returns how many bytes were used.
+    /// Completes the buffered operation from `bytes`, then continues with the rest. Returns the
+    /// bytes consumed.
     fn read_continuation(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
         let mut waiting = publisher.input.take();
@@ -179,15 +176,16 @@ impl Engine {
         let used = self.read_ops(slot, waiting.as_slice());
         self.put_back(slot, waiting, used.unwrap_or(0));
         used?;
-        // Only a cut that is still not healed leaves something, and then all bytes went into it.
+        // If the operation is still incomplete, it has absorbed all of `bytes`.
         if self.sessions.is_paused(slot) {
             return Ok(taken);
         }
         Ok(taken + self.read_ops(slot, &bytes[taken..])?)
     }
 
-    /// A payload is not whole: `rest` is what there is of `len` bytes, its line end included. Returns how many
-    /// bytes were used: all of them when it goes into a block of its own, else none.
+    /// Handles an incomplete payload: `rest` is the received part of `len` bytes, including CRLF.
+    /// Returns the bytes consumed: all for a large payload, which gets its own block, and
+    /// otherwise 0.
     pub(crate) fn await_payload(
         &mut self,
         slot: ConnSlot,
@@ -197,7 +195,7 @@ impl Engine {
     ) -> Result<usize, Disconnect> {
         let size = len - CRLF.len();
         if rest.len() > size {
-            // The last byte is missing; what is there must be right already.
+            // Only the LF is missing, so validate the CR now.
             client::payload_end(&rest[size..]).map_err(|error| {
                 self.reject_payload_end(slot, error, line.len() + size, &rest[size..])
             })?;
@@ -207,7 +205,7 @@ impl Engine {
             return Ok(0);
         }
         let mut body = self.links.pool.shared(len);
-        // It counts as waiting once it is whole: before that the peer alone decides how long it takes.
+        // It counts as pending only when complete, because the peer controls how long that takes.
         self.links.pool.set_aside(&body);
         if let Some(body) = Arc::get_mut(&mut body) {
             body.extend_from_slice(rest);
@@ -220,14 +218,14 @@ impl Engine {
         Ok(line.len() + rest.len())
     }
 
-    /// Completes the large payload that is coming in, if one is, from the front of `bytes`, and publishes it
-    /// once it is whole. Returns how many bytes were used.
+    /// Appends to the partial payload, if any, and publishes it when complete. Returns the bytes
+    /// consumed.
     fn read_payload(&mut self, slot: ConnSlot, bytes: &[u8]) -> Result<usize, Disconnect> {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return Ok(0) };
         let Some(mut partial) = publisher.input.partial.take() else { return Ok(0) };
         let used = bytes.len() - partial.take(bytes).len();
         if !partial.is_complete() {
-            // The last byte may be missing; what is there must be right already.
+            // Validate the part of the CRLF that has arrived.
             let (terminator, at) =
                 (partial.terminator(), partial.line.len() + partial.len - CRLF.len());
             let checked = client::payload_end(terminator)
@@ -248,7 +246,7 @@ impl Engine {
         Ok(used)
     }
 
-    /// Goes on with a connection whose bytes waited.
+    /// Resumes a paused connection with its buffered input.
     pub(crate) fn resume(&mut self, slot: ConnSlot) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         publisher.state = ReadState::Ready;
@@ -260,15 +258,14 @@ impl Engine {
         self.receive_next(slot);
     }
 
-    /// A publisher's turn begins: no recipient has been reached yet.
+    /// Resets the per-publisher load tracking and budget.
     fn begin_publisher(&mut self) {
         self.router.load.clear();
         self.backpressure.begin_publisher();
         self.budget.begin_session();
     }
 
-    /// A connection's bytes have been carried out as far as its turn goes: now it may have to end, or it is
-    /// received from no longer.
+    /// Ends a read: closes the connection on error, or bounds its buffered input.
     pub(crate) fn finish_read(&mut self, slot: ConnSlot, outcome: Result<(), Disconnect>) {
         match outcome {
             Err(end) => self.close(slot, end),
@@ -278,7 +275,7 @@ impl Engine {
         self.settle_overflowed();
     }
 
-    /// Stops receiving from a connection for which much waits already.
+    /// Stops receiving from a connection with too much buffered input.
     fn limit_buffered_input(&mut self, slot: ConnSlot) {
         let Some(client) = self.sessions.get(slot) else {
             return conn::route::limit_buffered_input(self, slot);
@@ -299,16 +296,15 @@ impl Engine {
         if waiting > UNVERIFIED_MAX && !is_open {
             return self.close(slot, CloseReason::AuthenticationFailure.into());
         }
-        // Before its log-in a client may not make the server keep much more than one read brings. But the
-        // receive goes on behind a PING, so that the end of the connection is noticed.
+        // An unauthenticated client may buffer little more than one read. The limit leaves space
+        // for a PING, so that the receive stays armed and detects a disconnect.
         let most = if is_open { WAITING_MAX } else { UNVERIFIED_HEARD_MAX };
         if waiting > most {
             self.stop_receiving(slot);
         }
     }
 
-    /// Keeps bytes of a connection that waits, in memory that has room for a whole piece where they are many,
-    /// or where some is free.
+    /// Buffers the input of a paused connection, in a pooled buffer if possible.
     fn keep(&mut self, slot: ConnSlot, bytes: &[u8]) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         let input = &mut publisher.input;
@@ -321,7 +317,7 @@ impl Engine {
         input.append(bytes);
     }
 
-    /// Keeps the bytes behind the last operation that was carried out.
+    /// Buffers the input that follows the last executed operation.
     fn keep_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
         if rest.is_empty() {
             return;
@@ -333,7 +329,7 @@ impl Engine {
         }
     }
 
-    /// Puts back bytes that were looked at, but for the first `used` of them.
+    /// Restores detached input, minus the first `used` bytes.
     fn put_back(&mut self, slot: ConnSlot, waiting: DetachedInput, used: usize) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         if let Some(memory) = publisher.input.put_back(waiting, used)
@@ -341,7 +337,7 @@ impl Engine {
             && memory.capacity() == ring::BULK_RECEIVE_BYTES_MAX
         {
             self.memory.inputs.push(memory);
-            // For the next operation that is cut.
+            // A small buffer for the next incomplete operation.
             publisher.input.move_to(self.links.pool.block(0));
         }
     }

@@ -1,4 +1,4 @@
-//! Receives: when a connection's next bytes are asked for, and when its last have come.
+//! Arming and cancelling receives, and handling EOF.
 
 use std::collections::VecDeque;
 
@@ -9,10 +9,10 @@ use crate::base::ids::ConnSlot;
 use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState};
 use crate::shard::Engine;
 
-/// Receives that are armed again in one turn after buffers ran out.
+/// Receives rearmed per turn after buffer exhaustion.
 const REARMED_A_TURN: usize = 16;
 
-/// Connections whose receive found no buffer, in the order in which they get their turn.
+/// Connections whose receive found no buffer, in FIFO order.
 #[derive(Default)]
 pub(crate) struct Starved(VecDeque<Token>);
 
@@ -23,7 +23,7 @@ impl Starved {
 }
 
 impl Engine {
-    /// Arms the receive of a connection that may receive and does not; says whether it did.
+    /// Arms a receive unless one is in flight. Returns whether it did.
     pub(crate) fn arm(&mut self, slot: ConnSlot) -> bool {
         let token = self.links.token(slot);
         let Some(link) = self.links.at_mut(slot).filter(|link| !link.is_receiving()) else {
@@ -39,7 +39,7 @@ impl Engine {
         true
     }
 
-    /// Arms the receive of a connection whose bytes need not wait.
+    /// Arms a receive unless the connection has a backlog of input.
     pub(crate) fn arm_unless_paused(&mut self, slot: ConnSlot) {
         if !self.sessions.is_behind(slot) {
             self.counters.receive_rearms += u64::from(self.arm(slot));
@@ -56,7 +56,7 @@ impl Engine {
         }
     }
 
-    /// Ends the receive of a connection for which enough waits.
+    /// Cancels a connection's receive.
     pub(crate) fn stop_receiving(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
         if let Some(link) = self.links.at_mut(slot)
@@ -67,7 +67,7 @@ impl Engine {
         }
     }
 
-    /// Whether the bytes that a connection has just sent are one piece of bulk.
+    /// Whether a connection is in bulk mode, with single-shot receives.
     pub(crate) fn is_bulk(&mut self, token: Token) -> bool {
         self.links.get_mut(token).is_some_and(|link| link.receive == ReceiveState::Once)
     }
@@ -79,7 +79,7 @@ impl Engine {
         if link.closing != Closing::No {
             let is_over = matches!(reason, EndReason::Eof | EndReason::Error(_));
             if !is_over && matches!(link.closing, Closing::Draining | Closing::Lingering) {
-                // Bytes that the peer still sends are read and forgotten.
+                // Discard further input.
                 link.receive_mode = ReceiveMode::Light;
                 self.arm(slot);
             }
@@ -92,13 +92,13 @@ impl Engine {
                 self.counters.receive_no_buffers += 1;
                 self.starved.0.push_back(token);
             }
-            // The next piece comes when this one has been looked at.
+            // It is rearmed once the postponed chunk has been processed.
             EndReason::Rearm if self.budget.is_postponed(token) => {}
             EndReason::Cancelled | EndReason::Rearm => self.arm_unless_paused(slot),
         }
     }
 
-    /// The peer has sent its last byte. Operations of it that still wait are carried out first.
+    /// Handles EOF. Buffered operations are executed before the connection closes.
     pub(crate) fn on_eof(&mut self, slot: ConnSlot) {
         if self.sessions.is_behind(slot)
             && let Some(publisher) = self.sessions.publisher_mut(slot)
@@ -109,7 +109,7 @@ impl Engine {
         self.close(slot, CloseReason::ClientClosed.into());
     }
 
-    /// Receives more from a connection that has waited, or ends it if it has sent its last byte.
+    /// Continues receiving after a pause, or closes the connection if it had sent EOF.
     pub(crate) fn receive_next(&mut self, slot: ConnSlot) {
         if !self.sessions.is_paused(slot) {
             self.decode_buffered(slot);

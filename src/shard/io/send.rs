@@ -1,4 +1,4 @@
-//! Operations of clients that need an answer, and the answers.
+//! Protocol responses: PONG, `+OK`, `-ERR` and status 503.
 
 use crate::base::close::ErrorText;
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
@@ -10,18 +10,18 @@ use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
 use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
 
-/// Answers quote at most a control line; a longer one grows its block.
+/// The capacity reserved for a response. A longer one grows its block.
 const ANSWER_LEN: usize = 512;
 
 impl Engine {
-    /// A client asks for a PONG: what it said before must be known to all shards that it concerns, and to all
-    /// servers where that is configured.
+    /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
+    /// shards and, with `sub_barrier: cluster`, all routes.
     pub(crate) fn on_ping(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
         let Some(client) = self.sessions.get_mut(slot) else { return };
         let mut concerned = std::mem::take(&mut client.publisher.touched_shards);
         if std::mem::take(&mut client.touched_cluster) {
-            // Its own routes are one more shard to wait for.
+            // This shard is included for its own routes.
             concerned = self.mail.others() | ShardSet::of(self.mail.shard);
             client.publisher.pause(PauseReason::Barrier(concerned));
             self.mail.post_all(self.mail.others(), || ShardMessage::RoutesBarrier(token));
@@ -34,7 +34,7 @@ impl Engine {
         }
     }
 
-    /// Answers a PING, before which everything has been done.
+    /// Sends PONG once the barrier is complete.
     pub(crate) fn pong(&mut self, slot: ConnSlot) {
         self.trace_control(slot, "PONG");
         self.send_static(slot, encode::PONG);
@@ -55,7 +55,7 @@ impl Engine {
         }
     }
 
-    /// Says `+OK` to a client that wants it.
+    /// Sends `+OK` to a verbose client.
     pub(crate) fn acknowledge(&mut self, slot: ConnSlot) {
         if self.sessions.get(slot).is_some_and(|client| client.options.verbose) {
             self.trace_control(slot, "OK");
@@ -63,34 +63,34 @@ impl Engine {
         }
     }
 
-    /// Sends a peer bytes of the program itself.
+    /// Queues a constant without copying it.
     pub(crate) fn send_static(&mut self, slot: ConnSlot, bytes: &'static [u8]) {
         if let Some((link, pool)) = self.links.writer(slot) {
             link.control_queue().push_static(pool, bytes);
         }
     }
 
-    /// Sends a peer a short answer.
+    /// Queues a short protocol line.
     pub(crate) fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some((link, pool)) = self.links.writer(slot) {
             link.control_queue().write(pool, ANSWER_LEN, write);
         }
     }
 
-    /// Tells a client what it did wrong, and serves it on.
+    /// Sends a non-fatal `-ERR`.
     pub(crate) fn refuse(&mut self, slot: ConnSlot, text: ErrorText) {
         self.trace_error(slot, text);
         self.send_error(slot, text);
     }
 
-    /// Tells a client and the log that it may not do what it tried; `sid` is that of a subscription.
+    /// Logs and reports a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn deny(&mut self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         self.log_violation(slot, violation, sid);
         self.trace_violation(slot, violation);
         self.send_violation(slot, violation);
     }
 
-    /// Tells a client that no subscriber took its request.
+    /// Sends status 503 for a request without responders.
     pub(crate) fn send_no_responders(
         &mut self,
         slot: ConnSlot,
@@ -101,7 +101,7 @@ impl Engine {
         let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
         if let Some((link, pool)) = self.links.writer(slot) {
             let room = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
-            // No client published this message: as with the peer, nothing counts it.
+            // As in nats-server, the statistics do not count this message.
             link.queue.write(pool, room, |out| encode::no_responders(out, reply, sid, subject));
         }
     }

@@ -1,8 +1,8 @@
-//! JetStream in the shard that has it: messages go in when a turn ends, and come out as the server's own.
+//! Hosts JetStream on a shard: feeds it queued messages at the end of a turn and publishes its
+//! output.
 //!
-//! Messages that a turn brought are stored before anything of them is delivered, and answers of one turn
-//! for a client leave in one send. Work that follows from answers (a copy that another stream takes) is for
-//! the next turn.
+//! A turn's messages are stored before any is delivered, and its responses to a client share one
+//! send. Messages that JetStream publishes to itself are handled in the next turn.
 
 use std::time::Duration;
 
@@ -17,23 +17,23 @@ use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
 use crate::shard::Engine;
 
-/// A shard's part of JetStream.
+/// JetStream and its input queues.
 #[derive(Default)]
 pub(crate) struct JetStreamHost {
-    /// They are not in their place while they handle messages.
+    /// `None` on other shards, and while JetStream is running with a borrow of the engine.
     jetstream: Option<Box<JetStream>>,
     inbox: Inbox,
     /// Rejections are not logged again before this time.
     quiet_until: Time,
-    /// Until when it takes short steps, because others are served beside it.
+    /// Batches are limited to [`STEP`] until this time.
     steps_until: Time,
 }
 
-/// Messages of a turn for JetStream while others are served beside it: they wait that long at the most.
+/// Messages per turn while the shard also has core NATS traffic, to bound its latency.
 const STEP: usize = 128;
-/// How long others are expected to go on.
+/// How long the limit applies after the last core NATS delivery.
 const STEPS_FOR: Duration = Duration::from_millis(20);
-/// When more messages than this wait, they are handled at once: publishers may bring more in a turn than a step.
+/// The backlog above which the limit is lifted, because publishers can outpace it.
 const WAITING_MAX: usize = 2048;
 /// The most messages that a turn processes, which is more than a turn can read.
 const BACKLOG: usize = 16_384;
@@ -48,7 +48,7 @@ fn is_request(message: &Delivered) -> bool {
 }
 
 impl JetStreamHost {
-    /// When something of it is due.
+    /// JetStream's next timer.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.jetstream.as_ref()?.next_deadline()
     }
@@ -58,7 +58,7 @@ impl JetStreamHost {
         self.jetstream.as_ref().map(|jetstream| jetstream.report(request))
     }
 
-    /// Whether a server that ends has written everything down.
+    /// Whether all state is persisted, so that shutdown can complete.
     pub(crate) fn is_durable(&self) -> bool {
         self.jetstream.as_ref().is_none_or(|it| it.is_durable())
     }
@@ -69,7 +69,7 @@ impl JetStreamHost {
         if now < self.steps_until && waiting <= WAITING_MAX { waiting.min(STEP) } else { waiting }
     }
 
-    /// Whether messages wait that it can process now.
+    /// Whether any queued message can be processed now.
     pub(crate) fn has_messages(&self) -> bool {
         let Some(jetstream) = &self.jetstream else { return false };
         self.inbox.has_work(|account| jetstream.is_blocked(account))
@@ -82,7 +82,7 @@ impl JetStreamHost {
 }
 
 impl Engine {
-    /// Begins to answer requests for streams; this is the shard that has them.
+    /// Starts JetStream on this shard.
     pub fn store(&mut self, jetstream: JetStream) {
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
         if let Some(options) = &self.options.jetstream {
@@ -94,14 +94,14 @@ impl Engine {
         }
     }
 
-    /// An operation on a file is over.
+    /// Handles the completion of a file operation.
     pub(crate) fn file_completed(&mut self, token: Token, outcome: FileOutcome) {
         if let Some(jetstream) = &mut self.jetstream_host.jetstream {
             jetstream.complete(token, outcome);
         }
     }
 
-    /// Tells which accounts there are.
+    /// Passes the current accounts and cluster name to JetStream.
     pub(crate) fn update_jetstream_accounts(&mut self) {
         let accounts = std::sync::Arc::clone(&self.options.accounts);
         let cluster = std::sync::Arc::clone(&self.options.cluster_name);
@@ -160,7 +160,7 @@ impl Engine {
         }
     }
 
-    /// Learns which part this server may have in the streams of its cluster.
+    /// Sets this server's role in the JetStream cluster.
     pub(crate) fn serve_streams(&mut self, part: Participation) {
         self.with_jetstream(|jetstream, engine| jetstream.take_part(part, engine));
     }
@@ -169,12 +169,12 @@ impl Engine {
         self.with_jetstream(|jetstream, engine| jetstream.require_domain_prefix(required, engine));
     }
 
-    /// Tells clients that wait for messages that the server ends.
+    /// Terminates pending pull requests before shutdown.
     pub(crate) fn dismiss_pulls(&mut self) {
         self.with_jetstream(|jetstream, engine| jetstream.shut_down(engine));
     }
 
-    /// JetStream sends by way of the engine, so it stands beside it meanwhile.
+    /// Moves JetStream out of the engine for a call that borrows both.
     fn with_jetstream(&mut self, act: impl FnOnce(&mut JetStream, &mut Self)) {
         if let Some(mut jetstream) = self.jetstream_host.jetstream.take() {
             act(&mut jetstream, self);
@@ -182,7 +182,7 @@ impl Engine {
         }
     }
 
-    /// Stores and delivers what the turn has brought, and does what is due.
+    /// Runs JetStream for one turn: queued messages, deliveries and timers.
     pub(crate) fn run_jetstream(&mut self) {
         let Some(mut jetstream) = self.jetstream_host.jetstream.take() else { return };
         jetstream.begin_turn(self.now);
@@ -193,8 +193,8 @@ impl Engine {
             jetstream.handle(message, self);
         }
         self.respond_to_rejected(&mut jetstream);
-        // Copies that other streams take come behind, and are for the next turn. So is the rest, once
-        // answers have cost as much as a turn may.
+        // Messages queued during the loop wait for the next turn, as does the rest once the budget
+        // is spent.
         let before = self.router.work;
         let (mut looked, mut budget) = (0, self.options.work_a_turn);
         for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
@@ -280,7 +280,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn streams_take_short_steps_beside_others_unless_too_much_waits() {
+    fn batches_are_limited_beside_core_traffic_unless_the_backlog_is_large() {
         let message = Delivered {
             subscription: WITH_LINE_END,
             account: AccountId::GLOBAL,

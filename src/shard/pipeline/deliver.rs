@@ -1,4 +1,4 @@
-//! The publish path of clients and routes.
+//! The delivery stage, and the fast path for repeated control lines.
 //!
 //! ```text
 //!  PUB, HPUB ──▶ conn::client::on_publish ─────┐
@@ -6,8 +6,8 @@
 //!  the same line again ──▶ publish_repeated ──▶ Router::publish_repeated ───────────────┘
 //! ```
 //!
-//! Under load most messages repeat the control line before them. Their subject is not parsed and no
-//! subscription is looked up: the recipients are known since the first repetition, until interest changes.
+//! Under load most messages repeat the previous control line. They skip parsing and matching: the
+//! recipients are cached on the first repetition, until interest changes.
 
 use std::sync::Arc;
 
@@ -24,19 +24,19 @@ use crate::routing::router::repeat::{PublishTemplate, Repeated};
 use crate::routing::router::{Delivery, Message, names};
 use crate::shard::Engine;
 
-/// Control lines up to this length are compared with the next one.
+/// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
 
 impl Engine {
-    /// Publishes messages that repeat the control line before them: as many as `bytes` begin with and the turn
-    /// allows. Returns how many bytes they had; 0 when the next message must take the usual way.
+    /// Publishes the leading messages of `bytes` that repeat the cached control line, within the
+    /// budget. Returns the bytes consumed; 0 if the next message needs the full pipeline.
     pub(crate) fn publish_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> usize {
         if !self.is_repeated(slot, bytes) {
             return 0;
         }
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
-        // Large ones have a block each. Where messages may be dropped, each is looked at by itself.
+        // Large messages have their own blocks, and dropping is decided per message.
         if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
             return 0;
         }
@@ -60,8 +60,8 @@ impl Engine {
         count * stride
     }
 
-    /// Whether `bytes` begin with the last control line again. Its recipients are found out if interest has
-    /// changed since then.
+    /// Whether `bytes` starts with the cached control line. Refreshes its recipients if interest
+    /// has changed.
     fn is_repeated(&mut self, slot: ConnSlot, bytes: &[u8]) -> bool {
         let last = self.sessions.publisher(slot).and_then(|it| it.last_publish.as_deref());
         let Some(last) = last.filter(|last| last.is_set() && last.begins(bytes)) else {
@@ -80,7 +80,7 @@ impl Engine {
         true
     }
 
-    /// The common parts of the messages with the control line that `bytes` begin with.
+    /// Parses the repeated control line at the start of `bytes`.
     fn template<'a>(
         &self,
         slot: ConnSlot,
@@ -118,8 +118,8 @@ impl Engine {
         PublishLimits { max_payload: self.options.limits.max_payload.min(own), headers }
     }
 
-    /// Queue groups of another server's message whose last member here has just left are served by another
-    /// shard or another server, if one has a member. Returns the shards that the message went to.
+    /// Redirects a routed message for queue groups that have no local member any more. Returns the
+    /// shards to which it was posted.
     pub(crate) fn redirect_routed(
         &mut self,
         route: Token,
@@ -146,9 +146,9 @@ impl Engine {
         shards
     }
 
-    /// Delivers a message to all that want it: clients, other servers, other shards and the server itself. A
-    /// publisher that `wants_responders` is told later when the one shard that wants the message has no
-    /// subscriber any more.
+    /// Delivers a message to matching clients, servers, shards and internal subscribers. With
+    /// `wants_responders`, the publisher gets status 503 later if only other shards had interest
+    /// and none has a responder.
     pub(crate) fn deliver(
         &mut self,
         publisher: Token,
@@ -158,7 +158,7 @@ impl Engine {
         if !message.principal.may_address(message.account, message.subject) {
             return Delivery::default();
         }
-        // A large body that came in one piece is copied once, into a block that all recipients share.
+        // Copy a large body once, into a block that all recipients share.
         let block = message.block.is_none().then(|| self.share(message.body)).flatten();
         let delivery = match block {
             Some(block) => {
@@ -190,7 +190,7 @@ impl Engine {
         delivery
     }
 
-    /// No subscriber wanted a client's message: a client that wants to know of it is told.
+    /// Handles a client's message without subscribers: retries it or sends status 503, if enabled.
     pub(crate) fn on_no_subscriber(
         &mut self,
         slot: ConnSlot,
@@ -206,7 +206,7 @@ impl Engine {
         }
     }
 
-    /// A line end must stand behind a payload; the operation has had `at` bytes before.
+    /// Checks the CRLF after a payload. `at` is its offset in the operation.
     #[inline]
     pub(crate) fn check_payload_end(
         &self,
@@ -222,7 +222,7 @@ impl Engine {
         }
     }
 
-    /// Copies a body that is large into a block.
+    /// Copies a large body into a shared block.
     fn share(&mut self, body: &[u8]) -> Option<Arc<Vec<u8>>> {
         let mut block =
             (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.shared(body.len()))?;
@@ -230,7 +230,7 @@ impl Engine {
         Some(block)
     }
 
-    /// Keeps the control line of a message in an account; without one, the message is not a plain one.
+    /// Caches a control line for the fast path. Without an `account`, clears the cache instead.
     pub(crate) fn cache_line(
         &mut self,
         slot: ConnSlot,
@@ -249,7 +249,7 @@ impl Engine {
         }
     }
 
-    /// Counts messages that a connection brought, and the bytes of their headers and payloads.
+    /// Counts inbound messages and their header and payload bytes.
     pub(crate) fn count_in(&mut self, slot: ConnSlot, messages: u64, bytes: u64) {
         self.counters.in_msgs += messages;
         self.counters.in_bytes += bytes;
@@ -261,14 +261,14 @@ impl Engine {
         }
     }
 
-    /// Counts messages that clients got, and the bytes of their headers and payloads.
+    /// Counts messages sent to clients.
     fn count_out(&mut self, account: AccountId, messages: u64, bytes: u64) {
         self.counters.out_msgs += messages;
         self.counters.out_bytes += bytes;
         self.account_counters.of(account).count_out(messages, bytes);
     }
 
-    /// Counts messages that other servers got, and the bytes of their headers and payloads.
+    /// Counts messages sent to other servers.
     const fn count_out_routes(&mut self, messages: u64, bytes: u64) {
         self.counters.out_msgs += messages;
         self.counters.out_bytes += bytes;

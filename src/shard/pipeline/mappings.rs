@@ -1,4 +1,4 @@
-//! Messages that an account publishes under other subjects than its clients name.
+//! Subject mappings.
 
 use crate::auth::account::mapping;
 use crate::base::close::ErrorText;
@@ -7,13 +7,13 @@ use crate::base::subject::{Subject, SubjectBuf};
 use crate::shard::Engine;
 
 impl Engine {
-    /// The subject that a client's message gets instead of its own, if its account has a mapping for it.
+    /// Maps the subject of a client's message; `None` if no mapping applies.
     #[cold]
     pub(crate) fn map_subject(&mut self, slot: ConnSlot, subject: &[u8]) -> Option<SubjectBuf> {
         let account = self.sessions.get(slot)?.account;
         let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
         if let Some(publisher) = self.sessions.publisher_mut(slot) {
-            // The next message with this line may get another subject.
+            // The fast path would skip the mapping, which may also be weighted.
             publisher.invalidate_publish_cache();
         }
         mapping.apply(subject, &self.options.cluster_name, &mut self.random).unwrap_or_else(
@@ -25,7 +25,7 @@ impl Engine {
         )
     }
 
-    /// The subject that an account gives a message instead of its own, if it has a mapping for it.
+    /// Maps a subject in an account; `None` if no mapping applies.
     pub(crate) fn map_in(&mut self, account: AccountId, subject: &[u8]) -> Option<SubjectBuf> {
         let mapping = mapping::find(&self.options.accounts.get(account).mappings, subject)?;
         mapping

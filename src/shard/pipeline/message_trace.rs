@@ -1,14 +1,14 @@
-//! The ways of messages, told to subscribers that their publishers name (`Nats-Trace-Dest`).
+//! Distributed message tracing (`Nats-Trace-Dest`).
 //!
-//! Each server tells its own part of a way. A trace stays open until all have told theirs that got the message
-//! without having handled it yet: other shards, and streams.
+//! Each server publishes its own events. A trace stays open until every shard and stream that
+//! received the message has reported.
 //!
 //! ```text
-//!  PUB, RMSG ─▶ open_trace ─▶ deliver ─▶ note_recipients ─▶ close_trace ─▶ the control plane publishes it
+//!  PUB, RMSG ─▶ open_trace ─▶ deliver ─▶ note_recipients ─▶ close_trace ─▶ control plane
 //!                                └──▶ other shards, streams ──▶ add_to_trace ──┘
 //! ```
 //!
-//! Bounds: a number of traces is open at most; the oldest is told as it is when there are more.
+//! Open traces are limited per account. At the limit the oldest is published incomplete.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -26,15 +26,15 @@ use crate::shard::{Engine, ShardEvent, dispatch};
 
 /// Open traces per account.
 const OPEN_MAX: usize = 16_384;
-/// Clients of a shard that a trace names. Each takes some hundred bytes.
+/// Client egress events per trace and shard. Each takes a few hundred bytes.
 const CLIENTS_MAX: usize = 4096;
-/// In place of a trace's number: no subscriber may hear of it.
+/// The id of a trace that is not reported.
 const UNHEARD: u32 = 0;
-/// Bytes that a trace takes beside its headers and steps, and a step beside its texts.
+/// The estimated fixed sizes of a trace and of an event.
 const TRACE_BYTES: usize = 256;
 const STEP_BYTES: usize = 256;
 
-/// Traces of messages that are on their way through this shard.
+/// The open traces of a shard.
 #[derive(Default)]
 pub(crate) struct MessageTraces {
     open: VecDeque<Open>,
@@ -45,11 +45,11 @@ pub(crate) struct MessageTraces {
 
 struct Open {
     number: u32,
-    /// The account into which the message came.
+    /// The ingress account.
     account: AccountId,
     listener: Listener,
     steps: Vec<Step>,
-    /// The parts of the way that others have yet to tell; one more while the message is being delivered.
+    /// Outstanding reports, plus one while the message is being delivered.
     missing: u32,
 }
 
@@ -57,7 +57,7 @@ struct Open {
 enum Listener {
     /// A subscriber.
     Subscriber { dest: Box<[u8]>, headers: Box<[u8]>, size: u32 },
-    /// The shard that the message came into, and the number of the trace there.
+    /// The ingress shard, and the trace id there.
     Shard(ShardId, u32),
 }
 
@@ -80,7 +80,7 @@ pub(crate) enum TraceDecision {
 }
 
 impl MessageTraces {
-    /// The place of a trace. Numbers ascend.
+    /// The index of a trace in `open`, which is sorted by id.
     fn place_of(&self, number: u32) -> Option<usize> {
         self.open.binary_search_by_key(&number, |open| open.number).ok()
     }
@@ -125,7 +125,7 @@ impl Engine {
         TraceDecision::Publish(Some(self.begin_trace(slot, account, &dest, request)))
     }
 
-    /// The subject to which the way of a message with these headers is told, and for how many percent of such messages.
+    /// The trace destination for these headers, and its sampling percentage.
     fn dest_of(&self, account: AccountId, headers: &[u8]) -> Option<(Box<[u8]>, u8)> {
         if let Some(dest) = headers::trace_dest(headers) {
             return (dest != headers::TRACE_DISABLED).then(|| (dest.into(), 100));
@@ -158,14 +158,14 @@ impl Engine {
         Traced { number, is_probe: headers::is_probe(headers) }
     }
 
-    /// Begins to tell another shard the part of the way that is on this one.
+    /// Opens a trace that reports to the ingress shard.
     pub(crate) fn trace_for_shard(
         &mut self,
         from: ShardId,
         traced: Traced,
         account: AccountId,
     ) -> Traced {
-        // Hops from here must have other names than those from the first shard.
+        // Hop ids must differ from those of the ingress shard.
         self.router.hops.begin(format!("s{}", self.mail.shard.0));
         let number = self.open_trace(account, Listener::Shard(from, traced.number), Vec::new());
         Traced { number, ..traced }
@@ -186,7 +186,7 @@ impl Engine {
         number
     }
 
-    /// Adds a step to a trace.
+    /// Adds an event to a trace.
     pub(crate) fn note_step(&mut self, traced: Option<Traced>, step: impl FnOnce(&Self) -> Step) {
         if let Some(traced) = traced {
             let step = step(self);
@@ -200,7 +200,7 @@ impl Engine {
         }
     }
 
-    /// Tells that a client's message is too large to go any further, if its headers have come.
+    /// Traces a `max_payload` violation, if the headers have arrived.
     pub(crate) fn trace_too_large(&mut self, slot: ConnSlot, publish: &Publish<'_>, rest: &[u8]) {
         let headers = rest.get(..publish.header_len.unwrap_or(0) as usize).unwrap_or_default();
         let Some(client) = self.sessions.get(slot) else { return };
@@ -212,12 +212,12 @@ impl Engine {
         }
     }
 
-    /// Notes that a client may not publish its message.
+    /// Records a permissions violation.
     pub(crate) fn note_violation(&mut self, traced: Option<Traced>, violation: Violation<'_>) {
         self.note_refusal(traced, text(&encode::violation_text(violation)));
     }
 
-    /// Notes why a client's message goes no further.
+    /// Sets the error of the ingress event.
     fn note_refusal(&mut self, traced: Option<Traced>, reason: String) {
         let open = traced.and_then(|traced| self.traces.get(traced.number));
         if let Some(Step::Ingress { error, .. }) = open.and_then(|open| open.steps.first_mut()) {
@@ -225,12 +225,12 @@ impl Engine {
         }
     }
 
-    /// The step to the subject that an account's mappings gave a message.
+    /// A subject mapping event.
     pub(crate) fn mapped(&self, subject: &Subject) -> Step {
         Step::Mapped { ts: self.now, to: text(subject.reported()) }
     }
 
-    /// Notes where the message that was just delivered went.
+    /// Records the egress events of the message that was just delivered.
     pub(crate) fn note_recipients(&mut self, traced: Traced, message: &Message<'_>) {
         let hops = std::mem::take(&mut self.router.hops.sent);
         let Some(open) = self.traces.get(traced.number) else { return };
@@ -255,7 +255,7 @@ impl Engine {
         self.note_steps(traced.number, steps);
     }
 
-    /// The steps to the clients that the message at hand was for.
+    /// The egress events for clients.
     fn steps_to_clients(&self) -> Vec<Step> {
         let mut steps = Vec::new();
         for offer in self.router.offers.iter().take(CLIENTS_MAX) {
@@ -283,27 +283,27 @@ impl Engine {
         steps
     }
 
-    /// The step to a service of another account.
+    /// A service import event.
     pub(crate) fn asked(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
         let acc = self.options.accounts.name(account).to_owned();
         Step::Service { ts: self.now, acc, from: text(from), to: text(to) }
     }
 
-    /// The step to a service of the server itself.
+    /// The service import event of a request to a built-in API.
     fn own_service(&self, message: &Message<'_>) -> Option<Step> {
         let is_own =
             message.subject.starts_with(b"$JS.API.") || message.subject == b"$SYS.REQ.USER.INFO";
         is_own.then(|| self.asked(AccountId::SYSTEM, message.subject, message.subject))
     }
 
-    /// The message has gone wherever it goes from here.
+    /// Marks local delivery as complete.
     pub(crate) fn close_trace(&mut self, traced: Option<Traced>) {
         if let Some(traced) = traced {
             self.add_to_trace(traced.number, Vec::new());
         }
     }
 
-    /// A shard or a stream has told its part of the way.
+    /// Adds the report of a shard or stream, and emits the trace if it was the last.
     pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
         self.note_steps(number, steps);
         let Some(place) = self.traces.place_of(number) else { return };
@@ -362,10 +362,10 @@ impl Engine {
     }
 }
 
-/// The reason why a server does not get a message that only shows its way.
+/// The egress error of a trace-only message for a server without tracing support.
 const KEPT_BACK: &str = "Not delivered because remote does not support message tracing";
 
-/// The mark of a message whose way no subscriber may hear of: if it is a probe, it must not be delivered either.
+/// Marks a trace-only message with an invalid destination, which still must not be delivered.
 fn unheard(headers: &[u8]) -> Option<Traced> {
     headers::is_probe(headers).then_some(Traced { number: UNHEARD, is_probe: true })
 }

@@ -1,22 +1,22 @@
-//! Requests that several other shards want: the publisher is told that there is no subscriber only when none of
-//! them has one. That happens where all subscribers may not have the message.
+//! No-responders detection across shards: status 503 is sent only when every interested shard has
+//! reported that it could not deliver, for example because of permissions.
 
 use std::collections::VecDeque;
 
-/// Requests that are remembered; of older ones, publishers are told nothing.
+/// Tracked requests. Older ones get no status.
 const REQUESTS_MAX: usize = 1024;
 
-/// See the module's documentation.
+/// Requests that were posted to several shards.
 #[derive(Default)]
 pub(crate) struct Requests {
-    /// How many shards may still have a subscriber, by request.
+    /// Per request, the shards that have not reported.
     open: VecDeque<u32>,
-    /// The number of the last request.
+    /// The id of the latest request.
     last: u32,
 }
 
 impl Requests {
-    /// The number of a request that goes to several shards; 0 for one shard, whose word is enough.
+    /// Assigns a request id. A request to a single shard needs no tracking and gets 0.
     pub(crate) fn number(&mut self, shards: u32) -> u32 {
         if shards == 1 {
             return 0;
@@ -32,7 +32,7 @@ impl Requests {
         self.last
     }
 
-    /// A shard has no subscriber for a request. Says whether it was the last one that might.
+    /// Records that a shard has no responder. Returns whether it was the last to report.
     pub(crate) fn is_settled(&mut self, number: u32) -> bool {
         if number == 0 {
             return true;
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_request_is_settled_once_every_shard_has_said_so() {
+    fn request_is_settled_once_every_shard_has_reported() {
         let mut requests = Requests::default();
         assert_eq!(requests.number(1), 0);
         assert!(requests.is_settled(0));

@@ -1,33 +1,32 @@
-//! Slow recipients, and the publishers that wait for them.
+//! Backpressure and slow consumers.
 //!
-//! | word | meaning |
-//! |---|---|
-//! | slow | more bytes wait than the *high-water mark* (a quarter of `max_pending`, at most 2 MiB), and the socket refuses more; or 24 MiB wait, or three quarters of `max_pending` if that is less |
-//! | stalled | slow, and no byte has left for 50 ms |
-//! | caught up | less waits than half of the high-water mark |
-//! | paused | a publisher that is not read from, so that TCP slows it down |
+//! A recipient is:
+//! - *slow* if its socket is full and its pending bytes exceed the high-water mark (a quarter of
+//!   `max_pending`, at most 2 MiB), or if they exceed the hard mark (three quarters, at most 24
+//!   MiB);
+//! - *stalled* if it is slow and has made no progress for 50 ms;
+//! - *caught up* below half of the high-water mark.
 //!
-//! A publisher is paused in five cases, each a [`PauseReason`]:
+//! A paused publisher is not read from, so TCP flow control slows it down.
 //!
-//! 1. *All* recipients of its turn are slow, and at least one of them is not stalled. It goes on when one has
-//!    caught up or left, or when all have stalled. Recipients on other shards report by
-//!    [`Slow`](ShardMessage::Slow) and [`CaughtUp`](ShardMessage::CaughtUp).
-//! 2. It filled the mailbox of another shard. It goes on when there is room.
-//! 3. All queues of the server together hold more than `max_pending_total`.
-//! 4. More than `cluster.max_pending` waits for a route or a gateway, and no account has more in it than the publisher's.
-//! 5. It adds to an account's JetStream backlog; see [`jetstream_inbox`](crate::shard::jetstream::inbox).
+//! Each cause is a [`PauseReason`]:
+//! - *All* its recipients in this turn are slow, and at least one is not stalled. It resumes when
+//!   one catches up or closes, or all stall. Other shards report with [`Slow`](ShardMessage::Slow)
+//!   and [`CaughtUp`](ShardMessage::CaughtUp).
+//! - It has filled another shard's mailbox.
+//! - The server's pending bytes exceed `max_pending_total`.
+//! - A route or gateway exceeds `cluster.max_pending`, and its account has the largest share.
+//! - It adds to an account's JetStream backlog; see [`inbox`](crate::shard::jetstream::inbox).
 //!
-//! With `no_fast_producer_stall` publishers are not paused in the first case; a recipient with more than three
-//! quarters of `max_pending` waiting misses messages instead. A connection is closed as a slow consumer when
-//! more than `max_pending` waits for it, or when no byte leaves for `write_deadline`.
+//! `no_fast_producer_stall` disables the first cause, and instead drops messages for recipients
+//! above three quarters of `max_pending`. A slow consumer is closed when it exceeds `max_pending`
+//! or makes no progress for `write_deadline`.
 //!
-//! All thresholds are chosen here. The router compares each message with some of them. It is handed these as
-//! [`PendingWatermarks`], because a message must not cost a way back to the engine. For a route over a narrow wire
-//! they are lower. Two bounds stand with their queues: that of a mailbox in `mailbox`, and that of the PONGs
-//! that another server has asked for in `conn::route`.
+//! The router gets the thresholds as [`PendingWatermarks`], so that it needs no callback per
+//! message. They are lower for low-bandwidth routes.
 //!
-//! Invariant: a recipient that does not keep up costs its own bounded queue, then its own connection, and no
-//! one else's messages.
+//! Invariant: a recipient that does not keep up costs its own bounded queue, then its own
+//! connection, and no one else's messages.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -45,25 +44,23 @@ use crate::routing::outbound::{
 use crate::shard::Engine;
 use crate::shard::jetstream::inbox::PublisherId;
 
-/// The high-water mark is a quarter of `max_pending`, and at most this: what waits longer leaves the
-/// processor's cache. Measured (routed, 4 KiB): 4 and 8 MiB take 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
+/// The cap on the high-water mark. Larger queues fall out of the CPU cache. Measured with routed 4
+/// KiB messages: 4 and 8 MiB cost 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
 const HIGH_WATER_MAX: usize = 2 << 20;
-/// Over a narrow wire it is what that carries in this time. That is less than for other wires, so that an
-/// account's own messages are not late for nothing, and no turn that brings as much is long.
+/// On a low-bandwidth route the mark is this many milliseconds of traffic, to limit queueing delay.
 const NARROW_MILLIS: u64 = 20;
-/// But this many bytes may wait also for the narrowest wire.
+/// The minimum high-water mark of a low-bandwidth route.
 const NARROW_MIN: usize = 256 << 10;
-/// Above this, or three quarters of `max_pending`, a recipient is slow although its socket refuses nothing:
-/// more than a turn brings it.
+/// The cap on the hard mark, which is more than one turn can queue.
 const SLOW_ANYWAY_MAX: usize = 24 << 20;
-/// Without a byte leaving for this long, a slow recipient counts as stalled: no publisher waits for it.
+/// The time without progress after which publishers stop waiting for a slow recipient.
 const STALLED_AFTER: Duration = Duration::from_millis(50);
-/// Publishers that may go on in one turn: each may land what it has in hand at once.
+/// Publishers resumed per turn. Each may publish all its buffered input at once.
 const RESUMED_A_TURN: usize = 16;
-/// How often paused publishers and stalled recipients are looked at when no recipient takes bytes.
+/// The polling interval for paused publishers while no recipient makes progress.
 const TICK: Duration = Duration::from_millis(10);
 
-/// The marks of recipients with these limits.
+/// The watermarks for these limits.
 pub(crate) fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     // As with nats-server.
     let drop = limits.max_pending / 4 * 3;
@@ -77,13 +74,12 @@ pub(crate) fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     }
 }
 
-/// Whether messages of many clients wait for a link, so that publishers are slowed down before any is lost: a route or a
-/// gateway.
+/// Whether a link is a route or gateway, which pauses publishers instead of overflowing.
 const fn is_of_cluster(link: &Link) -> bool {
     link.account_queues.is_some() || link.is_gateway
 }
 
-/// Whether a slow recipient has taken no byte for so long that no publisher should wait for it.
+/// Whether a recipient has made no progress for [`STALLED_AFTER`].
 fn is_stalled(link: &Link, now: Time) -> bool {
     link.stuck_for(now) >= STALLED_AFTER
 }
@@ -93,25 +89,25 @@ impl EngineOptions {
         if is_of_cluster(link) { &self.routes.outbound } else { &self.outbound }
     }
 
-    /// How long bytes may wait for a link while none leaves.
+    /// The `write_deadline` of a link.
     fn write_deadline_of(&self, link: &Link) -> Duration {
         let own = self.leaf_writes.filter(|_| link.leaf.is_some());
         own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
     }
 
-    /// Whether so little waits that a recipient that was slow has caught up.
+    /// Whether a recipient is below its low-water mark.
     fn has_caught_up(&self, link: &Link, account: AccountId) -> bool {
         link.pending_of(account) < marks(self.limits_of(link)).high_water_of(link) / 2
     }
 
-    /// Whether more waits for a client than may. Answers count, too: a client that asks must listen.
+    /// Whether a link exceeds `max_pending`, including protocol responses.
     pub(crate) fn is_overflowed(&self, link: &Link) -> bool {
         let is_bounded = !is_of_cluster(link) && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
 
-    /// The time since which a link's bytes should have left: progress is enough, unless the configuration wants
-    /// each batch gone within the deadline.
+    /// The start of the write deadline: the last progress or, if so configured, the start of the
+    /// batch.
     fn late_since(&self, link: &Link) -> Time {
         let closes_late = match self.leaf_writes {
             Some(own) if link.leaf.is_some() => own.closes_late,
@@ -122,22 +118,22 @@ impl EngineOptions {
     }
 }
 
-/// Publishers that wait for slow recipients.
+/// Paused publishers.
 pub(crate) struct Backpressure {
-    /// Those of this shard, the longest wait first.
+    /// Those of this shard, oldest first.
     paused: VecDeque<Token>,
-    /// Those of other shards that were told that their recipients here are slow.
+    /// Those of other shards whose recipients here were reported as slow.
     reported: Vec<ReportedSlow>,
     /// Those of this shard that the JetStream inbox has throttled and not yet released.
     throttled: BTreeSet<Token>,
     checked_at: Time,
-    /// A recipient that refused bytes took some in this turn.
+    /// A blocked recipient has made progress in this turn.
     has_progress: bool,
-    /// Other shards that the current publisher's messages of this turn went to.
+    /// The shards that the current publisher has posted to in this turn.
     reached_shards: ShardSet,
 }
 
-/// A publisher of another shard that was told that all its recipients here are slow.
+/// A publisher on another shard whose recipients here were reported as slow.
 struct ReportedSlow {
     shard: ShardId,
     publisher: Token,
@@ -163,17 +159,17 @@ impl Backpressure {
         }
     }
 
-    /// Another publisher's messages come now.
+    /// Starts tracking another publisher.
     pub(crate) const fn begin_publisher(&mut self) {
         self.reached_shards = ShardSet::NONE;
     }
 
-    /// The current publisher's messages went to these other shards.
+    /// Records shards that the current publisher has posted to.
     pub(crate) fn note_shards(&mut self, shards: ShardSet) {
         self.reached_shards |= shards;
     }
 
-    /// A recipient that publishers may wait for took bytes, or is gone.
+    /// Records that an awaited recipient has made progress or closed.
     pub(crate) const fn note_progress(&mut self) {
         self.has_progress = true;
     }
@@ -193,17 +189,17 @@ impl Backpressure {
         !self.paused.is_empty() || !self.reported.is_empty()
     }
 
-    /// The longest time after which publishers that wait must be looked at.
+    /// The polling interval, if any publisher is waiting.
     pub(crate) fn tick(&self) -> Option<Duration> {
         self.is_awaited().then_some(TICK)
     }
 
-    /// Whether no publisher may go on that has not: more may than a turn lets go on.
+    /// Whether no paused publisher needs to be checked immediately.
     pub(crate) fn is_at_rest(&self) -> bool {
         !self.has_progress || self.paused.is_empty()
     }
 
-    /// How many publishers of this shard wait.
+    /// The number of paused publishers on this shard.
     pub(crate) fn paused(&self) -> usize {
         self.paused.len()
     }
@@ -220,7 +216,7 @@ impl Engine {
             self.throttle(publisher, account);
         }
         let Some(client) = self.sessions.get(slot) else { return };
-        // By a gateway come the messages of many publishers: they do not wait for a client of one of them.
+        // Pausing a multiplexed connection for one recipient would stall unrelated publishers.
         let is_multiplexed = client.kind.profile().is_multiplexed;
         let throttled = &self.backpressure.throttled;
         if !throttled.is_empty() && !is_multiplexed && throttled.contains(&self.links.token(slot)) {
@@ -234,12 +230,11 @@ impl Engine {
         }
     }
 
-    /// Whether what a publisher's turn has brought so far is more than the server or a mailbox may
-    /// hold, or all its recipients are slow, and one of them still takes bytes. On other shards those are slow
-    /// that `slow_shards` names.
+    /// Why the current publisher must pause, if at all. `slow_shards` have reported all its
+    /// recipients as slow.
     fn reason_to_pause(&self, slow_shards: ShardSet) -> Option<PauseReason> {
         let (load, shards) = (&self.router.load, self.backpressure.reached_shards);
-        // Only publishers whose recipients do not keep up pay: others add nothing that stays.
+        // Only publishers with blocked recipients add to the memory in use.
         if load.refused && self.is_over_memory() {
             return Some(PauseReason::FullMemory);
         }
@@ -264,7 +259,7 @@ impl Engine {
     }
 
     fn is_over_memory(&self) -> bool {
-        // Relaxed: a bound, not an order.
+        // Relaxed: the counter synchronizes nothing.
         self.shared.pending_bytes.load(Ordering::Relaxed) > self.options.max_pending_total
     }
 
@@ -296,7 +291,7 @@ impl Engine {
         self.backpressure.paused.push_back(self.links.token(slot));
     }
 
-    /// Lets publishers go on whose recipients have caught up; a few at a time.
+    /// Resumes a limited number of publishers whose cause for pausing has cleared.
     pub(crate) fn resume_paused(&mut self) {
         let Backpressure { has_progress, checked_at, .. } = self.backpressure;
         if !has_progress && self.now - checked_at < TICK {
@@ -319,12 +314,12 @@ impl Engine {
                 self.backpressure.paused.push_back(token);
             }
         }
-        // The next are for the next turn, at once.
+        // Continue in the next turn, without sleeping.
         self.backpressure.has_progress |= resumed == RESUMED_A_TURN;
     }
 
-    /// A publisher was looked at and still waits. Its recipients may have caught up meanwhile, and be slow
-    /// again because of others: their next progress counts, too.
+    /// Renews the wake-up of a publisher that stays paused. Its recipients may have drained and
+    /// been refilled by others.
     fn await_progress_again(&mut self, publisher: Token) {
         let client = self.sessions.get(ConnSlot::of(publisher));
         if let Some(PauseReason::SlowRecipients { slow, .. } | PauseReason::FullRoutes(slow)) =
@@ -362,8 +357,7 @@ impl Engine {
         }
     }
 
-    /// Whether one of these slow recipients of an account's messages has caught up or is gone, or none of
-    /// them takes anything.
+    /// Whether any of these recipients has caught up or closed, or all have stalled.
     fn is_wait_over(&self, slow: &[Token], account: AccountId) -> bool {
         let caught_up = |token: &Token| {
             self.is_gone_or(*token, |link| self.options.has_caught_up(link, account))
@@ -374,7 +368,7 @@ impl Engine {
         !slow.is_empty() && (slow.iter().any(caught_up) || slow.iter().all(stalled))
     }
 
-    /// Whether a connection is gone or on its way out, or else is as asked.
+    /// Whether a connection is closed or closing, or satisfies the predicate.
     fn is_gone_or(&self, token: Token, is: impl Fn(&Link) -> bool) -> bool {
         let slot = ConnSlot::of(token);
         !self.links.is_live(token)
@@ -382,7 +376,7 @@ impl Engine {
             || self.links.at(slot).is_some_and(is)
     }
 
-    /// Tells another shard how the recipients of its publisher's messages keep up here, if it does not know.
+    /// Reports a change in recipient load to a publisher's shard.
     pub(crate) fn report_load(
         &mut self,
         shard: ShardId,
@@ -401,7 +395,7 @@ impl Engine {
         self.router.load.clear();
     }
 
-    /// Tells another shard that its publisher's recipients here are slow, once.
+    /// Reports, once, that all of a publisher's recipients here are slow.
     fn report_slow(&mut self, shard: ShardId, publisher: Token, account: AccountId) {
         let slow: Vec<Token> =
             self.router.load.slow.iter().map(|slot| self.links.token(*slot)).collect();
@@ -418,7 +412,7 @@ impl Engine {
         self.mail.post(shard, ShardMessage::Slow(publisher));
     }
 
-    /// A publisher's recipients were slow here, and now there is one that is not.
+    /// Withdraws that report, because the publisher has reached a recipient that keeps up.
     fn retract_slow(&mut self, shard: ShardId, publisher: Token) {
         let reported = &mut self.backpressure.reported;
         if let Some(at) = reported.iter().position(|it| it.is_of(shard, publisher)) {
@@ -427,7 +421,7 @@ impl Engine {
         }
     }
 
-    /// Tells other shards which of their publishers may go on.
+    /// Notifies other shards of publishers that may resume.
     fn report_caught_up(&mut self) {
         let mut reported = std::mem::take(&mut self.backpressure.reported);
         reported.retain(|one| {
@@ -440,7 +434,7 @@ impl Engine {
         self.backpressure.reported = reported;
     }
 
-    /// On another shard all recipients of a client's messages are slow, or one of them is no more.
+    /// Handles a `Slow` or `CaughtUp` report from another shard.
     pub(crate) fn on_slow(&mut self, from: ShardId, publisher: Token, slow: bool) {
         if !self.links.is_live(publisher) {
             return;
@@ -455,7 +449,7 @@ impl Engine {
         }
     }
 
-    /// Closes the recipients for which more bytes wait than may.
+    /// Closes the recipients that have exceeded `max_pending`.
     pub(crate) fn settle_overflowed(&mut self) {
         while let Some(slot) = self.router.overflowed.pop() {
             let client = self.sessions.get(slot).filter(|_| self.links.is_open(slot));
@@ -467,7 +461,7 @@ impl Engine {
         }
     }
 
-    /// From now on bytes wait that the socket may not take.
+    /// Starts the write deadline timer, unless it is running.
     pub(crate) fn watch_progress(&mut self, token: Token) {
         if let Some(link) = self.links.at_mut(ConnSlot::of(token)).filter(|link| !link.timed) {
             link.timed = true;
@@ -476,12 +470,12 @@ impl Engine {
         }
     }
 
-    /// Bytes of a connection must have left by now.
+    /// Closes a connection that has missed its write deadline, or restarts the timer.
     pub(crate) fn on_write_deadline(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.get_mut(token) else { return };
         link.timed = false;
-        // One that is being closed has its own time to tell what is left.
+        // A closing connection is bounded by the linger timeout instead.
         let is_open = link.closing == Closing::No;
         if !is_open || link.pending_bytes() == 0 || !(link.refused || link.is_sending()) {
             return;
@@ -503,14 +497,14 @@ impl Engine {
         self.close_slow(slot, CloseReason::SlowConsumerWriteDeadline);
     }
 
-    /// Closes a connection that does not take what waits for it.
+    /// Counts and closes a slow consumer.
     fn close_slow(&mut self, slot: ConnSlot, reason: CloseReason) {
         self.count_slow_consumer(slot);
         self.close(slot, Disconnect { reason, error: None });
     }
 }
 
-/// Notes that a publisher waits until these connections have caught up.
+/// Marks links whose progress wakes paused publishers.
 fn await_progress(links: &mut LinkTable, slow: &[Token]) {
     for token in slow {
         if let Some(link) = links.at_mut(ConnSlot::of(*token)) {
@@ -527,7 +521,7 @@ mod tests {
     use crate::routing::outbound::BandwidthEstimator;
 
     #[test]
-    fn the_high_water_mark_follows_from_max_pending_and_from_the_wire() {
+    fn high_water_mark_depends_on_max_pending_and_bandwidth() {
         let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
         let high_water = |link: &Link, max_pending| {
             marks(&OutboundLimits { max_pending, write_deadline: Duration::ZERO })

@@ -1,17 +1,15 @@
-//! A turn's work, shared out among connections.
+//! Fair scheduling of a turn's work among connections.
 //!
-//! A turn does a bounded amount of [`work`](crate::base::work), so that every connection is heard after a bounded
-//! time, whatever the others do. Each session has a share of a turn. Bytes beyond the share wait unparsed,
-//! and the session waits in line for the next turn.
+//! A turn does a bounded amount of [`work`](crate::base::work), which bounds the latency of every
+//! connection. Input beyond a session's share stays unparsed, and the session joins the run queue.
 //!
-//! Order within a turn: first small pieces, in the order in which they came in, each session up to a quarter
-//! of the turn. Then the sessions in line, the longest wait first. Then bulk that has just come in. So a
-//! client that says little is not kept waiting by clients that say much. At least half a turn belongs to
-//! those in line, however many others speak. Where small pieces have led to messages, these leave first, and
-//! the rest is for the turn that follows at once.
+//! A turn serves small reads in arrival order, each up to a quarter of the budget; then the run
+//! queue; then new bulk input. The latter two get at least half a budget. If the small reads caused
+//! deliveries, the turn flushes them first and leaves the rest to the next turn, which starts
+//! immediately.
 //!
-//! Invariant: a session is heard in the order in which it speaks, and goes on by one operation a turn at
-//! least once it is at the front.
+//! Invariant: a session's operations run in order, and the head of the run queue advances by at
+//! least one operation.
 
 use std::collections::VecDeque;
 
@@ -22,29 +20,29 @@ use crate::base::work;
 use crate::conn::{Publisher, ReadState};
 use crate::shard::Engine;
 
-/// The rest of this turn's work, and the connections for which it was not enough.
+/// The remaining budget of a turn, and the run queue.
 pub(crate) struct Budget {
     /// Work that this turn may still do.
     left: u64,
     /// The part of it that one session may use.
     share: u64,
-    /// The current session goes on while more than this is left.
+    /// The current session stops when `left` falls to this.
     stop_at: u64,
-    /// Work for changes of interest that sessions have caused in this turn.
+    /// Work spent on subscription changes in this turn.
     changes: u64,
-    /// Sessions whose bytes wait for a turn, the longest wait first.
+    /// The run queue, oldest first.
     waiting: VecDeque<Token>,
-    /// Bulk that this turn has brought.
+    /// Bulk input received in this turn.
     pieces: Vec<(Token, Lease)>,
     /// Messages that had been delivered when the turn began.
     delivered_before: u64,
-    /// Long work was put off in the turn before.
+    /// The previous turn deferred its bulk work.
     has_yielded: bool,
 }
 
-/// Pieces that a turn brings without growing the list of them: as many as the ring has buffers for.
+/// The initial capacity for bulk chunks: the ring's number of bulk buffers.
 const PIECES_USUAL: usize = 16;
-/// A small piece may cost this part of a turn, before the rest of it waits in line.
+/// A small read gets the turn's budget divided by this.
 const PARTS_FOR_LIGHT: u64 = 4;
 
 impl Budget {
@@ -61,8 +59,8 @@ impl Budget {
         }
     }
 
-    /// A turn begins that may do this much work. Returns how many changes of interest may be undone before
-    /// anything else: those that leave do not fall behind those that come, however many sessions there are.
+    /// Starts a turn. Returns how many subscriptions teardown may remove first: at least as many as
+    /// the previous turn changed, so that teardown keeps up.
     pub(crate) fn begin_turn(&mut self, work: u64, delivered: u64) -> u64 {
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
@@ -91,7 +89,7 @@ impl Budget {
         self.left <= self.stop_at
     }
 
-    /// Whether bytes that come in now must wait in line.
+    /// Whether the turn's budget is spent.
     pub(crate) const fn is_turn_over(&self) -> bool {
         self.left == 0
     }
@@ -107,35 +105,35 @@ impl Budget {
         (self.left / work::CHANGE).max(1)
     }
 
-    /// Another session is heard.
+    /// Starts a session's share.
     pub(crate) const fn begin_session(&mut self) {
         self.stop_at = self.left.saturating_sub(self.share);
     }
 
-    /// Something begins that may use this much of the turn.
+    /// Starts a share of the given size.
     pub(crate) const fn begin_part(&mut self, work: u64) {
         self.stop_at = self.left.saturating_sub(work);
     }
 
-    /// Keeps a piece of bulk until everything small has been heard.
+    /// Postpones a bulk chunk until the small reads are processed.
     pub(crate) fn postpone(&mut self, token: Token, bytes: Lease) {
         self.pieces.push((token, bytes));
     }
 
-    /// Whether a piece of a connection's bulk has not been looked at.
+    /// Whether a connection has a postponed chunk.
     pub(crate) fn is_postponed(&self, token: Token) -> bool {
         self.pieces.iter().any(|(other, _)| *other == token)
     }
 }
 
 impl Engine {
-    /// Work of deliveries counts, too. Says whether the current session has had its share.
+    /// Charges the router's delivery work. Returns whether the current share is spent.
     pub(crate) const fn is_share_used(&mut self) -> bool {
         self.budget.spend(std::mem::replace(&mut self.router.work, 0));
         self.budget.is_share_used()
     }
 
-    /// The rest of a session's bytes waits in line for the next turn.
+    /// Adds a session to the run queue.
     pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
         if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.state = ReadState::AwaitsTurn;
@@ -148,8 +146,8 @@ impl Engine {
         self.counters.out_msgs != self.budget.delivered_before
     }
 
-    /// Whether bulk and streams are for the next turn, so that what small pieces have led to leaves at once. Never
-    /// twice in a row.
+    /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
+    /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
         let has_bulk = !self.budget.is_empty() || !self.budget.pieces.is_empty();
         let has_long_work = has_bulk || self.jetstream_host.has_messages();
@@ -161,7 +159,7 @@ impl Engine {
         should_yield
     }
 
-    /// Has the bulk of this turn wait in line. It is copied, because the ring wants its buffers back.
+    /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
     fn defer_bulk(&mut self) {
         self.budget.left = 0;
         let mut pieces = std::mem::take(&mut self.budget.pieces);
@@ -175,7 +173,7 @@ impl Engine {
         self.budget.pieces = pieces;
     }
 
-    /// Goes on with the sessions in line, and with the bulk of this turn.
+    /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
         self.budget.left = self.budget.left.max(self.options.work_a_turn / 2).max(1);
         let mut pieces = std::mem::take(&mut self.budget.pieces);
@@ -206,8 +204,7 @@ impl Engine {
         self.budget.share = self.options.work_a_turn / PARTS_FOR_LIGHT;
     }
 
-    /// A share was enough for a part of a piece: the next one is not longer than that. Or for all of it: the
-    /// next one may be longer.
+    /// Adapts the receive size to what the session's share could process.
     fn size_next_receive(&mut self, slot: ConnSlot, len: usize) {
         let awaits_turn = |it: &&Publisher| matches!(it.state, ReadState::AwaitsTurn);
         let publisher = self.sessions.publisher(slot).filter(awaits_turn);

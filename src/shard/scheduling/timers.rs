@@ -1,6 +1,6 @@
-//! Timers, and the work that is due with each.
+//! Timers and keep-alive PINGs.
 //!
-//! Timers are not cancelled: when one is due, it is looked at whether it still means something.
+//! Timers are never cancelled. A handler checks whether its timer is still relevant.
 
 use std::time::Duration;
 
@@ -14,15 +14,15 @@ use crate::proto::encode;
 use crate::routing::outbound::Closing;
 use crate::shard::Engine;
 
-/// The first PING comes this soon after CONNECT, and measures the round trip.
+/// The delay between CONNECT and the first PING, which measures the RTT.
 const FIRST_PING: Duration = Duration::from_secs(2);
 /// How long a connection that is being closed may still be read from.
 pub(crate) const LINGER: Duration = Duration::from_secs(1);
 
-/// Timers that are running.
+/// Scheduled timers.
 pub(crate) struct Timers {
     wheel: Wheel<(Token, Timer)>,
-    /// Those that are due, while they are looked at.
+    /// A reusable buffer for expired timers.
     due: Vec<(Token, Timer)>,
 }
 
@@ -31,7 +31,7 @@ impl Timers {
         Self { wheel: Wheel::new(now), due: Vec::new() }
     }
 
-    /// Notes what must happen to a connection at a time, or soon after.
+    /// Schedules a timer, which fires at `at` or shortly after.
     pub(crate) fn schedule(&mut self, at: Time, token: Token, timer: Timer) {
         self.wheel.schedule(at, (token, timer));
     }
@@ -42,7 +42,7 @@ impl Timers {
 }
 
 impl Engine {
-    /// Looks at everything that is due.
+    /// Runs the expired timers.
     pub(crate) fn expire(&mut self) {
         let mut due = std::mem::take(&mut self.timers.due);
         self.timers.wheel.advance(self.now, &mut due);
@@ -56,8 +56,7 @@ impl Engine {
         self.timers.schedule(self.now + after, token, Timer::Ping);
     }
 
-    /// Schedules the PING after CONNECT, spread so that clients that came together are not asked
-    /// together.
+    /// Schedules the first PING, with jitter.
     pub(crate) fn schedule_first_ping(&mut self, token: Token, interval: Duration) {
         let soonest = FIRST_PING.min(interval);
         let spread = soonest.mul_f64(self.random.f64() * 0.2);
@@ -71,21 +70,21 @@ impl Engine {
         let pings = &client.pings;
         let first = pings.sent_at == Time::ZERO;
         if first && pings.first_scheduled != after_connect {
-            // CONNECT came meanwhile, and with it a timer of its own.
+            // CONNECT has scheduled a timer that supersedes this one.
             return;
         }
-        // A client that was heard of needs no PING, except for the first, which measures the round trip.
+        // An active client needs no PING, except the first, which measures the RTT.
         if !first && self.now - client.publisher.last_read_at < interval {
             client.pings.outstanding = 0;
             return self.schedule_ping(token, interval);
         }
-        // A PING that waits behind bulk says nothing about a client that takes the bulk.
+        // The outstanding PING may be queued behind data that the client is still reading.
         let link = self.links.at(slot);
         let drains = link.is_some_and(|link| link.drains(self.now, interval));
         if drains && pings.outstanding > 0 {
             return self.schedule_ping(token, interval);
         }
-        // A paused client is not read from: its silence is ours.
+        // A paused client is not read from, so its PONGs cannot be seen.
         if !client.is_paused() && pings.outstanding + 1 > self.options.ping_max {
             self.count_stale(slot);
             return self.close(slot, CloseReason::StaleConnection.into());

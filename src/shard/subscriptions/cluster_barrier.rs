@@ -1,11 +1,10 @@
-//! Barriers that reach the whole cluster (`sub_barrier: cluster`).
+//! Cluster-wide barriers (`sub_barrier: cluster`).
 //!
-//! A client's PONG waits until every server that hears this server's interest has answered a PING sent
-//! behind it. PINGs of a turn are sent together at its end, when all interest of the turn is queued
-//! before them, so a turn costs each route one PING however many clients ask.
+//! A client's PONG waits until every route has responded to a PING that follows the client's
+//! interest. The barriers of one turn form a *round*, which costs one PING per route.
 //!
-//! Bounds: a route that closes, or does not answer for two seconds, leaves the wait, counted and
-//! logged; and the number of PINGs that a route has under way is bounded.
+//! A round stops waiting for a route that closes or times out; timeouts are counted and logged.
+//! Outstanding PINGs per route are bounded.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ use crate::conn::{self, Timer};
 use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
 
-/// How long a route may take to answer.
+/// The timeout of a round.
 const PATIENCE: Duration = Duration::from_secs(2);
 
 /// A client that waits for this shard's routes.
@@ -32,18 +31,18 @@ pub(crate) struct BarrierWaiter {
 /// Clients that wait for routes.
 #[derive(Default)]
 pub(crate) struct Barriers {
-    /// Those that ask in this turn.
+    /// The waiters of the next round.
     asking: Vec<BarrierWaiter>,
-    /// Those whose PINGs are under way, by rounds.
+    /// Rounds in flight.
     rounds: slab::Slab<Round>,
-    /// Tells lives of a round's place apart.
+    /// The next generation, which detects reuse of a slab index.
     next: u32,
 }
 
-/// Clients that asked in one turn.
+/// The barriers of one turn.
 struct Round {
     waiters: Vec<BarrierWaiter>,
-    /// Routes that have not answered.
+    /// Outstanding PONGs.
     left: usize,
     life: u32,
 }
@@ -56,12 +55,12 @@ impl Barriers {
 }
 
 impl Engine {
-    /// Notes that a client waits for the routes of this shard.
+    /// Adds a waiter to the next round.
     pub(crate) fn begin_cluster_barrier(&mut self, waiter: BarrierWaiter) {
         self.barriers.asking.push(waiter);
     }
 
-    /// The turn's work is done: one PING to each route for all clients that asked.
+    /// Starts a round at the end of a turn.
     pub(crate) fn ping_for_barriers(&mut self) {
         if self.barriers.asking.is_empty() {
             return;
@@ -71,7 +70,7 @@ impl Engine {
         };
         let registered = self.routes.registered();
         let asked: Vec<ConnSlot> = registered.iter().copied().filter(answers).collect();
-        // Routes that owe this many answers will not give one in time.
+        // A route at its limit of outstanding PINGs counts as timed out.
         self.counters.barrier_timeouts += (registered.len() - asked.len()) as u64;
         let waiters = std::mem::take(&mut self.barriers.asking);
         if asked.is_empty() {
@@ -84,7 +83,7 @@ impl Engine {
         let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), life);
         for slot in asked {
             match self.sessions.route_mut(slot) {
-                // A PONG would prove nothing of subjects that have not been told yet.
+                // The PING must follow the initial interest sync.
                 Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
                 Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
             }
@@ -92,7 +91,7 @@ impl Engine {
         self.timers.schedule(self.now + PATIENCE, round, Timer::Barrier);
     }
 
-    /// A route has answered, or is gone.
+    /// Records that a route has responded or closed.
     pub(crate) fn leave_round(&mut self, round: Token) {
         let slot = round.index as usize;
         let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
@@ -107,7 +106,7 @@ impl Engine {
         }
     }
 
-    /// Another shard has done everything before a client's PING.
+    /// Handles a shard's acknowledgement of a client's barrier.
     pub(crate) fn on_client_barrier_done(&mut self, from: ShardId, token: Token) {
         if !self.links.is_live(token) {
             return;
@@ -120,7 +119,7 @@ impl Engine {
         }
     }
 
-    /// A round has had its time.
+    /// Releases the waiters of a round that has timed out.
     pub(crate) fn on_barrier_timeout(&mut self, round: Token) {
         let slot = round.index as usize;
         let is_it = |waiting: &Round| waiting.life == round.generation;

@@ -1,4 +1,4 @@
-//! SUB and UNSUB, and subscriptions that end by themselves.
+//! Subscriptions of clients and of internal subscribers.
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::conn::Session;
@@ -7,14 +7,14 @@ use crate::routing::sublist::{Owner, Subscription};
 use crate::shard::Engine;
 
 impl Engine {
-    /// Whether a client has as many subscriptions as it may have.
+    /// Whether a client has reached its subscription limit.
     pub(crate) fn is_at_subscription_limit(&self, client: &Session) -> bool {
         let own = client.limits.subscriptions.map_or(usize::MAX, |max| max as usize);
         let server = Some(self.options.limits.max_subscriptions).filter(|max| *max > 0);
         client.sids.len() >= own.min(server.unwrap_or(usize::MAX))
     }
 
-    /// A client's subscription of that name.
+    /// Looks up a client's subscription by sid.
     pub(crate) fn find_subscription(&self, slot: ConnSlot, sid: &[u8]) -> Option<SubscriptionId> {
         self.sessions.get(slot)?.sids.find(&self.router.subscriptions, sid)
     }
@@ -54,7 +54,7 @@ impl Engine {
         self.unsubscribe_shadows(id);
     }
 
-    /// Removes a subscription that has had its last message.
+    /// Removes a subscription that has reached its auto-unsubscribe limit.
     pub(crate) fn end_exhausted(&mut self, id: SubscriptionId) {
         let subscription = self.router.subscriptions.get(id.index());
         if let Some(Owner::Client(slot)) = subscription.map(|subscription| subscription.owner) {
@@ -62,7 +62,7 @@ impl Engine {
         }
     }
 
-    /// A client wants more, or less, of something. Its next PONG waits until others know it.
+    /// Propagates a client's interest change, and makes its next PONG wait for that.
     pub(crate) fn announce_client(&mut self, slot: ConnSlot, key: InterestKey<'_>, change: i32) {
         let shards = self.announce(key, change);
         if let Some(client) = self.sessions.get_mut(slot) {
@@ -71,7 +71,7 @@ impl Engine {
         }
     }
 
-    /// Adds a subscription of the server itself; returns its id.
+    /// Adds an internal subscription.
     pub(crate) fn subscribe_internal(
         &mut self,
         number: u32,

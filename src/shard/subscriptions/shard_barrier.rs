@@ -1,13 +1,12 @@
-//! Barriers that reach further than one shard.
+//! Barriers that follow redirected messages.
 //!
-//! A queue group's message may be passed on to a third shard. So a barrier of the shard that it came
-//! from is answered only when the third shard has answered one, too.
+//! A queue message may be redirected to a third shard. A barrier from its source is then relayed,
+//! and acknowledged only after the third shard has acknowledged.
 //!
-//! Two shards may pass messages on to each other, and neither may wait for the other's wait. So a barrier
-//! counts its hops as a message does: it covers the messages that came with as many hops as the barrier
-//! and were passed on, and goes on with one hop more itself.
+//! Two shards may redirect to each other. To avoid deadlock, a barrier has a hop count like a
+//! message: it covers the messages with the same count, and is relayed with one more.
 //!
-//! Invariant: a relay waits only for barriers of its own with one hop more; there are no circles.
+//! Invariant: a relay waits only for barriers with a higher hop count, so there are no cycles.
 
 use std::collections::BTreeMap;
 
@@ -18,46 +17,46 @@ use crate::conn;
 use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
 
-/// No client has this slot: a barrier under this token is a relay's.
+/// The token index of relayed barriers, which no connection has.
 const RELAY: u32 = u32::MAX;
 
-/// What is known of messages that were passed on.
+/// Redirections, and the barriers that wait for them.
 #[derive(Default)]
 pub(crate) struct Relays {
-    /// Shards that messages were passed on to since the last barrier from there.
+    /// The redirection targets since each upstream's last barrier.
     passed_on: BTreeMap<Upstream, ShardSet>,
     waiting: Vec<Relay>,
     next: u32,
 }
 
-/// The shard that something came from, and with how many hops.
+/// The sender and hop count of a message or barrier.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Upstream {
     pub(crate) shard: ShardId,
     pub(crate) hops: u8,
 }
 
-/// A barrier that other shards must answer first.
+/// A barrier that waits for other shards.
 struct Relay {
     token: Token,
-    /// The shard that asks, and the barrier's hops.
+    /// The sender of the original barrier.
     from: Upstream,
-    /// By which token.
+    /// The token of the original barrier.
     asked: Token,
-    /// Shards that have not answered.
+    /// Shards that have not acknowledged.
     shards: ShardSet,
 }
 
 impl Relays {
-    /// A message from one shard was passed on to another.
+    /// Records a redirection.
     pub(crate) fn note(&mut self, from: Upstream, to: ShardId) {
         self.passed_on.entry(from).or_default().insert(to);
     }
 
-    /// A shard asks. Returns the shards that must be asked first, and the token for it.
+    /// Starts a relay if one is needed. Returns its target shards and token.
     fn ask(&mut self, from: Upstream, asked: Token) -> Option<(ShardSet, Token)> {
         let unasked = self.passed_on.remove(&from).unwrap_or_default();
-        // Messages that an earlier barrier still waits for came before this one, too.
+        // Messages that an earlier barrier still waits for also precede this one.
         let earlier = self.waiting.iter().filter(|relay| relay.from == from);
         let shards = earlier.fold(unasked, |set, relay| set | relay.shards);
         if shards.is_empty() {
@@ -69,7 +68,7 @@ impl Relays {
         Some((shards, token))
     }
 
-    /// A shard has answered. Returns the shard that asked, and its token, once all have.
+    /// Records an acknowledgement. After the last, returns the original sender and token.
     fn answer(&mut self, from: ShardId, token: Token) -> Option<(ShardId, Token)> {
         let at = self.waiting.iter().position(|relay| relay.token == token)?;
         let relay = &mut self.waiting[at];
@@ -83,7 +82,7 @@ impl Relays {
 }
 
 impl Engine {
-    /// Another shard wants to know when everything before this has been done.
+    /// Acknowledges or relays a barrier.
     pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
         match self.relays.ask(Upstream { shard: from, hops }, token) {
             None => self.mail.post(from, ShardMessage::BarrierDone(token)),
@@ -94,7 +93,7 @@ impl Engine {
         }
     }
 
-    /// Another shard has done everything before a barrier of this one.
+    /// Handles a barrier acknowledgement.
     pub(crate) fn on_barrier_done(&mut self, from: ShardId, token: Token) {
         if token.index != RELAY {
             let slot = ConnSlot::of(token);
@@ -114,7 +113,7 @@ impl Engine {
 mod tests {
     use super::*;
 
-    /// The origin of messages that came from a shard without a hop.
+    /// A direct sender.
     fn of(shard: u16) -> Upstream {
         Upstream { shard: ShardId(shard), hops: 0 }
     }
@@ -124,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_barrier_waits_for_all_that_messages_were_passed_on_to_before_it() {
+    fn barrier_waits_for_earlier_redirections() {
         let mut relays = Relays::default();
         assert_eq!(relays.ask(of(0), client(1)), None);
         relays.note(of(0), ShardId(2));
@@ -141,9 +140,9 @@ mod tests {
     }
 
     #[test]
-    fn two_shards_that_pass_on_to_each_other_do_not_wait_for_each_other() {
+    fn mutual_redirections_do_not_deadlock() {
         let [mut here, mut there] = [Relays::default(), Relays::default()];
-        // A message of each came back to where it had come from.
+        // Each shard redirects a message back to its source.
         here.note(of(1), ShardId(1));
         there.note(of(0), ShardId(0));
         let (_, asked) = there.ask(of(0), client(1)).unwrap();

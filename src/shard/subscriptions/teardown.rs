@@ -1,9 +1,9 @@
-//! Subscriptions of connections that have ended.
+//! Incremental removal of the subscriptions of closed connections.
 //!
-//! They are taken out of the tables within the budget of a turn: as many leave as come in, while some are
-//! left to leave. So a client with a million subscriptions that ends delays no other client.
+//! Teardown runs within the turn's budget, at least as fast as subscriptions are added. Closing a
+//! client with a million subscriptions therefore stalls no other client.
 //!
-//! Invariant: a connection's slot is not free before its last subscription is out of the tables.
+//! Invariant: a slot is not reused until its last subscription is removed.
 
 use std::collections::VecDeque;
 
@@ -14,27 +14,27 @@ use crate::conn::{self, Session};
 use crate::routing::sublist::{Owner, Subscription};
 use crate::shard::Engine;
 
-/// Connections with subscriptions that must still be taken out.
+/// Teardowns in progress.
 #[derive(Default)]
 pub(crate) struct Teardowns(VecDeque<Teardown>);
 
-/// The end of a connection's interest.
+/// The teardown of one connection.
 struct Teardown {
     slot: ConnSlot,
-    /// Subscriptions that are still in the tables.
+    /// The subscriptions still to remove.
     ids: Vec<SubscriptionId>,
     session: EndedSession,
 }
 
-/// The session of a connection that has ended.
+/// The session of a closed connection.
 pub(crate) enum EndedSession {
-    /// A client's.
+    /// Any kind but a route.
     Client(Box<Session>),
-    /// Another server's.
+    /// A route.
     Route {
         /// Its session.
         route: Box<Route>,
-        /// Its subscriptions, as far as they are out of the tables.
+        /// The subscriptions removed so far, to be retained for a reconnect.
         forgotten: Vec<Subscription>,
     },
 }
@@ -44,7 +44,7 @@ impl Teardowns {
         self.0.is_empty()
     }
 
-    /// Subscriptions of other servers that must still be taken out.
+    /// The number of route subscriptions still to remove.
     pub(crate) fn routed_subscriptions(&self) -> usize {
         let is_route = |it: &&Teardown| matches!(it.session, EndedSession::Route { .. });
         self.0.iter().filter(is_route).map(|teardown| teardown.ids.len()).sum()
@@ -52,7 +52,7 @@ impl Teardowns {
 }
 
 impl Engine {
-    /// A turn begins: subscriptions leave first.
+    /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
         let mut most = self.budget.begin_turn(self.options.work_a_turn, self.counters.out_msgs);
         while most > 0
@@ -67,7 +67,7 @@ impl Engine {
         }
     }
 
-    /// Takes a connection's subscriptions out of the tables: at once, if they are not many.
+    /// Starts a teardown, and completes it immediately if the budget allows.
     pub(crate) fn tear_down(
         &mut self,
         slot: ConnSlot,
@@ -85,7 +85,7 @@ impl Engine {
         self.teardowns.0.push_back(teardown);
     }
 
-    /// Takes some subscriptions out, and says how many.
+    /// Removes up to `most` subscriptions. Returns how many.
     fn remove_some(&mut self, teardown: &mut Teardown, most: u64) -> u64 {
         let Teardown { slot, ids, session } = teardown;
         let some = ids.len().min(usize::try_from(most).unwrap_or(usize::MAX));
@@ -100,7 +100,7 @@ impl Engine {
                     let owner = subscription.owner;
                     debug_assert!(owner.is_behind(*slot));
                     self.remove_route_interest(owner, subscription.key(), subscription.weight);
-                    // That of leaf nodes is told anew in any case.
+                    // Leaf node interest is always resent, so it is not retained.
                     if owner == Owner::Route(*slot) {
                         forgotten.push(subscription);
                     }
@@ -110,7 +110,7 @@ impl Engine {
         some as u64
     }
 
-    /// Nothing of a connection is left in the tables.
+    /// Releases a connection whose last subscription is removed.
     fn finish_teardown(&mut self, teardown: Teardown) {
         match teardown.session {
             EndedSession::Route { route, forgotten } => {

@@ -1,20 +1,18 @@
-//! Counts of what the clients of each account do, kept as it happens, so that no report has to walk the
-//! clients.
+//! Per-account statistics, updated incrementally so that reports need not scan connections.
 //!
-//! It does not know what a client or a message is. Invariant: traffic and slow consumers only grow;
-//! clients and subscriptions are those that are here.
+//! Traffic and slow consumers are counters; clients and subscriptions are gauges.
 
 use crate::base::ids::AccountId;
 use crate::base::report::AccountReport;
 
-/// One count of everything for each account that had clients, by the account's number.
+/// Statistics indexed by account id.
 #[derive(Default)]
 pub(crate) struct AccountCounters {
     accounts: Vec<AccountReport>,
 }
 
 impl AccountCounters {
-    /// Returns the counts of an account's clients.
+    /// The statistics of an account.
     #[inline]
     pub(crate) fn of(&mut self, account: AccountId) -> &mut AccountReport {
         if account.index() >= self.accounts.len() {
@@ -23,20 +21,20 @@ impl AccountCounters {
         &mut self.accounts[account.index()]
     }
 
-    /// Accounts come with a reload, so seldom.
+    /// Extends the table to a new account.
     #[cold]
     fn make_room(&mut self, account: AccountId) {
         let numbers = (0..=account.0).skip(self.accounts.len()).map(AccountId);
         self.accounts.extend(numbers.map(AccountReport::blank));
     }
 
-    /// The accounts of which there is something to tell, in the order of their numbers.
+    /// The non-empty statistics, ordered by account id.
     pub(crate) fn reports(&self) -> Vec<AccountReport> {
         let is_blank = |report: &AccountReport| *report == AccountReport::blank(report.account);
         self.accounts.iter().filter(|report| !is_blank(report)).copied().collect()
     }
 
-    /// Returns the sum of the counts of all accounts.
+    /// The totals of all accounts.
     pub(crate) fn sum(&self) -> AccountReport {
         let mut sum = AccountReport::default();
         self.accounts.iter().for_each(|account| sum.merge(account));
@@ -49,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_accounts_that_did_something_are_told() {
+    fn only_active_accounts_are_reported() {
         let mut account_counters = AccountCounters::default();
         account_counters.of(AccountId(3)).in_msgs += 2;
         account_counters.of(AccountId(1)).clients += 1;

@@ -1,7 +1,7 @@
-//! How long things take in a shard, for monitoring. Nothing decides by it.
+//! Latency histograms, used only for monitoring.
 //!
-//! When bytes came in is not known; that they came after the turn before had ended is. So every
-//! latency is measured from there, and is never too short.
+//! The exact arrival time of input is unknown, so a busy shard measures from the end of the
+//! previous turn, which overestimates.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use ring::Time;
 use crate::base::hist::Hist;
 use crate::base::report::Stage;
 
-/// Latencies by stage, and the moments from which the next ones are measured.
+/// Histograms by stage, and their reference times.
 #[derive(Default)]
 pub(crate) struct Latencies {
     delivery: Hist,
@@ -18,7 +18,7 @@ pub(crate) struct Latencies {
     send: Hist,
     turn: Hist,
     mailbox: Hist,
-    /// The upper bound of when what this turn handles came in.
+    /// The estimated arrival time of this turn's input.
     arrived_at: Time,
     /// `arrived_at` of the previous turn.
     last_arrived_at: Time,
@@ -26,11 +26,11 @@ pub(crate) struct Latencies {
     flushed_at: Time,
     /// Sends of this turn.
     sends: u64,
-    /// Sends that were over at a time that is not known, since the last one that was timed.
+    /// Sends with an unknown completion time since the last sample.
     untimed: u64,
 }
 
-/// The number of sends that may go by without one being timed.
+/// The maximum number of sends between samples.
 const UNTIMED_MAX: u64 = 16;
 
 impl Latencies {
@@ -38,41 +38,40 @@ impl Latencies {
         self.last_arrived_at = std::mem::replace(&mut self.arrived_at, arrived_at);
     }
 
-    /// A send begins. Returns what its link keeps for [`sent`](Self::sent).
+    /// Counts a send. Returns the time to pass to [`sent`](Self::sent).
     pub(crate) fn send(&mut self) -> Time {
         self.sends += 1;
         self.arrived_at
     }
 
-    /// A send is over whose bytes came in at `arrived_at`.
+    /// Records a completed send whose input arrived at `arrived_at`.
     pub(crate) fn sent(&mut self, now: Time, arrived_at: Time) {
         let (began, sends) = if arrived_at == self.last_arrived_at {
             (self.flushed_at, 1 + std::mem::take(&mut self.untimed))
         } else {
-            // A send that waited is measured whole: what came before it is next to nothing. It stands for
-            // itself alone.
+            // A blocked send dominates its processing time, and is no sample for the untimed ones.
             (arrived_at, 1)
         };
         self.delivery.record_n(nanos(now - arrived_at), sends);
         self.send.record_n(nanos(now - began), sends);
     }
 
-    /// A send was over before the ring slept: the next one that is timed counts for it, too.
+    /// Counts a send with an unknown completion time. The next sample is weighted to include it.
     pub(crate) fn sent_at_some_time(&mut self) {
         self.untimed += 1;
     }
 
-    /// Whether it is time to look when a send is over, which costs a call of the kernel more.
+    /// Whether to time the next send, which costs an extra system call.
     pub(crate) const fn should_sample(&self) -> bool {
         self.untimed >= UNTIMED_MAX
     }
 
-    /// Messages were taken out of the mailbox that another shard's turn at `posted_at` filled.
+    /// Records the mailbox latency of a batch.
     pub(crate) fn taken(&mut self, now: Time, posted_at: Time, messages: u32) {
         self.mailbox.record_n(nanos(now - posted_at), u64::from(messages));
     }
 
-    /// The turn that began at `now` has handed everything to the ring.
+    /// Records a turn that lasted from `now` to `clock`.
     pub(crate) fn end_turn(&mut self, now: Time, clock: Time) {
         self.turn.record(clock - now);
         let sends = std::mem::take(&mut self.sends);
@@ -109,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn each_stage_is_measured_from_where_it_begins() {
+    fn each_stage_is_measured_from_its_start() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
         let arrived_at = latencies.send();
@@ -129,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_send_whose_end_was_slept_over_counts_as_the_next_one() {
+    fn untimed_sends_add_weight_to_the_next_sample() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
         let arrived_at = latencies.send();
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_send_that_waited_for_turns_is_measured_whole() {
+    fn blocked_send_is_measured_from_arrival() {
         let mut latencies = Latencies::default();
         latencies.begin_turn(at(1000));
         let arrived_at = latencies.send();

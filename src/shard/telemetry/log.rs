@@ -1,7 +1,6 @@
-//! Errors of clients, in the log, in nats-server's words.
+//! Connection log messages, in nats-server's wording.
 //!
-//! Each is one bounded line, and goes the log's way: lines for which the writer is too slow are dropped
-//! there. Lines that a crowd of clients would have repeated word for word are logged once in a while.
+//! Each is one bounded line. Messages that many clients would repeat are rate-limited.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,19 +16,19 @@ use crate::proto::quote::{Plain, Quoted};
 use crate::proto::{redact, refusal};
 use crate::shard::Engine;
 
-/// The times at which lines that are not logged each time were logged last.
+/// When each rate-limited message was last logged.
 #[derive(Default)]
 pub(crate) struct LogThrottle {
     max_connections: Option<Time>,
     max_subscriptions: Option<Time>,
 }
 
-/// Full servers say so once in this time.
+/// The minimum interval between `max_connections` errors.
 const MAX_CONNECTIONS_EVERY: Duration = Duration::from_secs(1);
-/// So do those whose clients want too much.
+/// The minimum interval between `max_subscriptions` errors.
 const MAX_SUBSCRIPTIONS_EVERY: Duration = Duration::from_secs(2);
 
-/// Whether a line must be logged again; if so, notes that it is.
+/// Whether a message may be logged again. If so, restarts its interval.
 fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
     let due = last.is_none_or(|at| now - at >= every);
     if due {
@@ -39,33 +38,33 @@ fn is_due(last: &mut Option<Time>, now: Time, every: Duration) -> bool {
 }
 
 impl Engine {
-    /// The beginning of lines about a client.
+    /// The log prefix of a connection.
     pub(crate) fn label<'a>(&'a self, client: &'a Session) -> Label<'a> {
         Label { client, accounts: &self.options.accounts }
     }
 
-    /// Logs what a client did wrong.
+    /// Logs at error level, with the connection's prefix.
     pub(crate) fn log_error(&self, slot: ConnSlot, text: impl fmt::Display) {
         if let Some(client) = self.sessions.get(slot) {
             tracing::error!("{} - {text}", self.label(client));
         }
     }
 
-    /// Logs an event in the life of a server.
+    /// Logs at info level, with the connection's prefix.
     pub(crate) fn log_notice(&self, slot: ConnSlot, text: &str) {
         if let Some(client) = self.sessions.get(slot) {
             tracing::info!("{} - {text}", self.label(client));
         }
     }
 
-    /// Logs something about a client that matters for finding faults only.
+    /// Logs at debug level, with the connection's prefix.
     pub(crate) fn log_debug(&self, slot: ConnSlot, text: impl fmt::Display) {
         if let Some(client) = self.sessions.get(slot) {
             tracing::debug!("{} - {text}", self.label(client));
         }
     }
 
-    /// Logs why a client is closed, where the reason alone says it.
+    /// Logs the close reasons that need no further detail.
     pub(crate) fn log_close(&mut self, slot: ConnSlot, reason: CloseReason) {
         let is_full = reason == CloseReason::MaxConnectionsExceeded;
         if is_full
@@ -90,14 +89,14 @@ impl Engine {
         }
     }
 
-    /// Logs that a client has all the subscriptions that it may have.
+    /// Logs that a client has reached its subscription limit.
     pub(crate) fn log_subscription_limit(&mut self, slot: ConnSlot) {
         if is_due(&mut self.log_throttle.max_subscriptions, self.now, MAX_SUBSCRIPTIONS_EVERY) {
             self.log_error(slot, "maximum subscriptions exceeded");
         }
     }
 
-    /// Logs that a client may not do what it tried; `sid` is that of a subscription.
+    /// Logs a permissions violation. `sid` applies to subscriptions.
     pub(crate) fn log_violation(&self, slot: ConnSlot, violation: Violation<'_>, sid: &[u8]) {
         let sid = Plain(sid);
         match violation {
@@ -134,7 +133,7 @@ impl Engine {
         }
     }
 
-    /// A client's line, which `bytes` begin with, is refused.
+    /// Logs the invalid control line at the start of `bytes`, and returns the disconnect.
     #[cold]
     pub(crate) fn reject_line(
         &self,
@@ -153,7 +152,7 @@ impl Engine {
         error.into()
     }
 
-    /// Something else stands behind a payload than a line end; the operation has had `at` bytes before.
+    /// Logs a missing CRLF after a payload, at offset `at`, and returns the disconnect.
     #[cold]
     pub(crate) fn reject_payload_end(
         &self,
@@ -167,7 +166,7 @@ impl Engine {
     }
 }
 
-/// The identity that a client claims, behind a dash: ` - User "ann"`.
+/// Formats the claimed identity as a suffix: ` - User "ann"`.
 struct Who<'a>(Option<&'a ClientMetadata>);
 
 impl fmt::Display for Who<'_> {

@@ -1,6 +1,6 @@
-//! Protocol lines in the log (`trace`), as operators read them with nats-server.
+//! Protocol tracing (`trace`), in nats-server's format.
 //!
-//! Only for finding faults: while it is on, messages take the slow path and allocate.
+//! For debugging only: it disables the fast path and allocates.
 
 use std::fmt;
 
@@ -17,10 +17,10 @@ use crate::routing::router::{InterestKey, Message};
 use crate::routing::sublist::Owner;
 use crate::shard::Engine;
 
-/// The name under which the server's own lines are logged.
+/// The log prefix of the internal client.
 const SYSTEM: &str = "SYSTEM";
 
-/// Which way a message goes.
+/// The direction of an operation.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Way {
     /// From a client.
@@ -90,7 +90,7 @@ impl Engine {
         }
     }
 
-    /// Logs an answer.
+    /// Logs an outbound PING, PONG or `+OK`.
     pub(crate) fn trace_control(&self, slot: ConnSlot, answer: &str) {
         self.trace_at(slot, format_args!("{} [{answer}]", Way::Out));
     }
@@ -100,7 +100,7 @@ impl Engine {
         self.trace_at(slot, format_args!("{} [-ERR {error}]", Way::Out));
     }
 
-    /// Logs the `-ERR` about something that is not permitted.
+    /// Logs the `-ERR` of a permissions violation.
     pub(crate) fn trace_violation(&self, slot: ConnSlot, violation: Violation<'_>) {
         if self.options.trace.is_none() {
             return;
@@ -109,7 +109,7 @@ impl Engine {
         self.trace_at(slot, format_args!("{} [-ERR {}]", Way::Out, Plain(&text)));
     }
 
-    /// Logs what the server itself subscribes to.
+    /// Logs a subscription of the internal client.
     pub(crate) fn trace_own_subscription(&self, id: u32, key: InterestKey<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
             let (subject, queue) =
@@ -118,7 +118,7 @@ impl Engine {
         }
     }
 
-    /// Logs what the server itself publishes.
+    /// Logs a message of the internal client.
     pub(crate) fn trace_own_message(&self, message: &Message<'_>) {
         if self.options.trace.is_some_and(|options| options.verbose) {
             let (subject, reply) = (
@@ -193,7 +193,7 @@ impl Engine {
     }
 }
 
-/// Whether a message may hold passwords of clients: it asks a service about them.
+/// Whether a message is an auth callout request, which contains credentials.
 fn has_secrets(message: &Message<'_>) -> bool {
     message.subject == callout::SUBJECT.as_bytes()
 }

@@ -1,4 +1,4 @@
-//! Reports that monitoring asks for.
+//! Monitoring reports.
 
 use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::report::{
@@ -64,7 +64,7 @@ impl Engine {
         }
     }
 
-    /// The counters; what clients do is counted by account.
+    /// The shard's counters, with client traffic summed over accounts.
     fn counters_of_all(&self) -> Counters {
         let clients = self.account_counters.sum();
         Counters {
@@ -76,7 +76,7 @@ impl Engine {
         }
     }
 
-    /// Subscriptions of this shard's clients; what other shards want is counted there.
+    /// The subscriptions of this shard's clients, excluding remote and internal interest.
     fn own_subscriptions(&self) -> u64 {
         let foreign = self.router.foreign_len() + self.teardowns.routed_subscriptions();
         (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64
@@ -129,11 +129,11 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
 
-/// Subscriptions of a closed connection that are remembered.
+/// Subscriptions retained in the report of a closed connection.
 const CLOSED_SUBSCRIPTIONS_MAX: usize = 32;
 
 impl Engine {
-    /// What is remembered of a closed connection's subscriptions.
+    /// The subscriptions for the report of a closed connection.
     pub(crate) fn closed_subscriptions(&self, client: &Session) -> Vec<SubscriptionReport> {
         let subscriptions = &self.router.subscriptions;
         let report = |id: &SubscriptionId| {
@@ -158,7 +158,7 @@ impl Engine {
         }
     }
 
-    /// What is told of one connection.
+    /// The report of one connection.
     pub(crate) fn connection(&self, client: &Session, link: &Link) -> ConnectionReport {
         let metadata = client.metadata.as_deref();
         let said = |field: fn(&conn::ClientMetadata) -> &str| {

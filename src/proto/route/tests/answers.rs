@@ -1,15 +1,15 @@
-//! The answers of nats-server 2.15.1 to one line of a peer in good standing.
+//! How nats-server 2.15.1 responds to single lines on a registered route.
 
 use super::*;
 
-/// The fate of the connection.
+/// The effect on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Answer {
-    /// It stayed, and a PING behind the line was answered.
+    /// It stayed open and responded to a PING.
     Stays,
-    /// It stayed, after an `-ERR 'Invalid Subscription'`, which the parser leaves to others.
+    /// It stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's concern.
     Complains,
-    /// It was closed without a word.
+    /// It was closed without an error.
     Silent,
     /// It was closed after this `-ERR`.
     Told(&'static str),
@@ -240,7 +240,7 @@ const WITHOUT_ACCOUNTS: &[(Answer, &[&str])] = &[
     ),
 ];
 
-/// This server's answer; where nats-server complains of a subject, the parser sees nothing wrong.
+/// The outcome according to this parser, which does not validate subjects.
 fn ours(line: &[u8], accounts: bool) -> Answer {
     let failed = |error: RouteError| error.error().map_or(Silent, |text| Told(text.as_str()));
     match next(line, accounts) {
@@ -270,13 +270,13 @@ fn check_answers(table: &[(Answer, &[&str])], accounts: bool) {
 }
 
 #[test]
-fn each_line_ends_as_it_ends_with_nats_server() {
+fn outcomes_match_nats_server() {
     check_answers(WITH_ACCOUNTS, true);
     check_answers(WITHOUT_ACCOUNTS, false);
 }
 
 #[test]
-fn a_publish_of_a_client_is_refused_though_nats_server_swallows_it() {
+fn client_publish_is_rejected_on_a_route() {
     // It drops the message without a trace, and no server sends one.
     for line in ["PUB foo 2\r\nhi\r\n", "HPUB foo 0 2\r\nhi\r\n"] {
         assert_eq!(ours(line.as_bytes(), true), UNKNOWN, "{line:?}");

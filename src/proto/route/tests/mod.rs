@@ -1,4 +1,4 @@
-//! The expected outcome of each line was asked of nats-server 2.15.1 over a socket, byte by byte.
+//! The expected results were recorded from nats-server 2.15.1.
 
 use proptest::prelude::*;
 
@@ -8,7 +8,7 @@ use crate::base::limits::CONTROL_LINE_FRAME_MAX;
 mod answers;
 mod streams;
 
-/// Checks a line, and that every part of it asks for more or already fails as the whole does.
+/// Checks a line, and that each prefix is incomplete or fails with the same error.
 #[track_caller]
 fn check(line: &[u8], accounts: bool, expected: Result<RouteOp<'_>, RouteError>) {
     let step = match expected {
@@ -28,7 +28,7 @@ fn check(line: &[u8], accounts: bool, expected: Result<RouteOp<'_>, RouteError>)
     }
 }
 
-/// Checks a line as it is where accounts are named, and without `$G ` where they are not.
+/// Checks a line with and without its account.
 #[track_caller]
 fn check_message(line: &str, expected: Routed<'_>) {
     check(line.as_bytes(), true, Ok(RouteOp::Message(expected)));
@@ -72,7 +72,7 @@ const fn listed<'a>(reply: Option<&'a [u8]>, queues: &'a [u8]) -> Routed<'a> {
 }
 
 #[test]
-fn a_line_that_sums_interest_up_and_its_answer_are_between_ringmesh() {
+fn digest_lines_are_parsed() {
     let (seed, sum) = ("0123456789abcdef".repeat(2), "fedcba9876543210".repeat(2));
     let number = |text: &str| u128::from_str_radix(text, 16).unwrap();
     let digest = Digest { seed: number(&seed), count: 42, sum: number(&sum) };
@@ -98,7 +98,7 @@ fn a_message_names_a_subject_an_optional_reply_and_a_size() {
 }
 
 #[test]
-fn a_list_of_queue_groups_stands_behind_an_indicator() {
+fn queue_list_follows_an_indicator() {
     check_message("RMSG $G foo | q 5\r\n", listed(None, b"q"));
     check_message("RMSG $G foo | q1 q2 q3 5\r\n", listed(None, b"q1 q2 q3"));
     check_message("RMSG $G foo + bar q1 q2 5\r\n", listed(Some(b"bar"), b"q1 q2"));
@@ -109,7 +109,7 @@ fn a_list_of_queue_groups_stands_behind_an_indicator() {
 }
 
 #[test]
-fn a_doubled_indicator_keeps_the_message_for_the_groups() {
+fn doubled_indicator_means_queues_only() {
     let only = |reply, queues| Routed { queues_only: true, ..listed(reply, queues) };
     check_message("RMSG $G foo || q 5\r\n", only(None, b"q"));
     check_message("RMSG $G foo ++ bar q1 q2 5\r\n", only(Some(b"bar"), b"q1 q2"));
@@ -120,7 +120,7 @@ fn a_doubled_indicator_keeps_the_message_for_the_groups() {
 }
 
 #[test]
-fn an_indicator_without_anything_to_indicate_is_a_reply() {
+fn lone_indicator_is_a_reply_subject() {
     check_message("RMSG $G foo | 5\r\n", Routed { reply: Some(b"|"), ..PLAIN });
     check_message("RMSG $G foo + 5\r\n", Routed { reply: Some(b"+"), ..PLAIN });
     let with_headers = Routed { header_len: Some(2), ..PLAIN };
@@ -178,7 +178,7 @@ fn names_are_any_bytes_but_blanks() {
 }
 
 #[test]
-fn interest_in_a_queue_group_has_a_weight_where_it_begins() {
+fn queue_subscribe_has_a_weight() {
     let queue = Some(&b"q"[..]);
     check_interest("RS+ $G foo\r\n", INTEREST);
     check_interest("RS+ $G foo q 3\r\n", Interest { queue, weight: 3, ..INTEREST });
@@ -188,7 +188,7 @@ fn interest_in_a_queue_group_has_a_weight_where_it_begins() {
 }
 
 #[test]
-fn a_weight_that_is_none_means_that_nobody_is_there() {
+fn invalid_weight_is_zero() {
     for weight in ["0", "x", "-1", "+1", "9999999999", "0000000001"] {
         let line = format!("RS+ $G foo q {weight}\r\n");
         check_interest(&line, Interest { queue: Some(b"q"), ..INTEREST });
@@ -207,7 +207,7 @@ fn interest_of_a_leaf_node_names_its_cluster() {
 }
 
 #[test]
-fn json_and_errors_are_handed_on_as_they_are() {
+fn json_and_error_texts_are_returned_unparsed() {
     for line in ["INFO {}\r\n", "INFO{}\r\n", "info \t {} \t\n"] {
         check(line.as_bytes(), true, Ok(RouteOp::Info(b"{}")));
     }
@@ -235,7 +235,7 @@ fn a_wrong_verb_fails_at_its_first_wrong_byte() {
 }
 
 #[test]
-fn the_arguments_of_a_line_are_bounded_whether_it_is_whole_or_not() {
+fn complete_and_incomplete_lines_are_bounded() {
     const MAX: usize = ROUTE_CONTROL_LINE_MAX;
     for verb in ["RS+ ", "RMSG ", "HMSG ", "INFO ", "CONNECT ", "-ERR ", "PING ", "A+ ", "SUB "] {
         for (filler, end) in [("a", "\r\n"), ("a", "\n"), (" ", ""), ("a", "\rx"), ("\t", "\r")] {
@@ -248,7 +248,7 @@ fn the_arguments_of_a_line_are_bounded_whether_it_is_whole_or_not() {
             assert_ne!(next(&longest, true), Step::Incomplete, "{verb}{filler}{end:?}");
         }
     }
-    // The fast path knows the same bound.
+    // The fast path has the same limit.
     let line = |len: usize| format!("RMSG $G {} 5\r\n", "a".repeat(len - "$G  5".len()));
     assert!(matches!(next(line(MAX).as_bytes(), true), Step::Op { .. }));
     let too_long = line(MAX + 1);
@@ -263,7 +263,7 @@ fn a_payload_ends_in_crlf_and_nothing_else() {
 }
 
 #[test]
-fn each_failure_has_its_reason_and_its_words() {
+fn errors_map_to_close_reasons_and_texts() {
     use CloseReason::{MaxControlLineExceeded, ProtocolViolation};
     for (error, reason, text) in [
         (RouteError::UnknownOperation, ProtocolViolation, Some("Unknown Protocol Operation")),
@@ -280,7 +280,7 @@ fn each_failure_has_its_reason_and_its_words() {
 }
 
 #[test]
-fn the_names_of_a_list_are_told_apart_by_any_blanks() {
+fn queue_list_splits_at_any_whitespace() {
     let queues = Queues::new(b" q1 \t q2\rq1  ");
     assert_eq!(queues.iter().collect::<Vec<_>>(), [b"q1", b"q2", b"q1"]);
     assert_eq!(queues, Queues::new(b"q1 q2 q1"));

@@ -1,11 +1,11 @@
-//! Streams: what is written is read again, and cuts change nothing.
+//! Property tests: round trips and fragmentation.
 
 use std::iter;
 
 use super::*;
 use crate::base::subject::valid;
 
-/// Takes a stream that arrives in pieces as a caller does: returns the operations, and how it ends.
+/// Parses fragmented input. Returns the operations and the final error, if any.
 fn run(pieces: &[&[u8]], accounts: bool) -> (Vec<String>, Option<RouteError>) {
     let mut ops = Vec::new();
     let mut buffer = Vec::new();
@@ -97,7 +97,7 @@ const PARTS: &[&str] = &[
     "a.b.c.d.e.f.g.h",
 ];
 
-/// Streams that are mostly protocol, with all its separators, and now and then anything.
+/// Mostly valid protocol, mixed with fragments and random bytes.
 fn stream() -> impl Strategy<Value = Vec<u8>> {
     let text = |list: &'static [&'static str]| {
         prop::sample::select(list).prop_map(|text| text.as_bytes().to_vec())
@@ -122,7 +122,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
 
     #[test]
-    fn a_stream_cut_anywhere_gives_the_same_operations(
+    fn fragmentation_does_not_change_the_operations(
         stream in stream(),
         cuts in prop::collection::vec(any::<prop::sample::Index>(), 0..6),
         accounts: bool,
@@ -147,7 +147,7 @@ proptest! {
     }
 
     #[test]
-    fn a_head_that_was_written_is_read_the_fast_way(
+    fn encoded_control_line_takes_the_fast_path(
         account in prop::option::of(name()),
         subject in name(),
         reply in prop::option::of(name()),
@@ -194,7 +194,7 @@ proptest! {
     }
 
     #[test]
-    fn interest_that_was_written_is_read_again(
+    fn interest_round_trips(
         add: bool,
         account in prop::option::of(name()),
         subject in name().prop_filter("a filter", |it| crate::base::subject::is_valid_filter(it)),
@@ -214,7 +214,7 @@ proptest! {
     }
 
     #[test]
-    fn no_bytes_panic(bytes: Vec<u8>, accounts: bool) {
+    fn arbitrary_input_does_not_panic(bytes: Vec<u8>, accounts: bool) {
         next(&bytes, accounts);
     }
 }
@@ -290,7 +290,7 @@ fn mutate(rng: &mut fastrand::Rng, stream: &mut Vec<u8>) {
 }
 
 #[test]
-fn a_hundred_thousand_broken_streams_end_alike_however_they_are_cut() {
+fn mutated_input_parses_the_same_however_it_is_fragmented() {
     let mut rng = fastrand::Rng::with_seed(5);
     let (mut failed, mut stayed) = (0, 0);
     for round in 0..100_000 {

@@ -1,4 +1,4 @@
-//! Routers of several shards, joined by hand.
+//! Router tests, with messages passed between shards by hand.
 
 mod permitted;
 
@@ -11,7 +11,7 @@ use crate::base::subject::valid;
 use crate::routing::outbound::{Closing, LeafLink, Link, LinkTable, PendingWatermarks};
 use crate::routing::sublist::{Owner, Subscription};
 
-/// Marks that nothing reaches.
+/// Unreachable watermarks.
 pub(super) const UNLIMITED: PendingWatermarks = PendingWatermarks {
     high_water: usize::MAX,
     hard_high_water: usize::MAX,
@@ -66,7 +66,7 @@ impl Shard {
         })
     }
 
-    /// Learns how many members another shard has.
+    /// Sets the queue weight of another shard.
     fn learn(&mut self, shard: ShardId, members: u32) {
         let key = InterestKey {
             account: AccountId::GLOBAL,
@@ -103,7 +103,7 @@ const SUBJECT: &[u8] = b"q.share";
 const GROUP: &[u8] = b"g";
 const MESSAGES: u32 = 6000;
 
-/// Shards with these numbers of members, in an order of joining and hearing that `seed` decides.
+/// Shards with these member counts, subscribed in a random order.
 fn shards(members: &[u32], seed: u64) -> Vec<Shard> {
     let mut random = fastrand::Rng::with_seed(seed);
     let mut shards: Vec<Shard> = members.iter().map(|_| Shard::new(random.u64(..))).collect();
@@ -122,7 +122,7 @@ fn shards(members: &[u32], seed: u64) -> Vec<Shard> {
     shards
 }
 
-/// Publishes on one shard, carries what it leaves to others there, and checks each member's share.
+/// Publishes on one shard, forwards to the others, and checks each member's share.
 #[track_caller]
 fn check_shares(members: &[u32], publisher: usize, seed: u64) {
     let mut shards = shards(members, seed);
@@ -158,7 +158,7 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
 }
 
 #[test]
-fn every_member_of_a_queue_group_gets_the_same_share_whatever_shard_it_is_on() {
+fn queue_distribution_is_uniform_across_shards() {
     let groups: [&[u32]; 6] = [&[4], &[2, 2], &[1, 5], &[1, 1, 1, 1], &[3, 0, 1, 2], &[5, 2, 7, 1]];
     for members in groups {
         for publisher in 0..members.len() {
@@ -170,7 +170,7 @@ fn every_member_of_a_queue_group_gets_the_same_share_whatever_shard_it_is_on() {
 }
 
 #[test]
-fn the_share_of_a_publisher_without_echo_goes_to_all_others() {
+fn no_echo_publisher_is_excluded_without_bias() {
     let mut shard = Shard::new(7);
     for _ in 0..5 {
         shard.join();
@@ -186,7 +186,7 @@ fn the_share_of_a_publisher_without_echo_goes_to_all_others() {
 }
 
 #[test]
-fn what_was_passed_on_for_a_group_comes_to_nobody_else() {
+fn redirected_message_reaches_only_its_queue_group() {
     let mut shard = Shard::new(7);
     shard.subscribe(None);
     shard.join();
@@ -197,7 +197,7 @@ fn what_was_passed_on_for_a_group_comes_to_nobody_else() {
     assert_eq!(shard.received().collect::<Vec<_>>(), [1, 2]);
 }
 
-/// Checks the line that a server whose last member has left writes to the one that has another.
+/// Checks the control line of a redirected message.
 #[track_caller]
 fn check_redirected(supports_queues_only: bool, expected: &str) {
     let mut shard = Shard::new(7);
@@ -222,12 +222,12 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
 }
 
 #[test]
-fn what_is_passed_on_to_another_server_says_so_if_that_understands_it() {
+fn redirect_is_marked_queues_only_if_the_peer_supports_it() {
     check_redirected(true, "RMSG $G q.share || g 1\r\nx\r\n");
     check_redirected(false, "RMSG $G q.share | g 1\r\nx\r\n");
 }
 
-/// A client's link whose user may not have a subject.
+/// A client link with a subscribe deny rule.
 fn denied(subject: &str) -> Link {
     let subscribe = Lists { deny: vec![subject.to_owned()], ..Lists::default() };
     let permissions = Permissions::new(Rules { subscribe, ..Rules::default() });
@@ -239,7 +239,7 @@ fn denied(subject: &str) -> Link {
 }
 
 #[test]
-fn what_no_member_may_have_goes_to_one_more_server_and_not_on_from_there() {
+fn denied_queue_message_is_redirected_to_one_server_at_most() {
     let mut shard = Shard::new(7);
     shard.subscribe_by(denied("q.*"), Some(GROUP));
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
@@ -266,7 +266,7 @@ fn what_no_member_may_have_goes_to_one_more_server_and_not_on_from_there() {
     }
 }
 
-/// A leaf node's link, with what its user may do.
+/// A leaf node link with these permissions.
 fn leaf(rules: Rules) -> Link {
     let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
     link.leaf = Some(Box::new(LeafLink::default()));
@@ -275,7 +275,7 @@ fn leaf(rules: Rules) -> Link {
 }
 
 #[test]
-fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue_group() {
+fn leaf_permissions_apply_to_the_last_queue_member() {
     let deny = |subject: &str| Rules {
         subscribe: Lists { deny: vec![subject.to_owned()], ..Lists::default() },
         ..Rules::default()
@@ -289,7 +289,7 @@ fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue
             queue: Some(valid::name(GROUP)),
         };
         shard.router.set_interest(Owner::Leaf(slot), key, 1);
-        // Another shard, whose publisher's message found no other member, leaves it to this one.
+        // Another shard has selected this one for the group.
         let origin = Origin::Shard {
             groups: GROUP,
             route_groups: b"",
@@ -304,7 +304,7 @@ fn a_leaf_node_gets_no_message_that_its_user_may_not_have_as_the_last_of_a_queue
 }
 
 #[test]
-fn a_leaf_node_that_may_only_answer_can_acknowledge_a_message_of_a_stream() {
+fn leaf_with_response_permission_can_acknowledge() {
     let mut shard = Shard::new(7);
     let responses = Some(Responses { max: 1, expires_nanos: -1 });
     let publish = Lists { deny: vec![">".to_owned()], ..Lists::default() };
@@ -321,7 +321,7 @@ fn a_leaf_node_that_may_only_answer_can_acknowledge_a_message_of_a_stream() {
 }
 
 #[test]
-fn who_may_not_have_a_message_has_no_share_of_its_queue_group() {
+fn denied_member_is_excluded_without_bias() {
     let mut shard = Shard::new(7);
     shard.join();
     shard.subscribe_by(denied("q.*"), Some(GROUP));
@@ -336,7 +336,7 @@ fn who_may_not_have_a_message_has_no_share_of_its_queue_group() {
 }
 
 #[test]
-fn what_is_kept_here_goes_to_no_other_server_and_to_none_of_its_queue_members() {
+fn export_denied_subject_reaches_no_route() {
     let mut shard = Shard::new(7);
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
     let account = AccountId::GLOBAL;
@@ -375,7 +375,7 @@ fn what_is_kept_here_goes_to_no_other_server_and_to_none_of_its_queue_members() 
 }
 
 #[test]
-fn repeated_messages_of_what_is_kept_here_go_to_clients_only() {
+fn export_deny_applies_to_repeated_messages() {
     let mut shard = Shard::new(7);
     shard.subscribe(None);
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
@@ -401,7 +401,7 @@ fn repeated_messages_of_what_is_kept_here_go_to_clients_only() {
 }
 
 #[test]
-fn a_group_passes_over_members_whose_connections_are_ending() {
+fn queue_selection_skips_closing_connections() {
     let mut shard = Shard::new(7);
     let route = shard.links.insert(Link::new(OwnedSocket::simulated(0), Time::ZERO, false));
     let route = ConnSlot::of(route);
@@ -431,10 +431,10 @@ fn a_group_passes_over_members_whose_connections_are_ending() {
 }
 
 #[test]
-fn the_few_of_a_big_group_that_may_take_a_message_share_it_fairly() {
+fn few_eligible_members_of_a_large_group_share_evenly() {
     for seed in 0..20 {
         let mut shard = Shard::new(seed);
-        // The publisher has most of the members, and of the other clients most are on their way out.
+        // The publisher owns most members, and most other clients are closing.
         let publisher = shard.join();
         for _ in 0..1000 {
             shard.add(publisher, SUBJECT, Some(GROUP));
@@ -444,7 +444,7 @@ fn the_few_of_a_big_group_that_may_take_a_message_share_it_fairly() {
         for slot in leaving {
             shard.links.at_mut(*slot).unwrap().closing = Closing::Draining;
         }
-        // By another filter it is the same group: this one has half of the five places.
+        // The same group under another filter, which gives this client an extra share.
         shard.add(staying[0], b"q.*", Some(GROUP));
         for _ in 0..MESSAGES {
             assert_eq!(shard.deliver(Origin::Client { slot: publisher, echo: false }), 1);
@@ -459,7 +459,7 @@ fn the_few_of_a_big_group_that_may_take_a_message_share_it_fairly() {
 }
 
 #[test]
-fn a_member_that_is_full_leaves_the_message_to_another() {
+fn queue_selection_skips_a_full_member() {
     let mut shard = Shard::new(7);
     let full: Vec<ConnSlot> = (0..100).map(|_| shard.join()).collect();
     let empty = shard.join();

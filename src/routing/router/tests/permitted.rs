@@ -1,4 +1,4 @@
-//! Kept answers of permissions beside the rules themselves, asked one by one.
+//! Compares cached permission checks with a reference model.
 
 use super::*;
 use crate::base::subject;
@@ -6,7 +6,7 @@ use crate::base::subject::valid;
 
 const USERS: usize = 6;
 
-/// A few users, each with a client, and what the rules say of them.
+/// Users with one client each, and their rules.
 struct Model {
     shard: Shard,
     rules: Vec<Rules>,
@@ -63,7 +63,7 @@ impl Model {
         model
     }
 
-    /// Gives a user other permissions, as a reload does; subscriptions that they refuse end.
+    /// Replaces a user's permissions and removes denied subscriptions, like a reload.
     fn reload(&mut self, user: usize, random: &mut fastrand::Rng) {
         let (publish, subscribe) = (lists(random, false), lists(random, true));
         self.rules[user] = Rules { publish, subscribe, responses: None };
@@ -127,7 +127,7 @@ impl Model {
 
 /// `PERMISSION_CASES=100000` sets the number of cases, `SEED` the first one.
 #[test]
-fn kept_answers_are_those_of_the_rules() {
+fn cached_permissions_match_the_model() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let (cases, first) = (number("PERMISSION_CASES").unwrap_or(100), number("SEED").unwrap_or(0));
     for seed in first..first + cases {
