@@ -283,7 +283,11 @@ impl Authenticator {
     /// unknown and rejected users go to the callout too. In operator mode only clients with a valid
     /// JWT do, to their own account's service.
     #[must_use]
-    pub fn judge_of(&self, presented: &Credentials<'_>, verdict: &Verdict) -> Option<AccountId> {
+    pub fn callout_account(
+        &self,
+        presented: &Credentials<'_>,
+        verdict: &Verdict,
+    ) -> Option<AccountId> {
         if let (Rule::Jwts(trust), Verdict::Accepted(identity)) = (&self.rule, verdict) {
             return trust.delegates(identity).then_some(identity.account);
         }

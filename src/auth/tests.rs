@@ -343,7 +343,7 @@ fn callout_applies_to_all_but_exempt_users() {
                 ..Delegation::default()
             }));
         assert!(auth.required());
-        auth.judge_of(credentials, &auth.check(credentials)).is_some()
+        auth.callout_account(credentials, &auth.check(credentials)).is_some()
     };
     for (credentials, by_all, by_own) in [
         (login("service", "s"), false, false),
@@ -360,7 +360,7 @@ fn callout_applies_to_all_but_exempt_users() {
     }
     let auth = authenticator(AuthMethod::User(user("service", "s")), None);
     let judge =
-        |auth: &Authenticator, presented| auth.judge_of(&presented, &auth.check(&presented));
+        |auth: &Authenticator, presented| auth.callout_account(&presented, &auth.check(&presented));
     assert_eq!(judge(&auth, login("ann", "a")), None);
     let exempt = vec!["service".into()];
     let auth = auth.delegating(Some(Delegation { exempt, ..Delegation::default() }));

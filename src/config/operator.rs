@@ -16,7 +16,7 @@ use super::syntax::duration::quote;
 use super::syntax::parser::Inputs;
 use super::syntax::tree::{ConfigError, Node, Value};
 use crate::auth::JwtAccount;
-use crate::auth::account::imports::Answers;
+use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::account::mapping::{Mapping, WeightedDestination};
 use crate::auth::account::{MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
@@ -577,9 +577,10 @@ fn export(claims: &jwt::Export) -> Export {
         needs_token: claims.token_req,
         token_position: Some(claims.account_token_position).filter(|position| *position > 0),
         allow_trace: claims.allow_trace,
-        answers: Answers {
-            are_many: ["stream", "chunked"].contains(&&*claims.response_type.to_lowercase()),
-            threshold: threshold.map_or_else(|| Answers::default().threshold, Duration::from_nanos),
+        responses: ResponsePolicy {
+            is_streamed: ["stream", "chunked"].contains(&&*claims.response_type.to_lowercase()),
+            threshold: threshold
+                .map_or_else(|| ResponsePolicy::default().threshold, Duration::from_nanos),
         },
     }
 }
@@ -599,7 +600,7 @@ fn import(claims: &jwt::Import, is_activated: bool) -> Import {
         subject: claims.remote_subject().to_owned(),
         local,
         has_wildcard_prefix: kind == Kind::Stream && subject::has_wildcard(to.as_bytes()),
-        is_informed: claims.share,
+        shares_client_info: claims.share,
         allow_trace: claims.allow_trace,
         is_activated,
     }

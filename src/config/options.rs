@@ -113,7 +113,7 @@ pub struct Options {
     /// `leafnodes.remotes`: the hubs that this server connects to.
     pub leaf_remotes: Vec<LeafRemote>,
     /// `leafnodes.write_deadline` and `leafnodes.write_timeout`.
-    pub leaf_writes: LeafWriteOptions,
+    pub leaf_write_limit: LeafWriteOptions,
     /// `gateway`; `None` disables gateways.
     pub gateway: Option<GatewayOptions>,
     /// `cluster` and its flags; `None` for a standalone server.
@@ -279,7 +279,7 @@ impl Default for Options {
             mqtt: None,
             leafnodes: None,
             leaf_remotes: Vec::new(),
-            leaf_writes: LeafWriteOptions::default(),
+            leaf_write_limit: LeafWriteOptions::default(),
             gateway: None,
             cluster: None,
             jetstream: None,

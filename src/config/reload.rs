@@ -371,7 +371,7 @@ impl Changes {
         listener("MQTT", was, is, |options| &mut options.tls)?;
         let (was, is) = (old.leafnodes.as_ref(), new.leafnodes.as_ref());
         listener("LeafNode", was, is, |options| &mut options.tls)?;
-        if (&old.leaf_remotes, old.leaf_writes) != (&new.leaf_remotes, new.leaf_writes) {
+        if (&old.leaf_remotes, old.leaf_write_limit) != (&new.leaf_remotes, new.leaf_write_limit) {
             return Err("config reload not supported for LeafNode: remotes need a restart".into());
         }
         let (was, is) = (old.gateway.as_ref(), new.gateway.as_ref());

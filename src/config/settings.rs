@@ -157,7 +157,8 @@ impl Settings {
         options.mqtt = mqtt.map(|mqtt| mqtt.into_options(&options)).transpose()?.flatten();
         let remotes = leafnodes.as_mut().map(|leafnodes| leafnodes.take_remotes(&options));
         options.leaf_remotes = remotes.transpose()?.unwrap_or_default();
-        options.leaf_writes = leafnodes.as_ref().map(LeafnodeSettings::writes).unwrap_or_default();
+        options.leaf_write_limit =
+            leafnodes.as_ref().map(LeafnodeSettings::writes).unwrap_or_default();
         let leafnodes = leafnodes.map(|leafnodes| leafnodes.into_options(&options)).transpose()?;
         options.leafnodes = leafnodes.flatten();
         let gateway = gateway.map(|gateway| gateway.into_options(&options)).transpose()?;

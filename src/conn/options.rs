@@ -39,7 +39,7 @@ pub struct WriteLimit {
     /// A connection is closed after this long without write progress.
     pub deadline: Duration,
     /// Also close it if a single batch exceeds the deadline.
-    pub closes_late: bool,
+    pub closes_on_deadline: bool,
 }
 
 /// The part of the server configuration that shards use.
@@ -59,9 +59,9 @@ pub struct EngineOptions {
     /// Whether messages may have headers.
     pub headers: bool,
     /// Whether the PROXY protocol is accepted.
-    pub takes_proxies: bool,
+    pub accepts_proxy_protocol: bool,
     /// The budget of one event loop turn, in units of [`work`](crate::base::work).
-    pub work_a_turn: u64,
+    pub work_per_turn: u64,
     /// The INFO sent to clients.
     pub info: InfoTemplate,
     /// Drop messages for slow consumers instead of stalling publishers (`no_fast_producer_stall`).
@@ -72,7 +72,7 @@ pub struct EngineOptions {
     pub trace: Option<TraceOptions>,
     /// Close a client if one batch exceeds the write deadline despite progress
     /// (`write_timeout: close`).
-    pub closes_late: bool,
+    pub closes_on_deadline: bool,
     /// Whether subscriptions' match results are cached.
     pub sublist_cache: bool,
     /// The server's id.
@@ -96,7 +96,7 @@ pub struct EngineOptions {
     /// Whether leaf node remotes are configured.
     pub has_hubs: bool,
     /// The write deadline of leaf node connections; `None` uses that of clients.
-    pub leaf_writes: Option<WriteLimit>,
+    pub leaf_write_limit: Option<WriteLimit>,
     /// Route options.
     pub routes: RouteOptions,
     /// JetStream, if enabled on this server.
@@ -112,7 +112,7 @@ impl EngineOptions {
 
     /// Whether interest propagates beyond the cluster. If so, shard 0 serves all routes.
     #[must_use]
-    pub const fn has_neighbours(&self) -> bool {
+    pub const fn has_leafs_or_gateways(&self) -> bool {
         self.has_leafs() || self.has_gateways()
     }
 
@@ -124,7 +124,7 @@ impl EngineOptions {
 
     /// Whether this server serves the JetStream API by itself, outside a replication group.
     #[must_use]
-    pub fn answers_jetstream(&self) -> bool {
+    pub fn serves_jetstream_alone(&self) -> bool {
         let answers = |it: &Arc<JetStreamOptions>| !it.is_grouped;
         self.jetstream.as_ref().is_some_and(answers)
     }

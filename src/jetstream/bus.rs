@@ -4,10 +4,10 @@ use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::Step;
 use crate::base::subject::{Name, Subject};
-use crate::routing::router::{InterestKey, Message, Origin, WITH_LINE_END};
+use crate::routing::router::{InterestKey, Message, Origin, WITH_CRLF};
 
 /// The lowest id of JetStream's internal subscriptions.
-pub const FIRST_ID: u32 = WITH_LINE_END;
+pub const FIRST_ID: u32 = WITH_CRLF;
 /// API requests.
 pub(crate) const API_ID: u32 = FIRST_ID;
 /// API requests with a domain prefix.

@@ -113,7 +113,7 @@ impl Jobs {
         snapshots.chain(restores).flatten().for_each(|id| bus.unsubscribe(id));
     }
 
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.ready.is_empty() && self.listings.is_empty()
     }
 }

@@ -309,7 +309,7 @@ impl JetStream {
 
     /// Whether the event loop may sleep.
     #[must_use]
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_idle(&self) -> bool {
         let is_compacting = self.is_compaction_ready();
         // A read of a lost record completes without I/O, so nothing would wake the loop.
         let has_loaded =
@@ -319,7 +319,7 @@ impl JetStream {
             && !(self.core.readers.has_ready() && self.is_serving)
             && !has_loaded
             && self.core.purged.is_empty()
-            && self.jobs.is_at_rest()
+            && self.jobs.is_idle()
             && !is_compacting
     }
 

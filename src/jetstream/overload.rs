@@ -121,7 +121,7 @@ mod tests {
         (0..1000).for_each(|_| process.send("$JS.API.DIRECT.GET.S.S", "", 0));
         process.write_all(&sim);
         process.end_turn();
-        assert!(process.jetstream.core.readers.has_ready() && !process.jetstream.is_at_rest());
+        assert!(process.jetstream.core.readers.has_ready() && !process.jetstream.is_idle());
         (0..10).for_each(|_| process.end_turn());
         assert!(!process.jetstream.core.readers.has_ready());
     }

@@ -8,7 +8,7 @@ use std::fmt;
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 
-use super::refusal;
+use super::diagnostics;
 
 /// The options of a CONNECT.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ impl Connect {
         let text = String::from_utf8_lossy(json);
         let mut parser = serde_json::Deserializer::from_str(&text);
         let read = parser.deserialize_any(OptionsVisitor(self)).and_then(|()| parser.end());
-        read.map_err(|error| ConnectError(refusal::of_json(&error, &text).into()))
+        read.map_err(|error| ConnectError(diagnostics::of_json(&error, &text).into()))
     }
 
     fn read_value<'de, A: MapAccess<'de>>(
@@ -169,7 +169,7 @@ impl<'de> Visitor<'de> for OptionsVisitor<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         while let Some(key) = map.next_key_seed(FoldedKey)? {
             self.0.read_value(&key, &mut map).map_err(|error| {
-                refusal::of_option(&error, &key).map_or(error, serde::de::Error::custom)
+                diagnostics::of_option(&error, &key).map_or(error, serde::de::Error::custom)
             })?;
         }
         Ok(())

@@ -60,7 +60,7 @@ pub fn trace_dest(block: &[u8]) -> Option<&[u8]> {
 }
 
 /// Whether a message is trace-only, and must not be delivered.
-pub fn is_probe(block: &[u8]) -> bool {
+pub fn is_trace_only(block: &[u8]) -> bool {
     let only = value(block, b"Nats-Trace-Only").unwrap_or_default();
     let is_set = ["1", "true", "on"].iter().any(|on| only.eq_ignore_ascii_case(on.as_bytes()));
     is_set && trace_dest(block).is_some()
@@ -202,9 +202,9 @@ mod tests {
         ] {
             let block =
                 format!("NATS/1.0\r\nNats-Trace-Dest:{dest}\r\nNats-Trace-Only:{only}\r\n\r\n");
-            assert_eq!(is_probe(block.as_bytes()), expected, "{block:?}");
+            assert_eq!(is_trace_only(block.as_bytes()), expected, "{block:?}");
         }
-        assert!(!is_probe(b"NATS/1.0\r\nNats-Trace-Only: true\r\n\r\n"));
+        assert!(!is_trace_only(b"NATS/1.0\r\nNats-Trace-Only: true\r\n\r\n"));
     }
 
     #[test]

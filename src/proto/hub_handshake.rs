@@ -173,7 +173,7 @@ impl HubConnect {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::leaf_handshake::{LeafConnect, LeafInfo, LeafJoined};
+    use crate::proto::leaf_handshake::{LeafBinding, LeafConnect, LeafInfo};
 
     #[test]
     fn connect_and_info_round_trip_between_leaf_and_hub() {
@@ -189,7 +189,7 @@ mod tests {
         let read = LeafConnect::parse(json).unwrap();
         assert_eq!((&*read.name, &*read.cluster, &*read.remote_account), ("SP", "SPK", "L"));
         let info = LeafInfo { server_name: "HUB".into(), client_id: 7, ..LeafInfo::default() };
-        let joined = Some(LeafJoined::to("A", false));
+        let joined = Some(LeafBinding::to("A", false));
         for info in [info.clone(), LeafInfo { joined, ..info }] {
             let mut out = Vec::new();
             info.encode(&mut out);

@@ -133,7 +133,7 @@ pub struct LeafInfo {
     pub ws_connect_urls: Vec<String>,
     /// The result of authentication; in the second INFO only.
     #[serde(flatten)]
-    pub joined: Option<LeafJoined>,
+    pub joined: Option<LeafBinding>,
 }
 
 /// This server's version and capabilities.
@@ -162,7 +162,7 @@ impl Default for LeafVersion {
 
 /// The account and permissions of an authenticated leaf node.
 #[derive(Clone, Debug, Default, Serialize)]
-pub struct LeafJoined {
+pub struct LeafBinding {
     connect_info: bool,
     /// The bound account.
     pub remote_account: String,
@@ -184,7 +184,7 @@ impl LeafInfo {
     }
 }
 
-impl LeafJoined {
+impl LeafBinding {
     /// A binding to an account, without restrictions.
     #[must_use]
     pub fn to(remote_account: &str, is_system: bool) -> Self {
@@ -240,7 +240,7 @@ mod tests {
             line.contains(r#""info_on_connect":true"#)
                 && !line.contains("connect_info\":true,\"remote")
         );
-        let joined = Some(LeafJoined::to("A", false));
+        let joined = Some(LeafBinding::to("A", false));
         let line = text(&LeafInfo { joined, ..LeafInfo::default() });
         assert!(line.contains(r#""connect_info":true,"remote_account":"A"}"#), "{line}");
     }

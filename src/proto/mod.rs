@@ -7,6 +7,7 @@
 
 pub mod client;
 pub mod connect;
+pub mod diagnostics;
 pub mod encode;
 pub mod gateway_handshake;
 pub mod headers;
@@ -17,6 +18,5 @@ mod line;
 pub mod mqtt;
 pub mod quote;
 pub mod redact;
-pub mod refusal;
 pub mod route;
 pub mod route_info;

@@ -19,7 +19,7 @@ use crate::config::{GLOBAL_ACCOUNT, Options};
 use crate::routing::router::Delivered;
 use crate::server::monitor::Source;
 use crate::shard::{
-    CALLOUT_ANSWERS, CalloutOutcome, CalloutRequest, InternalCommand, Scope, ShardCommand,
+    CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, Scope, ShardCommand,
 };
 
 use super::control::{Control, wall_clock};
@@ -49,7 +49,7 @@ impl Callouts {
 
     /// Removes callout responses from `messages` and completes their requests.
     pub(super) fn take_responses(&self, messages: &mut Vec<Delivered>) {
-        for response in messages.extract_if(.., |it| it.subscription == CALLOUT_ANSWERS) {
+        for response in messages.extract_if(.., |it| it.subscription == CALLOUT_RESPONSES) {
             let request = std::str::from_utf8(&response.subject).ok();
             let request = request.and_then(|subject| subject.strip_prefix(&*self.inbox));
             let waiting = request.and_then(|name| self.waiting.borrow_mut().remove(name));
@@ -95,7 +95,7 @@ impl Control {
             return;
         }
         self.send_to_first(ShardCommand::Internal(InternalCommand::Subscribe {
-            id: CALLOUT_ANSWERS,
+            id: CALLOUT_RESPONSES,
             account,
             subject: format!("{}*", self.callouts.inbox).into_bytes().into(),
             queue: None,

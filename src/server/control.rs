@@ -584,7 +584,7 @@ impl Source for Rc<Control> {
     async fn reports(&self, request: ReportRequest) -> Vec<ShardReport> {
         self.query_shards(|response| ShardCommand::Report {
             request: request.clone(),
-            answer: response,
+            respond: response,
         })
         .await
     }

@@ -67,11 +67,11 @@ pub(super) fn rules(
 
 /// The write limits of leaf connections, if they differ from those of clients.
 pub(super) fn writes(options: &Options) -> Option<WriteLimit> {
-    let own = options.leaf_writes;
+    let own = options.leaf_write_limit;
     let timeout = own.timeout.unwrap_or(options.write_timeout);
     (own != LeafWriteOptions::default()).then(|| WriteLimit {
         deadline: own.deadline.unwrap_or(options.write_deadline),
-        closes_late: timeout == WriteTimeout::Close,
+        closes_on_deadline: timeout == WriteTimeout::Close,
     })
 }
 

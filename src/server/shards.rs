@@ -242,15 +242,15 @@ fn run_shard<R: Ring>(
         let _ = shard_events.send(notice);
     }));
     let handshakes = start.handshakes.clone();
-    engine.set_shake_hands(Box::new(move |step| handshakes.submit(shard, step)));
+    engine.set_handshake_offload(Box::new(move |step| handshakes.submit(shard, step)));
     if let Some(jetstream) = jetstream {
-        engine.store(jetstream);
+        engine.start_jetstream(jetstream);
     }
     let mut loop_ = Shard::new(ring, engine);
     if let Some(listeners) = listeners {
         loop_.listen(listeners.clients, ListenerKind::Clients, shards);
         if let Some(routes) = listeners.routes {
-            let shards = route_shards(shards, start.options.has_neighbours());
+            let shards = route_shards(shards, start.options.has_leafs_or_gateways());
             loop_.listen(routes, ListenerKind::Routes, shards);
         }
         if let Some(websockets) = listeners.websockets {
@@ -285,8 +285,8 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
 
 /// The number of shards that serve routes. With leaf nodes or gateways it is one, so that a single
 /// shard prevents duplicate delivery.
-pub(super) const fn route_shards(shards: u16, has_neighbours: bool) -> u16 {
-    if has_neighbours { 1 } else { shards }
+pub(super) const fn route_shards(shards: u16, has_leafs_or_gateways: bool) -> u16 {
+    if has_leafs_or_gateways { 1 } else { shards }
 }
 
 /// The shard count. ARCHITECTURE.md explains the choice for `auto`.

@@ -204,7 +204,7 @@ impl Control {
         command: ClientCommand,
     ) -> Result<(), String> {
         let responses =
-            self.query_shards(|response| ShardCommand::Client { cid, command, answer: response });
+            self.query_shards(|response| ShardCommand::Client { cid, command, respond: response });
         if responses.await.contains(&true) {
             return Ok(());
         }

@@ -163,7 +163,7 @@ impl<R: Ring> Shard<R> {
         let acceptor = &mut self.acceptors[acceptor];
         let shard = ShardId(acceptor.next);
         acceptor.next = (acceptor.next + 1) % acceptor.shards;
-        self.engine.take_in(shard, socket, peer, acceptor.kind);
+        self.engine.assign_connection(shard, socket, peer, acceptor.kind);
     }
 
     fn accept_ended(&mut self, acceptor: usize, error: Option<Errno>) {

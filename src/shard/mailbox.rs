@@ -5,7 +5,7 @@ use ring::Token;
 use crate::base::ids::{ConnSlot, ShardId};
 use crate::conn;
 use crate::routing::mailbox::{
-    BatchedMessage, GroupLists, MessageBatch, ShardMessage, UnansweredRequest,
+    BatchedMessage, GroupLists, MessageBatch, RequestId, ShardMessage, UnansweredRequest,
 };
 use crate::routing::router::{Message, Origin, RemoteTarget, names};
 
@@ -25,7 +25,7 @@ pub(super) struct Incoming {
 
 impl Incoming {
     /// Whether everything has been read.
-    pub(super) const fn is_at_rest(&self) -> bool {
+    pub(super) const fn is_idle(&self) -> bool {
         !self.has_more
     }
 
@@ -36,11 +36,11 @@ impl Incoming {
 }
 
 /// Mailbox messages read per turn.
-const MESSAGES_A_TURN: usize = 256;
+const MESSAGES_PER_TURN: usize = 256;
 /// Batches read per turn, so that their output is flushed before more is queued.
-const BATCHES_A_TURN: usize = 8;
+const BATCHES_PER_TURN: usize = 8;
 /// Mailboxes get the turn's budget divided by this.
-const PARTS_FOR_MESSAGES: u64 = 2;
+const BUDGET_DIVISOR: u64 = 2;
 /// How often a queue message may be redirected between shards before it is dropped.
 const HOPS_MAX: u8 = 8;
 
@@ -52,8 +52,8 @@ impl Engine {
         while let Some(command) = self.mail.next_command() {
             self.on_command(command);
         }
-        self.budget.begin_part(self.options.work_a_turn / PARTS_FOR_MESSAGES);
-        for _ in 0..MESSAGES_A_TURN {
+        self.budget.begin_part(self.options.work_per_turn / BUDGET_DIVISOR);
+        for _ in 0..MESSAGES_PER_TURN {
             let Some((from, message)) = self.next_shard_message() else { return };
             if let ShardMessage::Batch(mut batch) = message {
                 self.on_batch(from, &mut batch);
@@ -62,7 +62,7 @@ impl Engine {
                     break;
                 }
                 batches += 1;
-                if batches == BATCHES_A_TURN {
+                if batches == BATCHES_PER_TURN {
                     break;
                 }
             } else {
@@ -108,12 +108,17 @@ impl Engine {
         }
     }
 
-    /// Posts the message that was just matched to the interested shards. With `asks`, they report
+    /// Posts the message that was just matched to the interested shards. With `needs_responder`, they report
     /// back if they have no responder.
-    pub(super) fn post_to_shards(&mut self, publisher: Token, asks: bool, message: &Message<'_>) {
+    pub(super) fn post_to_shards(
+        &mut self,
+        publisher: Token,
+        needs_responder: bool,
+        message: &Message<'_>,
+    ) {
         let targets = &self.router.targets;
         let shards = targets.all_shards();
-        let asks = asks.then(|| self.requests.number(shards.len()));
+        let request_id = needs_responder.then(|| self.requests.register(shards.len()));
         let (mut clients, mut routes) = (Vec::new(), Vec::new());
         for shard in shards.iter() {
             clients.clear();
@@ -130,7 +135,7 @@ impl Engine {
                 list.push(b' ');
             }
             let groups = GroupLists { clients: &clients, routes: &routes };
-            self.mail.post_message(shard, publisher, asks, message, groups);
+            self.mail.post_message(shard, publisher, request_id, message, groups);
         }
         self.counters.mailbox_out_msgs += 1;
     }
@@ -158,8 +163,8 @@ impl Engine {
             self.close_trace(traced);
             let redirected = self.redirect_unserved(from, &batched);
             let is_unanswered = delivery.has_no_recipient() && !redirected;
-            if let Some(number) = batched.source.asks.filter(|_| is_unanswered) {
-                self.report_no_responders(&batched, number);
+            if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
+                self.report_no_responders(&batched, id);
             }
             if self.is_share_used() {
                 break;
@@ -180,7 +185,7 @@ impl Engine {
         if batched.source.hops >= HOPS_MAX {
             return false;
         }
-        if batched.message.traced.is_some_and(|it| it.is_probe) {
+        if batched.message.traced.is_some_and(|it| it.is_trace_only) {
             return false;
         }
         let message = Message { traced: None, ..batched.message };
@@ -195,7 +200,7 @@ impl Engine {
             if let Some((shard, groups)) =
                 target.and_then(|target| GroupLists::remote(target, group))
             {
-                self.mail.pass_on(shard, batched, groups);
+                self.mail.redirect(shard, batched, groups);
                 self.relays.note(Upstream { shard: from, hops: batched.source.hops }, shard);
             }
         }
@@ -203,7 +208,7 @@ impl Engine {
     }
 
     /// Notifies the publisher's shard that its request had no responder here.
-    fn report_no_responders(&mut self, batched: &BatchedMessage<'_>, number: u32) {
+    fn report_no_responders(&mut self, batched: &BatchedMessage<'_>, id: RequestId) {
         let BatchedMessage { source, message } = batched;
         let Some(reply) = message.reply else { return };
         let request = UnansweredRequest {
@@ -211,7 +216,7 @@ impl Engine {
             account: message.account,
             subject: message.subject.into(),
             reply: reply.into(),
-            number,
+            id,
         };
         if source.home == self.mail.shard {
             self.on_no_responders(&request);
@@ -221,11 +226,11 @@ impl Engine {
     }
 
     fn on_no_responders(&mut self, request: &UnansweredRequest) {
-        let UnansweredRequest { publisher, account, subject, reply, number } = request;
-        if self.requests.is_settled(*number) && self.links.is_live(*publisher) {
+        let UnansweredRequest { publisher, account, subject, reply, id } = request;
+        if self.requests.is_settled(*id) && self.links.is_live(*publisher) {
             self.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
-            match self.answers.give_up(reply) {
+            match self.responses.cancel(reply) {
                 Some(ImportedRequest { account, subject, reply, .. }) => {
                     self.send_no_responders(slot, account, &reply, &subject);
                 }

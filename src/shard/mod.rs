@@ -54,9 +54,9 @@ use crate::routing::router::{Delivered, Router};
 
 pub use auth::callout::{CalloutOutcome, CalloutRequest};
 pub use control::events::{ClientChange, ClientEvent};
-pub use control::internal_client::{CALLOUT_ANSWERS, InternalCommand, Scope};
+pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, Scope};
 pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
-pub use handshake::tls::{HandshakeStep, HandshakeStepDone, Rate, ShakeHands};
+pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};
 
 /// The token of timers and operations that belong to no connection.
 const NO_CONNECTION: Token = Token::new(u32::MAX, 1);
@@ -120,7 +120,7 @@ pub struct Engine {
     barriers: subscriptions::cluster_barrier::Barriers,
     relays: subscriptions::shard_barrier::Relays,
     imports: accounts::jetstream_import::Imports,
-    answers: accounts::responses::PendingResponses,
+    responses: accounts::responses::PendingResponses,
     requests: pipeline::no_responders::Requests,
     jetstream_host: jetstream::host::JetStreamHost,
     traces: pipeline::message_trace::MessageTraces,
@@ -189,7 +189,7 @@ impl Engine {
             barriers: subscriptions::cluster_barrier::Barriers::default(),
             relays: subscriptions::shard_barrier::Relays::default(),
             imports: accounts::jetstream_import::Imports::default(),
-            answers: accounts::responses::PendingResponses::default(),
+            responses: accounts::responses::PendingResponses::default(),
             requests: pipeline::no_responders::Requests::default(),
             jetstream_host: jetstream::host::JetStreamHost::default(),
             traces: pipeline::message_trace::MessageTraces::default(),
@@ -235,7 +235,7 @@ impl Engine {
             Outcome::Sent { batch, bytes, error, copied, timely } => {
                 self.sent(token, io::flush::Sent { batch, bytes, error, copied, timely });
             }
-            Outcome::Writable => self.has_room(token),
+            Outcome::Writable => self.on_writable(token),
             Outcome::Connected { socket } => self.connected(token, Ok(socket)),
             Outcome::ConnectFailed { error } => self.connected(token, Err(error)),
             Outcome::File(outcome) => self.file_completed(token, outcome),
@@ -279,7 +279,7 @@ impl Engine {
     pub fn wait(&self) -> Duration {
         /// The maximum sleep.
         const LONGEST: Duration = Duration::from_secs(60);
-        if !self.is_at_rest() || self.sends.is_awaited() || self.accepting.is_closing() {
+        if !self.is_idle() || self.sends.is_awaited() || self.accepting.is_closing() {
             return Duration::ZERO;
         }
         let deadlines = [self.timers.next_deadline(), self.jetstream_host.next_deadline()];
@@ -288,25 +288,26 @@ impl Engine {
     }
 
     /// Whether no work is pending. A late stage of `end_turn` can create work for an earlier one.
-    fn is_at_rest(&self) -> bool {
-        let is_read = self.incoming.is_at_rest()
-            && self.routes.is_at_rest()
+    fn is_idle(&self) -> bool {
+        let is_read = self.incoming.is_idle()
+            && self.routes.is_idle()
             && self.starved.is_empty()
             && self.budget.is_empty()
             && self.teardowns.is_empty()
-            && self.jetstream_host.is_at_rest()
-            && self.mqtt.is_at_rest()
+            && self.jetstream_host.is_idle()
+            && self.mqtt.is_idle()
             && self.router.settled.is_empty()
-            && self.backpressure.is_at_rest();
-        let is_told =
-            self.events.is_empty() && self.leafs.is_at_rest() && self.gateways.is_at_rest();
-        is_read && is_told && !self.barriers.is_asked() && !self.links.has_dirty()
+            && self.backpressure.is_idle();
+        let is_sent = self.events.is_empty() && self.leafs.is_idle() && self.gateways.is_idle();
+        is_read && is_sent && !self.barriers.has_waiters() && !self.links.has_dirty()
     }
 
     /// Whether shutdown is complete.
     #[must_use]
     pub fn has_ended(&self) -> bool {
-        self.accepting.is_ending() && self.links.is_empty() && self.jetstream_host.is_durable()
+        self.accepting.is_shutting_down()
+            && self.links.is_empty()
+            && self.jetstream_host.is_durable()
     }
 
     /// Records the duration of a turn that ended at `clock`.

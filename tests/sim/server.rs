@@ -38,7 +38,7 @@ pub struct Config {
     pub auth_timeout: Duration,
     /// PONG waits for routes, of which there are none.
     pub barrier: bool,
-    pub work_a_turn: u64,
+    pub work_per_turn: u64,
 }
 
 impl Default for Config {
@@ -54,7 +54,7 @@ impl Default for Config {
             auth: AuthMethod::None,
             auth_timeout: Duration::from_secs(2),
             barrier: false,
-            work_a_turn: 1_000_000,
+            work_per_turn: 1_000_000,
         }
     }
 }
@@ -78,14 +78,14 @@ impl Config {
             timeout: self.auth_timeout,
         };
         EngineOptions {
-            takes_proxies: false,
+            accepts_proxy_protocol: false,
             tls: None,
             websocket: None,
             mqtt: None,
             leafnodes: None,
             gateways: None,
             has_hubs: false,
-            leaf_writes: None,
+            leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: self.max_payload,
                 max_control_line: 4096,
@@ -102,13 +102,13 @@ impl Config {
             ping_max: 2,
             auth: Arc::new(Authenticator::new(auth)),
             headers: true,
-            work_a_turn: self.work_a_turn,
+            work_per_turn: self.work_per_turn,
             info: InfoTemplate::new(&info),
             drop_for_slow: false,
             jetstream: None,
             max_closed: 10_000,
             trace: None,
-            closes_late: false,
+            closes_on_deadline: false,
             sublist_cache: true,
             server_name: "test".into(),
             server_id: "NSIM".into(),
@@ -244,7 +244,7 @@ impl Server {
                 ..ReportRequest::default()
             };
             let response = Box::new(move |report| responses.lock().unwrap().push(report));
-            self.send(shard, ShardCommand::Report { request, answer: response });
+            self.send(shard, ShardCommand::Report { request, respond: response });
         }
         let wanted = usize::from(self.shards);
         self.run_until("every shard reports", || responses.lock().unwrap().len() == wanted);

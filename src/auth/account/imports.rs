@@ -7,16 +7,16 @@ use crate::base::subject::{self, FilterBuf, SubjectBuf};
 
 /// The response policy of a service export.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Answers {
+pub struct ResponsePolicy {
     /// A request may have multiple responses (stream or chunked).
-    pub are_many: bool,
+    pub is_streamed: bool,
     /// The timeout for the first response, and between responses.
     pub threshold: Duration,
 }
 
-impl Default for Answers {
+impl Default for ResponsePolicy {
     fn default() -> Self {
-        Self { are_many: false, threshold: Duration::from_secs(120) }
+        Self { is_streamed: false, threshold: Duration::from_secs(120) }
     }
 }
 
@@ -82,9 +82,9 @@ pub struct ServiceImport {
     /// The exporting account.
     pub exporter: Box<str>,
     /// The export's response policy.
-    pub answers: Answers,
+    pub responses: ResponsePolicy,
     /// `share`: requests carry detailed client information.
-    pub is_informed: bool,
+    pub shares_client_info: bool,
     /// Message traces may cross the account boundary.
     pub allow_trace: bool,
     subject: Box<str>,
@@ -99,12 +99,12 @@ impl ServiceImport {
     /// The subjects do not form a reversible transform.
     pub fn new(exporter: &str, subject: &str, local: &str) -> Result<Self, String> {
         let outward = Transform::reversible(subject, local)?.reverse();
-        let (exporter, answers) = (exporter.into(), Answers::default());
+        let (exporter, responses) = (exporter.into(), ResponsePolicy::default());
         Ok(Self {
             exporter,
             subject: subject.into(),
-            answers,
-            is_informed: false,
+            responses,
+            shares_client_info: false,
             allow_trace: false,
             outward,
         })
@@ -112,8 +112,8 @@ impl ServiceImport {
 
     /// Sets the response policy and whether client information is shared.
     #[must_use]
-    pub fn with(self, answers: Answers, is_informed: bool) -> Self {
-        Self { answers, is_informed, ..self }
+    pub fn with(self, responses: ResponsePolicy, shares_client_info: bool) -> Self {
+        Self { responses, shares_client_info, ..self }
     }
 
     /// Sets `allow_trace`.

@@ -50,7 +50,7 @@ pub struct Account {
     /// Distributed tracing options.
     pub msg_trace: Option<MsgTrace>,
     /// The client connection limit and count.
-    pub seats: ConnectionQuota,
+    pub connections: ConnectionQuota,
     /// Maximum leaf node connections.
     pub leafs_max: Option<u32>,
 }
@@ -199,7 +199,7 @@ impl Accounts {
             streams: Vec::new(),
             services: Vec::new(),
             msg_trace: None,
-            seats: ConnectionQuota::default(),
+            connections: ConnectionQuota::default(),
             leafs_max: None,
         });
         id
@@ -235,7 +235,7 @@ impl Accounts {
         leafs: Option<u32>,
     ) {
         let account = &mut self.list[id.index()];
-        (account.seats.max, account.leafs_max) = (clients, leafs);
+        (account.connections.max, account.leafs_max) = (clients, leafs);
     }
 
     /// Sets an account's subject mappings.

@@ -84,13 +84,13 @@ impl Guard {
 
     /// Whether responding to `reply` requires a [recorded](Self::note_request) request.
     #[must_use]
-    pub fn awaits_answer(&self, reply: &[u8]) -> bool {
+    pub fn tracks_reply(&self, reply: &[u8]) -> bool {
         self.replies.is_some() && !self.permissions.may_publish(reply)
     }
 
     /// Records a delivered request, which permits responses to it.
     pub fn note_request(&mut self, reply: &[u8], now: Time) {
-        if self.awaits_answer(reply)
+        if self.tracks_reply(reply)
             && let Some(replies) = &mut self.replies
         {
             replies.expect(reply, now);

@@ -79,7 +79,7 @@ pub const fn may_have_prefix(subject: &[u8]) -> bool {
 /// Removes every `_GR_.<cluster>.<server>.` prefix. Each hop removes one, so they can be nested.
 #[must_use]
 pub fn strip_gateway_prefix(mut subject: &[u8]) -> &[u8] {
-    while let Some(rest) = subject::without_way(subject) {
+    while let Some(rest) = subject::without_gateway_prefix(subject) {
         subject = rest;
     }
     subject

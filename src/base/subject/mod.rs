@@ -145,7 +145,7 @@ pub fn delivered_as<'a>(
     match reply {
         // Called for every message; the first bytes rule out ordinary inboxes.
         Some(reply @ ([b'$', ..] | [b'_', b'G', ..])) => {
-            let reply = without_way(reply).unwrap_or(reply);
+            let reply = without_gateway_prefix(reply).unwrap_or(reply);
             match split_acknowledgement(reply) {
                 Some((reply, subject)) => (subject, Some(reply)),
                 None => (subject, Some(reply)),
@@ -156,22 +156,22 @@ pub fn delivered_as<'a>(
 }
 
 /// The length of the gateway reply prefix `_GR_.<cluster>.<server>.`.
-pub const WAY_LEN: usize = "_GR_.".len() + 2 * (WAY_HASH_LEN + 1);
+pub const GATEWAY_PREFIX_LEN: usize = "_GR_.".len() + 2 * (WAY_HASH_LEN + 1);
 /// The length of the cluster and server hashes in that prefix.
 pub const WAY_HASH_LEN: usize = 6;
 
 /// Strips one gateway reply prefix; `None` if there is none.
 #[must_use]
-pub fn without_way(subject: &[u8]) -> Option<&[u8]> {
-    let rest = subject.get(WAY_LEN..).filter(|rest| !rest.is_empty())?;
+pub fn without_gateway_prefix(subject: &[u8]) -> Option<&[u8]> {
+    let rest = subject.get(GATEWAY_PREFIX_LEN..).filter(|rest| !rest.is_empty())?;
     subject.starts_with(b"_GR_.").then_some(rest)
 }
 
 /// The cluster and server hashes of a gateway reply prefix.
 #[must_use]
 pub fn gateway_hashes(subject: &[u8]) -> Option<(&[u8], &[u8])> {
-    without_way(subject)?;
-    let hashes = &subject["_GR_.".len()..WAY_LEN];
+    without_gateway_prefix(subject)?;
+    let hashes = &subject["_GR_.".len()..GATEWAY_PREFIX_LEN];
     Some((&hashes[..WAY_HASH_LEN], &hashes[WAY_HASH_LEN + 1..][..WAY_HASH_LEN]))
 }
 

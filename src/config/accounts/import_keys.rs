@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::imports::{Export, Import, Kind};
-use crate::auth::account::imports::Answers;
+use crate::auth::account::imports::ResponsePolicy;
 use crate::base::subject;
 use crate::config::keys::{ConfigReader, decode};
 use crate::config::syntax::duration::{self, quote};
@@ -61,7 +61,8 @@ impl ConfigReader {
 
 fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
     let mut shared: Option<(Kind, String)> = None;
-    let (mut accounts, mut token_position, mut answers) = (Vec::new(), None, Answers::default());
+    let (mut accounts, mut token_position, mut responses) =
+        (Vec::new(), None, ResponsePolicy::default());
     let mut allow_trace = false;
     for (key, value) in node.entries() {
         let name = key.to_lowercase();
@@ -88,9 +89,9 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
             "account_token_position" => {
                 token_position = usize::try_from(decode::<i64>(value)?).ok().filter(|it| *it > 0);
             }
-            "response" | "response_type" => answers.are_many = response(value)?,
+            "response" | "response_type" => responses.is_streamed = response(value)?,
             "threshold" | "response_threshold" | "response_max_time" | "response_time" => {
-                answers.threshold = threshold(value)?;
+                responses.threshold = threshold(value)?;
             }
             "latency" => {
                 let text = "is not supported yet: remove it, and measure it in clients";
@@ -107,7 +108,7 @@ fn export(node: &Node) -> Result<Option<Export>, ConfigError> {
         accounts,
         needs_token: false,
         token_position,
-        answers,
+        responses,
         allow_trace,
     };
     Ok(shared.map(export))
@@ -146,7 +147,7 @@ fn threshold(node: &Node) -> Result<Duration, ConfigError> {
 
 fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
     let mut shared: Option<(Kind, String, String)> = None;
-    let (mut to, mut prefix, mut is_informed) = (None::<String>, None::<String>, false);
+    let (mut to, mut prefix, mut shares_client_info) = (None::<String>, None::<String>, false);
     let mut allow_trace = false;
     for (key, value) in node.entries() {
         match key.to_lowercase().as_str() {
@@ -160,7 +161,7 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
             }
             "to" => to = Some(decode(value)?),
             "prefix" => prefix = Some(decode(value)?),
-            "share" => is_informed = decode(value)?,
+            "share" => shares_client_info = decode(value)?,
             "allow_trace" if matches!(shared, Some((Kind::Service, ..))) => {
                 return Err(value.error("Detected allow_trace directive on a non-stream"));
             }
@@ -187,7 +188,7 @@ fn import(node: &Node) -> Result<Option<Import>, ConfigError> {
         subject,
         local,
         has_wildcard_prefix,
-        is_informed,
+        shares_client_info,
         allow_trace,
         is_activated: false,
     }))

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::AccountOptions;
-use crate::auth::account::imports::{Answers, ServiceImport, StreamImport};
+use crate::auth::account::imports::{ResponsePolicy, ServiceImport, StreamImport};
 use crate::base::subject;
 use crate::config::keys::ConfigReader;
 use crate::config::syntax::duration::quote;
@@ -49,7 +49,7 @@ pub(crate) struct Export {
     /// The token that must be the importing account's name, counted from 1.
     pub(crate) token_position: Option<usize>,
     /// Response type and threshold. Services only.
-    pub(crate) answers: Answers,
+    pub(crate) responses: ResponsePolicy,
     /// `allow_trace` of a service.
     pub(crate) allow_trace: bool,
 }
@@ -64,7 +64,7 @@ pub(crate) struct Import {
     pub(crate) local: String,
     pub(crate) has_wildcard_prefix: bool,
     /// `share`: requests carry detailed client information.
-    pub(crate) is_informed: bool,
+    pub(crate) shares_client_info: bool,
     /// `allow_trace` of a stream.
     pub(crate) allow_trace: bool,
     /// The import has a valid activation token.
@@ -182,7 +182,7 @@ impl Import {
                 .map(Resolved::Stream)
                 .map_err(|reason| mapped(&subject, &local, &reason)),
             Kind::Service => ServiceImport::new(&exporter.name, &self.subject, &self.local)
-                .map(|service| service.with(export.answers, self.is_informed))
+                .map(|service| service.with(export.responses, self.shares_client_info))
                 .map(|service| service.traced(export.allow_trace))
                 .map(Resolved::Service)
                 .map_err(|reason| mapped(&local, &subject, &reason)),

@@ -133,8 +133,8 @@ fn resolves_service_imports() {
         assert_eq!(diagnostics(&text), "", "{text}");
         let accounts = options(&text).unwrap().accounts;
         let [found] = &accounts[1].services[..] else { panic!("{accounts:?}") };
-        let answers = (found.answers.are_many, found.answers.threshold.as_secs());
-        assert_eq!((found.subject(), found.local(), answers), (subject, to, expected));
+        let responses = (found.responses.is_streamed, found.responses.threshold.as_secs());
+        assert_eq!((found.subject(), found.local(), responses), (subject, to, expected));
     }
     let adding = "x.conf:1:0: Error adding service import";
     let output = |imports: &str| diagnostics(&with(imports));

@@ -22,8 +22,8 @@ pub(crate) fn route_reply(
     if let Some(reply) = message.reply {
         add_reply_path(ctx, message.account, reply);
     }
-    let prefix =
-        subject::gateway_hashes(message.subject).zip(subject::without_way(message.subject));
+    let prefix = subject::gateway_hashes(message.subject)
+        .zip(subject::without_gateway_prefix(message.subject));
     let Some(((cluster, server), subject)) = prefix else { return false };
     let Ok(subject) = Subject::new(subject) else { return false };
     let Some(rules) = &ctx.options().gateways else { return false };
@@ -34,7 +34,7 @@ pub(crate) fn route_reply(
     let from_gateway = matches!(message.origin, Origin::Gateway { .. });
     if from_gateway && let Some(route) = route_to(ctx, server, message) {
         let parts = ctx.parts();
-        parts.router.hand_on(parts.links, route, message);
+        parts.router.forward_reply(parts.links, route, message);
         return true;
     }
     // The reply may match interest anywhere, including its origin cluster.

@@ -37,7 +37,7 @@ impl Gateways {
     }
 
     /// Whether no interest sync is in progress.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.syncs.is_empty()
     }
 

@@ -2,7 +2,7 @@
 
 use crate::auth::permissions::{Lists, Permissions};
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::proto::leaf_handshake::{LeafInfo, LeafJoined};
+use crate::proto::leaf_handshake::{LeafBinding, LeafInfo};
 use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
@@ -49,9 +49,9 @@ pub(super) fn login_info(
     ctx: &impl LeafContext,
     account: AccountId,
     permissions: Option<&Permissions>,
-) -> LeafJoined {
+) -> LeafBinding {
     let name = ctx.options().accounts.name(account);
-    let mut joined = LeafJoined::to(name, account == AccountId::SYSTEM);
+    let mut joined = LeafBinding::to(name, account == AccountId::SYSTEM);
     if let Some(rules) = permissions.map(Permissions::rules) {
         (joined.import, joined.export) = (lists(&rules.subscribe), lists(&rules.publish));
     }

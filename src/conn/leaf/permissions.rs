@@ -13,7 +13,7 @@ use crate::proto::hub_handshake::HubInfo;
 use crate::proto::route_info::SubjectRules;
 use crate::routing::outbound::LeafLink;
 use crate::routing::router::{
-    InterestKey, SESSIONS, is_of_sessions, is_of_streams, subjects_of_streams,
+    InterestKey, SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects,
 };
 
 use super::context::LeafContext;
@@ -23,7 +23,8 @@ use super::session::Leaf;
 
 /// Whether a subject or filter is barred from crossing a leaf node connection.
 pub(crate) fn is_local_only(leaf: &Leaf, account: AccountId, subject: &[u8]) -> bool {
-    is_of_streams(account, subject) || (leaf.has_local_mqtt_sessions && is_of_sessions(subject))
+    is_jetstream_subject(account, subject)
+        || (leaf.has_local_mqtt_sessions && is_mqtt_session_subject(subject))
 }
 
 /// The delivery restrictions of a leaf node, which apply whatever it subscribes to.
@@ -33,7 +34,7 @@ pub(super) fn link_rules(
     cluster_name: Option<SharedName>,
 ) -> LeafLink {
     let sessions = SESSIONS.iter().filter(|_| leaf.has_local_mqtt_sessions);
-    let denied = subjects_of_streams(account).chain(sessions.copied()).map(str::to_owned);
+    let denied = jetstream_subjects(account).chain(sessions.copied()).map(str::to_owned);
     LeafLink {
         cluster: leaf.cluster,
         cluster_name,

@@ -225,7 +225,7 @@ pub(super) fn on_step(ctx: &mut impl MqttContext, slot: ConnSlot, attempt: u16, 
             load_session(ctx, slot);
         }
         Some(Continuation::Restore) => restore_session(ctx, slot, account, reply),
-        Some(Continuation::Accept { is_known }) => accept(ctx, slot, is_known),
+        Some(Continuation::Accept { session_present }) => accept(ctx, slot, session_present),
         Some(Continuation::Send(packet)) => {
             ctx.send(slot, |out| out.extend_from_slice(&packet));
             read_retained(ctx, slot);
@@ -280,21 +280,21 @@ fn restore_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountI
     let earlier = found.and_then(|it| serde_json::from_slice::<Record>(&it.payload()).ok());
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     mqtt.record_seq = found.map_or(0, |message| message.seq);
-    let mut is_known = false;
+    let mut session_present = false;
     if let Some(mut earlier) = earlier {
         earlier.sanitize(&mqtt.hash);
         if earlier.id != mqtt.record.id {
             return fail(ctx, slot, "another client ID has the same hash");
         }
-        is_known = !earlier.is_clean && !mqtt.record.is_clean;
-        if is_known {
+        session_present = !earlier.is_clean && !mqtt.record.is_clean;
+        if session_present {
             let origin = std::mem::take(&mut mqtt.record.origin);
             mqtt.record = Record { origin, ..earlier };
         } else {
             remove_consumers(ctx, account, &earlier);
         }
     }
-    await_responses(ctx, slot, 1, Continuation::Accept { is_known });
+    await_responses(ctx, slot, 1, Continuation::Accept { session_present });
     save_session(ctx, slot, account);
 }
 
@@ -312,15 +312,15 @@ pub(super) fn save_session(ctx: &mut impl MqttContext, slot: ConnSlot, account: 
 }
 
 /// Sends CONNACK and restores the session's subscriptions.
-fn accept(ctx: &mut impl MqttContext, slot: ConnSlot, is_known: bool) {
+fn accept(ctx: &mut impl MqttContext, slot: ConnSlot, session_present: bool) {
     let Some(key) = session_key(ctx, slot) else { return };
     let offline = ctx.state_mut().offline.get_mut(&key.0).and_then(|it| it.remove(&key.1));
-    let offline = offline.filter(|_| is_known);
+    let offline = offline.filter(|_| session_present);
     if let Some(link) = ctx.links_mut().at_mut(slot) {
         link.mqtt = Some(offline.unwrap_or_default());
     }
     check_keep_alive(ctx, ctx.links().token(slot));
-    ctx.send(slot, |out| mqtt::connack(out, Connack::Accepted { is_known }));
+    ctx.send(slot, |out| mqtt::connack(out, Connack::Accepted { session_present }));
     restore_subscriptions(ctx, slot);
 }
 

@@ -17,7 +17,7 @@ use crate::base::subject::Subject;
 use crate::conn::Timer;
 use crate::proto::encode::single_line;
 use crate::proto::route::node_hash;
-use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
+use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF};
 
 use super::connect::{on_session_persisted, on_step, pause_if_blocked, resume_if_unblocked};
 use super::context::{MqttContext, account_at, mqtt_mut};
@@ -28,8 +28,8 @@ use super::session::Mqtt;
 
 /// Internal subscription ids: for this shard's responses, and for the acknowledgements of session
 /// records from any shard or server.
-const RESPONSES: u32 = WITH_LINE_END - 3;
-const TAKEOVERS: u32 = WITH_LINE_END - 4;
+const RESPONSES: u32 = WITH_CRLF - 3;
+const TAKEOVERS: u32 = WITH_CRLF - 4;
 /// Tokens of an acknowledgement subject that has no domain and account.
 const ACK_TOKENS: usize = 9;
 
@@ -183,7 +183,7 @@ pub(super) fn request_api(
     let body = [body.as_bytes(), b"\r\n"].concat();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
     ctx.publish_internal(&message);
-    if ctx.options().answers_jetstream() {
+    if ctx.options().serves_jetstream_alone() {
         return;
     }
     // In a cluster, API requests travel in the system account.

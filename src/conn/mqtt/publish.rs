@@ -12,7 +12,7 @@ use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::conn::{Disconnect, Ingested, Policy};
 use crate::proto::headers;
-use crate::proto::mqtt::{self, Answer, Publish, Qos, Refusal, topic};
+use crate::proto::mqtt::{self, AckKind, PacketError, Publish, Qos, topic};
 use crate::routing::router::mqtt::{FLAGS_HEADER, QOS_HEADER, RELEASE_HEADER, RETAINED, STORED};
 use crate::routing::router::{Message, Origin};
 
@@ -45,7 +45,7 @@ pub(super) fn on_publish_packet(
     packet: &Publish<'_>,
 ) -> Result<(), Disconnect> {
     let subject = topic::subject(packet.topic)
-        .map_err(|refusal| refuse_packet(ctx, slot, Refusal::Topic(refusal)))?;
+        .map_err(|refusal| refuse_packet(ctx, slot, PacketError::Topic(refusal)))?;
     if packet.payload.len() > ctx.publish_limits(slot).max_payload as usize {
         ctx.log_error(slot, "maximum payload exceeded");
         return Err(CloseReason::MaxPayloadExceeded.into());
@@ -57,7 +57,7 @@ pub(super) fn on_publish_packet(
     let message = Outgoing { subject: &subject, packet, id: None };
     let is_stored = publish_packet(ctx, slot, &message, Purpose::Stored);
     if packet.qos == Qos::AtLeastOnce {
-        queue_ack(ctx, slot, packet.id, Answer::Acknowledged, !is_stored);
+        queue_ack(ctx, slot, packet.id, AckKind::Acknowledged, !is_stored);
     }
     Ok(())
 }
@@ -171,14 +171,14 @@ fn stage_qos2(
     }
     let Some((account, staged)) = staging_subject(ctx, slot, packet.id) else { return Ok(()) };
     if !authorize_qos2(ctx, slot, subject) {
-        queue_ack(ctx, slot, packet.id, Answer::Received, true);
+        queue_ack(ctx, slot, packet.id, AckKind::Received, true);
         return Ok(());
     }
     let flags = format!("2{}", 4 | u8::from(packet.is_retained));
     let headers = [(QOS_HEADER, &*flags), (SUBJECT_HEADER, subject)];
     let reply = begin_request(ctx, slot, Purpose::Stored, packet.id);
     publish_with_headers(ctx, account, &staged, Some(&reply), &headers, packet.payload);
-    queue_ack(ctx, slot, packet.id, Answer::Received, false);
+    queue_ack(ctx, slot, packet.id, AckKind::Received, false);
     Ok(())
 }
 
@@ -194,7 +194,7 @@ fn staging_subject(
 }
 
 /// Queues a PUBACK or PUBREC. MQTT requires them in the order of the publishes.
-fn queue_ack(ctx: &mut impl MqttContext, slot: ConnSlot, id: u16, kind: Answer, is_done: bool) {
+fn queue_ack(ctx: &mut impl MqttContext, slot: ConnSlot, id: u16, kind: AckKind, is_done: bool) {
     if let Some(mqtt) = mqtt_mut(ctx, slot) {
         mqtt.pending_acks.push_back(PendingAck { id, kind, is_done });
     }
@@ -230,18 +230,23 @@ fn mark_stored(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
 }
 
 /// Handles PUBACK, PUBREC, PUBREL and PUBCOMP.
-pub(super) fn on_ack_packet(ctx: &mut impl MqttContext, slot: ConnSlot, kind: Answer, packet: u16) {
+pub(super) fn on_ack_packet(
+    ctx: &mut impl MqttContext,
+    slot: ConnSlot,
+    kind: AckKind,
+    packet: u16,
+) {
     let Some(account) = account_at(ctx, slot) else { return };
     match kind {
-        Answer::Acknowledged | Answer::Completed => {
+        AckKind::Acknowledged | AckKind::Completed => {
             let link = ctx.links_mut().at_mut(slot).and_then(|link| link.mqtt.as_mut());
             let ack = link.and_then(|link| link.answered(packet));
             if let Some(ack) = ack.filter(|ack| !ack.is_empty()) {
                 ack_delivery(ctx, account, &ack, b"");
             }
         }
-        Answer::Received => release_packet(ctx, slot, account, packet),
-        Answer::Released => {
+        AckKind::Received => release_packet(ctx, slot, account, packet),
+        AckKind::Released => {
             let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
             let reply = begin_request(ctx, slot, Purpose::Released, packet);
             let body = json!({ "last_by_subj": staged }).to_string();
@@ -260,7 +265,7 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
     });
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     let (Some(ack), Some(_)) = (ack, &mqtt.record.releases) else {
-        return ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Released, packet));
+        return ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Released, packet));
     };
     let subject = format!("$MQTT.out.pubrel.{}", mqtt.hash);
     let headers = [(RELEASE_HEADER, &*packet.to_string())];
@@ -274,7 +279,7 @@ fn release_packet(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId
 pub(super) fn on_released(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16, reply: &Reply) {
     let Some(stored) = &reply.message else {
         // A retransmitted PUBREL: the message is already published.
-        return ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
+        return ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
     };
     let block = stored.headers();
     let text =
@@ -302,7 +307,7 @@ fn complete_qos2(ctx: &mut impl MqttContext, slot: ConnSlot, packet: u16) {
     let Some((account, staged)) = staging_subject(ctx, slot, packet) else { return };
     let body = json!({ "filter": staged }).to_string();
     request_api(ctx, account, "STREAM.PURGE.$MQTT_qos2in", None, &body);
-    ctx.send(slot, |out| mqtt::acknowledge(out, Answer::Completed, packet));
+    ctx.send(slot, |out| mqtt::acknowledge(out, AckKind::Completed, packet));
 }
 
 /// The header that records the QoS of a publish.

@@ -8,7 +8,7 @@ use crate::base::close::{CloseReason, ErrorText};
 use crate::base::ids::ConnSlot;
 use crate::base::work;
 use crate::conn::{Disconnect, Phase, Session, Timer};
-use crate::proto::mqtt::{self, Connack, Packet, Refusal, Step};
+use crate::proto::mqtt::{self, Connack, Packet, PacketError, Step};
 
 use super::connect::{on_connect, pause_if_blocked};
 use super::context::{MqttContext, mqtt_mut};
@@ -58,10 +58,10 @@ pub(crate) fn max_packet_len(ctx: &impl MqttContext, client: &Session) -> usize 
 pub(super) fn refuse_packet(
     ctx: &mut impl MqttContext,
     slot: ConnSlot,
-    refusal: Refusal,
+    refusal: PacketError,
 ) -> Disconnect {
-    if let Some(answer) = refusal.answer() {
-        ctx.send(slot, |out| mqtt::connack(out, answer));
+    if let Some(ack) = refusal.connack() {
+        ctx.send(slot, |out| mqtt::connack(out, ack));
     }
     protocol_violation(ctx, slot, refusal)
 }
@@ -104,7 +104,7 @@ fn on_packet(
             return Err(protocol_violation(ctx, slot, "received a second CONNECT packet"));
         }
         Packet::Publish(publish) => return on_publish_packet(ctx, slot, publish),
-        Packet::Answer(answer, id) => on_ack_packet(ctx, slot, *answer, *id),
+        Packet::Ack(ack, id) => on_ack_packet(ctx, slot, *ack, *id),
         Packet::Subscribe { filters, .. } | Packet::Unsubscribe { filters, .. }
             if filters.count() > FILTERS_MAX =>
         {

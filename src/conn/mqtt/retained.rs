@@ -103,7 +103,7 @@ fn write_retained(ctx: &mut impl MqttContext, slot: ConnSlot, message: &Stored, 
         topic: &name,
         qos,
         is_retained: true,
-        is_repeated: false,
+        is_duplicate: false,
         id,
         size: payload.len(),
     };

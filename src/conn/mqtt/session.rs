@@ -6,7 +6,7 @@ use std::time::Duration;
 use ring::Time;
 
 use crate::proto::mqtt::record::Record;
-use crate::proto::mqtt::{Answer, Qos};
+use crate::proto::mqtt::{AckKind, Qos};
 
 /// The state of an MQTT connection from CONNECT on.
 #[derive(Debug, Default)]
@@ -73,7 +73,7 @@ pub enum Continuation {
     /// The session is persisted: send CONNACK.
     Accept {
         /// The Session Present flag.
-        is_known: bool,
+        session_present: bool,
     },
     /// Send this encoded SUBACK or UNSUBACK.
     Send(Vec<u8>),
@@ -85,7 +85,7 @@ pub struct PendingAck {
     /// The packet id.
     pub id: u16,
     /// PUBACK or PUBREC.
-    pub kind: Answer,
+    pub kind: AckKind,
     /// Whether it can be sent.
     pub is_done: bool,
 }

@@ -60,7 +60,7 @@ impl MqttState {
     }
 
     /// Whether no work is queued.
-    pub(crate) const fn is_at_rest(&self) -> bool {
+    pub(crate) const fn is_idle(&self) -> bool {
         self.responses.is_empty() && self.disconnected.is_empty()
     }
 

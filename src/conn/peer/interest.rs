@@ -67,7 +67,7 @@ impl SyncCursor {
     /// Advances by up to `max` entries.
     pub(crate) fn advance(&mut self, table: &LocalInterest, max: usize) -> SyncBatch {
         // The table may have shrunk since the last batch.
-        let end = table.places();
+        let end = table.slots();
         let start = self.next.min(end);
         self.next = end.min(start + max);
         SyncBatch { entries: start..self.next, is_last: self.next == end }

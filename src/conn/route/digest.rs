@@ -117,7 +117,7 @@ pub(super) fn on_digest(
     let Some(account) = account else { return Ok(()) };
     let lost = routes.retained.take(remote_id, lane, account, parts.now);
     let export = &parts.options.routes.export;
-    let same = lost.as_deref().and_then(|lost| lost.if_same(account, digest));
+    let same = lost.as_deref().and_then(|lost| lost.matching(account, digest));
     // Another shard may have retained it just before applying a reload.
     let same = same.filter(|same| same.iter().all(|one| export.permits(&one.subject)));
     if let Some(publisher) = parts.sessions.publisher_mut(slot) {

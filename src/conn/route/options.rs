@@ -18,7 +18,7 @@ impl Default for RouteOptions {
                 max_pending: 256 << 20,
                 write_deadline: Duration::from_secs(10),
             },
-            closes_late: false,
+            closes_on_deadline: false,
             auth_timeout: None,
             ping_interval: Duration::from_secs(30),
             ping_max: 2,
@@ -41,7 +41,7 @@ pub struct RouteOptions {
     /// The outbound buffer limits of one route.
     pub outbound: OutboundLimits,
     /// The same as for clients: `cluster.write_timeout: close`.
-    pub closes_late: bool,
+    pub closes_on_deadline: bool,
     /// The timeout for the CONNECT of an inbound route, if authentication is required.
     pub auth_timeout: Option<Duration>,
     /// The keepalive interval.

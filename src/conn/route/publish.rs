@@ -26,7 +26,7 @@ pub(crate) fn on_message(ctx: &mut impl RouteContext, slot: ConnSlot, frame: &Fr
     let groups = routed.queues.raw();
     let leafs = routed.origin.filter(|_| ctx.options().has_leafs());
     let leaf_cluster = leafs.and_then(|name| ctx.interest().origins.id_of(name));
-    let origin = Origin::Route { groups, passed_on: routed.queues_only, leaf_cluster };
+    let origin = Origin::Route { groups, is_redirected: routed.queues_only, leaf_cluster };
     let Some(message) = frame.message(account, origin, Policy::ROUTE) else { return };
     ctx.ingest(slot, Policy::ROUTE, &message);
 }
@@ -38,7 +38,7 @@ pub(super) fn cache_control_line(
     routed: &Routed<'_>,
     line: &[u8],
 ) {
-    let has_gateway_prefix = |subject: &[u8]| subject::without_way(subject).is_some();
+    let has_gateway_prefix = |subject: &[u8]| subject::without_gateway_prefix(subject).is_some();
     let crosses =
         has_gateway_prefix(routed.subject) || routed.reply.is_some_and(has_gateway_prefix);
     let is_plain = routed.header_len.is_none() && !routed.has_queue_list && !crosses;

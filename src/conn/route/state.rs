@@ -30,7 +30,7 @@ impl Routes {
     }
 
     /// Whether no work is left for the next turn.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         self.undecoded.is_empty() && self.syncs.is_empty() && self.resync_requests.is_empty()
     }
 

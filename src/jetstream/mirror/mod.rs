@@ -347,8 +347,13 @@ impl Stream {
         let header_len = copy_headers(&mut body, block, source.as_deref());
         body.extend_from_slice(payload);
         let origin = if is_mirror { Origin::Mirror(seq, delivery.time) } else { Origin::Source };
-        let arrival =
-            Arrival { subject: stored, header_len, body: body.into(), origin, is_probe: false };
+        let arrival = Arrival {
+            subject: stored,
+            header_len,
+            body: body.into(),
+            origin,
+            is_trace_only: false,
+        };
         let accepted = self.accept(core, bus, arrival)?;
         let is_near = delivery.pending < DIRECT_GET_LAG_MAX;
         if let Some(upstream) = self.upstreams.get_mut(&number) {

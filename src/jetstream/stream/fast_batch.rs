@@ -204,7 +204,7 @@ impl Stream {
             header_len,
             body,
             origin: Origin::Publisher,
-            is_probe: false,
+            is_trace_only: false,
         };
         match self.accept(core, bus, arrival) {
             Ok(accepted) => self.advance_fast(core, bus, reply, &part, &accepted),

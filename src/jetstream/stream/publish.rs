@@ -37,7 +37,7 @@ pub(crate) struct Arrival<'a> {
     pub(crate) body: Box<[u8]>,
     pub(crate) origin: Origin,
     /// A trace-only message, which is validated but not stored.
-    pub(crate) is_probe: bool,
+    pub(crate) is_trace_only: bool,
 }
 
 /// Where a message comes from.
@@ -123,7 +123,7 @@ impl Stream {
         }
         strip_request_info(&mut incoming);
         if let Some(traced) = incoming.traced {
-            return self.ingest_traced(core, bus, incoming, traced.is_probe);
+            return self.ingest_traced(core, bus, incoming, traced.is_trace_only);
         }
         if is_fast(incoming.reply.as_deref()) {
             return self.ingest_fast(core, bus, incoming);
@@ -142,7 +142,7 @@ impl Stream {
             header_len,
             body,
             origin: Origin::Publisher,
-            is_probe: false,
+            is_trace_only: false,
         };
         let accepted = self.accept(core, bus, arrival);
         self.arm(core);
@@ -221,7 +221,7 @@ impl Stream {
         bus: &mut dyn MessageBus,
         arrival: Arrival<'_>,
     ) -> Result<Accepted, ApiError> {
-        let Arrival { subject, header_len, body, origin, is_probe } = arrival;
+        let Arrival { subject, header_len, body, origin, is_trace_only } = arrival;
         let transformed = self.stored_subject(core, subject)?;
         let subject = transformed.as_deref().map_or(subject, Subject::as_bytes);
         let headers = PublishHeaders::of(&body[..header_len as usize]);
@@ -259,7 +259,7 @@ impl Stream {
         if has_interest {
             self.check_discard_new(subject, size, effects.rollup.is_some())?;
         }
-        if is_probe {
+        if is_trace_only {
             return Ok(Accepted { seq, is_duplicate: false, is_stored: has_interest, count: None });
         }
         let (body, count) = rewritten.map_or((body, None), |it| (it.body, it.count));

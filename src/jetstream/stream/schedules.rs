@@ -298,7 +298,7 @@ impl Stream {
                 header_len,
                 body,
                 origin: Origin::Schedule,
-                is_probe: false,
+                is_trace_only: false,
             };
             // Storing the message would advance the schedule, but interest retention may drop it.
             match (self.accept(core, bus, arrival), next) {

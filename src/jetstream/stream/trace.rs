@@ -17,7 +17,7 @@ impl Stream {
         core: &mut Core,
         bus: &mut dyn MessageBus,
         incoming: Delivered,
-        is_probe: bool,
+        is_trace_only: bool,
     ) {
         let Delivered { subject, header_len, body, .. } = &incoming;
         let renamed = self.stored_subject(core, subject).ok().flatten();
@@ -28,7 +28,7 @@ impl Stream {
             header_len: *header_len,
             body: body.clone(),
             origin: Origin::Publisher,
-            is_probe: true,
+            is_trace_only: true,
         };
         let accepted = self.accept(core, bus, arrival);
         let (subject, is_unwanted, error) = match &accepted {
@@ -41,7 +41,7 @@ impl Stream {
         let would_be_stored = error.is_empty();
         let (ts, stream) = (Time::from_nanos(core.now), self.config.name.clone());
         core.trace_event = Some(Step::Stream { ts, stream, subject, is_unwanted, error });
-        if !is_probe {
+        if !is_trace_only {
             // Later deliveries to consumers must not be traced.
             let (header_len, body) =
                 headers::with(&incoming.body, incoming.header_len, TRACE_DEST, TRACE_DISABLED);

@@ -346,11 +346,11 @@ fn only_a_c_may_become_connect() {
 }
 
 /// Parses fragmented input. Returns the operations and the final error, if any.
-fn run(pieces: &[&[u8]], max: usize) -> (Vec<String>, Option<ParseError>) {
+fn run(chunks: &[&[u8]], max: usize) -> (Vec<String>, Option<ParseError>) {
     let mut ops = Vec::new();
     let mut buffer = Vec::new();
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         match drain(&mut buffer, max, &mut ops) {
             Ok(()) => {}
             Err(error) => return (ops, Some(error)),
@@ -384,7 +384,7 @@ fn drain(buffer: &mut Vec<u8>, max: usize, ops: &mut Vec<String>) -> Result<(), 
 
 /// Mostly valid protocol, mixed with fragments and random bytes.
 fn stream() -> impl Strategy<Value = Vec<u8>> {
-    let piece = prop_oneof![
+    let chunk = prop_oneof![
         6 => prop::sample::select(vec![
             "PUB foo 5\r\nhello\r\n", "HPUB a.b r 3 5\r\nabcde\r\n", "SUB a.* q 1\r\n", "PING\r\n",
             "UNSUB 1 2\r\n", "PONG\n", "CONNECT {}\r\n", "+OK\r\n", "pub x y 0\n\r\n", "INFO {}\r\n",
@@ -395,7 +395,7 @@ fn stream() -> impl Strategy<Value = Vec<u8>> {
         ]).prop_map(|text| text.as_bytes().to_vec()),
         1 => prop::collection::vec(any::<u8>(), 0..12),
     ];
-    prop::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
+    prop::collection::vec(chunk, 0..12).prop_map(|chunks| chunks.concat())
 }
 
 proptest! {
@@ -414,8 +414,8 @@ proptest! {
         let mut cuts: Vec<_> = cuts.iter().map(|cut| cut.index(stream.len() + 1)).collect();
         cuts.extend([0, stream.len()]);
         cuts.sort_unstable();
-        let pieces: Vec<_> = cuts.windows(2).map(|w| &stream[w[0]..w[1]]).collect();
-        prop_assert_eq!(&run(&pieces, max), &whole);
+        let chunks: Vec<_> = cuts.windows(2).map(|w| &stream[w[0]..w[1]]).collect();
+        prop_assert_eq!(&run(&chunks, max), &whole);
     }
 
     #[test]

@@ -3,14 +3,14 @@
 //! [`next`] is stateless and parses a packet once it is complete. [`missing`] returns how many more
 //! bytes that takes.
 
-mod answers;
+mod encode;
 pub mod record;
 pub mod topic;
 
 #[cfg(test)]
 mod tests;
 
-pub use answers::{Connack, PublishHead, acknowledge, connack, pong, suback};
+pub use encode::{Connack, PublishHead, acknowledge, connack, pong, suback};
 
 use std::fmt;
 
@@ -58,7 +58,7 @@ pub enum Packet<'a> {
     /// PUBLISH.
     Publish(Publish<'a>),
     /// An acknowledgement and its packet id.
-    Answer(Answer, u16),
+    Ack(AckKind, u16),
     /// SUBSCRIBE.
     Subscribe {
         /// The id of the packet.
@@ -81,7 +81,7 @@ pub enum Packet<'a> {
 
 /// The acknowledgement packets of QoS 1 and 2.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum AckKind {
     /// PUBACK: a message of QoS 1 has arrived.
     Acknowledged,
     /// PUBREC: a message of QoS 2 has arrived.
@@ -92,7 +92,7 @@ pub enum Answer {
     Completed,
 }
 
-impl Answer {
+impl AckKind {
     /// The first byte of its packet.
     const fn head(self) -> u8 {
         match self {
@@ -131,7 +131,7 @@ pub struct Publish<'a> {
     /// The RETAIN flag.
     pub is_retained: bool,
     /// The DUP flag.
-    pub is_repeated: bool,
+    pub is_duplicate: bool,
     /// The id of the packet; 0 without one.
     pub id: u16,
     /// The payload.
@@ -149,7 +149,7 @@ impl<'a> Iterator for Filters<'a> {
     type Item = (&'a str, Qos);
 
     fn next(&mut self) -> Option<Self::Item> {
-        let mut rest = Rest(self.bytes);
+        let mut rest = Cursor(self.bytes);
         let filter = rest.text().ok()?;
         let qos = if self.has_levels { Qos::from_bits(rest.byte().ok()?)? } else { Qos::default() };
         self.bytes = rest.0;
@@ -165,12 +165,12 @@ pub enum Step<'a> {
     /// A whole packet, and its length in bytes.
     Packet(Packet<'a>, usize),
     /// A fatal protocol error.
-    Failed(Refusal),
+    Failed(PacketError),
 }
 
 /// An invalid packet, which closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum PacketError {
     /// The packet exceeds the size limit.
     TooLong,
     /// The contents do not match the Remaining Length.
@@ -178,7 +178,7 @@ pub enum Refusal {
     /// The packet type or its flags are invalid for a client.
     Unexpected(u8),
     /// A string is not valid UTF-8, or contains NUL.
-    NoText,
+    InvalidUtf8,
     /// A client of another protocol, or of an older version of this one.
     Protocol,
     /// An unsupported newer version; reported in CONNACK.
@@ -196,13 +196,13 @@ pub enum Refusal {
     /// A list of filters, or a filter, is empty.
     NoFilter,
     /// An invalid topic.
-    Topic(topic::Refusal),
+    Topic(topic::TopicError),
 }
 
-impl Refusal {
+impl PacketError {
     /// The CONNACK to send before closing, if any.
     #[must_use]
-    pub const fn answer(self) -> Option<Connack> {
+    pub const fn connack(self) -> Option<Connack> {
         match self {
             Self::Version(_) => Some(Connack::Version),
             Self::ClientId => Some(Connack::ClientId),
@@ -212,13 +212,13 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for PacketError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLong => f.write_str("maximum packet size exceeded"),
             Self::Truncated => f.write_str("packet is shorter than what it says"),
             Self::Unexpected(head) => write!(f, "unexpected packet {:#04x}", head),
-            Self::NoText => f.write_str("invalid utf8 in a text"),
+            Self::InvalidUtf8 => f.write_str("invalid utf8 in a text"),
             Self::Protocol => f.write_str("expected connect packet with protocol name \"MQTT\""),
             Self::Version(version) => write!(f, "unacceptable protocol version of {version}"),
             Self::ClientId => f.write_str("invalid client ID"),
@@ -227,7 +227,7 @@ impl fmt::Display for Refusal {
             Self::Qos => f.write_str("invalid QoS"),
             Self::NoId => f.write_str("packet identifier cannot be 0"),
             Self::NoFilter => f.write_str("packet must contain at least one topic filter"),
-            Self::Topic(refusal) => refusal.fmt(f),
+            Self::Topic(error) => error.fmt(f),
         }
     }
 }
@@ -243,15 +243,15 @@ pub fn missing(bytes: &[u8], max: usize) -> usize {
 }
 
 /// The length of the fixed header and the Remaining Length; `None` if incomplete.
-fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, Refusal> {
+fn frame(bytes: &[u8], max: usize) -> Result<Option<(usize, usize)>, PacketError> {
     let mut len = 0;
     for (at, byte) in bytes.iter().skip(1).take(LENGTH_BYTES).enumerate() {
         len |= usize::from(byte & 0x7f) << (7 * at);
         if byte & 0x80 == 0 {
-            return if len > max { Err(Refusal::TooLong) } else { Ok(Some((at + 2, len))) };
+            return if len > max { Err(PacketError::TooLong) } else { Ok(Some((at + 2, len))) };
         }
     }
-    if bytes.len() > LENGTH_BYTES { Err(Refusal::TooLong) } else { Ok(None) }
+    if bytes.len() > LENGTH_BYTES { Err(PacketError::TooLong) } else { Ok(None) }
 }
 
 /// Parses the first packet. `max` limits its Remaining Length.
@@ -260,55 +260,55 @@ pub fn next(bytes: &[u8], max: usize) -> Step<'_> {
     let (head_len, len) = match frame(bytes, max) {
         Ok(Some(frame)) => frame,
         Ok(None) => return Step::Incomplete,
-        Err(refusal) => return Step::Failed(refusal),
+        Err(error) => return Step::Failed(error),
     };
     let Some(contents) = bytes.get(head_len..head_len + len) else { return Step::Incomplete };
-    match packet(bytes[0], Rest(contents)) {
+    match packet(bytes[0], Cursor(contents)) {
         Ok(packet) => Step::Packet(packet, head_len + len),
-        Err(refusal) => Step::Failed(refusal),
+        Err(error) => Step::Failed(error),
     }
 }
 
-fn packet(head: u8, mut rest: Rest<'_>) -> Result<Packet<'_>, Refusal> {
-    let answer = |answer: Answer, mut rest: Rest<'_>| {
+fn packet(head: u8, mut rest: Cursor<'_>) -> Result<Packet<'_>, PacketError> {
+    let parse_ack = |ack: AckKind, mut rest: Cursor<'_>| {
         let id = rest.id()?;
         rest.end()?;
-        Ok(Packet::Answer(answer, id))
+        Ok(Packet::Ack(ack, id))
     };
     match head {
         0x10 => connect(rest).map(Packet::Connect),
         0x30..=0x3f => publish(head, rest).map(Packet::Publish),
-        0x40 => answer(Answer::Acknowledged, rest),
-        0x50 => answer(Answer::Received, rest),
-        0x62 => answer(Answer::Released, rest),
-        0x70 => answer(Answer::Completed, rest),
+        0x40 => parse_ack(AckKind::Acknowledged, rest),
+        0x50 => parse_ack(AckKind::Received, rest),
+        0x62 => parse_ack(AckKind::Released, rest),
+        0x70 => parse_ack(AckKind::Completed, rest),
         0x82 => Ok(Packet::Subscribe { id: rest.id()?, filters: filters(rest, true)? }),
         0xa2 => Ok(Packet::Unsubscribe { id: rest.id()?, filters: filters(rest, false)? }),
         0xc0 => rest.end().map(|()| Packet::Ping),
         0xe0 => rest.end().map(|()| Packet::Disconnect),
-        head => Err(Refusal::Unexpected(head)),
+        head => Err(PacketError::Unexpected(head)),
     }
 }
 
-fn publish(head: u8, mut rest: Rest<'_>) -> Result<Publish<'_>, Refusal> {
-    let qos = Qos::from_bits(head >> 1 & 3).ok_or(Refusal::Qos)?;
+fn publish(head: u8, mut rest: Cursor<'_>) -> Result<Publish<'_>, PacketError> {
+    let qos = Qos::from_bits(head >> 1 & 3).ok_or(PacketError::Qos)?;
     let topic = rest.text()?;
     let id = if qos == Qos::AtMostOnce { 0 } else { rest.id()? };
-    let (is_retained, is_repeated) = (head & 1 != 0, head & 8 != 0);
-    Ok(Publish { topic, qos, is_retained, is_repeated, id, payload: rest.0 })
+    let (is_retained, is_duplicate) = (head & 1 != 0, head & 8 != 0);
+    Ok(Publish { topic, qos, is_retained, is_duplicate, id, payload: rest.0 })
 }
 
-fn filters(mut rest: Rest<'_>, has_levels: bool) -> Result<Filters<'_>, Refusal> {
+fn filters(mut rest: Cursor<'_>, has_levels: bool) -> Result<Filters<'_>, PacketError> {
     let bytes = rest.0;
     while !rest.0.is_empty() {
         if rest.text()?.is_empty() {
-            return Err(Refusal::NoFilter);
+            return Err(PacketError::NoFilter);
         }
         if has_levels {
-            Qos::from_bits(rest.byte()?).ok_or(Refusal::Qos)?;
+            Qos::from_bits(rest.byte()?).ok_or(PacketError::Qos)?;
         }
     }
-    if bytes.is_empty() { Err(Refusal::NoFilter) } else { Ok(Filters { bytes, has_levels }) }
+    if bytes.is_empty() { Err(PacketError::NoFilter) } else { Ok(Filters { bytes, has_levels }) }
 }
 
 /// The flags of a CONNECT.
@@ -318,43 +318,43 @@ const WILL_RETAINED: u8 = 0x20;
 const PASSWORD: u8 = 0x40;
 const USER: u8 = 0x80;
 
-fn connect(mut rest: Rest<'_>) -> Result<Connect<'_>, Refusal> {
+fn connect(mut rest: Cursor<'_>) -> Result<Connect<'_>, PacketError> {
     if rest.text()? != "MQTT" {
-        return Err(Refusal::Protocol);
+        return Err(PacketError::Protocol);
     }
     let version = rest.byte()?;
     match version {
         4 => {}
-        5.. => return Err(Refusal::Version(version)),
-        _ => return Err(Refusal::Protocol),
+        5.. => return Err(PacketError::Version(version)),
+        _ => return Err(PacketError::Protocol),
     }
     let flags = rest.byte()?;
     let has = |flag: u8| flags & flag != 0;
-    let qos = Qos::from_bits(flags >> 3 & 3).ok_or(Refusal::Qos)?;
-    let is_will_odd = !has(WILL) && (qos != Qos::AtMostOnce || has(WILL_RETAINED));
-    if has(1) || is_will_odd || (has(PASSWORD) && !has(USER)) {
-        return Err(Refusal::Flags);
+    let qos = Qos::from_bits(flags >> 3 & 3).ok_or(PacketError::Qos)?;
+    let has_stray_will_flags = !has(WILL) && (qos != Qos::AtMostOnce || has(WILL_RETAINED));
+    if has(1) || has_stray_will_flags || (has(PASSWORD) && !has(USER)) {
+        return Err(PacketError::Flags);
     }
     let (is_clean, keep_alive) = (has(CLEAN), rest.number()?);
     let client_id = rest.text()?;
     // The client id becomes a subject token.
-    let is_odd = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
+    let is_invalid = |c: char| c.is_whitespace() || c.is_control() || matches!(c, '.' | '*' | '>');
     if (client_id.is_empty() && !is_clean)
-        || client_id.contains(is_odd)
+        || client_id.contains(is_invalid)
         || client_id.len() > topic::BOUNDS.bytes
     {
-        return Err(Refusal::ClientId);
+        return Err(PacketError::ClientId);
     }
     let mut will = None;
     if has(WILL) {
         let (topic, payload) = (rest.text()?, rest.bytes()?);
-        topic::check(topic).map_err(Refusal::Topic)?;
+        topic::check(topic).map_err(PacketError::Topic)?;
         let is_retained = has(WILL_RETAINED);
         will = Some(Publish { topic, qos, is_retained, payload, ..Publish::default() });
     }
     let user = if has(USER) { Some(rest.text()?) } else { None };
     if user == Some("") {
-        return Err(Refusal::EmptyUser);
+        return Err(PacketError::EmptyUser);
     }
     let password = if has(PASSWORD) { Some(rest.bytes()?) } else { None };
     rest.end()?;
@@ -362,36 +362,36 @@ fn connect(mut rest: Rest<'_>) -> Result<Connect<'_>, Refusal> {
 }
 
 /// A cursor over a packet's contents.
-struct Rest<'a>(&'a [u8]);
+struct Cursor<'a>(&'a [u8]);
 
-impl<'a> Rest<'a> {
-    fn byte(&mut self) -> Result<u8, Refusal> {
-        let (byte, rest) = self.0.split_first().ok_or(Refusal::Truncated)?;
+impl<'a> Cursor<'a> {
+    fn byte(&mut self) -> Result<u8, PacketError> {
+        let (byte, rest) = self.0.split_first().ok_or(PacketError::Truncated)?;
         self.0 = rest;
         Ok(*byte)
     }
 
-    fn number(&mut self) -> Result<u16, Refusal> {
+    fn number(&mut self) -> Result<u16, PacketError> {
         Ok(u16::from_be_bytes([self.byte()?, self.byte()?]))
     }
 
-    fn id(&mut self) -> Result<u16, Refusal> {
-        self.number().and_then(|id| if id == 0 { Err(Refusal::NoId) } else { Ok(id) })
+    fn id(&mut self) -> Result<u16, PacketError> {
+        self.number().and_then(|id| if id == 0 { Err(PacketError::NoId) } else { Ok(id) })
     }
 
-    fn bytes(&mut self) -> Result<&'a [u8], Refusal> {
+    fn bytes(&mut self) -> Result<&'a [u8], PacketError> {
         let len = self.number()?.into();
-        let (bytes, rest) = self.0.split_at_checked(len).ok_or(Refusal::Truncated)?;
+        let (bytes, rest) = self.0.split_at_checked(len).ok_or(PacketError::Truncated)?;
         self.0 = rest;
         Ok(bytes)
     }
 
-    fn text(&mut self) -> Result<&'a str, Refusal> {
-        let text = std::str::from_utf8(self.bytes()?).map_err(|_| Refusal::NoText)?;
-        if text.contains('\0') { Err(Refusal::NoText) } else { Ok(text) }
+    fn text(&mut self) -> Result<&'a str, PacketError> {
+        let text = std::str::from_utf8(self.bytes()?).map_err(|_| PacketError::InvalidUtf8)?;
+        if text.contains('\0') { Err(PacketError::InvalidUtf8) } else { Ok(text) }
     }
 
-    fn end(&self) -> Result<(), Refusal> {
-        if self.0.is_empty() { Ok(()) } else { Err(Refusal::Truncated) }
+    fn end(&self) -> Result<(), PacketError> {
+        if self.0.is_empty() { Ok(()) } else { Err(PacketError::Truncated) }
     }
 }

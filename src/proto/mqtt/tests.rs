@@ -3,7 +3,7 @@ use proptest::prelude::*;
 use super::*;
 
 #[track_caller]
-fn parse(hex: &str) -> Result<String, Refusal> {
+fn parse(hex: &str) -> Result<String, PacketError> {
     let bytes: Vec<u8> = hex.split(' ').map(|byte| u8::from_str_radix(byte, 16).unwrap()).collect();
     for cut in 0..bytes.len() {
         if next(&bytes[..cut], 1000) == Step::Incomplete {
@@ -36,7 +36,7 @@ fn valid_packets_are_parsed() {
     check(with_will, "user: Some(\"u\"), password: Some([112])");
     check("30 07 00 03 61 2f 62 68 69", "topic: \"a/b\", qos: AtMostOnce");
     check("32 09 00 03 61 2f 62 00 07 68 69", "id: 7, payload: [104, 105]");
-    check("40 02 00 07", "Answer(Acknowledged, 7)");
+    check("40 02 00 07", "Ack(Acknowledged, 7)");
     check("82 08 00 01 00 03 61 2f 23 01", "Subscribe { id: 1");
     check("a2 07 00 02 00 03 61 2f 23", "Unsubscribe { id: 2");
     check("c0 00", "Ping");
@@ -45,23 +45,23 @@ fn valid_packets_are_parsed() {
 
 #[test]
 fn malformed_packets_are_rejected() {
-    let check = |hex: &str, refusal: Refusal| assert_eq!(parse(hex), Err(refusal), "{hex}");
-    check("10 0e 00 04 4d 51 54 58 04 02 00 3c 00 02 63 31", Refusal::Protocol);
-    check("10 0e 00 04 4d 51 54 54 05 02 00 3c 00 02 63 31", Refusal::Version(5));
-    check("10 0e 00 04 4d 51 54 54 04 03 00 3c 00 02 63 31", Refusal::Flags);
-    check("10 0e 00 04 4d 51 54 54 04 42 00 3c 00 02 63 31", Refusal::Flags);
-    check("10 0e 00 04 4d 51 54 54 04 1e 00 3c 00 02 63 31", Refusal::Qos);
-    check("10 0c 00 04 4d 51 54 54 04 00 00 3c 00 00", Refusal::ClientId);
-    check("10 0e 00 04 4d 51 54 54 04 02 00 3c 00 02 63 2e", Refusal::ClientId);
-    check("10 0e 00 04 4d 51 54 54 04 82 00 3c 00 00 00 00", Refusal::EmptyUser);
-    check("36 07 00 03 61 2f 62 68 69", Refusal::Qos);
-    check("32 07 00 03 61 2f 62 00 00", Refusal::NoId);
-    check("82 02 00 01", Refusal::NoFilter);
-    check("82 05 00 01 00 00 00", Refusal::NoFilter);
-    check("82 05 00 01 00 01 61", Refusal::Truncated);
-    check("80 02 00 01", Refusal::Unexpected(0x80));
-    check("c0 ff ff ff ff", Refusal::TooLong);
-    check("30 05 00 03 61 ff 62", Refusal::NoText);
+    let check = |hex: &str, refusal: PacketError| assert_eq!(parse(hex), Err(refusal), "{hex}");
+    check("10 0e 00 04 4d 51 54 58 04 02 00 3c 00 02 63 31", PacketError::Protocol);
+    check("10 0e 00 04 4d 51 54 54 05 02 00 3c 00 02 63 31", PacketError::Version(5));
+    check("10 0e 00 04 4d 51 54 54 04 03 00 3c 00 02 63 31", PacketError::Flags);
+    check("10 0e 00 04 4d 51 54 54 04 42 00 3c 00 02 63 31", PacketError::Flags);
+    check("10 0e 00 04 4d 51 54 54 04 1e 00 3c 00 02 63 31", PacketError::Qos);
+    check("10 0c 00 04 4d 51 54 54 04 00 00 3c 00 00", PacketError::ClientId);
+    check("10 0e 00 04 4d 51 54 54 04 02 00 3c 00 02 63 2e", PacketError::ClientId);
+    check("10 0e 00 04 4d 51 54 54 04 82 00 3c 00 00 00 00", PacketError::EmptyUser);
+    check("36 07 00 03 61 2f 62 68 69", PacketError::Qos);
+    check("32 07 00 03 61 2f 62 00 00", PacketError::NoId);
+    check("82 02 00 01", PacketError::NoFilter);
+    check("82 05 00 01 00 00 00", PacketError::NoFilter);
+    check("82 05 00 01 00 01 61", PacketError::Truncated);
+    check("80 02 00 01", PacketError::Unexpected(0x80));
+    check("c0 ff ff ff ff", PacketError::TooLong);
+    check("30 05 00 03 61 ff 62", PacketError::InvalidUtf8);
 }
 
 #[test]
@@ -125,7 +125,7 @@ proptest! {
             topic: topic.as_bytes(),
             qos: Qos::ExactlyOnce,
             is_retained: true,
-            is_repeated: true,
+            is_duplicate: true,
             id,
             size: payload.len(),
         };
@@ -137,7 +137,7 @@ proptest! {
             topic: &topic,
             qos: Qos::ExactlyOnce,
             is_retained: true,
-            is_repeated: true,
+            is_duplicate: true,
             id,
             payload: &payload,
         };

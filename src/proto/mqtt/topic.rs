@@ -13,7 +13,7 @@ pub const BOUNDS: Bounds =
 
 /// Why a topic is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refusal {
+pub enum TopicError {
     /// It is empty.
     Empty,
     /// It has a character that subjects cannot have, or a level that is a wildcard of subjects.
@@ -26,7 +26,7 @@ pub enum Refusal {
     TooLong,
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for TopicError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::TooLong => "topic is too long or has too many levels",
@@ -42,26 +42,26 @@ impl fmt::Display for Refusal {
 ///
 /// # Errors
 /// If the topic name is invalid.
-pub fn check(topic: &str) -> Result<(), Refusal> {
+pub fn check(topic: &str) -> Result<(), TopicError> {
     if topic.contains(['+', '#']) {
-        return Err(Refusal::Wildcard);
+        return Err(TopicError::Wildcard);
     }
     check_levels(topic)
 }
 
-fn check_levels(topic: &str) -> Result<(), Refusal> {
+fn check_levels(topic: &str) -> Result<(), TopicError> {
     if topic.is_empty() {
-        return Err(Refusal::Empty);
+        return Err(TopicError::Empty);
     }
     // A dot takes two bytes in the subject.
     let len = topic.len() + topic.matches('.').count();
     if len > BOUNDS.bytes || topic.split('/').count() > BOUNDS.tokens {
-        return Err(Refusal::TooLong);
+        return Err(TopicError::TooLong);
     }
-    let is_odd = |c: char| c == ' ' || c.is_control();
+    let is_invalid = |c: char| c == ' ' || c.is_control();
     let is_wildcard = |level: &str| level == "*" || level == ">";
-    if topic.contains(is_odd) || topic.split('/').any(is_wildcard) {
-        return Err(Refusal::Character);
+    if topic.contains(is_invalid) || topic.split('/').any(is_wildcard) {
+        return Err(TopicError::Character);
     }
     Ok(())
 }
@@ -70,7 +70,7 @@ fn check_levels(topic: &str) -> Result<(), Refusal> {
 ///
 /// # Errors
 /// If the topic name is invalid.
-pub fn subject(topic: &str) -> Result<String, Refusal> {
+pub fn subject(topic: &str) -> Result<String, TopicError> {
     check(topic)?;
     Ok(tokens(topic))
 }
@@ -79,16 +79,16 @@ pub fn subject(topic: &str) -> Result<String, Refusal> {
 ///
 /// # Errors
 /// If the filter is invalid.
-pub fn filter(filter: &str) -> Result<String, Refusal> {
+pub fn filter(filter: &str) -> Result<String, TopicError> {
     check_levels(filter)?;
     let last = filter.split('/').count() - 1;
-    let is_odd = |(at, level): (usize, &str)| match level {
+    let is_invalid = |(at, level): (usize, &str)| match level {
         "#" => at != last,
         "+" => false,
         level => level.contains(['+', '#']),
     };
-    if filter.split('/').enumerate().any(is_odd) {
-        return Err(Refusal::Filter);
+    if filter.split('/').enumerate().any(is_invalid) {
+        return Err(TopicError::Filter);
     }
     Ok(tokens(filter))
 }

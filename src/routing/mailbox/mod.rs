@@ -11,6 +11,7 @@ mod inbound;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
@@ -88,7 +89,29 @@ pub enum ShardMessage {
     },
 }
 
-/// A [tracked](MessageSource::asks) request that had no responder.
+/// Correlates the no-responders reports for one request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestId {
+    /// It went to one shard, whose report is final.
+    SingleShard,
+    /// It went to several shards, all of which must report.
+    Tracked(NonZeroU32),
+}
+
+impl RequestId {
+    const fn encode(self) -> u32 {
+        match self {
+            Self::SingleShard => 0,
+            Self::Tracked(id) => id.get(),
+        }
+    }
+
+    fn decode(word: u32) -> Self {
+        NonZeroU32::new(word).map_or(Self::SingleShard, Self::Tracked)
+    }
+}
+
+/// A [tracked](MessageSource::request_id) request that had no responder.
 pub struct UnansweredRequest {
     /// The client that published it.
     pub publisher: Token,
@@ -99,7 +122,7 @@ pub struct UnansweredRequest {
     /// The reply subject.
     pub reply: SubjectBuf,
     /// The request id on the publisher's shard.
-    pub number: u32,
+    pub id: RequestId,
 }
 
 /// A listener of the server.
@@ -145,8 +168,8 @@ pub struct GroupLists<'a> {
 impl<'a> GroupLists<'a> {
     /// The shard and lists for one group's target; `None` for a connection of this shard.
     #[must_use]
-    pub const fn remote(place: RemoteTarget, group: &'a [u8]) -> Option<(ShardId, Self)> {
-        match place {
+    pub const fn remote(target: RemoteTarget, group: &'a [u8]) -> Option<(ShardId, Self)> {
+        match target {
             RemoteTarget::Shard(shard) => Some((shard, Self { clients: group, routes: &[] })),
             RemoteTarget::ShardRoutes(shard) => Some((shard, Self { clients: &[], routes: group })),
             RemoteTarget::Route(_) => None,
@@ -182,13 +205,13 @@ pub struct MessageSource {
     /// That shard.
     pub home: ShardId,
     /// It has disabled echo.
-    pub quiet: bool,
+    pub no_echo: bool,
     /// It is a route or gateway.
     pub routed: bool,
-    /// The request id, if a lack of responders must be reported; 0 if only one shard is involved.
-    pub asks: Option<u32>,
+    /// The request id, if a lack of responders must be reported.
+    pub request_id: Option<RequestId>,
     /// The message was redirected, and is only for the named queue groups.
-    pub passed_on: bool,
+    pub is_redirected: bool,
     /// How many shards have redirected it.
     pub hops: u8,
 }
@@ -200,9 +223,10 @@ const NONE: u32 = u32::MAX;
 
 impl MessageBatch {
     fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
-        let MessageSource { publisher, home, quiet, routed, asks, passed_on, hops } = source;
-        let is_probe = message.traced.is_some_and(|it| it.is_probe);
-        let flags = [quiet, routed, passed_on, is_probe];
+        let MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops } =
+            source;
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let flags = [no_echo, routed, is_redirected, is_trace_only];
         let flags = flags.iter().rev().fold(0, |flags, flag| flags << 1 | u32::from(*flag));
         let reply = message.reply.map(Subject::as_bytes).unwrap_or_default();
         let flags = flags | (message.principal as u32) << 4;
@@ -218,7 +242,7 @@ impl MessageBatch {
             groups.clients.len() as u32,
             message.header_len.unwrap_or(NONE),
             message.body.len() as u32,
-            asks.unwrap_or(NONE),
+            request_id.map_or(NONE, RequestId::encode),
             message.traced.map_or(NONE, |it| it.number),
         ];
         for word in head {
@@ -243,15 +267,17 @@ impl MessageBatch {
         let publisher = Token::new(word(), word());
         let [hops, flags, low, high] = word().to_le_bytes();
         let home = ShardId(u16::from_le_bytes([low, high]));
-        let [quiet, routed, passed_on, is_probe] = [1, 2, 4, 8].map(|flag| flags & flag != 0);
+        let [no_echo, routed, is_redirected, is_trace_only] =
+            [1, 2, 4, 8].map(|flag| flags & flag != 0);
         #[expect(clippy::cast_possible_truncation, reason = "it was written from 16 bits")]
         let account = AccountId(word() as u16);
         let route_groups = word();
-        let except = (quiet && home == here).then_some(ConnSlot::of(publisher));
-        let [subject, reply, groups, header_len, body, asks, traced] =
+        let except = (no_echo && home == here).then_some(ConnSlot::of(publisher));
+        let [subject, reply, groups, header_len, body, request_id, traced] =
             std::array::from_fn(|_| word());
-        let asks = (asks != NONE).then_some(asks);
-        let source = MessageSource { publisher, home, quiet, routed, asks, passed_on, hops };
+        let request_id = (request_id != NONE).then(|| RequestId::decode(request_id));
+        let source =
+            MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops };
         let mut part = |len: u32| {
             let (part, rest) = parts.split_at(len as usize);
             parts = rest;
@@ -267,12 +293,12 @@ impl MessageBatch {
             account,
             subject,
             reply,
-            origin: Origin::Shard { groups, route_groups, passed_on, routed, except },
+            origin: Origin::Shard { groups, route_groups, is_redirected, routed, except },
             principal: Principal::ALL[usize::from(flags >> 4)],
             header_len: (header_len != NONE).then_some(header_len),
             body: part(body),
             block: None,
-            traced: (traced != NONE).then_some(Traced { number: traced, is_probe }),
+            traced: (traced != NONE).then_some(Traced { number: traced, is_trace_only }),
         };
         Some((BatchedMessage { source, message }, self.bytes.len() - parts.len()))
     }
@@ -379,26 +405,27 @@ impl<C> Mailboxes<C> {
         }
     }
 
-    /// Posts a local publisher's message. See [`MessageSource::asks`].
+    /// Posts a local publisher's message. See [`MessageSource::request_id`].
     pub fn post_message(
         &mut self,
         shard: ShardId,
         publisher: Token,
-        asks: Option<u32>,
+        request_id: Option<RequestId>,
         message: &Message<'_>,
         groups: GroupLists<'_>,
     ) {
-        let quiet =
+        let no_echo =
             matches!(message.origin, Origin::Client { echo: false, .. } | Origin::Leaf { .. });
         // With gateways, all routes are on the first shard too.
         let routed = matches!(message.origin, Origin::Route { .. } | Origin::Gateway { .. });
-        let (home, passed_on) = (self.shard, message.origin.is_passed_on());
-        let source = MessageSource { publisher, home, quiet, routed, asks, passed_on, hops: 0 };
+        let (home, is_redirected) = (self.shard, message.origin.is_redirected());
+        let source =
+            MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops: 0 };
         self.post_from(shard, source, message, groups);
     }
 
     /// Redirects another shard's message to a shard that has a member of its queue group.
-    pub fn pass_on(
+    pub fn redirect(
         &mut self,
         shard: ShardId,
         batched: &BatchedMessage<'_>,
@@ -406,23 +433,30 @@ impl<C> Mailboxes<C> {
     ) {
         let hops = batched.source.hops.saturating_add(1);
         // A request that went to several shards is no longer tracked once it is redirected.
-        let asks = batched.source.asks.filter(|number| *number == 0);
-        let source = MessageSource { hops, asks, passed_on: true, ..batched.source };
+        let request_id = batched.source.request_id.filter(|id| *id == RequestId::SingleShard);
+        let source = MessageSource { hops, request_id, is_redirected: true, ..batched.source };
         self.post_from(shard, source, &batched.message, groups);
     }
 
     /// Redirects a route's message to another shard, for these queue groups only.
-    pub fn hand_on(
+    pub fn redirect_routed(
         &mut self,
         shard: ShardId,
         route: Token,
         message: &Message<'_>,
         groups: GroupLists<'_>,
     ) {
-        let (home, asks) = (self.shard, None);
-        let (quiet, routed, passed_on) = (false, true, true);
-        let source =
-            MessageSource { publisher: route, home, quiet, routed, asks, passed_on, hops: 0 };
+        let (home, request_id) = (self.shard, None);
+        let (no_echo, routed, is_redirected) = (false, true, true);
+        let source = MessageSource {
+            publisher: route,
+            home,
+            no_echo,
+            routed,
+            request_id,
+            is_redirected,
+            hops: 0,
+        };
         self.post_from(shard, source, message, groups);
     }
 

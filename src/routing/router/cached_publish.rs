@@ -48,15 +48,15 @@ pub(crate) struct Recipient {
 }
 
 impl CachedPublish {
-    /// Counts up to `most` complete messages with this line at the start of `bytes`. Returns the
+    /// Counts up to `limit` complete messages with this line at the start of `bytes`. Returns the
     /// count and the length of one message.
     #[must_use]
-    pub fn count(&self, bytes: &[u8], most: usize) -> (usize, usize) {
+    pub fn count(&self, bytes: &[u8], limit: usize) -> (usize, usize) {
         let (line, size) = (&self.bytes[..], self.size as usize);
         let stride = line.len() + size + 2;
         let mut count = 0;
         let mut rest = bytes;
-        while count < most
+        while count < limit
             && rest.len() >= stride
             && rest.starts_with(line)
             && rest[stride - 2] == b'\r'

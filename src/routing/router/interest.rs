@@ -75,7 +75,7 @@ impl Subscription {
     }
 
     /// Its queue group membership, if any.
-    fn seat(&self) -> Option<QueueMembership<'_>> {
+    fn membership(&self) -> Option<QueueMembership<'_>> {
         let client = match self.owner {
             Owner::Client(index) | Owner::Import(index) => Some(index),
             Owner::Internal(_)
@@ -99,7 +99,7 @@ impl Router {
         let id = SubscriptionId::at(entry.key());
         let InterestKey { account, subject, .. } = subscription.key();
         let member = Member { id, weight: subscription.weight };
-        self.sublists[account.index()].insert(subject, subscription.seat(), member);
+        self.sublists[account.index()].insert(subject, subscription.membership(), member);
         entry.insert(subscription);
         id
     }
@@ -108,7 +108,7 @@ impl Router {
     pub fn unsubscribe(&mut self, id: SubscriptionId) -> Option<Subscription> {
         let subscription = self.subscriptions.try_remove(id.index())?;
         let InterestKey { account, subject, .. } = subscription.key();
-        self.sublists[account.index()].remove(subject, subscription.seat(), id);
+        self.sublists[account.index()].remove(subject, subscription.membership(), id);
         Some(subscription)
     }
 
@@ -117,11 +117,11 @@ impl Router {
     pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
         let hash = hash_of(&self.hasher, (owner, key));
         let subscriptions = &self.subscriptions;
-        let is_it = |id: SubscriptionId| {
+        let is_match = |id: SubscriptionId| {
             let subscription = &subscriptions[id.index()];
             subscription.owner == owner && subscription.key() == key
         };
-        let found = self.foreign.find(hash, is_it);
+        let found = self.foreign.find(hash, is_match);
         match (found, weight) {
             (Some(id), 0) => {
                 self.foreign.remove(hash, id);
@@ -177,7 +177,7 @@ impl Router {
 
     /// The number of remote subscriptions.
     #[must_use]
-    pub fn foreign_len(&self) -> usize {
+    pub fn remote_len(&self) -> usize {
         self.foreign.len()
     }
 }
@@ -211,7 +211,7 @@ mod tests {
         assert_eq!(router.set_interest(route(2), a, 1), 0);
         assert_eq!(router.set_interest(route(1), q, 3), 0);
         assert_eq!(router.set_interest(route(1), q, 5), 3);
-        assert_eq!((router.foreign_len(), router.subscriptions.len()), (3, 3));
+        assert_eq!((router.remote_len(), router.subscriptions.len()), (3, 3));
         assert_eq!(router.set_interest(route(1), a, 0), 1);
         assert_eq!(router.set_interest(route(1), a, 0), 0);
         assert_eq!(router.interest_of(|owner| owner == route(1)).count(), 1);
@@ -221,6 +221,6 @@ mod tests {
             .filter_map(|id| router.unsubscribe(*id))
             .map(|sub| sub.weight)
             .collect();
-        assert_eq!((weights, router.foreign_len()), (vec![5], 1));
+        assert_eq!((weights, router.remote_len()), (vec![5], 1));
     }
 }

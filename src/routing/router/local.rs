@@ -142,19 +142,19 @@ impl LocalInterest {
 
     /// The number of slots, including vacant ones.
     #[must_use]
-    pub const fn places(&self) -> usize {
+    pub const fn slots(&self) -> usize {
         self.entries.len()
     }
 
     /// The entries in a range of slots.
-    pub fn range(&self, places: Range<usize>) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
-        let entries = self.entries.get(places).unwrap_or_default().iter().flatten();
+    pub fn range(&self, slots: Range<usize>) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
+        let entries = self.entries.get(slots).unwrap_or_default().iter().flatten();
         entries.map(|entry| (entry.key(), entry.sum))
     }
 
     /// All entries.
     pub fn iter(&self) -> impl Iterator<Item = (InterestKey<'_>, Sum)> {
-        self.range(0..self.places())
+        self.range(0..self.slots())
     }
 
     /// The number of entries.

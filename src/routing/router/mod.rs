@@ -11,15 +11,15 @@
 mod cached_publish;
 mod interest;
 mod local;
+mod local_subjects;
 pub mod mqtt;
-mod permitted;
+mod permission_cache;
 mod publish;
 mod queue_group;
 pub mod repeat;
 mod replies;
 mod retained;
 mod shadows;
-mod streams;
 #[cfg(test)]
 mod tests;
 mod traced;
@@ -40,10 +40,12 @@ use crate::routing::sublist::{Chosen, Sublist, SublistStats, Subscription};
 pub use cached_publish::CachedPublish;
 pub use interest::{InterestKey, WeightedInterest};
 pub use local::{LocalInterest, Part, Sum, must_announce};
+pub use local_subjects::{
+    SESSIONS, is_jetstream_subject, is_mqtt_session_subject, jetstream_subjects, stays_in_cluster,
+};
 pub use publish::Delivery;
 pub use replies::Replies;
 pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
-pub use streams::{SESSIONS, is_of_sessions, is_of_streams, stays_in_cluster, subjects_of_streams};
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 
 /// A message that is being published.
@@ -105,7 +107,7 @@ pub enum Origin<'a> {
         /// The queue groups to serve, separated by spaces.
         groups: &'a [u8],
         /// It was redirected, so only these groups receive it.
-        passed_on: bool,
+        is_redirected: bool,
         /// The id of the origin cluster, if it came from a leaf node.
         leaf_cluster: Option<u32>,
     },
@@ -128,7 +130,7 @@ pub enum Origin<'a> {
         /// The queue groups for this shard's routes, separated by spaces.
         route_groups: &'a [u8],
         /// It was redirected, so only these groups receive it.
-        passed_on: bool,
+        is_redirected: bool,
         /// It came from a route or gateway, and is not forwarded to routes.
         routed: bool,
         /// The publisher, if it is on this shard and has disabled echo.
@@ -155,14 +157,14 @@ fn words(groups: &[u8]) -> impl Iterator<Item = &[u8]> {
 impl Origin<'_> {
     /// Whether plain subscriptions get the message, too.
     const fn is_for_plain(&self) -> bool {
-        !self.is_passed_on()
+        !self.is_redirected()
     }
 
     /// Whether the message was redirected, and is only for the queue groups that it names.
     #[must_use]
-    pub const fn is_passed_on(&self) -> bool {
+    pub const fn is_redirected(&self) -> bool {
         match self {
-            Self::Route { passed_on, .. } | Self::Shard { passed_on, .. } => *passed_on,
+            Self::Route { is_redirected, .. } | Self::Shard { is_redirected, .. } => *is_redirected,
             Self::Client { .. } | Self::Leaf { .. } | Self::Gateway { .. } | Self::Internal => {
                 false
             }
@@ -170,10 +172,10 @@ impl Origin<'_> {
     }
 
     /// Whether the message came from another server and has already been redirected.
-    const fn has_wandered(&self) -> bool {
+    const fn was_redirected_remotely(&self) -> bool {
         match self {
-            Self::Route { passed_on, .. } => *passed_on,
-            Self::Shard { passed_on, routed, .. } => *passed_on && *routed,
+            Self::Route { is_redirected, .. } => *is_redirected,
+            Self::Shard { is_redirected, routed, .. } => *is_redirected && *routed,
             Self::Client { .. } | Self::Leaf { .. } | Self::Gateway { .. } | Self::Internal => {
                 false
             }
@@ -195,7 +197,7 @@ impl Origin<'_> {
     }
 
     /// Whether the message may go to other shards.
-    const fn may_cross(&self) -> bool {
+    const fn may_cross_shards(&self) -> bool {
         !matches!(self, Self::Shard { .. })
     }
 
@@ -209,7 +211,7 @@ impl Origin<'_> {
     }
 
     /// The connection that must not receive the message: a publisher without echo.
-    fn left_out(&self) -> Option<ConnSlot> {
+    fn excluded(&self) -> Option<ConnSlot> {
         match *self {
             Self::Client { slot, echo } => (!echo).then_some(slot),
             Self::Leaf { slot, .. } => Some(slot),
@@ -223,7 +225,7 @@ impl Origin<'_> {
 #[derive(Debug, Default)]
 pub struct RecipientLoad {
     /// At least one keeps up.
-    pub moving: bool,
+    pub has_fast: bool,
     /// The slow ones.
     pub slow: Vec<ConnSlot>,
     /// At least one has a full socket, so its messages stay in memory.
@@ -240,7 +242,7 @@ const LOAD_SLOW_MAX: usize = 64;
 impl RecipientLoad {
     /// Resets the state.
     pub fn clear(&mut self) {
-        (self.moving, self.refused) = (false, false);
+        (self.has_fast, self.refused) = (false, false);
         self.slow.clear();
         self.over.clear();
         self.congested = None;
@@ -249,7 +251,7 @@ impl RecipientLoad {
     fn note(&mut self, slot: ConnSlot, link: &Link, slow: bool) {
         self.refused |= link.refused;
         if !slow {
-            self.moving = true;
+            self.has_fast = true;
         } else if self.slow.last() != Some(&slot) && self.slow.len() < LOAD_SLOW_MAX {
             self.slow.push(slot);
         }
@@ -273,13 +275,13 @@ impl RecipientLoad {
     /// Whether one recipient at least keeps up, and no limit is near: the publisher need not wait.
     #[must_use]
     pub const fn is_light(&self) -> bool {
-        self.moving && !self.refused && self.over.is_empty() && self.congested.is_none()
+        self.has_fast && !self.refused && self.over.is_empty() && self.congested.is_none()
     }
 
     /// Whether there were recipients, and all of them are slow.
     #[must_use]
     pub fn all_slow(&self) -> bool {
-        !self.moving && !self.slow.is_empty()
+        !self.has_fast && !self.slow.is_empty()
     }
 }
 
@@ -334,7 +336,7 @@ impl RemoteTargets {
 }
 
 /// Internal subscriptions with this id or above receive bodies with their CRLF.
-pub const WITH_LINE_END: u32 = 1 << 31;
+pub const WITH_CRLF: u32 = 1 << 31;
 
 /// A message for an internal subscription.
 #[derive(Clone, Debug)]
@@ -430,7 +432,7 @@ pub struct Router {
     /// Gateway reply mappings.
     pub replies: Replies,
     /// Filters that route permissions deny for export.
-    kept_here: Vec<String>,
+    export_deny: Vec<String>,
     /// For picking members of queue groups.
     random: fastrand::Rng,
     /// Queue members that have rejected the current message.
@@ -470,7 +472,7 @@ impl Router {
             gateways: Vec::new(),
             has_gateways: false,
             replies: Replies::new(seed),
-            kept_here: Vec::new(),
+            export_deny: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
             refused: Vec::new(),
             scratch: Vec::new(),
@@ -494,17 +496,17 @@ impl Router {
 
     /// Sets the export deny list. It is checked per message, because wildcard interest can overlap
     /// it.
-    pub fn keep_here(&mut self, filters: &[String]) {
-        if self.kept_here != filters {
-            self.kept_here = filters.to_vec();
+    pub fn set_export_deny(&mut self, filters: &[String]) {
+        if self.export_deny != filters {
+            self.export_deny = filters.to_vec();
             // Cached recipients reflect the old filters.
             self.sublists.iter_mut().for_each(Sublist::invalidate);
         }
     }
 
     /// Whether a subject is denied for export to routes.
-    fn stays_here(&self, subject: &[u8]) -> bool {
-        self.kept_here.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
+    fn skips_routes(&self, subject: &[u8]) -> bool {
+        self.export_deny.iter().any(|filter| subject::matches(filter.as_bytes(), subject))
     }
 
     /// The accounts.

@@ -8,7 +8,7 @@ use crate::base::ids::{ConnSlot, SubscriptionId};
 use crate::base::subject::Subject;
 use crate::proto::encode::CRLF;
 use crate::proto::headers;
-use crate::proto::mqtt::{self, Answer, PublishHead, Qos, topic};
+use crate::proto::mqtt::{self, AckKind, PublishHead, Qos, topic};
 use crate::routing::outbound::{Link, SHARE_BYTES_MIN};
 
 use super::Message;
@@ -37,7 +37,7 @@ pub enum Source {
 }
 
 impl Source {
-    const fn letter(self) -> u8 {
+    const fn tag(self) -> u8 {
         match self {
             Self::Publishers => b'p',
             Self::Stream => b's',
@@ -48,12 +48,12 @@ impl Source {
     /// The sid of a subscription.
     #[must_use]
     pub fn sid(self, qos: Qos, subject: &str) -> Vec<u8> {
-        [&[self.letter(), b'0' + qos.bits()], subject.as_bytes()].concat()
+        [&[self.tag(), b'0' + qos.bits()], subject.as_bytes()].concat()
     }
 
     fn of(sid: &[u8]) -> Option<(Self, Qos)> {
         let all = [Self::Publishers, Self::Stream, Self::Releases];
-        let source = all.into_iter().find(|source| Some(&source.letter()) == sid.first())?;
+        let source = all.into_iter().find(|source| Some(&source.tag()) == sid.first())?;
         Some((source, Qos::from_bits(sid.get(1)?.checked_sub(b'0')?)?))
     }
 }
@@ -138,7 +138,7 @@ impl FanOut<'_> {
         if !topic::write(subject, &mut mqtt.topic) {
             return false;
         }
-        let (packet, is_repeated) = match qos {
+        let (packet, is_duplicate) = match qos {
             Qos::AtMostOnce => (0, false),
             // If no packet id is free, the consumer redelivers later.
             _ => match mqtt.number(ack.unwrap_or_default()) {
@@ -151,7 +151,7 @@ impl FanOut<'_> {
         let payload = &message.body[from as usize..message.body.len() - CRLF.len()];
         let size = payload.len();
         let head =
-            PublishHead { topic: &topic, qos, is_retained: false, is_repeated, id: packet, size };
+            PublishHead { topic: &topic, qos, is_retained: false, is_duplicate, id: packet, size };
         let shared = message.block.filter(|_| size >= SHARE_BYTES_MIN);
         let copied = if shared.is_some() { 0 } else { size };
         link.queue.write(pool, head.len_max() + copied, |out| {
@@ -178,16 +178,16 @@ impl FanOut<'_> {
         if let Some(mqtt) = &mut link.mqtt {
             mqtt.take(packet, ack);
         }
-        write_answer(link, pool, Answer::Released, packet);
+        write_ack(link, pool, AckKind::Released, packet);
         true
     }
 }
 
-fn write_answer(
+fn write_ack(
     link: &mut Link,
     pool: &mut crate::routing::outbound::Pool,
-    answer: Answer,
+    ack: AckKind,
     packet: u16,
 ) {
-    link.queue.write(pool, 4, |out| mqtt::acknowledge(out, answer, packet));
+    link.queue.write(pool, 4, |out| mqtt::acknowledge(out, ack, packet));
 }

@@ -12,11 +12,11 @@ use crate::routing::outbound::{
 };
 use crate::routing::sublist::{Chosen, Eligible, Member, Owner, Subscription};
 
+use super::local_subjects::{is_stored_here, stays_in_cluster};
+use super::shadows::Shadows;
 use super::{
     Delivered, Message, Offer, Origin, RecipientLoad, Refusal, RemoteTarget, RemoteTargets, Router,
-    WITH_LINE_END,
-    shadows::Shadows,
-    streams::{is_stored_here, stays_in_cluster},
+    WITH_CRLF,
 };
 
 /// The outcome of a message's delivery.
@@ -68,7 +68,7 @@ pub(super) struct FanOut<'a> {
     pub(super) refused: &'a mut Vec<Chosen>,
     pub(super) drop_for_slow: bool,
     /// The message must not be forwarded to routes.
-    pub(super) stays_here: bool,
+    pub(super) skips_routes: bool,
     /// Gateways to other clusters, the nearest first; `None` where the message goes to none.
     pub(super) gateways: Option<&'a [ConnSlot]>,
     /// The cluster of the leaf node that it came from.
@@ -83,7 +83,7 @@ pub(super) struct FanOut<'a> {
     /// Records delivery attempts, if tracing is on.
     pub(super) offers: Option<&'a mut Vec<Offer>>,
     /// The message is trace-only and is not delivered.
-    pub(super) is_probe: bool,
+    pub(super) is_trace_only: bool,
 }
 
 /// The capacity of the router's inbox. Further internal deliveries are dropped.
@@ -94,7 +94,7 @@ impl Router {
     /// group. Destinations on other shards are left in `targets`.
     pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
         self.targets.clear();
-        let heard = self.inbox.len();
+        let inbox_len = self.inbox.len();
         let (subject, reply) = message.subject.delivered_as(message.reply);
         let is_renamed = reply.map(|it| it.len()) != message.reply.map(|it| it.len());
         if is_renamed && let Some(reply) = message.reply {
@@ -102,7 +102,7 @@ impl Router {
         }
         // A hub sends its messages to each member of this server's cluster.
         let is_from_hub = leaf_of(links, &message.origin).is_some_and(|leaf| leaf.is_hub);
-        let stays_here = self.stays_here(message.subject) || is_from_hub;
+        let skips_routes = self.skips_routes(message.subject) || is_from_hub;
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
         self.work += work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
@@ -123,7 +123,7 @@ impl Router {
             now: self.now,
             refused: &mut self.refused,
             drop_for_slow: self.drop_for_slow,
-            stays_here,
+            skips_routes,
             gateways: (self.has_gateways && !is_from_hub).then_some(&self.gateways),
             leaf_cluster,
             renamed: is_renamed.then_some((subject, reply)),
@@ -131,15 +131,15 @@ impl Router {
             dropped: &mut self.dropped,
             bytes: 0,
             offers: (self.trace || message.traced.is_some()).then_some(&mut self.offers),
-            is_probe: message.traced.is_some_and(|it| it.is_probe),
+            is_trace_only: message.traced.is_some_and(|it| it.is_trace_only),
         };
         let servers_only = is_replication(message);
         let mut local = 0;
-        for (place, member) in plain.iter().enumerate() {
+        for (index, member) in plain.iter().enumerate() {
             local += u32::from(match fan_out.owner(*member) {
                 Some(Owner::Client(_) | Owner::Import(_)) if servers_only => false,
                 Some(Owner::Client(slot)) => {
-                    fan_out.publish_to_client(member.id, slot, message, place < matches.free())
+                    fan_out.publish_to_client(member.id, slot, message, index < matches.free())
                 }
                 Some(Owner::Import(slot)) => fan_out.publish_to_importer(member.id, slot, message),
                 Some(Owner::Leaf(_) | Owner::RouteLeafs(..)) if is_stored_here => false,
@@ -160,7 +160,7 @@ impl Router {
         let size = message.body.len() as u64;
         let bytes = size + local_bytes + u64::from(routes) * size;
         self.work += u64::from(local + routes) * work::DELIVERY + work::bytes(bytes);
-        let own = u32::try_from(self.inbox.len() - heard).unwrap_or(u32::MAX);
+        let own = u32::try_from(self.inbox.len() - inbox_len).unwrap_or(u32::MAX);
         Delivery { local: local - own, local_bytes, own, routes, shards: self.targets.all_shards() }
     }
 
@@ -183,17 +183,17 @@ impl Router {
                 .iter()
                 .filter(|(target, _)| *target == RemoteTarget::Route(*slot))
                 .map(|(_, name)| &**name);
-            let only = message.origin.is_passed_on();
+            let only = message.origin.is_redirected();
             let link = links.at(*slot);
             let is_leaf = link.is_some_and(|link| link.leaf.is_some());
             let is_gateway = link.is_some_and(|link| link.is_gateway);
-            let led;
+            let hop_body;
             let message = if message.traced.is_some() {
-                let Some((header_len, body)) = self.hops.lead(*slot, link, message) else {
+                let Some((header_len, body)) = self.hops.add_hop(*slot, link, message) else {
                     continue;
                 };
-                led = body;
-                &Message { header_len: Some(header_len), body: &led, block: None, ..*message }
+                hop_body = body;
+                &Message { header_len: Some(header_len), body: &hop_body, block: None, ..*message }
             } else {
                 message
             };
@@ -210,10 +210,10 @@ impl Router {
                 write_to_leaf(links, *slot, message, &names, limits, self.now)
             } else if is_gateway {
                 let (marks, load) = (&self.route_marks, &mut self.load);
-                let way =
+                let prefixed =
                     |reply: &Subject| self.replies.with_prefix(message.account, reply, self.now);
-                let way = message.reply.and_then(way);
-                let message = Message { reply: way.as_deref().or(message.reply), ..*message };
+                let prefixed = message.reply.and_then(prefixed);
+                let message = Message { reply: prefixed.as_deref().or(message.reply), ..*message };
                 write_to_route(links, *slot, &message, &names, marks, load)
             } else {
                 let (marks, load) = (&self.route_marks, &mut self.load);
@@ -224,11 +224,11 @@ impl Router {
     }
 
     /// Forwards a gateway reply over a route to the requester's server.
-    pub fn hand_on(&mut self, links: &mut LinkTable, slot: ConnSlot, answer: &Message<'_>) {
+    pub fn forward_reply(&mut self, links: &mut LinkTable, slot: ConnSlot, response: &Message<'_>) {
         let groups = std::iter::empty();
         let names =
             Names { accounts: &self.accounts, leafs: None, groups, only: false, has_plain: true };
-        write_to_route(links, slot, answer, &names, &self.route_marks, &mut self.load);
+        write_to_route(links, slot, response, &names, &self.route_marks, &mut self.load);
     }
 
     /// Picks a new target for a queue group without a local member. A server is written to
@@ -267,12 +267,12 @@ impl Router {
         message: &Message<'_>,
         group: &Name,
     ) -> Option<RemoteTarget> {
-        let stays_here = self.stays_here(message.subject);
+        let skips_routes = self.skips_routes(message.subject);
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let queue = matches.queues.iter().find(|queue| *queue.name == *group)?;
         let subscriptions = &self.subscriptions;
         // Members that are denied the message keep their interest, so it would loop forever.
-        if message.origin.has_wandered() && groups.has_clients(queue) {
+        if message.origin.was_redirected_remotely() && groups.has_clients(queue) {
             return None;
         }
         let target = |member: Member| match subscriptions.get(member.id.index())?.owner {
@@ -281,7 +281,7 @@ impl Router {
             Owner::Gateway(_) | Owner::ShardGateways(_) => None,
             Owner::Leaf(slot) => may_go_to_leaf(links, slot, message, Some(group))
                 .then_some(RemoteTarget::Route(slot)),
-            Owner::ShardRoutes(_) | Owner::Route(_) | Owner::RouteLeafs(..) if stays_here => None,
+            Owner::ShardRoutes(_) | Owner::Route(_) | Owner::RouteLeafs(..) if skips_routes => None,
             Owner::ShardRoutes(shard) => Some(RemoteTarget::ShardRoutes(shard)),
             Owner::Route(slot) | Owner::RouteLeafs(slot, _) => {
                 links.is_open(slot).then_some(RemoteTarget::Route(slot))
@@ -289,8 +289,8 @@ impl Router {
             Owner::Client(_) | Owner::Import(_) | Owner::Internal(_) => None,
         };
         let others = |member| target(member).is_some();
-        let takers = Eligible { clients: false, except: None, others };
-        target(groups.choose(queue, &takers, self.random.u64(..))?.member)
+        let eligible = Eligible { clients: false, except: None, others };
+        target(groups.choose(queue, &eligible, self.random.u64(..))?.member)
     }
 
     /// The sid of a client's plain subscription that matches a subject.
@@ -310,16 +310,16 @@ impl FanOut<'_> {
         self.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
     }
 
-    /// Delivers to a client, subject to limits and permissions. Returns whether it did. `is_free`
+    /// Delivers to a client, subject to limits and permissions. Returns whether it did. `is_permitted`
     /// means that the permission check is cached.
     pub(super) fn publish_to_client(
         &mut self,
         id: SubscriptionId,
         slot: ConnSlot,
         message: &Message<'_>,
-        is_free: bool,
+        is_permitted: bool,
     ) -> bool {
-        if message.origin.left_out() == Some(slot) {
+        if message.origin.excluded() == Some(slot) {
             return self.refuse(id, Refusal::NoEcho);
         }
         let subscription = &mut self.subscriptions[id.index()];
@@ -330,14 +330,14 @@ impl FanOut<'_> {
             return self.refuse(id, Refusal::Closed);
         };
         if link.mqtt.is_some() {
-            return if self.is_probe {
+            return if self.is_trace_only {
                 self.note_offer(id)
             } else {
                 self.publish_to_mqtt(id, slot, message)
             };
         }
         let (subject, reply) = self.renamed.unwrap_or((message.subject, message.reply));
-        if (!is_free || self.renamed.is_some())
+        if (!is_permitted || self.renamed.is_some())
             && let Some(guard) = link.guard.as_ref().filter(|guard| guard.is_filtered())
         {
             self.is_checked = true;
@@ -359,7 +359,7 @@ impl FanOut<'_> {
             self.overflowed.push(slot);
             return self.refuse(id, Refusal::Slow);
         }
-        if self.is_probe {
+        if self.is_trace_only {
             return self.note_offer(id);
         }
         subscription.delivered += 1;
@@ -386,7 +386,7 @@ impl FanOut<'_> {
     fn publish_to_other(&mut self, owner: Owner, message: &Message<'_>) -> bool {
         match owner {
             Owner::Internal(id) => return self.publish_to_server(id, message),
-            Owner::Shard(shard) | Owner::ShardLeafs(shard) if message.origin.may_cross() => {
+            Owner::Shard(shard) | Owner::ShardLeafs(shard) if message.origin.may_cross_shards() => {
                 self.targets.shards.insert(shard);
             }
             Owner::Leaf(slot) => {
@@ -402,14 +402,15 @@ impl FanOut<'_> {
                 }
             }
             Owner::ShardGateways(shard) => {
-                if message.origin.may_cross() && self.may_leave_cluster(message) {
+                if message.origin.may_cross_shards() && self.may_leave_cluster(message) {
                     self.targets.shards.insert(shard);
                 }
             }
-            Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if self.stays_here => {}
+            Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_)
+                if self.skips_routes => {}
             Owner::RouteLeafs(_, cluster) if self.leaf_cluster == Some(cluster) => {}
             Owner::ShardRoutes(shard)
-                if message.origin.may_cross() && message.origin.may_leave() =>
+                if message.origin.may_cross_shards() && message.origin.may_leave() =>
             {
                 self.targets.shards.insert(shard);
             }
@@ -442,18 +443,18 @@ impl FanOut<'_> {
     }
 
     /// Whether the inbox has capacity.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.inbox.len() < INBOX_MAX
     }
 
     /// Delivers to an internal subscription. Returns whether it did.
     pub(super) fn publish_to_server(&mut self, id: u32, message: &Message<'_>) -> bool {
         // Only streams understand trace-only messages. Other handlers would execute the request.
-        let is_for_stream = id >= WITH_LINE_END && !message.subject.starts_with(b"$JS.");
-        if !self.has_room() || (self.is_probe && !is_for_stream) {
+        let is_for_stream = id >= WITH_CRLF && !message.subject.starts_with(b"$JS.");
+        if !self.has_capacity() || (self.is_trace_only && !is_for_stream) {
             return false;
         }
-        let line_end = if id >= WITH_LINE_END { 0 } else { CRLF.len() };
+        let line_end = if id >= WITH_CRLF { 0 } else { CRLF.len() };
         let body = &message.body[..message.body.len() - line_end];
         self.inbox.push(Delivered {
             subscription: id,
@@ -557,7 +558,7 @@ pub(super) fn may_go_to_leaf(
         return false;
     };
     let Some(leaf) = &link.leaf else { return false };
-    if message.origin.left_out() == Some(slot)
+    if message.origin.excluded() == Some(slot)
         || leaf_cluster(links, &message.origin) == Some(leaf.cluster)
         || (leaf.is_hub && !message.origin.may_leave())
     {
@@ -565,7 +566,7 @@ pub(super) fn may_go_to_leaf(
     }
     // The limit excludes the CRLF.
     let size = message.body.len().saturating_sub(CRLF.len());
-    if leaf.max_payload.is_some_and(|most| size > most as usize) {
+    if leaf.max_payload.is_some_and(|limit| size > limit as usize) {
         return false;
     }
     let subject = message.subject;

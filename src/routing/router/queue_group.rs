@@ -44,8 +44,8 @@ enum Rank {
 }
 
 impl Allowed {
-    fn of(origin: &Origin<'_>, name: &[u8], stays_here: bool) -> Self {
-        let leaves = !stays_here;
+    fn of(origin: &Origin<'_>, name: &[u8], skips_routes: bool) -> Self {
+        let leaves = !skips_routes;
         let (here, shards, routes, shard_routes) = match *origin {
             Origin::Client { .. } | Origin::Internal => (true, true, leaves, leaves),
             Origin::Leaf { groups, .. } | Origin::Gateway { groups } => {
@@ -79,7 +79,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
         random: u64,
     ) -> bool {
-        let allowed = Allowed::of(&message.origin, &queue.name, self.stays_here);
+        let allowed = Allowed::of(&message.origin, &queue.name, self.skips_routes);
         if allowed.none() {
             return false;
         }
@@ -87,14 +87,14 @@ impl FanOut<'_> {
         let taken = self.draw(groups, queue, message, allowed, random);
         let taken = taken.or_else(|| self.draw(groups, queue, message, leafs, random));
         let taken = taken.or_else(|| self.draw_cluster(groups, queue, message, allowed, random));
-        let Some(taker) = taken else { return false };
+        let Some(selected) = taken else { return false };
         if !matches!(message.origin, Origin::Client { .. } | Origin::Internal) {
             self.targets.served.push(queue.name.clone());
         }
-        if let Taker::Remote(target) = taker {
+        if let Selected::Remote(target) = selected {
             self.targets.groups.push((target, queue.name.clone()));
         }
-        taker == Taker::Here
+        selected == Selected::Here
     }
 
     /// Finds the nearest other cluster that has a member.
@@ -105,7 +105,7 @@ impl FanOut<'_> {
         message: &Message<'_>,
         allowed: Allowed,
         random: u64,
-    ) -> Option<Taker> {
+    ) -> Option<Selected> {
         let gateways = self.gateways.filter(|_| allowed.gateways)?;
         let ranks = gateways.iter().map(|slot| Rank::Gateway(*slot)).chain([Rank::ShardGateways]);
         ranks
@@ -121,15 +121,15 @@ impl FanOut<'_> {
         message: &Message<'_>,
         allowed: Allowed,
         mut random: u64,
-    ) -> Option<Taker> {
+    ) -> Option<Selected> {
         let mut taken = None;
         while self.refused.len() < REFUSALS_MAX {
-            let except = message.origin.left_out();
-            let others = |member| self.may_take(member, allowed, queue, message);
+            let except = message.origin.excluded();
+            let others = |member| self.is_eligible(member, allowed, queue, message);
             let clients = allowed.here && allowed.rank == Rank::Clients;
-            let takers = Eligible { clients, except, others };
-            let Some(chosen) = groups.choose(queue, &takers, random) else { break };
-            taken = self.offer(&chosen, queue.is_free(), message);
+            let eligible = Eligible { clients, except, others };
+            let Some(chosen) = groups.choose(queue, &eligible, random) else { break };
+            taken = self.offer(&chosen, queue.is_permitted(), message);
             if taken.is_some() {
                 break;
             }
@@ -148,7 +148,7 @@ impl FanOut<'_> {
     }
 
     /// Whether a member that is not a client is eligible.
-    fn may_take(
+    fn is_eligible(
         &self,
         member: Member,
         allowed: Allowed,
@@ -161,7 +161,7 @@ impl FanOut<'_> {
             }
             Some(Owner::ShardGateways(_)) => {
                 allowed.rank == Rank::ShardGateways
-                    && message.origin.may_cross()
+                    && message.origin.may_cross_shards()
                     && self.may_leave_cluster(message)
             }
             Some(Owner::Leaf(slot)) => {
@@ -177,7 +177,7 @@ impl FanOut<'_> {
             }
             Some(Owner::ShardLeafs(_)) => allowed.rank == Rank::Leafs && allowed.shards,
             _ if allowed.rank != Rank::Clients => false,
-            Some(Owner::Internal(_)) => allowed.here && self.has_room(),
+            Some(Owner::Internal(_)) => allowed.here && self.has_capacity(),
             Some(Owner::Shard(_)) => allowed.shards,
             Some(Owner::ShardRoutes(_)) => allowed.shard_routes,
             // A closed route's teardown may be incomplete.
@@ -187,32 +187,37 @@ impl FanOut<'_> {
     }
 
     /// Tries to deliver to a member.
-    fn offer(&mut self, chosen: &Chosen, is_free: bool, message: &Message<'_>) -> Option<Taker> {
+    fn offer(
+        &mut self,
+        chosen: &Chosen,
+        is_permitted: bool,
+        message: &Message<'_>,
+    ) -> Option<Selected> {
         let member = chosen.member;
-        let is_given = match self.owner(member)? {
-            Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_free),
+        let is_delivered = match self.owner(member)? {
+            Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
             Owner::Import(slot) => self.publish_to_importer(member.id, slot, message),
             Owner::Internal(number) => self.publish_to_server(number, message),
             Owner::Shard(shard) | Owner::ShardLeafs(shard) | Owner::ShardGateways(shard) => {
-                return Some(Taker::Remote(RemoteTarget::Shard(shard)));
+                return Some(Selected::Remote(RemoteTarget::Shard(shard)));
             }
             Owner::ShardRoutes(shard) => {
-                return Some(Taker::Remote(RemoteTarget::ShardRoutes(shard)));
+                return Some(Selected::Remote(RemoteTarget::ShardRoutes(shard)));
             }
             Owner::Route(slot)
             | Owner::RouteLeafs(slot, _)
             | Owner::Leaf(slot)
             | Owner::Gateway(slot) => {
-                return Some(Taker::Remote(RemoteTarget::Route(slot)));
+                return Some(Selected::Remote(RemoteTarget::Route(slot)));
             }
         };
-        is_given.then_some(Taker::Here)
+        is_delivered.then_some(Selected::Here)
     }
 }
 
 /// The location of the selected member.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Taker {
+enum Selected {
     Here,
     Remote(RemoteTarget),
 }

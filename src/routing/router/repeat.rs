@@ -68,10 +68,11 @@ pub struct PublishTemplate<'a> {
 
 impl Router {
     /// Whether the cached subject has a gateway reply mapping.
-    pub fn has_way(&mut self, last: &CachedPublish) -> bool {
+    pub fn has_reply_mapping(&mut self, last: &CachedPublish) -> bool {
         let mut words = last.bytes.split(|byte| matches!(byte, b' ' | b'\t' | b'\r'));
         let subject = words.by_ref().filter(|word| !word.is_empty()).nth(1);
-        subject.is_some_and(|it| self.replies.way_of(last.account, it, self.now).is_some())
+        subject
+            .is_some_and(|it| self.replies.prefixed_subject(last.account, it, self.now).is_some())
     }
 
     /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
@@ -100,7 +101,7 @@ impl Router {
         template: &PublishTemplate<'_>,
     ) -> bool {
         let (subject, reply) = template.subject.delivered_as(template.reply);
-        let stays_here = template.routed || self.stays_here(template.subject);
+        let skips_routes = template.routed || self.skips_routes(template.subject);
         let is_kept = template.routed || stays_in_cluster(template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
         if !matches.queues.is_empty() && !template.routed {
@@ -113,7 +114,7 @@ impl Router {
             let (slot, is_route) = match subscription.owner {
                 Owner::Client(slot) if template.except == Some(slot) => continue,
                 Owner::Client(slot) => (slot, false),
-                Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if stays_here => {
+                Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if skips_routes => {
                     continue;
                 }
                 Owner::Gateway(_) | Owner::ShardGateways(_) if is_kept => continue,
@@ -140,7 +141,7 @@ impl Router {
                 if guard.withholds(subject, None) {
                     continue;
                 }
-                if reply.is_some_and(|reply| guard.awaits_answer(reply)) {
+                if reply.is_some_and(|reply| guard.tracks_reply(reply)) {
                     return false;
                 }
             }

@@ -61,7 +61,7 @@ impl Replies {
 
     /// Records a new subscription.
     pub fn note_interest(&mut self, account: AccountId, filter: &[u8], now: Time) {
-        self.forget_known(now);
+        self.expire_recent(now);
         if self.recent.len() == RECENT_MAX {
             self.all_until = now + KNOWN_AFTER;
         } else {
@@ -69,7 +69,7 @@ impl Replies {
         }
     }
 
-    fn forget_known(&mut self, now: Time) {
+    fn expire_recent(&mut self, now: Time) {
         while self.recent.front().is_some_and(|(until, ..)| *until <= now) {
             self.recent.pop_front();
         }
@@ -85,40 +85,42 @@ impl Replies {
         if self.recent.is_empty() && self.all_until <= now {
             return None;
         }
-        self.forget_known(now);
-        let is_it = |(_, of, filter): &(Time, AccountId, Box<[u8]>)| {
+        self.expire_recent(now);
+        let is_match = |(_, of, filter): &(Time, AccountId, Box<[u8]>)| {
             *of == account && subject::matches(filter, reply)
         };
-        let is_new = self.all_until > now || self.recent.iter().any(is_it);
-        let has_prefix = subject::without_way(reply).is_some();
+        let is_new = self.all_until > now || self.recent.iter().any(is_match);
+        let has_prefix = subject::without_gateway_prefix(reply).is_some();
         (is_new && !has_prefix).then(|| SubjectBuf::new([&*self.prefix, reply].concat()))?.ok()
     }
 
     /// Records the mapping of a prefixed reply subject that is being delivered.
     pub(super) fn expect(&mut self, account: AccountId, reply: &[u8], now: Time) {
-        let Some(plain) = subject::without_way(reply) else { return };
+        let Some(plain) = subject::without_gateway_prefix(reply) else { return };
         // Clients see an ack subject without its `@subject` suffix.
         let (_, plain) = subject::delivered_as(b"", Some(plain));
         let Some(plain) = plain else { return };
-        self.forget_old(now);
+        self.expire_mappings(now);
         let count = self.counts.entry(account).or_default();
         if *count == EXPECTED_MAX {
             return;
         }
-        let Ok(reply) = Subject::new(&reply[..subject::WAY_LEN + plain.len()]) else { return };
+        let Ok(reply) = Subject::new(&reply[..subject::GATEWAY_PREFIX_LEN + plain.len()]) else {
+            return;
+        };
         *count += 1;
         let (key, until) = (key(account, plain), now + KNOWN_AFTER);
         self.order.push_back((until, account, key.clone()));
         self.expected.insert(key, (reply.into(), until));
     }
 
-    fn forget_old(&mut self, now: Time) {
+    fn expire_mappings(&mut self, now: Time) {
         while self.order.front().is_some_and(|(until, ..)| *until <= now) {
-            self.forget_oldest();
+            self.remove_oldest();
         }
     }
 
-    fn forget_oldest(&mut self) {
+    fn remove_oldest(&mut self) {
         let Some((until, account, key)) = self.order.pop_front() else { return };
         self.counts.entry(account).and_modify(|count| *count -= 1);
         // It may have been renewed.
@@ -134,8 +136,13 @@ impl Replies {
     }
 
     /// The prefixed subject for a client's response, if it has a mapping.
-    pub fn way_of(&mut self, account: AccountId, subject: &[u8], now: Time) -> Option<SubjectBuf> {
-        self.forget_old(now);
+    pub fn prefixed_subject(
+        &mut self,
+        account: AccountId,
+        subject: &[u8],
+        now: Time,
+    ) -> Option<SubjectBuf> {
+        self.expire_mappings(now);
         self.expected.get(&key(account, subject)).map(|(reply, _)| reply.clone())
     }
 }
@@ -149,7 +156,7 @@ mod tests {
     use super::*;
 
     const G: AccountId = AccountId::GLOBAL;
-    const WAY: &[u8] = b"_GR_.NUmM6c.P6govl.";
+    const PREFIX: &[u8] = b"_GR_.NUmM6c.P6govl.";
 
     fn at(millis: u64) -> Time {
         Time::from_nanos(millis * 1_000_000)
@@ -158,12 +165,12 @@ mod tests {
     #[test]
     fn only_new_interest_needs_a_prefix() {
         let mut replies = Replies::new(7);
-        replies.set_prefix(WAY);
+        replies.set_prefix(PREFIX);
         assert_eq!(replies.with_prefix(G, b"in.1", at(0)), None);
         replies.note_interest(G, b"in.*", at(0));
         assert_eq!(
             replies.with_prefix(G, b"in.1", at(1999)).unwrap().to_vec(),
-            [WAY, b"in.1"].concat()
+            [PREFIX, b"in.1"].concat()
         );
         assert_eq!(replies.with_prefix(AccountId::SYSTEM, b"in.1", at(1)), None);
         assert_eq!(replies.with_prefix(G, b"out.1", at(1)), None);
@@ -173,7 +180,7 @@ mod tests {
     #[test]
     fn all_replies_are_prefixed_when_recent_interest_overflows() {
         let mut replies = Replies::new(7);
-        replies.set_prefix(WAY);
+        replies.set_prefix(PREFIX);
         for number in 0..=RECENT_MAX {
             replies.note_interest(G, format!("in.{number}").as_bytes(), at(5));
         }
@@ -185,14 +192,14 @@ mod tests {
     #[test]
     fn reply_mapping_expires() {
         let mut replies = Replies::new(7);
-        let way = [WAY, b"in.1"].concat();
+        let prefixed = [PREFIX, b"in.1"].concat();
         replies.expect(G, b"in.1", at(0));
         assert!(replies.is_empty(), "it has no prefix");
-        replies.expect(G, &way, at(0));
-        replies.expect(G, &way, at(1000));
-        assert_eq!(replies.way_of(G, b"in.1", at(2500)).unwrap().to_vec(), way);
-        assert_eq!(replies.way_of(AccountId::SYSTEM, b"in.1", at(2500)), None);
-        assert_eq!(replies.way_of(G, b"in.1", at(3000)), None);
+        replies.expect(G, &prefixed, at(0));
+        replies.expect(G, &prefixed, at(1000));
+        assert_eq!(replies.prefixed_subject(G, b"in.1", at(2500)).unwrap().to_vec(), prefixed);
+        assert_eq!(replies.prefixed_subject(AccountId::SYSTEM, b"in.1", at(2500)), None);
+        assert_eq!(replies.prefixed_subject(G, b"in.1", at(3000)), None);
         assert!(replies.is_empty());
     }
 
@@ -200,19 +207,28 @@ mod tests {
     fn ack_subject_is_mapped_without_its_suffix() {
         let mut replies = Replies::new(7);
         let ack = b"$JS.ACK.S.C.1.1.1.17.0";
-        replies.expect(G, &[WAY, ack, b"@s.a"].concat(), at(0));
-        assert_eq!(replies.way_of(G, ack, at(1)).unwrap().to_vec(), [WAY, ack].concat());
+        replies.expect(G, &[PREFIX, ack, b"@s.a"].concat(), at(0));
+        assert_eq!(
+            replies.prefixed_subject(G, ack, at(1)).unwrap().to_vec(),
+            [PREFIX, ack].concat()
+        );
     }
 
     #[test]
     fn reply_mappings_are_bounded() {
         let mut replies = Replies::new(7);
         for number in 0..EXPECTED_MAX + 10 {
-            replies.expect(G, &[WAY, format!("in.{number}").as_bytes()].concat(), at(0));
+            replies.expect(G, &[PREFIX, format!("in.{number}").as_bytes()].concat(), at(0));
         }
         assert_eq!((replies.expected.len(), replies.order.len()), (EXPECTED_MAX, EXPECTED_MAX));
-        assert_eq!(replies.way_of(G, format!("in.{EXPECTED_MAX}").as_bytes(), at(1)), None);
-        replies.expect(AccountId::SYSTEM, &[WAY, b"in.0"].concat(), at(0));
-        assert!(replies.way_of(AccountId::SYSTEM, b"in.0", at(1)).is_some(), "it is per account");
+        assert_eq!(
+            replies.prefixed_subject(G, format!("in.{EXPECTED_MAX}").as_bytes(), at(1)),
+            None
+        );
+        replies.expect(AccountId::SYSTEM, &[PREFIX, b"in.0"].concat(), at(0));
+        assert!(
+            replies.prefixed_subject(AccountId::SYSTEM, b"in.0", at(1)).is_some(),
+            "it is per account"
+        );
     }
 }

@@ -84,7 +84,7 @@ impl LostRoute {
 
     /// The interest in an account, if it matches the digest.
     #[must_use]
-    pub fn if_same(&self, account: AccountId, digest: &Digest) -> Option<&[WeightedInterest]> {
+    pub fn matching(&self, account: AccountId, digest: &Digest) -> Option<&[WeightedInterest]> {
         let wanted = self.accounts.get(&account)?;
         // The count detects most mismatches cheaply.
         if wanted.len() != digest.count as usize {
@@ -208,7 +208,7 @@ mod tests {
         assert!(kept.take("B", &LANE, ACCOUNT, now).is_none());
         assert!(kept.take("A", &RouteLane::Pool(2), ACCOUNT, now).is_none(), "another connection");
         let found = kept.take("A", &LANE, ACCOUNT, now).unwrap();
-        assert_eq!(found.if_same(ACCOUNT, &digest(&["b", "a"])).map(<[_]>::len), Some(2));
+        assert_eq!(found.matching(ACCOUNT, &digest(&["b", "a"])).map(<[_]>::len), Some(2));
         assert!(kept.take("A", &LANE, ACCOUNT, now).is_none(), "a second time");
         assert!(kept.take("A", &LANE, AccountId::SYSTEM, now).is_some(), "of another account");
     }
@@ -217,15 +217,15 @@ mod tests {
     fn only_identical_interest_matches_the_digest() {
         let lost = lost("A", &["a", "b"], Time::ZERO);
         for other in [&["a"][..], &["a", "b", "c"], &["a", "c"], &[]] {
-            assert_eq!(lost.if_same(ACCOUNT, &digest(other)), None, "{other:?}");
+            assert_eq!(lost.matching(ACCOUNT, &digest(other)), None, "{other:?}");
         }
-        assert_eq!(lost.if_same(AccountId::SYSTEM, &digest(&["a", "b"])), None);
+        assert_eq!(lost.matching(AccountId::SYSTEM, &digest(&["a", "b"])), None);
         let queued = [subscription("a", Some("q"), 2)].into();
         let lost = LostRoute::new("A", &LANE, queued, Time::ZERO);
         for (weight, same) in [(2, true), (3, false)] {
             let mut digest = Digest::new(9);
             digest.add(b"a", Some(b"q"), weight);
-            assert_eq!(lost.if_same(ACCOUNT, &digest).is_some(), same, "{weight}");
+            assert_eq!(lost.matching(ACCOUNT, &digest).is_some(), same, "{weight}");
         }
     }
 
@@ -246,7 +246,7 @@ mod tests {
         kept.take("A", &LANE, ACCOUNT, now);
         kept.insert(lost("A", &["a", "b"], now), now);
         let found = kept.take("A", &LANE, ACCOUNT, now).unwrap();
-        assert!(found.if_same(ACCOUNT, &digest(&["a", "b"])).is_some());
+        assert!(found.matching(ACCOUNT, &digest(&["a", "b"])).is_some());
         assert_eq!(kept.bytes, found.bytes);
     }
 

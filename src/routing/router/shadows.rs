@@ -68,7 +68,7 @@ impl Router {
 
     /// Whether a shadow's import has `allow_trace`.
     #[must_use]
-    pub fn is_traced_beyond(&self, shadow: SubscriptionId) -> bool {
+    pub fn allows_trace(&self, shadow: SubscriptionId) -> bool {
         self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
     }
 
@@ -109,12 +109,12 @@ impl FanOut<'_> {
         let Some(shadow) = self.shadows.by_id.get(&id) else { return false };
         let Some(subject) = shadow.import.rename(message.subject) else { return false };
         let message = Message { subject: &subject, ..*message };
-        let is_given = self.publish_to_client(shadow.of, slot, &message, false);
+        let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
         if message.traced.is_some()
             && let Some(offer) = self.offers.as_mut().and_then(|offers| offers.last_mut())
         {
             (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
         }
-        is_given
+        is_delivered
     }
 }

@@ -16,7 +16,7 @@ pub struct Traced {
     /// The trace id on this shard; 0 if the trace is not reported.
     pub number: u32,
     /// `Nats-Trace-Only` is set.
-    pub is_probe: bool,
+    pub is_trace_only: bool,
 }
 
 /// A delivery attempt.
@@ -78,7 +78,7 @@ pub struct Hop {
     /// The hop id.
     pub name: String,
     /// The message is trace-only and was withheld, because the peer would deliver it.
-    pub is_kept_back: bool,
+    pub is_withheld: bool,
 }
 
 impl Hops {
@@ -89,7 +89,7 @@ impl Hops {
 
     /// Records a hop. Returns the header length and body with `Nats-Trace-Hop` set, or `None` if
     /// the message is withheld.
-    pub(super) fn lead(
+    pub(super) fn add_hop(
         &mut self,
         slot: ConnSlot,
         link: Option<&Link>,
@@ -98,12 +98,12 @@ impl Hops {
         self.count += 1;
         let dot = if self.from.is_empty() { "" } else { "." };
         let name = format!("{}{dot}{}", self.from, self.count);
-        let is_probe = message.traced.is_some_and(|it| it.is_probe);
-        let is_kept_back = is_probe && link.is_none_or(|link| !link.supports_trace_only);
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        let is_withheld = is_trace_only && link.is_none_or(|link| !link.supports_trace_only);
         let header_len = message.header_len.unwrap_or(0);
-        let led = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
-        self.sent.push(Hop { slot, name, is_kept_back });
-        (!is_kept_back).then_some(led)
+        let hop_body = headers::with(message.body, header_len, headers::TRACE_HOP, name.as_bytes());
+        self.sent.push(Hop { slot, name, is_withheld });
+        (!is_withheld).then_some(hop_body)
     }
 }
 

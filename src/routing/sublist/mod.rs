@@ -416,7 +416,7 @@ impl Matches {
 impl QueueMatch {
     /// Whether no member needs a permission check.
     #[must_use]
-    pub const fn is_free(&self) -> bool {
+    pub const fn is_permitted(&self) -> bool {
         self.is_permitted
     }
 }

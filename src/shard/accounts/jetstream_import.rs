@@ -13,7 +13,7 @@ use ring::{Time, Token};
 
 use super::request_info::Disclosure;
 use super::responses::ImportedRequest;
-use crate::auth::account::imports::Answers;
+use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::permissions::Principal;
 use crate::base::api::{self, JsOp};
 use crate::base::ids::{AccountId, ConnSlot};
@@ -26,8 +26,8 @@ use crate::shard::Engine;
 /// Requests of one account that may wait for a retry.
 const DEFERRED_MAX: usize = 1024;
 /// The retry interval, and the maximum number of attempts.
-const AGAIN_AFTER: Duration = Duration::from_millis(20);
-const TRIES: u32 = 6;
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
+const ATTEMPTS_MAX: u32 = 6;
 const PREFIX: &[u8] = b"$JS.API.";
 
 /// A request to a stream or consumer whose interest has not arrived yet.
@@ -38,7 +38,7 @@ struct Deferred {
     reply: SubjectBuf,
     header_len: Option<u32>,
     body: Box<[u8]>,
-    tries: u32,
+    attempts: u32,
 }
 
 /// Deferred JetStream requests.
@@ -67,7 +67,7 @@ impl Engine {
     pub(crate) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
         account != AccountId::SYSTEM
             && self.options.accounts.get(account).jetstream
-            && !self.options.answers_jetstream()
+            && !self.options.serves_jetstream_alone()
             && is_imported(subject)
     }
 
@@ -89,14 +89,14 @@ impl Engine {
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
         let subject = message.subject;
-        self.note_step(message.traced, |it| it.asked(AccountId::SYSTEM, subject, subject));
-        if message.traced.is_some_and(|it| it.is_probe) {
+        self.note_step(message.traced, |it| it.service_event(AccountId::SYSTEM, subject, subject));
+        if message.traced.is_some_and(|it| it.is_trace_only) {
             return Delivery::default();
         }
         let reply = message.reply.map(|reply| {
             // No 503 on eviction: JetStream may have responded in the account itself.
-            let asked = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
-            self.expect_response(AccountId::SYSTEM, Answers::default(), asked)
+            let forwarded = ImportedRequest { client: None, ..ImportedRequest::of(message, reply) };
+            self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
         let (header_len, body) =
             self.export_request(slot, message, Disclosure::Client, headers::TRACE_DISABLED);
@@ -112,7 +112,7 @@ impl Engine {
         };
         let delivery = self.deliver(self.links.token(slot), false, &imported);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
-            self.answers.give_up(&reply);
+            self.responses.cancel(&reply);
         }
         self.backpressure.note_shards(delivery.shards);
         delivery
@@ -125,7 +125,7 @@ impl Engine {
     pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
         let jetstream = message.subject.starts_with(PREFIX)
             && self.options.accounts.get(message.account).jetstream
-            && !self.options.answers_jetstream()
+            && !self.options.serves_jetstream_alone()
             && !self.routes.registered().is_empty();
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
         if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)
@@ -141,14 +141,14 @@ impl Engine {
             reply: reply.into(),
             header_len: message.header_len,
             body: message.body.into(),
-            tries: 1,
+            attempts: 1,
         };
         self.enqueue_deferred(deferred);
         true
     }
 
     fn enqueue_deferred(&mut self, deferred: Deferred) {
-        let (due, client) = (self.now + AGAIN_AFTER, deferred.client);
+        let (due, client) = (self.now + RETRY_INTERVAL, deferred.client);
         *self.imports.counts.entry(deferred.account).or_default() += 1;
         self.imports.deferred.push_back((due, deferred));
         self.timers.schedule(due, client, Timer::Deferred);
@@ -181,8 +181,8 @@ impl Engine {
             if !delivery.has_no_recipient() {
                 continue;
             }
-            if deferred.tries < TRIES {
-                deferred.tries += 1;
+            if deferred.attempts < ATTEMPTS_MAX {
+                deferred.attempts += 1;
                 self.enqueue_deferred(deferred);
             } else {
                 self.counters.unrouted_msgs += 1;

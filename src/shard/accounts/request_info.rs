@@ -27,9 +27,10 @@ impl Engine {
         &self,
         slot: ConnSlot,
         message: &Message<'_>,
-        told: Disclosure,
+        disclosure: Disclosure,
     ) -> (u32, Vec<u8>) {
-        let (header_len, info) = (message.header_len.unwrap_or(0), self.request_info(slot, told));
+        let (header_len, info) =
+            (message.header_len.unwrap_or(0), self.request_info(slot, disclosure));
         headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
     }
 
@@ -39,36 +40,36 @@ impl Engine {
         &self,
         slot: ConnSlot,
         message: &Message<'_>,
-        told: Disclosure,
+        disclosure: Disclosure,
         trace_dest: &[u8],
     ) -> (u32, Vec<u8>) {
-        let (header_len, body) = self.with_request_info(slot, message, told);
+        let (header_len, body) = self.with_request_info(slot, message, disclosure);
         if message.traced.is_some() || headers::requests_trace(message.headers()) {
             return headers::with(&body, header_len, headers::TRACE_DEST, trace_dest);
         }
         (header_len, body)
     }
 
-    fn request_info(&self, slot: ConnSlot, told: Disclosure) -> Vec<u8> {
+    fn request_info(&self, slot: ConnSlot, disclosure: Disclosure) -> Vec<u8> {
         let Some(client) = self.sessions.get(slot) else { return Vec::new() };
         let accounts = &self.options.accounts;
         let acc = accounts.name(client.account);
         let rtt = u64::try_from(client.pings.rtt.as_nanos()).unwrap_or(u64::MAX);
-        if let Disclosure::Account { by } = told {
+        if let Disclosure::Account { by } = disclosure {
             let svc = if by == client.account { "" } else { accounts.name(by) };
             return serde_json::to_vec(&AccountInfo { acc, svc, rtt }).unwrap_or_default();
         }
         let metadata = client.metadata.as_deref();
-        let said = |text: Option<&str>| text.unwrap_or_default().to_owned();
+        let owned = |text: Option<&str>| text.unwrap_or_default().to_owned();
         let info = ClientInfo {
             start: format_time(client.start),
             host: host(client.peer),
             id: client.cid,
             acc,
-            user: said(metadata.map(|metadata| &*metadata.user)),
-            name: said(metadata.map(|metadata| &*metadata.name)),
-            lang: said(metadata.map(|metadata| &*metadata.lang)),
-            ver: said(metadata.map(|metadata| &*metadata.version)),
+            user: owned(metadata.map(|metadata| &*metadata.user)),
+            name: owned(metadata.map(|metadata| &*metadata.name)),
+            lang: owned(metadata.map(|metadata| &*metadata.lang)),
+            ver: owned(metadata.map(|metadata| &*metadata.version)),
             rtt,
             server: &self.options.server_name,
             cluster: &self.options.cluster_name,
@@ -89,7 +90,7 @@ struct AccountInfo<'a> {
     rtt: u64,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_unknown(rtt: &u64) -> bool {
     *rtt == 0
 }

@@ -12,20 +12,20 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
-use crate::auth::account::imports::Answers;
+use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, SubjectBuf};
-use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_LINE_END};
+use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF};
 use crate::shard::Engine;
 
 /// Pending requests from one account to another, per shard.
-const WAITING_MAX: usize = 16_384;
+const PENDING_MAX: usize = 16_384;
 /// Bytes of their subjects and reply subjects.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const PENDING_BYTES_MAX: usize = 8 << 20;
 /// The internal subscription id for responses.
-pub(crate) const ANSWERS: u32 = WITH_LINE_END - 1;
+pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
 
 /// The reserved prefix of generated reply subjects.
 const PREFIX: &[u8] = b"_R_.";
@@ -40,8 +40,8 @@ pub(crate) struct PendingResponses {
     /// This shard's token in reply subjects, generated on first use.
     shard: Option<Name>,
     /// Accounts in which this shard subscribes to responses.
-    heard_in: Vec<AccountId>,
-    waiting: HashMap<Name, Waiting, FixedState>,
+    subscribed_in: Vec<AccountId>,
+    waiting: HashMap<Name, Pending, FixedState>,
     /// Usage by requesting and responding account.
     quotas: BTreeMap<(AccountId, AccountId), Quota>,
 }
@@ -55,23 +55,23 @@ struct Quota {
     bytes: usize,
 }
 
-struct Waiting {
+struct Pending {
     /// The responding account.
     from: AccountId,
-    asked: ImportedRequest,
-    answers: Answers,
+    request: ImportedRequest,
+    responses: ResponsePolicy,
     due: Time,
     /// The client to notify if the request is evicted.
     requester: Option<Token>,
 }
 
-impl Waiting {
+impl Pending {
     const fn accounts(&self) -> (AccountId, AccountId) {
-        (self.asked.account, self.from)
+        (self.request.account, self.from)
     }
 
     fn bytes(&self) -> usize {
-        self.asked.subject.len() + self.asked.reply.len()
+        self.request.subject.len() + self.request.reply.len()
     }
 }
 
@@ -95,14 +95,14 @@ impl ImportedRequest {
 
 impl PendingResponses {
     /// Adds a request. Returns the unexpired requests of the same accounts that it evicts.
-    fn insert(&mut self, name: Name, request: Waiting, now: Time) -> Vec<Waiting> {
+    fn insert(&mut self, name: Name, request: Pending, now: Time) -> Vec<Pending> {
         self.remove(name);
         let quota = self.quotas.entry(request.accounts()).or_default();
-        let is_ours = |it: &&Waiting| it.accounts() == request.accounts();
+        let is_ours = |it: &&Pending| it.accounts() == request.accounts();
         let mut evicted = Vec::new();
         while let Some(oldest) = quota.order.front() {
             if let Some(waiting) = self.waiting.get(oldest).filter(is_ours) {
-                let is_full = quota.count >= WAITING_MAX || quota.bytes >= WAITING_BYTES_MAX;
+                let is_full = quota.count >= PENDING_MAX || quota.bytes >= PENDING_BYTES_MAX;
                 if waiting.due > now && !is_full {
                     break;
                 }
@@ -112,7 +112,7 @@ impl PendingResponses {
             }
             quota.order.pop_front();
         }
-        if quota.order.len() >= 2 * WAITING_MAX {
+        if quota.order.len() >= 2 * PENDING_MAX {
             quota.order.retain(|name| self.waiting.contains_key(name));
         }
         quota.order.push_back(name);
@@ -122,7 +122,7 @@ impl PendingResponses {
         evicted
     }
 
-    fn remove(&mut self, name: Name) -> Option<Waiting> {
+    fn remove(&mut self, name: Name) -> Option<Pending> {
         let waiting = self.waiting.remove(&name)?;
         let quota = self.quotas.get_mut(&waiting.accounts())?;
         quota.count -= 1;
@@ -131,9 +131,9 @@ impl PendingResponses {
     }
 
     /// Removes a request without responders, identified by its generated reply subject.
-    pub(crate) fn give_up(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
+    pub(crate) fn cancel(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
         let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
-        self.remove(*name).map(|waiting| waiting.asked)
+        self.remove(*name).map(|waiting| waiting.request)
     }
 }
 
@@ -142,69 +142,72 @@ impl Engine {
     pub(crate) fn expect_response(
         &mut self,
         from: AccountId,
-        answers: Answers,
-        asked: ImportedRequest,
+        responses: ResponsePolicy,
+        request: ImportedRequest,
     ) -> SubjectBuf {
-        let shard = match self.answers.shard {
+        let shard = match self.responses.shard {
             Some(shard) => shard,
             None => self.random_name(),
         };
-        self.answers.shard = Some(shard);
-        if !self.answers.heard_in.contains(&from) {
-            self.answers.heard_in.push(from);
+        self.responses.shard = Some(shard);
+        if !self.responses.subscribed_in.contains(&from) {
+            self.responses.subscribed_in.push(from);
             let subject = [PREFIX, &shard, b".>"].concat();
             let key = InterestKey::plain(from, &subject).expect("names are alphanumeric");
             self.announce(key, 1);
-            self.subscribe_internal(ANSWERS, key);
+            self.subscribe_internal(RESPONSES, key);
         }
-        let request = self.random_name();
-        let due = self.now + answers.threshold;
-        let requester = asked.client.filter(|slot| self.wants_no_responders(*slot));
+        let name = self.random_name();
+        let due = self.now + responses.threshold;
+        let requester = request.client.filter(|slot| self.wants_no_responders(*slot));
         let requester = requester.map(|slot| self.links.token(slot));
-        let waiting = Waiting { from, asked, answers, due, requester };
-        for Waiting { asked, requester, .. } in self.answers.insert(request, waiting, self.now) {
+        let waiting = Pending { from, request, responses, due, requester };
+        for Pending { request, requester, .. } in self.responses.insert(name, waiting, self.now) {
             if let Some(slot) = requester.filter(|it| self.links.is_live(*it)).map(ConnSlot::of) {
-                self.send_no_responders(slot, asked.account, &asked.reply, &asked.subject);
+                self.send_no_responders(slot, request.account, &request.reply, &request.subject);
             }
         }
-        SubjectBuf::new([PREFIX, &shard, b".", &request].concat()).expect("names are alphanumeric")
+        SubjectBuf::new([PREFIX, &shard, b".", &name].concat()).expect("names are alphanumeric")
     }
 
     /// Forwards a response to the requester's account.
-    pub(crate) fn forward_response(&mut self, answer: &Delivered) {
-        let Some(name) = answer.subject.last_chunk::<6>() else { return };
-        let Some(waiting) = self.answers.waiting.get_mut(name) else { return };
-        if waiting.from != answer.account {
+    pub(crate) fn forward_response(&mut self, response: &Delivered) {
+        let Some(name) = response.subject.last_chunk::<6>() else { return };
+        let Some(waiting) = self.responses.waiting.get_mut(name) else { return };
+        if waiting.from != response.account {
             return;
         }
         // Each response extends the deadline, so a response stream could outlive its import.
-        let mut services = self.options.accounts.get(waiting.asked.account).services.iter();
-        let is_revoked = waiting.answers.are_many
-            && !services.any(|it| subject::matches(it.local().as_bytes(), &waiting.asked.subject));
+        let mut services = self.options.accounts.get(waiting.request.account).services.iter();
+        let is_revoked = waiting.responses.is_streamed
+            && !services
+                .any(|it| subject::matches(it.local().as_bytes(), &waiting.request.subject));
         let is_late = waiting.due <= self.now || is_revoked;
         waiting.requester = None;
-        waiting.due = self.now + waiting.answers.threshold;
-        let ImportedRequest { account, reply, .. } = waiting.asked.clone();
-        if is_late || answer.body.is_empty() || !waiting.answers.are_many {
-            self.answers.remove(*name);
+        waiting.due = self.now + waiting.responses.threshold;
+        let ImportedRequest { account, reply, .. } = waiting.request.clone();
+        if is_late || response.body.is_empty() || !waiting.responses.is_streamed {
+            self.responses.remove(*name);
         }
         if is_late {
             return;
         }
         // Only servers generate such a reply subject. Following it could chain through every
         // pending request.
-        let back = answer.reply.as_deref().filter(|back| !back.starts_with(PREFIX));
-        let back = back.and_then(|back| self.reply_subject_for_response(answer, account, back));
-        let body = [&answer.body[..], b"\r\n"].concat();
+        let next_reply =
+            response.reply.as_deref().filter(|next_reply| !next_reply.starts_with(PREFIX));
+        let next_reply = next_reply
+            .and_then(|next_reply| self.reply_subject_for_response(response, account, next_reply));
+        let body = [&response.body[..], b"\r\n"].concat();
         self.publish_internal(&Message {
             account,
             subject: &reply,
-            reply: back.as_deref(),
-            header_len: Some(answer.header_len).filter(|len| *len > 0),
+            reply: next_reply.as_deref(),
+            header_len: Some(response.header_len).filter(|len| *len > 0),
             body: &body,
             block: None,
             origin: Origin::Internal,
-            principal: if answer.principal.may_be_stored()
+            principal: if response.principal.may_be_stored()
                 && !Namespace::of(account, &reply).is_mqtt()
             {
                 Principal::Delivery
@@ -218,18 +221,18 @@ impl Engine {
     /// Maps the reply subject of a response, so that the requester can reply to it.
     fn reply_subject_for_response(
         &mut self,
-        answer: &Delivered,
-        asker: AccountId,
-        back: &[u8],
+        response: &Delivered,
+        requester: AccountId,
+        next_reply: &[u8],
     ) -> Option<SubjectBuf> {
-        let back = Subject::new(back).ok()?;
+        let next_reply = Subject::new(next_reply).ok()?;
         // JetStream acknowledgement subjects pass unchanged.
-        if back.starts_with(b"$JS.ACK.") {
-            return Some(back.into());
+        if next_reply.starts_with(b"$JS.ACK.") {
+            return Some(next_reply.into());
         }
-        let (account, subject) = (answer.account, SubjectBuf::new(&*answer.subject).ok()?);
-        let asked = ImportedRequest { account, subject, reply: back.into(), client: None };
-        Some(self.expect_response(asker, Answers::default(), asked))
+        let (account, subject) = (response.account, SubjectBuf::new(&*response.subject).ok()?);
+        let request = ImportedRequest { account, subject, reply: next_reply.into(), client: None };
+        Some(self.expect_response(requester, ResponsePolicy::default(), request))
     }
 
     fn random_name(&mut self) -> Name {
@@ -246,44 +249,51 @@ mod tests {
         *digits.as_bytes().first_chunk().unwrap()
     }
 
-    fn ask(answers: &mut PendingResponses, number: usize, now: Time) {
+    fn insert_request(responses: &mut PendingResponses, number: usize, now: Time) {
         let (account, reply) = (AccountId::GLOBAL, Subject::from_static("a").into());
-        let asked = ImportedRequest {
+        let request = ImportedRequest {
             account,
             subject: Subject::from_static("a").into(),
             reply,
             client: None,
         };
-        let due = now + Answers::default().threshold;
-        let waiting =
-            Waiting { from: account, asked, answers: Answers::default(), due, requester: None };
-        answers.insert(name(number), waiting, now);
+        let due = now + ResponsePolicy::default().threshold;
+        let waiting = Pending {
+            from: account,
+            request,
+            responses: ResponsePolicy::default(),
+            due,
+            requester: None,
+        };
+        responses.insert(name(number), waiting, now);
     }
 
-    fn queued(answers: &PendingResponses) -> usize {
-        answers.quotas.values().map(|quota| quota.order.len()).sum()
+    fn queued(responses: &PendingResponses) -> usize {
+        responses.quotas.values().map(|quota| quota.order.len()).sum()
     }
 
     #[test]
     fn oldest_requests_are_evicted_at_the_limit() {
-        let mut answers = PendingResponses::default();
-        (0..WAITING_MAX + 10).for_each(|number| ask(&mut answers, number, Time::ZERO));
-        assert_eq!(answers.waiting.len(), WAITING_MAX);
-        assert!(!answers.waiting.contains_key(&name(9)) && answers.waiting.contains_key(&name(10)));
-        ask(&mut answers, 0, Time::ZERO + Answers::default().threshold);
-        assert_eq!((answers.waiting.len(), queued(&answers)), (1, 1), "all others are late");
+        let mut responses = PendingResponses::default();
+        (0..PENDING_MAX + 10).for_each(|number| insert_request(&mut responses, number, Time::ZERO));
+        assert_eq!(responses.waiting.len(), PENDING_MAX);
+        assert!(
+            !responses.waiting.contains_key(&name(9)) && responses.waiting.contains_key(&name(10))
+        );
+        insert_request(&mut responses, 0, Time::ZERO + ResponsePolicy::default().threshold);
+        assert_eq!((responses.waiting.len(), queued(&responses)), (1, 1), "all others are late");
     }
 
     #[test]
     fn completed_requests_do_not_accumulate_behind_a_pending_one() {
-        let mut answers = PendingResponses::default();
-        ask(&mut answers, 0, Time::ZERO);
-        for number in 1..5 * WAITING_MAX {
-            ask(&mut answers, number, Time::ZERO);
+        let mut responses = PendingResponses::default();
+        insert_request(&mut responses, 0, Time::ZERO);
+        for number in 1..5 * PENDING_MAX {
+            insert_request(&mut responses, number, Time::ZERO);
             let reply = [PREFIX, b"shard0.", &name(number)].concat();
-            assert!(answers.give_up(&reply).is_some());
-            assert!(queued(&answers) <= 2 * WAITING_MAX);
+            assert!(responses.cancel(&reply).is_some());
+            assert!(queued(&responses) <= 2 * PENDING_MAX);
         }
-        assert!(answers.waiting.contains_key(&name(0)));
+        assert!(responses.waiting.contains_key(&name(0)));
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::request_info::Disclosure;
 use super::responses::ImportedRequest;
-use crate::auth::account::imports::{Answers, ServiceImport};
+use crate::auth::account::imports::{ResponsePolicy, ServiceImport};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, SubjectBuf};
@@ -58,13 +58,13 @@ impl Engine {
                     message.headers(),
                 ) {
                     // A leaf node would disconnect on the error.
-                    if !self.is_leaf(slot) {
+                    if !self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf()) {
                         self.deny(slot, Violation::Publish(message.subject), b"");
                     }
                     continue;
                 }
                 let wanted = self.map_in(exporter, &wanted).unwrap_or(wanted);
-                all.add(&self.ask(&request, account, service, exporter, &wanted));
+                all.add(&self.publish_request(&request, account, service, exporter, &wanted));
                 next.push((exporter, wanted, traced.filter(|_| service.allow_trace)));
             }
         }
@@ -88,16 +88,16 @@ impl Engine {
     ) -> Option<SubjectBuf> {
         let dest = traced.and_then(|_| headers::trace_dest(message.headers()));
         let dest = Subject::parse(dest.filter(|dest| subject::is_valid_literal(dest))?).ok()?;
-        let answers = Answers { are_many: true, ..Answers::default() };
+        let responses = ResponsePolicy { is_streamed: true, ..ResponsePolicy::default() };
         Some(self.expect_response(
             exporter,
-            answers,
+            responses,
             ImportedRequest { client: None, ..ImportedRequest::of(message, dest) },
         ))
     }
 
     /// Publishes a request in the exporting account.
-    fn ask(
+    fn publish_request(
         &mut self,
         request: &Request<'_>,
         importer: AccountId,
@@ -106,25 +106,26 @@ impl Engine {
         subject: &Subject,
     ) -> Delivery {
         let Request { slot, message, wants_responders, traced } = *request;
-        self.note_step(traced, |it| it.asked(exporter, message.subject, subject));
+        self.note_step(traced, |it| it.service_event(exporter, message.subject, subject));
         let traced = traced.filter(|_| service.allow_trace);
-        if traced.is_none() && message.traced.is_some_and(|it| it.is_probe) {
+        if traced.is_none() && message.traced.is_some_and(|it| it.is_trace_only) {
             return Delivery::default();
         }
-        let told = if service.is_informed {
+        let disclosure = if service.shares_client_info {
             Disclosure::Client
         } else {
             Disclosure::Account { by: importer }
         };
         let dest = self.trace_dest_in(exporter, message, traced);
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
-        let (header_len, body) = self.export_request(slot, message, told, dest);
+        let (header_len, body) = self.export_request(slot, message, disclosure, dest);
         let reply = message.reply.map(|reply| {
-            self.expect_response(exporter, service.answers, ImportedRequest::of(message, reply))
+            self.expect_response(exporter, service.responses, ImportedRequest::of(message, reply))
         });
         // A subscriber in the client's own account also counts as a responder.
-        let asks = wants_responders && !self.router.has_interest(message.account, message.subject);
-        let asked = Message {
+        let needs_responder =
+            wants_responders && !self.router.has_interest(message.account, message.subject);
+        let forwarded = Message {
             account: exporter,
             subject,
             reply: reply.as_deref(),
@@ -135,9 +136,9 @@ impl Engine {
             principal: Principal::User,
             traced,
         };
-        let delivery = self.deliver(self.links.token(slot), asks, &asked);
+        let delivery = self.deliver(self.links.token(slot), needs_responder, &forwarded);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
-            self.answers.give_up(&reply);
+            self.responses.cancel(&reply);
         }
         delivery
     }

@@ -13,7 +13,7 @@ use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
 use crate::shard::{Engine, ShardEvent};
 
 /// Callouts in flight per shard. Further clients are rejected.
-const UNDER_WAY_MAX: usize = 1024;
+const IN_FLIGHT_MAX: usize = 1024;
 
 /// An authorization request for the auth service.
 #[derive(Debug)]
@@ -41,7 +41,7 @@ impl Engine {
     /// The account of the auth service, if a client with this verdict needs a callout.
     pub(crate) fn callout_account(&self, slot: ConnSlot, verdict: &Verdict) -> Option<AccountId> {
         let (auth, credentials) = self.credentials(slot)?;
-        auth.judge_of(&credentials, verdict)
+        auth.callout_account(&credentials, verdict)
     }
 
     /// Starts a callout and pauses the client.
@@ -50,7 +50,7 @@ impl Engine {
         slot: ConnSlot,
         account: AccountId,
     ) -> Result<(), Disconnect> {
-        if self.callouts == UNDER_WAY_MAX {
+        if self.callouts == IN_FLIGHT_MAX {
             return Err(CloseReason::AuthenticationTimeout.into());
         }
         let Some(applicant) = self.applicant(slot) else { return Ok(()) };
@@ -112,8 +112,8 @@ impl Engine {
     /// After a reload, a callout user stays valid while the service may still assign its account.
     pub(crate) fn recheck_callout(&self, client: &Session) -> Standing {
         let delegation = self.options.auth_of(client).delegation();
-        let has_place = delegation.is_some_and(|it| it.places.contains(&client.account));
-        if has_place { Standing::Unchanged } else { Standing::Moved }
+        let is_allowed = delegation.is_some_and(|it| it.places.contains(&client.account));
+        if is_allowed { Standing::Unchanged } else { Standing::Moved }
     }
 
     fn apply_callout(

@@ -21,17 +21,17 @@ use crate::conn::{EngineOptions, Timer};
 use crate::routing::outbound::Closing;
 
 use super::expiry::expired;
-use crate::shard::{Engine, NO_CONNECTION, HashRequest, HashWaiter};
+use crate::shard::{Engine, HashRequest, HashWaiter, NO_CONNECTION};
 
 /// The backoff when logins have filled the hashing queue.
-const STEP_BACK: Duration = Duration::from_millis(100);
+const BACKOFF: Duration = Duration::from_millis(100);
 
 /// Pending bcrypt checks.
 pub(crate) struct Rechecks {
     /// Checks caused by a reload.
     waiting: HashMap<ConnSlot, HashJob, FixedState>,
     /// Checks for logins.
-    log_ins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
+    logins: HashMap<ConnSlot, Arc<HashWaiter>, FixedState>,
     /// A check is in flight, or its retry is scheduled.
     is_busy: bool,
     /// The queue of the hashing threads.
@@ -41,27 +41,27 @@ pub(crate) struct Rechecks {
 impl Rechecks {
     pub(crate) fn new(seed: u64, hashing: SyncSender<HashRequest>) -> Self {
         let hasher = FixedState::with_seed(seed);
-        let (waiting, log_ins) =
+        let (waiting, logins) =
             (HashMap::with_hasher(hasher.clone()), HashMap::with_hasher(hasher));
-        Self { waiting, log_ins, is_busy: false, hashing }
+        Self { waiting, logins, is_busy: false, hashing }
     }
 
     /// Cancels the checks of a client that has closed or changed its credentials.
-    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.waiting.remove(&slot);
         self.note_outcome(slot);
     }
 
     /// Stops waiting for a client's login check.
     pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
-        if let Some(waiter) = self.log_ins.remove(&slot) {
+        if let Some(waiter) = self.logins.remove(&slot) {
             waiter.note_gone();
         }
     }
 
     /// Records that the client has sent EOF.
     pub(crate) fn note_end(&self, slot: ConnSlot) {
-        if let Some(waiter) = self.log_ins.get(&slot) {
+        if let Some(waiter) = self.logins.get(&slot) {
             waiter.note_end();
         }
     }
@@ -71,7 +71,7 @@ impl Engine {
     /// Submits the bcrypt check of a login. Returns false if the queue is full.
     pub(crate) fn hash(&mut self, token: ring::Token, address: IpAddr, job: HashJob) -> bool {
         let waiter = Arc::new(HashWaiter::new(address));
-        self.rechecks.log_ins.insert(ConnSlot::of(token), Arc::clone(&waiter));
+        self.rechecks.logins.insert(ConnSlot::of(token), Arc::clone(&waiter));
         let request = HashRequest { shard: self.mail.shard, token: Some(token), waiter, job };
         self.rechecks.hashing.try_send(request).is_ok()
     }
@@ -117,7 +117,7 @@ impl Engine {
         let (shard, waiter) = (self.mail.shard, Arc::default());
         let request = HashRequest { shard, token: None, waiter, job };
         if self.rechecks.hashing.try_send(request).is_err() {
-            self.timers.schedule(self.now + STEP_BACK, NO_CONNECTION, Timer::Recheck);
+            self.timers.schedule(self.now + BACKOFF, NO_CONNECTION, Timer::Recheck);
         }
     }
 
@@ -139,14 +139,14 @@ impl Engine {
         let Some(client) = self.sessions.get(slot) else { return };
         if client.limits.subscriptions.is_some_and(|max| client.sids.len() > max as usize) {
             self.close(slot, CloseReason::MaxSubscriptionsExceeded.into());
-        } else if self.options.accounts.get(client.account).seats.is_exceeded() {
+        } else if self.options.accounts.get(client.account).connections.is_exceeded() {
             self.close(slot, CloseReason::MaxAccountConnectionsExceeded.into());
         }
     }
 
     fn apply_recheck(&mut self, slot: ConnSlot, standing: Standing) {
         if !matches!(standing, Standing::Unchanged) {
-            self.rechecks.forget(slot);
+            self.rechecks.remove(slot);
         }
         match standing {
             Standing::Unchanged => {}

@@ -7,12 +7,12 @@ use crate::conn::client::ClientContext;
 use crate::proto::client::{ParseError, Publish};
 use crate::proto::connect::Connect;
 use crate::shard::Engine;
-use crate::shard::telemetry::protocol_trace::Way;
+use crate::shard::telemetry::protocol_trace::Direction;
 
 impl ClientContext for Engine {
     #[inline]
     fn reset_login(&mut self, slot: ConnSlot) {
-        self.rechecks.forget(slot);
+        self.rechecks.remove(slot);
         self.leave_account(slot);
     }
 
@@ -53,7 +53,7 @@ impl ClientContext for Engine {
 
     #[inline]
     fn trace_inbound_payload(&self, slot: ConnSlot, body: &[u8], header_len: u32) {
-        self.trace_payload(slot, Way::In, body, header_len);
+        self.trace_payload(slot, Direction::In, body, header_len);
     }
 
     #[inline]

@@ -65,8 +65,8 @@ impl LeafContext for Engine {
     }
 
     #[inline]
-    fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
-        Self::request_upgrade(self, slot, wishes, key);
+    fn request_upgrade(&mut self, slot: ConnSlot, handshake: &ClientHandshake, key: &Key) {
+        Self::request_upgrade(self, slot, handshake, key);
     }
 
     #[inline]

@@ -1,6 +1,6 @@
 //! The shard's implementation of [`MqttContext`].
 
-use crate::auth::account::imports::Answers;
+use crate::auth::account::imports::ResponsePolicy;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::subject::{Subject, SubjectBuf};
 use crate::conn::Sender;
@@ -36,7 +36,7 @@ impl MqttContext for Engine {
     fn import_system_reply(&mut self, request: &Message<'_>, reply: &Subject) -> SubjectBuf {
         self.expect_response(
             AccountId::SYSTEM,
-            Answers::default(),
+            ResponsePolicy::default(),
             ImportedRequest::of(request, reply),
         )
     }

@@ -127,7 +127,7 @@ impl RouteContext for Engine {
 
     #[inline]
     fn is_shutting_down(&self) -> bool {
-        self.accepting.is_ending()
+        self.accepting.is_shutting_down()
     }
 
     #[inline]
@@ -137,6 +137,6 @@ impl RouteContext for Engine {
 
     #[inline]
     fn tear_down_route(&mut self, slot: ConnSlot, ids: Vec<SubscriptionId>, route: Box<Route>) {
-        self.tear_down(slot, ids, EndedSession::Route { route, forgotten: Vec::new() });
+        self.tear_down(slot, ids, EndedSession::Route { route, removed: Vec::new() });
     }
 }

@@ -17,8 +17,8 @@ impl Engine {
             }
             ShardCommand::Verdict { token: None, job, is_right } => self.on_recheck(&job, is_right),
             ShardCommand::Callout(outcome) => self.on_callout(*outcome),
-            ShardCommand::Handshake(done) => self.take_back_handshake_step(*done),
-            ShardCommand::Report { request, answer } => answer(self.report(&request)),
+            ShardCommand::Handshake(done) => self.on_offloaded_step(*done),
+            ShardCommand::Report { request, respond } => respond(self.report(&request)),
             ShardCommand::Options { options, recheck, announce } => {
                 self.set_options(options, recheck, announce);
             }
@@ -32,8 +32,8 @@ impl Engine {
             }
             ShardCommand::Route(command) => conn::route::on_command(self, command),
             ShardCommand::Internal(command) => self.on_internal_command(command),
-            ShardCommand::Client { cid, command, answer } => {
-                answer(self.on_client_command(cid, command));
+            ShardCommand::Client { cid, command, respond } => {
+                respond(self.on_client_command(cid, command));
             }
             ShardCommand::CloseSome { left, reason } => self.close_some(&left, reason),
             ShardCommand::End => {

@@ -21,7 +21,7 @@ const CLIENT_EVENT_BYTES: usize = 512;
 /// The estimated size of a message, excluding subject and body.
 const DELIVERED_BYTES: usize = 192;
 /// Messages per account, and client events, that one turn reports. The rest are dropped.
-const TOLD_A_TURN: usize = 1024;
+const EVENTS_PER_TURN: usize = 1024;
 
 /// A connect, disconnect or authentication failure.
 #[derive(Debug)]
@@ -52,9 +52,9 @@ pub(crate) struct PendingEvents {
     accounts: BTreeSet<AccountId>,
     clients: Vec<ClientEvent>,
     /// Cached interest in client events, by account.
-    listening: Vec<Listening>,
+    event_interest: Vec<EventInterest>,
     /// Cached interest in authentication errors.
-    refusals: Listening,
+    refusals: EventInterest,
     /// Without a sink, events are discarded.
     sink: Option<EventSink>,
 }
@@ -68,7 +68,7 @@ impl PendingEvents {
 
 /// Interest in client events, valid for one generation of the system account's sublist.
 #[derive(Clone, Copy, Default)]
-struct Listening {
+struct EventInterest {
     generation: Option<u64>,
     connects: bool,
     disconnects: bool,
@@ -94,7 +94,7 @@ impl Engine {
         }
         for delivered in deliveries {
             let list = self.events.deliveries.entry(delivered.account).or_default();
-            if list.len() < TOLD_A_TURN {
+            if list.len() < EVENTS_PER_TURN {
                 list.push(delivered);
             } else {
                 self.counters.unheard += 1;
@@ -106,13 +106,13 @@ impl Engine {
     pub(crate) fn note_connected(&mut self, slot: ConnSlot) -> bool {
         let Some(client) = self.sessions.get_mut(slot) else { return true };
         let account = client.account;
-        if !self.options.accounts.get(account).seats.take() {
+        if !self.options.accounts.get(account).connections.take() {
             return false;
         }
         client.is_counted = true;
         self.account_counters.of(account).clients += 1;
         self.note_account(account);
-        if self.listening(account).connects {
+        if self.event_interest(account).connects {
             self.push_client_event(slot, ClientChange::Connected, None);
         }
         true
@@ -124,7 +124,7 @@ impl Engine {
         if std::mem::take(&mut client.is_counted) {
             let account = client.account;
             self.account_counters.of(account).clients -= 1;
-            self.options.accounts.get(account).seats.leave();
+            self.options.accounts.get(account).connections.leave();
             self.note_account(account);
         }
     }
@@ -134,10 +134,10 @@ impl Engine {
         let Some(client) = self.sessions.get(slot) else { return };
         let (account, is_counted) = (client.account, client.is_counted);
         let refused = reason == CloseReason::AuthenticationFailure && !client.is_open();
-        if refused && self.listening_to_refusals() {
+        if refused && self.has_auth_error_interest() {
             self.push_client_event(slot, ClientChange::Refused, Some(reason));
         }
-        if (is_counted || refused) && self.listening(account).disconnects {
+        if (is_counted || refused) && self.event_interest(account).disconnects {
             self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
         }
         self.leave_account(slot);
@@ -159,7 +159,7 @@ impl Engine {
         let (Some(link), Some(client)) = (self.links.at(slot), self.sessions.get(slot)) else {
             return;
         };
-        if self.events.clients.len() == TOLD_A_TURN {
+        if self.events.clients.len() == EVENTS_PER_TURN {
             return;
         }
         let end = reason.map(|reason| End { at: self.now, reason: reason.as_str() });
@@ -167,28 +167,28 @@ impl Engine {
         self.events.clients.push(ClientEvent { change, client });
     }
 
-    fn listening(&mut self, account: AccountId) -> Listening {
+    fn event_interest(&mut self, account: AccountId) -> EventInterest {
         if self.events.sink.is_none() {
-            return Listening::default();
+            return EventInterest::default();
         }
         let generation = Some(self.router.generation(AccountId::SYSTEM));
-        let place = account.index();
-        if self.events.listening.len() <= place {
-            self.events.listening.resize(place + 1, Listening::default());
+        let index = account.index();
+        if self.events.event_interest.len() <= index {
+            self.events.event_interest.resize(index + 1, EventInterest::default());
         }
-        if self.events.listening[place].generation != generation {
+        if self.events.event_interest[index].generation != generation {
             let name = self.options.accounts.name(account).as_bytes();
             let mut wanted = |what: &[u8]| {
                 let subject = [b"$SYS.ACCOUNT.", name, what].concat();
                 self.router.has_interest(AccountId::SYSTEM, &subject)
             };
             let (connects, disconnects) = (wanted(b".CONNECT"), wanted(b".DISCONNECT"));
-            self.events.listening[place] = Listening { generation, connects, disconnects };
+            self.events.event_interest[index] = EventInterest { generation, connects, disconnects };
         }
-        self.events.listening[place]
+        self.events.event_interest[index]
     }
 
-    fn listening_to_refusals(&mut self) -> bool {
+    fn has_auth_error_interest(&mut self) -> bool {
         if self.events.sink.is_none() {
             return false;
         }
@@ -197,7 +197,7 @@ impl Engine {
             let id = self.options.server_id.as_bytes();
             let subject = [b"$SYS.SERVER.", id, b".CLIENT.AUTH.ERR"].concat();
             let disconnects = self.router.has_interest(AccountId::SYSTEM, &subject);
-            self.events.refusals = Listening { generation, connects: false, disconnects };
+            self.events.refusals = EventInterest { generation, connects: false, disconnects };
         }
         self.events.refusals.disconnects
     }
@@ -239,7 +239,7 @@ impl Engine {
         account: AccountId,
         list: Vec<T>,
         size: impl Fn(&T) -> usize,
-        tell: impl FnOnce(&mut Self, Inbound<T>),
+        notify: impl FnOnce(&mut Self, Inbound<T>),
     ) {
         if list.is_empty() {
             return;
@@ -251,7 +251,7 @@ impl Engine {
             &*self.events.backlogs.entry(account).or_default()
         };
         match Inbound::new(list, bytes, backlog) {
-            Some(list) => tell(self, list),
+            Some(list) => notify(self, list),
             None => self.counters.unheard += 1,
         }
     }

@@ -102,8 +102,8 @@ impl Engine {
         inbox
             .extract_if(.., |one| conn::mqtt::is_response(one))
             .for_each(|it| self.mqtt.queue_response(it));
-        for answer in inbox.extract_if(.., |one| one.subscription == responses::ANSWERS) {
-            self.forward_response(&answer);
+        for response in inbox.extract_if(.., |one| one.subscription == responses::RESPONSES) {
+            self.forward_response(&response);
         }
         if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
             inbox.iter_mut().for_each(|delivered| delivered.requester = Some(requester.clone()));
@@ -121,4 +121,4 @@ impl Engine {
 }
 
 /// The internal subscription id for auth callout responses.
-pub const CALLOUT_ANSWERS: u32 = responses::ANSWERS - 1;
+pub const CALLOUT_RESPONSES: u32 = responses::RESPONSES - 1;

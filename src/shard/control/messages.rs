@@ -17,7 +17,7 @@ use crate::conn::{self, EngineOptions};
 use crate::jetstream::Participation;
 use crate::routing::router::Router;
 use crate::shard::scheduling::backpressure;
-use crate::shard::{CalloutOutcome, HandshakeStepDone, InternalCommand, Rate};
+use crate::shard::{CalloutOutcome, HandshakeRate, HandshakeStepDone, InternalCommand};
 
 /// Counters shared by all shards.
 #[derive(Debug, Default)]
@@ -29,7 +29,7 @@ pub struct Shared {
     /// Pending outbound bytes.
     pub pending_bytes: AtomicUsize,
     /// The TLS handshake rate limiter.
-    pub handshakes: Rate,
+    pub handshakes: HandshakeRate,
     /// Bytes of the system account that are queued for the control plane.
     pub inbound_bytes: Arc<AtomicUsize>,
 }
@@ -54,7 +54,7 @@ pub enum ShardCommand {
         /// The sections to include.
         request: ReportRequest,
         /// Receives the report.
-        answer: Box<dyn FnOnce(ShardReport) + Send>,
+        respond: Box<dyn FnOnce(ShardReport) + Send>,
     },
     /// Applies reloaded options.
     Options {
@@ -102,7 +102,7 @@ pub enum ShardCommand {
         /// The command.
         command: ClientCommand,
         /// Receives whether the client is on this shard.
-        answer: Box<dyn FnOnce(bool) + Send>,
+        respond: Box<dyn FnOnce(bool) + Send>,
     },
     /// Closes a number of clients.
     CloseSome {
@@ -188,7 +188,7 @@ impl EngineOptions {
         router.route_marks = backpressure::marks(&self.routes.outbound);
         router.drop_for_slow = self.drop_for_slow;
         router.trace = self.trace.is_some();
-        router.keep_here(&self.routes.export.deny);
+        router.set_export_deny(&self.routes.export.deny);
         router.has_gateways = self.has_gateways();
         if let Some(rules) = &self.gateways {
             let (cluster, server) = (

@@ -21,7 +21,7 @@ pub(crate) struct Accepting {
     /// The function to call when the listener is closed.
     on_closed: Option<Box<dyn FnOnce() + Send>>,
     /// The shard is shutting down.
-    is_ending: bool,
+    is_shutting_down: bool,
 }
 
 impl Accepting {
@@ -33,11 +33,11 @@ impl Accepting {
 
     /// Starts the shutdown.
     pub(crate) const fn end(&mut self) {
-        self.is_ending = true;
+        self.is_shutting_down = true;
     }
 
-    pub(crate) const fn is_ending(&self) -> bool {
-        self.is_ending
+    pub(crate) const fn is_shutting_down(&self) -> bool {
+        self.is_shutting_down
     }
 
     /// Whether the listener must be closed, and has not been.
@@ -47,13 +47,13 @@ impl Accepting {
 
     /// Whether no more connections are accepted through listeners of a kind.
     pub(crate) const fn has_stopped(&self, kind: ListenerKind) -> bool {
-        self.is_ending || (self.has_stopped && !matches!(kind, ListenerKind::Routes))
+        self.is_shutting_down || (self.has_stopped && !matches!(kind, ListenerKind::Routes))
     }
 }
 
 impl Engine {
     /// Assigns an accepted connection to a shard.
-    pub fn take_in(
+    pub fn assign_connection(
         &mut self,
         shard: ShardId,
         socket: OwnedSocket,
@@ -75,8 +75,8 @@ impl Engine {
 
     /// Reports that the client listener has been closed.
     pub fn listener_is_closed(&mut self) {
-        if let Some(tell) = self.accepting.on_closed.take() {
-            tell();
+        if let Some(notify) = self.accepting.on_closed.take() {
+            notify();
         }
     }
 
@@ -103,7 +103,7 @@ impl Engine {
             (auth.wants_nonce() || profile.always_has_nonce).then(|| auth::nonce(self.seed, cid));
         self.sessions.insert(slot, client);
         self.log_accepted(slot);
-        if self.options.takes_proxies && profile.allows_proxy_header {
+        if self.options.accepts_proxy_protocol && profile.allows_proxy_header {
             self.proxied.await_header(slot);
         }
         if !self.defers_info(kind) {

@@ -80,7 +80,7 @@ impl Proxied {
     }
 
     /// Drops the state of a closed connection.
-    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.0.remove(&slot);
     }
 }
@@ -124,22 +124,22 @@ fn find(bytes: &[u8]) -> Result<Found, HeaderError> {
     if TEXT.starts_with(decisive) || v2::PROTOCOL_PREFIX.starts_with(decisive) {
         match bytes.len() {
             ..DECISIVE => Ok(Found::Part),
-            _ if decisive == TEXT => find_text(bytes),
-            _ => find_binary(bytes),
+            _ if decisive == TEXT => parse_v1(bytes),
+            _ => parse_v2(bytes),
         }
     } else {
         Ok(Found::Nothing)
     }
 }
 
-fn find_text(bytes: &[u8]) -> Result<Found, HeaderError> {
+fn parse_v1(bytes: &[u8]) -> Result<Found, HeaderError> {
     let line = &bytes[..bytes.len().min(TEXT_MAX)];
     let Some(end) = memchr::memchr(b'\n', line) else {
         let is_too_long = line.len() == TEXT_MAX;
         return if is_too_long { Err(invalid("v1 line too long")) } else { Ok(Found::Part) };
     };
     let header = v1::Header::try_from(&bytes[..=end]).map_err(|error| match error {
-        v1::BinaryParseError::Parse(error) => text_fault(&error, line),
+        v1::BinaryParseError::Parse(error) => v1_error(&error, line),
         v1::BinaryParseError::InvalidUtf8(_) => invalid("invalid v1 format"),
     })?;
     let address = match header.addresses {
@@ -150,7 +150,7 @@ fn find_text(bytes: &[u8]) -> Result<Found, HeaderError> {
     Ok(Found::Header(end + 1, address))
 }
 
-fn text_fault(error: &v1::ParseError, line: &[u8]) -> HeaderError {
+fn v1_error(error: &v1::ParseError, line: &[u8]) -> HeaderError {
     use v1::ParseError as E;
     let mut words = line.split(|byte| *byte == b' ').skip(1).map(String::from_utf8_lossy);
     let protocol = words.next().unwrap_or_default();
@@ -169,7 +169,7 @@ fn text_fault(error: &v1::ParseError, line: &[u8]) -> HeaderError {
     }
 }
 
-fn find_binary(bytes: &[u8]) -> Result<Found, HeaderError> {
+fn parse_v2(bytes: &[u8]) -> Result<Found, HeaderError> {
     let Some(fixed) = bytes.get(..FIXED) else { return Ok(Found::Part) };
     let length = FIXED + usize::from(u16::from_be_bytes([fixed[14], fixed[15]]));
     if length > BINARY_MAX {

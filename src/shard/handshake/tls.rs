@@ -32,7 +32,7 @@ use crate::transport::tls::{self, HandshakeFirst, Tls, TlsError};
 use crate::transport::{Progress, Transport};
 
 /// The capacity that the decode buffer retains between reads.
-const PLAIN_KEPT: usize = 1 << 20;
+const DECODE_CAPACITY: usize = 1 << 20;
 /// The first byte of a TLS connection.
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// The window of the handshake rate limit, and the interval of its warning.
@@ -40,16 +40,16 @@ const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// A fixed-window handshake rate limiter, shared by all shards.
 #[derive(Debug, Default)]
-pub struct Rate {
+pub struct HandshakeRate {
     /// The window's start in milliseconds and its count, packed.
     window: AtomicU64,
     /// Connections rejected since the last warning.
     refused: AtomicU32,
 }
 
-impl Rate {
+impl HandshakeRate {
     /// Counts a handshake. Returns whether it exceeds the limit.
-    fn is_exceeded(&self, now: Time, most: u32) -> bool {
+    fn is_exceeded(&self, now: Time, limit: u32) -> bool {
         const COUNT_BITS: u32 = 20;
         const COUNT: u64 = (1 << COUNT_BITS) - 1;
         let now = now.nanos() / 1_000_000;
@@ -65,7 +65,7 @@ impl Rate {
         // Relaxed: the counter synchronizes nothing.
         let before = self.window.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
         let after = next(before.unwrap_or_else(|packed| packed)).unwrap_or_default();
-        after & COUNT > u64::from(most)
+        after & COUNT > u64::from(limit)
     }
 }
 
@@ -77,7 +77,7 @@ pub struct HandshakeStep {
     /// The bytes that arrived.
     wire: Vec<u8>,
     /// The time left until the handshake deadline.
-    patience: Duration,
+    time_left: Duration,
 }
 
 /// The outcome of a step.
@@ -94,7 +94,7 @@ impl HandshakeStep {
     #[must_use]
     pub fn run(mut self, waited: Duration) -> HandshakeStepDone {
         let mut plain = Vec::new();
-        let is_late = waited > self.patience;
+        let is_late = waited > self.time_left;
         let opened =
             if is_late { Ok(()) } else { self.tls.open(&mut Vec::new(), &self.wire, &mut plain) };
         HandshakeStepDone { token: self.token, tls: self.tls, plain, error: opened.err() }
@@ -102,20 +102,20 @@ impl HandshakeStep {
 }
 
 /// Submits a step to a worker without blocking.
-pub type ShakeHands = Box<dyn Fn(HandshakeStep) + Send>;
+pub type HandshakeOffload = Box<dyn Fn(HandshakeStep) + Send>;
 
 /// Handshakes in progress.
 pub(crate) struct Handshakes {
     entries: HashMap<ConnSlot, Entry, FixedState>,
-    pub(crate) offload: Option<ShakeHands>,
+    pub(crate) offload: Option<HandshakeOffload>,
     /// Steps that are on a worker.
-    steps_away: usize,
+    offloaded_steps: usize,
 }
 
 struct Entry {
     stage: Stage,
     /// INFO has been sent in plaintext.
-    is_greeted: bool,
+    has_sent_info: bool,
     due: Time,
 }
 
@@ -123,7 +123,7 @@ enum Stage {
     /// Nothing has arrived.
     Awaited,
     /// The handshake has started.
-    Shaking {
+    InProgress {
         /// The TLS state; `None` while a worker has it.
         tls: Option<Box<Tls>>,
         /// Bytes that arrived meanwhile.
@@ -134,7 +134,7 @@ enum Stage {
 impl Handshakes {
     pub(crate) fn new(seed: u64) -> Self {
         let entries = HashMap::with_hasher(FixedState::with_seed(seed));
-        Self { entries, offload: None, steps_away: 0 }
+        Self { entries, offload: None, offloaded_steps: 0 }
     }
 
     /// Whether a connection is in its handshake.
@@ -143,15 +143,15 @@ impl Handshakes {
     }
 
     /// Drops the state of a connection.
-    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.entries.remove(&slot);
     }
 }
 
 impl Engine {
     /// Offloads handshake steps, which otherwise run inline.
-    pub fn set_shake_hands(&mut self, shake: ShakeHands) {
-        self.handshakes.offload = Some(shake);
+    pub fn set_handshake_offload(&mut self, offload: HandshakeOffload) {
+        self.handshakes.offload = Some(offload);
     }
 
     /// Whether INFO is withheld on accept, because of the protocol or `handshake_first`.
@@ -173,9 +173,9 @@ impl Engine {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire = Wire::Handshaking;
         }
-        let is_greeted = tls.first == HandshakeFirst::No;
+        let has_sent_info = tls.first == HandshakeFirst::No;
         let due = self.now + tls.timeout;
-        let entry = Entry { stage: Stage::Awaited, is_greeted, due };
+        let entry = Entry { stage: Stage::Awaited, has_sent_info, due };
         self.handshakes.entries.insert(slot, entry);
         self.timers.schedule(due, token, Timer::Handshake);
         if let HandshakeFirst::Within(delay) = tls.first {
@@ -212,7 +212,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         if let Some(entry) = self.handshakes.entries.get_mut(&slot)
             && matches!(entry.stage, Stage::Awaited)
-            && !std::mem::replace(&mut entry.is_greeted, true)
+            && !std::mem::replace(&mut entry.has_sent_info, true)
         {
             self.send_info(slot);
         }
@@ -223,7 +223,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         let Some(entry) = self.handshakes.entries.get(&slot) else { return };
         let is_optional = self.tls_at(slot).is_none_or(|tls| tls.is_optional);
-        if matches!(entry.stage, Stage::Awaited) && entry.is_greeted && is_optional {
+        if matches!(entry.stage, Stage::Awaited) && entry.has_sent_info && is_optional {
             return self.continue_plaintext(token);
         }
         self.log_debug(slot, "TLS handshake error: i/o timeout");
@@ -236,7 +236,7 @@ impl Engine {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire = Wire::Plain;
         }
-        if entry.is_some_and(|entry| !entry.is_greeted) {
+        if entry.is_some_and(|entry| !entry.has_sent_info) {
             self.send_info(slot);
         }
         self.begin_session(token);
@@ -256,14 +256,14 @@ impl Engine {
         }
         match &mut entry.stage {
             Stage::Awaited => self.begin_handshake(token, bytes),
-            Stage::Shaking { tls, waiting } => {
+            Stage::InProgress { tls, waiting } => {
                 if let Some(tls) = tls.take() {
-                    let patience = entry.due - self.now;
+                    let time_left = entry.due - self.now;
                     return self.advance_handshake(HandshakeStep {
                         token,
                         tls,
                         wire: bytes.to_vec(),
-                        patience,
+                        time_left,
                     });
                 }
                 waiting.extend_from_slice(bytes);
@@ -285,19 +285,19 @@ impl Engine {
         };
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
         let is_plain = bytes.first() != Some(&HANDSHAKE_RECORD);
-        if is_plain && options.is_optional && entry.is_greeted {
+        if is_plain && options.is_optional && entry.has_sent_info {
             self.continue_plaintext(token);
             return self.received(token, bytes);
         }
         match Tls::accept(&options.acceptor) {
             Ok(tls) => {
-                entry.stage = Stage::Shaking { tls: None, waiting: Vec::new() };
-                let patience = entry.due - self.now;
+                entry.stage = Stage::InProgress { tls: None, waiting: Vec::new() };
+                let time_left = entry.due - self.now;
                 if options.is_optional && self.reject_if_rate_limited(slot, &options) {
                     return;
                 }
                 let (tls, wire) = (Box::new(tls), bytes.to_vec());
-                self.advance_handshake(HandshakeStep { token, tls, wire, patience });
+                self.advance_handshake(HandshakeStep { token, tls, wire, time_left });
             }
             Err(error) => self.fail_handshake(slot, &error),
         }
@@ -306,7 +306,7 @@ impl Engine {
     fn advance_handshake(&mut self, step: HandshakeStep) {
         match &self.handshakes.offload {
             Some(offload) => {
-                self.handshakes.steps_away += 1;
+                self.handshakes.offloaded_steps += 1;
                 offload(step);
             }
             None => self.on_handshake_step(step.run(Duration::ZERO)),
@@ -316,12 +316,12 @@ impl Engine {
     /// Whether any handshake step is on a worker.
     #[must_use]
     pub const fn has_offloaded_steps(&self) -> bool {
-        self.handshakes.steps_away > 0
+        self.handshakes.offloaded_steps > 0
     }
 
     /// Handles a step that a worker has completed.
-    pub(crate) fn take_back_handshake_step(&mut self, done: HandshakeStepDone) {
-        self.handshakes.steps_away -= 1;
+    pub(crate) fn on_offloaded_step(&mut self, done: HandshakeStepDone) {
+        self.handshakes.offloaded_steps -= 1;
         self.on_handshake_step(done);
     }
 
@@ -333,9 +333,9 @@ impl Engine {
         }
         let slot = ConnSlot::of(token);
         // A peer that does not use TLS gets no alert.
-        let has_words =
+        let has_output =
             error.as_ref().map_or_else(|| tls.is_handshaking(), |it| *it != TlsError::NotTls);
-        if has_words {
+        if has_output {
             self.links.touch(slot);
             if let Some((link, pool)) = self.links.with_pool(slot) {
                 let mut block = pool.block(0);
@@ -347,21 +347,21 @@ impl Engine {
             return self.fail_handshake(slot, &error);
         }
         let Some(entry) = self.handshakes.entries.get_mut(&slot) else { return };
-        let Stage::Shaking { tls: place, waiting } = &mut entry.stage else { return };
+        let Stage::InProgress { tls: stored, waiting } = &mut entry.stage else { return };
         let waiting = std::mem::take(waiting);
         if !tls.is_handshaking() {
-            let is_greeted = entry.is_greeted;
-            return self.finish_tls_handshake(token, tls, is_greeted, &plain, &waiting);
+            let has_sent_info = entry.has_sent_info;
+            return self.finish_tls_handshake(token, tls, has_sent_info, &plain, &waiting);
         }
         if waiting.is_empty() {
-            *place = Some(tls);
+            *stored = Some(tls);
             if let Some(publisher) = self.sessions.publisher_mut(slot).filter(|it| it.is_paused()) {
                 publisher.state = ReadState::Ready;
                 self.receive_next(slot);
             }
         } else {
-            let patience = entry.due - self.now;
-            self.advance_handshake(HandshakeStep { token, tls, wire: waiting, patience });
+            let time_left = entry.due - self.now;
+            self.advance_handshake(HandshakeStep { token, tls, wire: waiting, time_left });
         }
     }
 
@@ -370,12 +370,12 @@ impl Engine {
         &mut self,
         token: Token,
         tls: Box<Tls>,
-        is_greeted: bool,
+        has_sent_info: bool,
         plain: &[u8],
         waiting: &[u8],
     ) {
         let slot = ConnSlot::of(token);
-        self.handshakes.forget(slot);
+        self.handshakes.remove(slot);
         // A reload may have changed the pins during the handshake.
         if self.tls_at(slot).is_some_and(|options| !satisfies_pins(&tls, &options.pins)) {
             return self.fail_handshake(slot, &TlsError::NotPinned);
@@ -383,16 +383,16 @@ impl Engine {
         let Some(link) = self.links.at_mut(slot) else { return };
         // A well-behaved client cannot complete the handshake while output is still queued.
         if link.queue.has_work() || link.closing != Closing::No {
-            return self.cut(slot);
+            return self.abort(slot);
         }
         link.wire = Wire::Sealed(Box::new(Transport::from(tls)));
         let Some(client) = self.sessions.get_mut(slot) else { return };
         let was_paused = client.is_paused();
         client.publisher.state = ReadState::Ready;
         let has_ended = std::mem::take(&mut client.publisher.has_ended);
-        self.on_transport_ready(token, !is_greeted);
+        self.on_transport_ready(token, !has_sent_info);
         self.links.touch(slot);
-        self.take_opened(token, plain);
+        self.on_decoded(token, plain);
         if !waiting.is_empty() {
             self.received_encoded(token, waiting);
         }
@@ -404,7 +404,7 @@ impl Engine {
     }
 
     /// Passes decoded input to the WebSocket upgrade or to the protocol parser.
-    fn take_opened(&mut self, token: Token, plain: &[u8]) {
+    fn on_decoded(&mut self, token: Token, plain: &[u8]) {
         let slot = ConnSlot::of(token);
         if plain.is_empty() {
             return;
@@ -499,20 +499,20 @@ impl Engine {
         let mut plain = self.memory.take_plain();
         let opened = transport.open(&mut pool.scratch, bytes, &mut plain);
         let (wants_write, has_ended) = (transport.wants_write(), transport.peer_has_closed());
-        let is_shaking = transport.is_handshaking();
+        let is_handshaking = transport.is_handshaking();
         if wants_write {
             self.links.touch(slot);
         }
-        self.take_opened(token, &plain);
+        self.on_decoded(token, &plain);
         plain.clear();
-        plain.shrink_to(PLAIN_KEPT);
+        plain.shrink_to(DECODE_CAPACITY);
         self.memory.put_back_plain(plain);
         if !self.links.is_live(token) || !self.links.is_open(slot) {
             return Progress::Done;
         }
         if let Err(error) = &opened {
             // Only outbound connections complete their handshake here.
-            let (what, reason) = if is_shaking {
+            let (what, reason) = if is_handshaking {
                 ("TLS leafnode handshake error: ", CloseReason::TlsHandshakeFailure)
             } else {
                 ("", CloseReason::ReadError)
@@ -537,7 +537,7 @@ mod tests {
 
     #[test]
     fn handshake_rate_limit_resets_every_second() {
-        let rate = Rate::default();
+        let rate = HandshakeRate::default();
         let passed = |at: u64| {
             // A realistic clock value, to exercise the packing.
             let now = Time::ZERO + Duration::from_secs(1 << 31) + Duration::from_millis(at);

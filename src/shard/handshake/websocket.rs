@@ -18,7 +18,7 @@ use crate::transport::websocket::upgrade::{self, ClientHandshake, Key, Outcome};
 use crate::transport::websocket::{Limits, WebSocket};
 
 /// The size limit of a compressed message before authentication.
-const STRANGERS_MESSAGE_MAX: usize = 64 << 10;
+const UNAUTHENTICATED_MESSAGE_MAX: usize = 64 << 10;
 /// The allowance above `max_payload` for control lines and small messages in the same frame.
 const LINES_MAX: usize = 64 << 10;
 
@@ -36,7 +36,7 @@ impl Upgrades {
     }
 
     /// Drops the state of a connection.
-    pub(crate) fn forget(&mut self, slot: ConnSlot) {
+    pub(crate) fn remove(&mut self, slot: ConnSlot) {
         self.0.remove(&slot);
     }
 }
@@ -71,17 +71,17 @@ impl Engine {
         request.extend_from_slice(bytes);
         match upgrade::respond(request, &websocket.rules) {
             Outcome::Incomplete => {}
-            Outcome::Refused(answer, why) => {
+            Outcome::Refused(response, why) => {
                 request.clear();
-                self.send(slot, |out| out.extend_from_slice(&answer));
+                self.send(slot, |out| out.extend_from_slice(&response));
                 self.log_upgrade_error(slot, why);
             }
             Outcome::Broken(why) => {
                 self.log_upgrade_error(slot, why);
                 self.close(slot, CloseReason::ProtocolViolation.into());
             }
-            Outcome::Upgraded(agreed, answer) => {
-                self.upgrades.forget(slot);
+            Outcome::Upgraded(agreed, response) => {
+                self.upgrades.remove(slot);
                 let (is_mqtt, is_leaf) = (agreed.is_mqtt, agreed.is_leaf);
                 if let Some(client) = self.sessions.get_mut(slot) {
                     if agreed.forwarded_for.is_some() {
@@ -97,8 +97,8 @@ impl Engine {
                     }
                 }
                 self.verify_tunnelled_certificate(slot);
-                let limits = Limits { message_max: STRANGERS_MESSAGE_MAX };
-                let frames = WebSocket::new(*agreed, answer, limits);
+                let limits = Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX };
+                let frames = WebSocket::new(*agreed, response, limits);
                 if let Some(transport) =
                     self.links.at_mut(slot).and_then(|it| it.wire.transport_mut())
                 {
@@ -130,25 +130,30 @@ impl Engine {
     }
 
     /// Sends the upgrade request of an outbound leaf node connection.
-    pub(crate) fn request_upgrade(&mut self, slot: ConnSlot, wishes: &ClientHandshake, key: &Key) {
+    pub(crate) fn request_upgrade(
+        &mut self,
+        slot: ConnSlot,
+        handshake: &ClientHandshake,
+        key: &Key,
+    ) {
         if let Some(link) = self.links.at_mut(slot) {
             link.wire.add_layers();
         }
         self.upgrades.0.insert(slot, Vec::new());
-        self.send(slot, |out| out.extend_from_slice(&wishes.request(key)));
+        self.send(slot, |out| out.extend_from_slice(&handshake.request(key)));
     }
 
     /// Handles the hub's upgrade response.
     fn received_upgrade_response(
         &mut self,
         slot: ConnSlot,
-        wishes: &ClientHandshake,
+        handshake: &ClientHandshake,
         key: &Key,
         bytes: &[u8],
     ) {
-        let Some(answer) = self.upgrades.0.get_mut(&slot) else { return };
-        answer.extend_from_slice(bytes);
-        let (len, agreed) = match wishes.agree(key, answer) {
+        let Some(response) = self.upgrades.0.get_mut(&slot) else { return };
+        response.extend_from_slice(bytes);
+        let (len, agreed) = match handshake.agree(key, response) {
             Ok(None) => return,
             Ok(Some(agreed)) => agreed,
             Err(why) => {
@@ -156,10 +161,10 @@ impl Engine {
                 return self.close(slot, CloseReason::ReadError.into());
             }
         };
-        let behind = answer.split_off(len);
-        self.upgrades.forget(slot);
+        let behind = response.split_off(len);
+        self.upgrades.remove(slot);
         let mut frames =
-            WebSocket::new(agreed, Vec::new(), Limits { message_max: STRANGERS_MESSAGE_MAX });
+            WebSocket::new(agreed, Vec::new(), Limits { message_max: UNAUTHENTICATED_MESSAGE_MAX });
         frames.keep(behind);
         if let Some(transport) = self.links.at_mut(slot).and_then(|it| it.wire.transport_mut()) {
             transport.frame(frames);

@@ -32,9 +32,10 @@ impl Engine {
         if link.is_awaited {
             self.backpressure.note_progress();
         }
-        let speaks = link.wire.transport().is_some_and(|transport| transport.has_pending_close());
+        let has_close_frame =
+            link.wire.transport().is_some_and(|transport| transport.has_pending_close());
         let dead = end.reason == CloseReason::WriteError
-            || (end.reason == CloseReason::ReadError && !speaks);
+            || (end.reason == CloseReason::ReadError && !has_close_frame);
         let slow = matches!(
             end.reason,
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
@@ -56,7 +57,7 @@ impl Engine {
             if !link.is_sending() {
                 link.discard(pool);
             }
-            self.cut(slot);
+            self.abort(slot);
         } else {
             self.timers.schedule(self.now + LINGER, token, Timer::Linger);
             self.links.touch(slot);
@@ -72,10 +73,10 @@ impl Engine {
         let Some(mut client) = self.sessions.remove(slot) else {
             return conn::route::unregister(self, slot);
         };
-        self.rechecks.forget(slot);
-        self.handshakes.forget(slot);
-        self.proxied.forget(slot);
-        self.upgrades.forget(slot);
+        self.rechecks.remove(slot);
+        self.handshakes.remove(slot);
+        self.proxied.remove(slot);
+        self.upgrades.remove(slot);
         self.drop_input(&mut client.publisher.input);
         if client.kind.profile().is_counted {
             self.shared.clients.fetch_sub(1, Ordering::Relaxed);
@@ -143,7 +144,7 @@ impl Engine {
     }
 
     /// Shuts down both directions immediately, discarding queued output.
-    pub(crate) fn cut(&mut self, slot: ConnSlot) {
+    pub(crate) fn abort(&mut self, slot: ConnSlot) {
         let token = self.links.token(slot);
         let Some(link) = self.links.at_mut(slot).filter(|it| it.closing != Closing::Gone) else {
             return;

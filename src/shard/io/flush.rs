@@ -13,11 +13,11 @@ use crate::shard::Engine;
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
 /// The bytes and sends whose completions may go unreaped while the ring sleeps. Until reaped they
 /// hold memory and count as pending.
-const UNHEARD_BYTES_MAX: usize = 64 << 10;
-const UNHEARD_SENDS_MAX: usize = 16;
+const UNREAPED_BYTES_MAX: usize = 64 << 10;
+const UNREAPED_SENDS_MAX: usize = 16;
 /// The bytes flushed per turn, beyond which large queues wait for the next turn. The kernel copies
 /// a megabyte in about 200 us.
-const FLUSHED_A_TURN: usize = 4 << 20;
+const FLUSH_BYTES_PER_TURN: usize = 4 << 20;
 
 /// Accounting for the sends of a turn.
 #[derive(Default)]
@@ -25,7 +25,7 @@ pub(crate) struct Sends {
     count: usize,
     bytes: usize,
     /// Further work depends on their completion.
-    has_sequel: bool,
+    has_follow_up: bool,
     /// This turn's change to the server's pending bytes.
     pending_change: isize,
     /// The shared block memory last added to the server's total.
@@ -35,8 +35,8 @@ pub(crate) struct Sends {
 impl Sends {
     /// Whether the ring must report their completions before it sleeps.
     pub(crate) const fn is_awaited(&self) -> bool {
-        let is_much = self.count > UNHEARD_SENDS_MAX || self.bytes > UNHEARD_BYTES_MAX;
-        self.has_sequel || is_much
+        let is_much = self.count > UNREAPED_SENDS_MAX || self.bytes > UNREAPED_BYTES_MAX;
+        self.has_follow_up || is_much
     }
 
     /// Updates the pending bytes of a link.
@@ -45,7 +45,7 @@ impl Sends {
     }
 
     fn begin_flush(&mut self) {
-        (self.count, self.bytes, self.has_sequel) = (0, 0, false);
+        (self.count, self.bytes, self.has_follow_up) = (0, 0, false);
     }
 }
 
@@ -67,7 +67,7 @@ impl Engine {
         self.sends.begin_flush();
         let dirty = self.links.take_dirty();
         for slot in &dirty {
-            if self.sends.bytes >= FLUSHED_A_TURN && self.has_much_to_send(*slot) {
+            if self.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
                 self.links.postpone_flush(*slot);
             } else {
                 self.flush_link(*slot, clock);
@@ -75,16 +75,16 @@ impl Engine {
         }
         self.links.restore_dirty(dirty);
         if !self.router.overflowed.is_empty() {
-            self.sends.has_sequel = true;
+            self.sends.has_follow_up = true;
             self.settle_overflowed();
         }
         self.share_pending();
         let is_awaited = self.backpressure.is_awaited() || self.latency.should_sample();
-        self.sends.has_sequel |= self.sends.count > 0 && is_awaited;
+        self.sends.has_follow_up |= self.sends.count > 0 && is_awaited;
     }
 
     fn has_much_to_send(&self, slot: ConnSlot) -> bool {
-        self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNHEARD_BYTES_MAX)
+        self.links.at(slot).is_some_and(|link| link.pending_bytes() > UNREAPED_BYTES_MAX)
     }
 
     /// Applies this turn's change to the server's pending bytes.
@@ -119,7 +119,7 @@ impl Engine {
         if link.awaits_writable() {
             return self.await_writable(token);
         }
-        let has_room = std::mem::take(&mut link.send) == SendState::Writable;
+        let is_writable = std::mem::take(&mut link.send) == SendState::Writable;
         let is_rest = link.queue.has_partial_batch();
         link.refill(pool, clock);
         if !is_rest {
@@ -131,19 +131,19 @@ impl Engine {
             }
             return;
         };
-        let mode = send_mode(link, &batch, has_room);
+        let mode = send_mode(link, &batch, is_writable);
         if !link.refused {
             link.progress_at = self.now;
         }
         link.send = SendState::InFlight;
-        if !has_room {
+        if !is_writable {
             link.arrived_at = self.latency.send();
         }
         self.counters.zero_copy_sends += u64::from(mode == SendMode::ZeroCopy);
         self.sends.count += 1;
         self.sends.bytes += batch.remaining();
         // A send that waited for writability is always timed, for the bandwidth estimate.
-        self.sends.has_sequel |= link.has_work() || link.closing != Closing::No || has_room;
+        self.sends.has_follow_up |= link.has_work() || link.closing != Closing::No || is_writable;
         self.ops.push((token, Op::Send { socket: link.socket, batch, mode }));
         if mode != SendMode::Try {
             self.watch_progress(token);
@@ -164,7 +164,7 @@ impl Engine {
     }
 
     /// Handles a socket that has become writable.
-    pub(crate) fn has_room(&mut self, token: Token) {
+    pub(crate) fn on_writable(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.at_mut(slot) else { return };
         debug_assert!(link.is_sending(), "a completion for nothing");
@@ -207,7 +207,7 @@ impl Engine {
         if timely {
             self.latency.sent(now, link.arrived_at);
         } else {
-            self.latency.sent_at_some_time();
+            self.latency.sent_untimed();
         }
         self.counters.sends += 1;
         self.counters.short_sends += u64::from(!whole && error.is_none());
@@ -216,11 +216,11 @@ impl Engine {
             link.discard(pool);
             return self.send_failed(slot);
         }
-        let goes_on = link.has_work() || link.closing != Closing::No;
+        let has_more = link.has_work() || link.closing != Closing::No;
         if !whole {
             self.watch_progress(token);
         }
-        if goes_on {
+        if has_more {
             self.links.touch(slot);
         }
     }
@@ -229,15 +229,15 @@ impl Engine {
         if self.links.is_open(slot) {
             self.close(slot, CloseReason::WriteError.into());
         } else {
-            self.cut(slot);
+            self.abort(slot);
         }
     }
 }
 
-fn send_mode(link: &Link, batch: &Batch, has_room: bool) -> SendMode {
+fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {
     if link.zero_copy && batch.remaining() >= ZERO_COPY_BYTES_MIN {
         SendMode::ZeroCopy
-    } else if link.refused && !has_room {
+    } else if link.refused && !is_writable {
         SendMode::Wait
     } else {
         SendMode::Try

@@ -19,7 +19,7 @@ use crate::transport::Transport;
 /// Buffered input above which an unauthenticated connection is closed.
 const UNVERIFIED_MAX: usize = 2 << 20;
 /// Buffered input above which its receive is cancelled.
-const UNVERIFIED_HEARD_MAX: usize = 1 << 10;
+const UNVERIFIED_BUFFERED_MAX: usize = 1 << 10;
 /// Buffered input above which a paused client's receive is cancelled.
 const WAITING_MAX: usize = 64 << 10;
 /// The size of the pool of partial payloads.
@@ -124,7 +124,7 @@ impl Engine {
             self.await_turn(slot);
         }
         if self.sessions.is_paused(slot) {
-            self.keep(slot, bytes);
+            self.buffer_input(slot, bytes);
             return self.finish_read(slot, Ok(()));
         }
         self.begin_publisher();
@@ -132,7 +132,7 @@ impl Engine {
             0 => self.read_ops(slot, bytes),
             _ => self.read_continuation(slot, bytes),
         };
-        let outcome = used.map(|used| self.keep_rest(slot, &bytes[used..]));
+        let outcome = used.map(|used| self.buffer_rest(slot, &bytes[used..]));
         self.finish_read(slot, outcome);
     }
 
@@ -298,14 +298,14 @@ impl Engine {
         }
         // An unauthenticated client may buffer little more than one read. The limit leaves space
         // for a PING, so that the receive stays armed and detects a disconnect.
-        let most = if is_open { WAITING_MAX } else { UNVERIFIED_HEARD_MAX };
-        if waiting > most {
+        let limit = if is_open { WAITING_MAX } else { UNVERIFIED_BUFFERED_MAX };
+        if waiting > limit {
             self.stop_receiving(slot);
         }
     }
 
     /// Buffers the input of a paused connection, in a pooled buffer if possible.
-    fn keep(&mut self, slot: ConnSlot, bytes: &[u8]) {
+    fn buffer_input(&mut self, slot: ConnSlot, bytes: &[u8]) {
         let Some(publisher) = self.sessions.publisher_mut(slot) else { return };
         let input = &mut publisher.input;
         if !input.has_capacity(bytes.len())
@@ -318,12 +318,12 @@ impl Engine {
     }
 
     /// Buffers the input that follows the last executed operation.
-    fn keep_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
+    fn buffer_rest(&mut self, slot: ConnSlot, rest: &[u8]) {
         if rest.is_empty() {
             return;
         }
         if self.sessions.is_paused(slot) {
-            self.keep(slot, rest);
+            self.buffer_input(slot, rest);
         } else if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.input.append(rest);
         }

@@ -10,7 +10,7 @@ use crate::routing::outbound::{Closing, ReceiveMode, ReceiveState};
 use crate::shard::Engine;
 
 /// Receives rearmed per turn after buffer exhaustion.
-const REARMED_A_TURN: usize = 16;
+const REARMS_PER_TURN: usize = 16;
 
 /// Connections whose receive found no buffer, in FIFO order.
 #[derive(Default)]
@@ -48,7 +48,7 @@ impl Engine {
 
     /// Arms receives that found no buffer, a few at a time.
     pub(crate) fn rearm_starved(&mut self) {
-        for _ in 0..self.starved.0.len().min(REARMED_A_TURN) {
+        for _ in 0..self.starved.0.len().min(REARMS_PER_TURN) {
             let token = self.starved.0.pop_front();
             if let Some(token) = token.filter(|&token| self.links.is_live(token)) {
                 self.arm_unless_paused(ConnSlot::of(token));

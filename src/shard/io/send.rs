@@ -11,7 +11,7 @@ use crate::shard::Engine;
 use crate::shard::subscriptions::cluster_barrier::BarrierWaiter;
 
 /// The capacity reserved for a response. A longer one grows its block.
-const ANSWER_LEN: usize = 512;
+const RESPONSE_CAPACITY: usize = 512;
 
 impl Engine {
     /// Handles PING. The PONG waits until the client's earlier operations have reached all affected
@@ -73,7 +73,7 @@ impl Engine {
     /// Queues a short protocol line.
     pub(crate) fn send(&mut self, slot: ConnSlot, write: impl FnOnce(&mut Vec<u8>)) {
         if let Some((link, pool)) = self.links.writer(slot) {
-            link.control_queue().write(pool, ANSWER_LEN, write);
+            link.control_queue().write(pool, RESPONSE_CAPACITY, write);
         }
     }
 
@@ -100,9 +100,9 @@ impl Engine {
     ) {
         let Some(sid) = self.router.own_sid(account, reply, slot) else { return };
         if let Some((link, pool)) = self.links.writer(slot) {
-            let room = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
+            let capacity = limits::no_responders_len_max(reply.len() + sid.len() + subject.len());
             // As in nats-server, the statistics do not count this message.
-            link.queue.write(pool, room, |out| encode::no_responders(out, reply, sid, subject));
+            link.queue.write(pool, capacity, |out| encode::no_responders(out, reply, sid, subject));
         }
     }
 }

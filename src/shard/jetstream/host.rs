@@ -14,7 +14,7 @@ use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
 use crate::jetstream::{JetStream, MessageBus, Participation, PublishOutcome};
 use crate::routing::mailbox::ShardMessage;
-use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_LINE_END};
+use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
 use crate::shard::Engine;
 
 /// JetStream and its input queues.
@@ -76,14 +76,14 @@ impl JetStreamHost {
     }
 
     /// Whether nothing is left for another turn.
-    pub(crate) fn is_at_rest(&self) -> bool {
-        !self.has_messages() && self.jetstream.as_ref().is_none_or(|it| it.is_at_rest())
+    pub(crate) fn is_idle(&self) -> bool {
+        !self.has_messages() && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
     }
 }
 
 impl Engine {
     /// Starts JetStream on this shard.
-    pub fn store(&mut self, jetstream: JetStream) {
+    pub fn start_jetstream(&mut self, jetstream: JetStream) {
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
         if let Some(options) = &self.options.jetstream {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
@@ -121,7 +121,7 @@ impl Engine {
         let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
         let requester = client.and_then(|slot| self.requester(slot));
         let requester = requester.map(|it| Requester { permissions: None, ..it });
-        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_LINE_END) {
+        for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
             if self.jetstream_host.inbox.push(message, ingress) {
@@ -196,17 +196,17 @@ impl Engine {
         // Messages queued during the loop wait for the next turn, as does the rest once the budget
         // is spent.
         let before = self.router.work;
-        let (mut looked, mut budget) = (0, self.options.work_a_turn);
+        let (mut visits, mut budget) = (0, self.options.work_per_turn);
         for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
             let Some(message) = self.jetstream_host.inbox.pop(|it| jetstream.is_blocked(it)) else {
                 break;
             };
             jetstream.handle(message, self);
-            looked += jetstream.take_visits();
+            visits += jetstream.take_visits();
             if self.jetstream_host.inbox.len() > 2 * BACKLOG {
                 budget += CATCH_UP_WORK;
             }
-            if self.router.work.saturating_sub(before) + looked > budget {
+            if self.router.work.saturating_sub(before) + visits > budget {
                 break;
             }
         }
@@ -282,7 +282,7 @@ mod tests {
     #[test]
     fn batches_are_limited_beside_core_traffic_unless_the_backlog_is_large() {
         let message = Delivered {
-            subscription: WITH_LINE_END,
+            subscription: WITH_CRLF,
             account: AccountId::GLOBAL,
             subject: Box::default(),
             reply: None,

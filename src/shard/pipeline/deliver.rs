@@ -40,7 +40,7 @@ impl Engine {
         if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
             return 0;
         }
-        if !self.router.replies.is_empty() && self.router.has_way(last) {
+        if !self.router.replies.is_empty() && self.router.has_reply_mapping(last) {
             return 0;
         }
         let (count, stride) = last.count(bytes, self.budget.messages(last.work));
@@ -127,7 +127,7 @@ impl Engine {
         groups: &[u8],
     ) -> ShardSet {
         let mut shards = ShardSet::NONE;
-        if message.traced.is_some_and(|it| it.is_probe) {
+        if message.traced.is_some_and(|it| it.is_trace_only) {
             return shards;
         }
         let message = &Message { traced: None, ..*message };
@@ -139,7 +139,7 @@ impl Engine {
             if let Some((shard, groups)) =
                 target.and_then(|target| GroupLists::remote(target, group))
             {
-                self.mail.hand_on(shard, route, message, groups);
+                self.mail.redirect_routed(shard, route, message, groups);
                 shards.insert(shard);
             }
         }
@@ -177,9 +177,9 @@ impl Engine {
         self.count_out(message.account, delivery.local.into(), delivery.local_bytes);
         self.count_out_routes(delivery.routes.into(), u64::from(delivery.routes) * size);
         if !delivery.shards.is_empty() {
-            let asks = wants_responders
+            let needs_responder = wants_responders
                 && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
-            self.post_to_shards(publisher, asks, message);
+            self.post_to_shards(publisher, needs_responder, message);
         }
         while let Some(id) = self.router.exhausted.pop() {
             self.end_exhausted(id);

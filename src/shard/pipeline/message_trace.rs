@@ -29,7 +29,7 @@ const OPEN_MAX: usize = 16_384;
 /// Client egress events per trace and shard. Each takes a few hundred bytes.
 const CLIENTS_MAX: usize = 4096;
 /// The id of a trace that is not reported.
-const UNHEARD: u32 = 0;
+const UNREPORTED: u32 = 0;
 /// The estimated fixed sizes of a trace and of an event.
 const TRACE_BYTES: usize = 256;
 const STEP_BYTES: usize = 256;
@@ -81,13 +81,13 @@ pub(crate) enum TraceDecision {
 
 impl MessageTraces {
     /// The index of a trace in `open`, which is sorted by id.
-    fn place_of(&self, number: u32) -> Option<usize> {
+    fn index_of(&self, number: u32) -> Option<usize> {
         self.open.binary_search_by_key(&number, |open| open.number).ok()
     }
 
     fn get(&mut self, number: u32) -> Option<&mut Open> {
-        let place = self.place_of(number)?;
-        self.open.get_mut(place)
+        let index = self.index_of(number)?;
+        self.open.get_mut(index)
     }
 }
 
@@ -113,7 +113,7 @@ impl Engine {
                 let problem = "is not valid, won't be able to trace events";
                 self.log_error(slot, format_args!("Destination {dest:?} {problem}"));
             }
-            return TraceDecision::Publish(unheard(headers));
+            return TraceDecision::Publish(unreported(headers));
         }
         if is_first_server && sampling < 100 && self.random.u8(..100) >= sampling {
             return TraceDecision::Unsampled;
@@ -155,7 +155,7 @@ impl Engine {
             error: String::new(),
         };
         let number = self.open_trace(account, listener, vec![step]);
-        Traced { number, is_probe: headers::is_probe(headers) }
+        Traced { number, is_trace_only: headers::is_trace_only(headers) }
     }
 
     /// Opens a trace that reports to the ingress shard.
@@ -180,7 +180,7 @@ impl Engine {
         {
             self.emit_trace(oldest);
         }
-        self.traces.last = self.traces.last.wrapping_add(1).max(UNHEARD + 1);
+        self.traces.last = self.traces.last.wrapping_add(1).max(UNREPORTED + 1);
         let number = self.traces.last;
         self.traces.open.push_back(Open { number, account, listener, steps, missing: 1 });
         number
@@ -249,7 +249,7 @@ impl Engine {
                 acc: String::new(),
                 sub: String::new(),
                 queue: String::new(),
-                error: if hop.is_kept_back { KEPT_BACK } else { "" },
+                error: if hop.is_withheld { TRACING_UNSUPPORTED } else { "" },
             });
         }
         self.note_steps(traced.number, steps);
@@ -266,7 +266,7 @@ impl Engine {
             let acc = self.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {
                 steps.push(Step::Export { ts: self.now, acc: acc.clone(), to: text(subject) });
-                if !self.router.is_traced_beyond(offer.subscription) {
+                if !self.router.allows_trace(offer.subscription) {
                     continue;
                 }
             }
@@ -284,7 +284,7 @@ impl Engine {
     }
 
     /// A service import event.
-    pub(crate) fn asked(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
+    pub(crate) fn service_event(&self, account: AccountId, from: &[u8], to: &[u8]) -> Step {
         let acc = self.options.accounts.name(account).to_owned();
         Step::Service { ts: self.now, acc, from: text(from), to: text(to) }
     }
@@ -293,7 +293,7 @@ impl Engine {
     fn own_service(&self, message: &Message<'_>) -> Option<Step> {
         let is_own =
             message.subject.starts_with(b"$JS.API.") || message.subject == b"$SYS.REQ.USER.INFO";
-        is_own.then(|| self.asked(AccountId::SYSTEM, message.subject, message.subject))
+        is_own.then(|| self.service_event(AccountId::SYSTEM, message.subject, message.subject))
     }
 
     /// Marks local delivery as complete.
@@ -306,10 +306,10 @@ impl Engine {
     /// Adds the report of a shard or stream, and emits the trace if it was the last.
     pub(crate) fn add_to_trace(&mut self, number: u32, steps: Vec<Step>) {
         self.note_steps(number, steps);
-        let Some(place) = self.traces.place_of(number) else { return };
-        self.traces.open[place].missing -= 1;
-        if self.traces.open[place].missing == 0
-            && let Some(open) = self.traces.open.remove(place)
+        let Some(index) = self.traces.index_of(number) else { return };
+        self.traces.open[index].missing -= 1;
+        if self.traces.open[index].missing == 0
+            && let Some(open) = self.traces.open.remove(index)
         {
             self.emit_trace(open);
         }
@@ -363,11 +363,11 @@ impl Engine {
 }
 
 /// The egress error of a trace-only message for a server without tracing support.
-const KEPT_BACK: &str = "Not delivered because remote does not support message tracing";
+const TRACING_UNSUPPORTED: &str = "Not delivered because remote does not support message tracing";
 
 /// Marks a trace-only message with an invalid destination, which still must not be delivered.
-fn unheard(headers: &[u8]) -> Option<Traced> {
-    headers::is_probe(headers).then_some(Traced { number: UNHEARD, is_probe: true })
+fn unreported(headers: &[u8]) -> Option<Traced> {
+    headers::is_trace_only(headers).then_some(Traced { number: UNREPORTED, is_trace_only: true })
 }
 
 fn text(bytes: &[u8]) -> String {

@@ -74,7 +74,8 @@ impl Engine {
                 outcome
             }
             TraceDecision::Denied(dest)
-                if sender.policy.trust == Trust::Client || headers::is_probe(request.headers) =>
+                if sender.policy.trust == Trust::Client
+                    || headers::is_trace_only(request.headers) =>
             {
                 self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
             }
@@ -100,8 +101,8 @@ impl Engine {
                 Some(headers::without(message.body, message.header_len?, headers::REQUEST_INFO))
             }
             Trust::Leaf => {
-                let told = Disclosure::Account { by: sender.account };
-                Some(self.with_request_info(sender.slot, message, told))
+                let disclosure = Disclosure::Account { by: sender.account };
+                Some(self.with_request_info(sender.slot, message, disclosure))
             }
             Trust::Hub | Trust::Peer => None,
         }
@@ -177,7 +178,8 @@ impl Engine {
         let (prefixed, rewritten);
         let mut message = message;
         if is_client && !self.router.replies.is_empty() {
-            prefixed = self.router.replies.way_of(message.account, message.subject, self.now);
+            prefixed =
+                self.router.replies.prefixed_subject(message.account, message.subject, self.now);
             if let Some(subject) = prefixed.as_deref() {
                 rewritten = Message { subject, ..*message };
                 message = &rewritten;
@@ -188,8 +190,8 @@ impl Engine {
         }
         let wants_responders = message.reply.is_some() && self.wants_no_responders(slot);
         let imported = self.import(slot, wants_responders, message);
-        let asks = wants_responders && imported.has_no_recipient();
-        let delivery = self.deliver(self.links.token(slot), asks, message);
+        let needs_responder = wants_responders && imported.has_no_recipient();
+        let delivery = self.deliver(self.links.token(slot), needs_responder, message);
         if is_client && imported.has_no_recipient() && delivery.has_no_recipient() {
             self.on_no_subscriber(slot, wants_responders, message);
         }

@@ -2,6 +2,9 @@
 //! reported that it could not deliver, for example because of permissions.
 
 use std::collections::VecDeque;
+use std::num::NonZeroU32;
+
+use crate::routing::mailbox::RequestId;
 
 /// Tracked requests. Older ones get no status.
 const REQUESTS_MAX: usize = 1024;
@@ -16,10 +19,10 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    /// Assigns a request id. A request to a single shard needs no tracking and gets 0.
-    pub(crate) fn number(&mut self, shards: u32) -> u32 {
+    /// Registers a request that is posted to this many shards.
+    pub(crate) fn register(&mut self, shards: u32) -> RequestId {
         if shards == 1 {
-            return 0;
+            return RequestId::SingleShard;
         }
         if self.open.len() == REQUESTS_MAX {
             self.open.pop_front();
@@ -29,15 +32,13 @@ impl Requests {
             1
         });
         self.open.push_back(shards);
-        self.last
+        RequestId::Tracked(NonZeroU32::new(self.last).expect("ids start at 1"))
     }
 
     /// Records that a shard has no responder. Returns whether it was the last to report.
-    pub(crate) fn is_settled(&mut self, number: u32) -> bool {
-        if number == 0 {
-            return true;
-        }
-        let since = self.last.wrapping_sub(number) as usize;
+    pub(crate) fn is_settled(&mut self, id: RequestId) -> bool {
+        let RequestId::Tracked(id) = id else { return true };
+        let since = self.last.wrapping_sub(id.get()) as usize;
         let at = self.open.len().checked_sub(since + 1);
         let Some(open) = at.and_then(|at| self.open.get_mut(at)) else { return false };
         let was_last = *open == 1;
@@ -53,13 +54,14 @@ mod tests {
     #[test]
     fn request_is_settled_once_every_shard_has_reported() {
         let mut requests = Requests::default();
-        assert_eq!(requests.number(1), 0);
-        assert!(requests.is_settled(0));
-        let [two, three] = [2, 3].map(|shards| requests.number(shards));
-        let said =
-            [three, two, three, two, two, three, three, 99].map(|it| requests.is_settled(it));
-        assert_eq!(said, [false, false, false, true, false, true, false, false]);
-        (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.number(2), 0));
+        assert_eq!(requests.register(1), RequestId::SingleShard);
+        assert!(requests.is_settled(RequestId::SingleShard));
+        let [two, three] = [2, 3].map(|shards| requests.register(shards));
+        let unknown = RequestId::Tracked(NonZeroU32::new(99).unwrap());
+        let settled =
+            [three, two, three, two, two, three, three, unknown].map(|it| requests.is_settled(it));
+        assert_eq!(settled, [false, false, false, true, false, true, false, false]);
+        (0..REQUESTS_MAX).for_each(|_| assert_ne!(requests.register(2), RequestId::SingleShard));
         assert_eq!(requests.open.len(), REQUESTS_MAX);
         assert!(!requests.is_settled(two), "it is forgotten");
     }

@@ -48,15 +48,15 @@ use crate::shard::jetstream::inbox::PublisherId;
 /// KiB messages: 4 and 8 MiB cost 10-15 % more CPU, 512 KiB and 1 MiB 5-10 %.
 const HIGH_WATER_MAX: usize = 2 << 20;
 /// On a low-bandwidth route the mark is this many milliseconds of traffic, to limit queueing delay.
-const NARROW_MILLIS: u64 = 20;
+const LOW_BANDWIDTH_MILLIS: u64 = 20;
 /// The minimum high-water mark of a low-bandwidth route.
-const NARROW_MIN: usize = 256 << 10;
+const LOW_BANDWIDTH_MIN: usize = 256 << 10;
 /// The cap on the hard mark, which is more than one turn can queue.
-const SLOW_ANYWAY_MAX: usize = 24 << 20;
+const HARD_HIGH_WATER_MAX: usize = 24 << 20;
 /// The time without progress after which publishers stop waiting for a slow recipient.
 const STALLED_AFTER: Duration = Duration::from_millis(50);
 /// Publishers resumed per turn. Each may publish all its buffered input at once.
-const RESUMED_A_TURN: usize = 16;
+const RESUMES_PER_TURN: usize = 16;
 /// The polling interval for paused publishers while no recipient makes progress.
 const TICK: Duration = Duration::from_millis(10);
 
@@ -66,16 +66,16 @@ pub(crate) fn marks(limits: &OutboundLimits) -> PendingWatermarks {
     let drop = limits.max_pending / 4 * 3;
     PendingWatermarks {
         high_water: (limits.max_pending / 4).min(HIGH_WATER_MAX),
-        hard_high_water: drop.min(SLOW_ANYWAY_MAX),
+        hard_high_water: drop.min(HARD_HIGH_WATER_MAX),
         drop,
         max: limits.max_pending,
-        low_bandwidth_millis: NARROW_MILLIS,
-        low_bandwidth_min: NARROW_MIN,
+        low_bandwidth_millis: LOW_BANDWIDTH_MILLIS,
+        low_bandwidth_min: LOW_BANDWIDTH_MIN,
     }
 }
 
 /// Whether a link is a route or gateway, which pauses publishers instead of overflowing.
-const fn is_of_cluster(link: &Link) -> bool {
+const fn is_route_or_gateway(link: &Link) -> bool {
     link.account_queues.is_some() || link.is_gateway
 }
 
@@ -86,12 +86,12 @@ fn is_stalled(link: &Link, now: Time) -> bool {
 
 impl EngineOptions {
     fn limits_of(&self, link: &Link) -> &OutboundLimits {
-        if is_of_cluster(link) { &self.routes.outbound } else { &self.outbound }
+        if is_route_or_gateway(link) { &self.routes.outbound } else { &self.outbound }
     }
 
     /// The `write_deadline` of a link.
     fn write_deadline_of(&self, link: &Link) -> Duration {
-        let own = self.leaf_writes.filter(|_| link.leaf.is_some());
+        let own = self.leaf_write_limit.filter(|_| link.leaf.is_some());
         own.map_or_else(|| self.limits_of(link).write_deadline, |own| own.deadline)
     }
 
@@ -102,19 +102,19 @@ impl EngineOptions {
 
     /// Whether a link exceeds `max_pending`, including protocol responses.
     pub(crate) fn is_overflowed(&self, link: &Link) -> bool {
-        let is_bounded = !is_of_cluster(link) && link.closing == Closing::No;
+        let is_bounded = !is_route_or_gateway(link) && link.closing == Closing::No;
         is_bounded && link.queue.pending_bytes() > self.outbound.max_pending
     }
 
     /// The start of the write deadline: the last progress or, if so configured, the start of the
     /// batch.
     fn late_since(&self, link: &Link) -> Time {
-        let closes_late = match self.leaf_writes {
-            Some(own) if link.leaf.is_some() => own.closes_late,
-            _ if is_of_cluster(link) => self.routes.closes_late,
-            _ => self.closes_late,
+        let closes_on_deadline = match self.leaf_write_limit {
+            Some(own) if link.leaf.is_some() => own.closes_on_deadline,
+            _ if is_route_or_gateway(link) => self.routes.closes_on_deadline,
+            _ => self.closes_on_deadline,
         };
-        if closes_late { link.batch_at } else { link.progress_at }
+        if closes_on_deadline { link.batch_at } else { link.progress_at }
     }
 }
 
@@ -195,7 +195,7 @@ impl Backpressure {
     }
 
     /// Whether no paused publisher needs to be checked immediately.
-    pub(crate) fn is_at_rest(&self) -> bool {
+    pub(crate) fn is_idle(&self) -> bool {
         !self.has_progress || self.paused.is_empty()
     }
 
@@ -247,7 +247,7 @@ impl Engine {
         if !load.over.is_empty() {
             return Some(PauseReason::FullRoutes(tokens(&load.over)));
         }
-        if load.moving || self.router.drop_for_slow || !shards.without(slow_shards).is_empty() {
+        if load.has_fast || self.router.drop_for_slow || !shards.without(slow_shards).is_empty() {
             return None;
         }
         let stalled =
@@ -264,7 +264,7 @@ impl Engine {
     }
 
     fn pause(&mut self, slot: ConnSlot, reason: PauseReason) {
-        let (awaited, may_be_narrow): (&[Token], bool) = match &reason {
+        let (awaited, checks_bandwidth): (&[Token], bool) = match &reason {
             PauseReason::SlowRecipients { slow, .. } => (slow, true),
             PauseReason::FullRoutes(over) => (over, false),
             PauseReason::FullMailboxes(_)
@@ -276,11 +276,11 @@ impl Engine {
             | PauseReason::ControlPlane => (&[], false),
         };
         let low_bandwidth = |link: &Link| link.low_bandwidth().is_some();
-        let is_narrow =
+        let is_low_bandwidth =
             |token: &Token| self.links.at(ConnSlot::of(*token)).is_some_and(low_bandwidth);
-        let goes_narrow = may_be_narrow && awaited.iter().any(is_narrow);
+        let awaits_low_bandwidth = checks_bandwidth && awaited.iter().any(is_low_bandwidth);
         await_progress(&mut self.links, awaited);
-        if let Some(link) = self.links.at_mut(slot).filter(|_| goes_narrow) {
+        if let Some(link) = self.links.at_mut(slot).filter(|_| awaits_low_bandwidth) {
             link.receive_mode = ReceiveMode::LowBandwidth;
         }
         if let Some(client) = self.sessions.get_mut(slot) {
@@ -306,7 +306,7 @@ impl Engine {
             if !self.links.is_live(token) {
                 continue;
             }
-            if resumed < RESUMED_A_TURN && self.may_resume(token) {
+            if resumed < RESUMES_PER_TURN && self.may_resume(token) {
                 resumed += 1;
                 self.resume(ConnSlot::of(token));
             } else {
@@ -315,7 +315,7 @@ impl Engine {
             }
         }
         // Continue in the next turn, without sleeping.
-        self.backpressure.has_progress |= resumed == RESUMED_A_TURN;
+        self.backpressure.has_progress |= resumed == RESUMES_PER_TURN;
     }
 
     /// Renews the wake-up of a publisher that stays paused. Its recipients may have drained and
@@ -337,8 +337,8 @@ impl Engine {
                 !self.backpressure.throttled.contains(&publisher)
             }
             Some(PauseReason::FullRoutes(over)) => {
-                let most = self.options.routes.outbound.max_pending;
-                over.iter().all(|token| self.is_gone_or(*token, |it| it.pending_bytes() <= most))
+                let limit = self.options.routes.outbound.max_pending;
+                over.iter().all(|token| self.is_gone_or(*token, |it| it.pending_bytes() <= limit))
             }
             Some(PauseReason::FullMailboxes(full)) => {
                 full.iter().all(|shard| !self.mail.is_full(shard))
@@ -388,7 +388,7 @@ impl Engine {
         if let Some((MessageSource { publisher, hops: 0, .. }, account)) = source {
             if self.router.load.all_slow() {
                 self.report_slow(shard, publisher, account);
-            } else if self.router.load.moving {
+            } else if self.router.load.has_fast {
                 self.retract_slow(shard, publisher);
             }
         }

@@ -33,7 +33,7 @@ pub(crate) struct Budget {
     /// The run queue, oldest first.
     waiting: VecDeque<Token>,
     /// Bulk input received in this turn.
-    pieces: Vec<(Token, Lease)>,
+    chunks: Vec<(Token, Lease)>,
     /// Messages that had been delivered when the turn began.
     delivered_before: u64,
     /// The previous turn deferred its bulk work.
@@ -41,9 +41,9 @@ pub(crate) struct Budget {
 }
 
 /// The initial capacity for bulk chunks: the ring's number of bulk buffers.
-const PIECES_USUAL: usize = 16;
+const CHUNKS_CAPACITY: usize = 16;
 /// A small read gets the turn's budget divided by this.
-const PARTS_FOR_LIGHT: u64 = 4;
+const SMALL_READ_DIVISOR: u64 = 4;
 
 impl Budget {
     pub(crate) fn new() -> Self {
@@ -52,8 +52,8 @@ impl Budget {
             share: 0,
             stop_at: 0,
             changes: 0,
-            waiting: VecDeque::with_capacity(PIECES_USUAL),
-            pieces: Vec::with_capacity(PIECES_USUAL),
+            waiting: VecDeque::with_capacity(CHUNKS_CAPACITY),
+            chunks: Vec::with_capacity(CHUNKS_CAPACITY),
             delivered_before: 0,
             has_yielded: false,
         }
@@ -64,7 +64,7 @@ impl Budget {
     pub(crate) fn begin_turn(&mut self, work: u64, delivered: u64) -> u64 {
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
-        (self.left, self.share) = (work, work / PARTS_FOR_LIGHT);
+        (self.left, self.share) = (work, work / SMALL_READ_DIVISOR);
         (work / 2).max(changes).max(1).div_ceil(work::CHANGE)
     }
 
@@ -117,12 +117,12 @@ impl Budget {
 
     /// Postpones a bulk chunk until the small reads are processed.
     pub(crate) fn postpone(&mut self, token: Token, bytes: Lease) {
-        self.pieces.push((token, bytes));
+        self.chunks.push((token, bytes));
     }
 
     /// Whether a connection has a postponed chunk.
     pub(crate) fn is_postponed(&self, token: Token) -> bool {
-        self.pieces.iter().any(|(other, _)| *other == token)
+        self.chunks.iter().any(|(other, _)| *other == token)
     }
 }
 
@@ -149,7 +149,7 @@ impl Engine {
     /// Whether to defer bulk input and JetStream, so that pending deliveries are flushed first.
     /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
-        let has_bulk = !self.budget.is_empty() || !self.budget.pieces.is_empty();
+        let has_bulk = !self.budget.is_empty() || !self.budget.chunks.is_empty();
         let has_long_work = has_bulk || self.jetstream_host.has_messages();
         let should_yield = has_long_work && !self.budget.has_yielded && self.has_delivered();
         self.budget.has_yielded = should_yield;
@@ -162,24 +162,24 @@ impl Engine {
     /// Moves this turn's bulk input to the run queue, copying it to release the ring's buffers.
     fn defer_bulk(&mut self) {
         self.budget.left = 0;
-        let mut pieces = std::mem::take(&mut self.budget.pieces);
-        for (token, bytes) in pieces.drain(..) {
+        let mut chunks = std::mem::take(&mut self.budget.chunks);
+        for (token, bytes) in chunks.drain(..) {
             self.received(token, &bytes);
             drop(bytes);
             if self.links.is_live(token) && self.links.is_open(ConnSlot::of(token)) {
                 self.arm_unless_paused(ConnSlot::of(token));
             }
         }
-        self.budget.pieces = pieces;
+        self.budget.chunks = chunks;
     }
 
     /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
-        self.budget.left = self.budget.left.max(self.options.work_a_turn / 2).max(1);
-        let mut pieces = std::mem::take(&mut self.budget.pieces);
-        let in_line = self.budget.waiting.len();
-        let all = in_line + pieces.len();
-        for at in 0..in_line {
+        self.budget.left = self.budget.left.max(self.options.work_per_turn / 2).max(1);
+        let mut chunks = std::mem::take(&mut self.budget.chunks);
+        let queued = self.budget.waiting.len();
+        let all = queued + chunks.len();
+        for at in 0..queued {
             if self.budget.is_turn_over() {
                 break;
             }
@@ -189,8 +189,8 @@ impl Engine {
                 self.resume(ConnSlot::of(token));
             }
         }
-        let bulk = pieces.len();
-        for (at, (token, bytes)) in pieces.drain(..).enumerate() {
+        let bulk = chunks.len();
+        for (at, (token, bytes)) in chunks.drain(..).enumerate() {
             self.budget.share = self.budget.left / (bulk - at) as u64;
             self.received(token, &bytes);
             let len = bytes.len();
@@ -200,8 +200,8 @@ impl Engine {
                 self.arm_unless_paused(ConnSlot::of(token));
             }
         }
-        self.budget.pieces = pieces;
-        self.budget.share = self.options.work_a_turn / PARTS_FOR_LIGHT;
+        self.budget.chunks = chunks;
+        self.budget.share = self.options.work_per_turn / SMALL_READ_DIVISOR;
     }
 
     /// Adapts the receive size to what the session's share could process.

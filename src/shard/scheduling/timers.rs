@@ -98,7 +98,7 @@ impl Engine {
 
     pub(crate) fn on_linger_timeout(&mut self, token: Token) {
         if self.links.get_mut(token).is_some_and(|link| link.closing != Closing::No) {
-            self.cut(ConnSlot::of(token));
+            self.abort(ConnSlot::of(token));
         }
     }
 }

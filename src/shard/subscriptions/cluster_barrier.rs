@@ -17,7 +17,7 @@ use crate::routing::mailbox::ShardMessage;
 use crate::shard::Engine;
 
 /// The timeout of a round.
-const PATIENCE: Duration = Duration::from_secs(2);
+const ROUND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A client that waits for this shard's routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -32,7 +32,7 @@ pub(crate) struct BarrierWaiter {
 #[derive(Default)]
 pub(crate) struct Barriers {
     /// The waiters of the next round.
-    asking: Vec<BarrierWaiter>,
+    next_waiters: Vec<BarrierWaiter>,
     /// Rounds in flight.
     rounds: slab::Slab<Round>,
     /// The next generation, which detects reuse of a slab index.
@@ -44,58 +44,59 @@ struct Round {
     waiters: Vec<BarrierWaiter>,
     /// Outstanding PONGs.
     left: usize,
-    life: u32,
+    generation: u32,
 }
 
 impl Barriers {
     /// Whether a client waits for PINGs that have not been sent.
-    pub(crate) fn is_asked(&self) -> bool {
-        !self.asking.is_empty()
+    pub(crate) fn has_waiters(&self) -> bool {
+        !self.next_waiters.is_empty()
     }
 }
 
 impl Engine {
     /// Adds a waiter to the next round.
     pub(crate) fn begin_cluster_barrier(&mut self, waiter: BarrierWaiter) {
-        self.barriers.asking.push(waiter);
+        self.barriers.next_waiters.push(waiter);
     }
 
     /// Starts a round at the end of a turn.
     pub(crate) fn ping_for_barriers(&mut self) {
-        if self.barriers.asking.is_empty() {
+        if self.barriers.next_waiters.is_empty() {
             return;
         }
-        let answers = |slot: &ConnSlot| {
+        let is_responsive = |slot: &ConnSlot| {
             self.sessions.route(*slot).is_some_and(|route| route.pings.len() < PINGS_MAX)
         };
         let registered = self.routes.registered();
-        let asked: Vec<ConnSlot> = registered.iter().copied().filter(answers).collect();
+        let routes_to_ping: Vec<ConnSlot> =
+            registered.iter().copied().filter(is_responsive).collect();
         // A route at its limit of outstanding PINGs counts as timed out.
-        self.counters.barrier_timeouts += (registered.len() - asked.len()) as u64;
-        let waiters = std::mem::take(&mut self.barriers.asking);
-        if asked.is_empty() {
+        self.counters.barrier_timeouts += (registered.len() - routes_to_ping.len()) as u64;
+        let waiters = std::mem::take(&mut self.barriers.next_waiters);
+        if routes_to_ping.is_empty() {
             return self.release_waiters(waiters);
         }
-        let life = self.barriers.next;
-        self.barriers.next = life.wrapping_add(1) & 0x00ff_ffff;
-        let left = asked.len();
-        let slot = self.barriers.rounds.insert(Round { waiters, left, life });
-        let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), life);
-        for slot in asked {
+        let generation = self.barriers.next;
+        self.barriers.next = generation.wrapping_add(1) & 0x00ff_ffff;
+        let left = routes_to_ping.len();
+        let slot = self.barriers.rounds.insert(Round { waiters, left, generation });
+        let round = Token::new(u32::try_from(slot).unwrap_or(u32::MAX), generation);
+        for slot in routes_to_ping {
             match self.sessions.route_mut(slot) {
                 // The PING must follow the initial interest sync.
                 Some(route) if self.routes.is_syncing(slot) => route.deferred_rounds.push(round),
                 Some(_) | None => conn::route::send_ping(self, slot, Some(round)),
             }
         }
-        self.timers.schedule(self.now + PATIENCE, round, Timer::Barrier);
+        self.timers.schedule(self.now + ROUND_TIMEOUT, round, Timer::Barrier);
     }
 
     /// Records that a route has responded or closed.
     pub(crate) fn leave_round(&mut self, round: Token) {
         let slot = round.index as usize;
         let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
-        if waiting.life != round.generation {
+        if waiting.generation != round.generation {
             return;
         }
         debug_assert!(waiting.left > 0, "a completed round is removed");
@@ -122,8 +123,8 @@ impl Engine {
     /// Releases the waiters of a round that has timed out.
     pub(crate) fn on_barrier_timeout(&mut self, round: Token) {
         let slot = round.index as usize;
-        let is_it = |waiting: &Round| waiting.life == round.generation;
-        if !self.barriers.rounds.get(slot).is_some_and(is_it) {
+        let is_match = |waiting: &Round| waiting.generation == round.generation;
+        if !self.barriers.rounds.get(slot).is_some_and(is_match) {
             return;
         }
         let waiting = self.barriers.rounds.remove(slot);
@@ -133,7 +134,7 @@ impl Engine {
             if route.pings.iter().any(|ping| ping.round == Some(round) && !ping.is_superseded) {
                 let (rid, slot) = (route.rid, slot.index());
                 tracing::warn!(
-                    "{} - rid:{rid} - Route {slot} has not answered within {PATIENCE:?}, \
+                    "{} - rid:{rid} - Route {slot} has not answered within {ROUND_TIMEOUT:?}, \
                      subscriptions may not be known there yet",
                     route.peer
                 );

@@ -181,7 +181,8 @@ impl Engine {
         change: i32,
         source: InterestSource,
     ) {
-        if change == 0 || !self.options.has_neighbours() || self.mail.shard != ShardId::FIRST {
+        if change == 0 || !self.options.has_leafs_or_gateways() || self.mail.shard != ShardId::FIRST
+        {
             return;
         }
         let (part, from) = match source {

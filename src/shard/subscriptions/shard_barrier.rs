@@ -24,7 +24,7 @@ const RELAY: u32 = u32::MAX;
 #[derive(Default)]
 pub(crate) struct Relays {
     /// The redirection targets since each upstream's last barrier.
-    passed_on: BTreeMap<Upstream, ShardSet>,
+    redirected_to: BTreeMap<Upstream, ShardSet>,
     waiting: Vec<Relay>,
     next: u32,
 }
@@ -42,7 +42,7 @@ struct Relay {
     /// The sender of the original barrier.
     from: Upstream,
     /// The token of the original barrier.
-    asked: Token,
+    original: Token,
     /// Shards that have not acknowledged.
     shards: ShardSet,
 }
@@ -50,26 +50,26 @@ struct Relay {
 impl Relays {
     /// Records a redirection.
     pub(crate) fn note(&mut self, from: Upstream, to: ShardId) {
-        self.passed_on.entry(from).or_default().insert(to);
+        self.redirected_to.entry(from).or_default().insert(to);
     }
 
     /// Starts a relay if one is needed. Returns its target shards and token.
-    fn ask(&mut self, from: Upstream, asked: Token) -> Option<(ShardSet, Token)> {
-        let unasked = self.passed_on.remove(&from).unwrap_or_default();
+    fn begin(&mut self, from: Upstream, original: Token) -> Option<(ShardSet, Token)> {
+        let targets = self.redirected_to.remove(&from).unwrap_or_default();
         // Messages that an earlier barrier still waits for also precede this one.
         let earlier = self.waiting.iter().filter(|relay| relay.from == from);
-        let shards = earlier.fold(unasked, |set, relay| set | relay.shards);
+        let shards = earlier.fold(targets, |set, relay| set | relay.shards);
         if shards.is_empty() {
             return None;
         }
         let token = Token::new(RELAY, self.next);
         self.next = self.next.wrapping_add(1);
-        self.waiting.push(Relay { token, from, asked, shards });
+        self.waiting.push(Relay { token, from, original, shards });
         Some((shards, token))
     }
 
     /// Records an acknowledgement. After the last, returns the original sender and token.
-    fn answer(&mut self, from: ShardId, token: Token) -> Option<(ShardId, Token)> {
+    fn acknowledge(&mut self, from: ShardId, token: Token) -> Option<(ShardId, Token)> {
         let at = self.waiting.iter().position(|relay| relay.token == token)?;
         let relay = &mut self.waiting[at];
         relay.shards.remove(from);
@@ -77,14 +77,14 @@ impl Relays {
             return None;
         }
         let relay = self.waiting.remove(at);
-        Some((relay.from.shard, relay.asked))
+        Some((relay.from.shard, relay.original))
     }
 }
 
 impl Engine {
     /// Acknowledges or relays a barrier.
     pub(crate) fn on_barrier(&mut self, from: ShardId, token: Token, hops: u8) {
-        match self.relays.ask(Upstream { shard: from, hops }, token) {
+        match self.relays.begin(Upstream { shard: from, hops }, token) {
             None => self.mail.post(from, ShardMessage::BarrierDone(token)),
             Some((shards, token)) => {
                 let hops = hops.saturating_add(1);
@@ -103,7 +103,7 @@ impl Engine {
                 self.on_client_barrier_done(from, token);
             };
         }
-        if let Some((waiter, token)) = self.relays.answer(from, token) {
+        if let Some((waiter, token)) = self.relays.acknowledge(from, token) {
             self.mail.post(waiter, ShardMessage::BarrierDone(token));
         }
     }
@@ -125,18 +125,18 @@ mod tests {
     #[test]
     fn barrier_waits_for_earlier_redirections() {
         let mut relays = Relays::default();
-        assert_eq!(relays.ask(of(0), client(1)), None);
+        assert_eq!(relays.begin(of(0), client(1)), None);
         relays.note(of(0), ShardId(2));
         relays.note(of(0), ShardId(3));
-        let (shards, one) = relays.ask(of(0), client(1)).unwrap();
+        let (shards, one) = relays.begin(of(0), client(1)).unwrap();
         assert_eq!(shards, ShardSet::of(ShardId(2)) | ShardSet::of(ShardId(3)));
-        assert_eq!(relays.answer(ShardId(2), one), None);
-        let (shards, two) = relays.ask(of(0), client(2)).unwrap();
+        assert_eq!(relays.acknowledge(ShardId(2), one), None);
+        let (shards, two) = relays.begin(of(0), client(2)).unwrap();
         assert_eq!(shards, ShardSet::of(ShardId(3)), "the other has answered");
-        assert_eq!(relays.ask(of(1), client(3)), None, "of its messages none was passed on");
-        assert_eq!(relays.answer(ShardId(3), one), Some((ShardId(0), client(1))));
-        assert_eq!(relays.answer(ShardId(3), two), Some((ShardId(0), client(2))));
-        assert_eq!(relays.ask(of(0), client(3)), None);
+        assert_eq!(relays.begin(of(1), client(3)), None, "of its messages none was passed on");
+        assert_eq!(relays.acknowledge(ShardId(3), one), Some((ShardId(0), client(1))));
+        assert_eq!(relays.acknowledge(ShardId(3), two), Some((ShardId(0), client(2))));
+        assert_eq!(relays.begin(of(0), client(3)), None);
     }
 
     #[test]
@@ -145,15 +145,15 @@ mod tests {
         // Each shard redirects a message back to its source.
         here.note(of(1), ShardId(1));
         there.note(of(0), ShardId(0));
-        let (_, asked) = there.ask(of(0), client(1)).unwrap();
+        let (_, original) = there.begin(of(0), client(1)).unwrap();
         assert_eq!(
-            here.ask(Upstream { shard: ShardId(1), hops: 1 }, asked),
+            here.begin(Upstream { shard: ShardId(1), hops: 1 }, original),
             None,
             "what it waits for has gone no further"
         );
-        let (_, back) = here.ask(of(1), client(2)).unwrap();
-        assert_eq!(there.ask(Upstream { shard: ShardId(0), hops: 1 }, back), None);
-        assert_eq!(there.answer(ShardId(0), asked), Some((ShardId(0), client(1))));
-        assert_eq!(here.answer(ShardId(1), back), Some((ShardId(1), client(2))));
+        let (_, back) = here.begin(of(1), client(2)).unwrap();
+        assert_eq!(there.begin(Upstream { shard: ShardId(0), hops: 1 }, back), None);
+        assert_eq!(there.acknowledge(ShardId(0), original), Some((ShardId(0), client(1))));
+        assert_eq!(here.acknowledge(ShardId(1), back), Some((ShardId(1), client(2))));
     }
 }

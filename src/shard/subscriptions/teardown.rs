@@ -35,7 +35,7 @@ pub(crate) enum EndedSession {
         /// Its session.
         route: Box<Route>,
         /// The subscriptions removed so far, to be retained for a reconnect.
-        forgotten: Vec<Subscription>,
+        removed: Vec<Subscription>,
     },
 }
 
@@ -54,11 +54,11 @@ impl Teardowns {
 impl Engine {
     /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
-        let mut most = self.budget.begin_turn(self.options.work_a_turn, self.counters.out_msgs);
-        while most > 0
+        let mut limit = self.budget.begin_turn(self.options.work_per_turn, self.counters.out_msgs);
+        while limit > 0
             && let Some(mut teardown) = self.teardowns.0.pop_front()
         {
-            most = most.saturating_sub(self.remove_some(&mut teardown, most));
+            limit = limit.saturating_sub(self.remove_some(&mut teardown, limit));
             if teardown.ids.is_empty() {
                 self.finish_teardown(teardown);
             } else {
@@ -85,10 +85,10 @@ impl Engine {
         self.teardowns.0.push_back(teardown);
     }
 
-    /// Removes up to `most` subscriptions. Returns how many.
-    fn remove_some(&mut self, teardown: &mut Teardown, most: u64) -> u64 {
+    /// Removes up to `limit` subscriptions. Returns how many.
+    fn remove_some(&mut self, teardown: &mut Teardown, limit: u64) -> u64 {
         let Teardown { slot, ids, session } = teardown;
-        let some = ids.len().min(usize::try_from(most).unwrap_or(usize::MAX));
+        let some = ids.len().min(usize::try_from(limit).unwrap_or(usize::MAX));
         self.budget.spend(some as u64 * work::CHANGE);
         for id in ids.drain(ids.len() - some..) {
             let Some(subscription) = self.router.unsubscribe(id) else { continue };
@@ -96,13 +96,13 @@ impl Engine {
                 EndedSession::Client(client) => {
                     self.withdraw_interest(*slot, client, id, &subscription);
                 }
-                EndedSession::Route { forgotten, .. } => {
+                EndedSession::Route { removed, .. } => {
                     let owner = subscription.owner;
                     debug_assert!(owner.is_behind(*slot));
                     self.remove_route_interest(owner, subscription.key(), subscription.weight);
                     // Leaf node interest is always resent, so it is not retained.
                     if owner == Owner::Route(*slot) {
-                        forgotten.push(subscription);
+                        removed.push(subscription);
                     }
                 }
             }
@@ -113,8 +113,8 @@ impl Engine {
     /// Releases a connection whose last subscription is removed.
     fn finish_teardown(&mut self, teardown: Teardown) {
         match teardown.session {
-            EndedSession::Route { route, forgotten } => {
-                conn::route::retain_interest(self, &route, forgotten)
+            EndedSession::Route { route, removed } => {
+                conn::route::retain_interest(self, &route, removed)
             }
             EndedSession::Client(client) => self.on_torn_down(&client),
         }

@@ -16,14 +16,14 @@ impl AccountCounters {
     #[inline]
     pub(crate) fn of(&mut self, account: AccountId) -> &mut AccountReport {
         if account.index() >= self.accounts.len() {
-            self.make_room(account);
+            self.grow(account);
         }
         &mut self.accounts[account.index()]
     }
 
     /// Extends the table to a new account.
     #[cold]
-    fn make_room(&mut self, account: AccountId) {
+    fn grow(&mut self, account: AccountId) {
         let numbers = (0..=account.0).skip(self.accounts.len()).map(AccountId);
         self.accounts.extend(numbers.map(AccountReport::blank));
     }

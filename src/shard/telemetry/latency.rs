@@ -57,7 +57,7 @@ impl Latencies {
     }
 
     /// Counts a send with an unknown completion time. The next sample is weighted to include it.
-    pub(crate) fn sent_at_some_time(&mut self) {
+    pub(crate) fn sent_untimed(&mut self) {
         self.untimed += 1;
     }
 
@@ -135,7 +135,7 @@ mod tests {
         latencies.end_turn(at(1000), at(1200));
         for _ in 0..UNTIMED_MAX {
             assert!(!latencies.should_sample());
-            latencies.sent_at_some_time();
+            latencies.sent_untimed();
         }
         assert!(latencies.should_sample());
         latencies.sent(at(1300), at(200));

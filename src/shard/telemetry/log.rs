@@ -13,7 +13,7 @@ use crate::conn::{Claim, ClientMetadata, Disconnect, Label, Session, member};
 use crate::proto::client::ParseError;
 use crate::proto::encode::Violation;
 use crate::proto::quote::{Plain, Quoted};
-use crate::proto::{redact, refusal};
+use crate::proto::{diagnostics, redact};
 use crate::shard::Engine;
 
 /// When each rate-limited message was last logged.
@@ -148,7 +148,7 @@ impl Engine {
             | ParseError::HeadersNotSupported
             | ParseError::PayloadTooLarge { .. } => self.trace_line(slot, bytes),
         }
-        self.log_error(slot, refusal::of_line(error, bytes));
+        self.log_error(slot, diagnostics::of_line(error, bytes));
         error.into()
     }
 
@@ -161,7 +161,7 @@ impl Engine {
         at: usize,
         behind: &[u8],
     ) -> Disconnect {
-        self.log_error(slot, refusal::of_end(at, behind));
+        self.log_error(slot, diagnostics::of_end(at, behind));
         error.into()
     }
 }

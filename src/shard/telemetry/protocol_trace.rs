@@ -22,14 +22,14 @@ const SYSTEM: &str = "SYSTEM";
 
 /// The direction of an operation.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Way {
+pub(crate) enum Direction {
     /// From a client.
     In,
     /// To a client.
     Out,
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for Direction {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::In => "<<-",
@@ -49,26 +49,38 @@ impl Engine {
         let (name, plain) = (Plain(verb), Plain(args));
         match verb {
             b"INFO" | b"+OK" | b"-ERR" => {}
-            b"PING" | b"PONG" => self.trace(client, format_args!("{} [{name}]", Way::In)),
+            b"PING" | b"PONG" => self.trace(client, format_args!("{} [{name}]", Direction::In)),
             b"CONNECT" => {
                 let shown = redact::connect(args);
-                self.trace(client, format_args!("{} [{name} {}]", Way::In, Plain(&shown)));
+                self.trace(client, format_args!("{} [{name} {}]", Direction::In, Plain(&shown)));
             }
-            _other => self.trace(client, format_args!("{} [{name} {plain}]", Way::In)),
+            _other => self.trace(client, format_args!("{} [{name} {plain}]", Direction::In)),
         }
     }
 
     /// Logs the headers and the payload of a message; `body` ends with its line end.
-    pub(crate) fn trace_payload(&self, slot: ConnSlot, way: Way, body: &[u8], header_len: u32) {
+    pub(crate) fn trace_payload(
+        &self,
+        slot: ConnSlot,
+        direction: Direction,
+        body: &[u8],
+        header_len: u32,
+    ) {
         if self.options.trace.is_none() {
             return;
         }
         if let Some(client) = self.sessions.get(slot) {
-            self.trace_payload_of(&self.label(client), way, body, header_len);
+            self.trace_payload_of(&self.label(client), direction, body, header_len);
         }
     }
 
-    fn trace_payload_of(&self, who: &dyn fmt::Display, way: Way, body: &[u8], header_len: u32) {
+    fn trace_payload_of(
+        &self,
+        who: &dyn fmt::Display,
+        direction: Direction,
+        body: &[u8],
+        header_len: u32,
+    ) {
         /// The empty line that ends headers, and the line end before it.
         const HEADERS_END: usize = "\r\n\r\n".len();
         let Some(options) = self.options.trace else { return };
@@ -84,20 +96,22 @@ impl Engine {
             Some(cut) if cut.len() < shown.len() => {
                 let cut = Quoted(cut).to_string();
                 let cut = cut.strip_suffix('"').unwrap_or(&cut);
-                tracing::trace!("{who} - {way} MSG_PAYLOAD: [{cut}...\"]");
+                tracing::trace!("{who} - {direction} MSG_PAYLOAD: [{cut}...\"]");
             }
-            Some(_) | None => tracing::trace!("{who} - {way} MSG_PAYLOAD: [{}]", Quoted(shown)),
+            Some(_) | None => {
+                tracing::trace!("{who} - {direction} MSG_PAYLOAD: [{}]", Quoted(shown))
+            }
         }
     }
 
     /// Logs an outbound PING, PONG or `+OK`.
-    pub(crate) fn trace_control(&self, slot: ConnSlot, answer: &str) {
-        self.trace_at(slot, format_args!("{} [{answer}]", Way::Out));
+    pub(crate) fn trace_control(&self, slot: ConnSlot, response: &str) {
+        self.trace_at(slot, format_args!("{} [{response}]", Direction::Out));
     }
 
     /// Logs an `-ERR`.
     pub(crate) fn trace_error(&self, slot: ConnSlot, error: ErrorText) {
-        self.trace_at(slot, format_args!("{} [-ERR {error}]", Way::Out));
+        self.trace_at(slot, format_args!("{} [-ERR {error}]", Direction::Out));
     }
 
     /// Logs the `-ERR` of a permissions violation.
@@ -106,7 +120,7 @@ impl Engine {
             return;
         }
         let text = encode::violation_text(violation);
-        self.trace_at(slot, format_args!("{} [-ERR {}]", Way::Out, Plain(&text)));
+        self.trace_at(slot, format_args!("{} [-ERR {}]", Direction::Out, Plain(&text)));
     }
 
     /// Logs a subscription of the internal client.
@@ -114,7 +128,7 @@ impl Engine {
         if self.options.trace.is_some_and(|options| options.verbose) {
             let (subject, queue) =
                 (Plain(key.subject), Plain(key.queue.map(Name::as_bytes).unwrap_or_default()));
-            tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Way::In);
+            tracing::trace!("{SYSTEM} - {} [SUB {subject} {queue} {id}]", Direction::In);
         }
     }
 
@@ -126,10 +140,10 @@ impl Engine {
                 Plain(message.reply.map(Subject::as_bytes).unwrap_or_default()),
             );
             let size = message.body.len() - encode::CRLF.len();
-            tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Way::In);
+            tracing::trace!("{SYSTEM} - {} [PUB {subject} {reply} {size}]", Direction::In);
             if !has_secrets(message) {
                 let header_len = message.header_len.unwrap_or(0);
-                self.trace_payload_of(&SYSTEM, Way::In, message.body, header_len);
+                self.trace_payload_of(&SYSTEM, Direction::In, message.body, header_len);
             }
         }
     }
@@ -146,7 +160,7 @@ impl Engine {
         }
         let offers = std::mem::take(&mut self.router.offers);
         let is_logged =
-            self.options.trace.is_some() && message.traced.is_none_or(|it| !it.is_probe);
+            self.options.trace.is_some() && message.traced.is_none_or(|it| !it.is_trace_only);
         for offer in offers.iter().filter(|offer| is_logged && offer.refusal.is_none()) {
             let subscription = self.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
@@ -169,7 +183,7 @@ impl Engine {
             subject::delivered_as(message.subject, message.reply.map(Subject::as_bytes));
         let words: Vec<&[u8]> = [subject, sid].into_iter().chain(reply).collect();
         let words = words.join(&b' ');
-        let (words, out) = (Plain(&words), Way::Out);
+        let (words, out) = (Plain(&words), Direction::Out);
         if shown_len > 0 {
             self.trace(client, format_args!("{out} [HMSG {words} {shown_len} {size}]"));
         } else {

@@ -29,23 +29,23 @@ impl Engine {
             paused_publishers: self.backpressure.paused() as u64,
             sublist: self.sublist_stats(),
             connection_slots: slots(self.sessions.slots()),
-            connections: request.connections.as_ref().map_or_else(Vec::new, |asked| {
-                pages(asked).filter_map(|slot| self.connection_at(slot)).collect()
+            connections: request.connections.as_ref().map_or_else(Vec::new, |query| {
+                pages(query).filter_map(|slot| self.connection_at(slot)).collect()
             }),
             closed_slots: slots(self.closed.len()),
-            closed: request.closed.as_ref().map_or_else(Vec::new, |asked| {
-                pages(asked).map_while(|at| self.closed.get(at).cloned()).collect()
+            closed: request.closed.as_ref().map_or_else(Vec::new, |query| {
+                pages(query).map_while(|at| self.closed.get(at).cloned()).collect()
             }),
             subscription_slots: slots(self.router.subscriptions.capacity()),
-            subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |asked| {
-                pages(asked).filter_map(|id| self.subscription_at(id)).collect()
+            subscriptions: request.subscriptions.as_ref().map_or_else(Vec::new, |query| {
+                pages(query).filter_map(|id| self.subscription_at(id)).collect()
             }),
             routes: if request.routes { conn::route::reports(self) } else { Vec::new() },
             gateways: if request.gateways { self.gateway_reports() } else { Vec::new() },
             route_subscriptions: request.route_subscriptions.as_ref().map_or_else(
                 Vec::new,
-                |asked| {
-                    pages(asked)
+                |query| {
+                    pages(query)
                         .filter_map(|id| conn::route::subscription_report(self, id))
                         .collect()
                 },
@@ -60,7 +60,7 @@ impl Engine {
             jetstream: request
                 .jetstream
                 .as_ref()
-                .and_then(|asked| self.jetstream_host.report(asked)),
+                .and_then(|query| self.jetstream_host.report(query)),
         }
     }
 
@@ -78,7 +78,7 @@ impl Engine {
 
     /// The subscriptions of this shard's clients, excluding remote and internal interest.
     fn own_subscriptions(&self) -> u64 {
-        let foreign = self.router.foreign_len() + self.teardowns.routed_subscriptions();
+        let foreign = self.router.remote_len() + self.teardowns.routed_subscriptions();
         (self.router.subscriptions.len() - foreign - self.internal_subscriptions) as u64
     }
 
@@ -161,7 +161,7 @@ impl Engine {
     /// The report of one connection.
     pub(crate) fn connection(&self, client: &Session, link: &Link) -> ConnectionReport {
         let metadata = client.metadata.as_deref();
-        let said = |field: fn(&conn::ClientMetadata) -> &str| {
+        let string = |field: fn(&conn::ClientMetadata) -> &str| {
             metadata.map_or_else(String::new, |metadata| field(metadata).to_owned())
         };
         ConnectionReport {
@@ -180,9 +180,9 @@ impl Engine {
             stalls: client.stalls,
             subscriptions: dispatch::subscription_count(client),
             compression: conn::leaf::compression_mode(client, link),
-            name: said(|metadata| &metadata.name),
-            lang: said(|metadata| &metadata.lang),
-            version: said(|metadata| &metadata.version),
+            name: string(|metadata| &metadata.name),
+            lang: string(|metadata| &metadata.lang),
+            version: string(|metadata| &metadata.version),
             client_type: client.kind.profile().client_type,
             mqtt_client: client.state.mqtt().map_or_else(String::new, |it| it.record.id.clone()),
             tls: link
@@ -190,10 +190,10 @@ impl Engine {
                 .transport()
                 .and_then(|it| it.tls_layer())
                 .map(|tls| Box::new(tls.report())),
-            authorized_user: said(|metadata| &metadata.user),
+            authorized_user: string(|metadata| &metadata.user),
             account: self.options.accounts.name(client.account).to_owned(),
             account_display_name: self.options.accounts.title(client.account).to_owned(),
-            issuer: said(|metadata| &metadata.issuer),
+            issuer: string(|metadata| &metadata.issuer),
             closed_subscriptions: Vec::new(),
         }
     }

@@ -3,7 +3,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ringmesh::proto::mqtt::{Packet, Refusal, Step, missing, next, topic};
+use ringmesh::proto::mqtt::{Packet, PacketError, Step, missing, next, topic};
 use ringmesh_fuzz::{Next, check_cuts};
 
 /// So short that inputs come across it.
@@ -11,7 +11,7 @@ const MAX_PACKET: usize = 200;
 
 fuzz_target!(|stream: &[u8]| check_cuts(stream, packet));
 
-fn packet(bytes: &[u8]) -> Next<Refusal> {
+fn packet(bytes: &[u8]) -> Next<PacketError> {
     match next(bytes, MAX_PACKET) {
         Step::Incomplete => {
             assert!(missing(bytes, MAX_PACKET) > 0);

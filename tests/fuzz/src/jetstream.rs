@@ -230,7 +230,7 @@ impl Harness {
         jetstream.end_turn(bus);
         let (mut ops, mut completions) = (Vec::new(), Vec::new());
         jetstream.take_ops(ring.now(), &mut ops);
-        let is_idle = ops.is_empty() && jetstream.is_durable() && jetstream.is_at_rest();
+        let is_idle = ops.is_empty() && jetstream.is_durable() && jetstream.is_idle();
         for (token, op) in ops {
             ring.push(token, op);
         }

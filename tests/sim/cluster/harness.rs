@@ -233,7 +233,7 @@ impl Cluster {
             let responses = Arc::clone(&responses);
             let request = ReportRequest { routes: true, ..ReportRequest::default() };
             let response = Box::new(move |report| responses.lock().unwrap().push(report));
-            up.handles.send(shard, ShardCommand::Report { request, answer: response });
+            up.handles.send(shard, ShardCommand::Report { request, respond: response });
         }
         let done = |_: &mut _| responses.lock().unwrap().len() == usize::from(shards);
         self.sim.run_until(done, STEPS_MAX).unwrap();
@@ -347,14 +347,14 @@ impl Cluster {
         let outbound =
             OutboundLimits { max_pending: 64 << 20, write_deadline: Duration::from_secs(5) };
         EngineOptions {
-            takes_proxies: false,
+            accepts_proxy_protocol: false,
             tls: None,
             websocket: None,
             mqtt: None,
             leafnodes: None,
             gateways: None,
             has_hubs: false,
-            leaf_writes: None,
+            leaf_write_limit: None,
             limits: ClientLimits {
                 max_payload: 1 << 20,
                 max_control_line: 4096,
@@ -368,9 +368,9 @@ impl Cluster {
             ping_max: 2,
             auth: Arc::new(Authenticator::new(auth)),
             headers: true,
-            work_a_turn: self.shape.work_a_turn,
+            work_per_turn: self.shape.work_per_turn,
             info: InfoTemplate::new(&info),
-            closes_late: false,
+            closes_on_deadline: false,
             drop_for_slow: false,
             jetstream: None,
             max_closed: 100,
@@ -386,7 +386,7 @@ impl Cluster {
                 ping_interval: self.shape.ping_interval,
                 pool_size: self.shape.pool_size.unwrap_or(1),
                 barrier: self.shape.barrier,
-                closes_late: self.shape.closes_late,
+                closes_on_deadline: self.shape.closes_on_deadline,
                 ..RouteOptions::default()
             },
         }

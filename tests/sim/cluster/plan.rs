@@ -22,10 +22,10 @@ pub struct Shape {
     pub barrier: bool,
     pub ping_interval: Duration,
     /// Close routes whose batch exceeds the write deadline (`write_timeout: close`).
-    pub closes_late: bool,
+    pub closes_on_deadline: bool,
     pub compressions: Vec<Mode>,
     /// The work budget per turn.
-    pub work_a_turn: u64,
+    pub work_per_turn: u64,
 }
 
 /// The parameters derived from a seed.
@@ -69,9 +69,9 @@ impl Plan {
             seeds: rng.between(2, 3),
             barrier: rng.below(2) == 0,
             ping_interval: Duration::from_secs(5),
-            closes_late: false,
+            closes_on_deadline: false,
             compressions,
-            work_a_turn: [1, 8_000, 1_000_000][rng.below(3)],
+            work_per_turn: [1, 8_000, 1_000_000][rng.below(3)],
         };
         Self { seed, shape, clients: 3, rounds: 2, fault_count: 0 }
     }

@@ -32,7 +32,7 @@ struct Pair {
 
 impl Pair {
     /// Only the write deadline closes routes, unless `ping_interval` is short.
-    fn new(closes_late: bool, ping_interval: Duration) -> Self {
+    fn new(closes_on_deadline: bool, ping_interval: Duration) -> Self {
         let shape = Shape {
             nodes: 2,
             shards: 1,
@@ -42,9 +42,9 @@ impl Pair {
             seeds: 2,
             barrier: true,
             ping_interval,
-            closes_late,
+            closes_on_deadline,
             compressions: vec![Mode::Off],
-            work_a_turn: 1_000_000,
+            work_per_turn: 1_000_000,
         };
         let faults = Faults { latency_min: LATENCY, latency_max: LATENCY, ..Faults::NONE };
         let world = SimOptions {
@@ -127,8 +127,8 @@ impl Pair {
 
 #[test]
 fn stalled_route_is_closed_at_the_write_deadline_and_redialled() {
-    for closes_late in [false, true] {
-        let mut pair = Pair::new(closes_late, RARELY);
+    for closes_on_deadline in [false, true] {
+        let mut pair = Pair::new(closes_on_deadline, RARELY);
         pair.cluster.partition(0, 1);
         pair.flood();
         pair.advance(LONGER_THAN_THE_DEADLINE);

@@ -123,7 +123,7 @@ fn check_no_leaks(server: &mut Server) {
         let response = Box::new(move |report| reports.lock().unwrap().push(report));
         server.send(
             shard,
-            ShardCommand::Report { request: ReportRequest::default(), answer: response },
+            ShardCommand::Report { request: ReportRequest::default(), respond: response },
         );
     }
     let wanted = usize::from(server.shards);

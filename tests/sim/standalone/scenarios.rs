@@ -425,7 +425,7 @@ fn queue_message_for_a_departed_member_is_redirected_without_duplicates() {
 
 #[test]
 fn pong_covers_a_queue_message_forwarded_to_a_third_shard() {
-    let mut passed_on = 0;
+    let mut redirected = 0;
     for seed in 0..10 {
         let world = SimOptions { seed, window: 4 << 20, ..large_buffers() };
         let mut scenario = Scenario::new(&Config { shards: 3, world, ..Config::default() }, 3);
@@ -450,10 +450,10 @@ fn pong_covers_a_queue_message_forwarded_to_a_third_shard() {
         assert!(!clients[0].is_flushed(), "seed {seed}: a PONG before the third shard's turn");
         (0..3).for_each(|at| scenario.flush(at));
         assert_eq!((scenario.got(leaver), scenario.got(stayer)), (0, 1));
-        passed_on += scenario.server.counters().mailbox_in_msgs - 16;
+        redirected += scenario.server.counters().mailbox_in_msgs - 16;
         scenario.server.end();
     }
-    assert!(passed_on > 0, "no message was passed on");
+    assert!(redirected > 0, "no message was passed on");
 }
 
 #[test]
@@ -580,7 +580,7 @@ fn client_draining_the_backlog_before_a_ping_is_not_stale() {
 fn subscription_churn_does_not_block_other_clients() {
     const MANY: u64 = 1_000;
     let world = SimOptions { buffer_bytes: 64 << 10, window: 64 << 20, ..SimOptions::default() };
-    let config = Config { world, work_a_turn: 16_000, ..Config::default() };
+    let config = Config { world, work_per_turn: 16_000, ..Config::default() };
     let mut scenario = Scenario::new(&config, 3);
     let sub = scenario.subscribe(1, "beside");
     for at in 0..MANY {

@@ -125,7 +125,7 @@ fn configure(kind: Kind, seed: u64, rng: &mut Rng) -> Config {
         write_deadline: Duration::from_millis(*pick(rng, &[1_000, 2_000, 10_000])),
         ping_interval: Duration::from_secs(*pick(rng, &[20, 120])),
         auth,
-        work_a_turn: *pick(rng, &[1, 5_000, 1_000_000]),
+        work_per_turn: *pick(rng, &[1, 5_000, 1_000_000]),
         ..Config::default()
     }
 }

@@ -175,7 +175,7 @@ fn compaction_finishes_across_leader_changes_and_leaves_the_group_idle() {
     cluster.call("$JS.API.STREAM.DELETE.T", "");
     cluster.run(SECONDS_5);
     for (number, server) in &cluster.servers {
-        assert!(server.jetstream.is_at_rest(), "server {number} spins");
+        assert!(server.jetstream.is_idle(), "server {number} spins");
         let files = cluster.segments(*number).len();
         assert!(files <= 12, "server {number} has {files} files");
     }

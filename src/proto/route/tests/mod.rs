@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::base::limits::CONTROL_LINE_FRAME_MAX;
 
-mod answers;
+mod conformance;
 mod streams;
 
 /// Checks a line, and that each prefix is incomplete or fails with the same error.

@@ -6,11 +6,11 @@ use super::*;
 use crate::base::subject::valid;
 
 /// Parses fragmented input. Returns the operations and the final error, if any.
-fn run(pieces: &[&[u8]], accounts: bool) -> (Vec<String>, Option<RouteError>) {
+fn run(chunks: &[&[u8]], accounts: bool) -> (Vec<String>, Option<RouteError>) {
     let mut ops = Vec::new();
     let mut buffer = Vec::new();
-    for piece in pieces {
-        buffer.extend_from_slice(piece);
+    for chunk in chunks {
+        buffer.extend_from_slice(chunk);
         if let Err(error) = drain(&mut buffer, accounts, &mut ops) {
             return (ops, Some(error));
         }
@@ -103,8 +103,8 @@ fn stream() -> impl Strategy<Value = Vec<u8>> {
         prop::sample::select(list).prop_map(|text| text.as_bytes().to_vec())
     };
     let anything = prop::collection::vec(any::<u8>(), 0..12);
-    let piece = prop_oneof![6 => text(LINES), 4 => text(PARTS), 1 => anything];
-    prop::collection::vec(piece, 0..12).prop_map(|pieces| pieces.concat())
+    let chunk = prop_oneof![6 => text(LINES), 4 => text(PARTS), 1 => anything];
+    prop::collection::vec(chunk, 0..12).prop_map(|chunks| chunks.concat())
 }
 
 /// Any valid word, and often one that looks like another part of the line.
@@ -134,8 +134,8 @@ proptest! {
         let mut cuts: Vec<_> = cuts.iter().map(|cut| cut.index(stream.len() + 1)).collect();
         cuts.extend([0, stream.len()]);
         cuts.sort_unstable();
-        let pieces: Vec<_> = cuts.windows(2).map(|w| &stream[w[0]..w[1]]).collect();
-        prop_assert_eq!(&run(&pieces, accounts), &whole);
+        let chunks: Vec<_> = cuts.windows(2).map(|w| &stream[w[0]..w[1]]).collect();
+        prop_assert_eq!(&run(&chunks, accounts), &whole);
     }
 
     #[test]

@@ -135,7 +135,7 @@ fn check_shares(members: &[u32], publisher: usize, seed: u64) {
             let origin = Origin::Shard {
                 groups: &name,
                 route_groups: b"",
-                passed_on: false,
+                is_redirected: false,
                 routed: false,
                 except: None,
             };
@@ -190,7 +190,7 @@ fn redirected_message_reaches_only_its_queue_group() {
     let mut shard = Shard::new(7);
     shard.subscribe(None);
     shard.join();
-    let routed = |passed_on| Origin::Route { groups: GROUP, passed_on, leaf_cluster: None };
+    let routed = |is_redirected| Origin::Route { groups: GROUP, is_redirected, leaf_cluster: None };
     assert_eq!(shard.deliver(routed(true)), 1);
     assert_eq!(shard.received().collect::<Vec<_>>(), [0, 1]);
     assert_eq!(shard.deliver(routed(false)), 2);
@@ -212,7 +212,7 @@ fn check_redirected(supports_queues_only: bool, expected: &str) {
         };
         shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     }
-    let origin = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    let origin = Origin::Route { groups: GROUP, is_redirected: false, leaf_cluster: None };
     assert_eq!(shard.deliver(origin), 0);
     let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
     assert_eq!(target, Some(RemoteTarget::Route(ConnSlot::of(route))));
@@ -249,20 +249,20 @@ fn denied_queue_message_is_redirected_to_one_server_at_most() {
         queue: Some(valid::name(GROUP)),
     };
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
-    let shards = |passed_on| Origin::Shard {
+    let shards = |is_redirected| Origin::Shard {
         groups: GROUP,
         route_groups: b"",
-        passed_on,
+        is_redirected,
         routed: true,
         except: None,
     };
-    let route = |passed_on| Origin::Route { groups: GROUP, passed_on, leaf_cluster: None };
-    for (origin, goes_on) in
+    let route = |is_redirected| Origin::Route { groups: GROUP, is_redirected, leaf_cluster: None };
+    for (origin, has_more) in
         [(route(false), true), (shards(false), true), (route(true), false), (shards(true), false)]
     {
         assert_eq!(shard.deliver(origin), 0, "{origin:?}");
         let target = shard.router.redirect(&mut shard.links, &message(origin), valid::name(GROUP));
-        assert_eq!(target.is_some(), goes_on, "{origin:?}");
+        assert_eq!(target.is_some(), has_more, "{origin:?}");
     }
 }
 
@@ -293,7 +293,7 @@ fn leaf_permissions_apply_to_the_last_queue_member() {
         let origin = Origin::Shard {
             groups: GROUP,
             route_groups: b"",
-            passed_on: false,
+            is_redirected: false,
             routed: false,
             except: None,
         };
@@ -356,10 +356,10 @@ fn export_denied_subject_reaches_no_route() {
     let origin = Origin::Client { slot: NOBODY, echo: true };
     let deliver = |shard: &mut Shard| shard.router.publish(&mut shard.links, &message(origin));
     let generation = shard.router.generation(account);
-    shard.router.keep_here(&["q.share".to_owned()]);
+    shard.router.set_export_deny(&["q.share".to_owned()]);
     assert_ne!(shard.router.generation(account), generation, "kept lines are of no use any more");
     assert!(deliver(&mut shard).has_no_recipient());
-    let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    let redirected = Origin::Route { groups: GROUP, is_redirected: false, leaf_cluster: None };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
         None
@@ -369,7 +369,7 @@ fn export_denied_subject_reaches_no_route() {
     for _ in 0..100 {
         assert_eq!((deliver(&mut shard).local, deliver(&mut shard).routes), (1, 0));
     }
-    shard.router.keep_here(&[]);
+    shard.router.set_export_deny(&[]);
     let delivery = deliver(&mut shard);
     assert!(delivery.routes == 1 && !delivery.shards.is_empty(), "{delivery:?}");
 }
@@ -383,7 +383,7 @@ fn export_deny_applies_to_repeated_messages() {
     let key = InterestKey { account, subject: valid::filter(b">"), queue: None };
     shard.router.set_interest(Owner::Route(ConnSlot::of(route)), key, 1);
     let mut recipients = |kept: &[String]| {
-        shard.router.keep_here(kept);
+        shard.router.set_export_deny(kept);
         let mut last = crate::routing::router::CachedPublish::default();
         let template = super::repeat::PublishTemplate {
             account,
@@ -423,7 +423,7 @@ fn queue_selection_skips_closing_connections() {
     let received: Vec<u64> = shard.received().collect();
     assert_eq!(received[..2], [0, 0]);
     assert!(received[2..].iter().all(|share| (400..600).contains(share)), "{received:?}");
-    let redirected = Origin::Route { groups: GROUP, passed_on: false, leaf_cluster: None };
+    let redirected = Origin::Route { groups: GROUP, is_redirected: false, leaf_cluster: None };
     assert_eq!(
         shard.router.redirect(&mut shard.links, &message(redirected), valid::name(GROUP)),
         None
@@ -452,7 +452,7 @@ fn few_eligible_members_of_a_large_group_share_evenly() {
         let count = |slot: &ConnSlot| shard.links.at(*slot).unwrap().out_msgs;
         let received: Vec<u64> = staying.iter().map(count).collect();
         // Six standard deviations.
-        let is_fair = |count: u64, places: u64| count.abs_diff(places * 1200) < 190;
+        let is_fair = |count: u64, weight: u64| count.abs_diff(weight * 1200) < 190;
         assert!(is_fair(received[0], 2), "{received:?}, seed {seed}");
         assert!(received[1..].iter().all(|count| is_fair(*count, 1)), "{received:?}, seed {seed}");
     }

@@ -71,7 +71,7 @@ pub fn of_json(error: &serde_json::Error, json: &str) -> String {
             let line = json.lines().nth(error.line().saturating_sub(1)).unwrap_or_default();
             let wrong = line.as_bytes().get(error.column().saturating_sub(1)).copied();
             let quoted = Quoted(&[wrong.unwrap_or(b'\n')]).to_string();
-            format!("invalid character '{}' {}", &quoted[1..quoted.len() - 1], place(&text))
+            format!("invalid character '{}' {}", &quoted[1..quoted.len() - 1], context(&text))
         }
     }
 }
@@ -104,8 +104,8 @@ fn found(text: &str) -> Option<&'static str> {
 }
 
 /// Translates serde's syntax error to Go's context phrase.
-fn place(text: &str) -> &'static str {
-    const PLACES: [(&str, &str); 9] = [
+fn context(text: &str) -> &'static str {
+    const CONTEXTS: [(&str, &str); 9] = [
         ("expected value", "looking for beginning of value"),
         ("key must be a string", "looking for beginning of object key string"),
         ("trailing comma", "looking for beginning of object key string"),
@@ -116,8 +116,8 @@ fn place(text: &str) -> &'static str {
         ("control character", "in string literal"),
         ("invalid escape", "in string escape code"),
     ];
-    let place = PLACES.iter().find(|(begin, _)| text.starts_with(begin));
-    place.map_or("in literal", |(_, place)| place)
+    let context = CONTEXTS.iter().find(|(begin, _)| text.starts_with(begin));
+    context.map_or("in literal", |(_, context)| context)
 }
 
 /// The parser state and offset of the first byte that matches no verb.

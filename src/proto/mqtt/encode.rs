@@ -1,6 +1,6 @@
 //! Encoders for server-to-client packets.
 
-use super::{Answer, Qos};
+use super::{AckKind, Qos};
 
 /// A CONNACK return code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -8,7 +8,7 @@ pub enum Connack {
     /// Connection accepted.
     Accepted {
         /// The Session Present flag.
-        is_known: bool,
+        session_present: bool,
     },
     /// Unacceptable protocol version.
     Version,
@@ -23,22 +23,22 @@ pub enum Connack {
 }
 
 /// Appends CONNACK.
-pub fn connack(out: &mut Vec<u8>, answer: Connack) {
-    let (is_known, code) = match answer {
-        Connack::Accepted { is_known } => (u8::from(is_known), 0),
+pub fn connack(out: &mut Vec<u8>, ack: Connack) {
+    let (session_present, code) = match ack {
+        Connack::Accepted { session_present } => (u8::from(session_present), 0),
         Connack::Version => (0, 1),
         Connack::ClientId => (0, 2),
         Connack::BadLogin => (0, 4),
         Connack::Refused => (0, 5),
         Connack::Will => (0, 0x10),
     };
-    out.extend_from_slice(&[0x20, 2, is_known, code]);
+    out.extend_from_slice(&[0x20, 2, session_present, code]);
 }
 
 /// Appends PUBACK, PUBREC, PUBREL or PUBCOMP.
-pub fn acknowledge(out: &mut Vec<u8>, answer: Answer, id: u16) {
+pub fn acknowledge(out: &mut Vec<u8>, ack: AckKind, id: u16) {
     let [high, low] = id.to_be_bytes();
-    out.extend_from_slice(&[answer.head(), 2, high, low]);
+    out.extend_from_slice(&[ack.head(), 2, high, low]);
 }
 
 /// Appends SUBACK, with the granted QoS or a failure for each filter. Without a list, appends
@@ -66,7 +66,7 @@ pub struct PublishHead<'a> {
     /// The RETAIN flag.
     pub is_retained: bool,
     /// The DUP flag.
-    pub is_repeated: bool,
+    pub is_duplicate: bool,
     /// The packet id, for QoS 1 and 2.
     pub id: u16,
     /// The length of the payload.
@@ -82,7 +82,7 @@ impl PublishHead<'_> {
 
     /// Appends the headers. The topic must not exceed 65,535 bytes.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        let flags = u8::from(self.is_repeated) << 3 | self.qos.bits() << 1;
+        let flags = u8::from(self.is_duplicate) << 3 | self.qos.bits() << 1;
         out.push(0x30 | flags | u8::from(self.is_retained));
         let id = if self.qos == Qos::AtMostOnce { &[][..] } else { &self.id.to_be_bytes()[..] };
         write_len(out, 2 + self.topic.len() + id.len() + self.size);

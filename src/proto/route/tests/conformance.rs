@@ -4,25 +4,25 @@ use super::*;
 
 /// The effect on the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum Outcome {
     /// It stayed open and responded to a PING.
-    Stays,
+    Open,
     /// It stayed open after `-ERR 'Invalid Subscription'`, which is not the parser's concern.
-    Complains,
+    OpenWithError,
     /// It was closed without an error.
     Silent,
     /// It was closed after this `-ERR`.
-    Told(&'static str),
+    ClosedWith(&'static str),
 }
 
-use Answer::{Complains, Silent, Stays, Told};
+use Outcome::{ClosedWith, Open, OpenWithError, Silent};
 
-const UNKNOWN: Answer = Told("Unknown Protocol Operation");
+const UNKNOWN: Outcome = ClosedWith("Unknown Protocol Operation");
 
 /// Lines on a connection that names accounts. Payloads are `hi`.
-const WITH_ACCOUNTS: &[(Answer, &[&str])] = &[
+const WITH_ACCOUNTS: &[(Outcome, &[&str])] = &[
     (
-        Stays,
+        Open,
         &[
             "SUB foo 1\r\n",
             "SUB \r\n",
@@ -106,7 +106,7 @@ const WITH_ACCOUNTS: &[(Answer, &[&str])] = &[
         ],
     ),
     (
-        Complains,
+        OpenWithError,
         &[
             "RS+ $G a..b\r\n",
             "RS+ $G >.a\r\n",
@@ -196,9 +196,9 @@ const WITH_ACCOUNTS: &[(Answer, &[&str])] = &[
 ];
 
 /// Lines on a connection for one account.
-const WITHOUT_ACCOUNTS: &[(Answer, &[&str])] = &[
+const WITHOUT_ACCOUNTS: &[(Outcome, &[&str])] = &[
     (
-        Stays,
+        Open,
         &[
             "RS+ foo\r\n",
             "RS+ foo q 1\r\n",
@@ -241,29 +241,29 @@ const WITHOUT_ACCOUNTS: &[(Answer, &[&str])] = &[
 ];
 
 /// The outcome according to this parser, which does not validate subjects.
-fn ours(line: &[u8], accounts: bool) -> Answer {
-    let failed = |error: RouteError| error.error().map_or(Silent, |text| Told(text.as_str()));
+fn ours(line: &[u8], accounts: bool) -> Outcome {
+    let failed = |error: RouteError| error.error().map_or(Silent, |text| ClosedWith(text.as_str()));
     match next(line, accounts) {
         Step::Failed(error) => failed(error),
         Step::Op { op: RouteOp::Err(_), .. } => Silent,
         Step::Op { op: RouteOp::Message(routed), line_len } => {
             let end = line_len + routed.size as usize;
             match payload_end(&line[end..]) {
-                Ok(true) if line.len() == end + 2 => Stays,
+                Ok(true) if line.len() == end + 2 => Open,
                 Ok(_) => panic!("{} is not a whole message", line.escape_ascii()),
                 Err(error) => failed(error),
             }
         }
-        Step::Op { line_len, .. } if line_len == line.len() => Stays,
+        Step::Op { line_len, .. } if line_len == line.len() => Open,
         step => panic!("{}: {step:?}", line.escape_ascii()),
     }
 }
 
 #[track_caller]
-fn check_answers(table: &[(Answer, &[&str])], accounts: bool) {
-    for (answer, lines) in table {
+fn check_outcomes(table: &[(Outcome, &[&str])], accounts: bool) {
+    for (outcome, lines) in table {
         for line in *lines {
-            let expected = if *answer == Complains { Stays } else { *answer };
+            let expected = if *outcome == OpenWithError { Open } else { *outcome };
             assert_eq!(ours(line.as_bytes(), accounts), expected, "{line:?}");
         }
     }
@@ -271,8 +271,8 @@ fn check_answers(table: &[(Answer, &[&str])], accounts: bool) {
 
 #[test]
 fn outcomes_match_nats_server() {
-    check_answers(WITH_ACCOUNTS, true);
-    check_answers(WITHOUT_ACCOUNTS, false);
+    check_outcomes(WITH_ACCOUNTS, true);
+    check_outcomes(WITHOUT_ACCOUNTS, false);
 }
 
 #[test]
@@ -288,7 +288,7 @@ fn ignored_words_are_bounded_too_though_nats_server_skips_any_number() {
     let words = "x".repeat(ROUTE_CONTROL_LINE_MAX + 1);
     for verb in ["PING", "PONG", "+OK"] {
         let line = format!("{verb} {words}\r\n");
-        let expected = Told("maximum control line exceeded");
+        let expected = ClosedWith("maximum control line exceeded");
         assert_eq!(ours(line.as_bytes(), true), expected, "{verb}");
     }
 }

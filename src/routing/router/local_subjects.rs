@@ -7,7 +7,7 @@ use crate::routing::sublist::{Owner, Subscription};
 /// Remote JetStream is addressed by its domain prefix instead.
 const STREAMS: [&str; 3] = ["$JS.API.>", "$KV.>", "$OBJ.>"];
 /// Replication traffic in the system account.
-const COPIES: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
+const REPLICATION: [&str; 3] = ["$JSC.>", "$NRG.>", "$RM.>"];
 
 /// MQTT session state, which is per domain because client ids may collide.
 pub const SESSIONS: [&str; 4] = ["$MQTT.sess.>", "$MQTT.qos2.>", "$MQTT.out.>", "$MQTT.JSA.>"];
@@ -18,12 +18,14 @@ const OBJECTS: &[u8] = b"$O.";
 /// Whether a subject, or all that a filter matches, stays in its cluster.
 #[must_use]
 pub fn stays_in_cluster(account: AccountId, subject: &[u8]) -> bool {
-    is_of_streams(account, subject) || is_of_sessions(subject) || subject.starts_with(OBJECTS)
+    is_jetstream_subject(account, subject)
+        || is_mqtt_session_subject(subject)
+        || subject.starts_with(OBJECTS)
 }
 
 /// Whether a subject or filter lies within the MQTT session subjects.
 #[must_use]
-pub fn is_of_sessions(subject: &[u8]) -> bool {
+pub fn is_mqtt_session_subject(subject: &[u8]) -> bool {
     subject.first() == Some(&b'$')
         && SESSIONS.iter().any(|filter| subject::covers(filter.as_bytes(), subject))
 }
@@ -41,14 +43,14 @@ pub(super) fn is_stored_here<'a>(
 }
 
 /// The JetStream filters that are local to a domain.
-pub fn subjects_of_streams(account: AccountId) -> impl Iterator<Item = &'static str> {
-    let copies = if account == AccountId::SYSTEM { &COPIES[..] } else { &[] };
-    STREAMS.iter().chain(copies).copied()
+pub fn jetstream_subjects(account: AccountId) -> impl Iterator<Item = &'static str> {
+    let replication = if account == AccountId::SYSTEM { &REPLICATION[..] } else { &[] };
+    STREAMS.iter().chain(replication).copied()
 }
 
 /// Whether a subject or filter lies within those filters.
 #[must_use]
-pub fn is_of_streams(account: AccountId, subject: &[u8]) -> bool {
+pub fn is_jetstream_subject(account: AccountId, subject: &[u8]) -> bool {
     subject.first() == Some(&b'$')
-        && subjects_of_streams(account).any(|filter| subject::covers(filter.as_bytes(), subject))
+        && jetstream_subjects(account).any(|filter| subject::covers(filter.as_bytes(), subject))
 }
