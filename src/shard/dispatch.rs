@@ -1,4 +1,5 @@
-//! Dispatch by connection kind: the calls from the event loop into the protocols of [`crate::conn`].
+//! Dispatch by connection kind: the calls from the event loop into the protocols of
+//! [`crate::conn`].
 //!
 //! The functions follow the life of a connection. Matches have no wildcard arm, so the compiler
 //! lists the decisions that a new kind needs. Differences that are plain data are in

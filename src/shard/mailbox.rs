@@ -108,8 +108,8 @@ impl Engine {
         }
     }
 
-    /// Posts the message that was just matched to the interested shards. With `needs_responder`, they report
-    /// back if they have no responder.
+    /// Posts the message that was just matched to the interested shards. With `needs_responder`,
+    /// they report back if they have no responder.
     pub(super) fn post_to_shards(
         &mut self,
         publisher: Token,

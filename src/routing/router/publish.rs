@@ -92,6 +92,8 @@ const INBOX_MAX: usize = 1024;
 impl Router {
     /// Delivers a message to every matching plain subscription and to one member of each queue
     /// group. Destinations on other shards are left in `targets`.
+    ///
+    /// A random number is drawn for every group, so the sequence does not depend on eligibility.
     pub fn publish(&mut self, links: &mut LinkTable, message: &Message<'_>) -> Delivery {
         self.targets.clear();
         let inbox_len = self.inbox.len();
@@ -148,7 +150,6 @@ impl Router {
             });
         }
         for queue in matches.queues.iter().filter(|_| !servers_only) {
-            // Drawn for every group, so that the random sequence does not depend on eligibility.
             let random = self.random.u64(..);
             local += u32::from(fan_out.publish_to_one(groups, queue, message, random));
         }
@@ -310,8 +311,8 @@ impl FanOut<'_> {
         self.subscriptions.get(member.id.index()).map(|subscription| subscription.owner)
     }
 
-    /// Delivers to a client, subject to limits and permissions. Returns whether it did. `is_permitted`
-    /// means that the permission check is cached.
+    /// Delivers to a client, subject to limits and permissions. Returns whether it did.
+    /// `is_permitted` means that the permission check is cached.
     pub(super) fn publish_to_client(
         &mut self,
         id: SubscriptionId,
