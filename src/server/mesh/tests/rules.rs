@@ -222,7 +222,7 @@ fn dedicated_route_sends_info_immediately_without_compression() {
     assert_eq!(out.len(), 1, "no pool, no accounts");
     let (conn, out) = harness.dialed(&out).remove(0);
     assert_eq!(summaries(&out), ["CONNECT", "INFO NM off"]);
-    assert_eq!(summaries(&harness.info(conn, &info("NX"))), ["joined NX", "register Everything"]);
+    assert_eq!(summaries(&harness.info(conn, &info("NX"))), ["joined NX", "register Unpooled"]);
 }
 
 #[test]
