@@ -178,7 +178,7 @@ pub(super) fn await_responses(
 /// Creates the account's streams unless they exist.
 fn create_streams(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId) {
     let Some(rules) = &ctx.options().mqtt else { return };
-    let replicas = rules.replicas.unwrap_or(ctx.state().replicas);
+    let replicas = rules.replicas.unwrap_or_else(|| ctx.state().replicas);
     let streams = streams(replicas);
     let remaining = u32::try_from(streams.len()).unwrap_or(0);
     await_responses(ctx, slot, remaining, Continuation::Load { replicas });

@@ -72,7 +72,7 @@ impl JetStream {
         for subject in [JsOp::MetaStepDown, JsOp::ServerRemove].into_iter().flat_map(JsOp::patterns)
         {
             let account = AccountId::SYSTEM;
-            let id = subscribe(bus, account, &subject, None, API_ID);
+            let id = subscribe(bus, account, subject, None, API_ID);
             self.accounts[account.index()].subscriptions.extend(id);
         }
     }

@@ -24,7 +24,7 @@ use crate::proto::route_info::RouteInfo;
 use super::close::CloseCause;
 use super::conn::{PoolFallback, Remote};
 use super::event::Action;
-use super::mesh::{Mesh, Step};
+use super::state::{Mesh, Step};
 use super::target::{DialKey, REDIAL_JITTER, jitter};
 
 impl Mesh {

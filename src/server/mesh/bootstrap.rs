@@ -17,7 +17,7 @@ use ring::Time;
 
 use super::conn::Remote;
 use super::event::Action;
-use super::mesh::{Mesh, Step};
+use super::state::{Mesh, Step};
 
 /// How long a new cluster waits for all members before it settles for a majority.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(3);

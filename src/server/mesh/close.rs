@@ -9,7 +9,7 @@ use crate::base::ids::ConnId;
 
 use super::conn::{Conn, Role, Stage};
 use super::event::{Action, Lane};
-use super::mesh::{Mesh, Step};
+use super::state::{Mesh, Step};
 use super::target::{
     DialKey, Endpoint, GOSSIP_TARGET_TTL, Origin, REDIAL_DELAY, REDIAL_JITTER, REPAIR_DELAY,
     SHUTDOWN_WINDOW, backoff, jitter,

@@ -11,7 +11,7 @@ use crate::proto::route_info::RouteInfo;
 
 use super::conn::Conn;
 use super::event::{Action, Lane};
-use super::mesh::{Mesh, Step};
+use super::state::{Mesh, Step};
 use super::target::{
     Attempt, AttemptStage, DialKey, Endpoint, GOSSIP_TARGET_TTL, LookupStage, Origin,
     REDIAL_JITTER, RETRY_DELAY, Target, jitter,

@@ -9,8 +9,8 @@ use std::net::SocketAddr;
 use ring::Time;
 
 use super::event::Action;
-use super::mesh::{Mesh, Step};
 use super::options::RouteUrl;
+use super::state::{Mesh, Step};
 use super::target::{
     Endpoint, Hostname, LookupStage, Origin, REDIAL_JITTER, RETRY_DELAY, Target, backoff, jitter,
 };

@@ -10,7 +10,7 @@ use crate::proto::gateway_handshake::GOSSIP;
 use crate::proto::route_info::RouteInfo;
 
 use super::event::Action;
-use super::mesh::{Mesh, Step};
+use super::state::{Mesh, Step};
 use super::urls::sanitize_urls;
 
 /// Gateway URLs by remote cluster name.

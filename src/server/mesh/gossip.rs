@@ -14,8 +14,8 @@ use super::conn::{Remote, Role};
 use super::event::Action;
 use super::gateways::handle_gateway_gossip;
 use super::handshake::{Refusal, is_token};
-use super::mesh::{Mesh, Step};
 use super::name::{self, NameVerdict};
+use super::state::{Mesh, Step};
 use super::target::{DialKey, Endpoint};
 
 impl Mesh {

@@ -11,8 +11,8 @@ use crate::transport::{self, Mode};
 use super::close::CloseCause;
 use super::conn::{Conn, Role, Stage};
 use super::event::Action;
-use super::mesh::{HANDSHAKES_MAX, Mesh, Step};
 use super::name::{self, NameClaim, NameVerdict, RESERVED};
+use super::state::{HANDSHAKES_MAX, Mesh, Step};
 use super::target::{Attempt, AttemptStage};
 
 /// Why a handshake was rejected.
@@ -412,7 +412,7 @@ impl Mesh {
     }
 }
 
-impl super::mesh::ClusterName {
+impl super::state::ClusterName {
     pub(super) fn claim(&self) -> NameClaim<'_> {
         NameClaim { name: &self.name, is_dynamic: self.is_dynamic }
     }

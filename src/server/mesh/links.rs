@@ -7,7 +7,7 @@ use crate::proto::route_info::SubjectRules;
 use crate::transport::Mode;
 
 use super::event::Lane;
-use super::mesh::Mesh;
+use super::state::Mesh;
 
 /// A server of the cluster, connected or expected.
 #[derive(Clone, Debug, PartialEq, Eq)]

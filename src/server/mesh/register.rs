@@ -14,7 +14,7 @@ use super::close::CloseCause;
 use super::conn::{Conn, PoolFallback, Remote, Stage};
 use super::event::{Action, Lane, Registration};
 use super::handshake::Refusal;
-use super::mesh::{CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
+use super::state::{CAP_INTEREST_GRACE, CAP_QUEUES_ONLY, Mesh, REMOTES_MAX, Step};
 use super::target::Endpoint;
 use super::urls::ClientUrls;
 

@@ -6,8 +6,8 @@ use crate::transport::Mode;
 
 use super::close::CloseCause;
 use super::event::Action;
-use super::mesh::{ClusterName, Mesh, Step, authenticator};
 use super::options::{MeshOptions, RouteUrl};
+use super::state::{ClusterName, Mesh, Step, authenticator};
 use super::target::{Endpoint, Origin};
 
 impl Mesh {

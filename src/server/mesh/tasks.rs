@@ -18,7 +18,7 @@ use crate::routing::router::RouteLane;
 
 use super::bootstrap::BootstrapServer;
 use super::event::{Action, Event, Lane, Registration};
-use super::mesh::Mesh;
+use super::state::Mesh;
 use super::urls::ClientUrls;
 
 /// Work that the mesh delegates to its driver.

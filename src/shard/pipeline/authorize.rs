@@ -62,9 +62,10 @@ impl Engine {
         let is_server = sender.policy.trust != Trust::Client;
         let is_allowed = match Namespace::of(sender.account, reply) {
             Namespace::Application => {
-                (is_server || !subject::is_reserved_reply(reply))
-                    && !self.is_reply_denied(sender, message.subject, reply)
-                    && !(self.options.accounts.has_rules() && self.is_api_alias(sender, reply))
+                let is_denied = (!is_server && subject::is_reserved_reply(reply))
+                    || self.is_reply_denied(sender, message.subject, reply)
+                    || (self.options.accounts.has_rules() && self.is_api_alias(sender, reply));
+                !is_denied
             }
             Namespace::Ack | Namespace::FlowControl | Namespace::Snapshot => is_server,
             Namespace::MqttResponse | Namespace::MqttInbox => {

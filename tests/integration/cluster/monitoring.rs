@@ -127,7 +127,7 @@ fn check_account_counts(cluster: &Cluster, node: usize) {
     let unused = subscriber.subscribe("unused");
     subscriber.flush();
     let mut publisher = client();
-    publisher.send(&encode_pub(&subject, "", b"abc").repeat(100));
+    publisher.send(encode_pub(&subject, "", b"abc").repeat(100));
     publisher.publish("nobody", "x");
     assert!(subscriber.messages(100).iter().all(|message| message.text() == "abc"));
     publisher.flush();

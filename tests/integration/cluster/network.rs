@@ -305,7 +305,7 @@ fn low_bandwidth_route_is_not_treated_as_stalled() {
         await_interest(&mut publisher, &mut subscriber);
         let mut random = fastrand::Rng::with_seed(3);
         let body: Vec<u8> = (0..100_000).map(|_| random.u8(..)).collect();
-        publisher.send(&encode_pub("bulk", "", &body).repeat(MESSAGES));
+        publisher.send(encode_pub("bulk", "", &body).repeat(MESSAGES));
         for number in 0..MESSAGES {
             assert!(subscriber.message().payload == body, "message {number} differs");
         }

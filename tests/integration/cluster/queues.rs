@@ -115,7 +115,7 @@ fn message_for_a_departed_member_is_redirected() {
         let taken = std::thread::scope(|scope| {
             scope.spawn(|| {
                 for _ in 0..MESSAGES / 100 {
-                    publisher.send(&encode_pub("work", "", b"x").repeat(100));
+                    publisher.send(encode_pub("work", "", b"x").repeat(100));
                 }
                 publisher.flush();
             });

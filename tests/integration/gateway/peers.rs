@@ -252,7 +252,7 @@ fn malformed_lines_close_only_their_connection(kind: Kind) {
     let mut peer = join(&site);
     peer.drain();
     for byte in "RMSG $G safe + r q 5\r\nhello\r\nPONG\r\n".chars() {
-        peer.send(&byte.to_string());
+        peer.send(byte.to_string());
     }
     peer.drain();
     let message = witness.message();

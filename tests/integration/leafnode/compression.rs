@@ -85,6 +85,6 @@ fn peer_that_cannot_compress_is_disconnected(kind: Kind) {
     plain.send("CONNECT {\"name\":\"N\",\"cluster\":\"N\"}\r\n");
     plain.read_to_end();
     let mut unknown = hub.greeted();
-    unknown.send(&agreed.replace("s2_fast", "zstd"));
+    unknown.send(agreed.replace("s2_fast", "zstd"));
     unknown.read_to_end();
 }

@@ -355,7 +355,7 @@ fn two_servers_that_dial_each_other_at_once_agree(kind: Kind) {
         hub.await_text("CONNECT");
         let mut leaf = own.raw(&format!(r#","name":{name:?},"cluster":{name:?}"#));
         leaf.drain();
-        hub.send(&JOINED.replace("\"proto\"", &format!("\"cluster\":{name:?},\"proto\"")));
+        hub.send(JOINED.replace("\"proto\"", &format!("\"cluster\":{name:?},\"proto\"")));
         hub.await_text(end);
     }
 }

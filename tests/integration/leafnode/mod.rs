@@ -559,7 +559,7 @@ fn malformed_lines_close_only_their_connection(kind: Kind) {
     let contents =
         "LS+ far q 999999999\r\nLMSG safe + r q 5\r\nhello\r\nLS- far q\r\nLS- never\r\n";
     for byte in contents.chars() {
-        raw.send(&byte.to_string());
+        raw.send(byte.to_string());
     }
     raw.drain();
     let message = witness.message();

@@ -18,6 +18,12 @@ pub struct Operator {
     pub user: KeyPair,
 }
 
+impl Default for Operator {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Operator {
     pub fn new() -> Self {
         Self {

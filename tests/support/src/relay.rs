@@ -59,6 +59,12 @@ struct State {
     recording: Option<BTreeMap<(usize, usize), Vec<u8>>>,
 }
 
+impl Default for Relay {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Relay {
     /// A relay on loopback; connections wait until [`Self::forward_to`] names their target.
     pub fn new() -> Self {

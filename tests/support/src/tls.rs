@@ -20,6 +20,12 @@ pub struct Authority {
     pub home: TempDir,
 }
 
+impl Default for Authority {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
 impl Authority {
     pub fn new() -> Self {
         let home = tempfile::tempdir().unwrap();
