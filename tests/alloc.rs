@@ -14,8 +14,8 @@ use std::net::{SocketAddr, TcpStream};
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use ring::Ring;
 use ring::uring::{Uring, UringOptions};
+use ring::{Completion, Counters, Doorbell, Op, Ring, Time, Token};
 use ringmesh::auth::{AuthConfig, AuthMethod, Authenticator};
 use ringmesh::conn::{ClientLimits, EngineOptions};
 use ringmesh::proto::info::{InfoTemplate, ServerInfo};
@@ -68,9 +68,47 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
+/// A ring whose clock advances by a fixed step per turn. PINGs and buffer trimming allocate, and
+/// with the real clock it would depend on the machine's load whether they fall into a measurement.
+struct SteppedClock {
+    uring: Uring,
+    now: Time,
+}
+
+impl Ring for SteppedClock {
+    fn now(&self) -> Time {
+        self.now
+    }
+
+    fn clock(&self) -> Time {
+        self.now
+    }
+
+    fn push(&mut self, token: Token, op: Op) {
+        self.uring.push(token, op);
+    }
+
+    fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> std::io::Result<()> {
+        self.now = self.now + Duration::from_micros(10);
+        self.uring.turn(wait, done)
+    }
+
+    fn counters(&self) -> Counters {
+        self.uring.counters()
+    }
+
+    fn doorbell(&self) -> Doorbell {
+        self.uring.doorbell()
+    }
+
+    fn random_seed(&mut self) -> u64 {
+        self.uring.random_seed()
+    }
+}
+
 /// A shard and its listen address.
 struct Rig {
-    shard: Shard<Uring>,
+    shard: Shard<SteppedClock>,
     address: SocketAddr,
 }
 
@@ -88,7 +126,7 @@ impl Rig {
         let (seed, now) = (uring.random_seed(), uring.now());
         let (options, shared) = (Arc::new(options()), Arc::new(Shared::default()));
         let engine = Engine::new(options, shared, boxes.remove(0), hash_requests, seed, now);
-        let mut shard = Shard::new(uring, engine);
+        let mut shard = Shard::new(SteppedClock { uring, now }, engine);
         shard.listen(listener, mailbox::ListenerKind::Clients, 1);
         Some(Self { shard, address })
     }

@@ -137,13 +137,13 @@ fn each_stage_records_a_trace_event(kind: Kind) {
         let len = headers.len();
         format!("HPUB {subject} {len} {len}\r\n{headers}\r\n")
     };
-    refused.send(&traced_pub("to.me", "shh"));
+    refused.send(traced_pub("to.me", "shh"));
     let denied = "Permissions Violation for Publish to \"shh\"";
     assert!(refused.drain().contains(denied));
     let event = serde_json::from_str(&listener.message().text()).unwrap();
     assert_eq!(summarize(&event), format!("in A shh {denied}"));
     // The publisher needs publish permission for the trace destination.
-    refused.send(&traced_pub("to.no", "foo"));
+    refused.send(traced_pub("to.no", "foo"));
     assert!(refused.drain().contains("Permissions Violation for Publish to \"to.no\""));
     assert_eq!(
         trace(&mut a, &mut listener, "foo", &[]),

@@ -378,14 +378,7 @@ impl Events {
                 QueryResult::Body(Err((code, text))),
             ) if text != NOT_LEADER => self.respond_error(now, &reply, code, text, out),
             (Purpose::Done(Some(reply)), QueryResult::Done(done)) => {
-                let content: Content<()> = match done {
-                    Ok(()) => Content::Done {},
-                    Err(description) => {
-                        Content::Error { error: ApiError { code: INTERNAL_ERROR, description } }
-                    }
-                };
-                let envelope = Envelope { server: self.stamper.stamp(now), content };
-                publish(&reply, json(&envelope), out);
+                self.respond_done(now, &reply, done, out);
             }
             (Purpose::ResolverSync, QueryResult::Claims(response)) => {
                 self.send_digest(response, out)
@@ -403,6 +396,24 @@ impl Events {
                 | QueryResult::Nothing,
             ) => {}
         }
+    }
+
+    /// Responds with the outcome of a command.
+    fn respond_done(
+        &mut self,
+        now: Time,
+        reply: &[u8],
+        done: Result<(), String>,
+        out: &mut Vec<Action>,
+    ) {
+        let content: Content<()> = match done {
+            Ok(()) => Content::Done {},
+            Err(description) => {
+                Content::Error { error: ApiError { code: INTERNAL_ERROR, description } }
+            }
+        };
+        let envelope = Envelope { server: self.stamper.stamp(now), content };
+        publish(reply, json(&envelope), out);
     }
 
     /// Handles per-account statistics.

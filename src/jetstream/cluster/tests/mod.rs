@@ -261,7 +261,7 @@ impl Cluster {
                 self.answers.append(&mut server.world.answers);
                 for subject in std::mem::take(&mut server.world.deliveries) {
                     // Every third message stays pending.
-                    if model::acked_seq(&subject) % 3 > 0 {
+                    if !model::acked_seq(&subject).is_multiple_of(3) {
                         let reply = Some(self.requests.len());
                         server.hand(AccountId::GLOBAL, subject.as_bytes(), reply, b"\r\n");
                         self.requests.push(model::Request { subject, payload: String::new() });
