@@ -45,7 +45,7 @@ pub struct Delegation {
     /// Accounts that use the callout; empty for all.
     pub accounts: Vec<AccountId>,
     /// The accounts that the service may assign.
-    pub places: BTreeSet<AccountId>,
+    pub target_accounts: BTreeSet<AccountId>,
 }
 
 /// The server's signing nkey and encryption xkey.
@@ -77,7 +77,7 @@ pub struct Callout {
     /// The service's public signing keys. The first is the subject of requests.
     pub signers: Vec<String>,
     /// In operator mode, the accounts that the service may assign.
-    pub places: Option<Vec<Box<str>>>,
+    pub target_accounts: Option<Vec<Box<str>>>,
     /// The service's public xkey; `None` disables encryption.
     pub xkey: Option<String>,
     /// The keys of this server.
@@ -87,7 +87,7 @@ pub struct Callout {
 }
 
 /// The client to authenticate.
-pub struct Applicant {
+pub struct CalloutClient {
     /// The connection id.
     pub cid: u64,
     /// Its address.
@@ -107,11 +107,11 @@ pub struct Applicant {
     /// `protocol` of CONNECT.
     pub protocol: u8,
     /// The TLS session, if any.
-    pub tls: Option<ApplicantTls>,
+    pub tls: Option<CalloutClientTls>,
 }
 
 /// The client's TLS session.
-pub struct ApplicantTls {
+pub struct CalloutClientTls {
     /// Such as `1.3`.
     pub version: &'static str,
     /// The cipher suite.
@@ -235,7 +235,7 @@ impl Callout {
     /// A key cannot be used.
     pub fn build_request(
         &self,
-        applicant: &Applicant,
+        applicant: &CalloutClient,
         now: Time,
         timeout: Duration,
     ) -> Result<AuthRequest, nkeys::error::Error> {
@@ -296,7 +296,7 @@ impl Callout {
     pub fn verify_response(
         &self,
         pending: &AuthRequest,
-        applicant: &Applicant,
+        applicant: &CalloutClient,
         response: &[u8],
         now: Time,
     ) -> Result<Admission, Denial> {
@@ -348,7 +348,7 @@ impl Callout {
     fn admit(
         &self,
         pending: &AuthRequest,
-        applicant: &Applicant,
+        applicant: &CalloutClient,
         jwt: &str,
         now: Time,
     ) -> Result<Admission, Denial> {
@@ -362,8 +362,8 @@ impl Callout {
             let (expected, found) = (pending.user.clone(), user.subject);
             return Err(Denial::OtherUser { expected, found });
         }
-        if let Some(places) = &self.places {
-            return self.admit_by_jwt(places, applicant, user, jwt);
+        if let Some(target_accounts) = &self.target_accounts {
+            return self.admit_by_jwt(target_accounts, applicant, user, jwt);
         }
         if !connection_types(&rights.allowed_connection_types).allow(applicant.connection) {
             return Err(Denial::ConnectionType);
@@ -397,13 +397,13 @@ impl Callout {
     /// JWT against that account.
     fn admit_by_jwt(
         &self,
-        places: &[Box<str>],
-        applicant: &Applicant,
+        target_accounts: &[Box<str>],
+        applicant: &CalloutClient,
         user: Jwt<User>,
         jwt: &str,
     ) -> Result<Admission, Denial> {
         let account: Box<str> = user.issuer_account().into();
-        if !places.iter().any(|allowed| **allowed == *account || **allowed == *"*") {
+        if !target_accounts.iter().any(|allowed| **allowed == *account || **allowed == *"*") {
             return Err(Denial::Account(account));
         }
         Ok(Admission {
@@ -469,7 +469,7 @@ fn capitalized(text: &str) -> String {
     letters.next().into_iter().flat_map(char::to_uppercase).chain(letters).collect()
 }
 
-impl Applicant {
+impl CalloutClient {
     /// The identity that the client claims. A token is redacted.
     fn claimed(&self) -> String {
         let Login { nkey, user, token, .. } = &self.login;
@@ -542,7 +542,7 @@ fn insert_if_set(object: &mut Map<String, Value>, key: &str, text: &str) {
     }
 }
 
-impl ApplicantTls {
+impl CalloutClientTls {
     fn claims(&self) -> Value {
         let mut claims = json!({ "version": self.version, "cipher": self.cipher });
         if !self.certificates.is_empty() {
@@ -567,7 +567,7 @@ impl fmt::Debug for ServerKeys {
     }
 }
 
-impl fmt::Debug for Applicant {
+impl fmt::Debug for CalloutClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Applicant").field("cid", &self.cid).finish_non_exhaustive()
     }
@@ -578,19 +578,19 @@ mod tests {
     use super::*;
 
     /// A callout, the service's keys and a client.
-    fn service(is_encrypted: bool) -> (Callout, KeyPair, XKey, Applicant) {
+    fn service(is_encrypted: bool) -> (Callout, KeyPair, XKey, CalloutClient) {
         let (issuer, sealing) = (KeyPair::new_account(), XKey::new());
         let callout = Callout {
             account: "AUTH".to_owned(),
             signers: vec![issuer.public_key()],
-            places: None,
+            target_accounts: None,
             xkey: is_encrypted.then(|| sealing.public_key()),
             keys: Arc::default(),
             server: ServerDetails { name: "S".to_owned(), ..ServerDetails::default() },
         };
         let login =
             Login { user: Some("ann".into()), pass: Some("secret".into()), ..Login::default() };
-        let applicant = Applicant {
+        let applicant = CalloutClient {
             cid: 7,
             address: IpAddr::from([127, 0, 0, 1]),
             connection: ConnectionTypes::STANDARD,
@@ -600,7 +600,7 @@ mod tests {
             lang: Box::default(),
             version: Box::default(),
             protocol: 1,
-            tls: Some(ApplicantTls {
+            tls: Some(CalloutClientTls {
                 version: "1.3",
                 cipher: "C",
                 certificates: vec![vec![1; 49]],

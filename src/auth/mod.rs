@@ -208,15 +208,15 @@ pub enum Verdict {
 
 /// The result of reauthenticating a client after a reload.
 #[derive(Debug)]
-pub enum Standing {
+pub enum Recheck {
     /// Nothing that affects the client has changed.
     Unchanged,
     /// Still valid, possibly with new permissions.
-    Stays(Identity),
+    Valid(Identity),
     /// The user is no longer in this account. Reconnecting may succeed.
     Moved,
     /// The credentials are no longer valid.
-    Wrong,
+    Invalid,
     /// The user JWT was revoked.
     Revoked,
     /// The user or account JWT has expired.
@@ -395,11 +395,11 @@ impl Authenticator {
         earlier: &Self,
         credentials: &Credentials<'_>,
         account: AccountId,
-    ) -> Standing {
+    ) -> Recheck {
         if (self.certificates.is_required && !earlier.certificates.is_required)
             || self.maps_certificate(credentials) != earlier.maps_certificate(credentials)
         {
-            return Standing::Moved;
+            return Recheck::Moved;
         }
         if let (Rule::Jwts(now), Rule::Jwts(before)) = (&self.rule, &earlier.rule) {
             return now.recheck(before, credentials, account);
@@ -411,7 +411,7 @@ impl Authenticator {
             }
             Some(Anonymous::Global) if credentials.is_empty() => {
                 let same = matches!(self.anonymous, Some(Anonymous::Global));
-                return if same { self.keep(earlier, "") } else { Standing::Moved };
+                return if same { self.keep(earlier, "") } else { Recheck::Moved };
             }
             Some(Anonymous::User(_) | Anonymous::Global) | None => *credentials,
         };
@@ -423,26 +423,26 @@ impl Authenticator {
         }
         let is_only_user = matches!((&self.rule, &earlier.rule), (Rule::User(..), Rule::Users(_)));
         if !name.is_empty() && !is_only_user && !self.rule.has_user(name, account) {
-            return Standing::Moved;
+            return Recheck::Moved;
         }
         match self.check(&credentials) {
-            Verdict::Accepted(identity) if identity.account == account => Standing::Stays(identity),
-            Verdict::Accepted(_) => Standing::Moved,
+            Verdict::Accepted(identity) if identity.account == account => Recheck::Valid(identity),
+            Verdict::Accepted(_) => Recheck::Moved,
             Verdict::Rejected
             | Verdict::Unsigned(_)
             | Verdict::Untrusted(_)
-            | Verdict::Uncertified(_) => Standing::Wrong,
-            Verdict::Hash(job) => Standing::Hash(job),
+            | Verdict::Uncertified(_) => Recheck::Invalid,
+            Verdict::Hash(job) => Recheck::Hash(job),
         }
     }
 
     /// The result for a client whose credentials are unaffected. Its permissions may have changed.
-    fn keep(&self, earlier: &Self, name: &str) -> Standing {
+    fn keep(&self, earlier: &Self, name: &str) -> Recheck {
         let now = self.identity(name);
         if now.permissions == earlier.identity(name).permissions {
-            return Standing::Unchanged;
+            return Recheck::Unchanged;
         }
-        Standing::Stays(now)
+        Recheck::Valid(now)
     }
 
     /// The identity of a client that has logged in as this user.

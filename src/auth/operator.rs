@@ -13,7 +13,7 @@ use ring::Time;
 use super::callout;
 use super::nkey::{self, SignatureError};
 use super::template::TemplateContext;
-use super::{ConnectionTypes, Credentials, Expiry, Identity, SessionLimits, Standing};
+use super::{ConnectionTypes, Credentials, Expiry, Identity, Recheck, SessionLimits};
 use crate::auth::jwt::{Account, Invalid, Jwt, JwtError, Lists, Rights, Signer, User, Validity};
 use crate::auth::permissions::{self, Permissions, Responses, Rules};
 use crate::base::ids::AccountId;
@@ -146,19 +146,19 @@ impl Trust {
         earlier: &Self,
         credentials: &Credentials<'_>,
         id: AccountId,
-    ) -> Standing {
+    ) -> Recheck {
         let now = self.by_id.get(&id);
         let is_same = now.is_some() && now == earlier.by_id.get(&id);
         if is_same && self.is_strict == earlier.is_strict {
-            return Standing::Unchanged;
+            return Recheck::Unchanged;
         }
         match self.identity(credentials, Signatures::Checked) {
-            Ok(identity) if identity.account == id => Standing::Stays(identity),
-            Ok(_) | Err(JwtRejection::UnknownIssuer) => Standing::Moved,
-            Err(JwtRejection::Revoked) => Standing::Revoked,
-            Err(JwtRejection::User(Invalid::Expired)) => Standing::Expired { is_account: false },
-            Err(JwtRejection::Account(Invalid::Expired)) => Standing::Expired { is_account: true },
-            Err(_) => Standing::Wrong,
+            Ok(identity) if identity.account == id => Recheck::Valid(identity),
+            Ok(_) | Err(JwtRejection::UnknownIssuer) => Recheck::Moved,
+            Err(JwtRejection::Revoked) => Recheck::Revoked,
+            Err(JwtRejection::User(Invalid::Expired)) => Recheck::Expired { is_account: false },
+            Err(JwtRejection::Account(Invalid::Expired)) => Recheck::Expired { is_account: true },
+            Err(_) => Recheck::Invalid,
         }
     }
 

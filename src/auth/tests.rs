@@ -189,13 +189,13 @@ fn standing(
 ) -> &'static str {
     let [before, after] = [before, after].map(|(method, name)| authenticator(method, name));
     match after.recheck(&before, sent, AccountId::GLOBAL) {
-        Standing::Unchanged => "unchanged",
-        Standing::Stays(_) => "stays",
-        Standing::Moved => "moved",
-        Standing::Wrong => "wrong",
-        Standing::Revoked | Standing::Expired { .. } => "by JWT",
-        Standing::Hash(job) if job.is_right() => "stays by hash",
-        Standing::Hash(_) => "wrong by hash",
+        Recheck::Unchanged => "unchanged",
+        Recheck::Valid(_) => "stays",
+        Recheck::Moved => "moved",
+        Recheck::Invalid => "wrong",
+        Recheck::Revoked | Recheck::Expired { .. } => "by JWT",
+        Recheck::Hash(job) if job.is_right() => "stays by hash",
+        Recheck::Hash(_) => "wrong by hash",
     }
 }
 

@@ -124,7 +124,7 @@ fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
         account: find(&callout.account).unwrap_or_default(),
         exempt: callout.users.iter().map(|name| (**name).into()).collect(),
         accounts: callout.accounts.iter().filter_map(|name| find(name)).collect(),
-        places: all.chain(system).chain([GLOBAL_ACCOUNT]).filter_map(find).collect(),
+        target_accounts: all.chain(system).chain([GLOBAL_ACCOUNT]).filter_map(find).collect(),
     })
 }
 

@@ -146,7 +146,7 @@ impl Control {
             return Some(Callout {
                 account: callout.account.clone(),
                 signers: vec![callout.issuer.clone()],
-                places: None,
+                target_accounts: None,
                 xkey: callout.xkey.clone(),
                 keys,
                 server,
@@ -155,12 +155,12 @@ impl Control {
         let jwt = options.accounts.iter().find(|it| it.name == name)?.jwt.as_ref()?;
         let claims = &jwt.jwt.claims;
         let signing = claims.signing_keys.iter().map(|key| key.key().to_owned());
-        let places = claims.authorization.allowed_accounts.iter().cloned();
+        let target_accounts = claims.authorization.allowed_accounts.iter().cloned();
         let xkey = Some(&claims.authorization.xkey).filter(|key| !key.is_empty());
         Some(Callout {
             account: name.to_owned(),
             signers: [name.to_owned()].into_iter().chain(signing).collect(),
-            places: Some(places.chain([name.into()]).collect()),
+            target_accounts: Some(target_accounts.chain([name.into()]).collect()),
             xkey: xkey.map(|key| key.to_string()),
             keys,
             server,

@@ -137,7 +137,7 @@ impl StorageLimits {
         max_bytes_required: false,
     };
     /// Reported at the top level when tiered limits apply.
-    pub const UNTOLD: Self = Self {
+    pub const TIERED: Self = Self {
         max_memory: 0,
         max_storage: 0,
         max_streams: 0,

@@ -22,7 +22,7 @@ pub enum Publishing {
     /// Allowed until the permissions change.
     Allowed,
     /// Allowed as a response to a received request.
-    Answer,
+    Response,
     /// Denied.
     Denied,
 }
@@ -48,7 +48,7 @@ impl Guard {
             return Publishing::Allowed;
         }
         let is_response = self.replies.as_mut().is_some_and(|replies| replies.take(subject, now));
-        if is_response { Publishing::Answer } else { Publishing::Denied }
+        if is_response { Publishing::Response } else { Publishing::Denied }
     }
 
     /// Checks a subscription, and enables delivery filtering if part of it is denied.

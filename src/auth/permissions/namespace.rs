@@ -97,7 +97,7 @@ pub fn split_domain(subject: &[u8]) -> Option<(&[u8], Cow<'_, [u8]>)> {
 #[must_use]
 pub fn normalize(subject: &[u8]) -> Cow<'_, [u8]> {
     let subject = strip_gateway_prefix(subject);
-    split_domain(subject).map_or(subject.into(), |(_, local)| local)
+    split_domain(subject).map_or_else(|| subject.into(), |(_, local)| local)
 }
 
 /// The filter of the key-value or object store bucket that a normalized subject belongs to.

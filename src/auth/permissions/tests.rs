@@ -107,15 +107,15 @@ fn responses_are_limited_by_count_and_expiry() {
     assert_eq!(guard.publish(b"r", now), Publishing::Denied);
     guard.note_request(b"r", now);
     let later = now + Duration::from_secs(1);
-    assert_eq!(guard.publish(b"r", later), Publishing::Answer);
-    assert_eq!(guard.publish(b"r", later), Publishing::Answer);
+    assert_eq!(guard.publish(b"r", later), Publishing::Response);
+    assert_eq!(guard.publish(b"r", later), Publishing::Response);
     assert_eq!(guard.publish(b"r", later), Publishing::Denied);
     guard.note_request(b"r", now);
     assert_eq!(guard.publish(b"r", later + Duration::from_nanos(1)), Publishing::Denied);
     let mut endless = responder(-1, -1);
     endless.note_request(b"r", now);
     let much_later = now + Duration::from_secs(1 << 20);
-    assert!((0..100).all(|_| endless.publish(b"r", much_later) == Publishing::Answer));
+    assert!((0..100).all(|_| endless.publish(b"r", much_later) == Publishing::Response));
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn response_allowances_accumulate() {
     guard.note_request(b"r", now);
     guard.note_request(b"r", now);
     let responses = [(); 3].map(|()| guard.publish(b"r", now));
-    assert_eq!(responses, [Publishing::Answer, Publishing::Answer, Publishing::Denied]);
+    assert_eq!(responses, [Publishing::Response, Publishing::Response, Publishing::Denied]);
 }
 
 #[test]

@@ -120,7 +120,7 @@ pub fn is_reserved(subject: &[u8]) -> bool {
 
 /// Whether `subject` has the Raft prefix, which system account clients may publish to.
 #[inline]
-pub fn is_of_consensus(subject: &[u8]) -> bool {
+pub fn is_raft_subject(subject: &[u8]) -> bool {
     subject.starts_with(b"$NRG.")
 }
 
@@ -156,9 +156,9 @@ pub fn delivered_as<'a>(
 }
 
 /// The length of the gateway reply prefix `_GR_.<cluster>.<server>.`.
-pub const GATEWAY_PREFIX_LEN: usize = "_GR_.".len() + 2 * (WAY_HASH_LEN + 1);
+pub const GATEWAY_PREFIX_LEN: usize = "_GR_.".len() + 2 * (GATEWAY_HASH_LEN + 1);
 /// The length of the cluster and server hashes in that prefix.
-pub const WAY_HASH_LEN: usize = 6;
+pub const GATEWAY_HASH_LEN: usize = 6;
 
 /// Strips one gateway reply prefix; `None` if there is none.
 #[must_use]
@@ -172,7 +172,7 @@ pub fn without_gateway_prefix(subject: &[u8]) -> Option<&[u8]> {
 pub fn gateway_hashes(subject: &[u8]) -> Option<(&[u8], &[u8])> {
     without_gateway_prefix(subject)?;
     let hashes = &subject["_GR_.".len()..GATEWAY_PREFIX_LEN];
-    Some((&hashes[..WAY_HASH_LEN], &hashes[WAY_HASH_LEN + 1..][..WAY_HASH_LEN]))
+    Some((&hashes[..GATEWAY_HASH_LEN], &hashes[GATEWAY_HASH_LEN + 1..][..GATEWAY_HASH_LEN]))
 }
 
 fn split_acknowledgement(reply: &[u8]) -> Option<(&[u8], &[u8])> {

@@ -19,7 +19,7 @@ fn rules_of(text: &str) -> Option<Rules> {
 fn parses_every_form_of_permissions() {
     let publish = |publish| Rules { publish, ..Rules::default() };
     let subscribe = |subscribe| Rules { subscribe, ..Rules::default() };
-    let answers = |max, seconds: i64| Rules {
+    let responses = |max, seconds: i64| Rules {
         responses: Some(Responses { max, expires_nanos: seconds * 1_000_000_000 }),
         ..Rules::default()
     };
@@ -34,12 +34,12 @@ fn parses_every_form_of_permissions() {
         ("subscribe: \"a q\"", subscribe(lists(&["a q"], &[]))),
         ("sub { deny: \"a.* q\" }", subscribe(lists(&[], &["a.* q"]))),
         ("export: a", subscribe(lists(&["a"], &[]))),
-        ("allow_responses: true", answers(1, 120)),
+        ("allow_responses: true", responses(1, 120)),
         ("allow_responses: false", Rules::default()),
-        ("publish_allow_responses { }", answers(1, 120)),
-        ("allow_responses { max: 5, expires: \"1m\" }", answers(5, 60)),
-        ("allow_responses { max_msgs: -1, ttl: \"-1s\" }", answers(-1, -1)),
-        ("allow_responses { max: 0, expiration: \"0s\" }", answers(1, 120)),
+        ("publish_allow_responses { }", responses(1, 120)),
+        ("allow_responses { max: 5, expires: \"1m\" }", responses(5, 60)),
+        ("allow_responses { max_msgs: -1, ttl: \"-1s\" }", responses(-1, -1)),
+        ("allow_responses { max: 0, expiration: \"0s\" }", responses(1, 120)),
     ] {
         let user = format!("authorization {{ users: [{{user: a, permissions {{ {text} }} }}] }}");
         assert_eq!(rules_of(&user), Some(expected), "{text:?}");

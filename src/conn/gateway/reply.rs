@@ -4,7 +4,7 @@
 //! reply reaches the requester even if its subscription has not propagated yet.
 
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::{self, Subject, WAY_HASH_LEN};
+use crate::base::subject::{self, GATEWAY_HASH_LEN, Subject};
 use crate::conn::peer::touch_shards;
 use crate::proto::route::node_hash;
 use crate::routing::router::{InterestKey, Message, Origin};
@@ -60,7 +60,7 @@ fn route_to(ctx: &impl GatewayContext, server: &[u8], message: &Message<'_>) -> 
 
 /// The hash of a cluster name or server id in a gateway reply prefix.
 pub(crate) fn name_hash(name: &str) -> String {
-    node_hash(name)[..WAY_HASH_LEN].to_owned()
+    node_hash(name)[..GATEWAY_HASH_LEN].to_owned()
 }
 
 /// Subscribes the gateway that a prefixed reply subject names to the replies for its cluster.
@@ -71,7 +71,7 @@ fn add_reply_path(ctx: &mut impl GatewayContext, account: AccountId, reply: &[u8
         gateway.is_some_and(|gateway| gateway.hash.as_bytes() == cluster)
     };
     let Some(slot) = ctx.router().gateways.iter().copied().find(is_match) else { return };
-    let subject = [&reply[..REPLY_PREFIX.len() + WAY_HASH_LEN], b".>"].concat();
+    let subject = [&reply[..REPLY_PREFIX.len() + GATEWAY_HASH_LEN], b".>"].concat();
     let Ok(key) = InterestKey::plain(account, &subject) else { return };
     set_interest(ctx, slot, key, true);
 }

@@ -269,7 +269,7 @@ impl JetStream {
             (format!("R{replicas}"), self.usage(id, *limits, has))
         });
         let tiers: BTreeMap<_, _> = tiers.collect();
-        let limits = if tiers.is_empty() { ledger.limits(id) } else { StorageLimits::UNTOLD };
+        let limits = if tiers.is_empty() { ledger.limits(id) } else { StorageLimits::TIERED };
         json_response(&AccountInfo {
             all: self.usage(id, limits, |_| true),
             tiers,

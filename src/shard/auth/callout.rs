@@ -5,8 +5,8 @@
 
 use ring::Token;
 
-use crate::auth::callout::{Admission, Applicant, ApplicantTls};
-use crate::auth::{Identity, Login, Standing, Verdict};
+use crate::auth::callout::{Admission, CalloutClient, CalloutClientTls};
+use crate::auth::{Identity, Login, Recheck, Verdict};
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
@@ -25,7 +25,7 @@ pub struct CalloutRequest {
     /// The account of the service.
     pub account: AccountId,
     /// The client.
-    pub applicant: Applicant,
+    pub applicant: CalloutClient,
 }
 
 /// The result of a [`CalloutRequest`].
@@ -66,7 +66,7 @@ impl Engine {
     }
 
     /// The client information for the authorization request.
-    fn applicant(&self, slot: ConnSlot) -> Option<Applicant> {
+    fn applicant(&self, slot: ConnSlot) -> Option<CalloutClient> {
         let client = self.sessions.get(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;
@@ -78,9 +78,9 @@ impl Engine {
         let tls = self.tls_session(slot).map(|tls| {
             let (version, cipher) = tls.agreed();
             let certificates = tls.peer_certificates().iter().map(|it| it.to_vec()).collect();
-            ApplicantTls { version, cipher, certificates }
+            CalloutClientTls { version, cipher, certificates }
         });
-        Some(Applicant {
+        Some(CalloutClient {
             cid: client.cid,
             address: client.peer.ip(),
             connection: client.connection_type(),
@@ -110,10 +110,10 @@ impl Engine {
     }
 
     /// After a reload, a callout user stays valid while the service may still assign its account.
-    pub(crate) fn recheck_callout(&self, client: &Session) -> Standing {
+    pub(crate) fn recheck_callout(&self, client: &Session) -> Recheck {
         let delegation = self.options.auth_of(client).delegation();
-        let is_allowed = delegation.is_some_and(|it| it.places.contains(&client.account));
-        if is_allowed { Standing::Unchanged } else { Standing::Moved }
+        let is_allowed = delegation.is_some_and(|it| it.target_accounts.contains(&client.account));
+        if is_allowed { Recheck::Unchanged } else { Recheck::Moved }
     }
 
     fn apply_callout(

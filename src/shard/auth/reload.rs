@@ -14,7 +14,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 
-use crate::auth::{HashJob, Standing};
+use crate::auth::{HashJob, Recheck};
 use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::conn::{EngineOptions, Timer};
@@ -128,7 +128,7 @@ impl Engine {
         for slot in decided {
             let Some(job) = self.rechecks.waiting.remove(&slot) else { continue };
             let standing =
-                if is_right { Standing::Stays(job.into_identity()) } else { Standing::Wrong };
+                if is_right { Recheck::Valid(job.into_identity()) } else { Recheck::Invalid };
             self.apply_recheck(slot, standing);
         }
         self.recheck_next();
@@ -144,19 +144,19 @@ impl Engine {
         }
     }
 
-    fn apply_recheck(&mut self, slot: ConnSlot, standing: Standing) {
-        if !matches!(standing, Standing::Unchanged) {
+    fn apply_recheck(&mut self, slot: ConnSlot, standing: Recheck) {
+        if !matches!(standing, Recheck::Unchanged) {
             self.rechecks.remove(slot);
         }
         match standing {
-            Standing::Unchanged => {}
-            Standing::Stays(identity) => self.on_identity_changed(slot, identity),
+            Recheck::Unchanged => {}
+            Recheck::Valid(identity) => self.on_identity_changed(slot, identity),
             // Close without an error, so that the client reconnects.
-            Standing::Moved => self.close(slot, CloseReason::ClientClosed.into()),
-            Standing::Wrong => self.close(slot, CloseReason::AuthenticationFailure.into()),
-            Standing::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),
-            Standing::Expired { is_account } => self.close(slot, expired(is_account)),
-            Standing::Hash(job) => {
+            Recheck::Moved => self.close(slot, CloseReason::ClientClosed.into()),
+            Recheck::Invalid => self.close(slot, CloseReason::AuthenticationFailure.into()),
+            Recheck::Revoked => self.close(slot, CloseReason::CredentialsRevoked.into()),
+            Recheck::Expired { is_account } => self.close(slot, expired(is_account)),
+            Recheck::Hash(job) => {
                 self.rechecks.waiting.insert(slot, job);
             }
         }

@@ -167,7 +167,7 @@ impl Engine {
         let Some(leaf) = self.sessions.get(slot).and_then(|it| it.state.leaf()) else {
             // As in nats-server, system users may address its Raft groups.
             return subject::is_reserved(subject)
-                && !(account == AccountId::SYSTEM && subject::is_of_consensus(subject));
+                && !(account == AccountId::SYSTEM && subject::is_raft_subject(subject));
         };
         let subject = namespace::strip_gateway_prefix(subject);
         let is_mqtt_internal =

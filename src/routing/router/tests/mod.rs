@@ -317,7 +317,7 @@ fn leaf_with_response_permission_can_acknowledge() {
     let message = Message { reply: Some(valid::subject(reply)), ..message(Origin::Internal) };
     assert_eq!(shard.router.publish(&mut shard.links, &message).routes, 1);
     let guard = shard.links.at_mut(slot).unwrap().guard.as_mut().unwrap();
-    assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Answer);
+    assert_eq!(guard.publish(b"$JS.ACK.S.C.1.1.1.1.0", Time::ZERO), Publishing::Response);
 }
 
 #[test]
