@@ -390,8 +390,8 @@ mod tests {
     #[test]
     fn run_queue_delay_is_readable() {
         let schedstat = schedstat().expect("a kernel that counts");
-        let before = waited(&schedstat).expect("an answer");
-        assert!(waited(&schedstat).expect("another answer") >= before);
+        let before = waited(&schedstat).expect("a response");
+        assert!(waited(&schedstat).expect("another response") >= before);
     }
 
     #[test]

@@ -272,7 +272,8 @@ mod tests {
         let to = name.as_mut_ptr().cast();
         let (level, option) = (libc::IPPROTO_TCP, libc::TCP_CONGESTION);
         // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
-        check(unsafe { libc::getsockopt(fd, level, option, to, &raw mut len) }).expect("an answer");
+        check(unsafe { libc::getsockopt(fd, level, option, to, &raw mut len) })
+            .expect("a response");
         name.iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect()
     }
 

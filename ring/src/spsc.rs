@@ -201,7 +201,7 @@ impl<T> Slot<T> {
         Self(UnsafeCell::new(MaybeUninit::uninit()))
     }
 
-    /// Puts an item in; what was there is forgotten, not dropped.
+    /// Writes an item without dropping the previous value.
     ///
     /// # Safety
     /// No other code may reach the slot meanwhile.

@@ -92,7 +92,7 @@ fn every_run<W: World>(test: fn(Harness<W>)) {
 struct Context(u64);
 
 impl Drop for Context {
-    #[expect(clippy::print_stderr, reason = "a failing test says which run it was")]
+    #[expect(clippy::print_stderr, reason = "a failing test prints its run")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("it failed in run {}", self.0);
@@ -355,13 +355,13 @@ fn one_shot_receive_completes_once<W: World>(mut harness: Harness<W>) {
         let receive = harness.push(Op::ReceiveOnce { socket, max: 5000 });
         let reason = harness.end_of(receive);
         assert!(matches!(reason, EndReason::Rearm | EndReason::NoBuffers), "{reason:?}");
-        assert!(harness.count(receive) <= 2, "one piece and the end");
+        assert!(harness.count(receive) <= 2, "one chunk, then EOF");
         chunks += harness.count(receive) - 1;
         let chunk = harness.bytes(receive);
         assert!(chunk.len() <= 5000, "{} bytes", chunk.len());
         output.extend(chunk);
     }
-    assert!(output == sent && chunks > 1, "{chunks} pieces");
+    assert!(output == sent && chunks > 1, "{chunks} chunks");
     let receive = harness.push(Op::ReceiveOnce { socket, max: 5000 });
     harness.push_as(receive, Op::CancelReceive { socket });
     assert_eq!(harness.end_of(receive), EndReason::Cancelled);

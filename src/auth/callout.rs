@@ -235,7 +235,7 @@ impl Callout {
     /// A key cannot be used.
     pub fn build_request(
         &self,
-        applicant: &CalloutClient,
+        callout_client: &CalloutClient,
         now: Time,
         timeout: Duration,
     ) -> Result<AuthRequest, nkeys::error::Error> {
@@ -244,12 +244,12 @@ impl Callout {
         let mut nats = json!({
             "server_id": self.server_id(&id),
             "user_nkey": user,
-            "client_info": applicant.info(),
-            "connect_opts": applicant.options(),
+            "client_info": callout_client.info(),
+            "connect_opts": callout_client.options(),
             "type": "authorization_request",
             "version": 2,
         });
-        if let Some(tls) = &applicant.tls {
+        if let Some(tls) = &callout_client.tls {
             nats["client_tls"] = tls.claims();
         }
         let mut claims = json!({
@@ -296,7 +296,7 @@ impl Callout {
     pub fn verify_response(
         &self,
         pending: &AuthRequest,
-        applicant: &CalloutClient,
+        callout_client: &CalloutClient,
         response: &[u8],
         now: Time,
     ) -> Result<Admission, Denial> {
@@ -326,7 +326,7 @@ impl Callout {
         if !response.claims.error.is_empty() {
             return Err(Denial::Refused(response.claims.error));
         }
-        self.admit(pending, applicant, &response.claims.jwt, now)
+        self.admit(pending, callout_client, &response.claims.jwt, now)
     }
 
     fn has_signer(&self, key: &str) -> bool {
@@ -348,7 +348,7 @@ impl Callout {
     fn admit(
         &self,
         pending: &AuthRequest,
-        applicant: &CalloutClient,
+        callout_client: &CalloutClient,
         jwt: &str,
         now: Time,
     ) -> Result<Admission, Denial> {
@@ -363,12 +363,14 @@ impl Callout {
             return Err(Denial::OtherUser { expected, found });
         }
         if let Some(target_accounts) = &self.target_accounts {
-            return self.admit_by_jwt(target_accounts, applicant, user, jwt);
+            return self.admit_by_jwt(target_accounts, callout_client, user, jwt);
         }
-        if !connection_types(&rights.allowed_connection_types).allow(applicant.connection) {
+        if !connection_types(&rights.allowed_connection_types).allow(callout_client.connection) {
             return Err(Denial::ConnectionType);
         }
-        if !rights.src.is_empty() && !rights.src.iter().any(|it| contains(it, applicant.address)) {
+        if !rights.src.is_empty()
+            && !rights.src.iter().any(|it| contains(it, callout_client.address))
+        {
             return Err(Denial::User("it does not allow this address"));
         }
         if !user.claims.issuer_account.is_empty() {
@@ -382,7 +384,7 @@ impl Callout {
         let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
             account: user.audience,
-            user: applicant.user_name(user.name),
+            user: callout_client.user_name(user.name),
             permissions,
             limits: SessionLimits {
                 payload: limit(rights.payload),
@@ -398,7 +400,7 @@ impl Callout {
     fn admit_by_jwt(
         &self,
         target_accounts: &[Box<str>],
-        applicant: &CalloutClient,
+        callout_client: &CalloutClient,
         user: Jwt<User>,
         jwt: &str,
     ) -> Result<Admission, Denial> {
@@ -408,7 +410,7 @@ impl Callout {
         }
         Ok(Admission {
             account,
-            user: applicant.user_name(user.name),
+            user: callout_client.user_name(user.name),
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
@@ -431,8 +433,8 @@ impl Callout {
             Denial::Claims(what) => {
                 format!("Authorization response had validation errors: {what}")
             }
-            Denial::Misdirected(whom) => {
-                format!("Auth callout violation: auth callout response is not for {whom}")
+            Denial::Misdirected(expected) => {
+                format!("Auth callout violation: auth callout response is not for {expected}")
             }
             Denial::Signer => "Auth callout signing key is unknown".to_owned(),
             Denial::Refused(reason) => {
@@ -569,7 +571,7 @@ impl fmt::Debug for ServerKeys {
 
 impl fmt::Debug for CalloutClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Applicant").field("cid", &self.cid).finish_non_exhaustive()
+        f.debug_struct("CalloutClient").field("cid", &self.cid).finish_non_exhaustive()
     }
 }
 
@@ -590,7 +592,7 @@ mod tests {
         };
         let login =
             Login { user: Some("ann".into()), pass: Some("secret".into()), ..Login::default() };
-        let applicant = CalloutClient {
+        let callout_client = CalloutClient {
             cid: 7,
             address: IpAddr::from([127, 0, 0, 1]),
             connection: ConnectionTypes::STANDARD,
@@ -606,7 +608,7 @@ mod tests {
                 certificates: vec![vec![1; 49]],
             }),
         };
-        (callout, issuer, sealing, applicant)
+        (callout, issuer, sealing, callout_client)
     }
 
     const NOW: Time = Time::from_nanos(1_000_000_000_000);
@@ -632,8 +634,8 @@ mod tests {
 
     #[test]
     fn response_assigns_an_account() {
-        let (callout, issuer, _, applicant) = service(false);
-        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        let (callout, issuer, _, callout_client) = service(false);
+        let pending = callout.build_request(&callout_client, NOW, Duration::from_secs(2)).unwrap();
         assert_eq!(pending.header_len, 0);
         let request = claims(std::str::from_utf8(&pending.body).unwrap());
         assert_eq!((&request["exp"], &request["sub"]), (&json!(1002), &json!(callout.signers[0])));
@@ -645,7 +647,7 @@ mod tests {
         let rights = json!({"pub": {"allow": ["x"]}, "src": ["127.0.0.0/8"], "payload": 3});
         let payload = response(&issuer, &request, &rights);
         let admission =
-            callout.verify_response(&pending, &applicant, payload.as_bytes(), NOW).unwrap();
+            callout.verify_response(&pending, &callout_client, payload.as_bytes(), NOW).unwrap();
         assert_eq!((&*admission.account, &*admission.user), ("APP", "ann"));
         assert_eq!(admission.limits, SessionLimits { payload: Some(3), subscriptions: None });
         assert!(!admission.permissions.unwrap().may_publish(b"y"));
@@ -653,22 +655,24 @@ mod tests {
 
         let rights = json!({"src": ["10.0.0.0/8"]});
         let payload = response(&issuer, &request, &rights);
-        let denial =
-            callout.verify_response(&pending, &applicant, payload.as_bytes(), NOW).unwrap_err();
+        let denial = callout
+            .verify_response(&pending, &callout_client, payload.as_bytes(), NOW)
+            .unwrap_err();
         assert_eq!(
             callout.explain(&denial),
             "Error validating user JWT: it does not allow this address"
         );
-        let another = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
-        let denial =
-            callout.verify_response(&another, &applicant, payload.as_bytes(), NOW).unwrap_err();
+        let another = callout.build_request(&callout_client, NOW, Duration::from_secs(2)).unwrap();
+        let denial = callout
+            .verify_response(&another, &callout_client, payload.as_bytes(), NOW)
+            .unwrap_err();
         assert_eq!(denial, Denial::Misdirected("expected user"));
     }
 
     #[test]
     fn requests_and_responses_are_encrypted() {
-        let (callout, issuer, sealing, applicant) = service(true);
-        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        let (callout, issuer, sealing, callout_client) = service(true);
+        let pending = callout.build_request(&callout_client, NOW, Duration::from_secs(2)).unwrap();
         let (headers, sealed) = pending.body.split_at(pending.header_len as usize);
         let headers = std::str::from_utf8(headers).unwrap();
         let server = headers.strip_prefix("NATS/1.0\r\nNats-Server-Xkey: ").unwrap();
@@ -678,7 +682,7 @@ mod tests {
         let payload = response(&issuer, &request, &json!({}));
         let sealed = sealing.seal(payload.as_bytes(), &server).unwrap();
         let verify_response =
-            |response: &[u8]| callout.verify_response(&pending, &applicant, response, NOW);
+            |response: &[u8]| callout.verify_response(&pending, &callout_client, response, NOW);
         assert!(verify_response(&sealed).is_ok() && verify_response(payload.as_bytes()).is_ok());
         let strange = XKey::new().seal(payload.as_bytes(), &server).unwrap();
         assert_eq!(verify_response(&strange), Err(Denial::Decryption));
@@ -686,14 +690,15 @@ mod tests {
 
     #[test]
     fn malformed_responses_do_not_panic_or_leak_secrets() {
-        let (callout, _, _, applicant) = service(true);
-        let pending = callout.build_request(&applicant, NOW, Duration::from_secs(2)).unwrap();
+        let (callout, _, _, callout_client) = service(true);
+        let pending = callout.build_request(&callout_client, NOW, Duration::from_secs(2)).unwrap();
         for response in [&b""[..], b"x", b"xkv1", b"xkv1012345678901234567890123456789", b"\xff.."]
         {
-            let denial = callout.verify_response(&pending, &applicant, response, NOW).unwrap_err();
+            let denial =
+                callout.verify_response(&pending, &callout_client, response, NOW).unwrap_err();
             assert!(!callout.explain(&denial).is_empty());
         }
-        assert_eq!(format!("{applicant:?}"), "Applicant { cid: 7, .. }");
+        assert_eq!(format!("{callout_client:?}"), "CalloutClient { cid: 7, .. }");
         assert!(format!("{:?}", callout.keys).ends_with(", .. }"));
     }
 }

@@ -42,7 +42,7 @@ impl<S> Entry<S> {
 
 /// The 32-bit hash of `key`.
 #[must_use]
-#[expect(clippy::cast_possible_truncation, reason = "a hash is as good in half of its bits")]
+#[expect(clippy::cast_possible_truncation, reason = "a truncated hash is sufficient")]
 pub fn hash_of(hasher: &impl BuildHasher, key: impl Hash) -> u32 {
     hasher.hash_one(key) as u32
 }

@@ -535,8 +535,8 @@ TLS between servers is specified in the cluster section of a configuration file:
         }
     }
 
-TLS for clients is specified by the flags --tlscert and --tlskey, or by the same block at the top of the
-file, where these are known, too:
+TLS for clients is specified by the flags --tlscert and --tlskey, or by a top-level tls block,
+which also accepts these options:
 
     tls {
         cert_file: "./certs/server-cert.pem"

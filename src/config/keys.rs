@@ -243,7 +243,7 @@ impl ConfigReader {
                 .take(parsed.map_err(|e| node.error(format!("error parsing {field}: {e}"))));
         }
         let reason = format!("{field} should be converted to a duration");
-        self.warnings.push(misused(node, field, &reason));
+        self.warnings.push(field_warning(node, field, &reason));
         let seconds: i64 = self.take(decode(node))?;
         Some(seconds.saturating_mul(1_000_000_000))
     }
@@ -266,7 +266,7 @@ pub(super) fn decode<'de, T: Deserialize<'de>>(node: &'de Node) -> Result<T, Con
 }
 
 /// A warning about a value that is valid but probably unintended.
-pub(super) fn misused(node: &Node, field: &str, reason: &str) -> ConfigError {
+pub(super) fn field_warning(node: &Node, field: &str, reason: &str) -> ConfigError {
     node.error(format!("invalid use of field {}: {reason}", quote(field)))
 }
 

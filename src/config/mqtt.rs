@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::authorization::listener::{ListenerAuth, ListenerAuthSettings};
-use super::keys::{ConfigReader, decode, misused};
+use super::keys::{ConfigReader, decode, field_warning};
 use super::listen_address::ListenAddress;
 use super::options::Options;
 use super::syntax::tree::{Node, Position, Value};
@@ -106,7 +106,7 @@ impl ConfigReader {
             "stream_replicas" => settings.stream_replicas = self.take(decode(node)),
             "consumer_replicas" => {
                 let reason = "consumer replicas setting ignored in this server version";
-                self.warnings.push(misused(node, "consumer_replicas", reason));
+                self.warnings.push(field_warning(node, "consumer_replicas", reason));
             }
             "consumer_memory_storage" => {
                 let is_on = self.take(decode(node));

@@ -56,8 +56,8 @@ pub fn round_trip(span: Duration) -> Duration {
     if span < Duration::from_millis(1) { span - Duration::from_nanos(nanos.into()) } else { span }
 }
 
-/// Counts one subject more, or less, in what another server wants, from the subscribers behind it
-/// before and now.
+/// Updates the count of subjects that a remote server has interest in, given the previous and the
+/// current weight of one subject.
 pub const fn note_interest(count: &mut u32, before: u32, now: u32) {
     match (before > 0, now > 0) {
         (false, true) => *count += 1,

@@ -125,8 +125,8 @@ impl EngineOptions {
     /// Whether this server serves the JetStream API by itself, outside a replication group.
     #[must_use]
     pub fn serves_jetstream_alone(&self) -> bool {
-        let answers = |it: &Arc<JetStreamOptions>| !it.is_grouped;
-        self.jetstream.as_ref().is_some_and(answers)
+        let is_standalone = |it: &Arc<JetStreamOptions>| !it.is_replicated;
+        self.jetstream.as_ref().is_some_and(is_standalone)
     }
 
     /// The TLS options of the listener that accepts this kind of connection.

@@ -53,7 +53,7 @@ pub(crate) struct Sender {
     pub(crate) policy: Policy,
 }
 
-/// What became of a message from a connection.
+/// The outcome of a publish from a connection.
 pub(crate) enum Ingested {
     /// It was published, under this subject if a mapping changed it.
     Published { mapped: Option<SubjectBuf> },

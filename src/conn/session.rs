@@ -169,7 +169,7 @@ pub struct Session {
     pub is_from_callout: bool,
     /// It tunnels MQTT or the leaf protocol through WebSocket, with a certificate that the listener
     /// of that protocol would reject. Such a certificate is not a credential.
-    pub has_foreign_certificate: bool,
+    pub has_untrusted_certificate: bool,
     /// The permissions of its user, if it has any. Its link's guard enforces them.
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, which apply in addition to the server's.
@@ -214,7 +214,7 @@ impl Session {
             state: ProtocolState::None,
             is_counted: false,
             is_from_callout: false,
-            has_foreign_certificate: false,
+            has_untrusted_certificate: false,
             permissions: None,
             limits: SessionLimits::default(),
             expiry: None,
@@ -371,7 +371,7 @@ impl Session {
     #[must_use]
     pub fn credentials<'a>(&'a self, tls: Option<&'a Tls>, now: Time) -> Credentials<'a> {
         let certificate =
-            tls.and_then(Tls::client_certificate).filter(|_| !self.has_foreign_certificate);
+            tls.and_then(Tls::client_certificate).filter(|_| !self.has_untrusted_certificate);
         let presented = self.login.as_deref().map(Login::credentials).unwrap_or_default();
         let connection = self.connection_type();
         let (nonce, address) = (self.nonce.as_deref(), self.peer.ip());

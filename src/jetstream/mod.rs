@@ -275,7 +275,7 @@ impl JetStream {
             let mut subscribe = |subject: &str, id| {
                 ours.subscriptions.extend(bus::subscribe(bus, account, subject, None, id));
             };
-            if !core.options.is_clustered {
+            if !core.options.requires_domain_prefix {
                 for request in REQUESTS {
                     subscribe(&format!("$JS.API.{request}"), API_ID);
                 }

@@ -50,11 +50,11 @@ pub struct JetStreamOptions {
     /// The JetStream domain; empty if there is none.
     pub domain: String,
     /// The cluster has members of another domain, so API requests must carry the domain prefix.
-    pub is_clustered: bool,
+    pub requires_domain_prefix: bool,
     /// Limits on consumer configurations.
     pub consumer_limits: ConsumerLimits,
     /// Streams are replicated across the cluster by a Raft group.
-    pub is_grouped: bool,
+    pub is_replicated: bool,
     /// The name reported as `leader` in responses.
     pub server_name: String,
     /// Encryption at rest.

@@ -40,7 +40,7 @@ impl JetStream {
             details: if request.accounts { self.details(request) } else { Vec::new() },
             meta_cluster: self.meta_cluster(),
             leads: self.is_serving && self.group.is_some(),
-            problem: self.group_problem(),
+            problem: self.replication_error(),
         }
     }
 

@@ -69,8 +69,8 @@ fn is_printable(c: char) -> bool {
 
 fn hexadecimal(out: &mut Vec<u8>, prefix: &[u8], value: u32, digits: u32) {
     out.extend_from_slice(prefix);
-    for place in (0..digits).rev() {
-        out.push(b"0123456789abcdef"[(value >> (4 * place) & 0xf) as usize]);
+    for nibble in (0..digits).rev() {
+        out.push(b"0123456789abcdef"[(value >> (4 * nibble) & 0xf) as usize]);
     }
 }
 

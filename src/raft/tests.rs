@@ -203,7 +203,7 @@ fn a_membership_change_does_not_shift_the_next_proposal() {
     let (last, _) = member.last();
     assert!(member.add(2, &Peer { name: "b".into(), votes: false }));
     let (proposed, _) = member.propose(b"a".to_vec()).unwrap();
-    assert_eq!(proposed, last + 1, "the caller has heard of no entry before this one");
+    assert_eq!(proposed, last + 1, "the caller has not received the preceding entry");
     let work = member.take().unwrap();
     let is_change: Vec<_> = work.entries.iter().map(|entry| !entry.change.is_empty()).collect();
     assert_eq!(is_change, [false, true]);

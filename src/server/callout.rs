@@ -173,18 +173,18 @@ impl Control {
         name: &str,
         request: CalloutRequest,
     ) -> Option<(AccountId, Admission)> {
-        let CalloutRequest { account, applicant, .. } = request;
+        let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
         let signed = spawn_blocking(move || {
-            let pending = callout.build_request(&applicant, wall_clock(), auth_timeout);
+            let pending = callout.build_request(&callout_client, wall_clock(), auth_timeout);
             drop(work);
-            (callout, applicant, pending)
+            (callout, callout_client, pending)
         });
-        let (callout, applicant, pending) = signed.await.ok()?;
+        let (callout, callout_client, pending) = signed.await.ok()?;
         let mut pending = pending
-            .inspect_err(|error| tracing::error!("Auth callout request cannot be made: {error}"))
+            .inspect_err(|error| tracing::error!("Cannot create auth callout request: {error}"))
             .ok()?;
         let (sender, receiver) = oneshot::channel();
         self.callouts.waiting.borrow_mut().insert(name.to_owned(), sender);
@@ -201,7 +201,8 @@ impl Control {
         let response = receiver.await.ok()?;
         let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
         let verified = spawn_blocking(move || {
-            let verified = callout.verify_response(&pending, &applicant, &response, wall_clock());
+            let verified =
+                callout.verify_response(&pending, &callout_client, &response, wall_clock());
             drop(work);
             verified.map_err(|denial| callout.explain(&denial))
         });

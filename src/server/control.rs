@@ -337,7 +337,7 @@ impl Control {
     /// Sets this server's JetStream role and persists the bootstrap server.
     fn set_jetstream_role(&self, bootstrap: &BootstrapServer) {
         let part = match bootstrap {
-            BootstrapServer::Unknown | BootstrapServer::Foreign(_) => Participation::Disabled,
+            BootstrapServer::Unknown | BootstrapServer::NatsServer(_) => Participation::Disabled,
             BootstrapServer::Here => Participation::Bootstrap,
             BootstrapServer::Member(_) => Participation::Join,
         };

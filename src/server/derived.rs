@@ -216,7 +216,7 @@ pub(super) fn engine(
         websocket: websocket::rules(options, &info, derived),
         mqtt: mqtt::rules(options, derived),
         leafnodes: leafnodes::rules(options, &info, derived),
-        leaf_write_limit: leafnodes::writes(options),
+        leaf_write_limit: leafnodes::write_limit(options),
         gateways: gateways::rules(options, &info, derived),
         has_hubs: !options.leaf_remotes.is_empty(),
         routes: routes(options, tls.routes.clone()),
@@ -238,8 +238,8 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
             max_ack_pending: config.max_ack_pending,
             max_request_batch: config.max_request_batch,
         },
-        is_clustered: false,
-        is_grouped: has_routes,
+        requires_domain_prefix: false,
+        is_replicated: has_routes,
         server_name: identity.info.server_name.clone(),
         encryption: config.encryption.clone(),
     }))
@@ -251,8 +251,8 @@ fn default_max_storage(store_dir: &str) -> u64 {
     let free = path.and_then(|path| statvfs(path).ok()).map(|disk| disk.f_bavail * disk.f_frsize);
     let files = std::fs::read_dir(Path::new(store_dir).join(super::streams::JOURNAL));
     let files = files.into_iter().flatten().filter_map(|file| file.ok()?.metadata().ok());
-    let taken: u64 = files.map(|file| file.len()).sum();
-    free.map_or(u64::MAX, |free| (free + taken) / 4 * 3)
+    let used: u64 = files.map(|file| file.len()).sum();
+    free.map_or(u64::MAX, |free| (free + used) / 4 * 3)
 }
 
 /// Derives the route options of the shards.

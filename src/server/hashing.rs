@@ -62,7 +62,7 @@ impl Queue {
     /// Blocks for the next request; `None` at shutdown.
     fn next(&mut self) -> Option<HashRequest> {
         loop {
-            self.waiting.retain(|HashRequest { waiter, .. }| !waiter.is_gone());
+            self.waiting.retain(|HashRequest { waiter, .. }| !waiter.is_cancelled());
             if self.waiting.is_empty() {
                 let first = self.requests.recv().ok()?;
                 self.waiting.push_back(first);
@@ -73,7 +73,7 @@ impl Queue {
             let best = (0..self.waiting.len()).min_by_key(|at| self.rank(&self.waiting[*at]));
             let Some(next) = best.and_then(|at| self.waiting.remove(at)) else { continue };
             let HashRequest { waiter, job, .. } = &next;
-            if waiter.is_gone() {
+            if waiter.is_cancelled() {
                 continue;
             }
             self.served.push_back((waiter.address(), job.user().map(Into::into)));
@@ -152,7 +152,7 @@ mod tests {
     fn skips_closed_clients_and_serves_half_closed_ones_last() {
         let (queue, waiters) = queue_of(&[(1, "ann"), (2, "ann"), (3, "ann"), (4, "ann")]);
         waiters[0].note_end();
-        waiters[2].note_gone();
+        waiters[2].cancel();
         let order: Vec<u8> = order(queue).into_iter().map(|(address, _)| address).collect();
         assert_eq!(order, [2, 4, 1]);
     }

@@ -66,7 +66,7 @@ pub(super) fn rules(
 }
 
 /// The write limits of leaf connections, if they differ from those of clients.
-pub(super) fn writes(options: &Options) -> Option<WriteLimit> {
+pub(super) fn write_limit(options: &Options) -> Option<WriteLimit> {
     let own = options.leaf_write_limit;
     let timeout = own.timeout.unwrap_or(options.write_timeout);
     (own != LeafWriteOptions::default()).then(|| WriteLimit {

@@ -123,7 +123,7 @@ fn serve(mut loaded: Loaded, program: &str, logging: &Logging) -> Result<(), Str
             let monitor = Rc::clone(&service);
             match tokio::net::TcpListener::from_std(socket) {
                 Ok(listener) => drop(tokio::task::spawn_local(monitor.serve(listener))),
-                Err(error) => tracing::error!("Monitoring does not run: {error}"),
+                Err(error) => tracing::error!("Monitoring failed: {error}"),
             }
         }
         control.run(channels, logging).await;

@@ -183,7 +183,7 @@ impl Shards {
     }
 }
 
-/// Makes the shard's ring, and runs the shard on it.
+/// Creates the shard's ring and runs the shard on it.
 fn open_ring(
     start: &Start,
     mail: Mailboxes<ShardCommand>,

@@ -139,7 +139,7 @@ pub(super) fn persist_bootstrap_server(
         BootstrapServer::Unknown => return,
         BootstrapServer::Here => own,
         BootstrapServer::Member(name) => name,
-        BootstrapServer::Foreign(name) => {
+        BootstrapServer::NatsServer(name) => {
             tracing::warn!(
                 "JetStream is off here: \"{name}\" stores the streams of the cluster. To store others here, give this server a \
                  different domain"

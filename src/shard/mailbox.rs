@@ -30,7 +30,7 @@ impl Incoming {
     }
 
     /// Requests another turn if an outgoing mailbox is full.
-    pub(super) const fn note_waiting(&mut self, is_waiting: bool) {
+    pub(super) const fn set_outbox_blocked(&mut self, is_waiting: bool) {
         self.has_more |= is_waiting;
     }
 }
@@ -103,7 +103,7 @@ impl Engine {
             ShardMessage::Throttle { publisher, is_throttled } => {
                 self.backpressure.set_throttled(publisher, is_throttled);
             }
-            ShardMessage::ForControl(list) => self.emit(ShardEvent::Deliveries(list)),
+            ShardMessage::ControlDeliveries(list) => self.emit(ShardEvent::Deliveries(list)),
             ShardMessage::Traced { number, steps } => self.add_to_trace(number, steps),
         }
     }
@@ -144,7 +144,7 @@ impl Engine {
     fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
         if batch.read == 0 {
             self.counters.mailbox_in_msgs += u64::from(batch.messages);
-            self.latency.taken(self.now, batch.posted_at, batch.messages);
+            self.latency.record_mailbox(self.now, batch.posted_at, batch.messages);
         }
         let mut last = None;
         let mut at = batch.read;

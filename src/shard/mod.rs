@@ -266,7 +266,7 @@ impl Engine {
         self.ping_for_barriers();
         self.flush(clock);
         let is_waiting = self.mail.flush();
-        self.incoming.note_waiting(is_waiting);
+        self.incoming.set_outbox_blocked(is_waiting);
     }
 
     /// The operations to submit. Drain the vector, so that its capacity is reused.

@@ -833,7 +833,7 @@ fn write(
     (write_token(number), Op::File(FileOp::Write { file, at, bytes, durable }))
 }
 
-#[expect(clippy::cast_possible_truncation, reason = "the low bits tell two writes apart")]
+#[expect(clippy::cast_possible_truncation, reason = "the low bits distinguish writes")]
 const fn write_token(number: u64) -> Token {
     Token::new(WRITE, number as u32)
 }

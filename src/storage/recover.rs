@@ -435,7 +435,7 @@ impl Files<'_> {
         let create = |access| FileOp::Create {
             path: path.clone(),
             size,
-            room: Preallocation::Written,
+            preallocation: Preallocation::Written,
             access,
         };
         let (file, _) = self.opened(create, &path)?;

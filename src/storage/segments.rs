@@ -468,9 +468,10 @@ impl Segments {
         }
         let path = self.directory.join(name(self.next));
         self.next += 1;
-        let room = if self.is_fast { Preallocation::Reserved } else { Preallocation::Written };
+        let preallocation =
+            if self.is_fast { Preallocation::Reserved } else { Preallocation::Written };
         let access = self.access;
-        let create = FileOp::Create { path: path.clone(), size: self.bytes, room, access };
+        let create = FileOp::Create { path: path.clone(), size: self.bytes, preallocation, access };
         self.creating = Some(path);
         ops.push((Token::new(CREATE, 0), Op::File(create)));
     }

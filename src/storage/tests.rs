@@ -151,7 +151,7 @@ fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
             process.append(&body(number, index(SEGMENT) / 2 - 100));
             process.journal.take_ops(process.ring.now(), &mut process.ops);
             preallocations.extend(process.ops.iter().filter_map(|(_, op)| match op {
-                Op::File(FileOp::Create { room, .. }) => Some(*room),
+                Op::File(FileOp::Create { preallocation, .. }) => Some(*preallocation),
                 _ => None,
             }));
             process.settle();
@@ -160,7 +160,10 @@ fn a_new_segment_is_filled_with_zeros_unless_it_is_needed_soon() {
         preallocations
     };
     let slow = preallocations(Duration::from_secs(2));
-    assert!(slow.len() > 2 && slow.iter().all(|room| *room == Preallocation::Written), "{slow:?}");
+    assert!(
+        slow.len() > 2 && slow.iter().all(|preallocation| *preallocation == Preallocation::Written),
+        "{slow:?}"
+    );
     let fast = preallocations(Duration::from_millis(100));
     assert_eq!(fast.last(), Some(&Preallocation::Reserved), "{fast:?}");
 }
@@ -298,7 +301,7 @@ fn no_acknowledged_record_is_lost_or_duplicated_by_a_crash() {
 struct Context(u64);
 
 impl Drop for Context {
-    #[expect(clippy::print_stderr, reason = "a failing test says which seed it was")]
+    #[expect(clippy::print_stderr, reason = "a failing test prints its seed")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("it failed with seed {}", self.0);

@@ -168,7 +168,7 @@ fn each_stage_records_a_trace_event(kind: Kind) {
         let headers = message.headers.unwrap();
         headers.split_once("Nats-Trace-Dest: ").unwrap().1.lines().next().unwrap().to_owned()
     };
-    assert!(dest("open").starts_with("_R_."), "the way back into the account that asks");
+    assert!(dest("open").starts_with("_R_."), "the response path to the requesting account");
     assert_eq!(dest("shut"), "trace disabled");
 }
 

@@ -147,7 +147,7 @@ impl Server {
         let options = Arc::new(config.engine_options());
         let shared = Arc::new(Shared::default());
         let (boxes, controls) = mailbox::connect(config.shards);
-        let (errand_sender, hash_requests) = mpsc::sync_channel(1024);
+        let (command_sender, hash_requests) = mpsc::sync_channel(1024);
         let first = world.ring();
         let siblings: Vec<_> = (1..config.shards).map(|_| first.sibling()).collect();
         let all: Vec<SimRing> = std::iter::once(first).chain(siblings).collect();
@@ -164,7 +164,7 @@ impl Server {
             let (seed, now) = (ring.random_seed(), ring.now());
             let id = ring.id();
             let (options, shared) = (Arc::clone(&options), Arc::clone(&shared));
-            let engine = Engine::new(options, shared, mail, errand_sender.clone(), seed, now);
+            let engine = Engine::new(options, shared, mail, command_sender.clone(), seed, now);
             let mut turning = SimNode(Shard::new(ring, engine));
             if let Some(listener) = listener.take() {
                 turning.0.listen(listener, ListenerKind::Clients, config.shards);

@@ -50,7 +50,7 @@ pub fn next(bytes: &[u8]) -> Option<(ServerOp<'_>, usize)> {
         "-ERR" => ServerOp::Error(rest.trim_matches('\'')),
         "MSG" => return message(rest, false, bytes, after),
         "HMSG" => return message(rest, true, bytes, after),
-        other => panic!("a server does not say {other:?}"),
+        other => panic!("unexpected server output: {other:?}"),
     };
     Some((op, after))
 }
@@ -67,7 +67,7 @@ fn message<'a>(
     let [subject, sid, ref reply @ ..] = words[..] else { panic!("{arguments:?} is no message") };
     assert!(reply.len() <= 1, "{arguments:?} is no message");
     let body = bytes.get(at..at + size + 2)?;
-    assert!(body.ends_with(b"\r\n"), "{arguments:?} does not end where it says");
+    assert!(body.ends_with(b"\r\n"), "{arguments:?} has a wrong payload length");
     let (headers, payload) = body[..size].split_at(header_len.unwrap_or(0));
     let delivered = Delivered {
         subject,

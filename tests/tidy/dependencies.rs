@@ -45,7 +45,7 @@ fn no_package_of_ours_takes_whatever_version_there_is() {
 }
 
 #[test]
-fn a_licence_is_allowed_when_what_it_asks_for_is() {
+fn a_licence_expression_is_allowed_if_its_terms_are() {
     let check = |expression: &str, expected: bool| {
         let allowed = ["MIT".to_owned(), "ISC".to_owned()];
         assert_eq!(satisfy(&allowed, expression), expected, "{expression:?}");

@@ -215,7 +215,7 @@ impl Client {
             }
             let left = deadline.saturating_sub(sys::now_ns());
             if !self.receive()? && !self.is_ready(self.stream.interest(), left)? {
-                return Err(self.disconnected("no answer in time"));
+                return Err(self.disconnected("response timed out"));
             }
         }
     }

@@ -28,7 +28,7 @@ impl Server {
     /// Whether TLS begins after INFO.
     ///
     /// # Errors
-    /// [`Fault::Connect`] when TLS was asked for and the server has none.
+    /// [`Fault::Connect`] when TLS was requested but the server does not offer it.
     pub(crate) fn upgrades(&self, info: &ServerInfo) -> Result<bool, Fault> {
         if self.tls.first {
             return Ok(false);
@@ -36,7 +36,7 @@ impl Server {
         let required = self.url.tls || self.tls.required;
         match info.tls {
             TlsOffer::None if required => {
-                Err(connect_fault(&self.url, "TLS was asked for, and the server has none"))
+                Err(connect_fault(&self.url, "TLS was requested, but the server does not offer it"))
             }
             TlsOffer::None => Ok(false),
             TlsOffer::Optional => Ok(required),

@@ -164,7 +164,7 @@ fn describe(error: &rustls::Error) -> String {
     match error {
         rustls::Error::InvalidMessage(
             InvalidMessage::InvalidContentType | InvalidMessage::UnknownProtocolVersion,
-        ) => "what it says is not TLS".into(),
+        ) => "the response is not TLS".into(),
         other => format!("TLS: {other}"),
     }
 }

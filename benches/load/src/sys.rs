@@ -36,7 +36,7 @@ fn clock_ns(clock: libc::clockid_t) -> u64 {
 /// Sleeps for `ns` nanoseconds; a signal may cut it short.
 pub(crate) fn sleep_ns(ns: u64) {
     let time = timespec(ns);
-    // SAFETY: `time` lives past the call, and a null pointer says that the rest is not wanted.
+    // SAFETY: `time` lives past the call, and the remainder pointer may be null.
     unsafe { libc::nanosleep(&raw const time, ptr::null_mut()) };
 }
 

@@ -11,7 +11,7 @@ pub(crate) struct ServerProcesses {
 
 impl ServerProcesses {
     /// # Errors
-    /// [`Fault::Usage`] when there is no such process, or it may not be looked at.
+    /// [`Fault::Usage`] when there is no such process, or access is denied.
     pub(crate) fn new(pids: &[u32]) -> Result<Self, Fault> {
         match pids.iter().find(|pid| rss_kib(**pid).is_none()) {
             Some(pid) => Err(Fault::Usage(format!("--server-pid: no process {pid} to look at"))),

@@ -126,7 +126,7 @@ impl Inbox {
         };
         let (body, line_end) = rest.split_at(self.known_body_len);
         if line_end != b"\r\n" {
-            return Err(Fault::Protocol("a payload does not end where its header says".into()));
+            return Err(Fault::Protocol("payload length does not match its header".into()));
         }
         self.start += head + rest.len();
         Ok(Some(Event::Message(Message { line: &self.known[..head - 2], body })))

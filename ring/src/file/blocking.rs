@@ -28,9 +28,9 @@ impl Disk for LocalDisk {
                 let result = read(file, at, &mut bytes).map_err(errno);
                 FileOutcome::Read { bytes, result }
             }
-            FileOp::Create { path, size, room, access } => {
-                FileOutcome::Opened { result: create(&path, size, room, access).map_err(errno) }
-            }
+            FileOp::Create { path, size, preallocation, access } => FileOutcome::Opened {
+                result: create(&path, size, preallocation, access).map_err(errno),
+            },
             FileOp::Open { path, access } => {
                 FileOutcome::Opened { result: open(&path, access).map_err(errno) }
             }
@@ -106,13 +106,13 @@ fn read(file: File, at: u64, bytes: &mut Pages) -> io::Result<()> {
 fn create(
     path: &Path,
     size: u64,
-    room: Preallocation,
+    preallocation: Preallocation,
     access: Access,
 ) -> io::Result<(OwnedFile, u64)> {
     let directory = parent(path);
     fs::create_dir_all(directory)?;
     let file = options(access).create_new(true).open(path)?;
-    let filled = match room {
+    let filled = match preallocation {
         Preallocation::Written => zero_fill(&file, size),
         Preallocation::Reserved => reserve(&file, size),
     };

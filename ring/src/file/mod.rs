@@ -85,7 +85,7 @@ pub enum FileOp {
         /// The size in bytes.
         size: u64,
         /// How the space is preallocated.
-        room: Preallocation,
+        preallocation: Preallocation,
         /// How it is read and written.
         access: Access,
     },

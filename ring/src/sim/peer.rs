@@ -166,7 +166,7 @@ impl PeerListener {
     pub(super) fn new(world: SimWorld, address: SocketAddr) -> Self {
         let owner = ListenerOwner::Peer { backlog: VecDeque::new() };
         let earlier = world.write().listeners.insert(address, owner);
-        assert!(earlier.is_none(), "somebody listens at {address} already");
+        assert!(earlier.is_none(), "{address} is already in use");
         Self { world, address }
     }
 

@@ -214,7 +214,7 @@ fn lossless_faults_lose_no_data() {
 struct Context(u64);
 
 impl Drop for Context {
-    #[expect(clippy::print_stderr, reason = "a failing test says its seed")]
+    #[expect(clippy::print_stderr, reason = "a failing test prints its seed")]
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!("SEED={}", self.0);
@@ -250,7 +250,7 @@ fn chaos_leaks_no_resources() {
         }
         for peer in &peers {
             let echoed = peer.received();
-            assert!(echoed.is_sorted() && echoed.len() <= 1000, "out of order, or said twice");
+            assert!(echoed.is_sorted() && echoed.len() <= 1000, "out of order or duplicated");
             peer.reset();
         }
         simulation.run_for(Duration::from_secs(60), STEPS_MAX).unwrap();

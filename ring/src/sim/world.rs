@@ -281,12 +281,12 @@ impl World {
 
     /// Transmits the pending output of an end that a test controls.
     pub(super) fn pump(&mut self, from: EndId) {
-        let room = self.free_window(from);
+        let window = self.free_window(from);
         let end = self.end(from);
         if end.owner != Owner::Peer || end.send_shut || end.dialing {
             return;
         }
-        let count = room.min(end.peer.outbox.len());
+        let count = window.min(end.peer.outbox.len());
         let bytes: Vec<u8> = end.peer.outbox.drain(..count).collect();
         let finish = end.peer.finish && end.peer.outbox.is_empty();
         end.send_shut = finish;

@@ -628,7 +628,7 @@ mod tests {
             }
             let batch = Batch::new(vec![Segment::Own(vec![1; CHUNK])]);
             if !ends(Op::Send { socket, batch, mode: SendMode::Wait }) {
-                assert!(number > 4, "the peer's window takes more than {number} pieces");
+                assert!(number > 4, "the peer's window takes more than {number} chunks");
                 break;
             }
             if number == 0 {
@@ -659,8 +659,8 @@ mod tests {
         let before = ring.counters();
         let client = std::thread::spawn(move || {
             for _ in 0..rounds {
-                theirs.write_all(b"?").expect("room");
-                theirs.read_exact(&mut [0]).expect("an answer");
+                theirs.write_all(b"?").expect("buffer space");
+                theirs.read_exact(&mut [0]).expect("a response");
             }
             theirs
         });
@@ -670,7 +670,7 @@ mod tests {
             for Completion { outcome, .. } in done.drain(..) {
                 match outcome {
                     Outcome::Received { .. } => {
-                        assert_eq!(received, sent, "the answer before was not told first");
+                        assert_eq!(received, sent, "the previous response did not complete first");
                         received += 1;
                         let batch = Batch::new(vec![Segment::Static(b"!")]);
                         ring.push(token, Op::Send { socket, batch, mode: SendMode::Try });
@@ -690,7 +690,7 @@ mod tests {
         // arrives during task work and is signalled twice.
         let enters = after.enters - before.enters;
         assert!((rounds..rounds + rounds / 2).contains(&enters), "{enters} calls");
-        assert_eq!(done.len(), 1, "the last answer");
+        assert_eq!(done.len(), 1, "the last response");
     }
 
     #[test]

@@ -46,9 +46,14 @@ impl<W: World> Harness<W> {
     #[track_caller]
     fn make(&mut self, name: &str, access: Access) -> File {
         let path = self.world.directory().join(name);
-        self.open(FileOp::Create { path, size: SIZE as u64, room: Preallocation::Written, access })
-            .0
-            .id()
+        self.open(FileOp::Create {
+            path,
+            size: SIZE as u64,
+            preallocation: Preallocation::Written,
+            access,
+        })
+        .0
+        .id()
     }
 
     #[track_caller]
@@ -76,10 +81,11 @@ impl<W: World> Harness<W> {
 }
 
 pub(crate) fn new_file_is_zero_filled<W: World>(mut harness: Harness<W>) {
-    for room in [Preallocation::Written, Preallocation::Reserved] {
-        let path = harness.world.directory().join("below").join(format!("{room:?}"));
+    for preallocation in [Preallocation::Written, Preallocation::Reserved] {
+        let path = harness.world.directory().join("below").join(format!("{preallocation:?}"));
         let (size, access) = (SIZE as u64, Access::Cached);
-        let (file, made) = harness.open(FileOp::Create { path: path.clone(), size, room, access });
+        let (file, made) =
+            harness.open(FileOp::Create { path: path.clone(), size, preallocation, access });
         assert_eq!(made, size);
         assert_eq!(
             harness.read(file.id(), 0, SIZE + 1),
@@ -112,7 +118,7 @@ pub(crate) fn direct_io_requires_whole_pages<W: World>(mut harness: Harness<W>) 
     let make = FileOp::Create {
         path,
         size: SIZE as u64,
-        room: Preallocation::Written,
+        preallocation: Preallocation::Written,
         access: Access::Direct,
     };
     let file = match harness.run_file_op(make) {
@@ -155,7 +161,7 @@ pub(crate) fn files_are_created_replaced_and_removed<W: World>(mut harness: Harn
     let again = FileOp::Create {
         path: path.clone(),
         size: 1,
-        room: Preallocation::Reserved,
+        preallocation: Preallocation::Reserved,
         access: Access::Cached,
     };
     assert_eq!(harness.refusal(again), Errno::FILE_EXISTS);

@@ -124,7 +124,7 @@ impl<W: World> Harness<W> {
         panic!("it did not happen within {TURNS_MAX} turns; log: {:?}", self.log);
     }
 
-    /// Takes the first logged completion of `token` that `pick` takes.
+    /// Removes the first logged completion of `token` that `pick` accepts.
     pub(crate) fn take<T>(&mut self, token: Token, pick: impl Fn(&Seen) -> Option<T>) -> Option<T> {
         let at = self.log.iter().position(|(of, seen)| *of == token && pick(seen).is_some())?;
         pick(&self.log.remove(at).1)

@@ -184,7 +184,8 @@ impl Accounts {
             self.list[id.index()].jetstream = jetstream;
             return *id;
         }
-        let id = AccountId(u16::try_from(self.list.len()).expect("accounts fit their numbers"));
+        let id =
+            AccountId(u16::try_from(self.list.len()).expect("the account count fits the id type"));
         let wire_name = NameBuf::new(name).expect("configuration and JWTs validate account names");
         let name: Arc<str> = name.into();
         self.by_name.insert(Arc::clone(&name), id);

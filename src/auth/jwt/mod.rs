@@ -185,7 +185,7 @@ pub fn is_public_key(text: &str, prefixes: &[char]) -> bool {
     text.starts_with(prefixes) && KeyPair::from_public_key(text).is_ok()
 }
 
-/// Makes a token of these claims, signed with their issuer's key.
+/// Encodes these claims as a JWT, signed with their issuer's key.
 ///
 /// # Errors
 /// The key cannot sign.

@@ -246,7 +246,7 @@ pub(super) fn authorization_response(token: &Jwt<AuthorizationResponse>) -> Resu
     require(error.is_empty() || jwt.is_empty(), "Only Error or Jwt can be set")
 }
 
-/// Zero is accepted because it cannot be told from an omitted field.
+/// Zero is accepted because it is indistinguishable from an omitted field.
 const fn data_limit(bytes: i64) -> Result<(), Invalid> {
     require(bytes <= 0, "the data limit is not supported: set it to -1")
 }

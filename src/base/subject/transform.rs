@@ -51,11 +51,11 @@ impl Transform {
         if !is_valid_filter(src.as_bytes()) || has_star || has_rest(src) != has_rest(dest) {
             return Err("invalid subject".into());
         }
-        let places = src.split('.').enumerate();
+        let indexes = src.split('.').enumerate();
         let stars: Vec<usize> =
-            places.filter(|(_, token)| *token == "*").map(|(index, _)| index).collect();
-        let pieces = dest.split('.').map(|token| Segment::parse(token, &stars));
-        Ok(Self { src: src.into(), dest: pieces.collect::<Result<_, _>>()? })
+            indexes.filter(|(_, token)| *token == "*").map(|(index, _)| index).collect();
+        let segments = dest.split('.').map(|token| Segment::parse(token, &stars));
+        Ok(Self { src: src.into(), dest: segments.collect::<Result<_, _>>()? })
     }
 
     /// Compiles a reversible transform, which only reorders whole tokens. Each `*` in the
@@ -99,12 +99,12 @@ impl Transform {
             let is_it = |segment: &Segment| *segment == Segment::Token(index, Part::Whole);
             self.dest.iter().position(is_it).unwrap_or(0)
         };
-        let pieces = self.src.split('.').enumerate().map(|(index, token)| match token {
+        let segments = self.src.split('.').enumerate().map(|(index, token)| match token {
             "*" => Segment::Token(index_of(index), Part::Whole),
             ">" => Segment::Rest,
             text => Segment::Text(text.into()),
         });
-        Self { src: source.collect::<Vec<_>>().join(".").into(), dest: pieces.collect() }
+        Self { src: source.collect::<Vec<_>>().join(".").into(), dest: segments.collect() }
     }
 
     /// The source filter.
@@ -148,10 +148,10 @@ impl Transform {
             match segment {
                 Segment::Text(text) => found.extend_from_slice(text.as_bytes()),
                 Segment::Token(index, part) => part.write(token(*index), &mut found),
-                Segment::Partition(buckets, places) => {
-                    let hash = match places.as_slice() {
+                Segment::Partition(buckets, indexes) => {
+                    let hash = match indexes.as_slice() {
                         [] => fnv(&[subject]),
-                        places => fnv(&places.iter().map(|it| token(*it)).collect::<Vec<_>>()),
+                        indexes => fnv(&indexes.iter().map(|it| token(*it)).collect::<Vec<_>>()),
                     };
                     write_number(hash.checked_rem(*buckets).unwrap_or(0), &mut found);
                 }

@@ -7,7 +7,7 @@ pub(super) mod permissions;
 use std::sync::Arc;
 
 use super::cluster::permissions::{RoutePermissions, route_permissions};
-use super::keys::{ConfigReader, decode, misused};
+use super::keys::{ConfigReader, decode, field_warning};
 use super::options::User;
 use super::syntax::duration;
 use super::syntax::tree::{ConfigError, Node, Value};
@@ -114,7 +114,7 @@ impl ConfigReader {
                  seconds. possibly caused by unquoted duration; use '1m' instead of 1m, for example",
                 node.value
             );
-            self.warnings.push(misused(node, key, &reason));
+            self.warnings.push(field_warning(node, key, &reason));
         }
         Some(seconds)
     }

@@ -7,7 +7,7 @@ use super::permissions::route_permissions;
 use super::route_url::RouteUrl;
 use super::settings::{ClusterSettings, check_name};
 use crate::config::authorization::AuthScope;
-use crate::config::keys::{ConfigReader, Listen, decode, listen, misused};
+use crate::config::keys::{ConfigReader, Listen, decode, field_warning, listen};
 use crate::config::syntax::duration::{self, quote};
 use crate::config::syntax::tree::{ConfigError, Node, Value};
 use crate::config::tls;
@@ -104,7 +104,7 @@ impl ConfigReader {
         cluster.auth_timeout_seconds = block.timeout_seconds;
         if block.permissions.is_some() {
             let reason = "setting \"permissions\" within cluster authorization block is deprecated";
-            self.warnings.push(misused(node, key, reason));
+            self.warnings.push(field_warning(node, key, reason));
             if cluster.permissions.is_none() {
                 cluster.permissions = block.permissions;
             }
@@ -178,7 +178,7 @@ impl ConfigReader {
                 break;
             };
             if seen.contains(&text.as_str()) {
-                self.warnings.push(misused(entry, text, "Duplicate route entry detected"));
+                self.warnings.push(field_warning(entry, text, "Duplicate route entry detected"));
                 continue;
             }
             seen.push(text);

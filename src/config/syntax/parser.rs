@@ -35,7 +35,7 @@ pub(crate) struct Inputs<'a> {
 
 impl fmt::Debug for Inputs<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("World")
+        f.write_str("Inputs")
     }
 }
 
@@ -90,12 +90,12 @@ impl Budget<'_> {
     }
 
     fn add_nodes(&mut self, nodes: usize) -> Result<usize, String> {
-        let rank = self.nodes;
+        let order = self.nodes;
         self.nodes = self.nodes.saturating_add(nodes);
         if self.nodes > NODES_MAX {
             return Err(format!("the configuration has more than {NODES_MAX} values"));
         }
-        Ok(rank)
+        Ok(order)
     }
 }
 

@@ -679,8 +679,8 @@ proptest! {
 
     #[test]
     fn arbitrary_fragments_do_not_panic(
-        pieces in proptest::collection::vec(proptest::sample::select(FRAGMENTS), 0..30),
+        chunks in proptest::collection::vec(proptest::sample::select(FRAGMENTS), 0..30),
     ) {
-        digest_bytes(pieces.concat().as_bytes());
+        digest_bytes(chunks.concat().as_bytes());
     }
 }

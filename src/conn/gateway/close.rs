@@ -24,7 +24,7 @@ pub(crate) fn on_closing(ctx: &mut impl GatewayContext, slot: ConnSlot) {
 /// Unregisters a closed gateway. Returns its subscriptions for teardown.
 pub(crate) fn unregister(ctx: &mut impl GatewayContext, slot: ConnSlot) -> Vec<SubscriptionId> {
     ctx.gateways_mut().inbound.retain(|other| *other != slot);
-    ctx.router_mut().disown(|owner| owner == Owner::Gateway(slot))
+    ctx.router_mut().detach_interest(|owner| owner == Owner::Gateway(slot))
 }
 
 /// The slots of all inbound and outbound gateways.

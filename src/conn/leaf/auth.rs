@@ -1,6 +1,6 @@
 //! Authentication and admission of inbound leaf nodes.
 //!
-//! `on_connect` passes the credentials to the authentication function that all listeners share.
+//! `on_connect` passes the credentials to `src/shard/auth/login.rs`, which all listeners share.
 //! If they are accepted, possibly in a later turn, the shard calls `on_authenticated`.
 
 use crate::auth::Identity;
@@ -34,17 +34,17 @@ pub(super) fn on_connect(
     json: &[u8],
 ) -> Result<(), Disconnect> {
     let read = (LeafConnect::parse(json), Connect::parse(json));
-    let (Some(mut introduction), Ok(mut connect)) = read else {
+    let (Some(mut leaf_connect), Ok(mut connect)) = read else {
         ctx.log_error(slot, "CONNECT cannot be read");
         return Err(ParseError::BadArguments.into());
     };
-    introduction.isolate |= ctx.options().leafnodes.as_ref().is_some_and(|it| it.are_isolated);
+    leaf_connect.isolate |= ctx.options().leafnodes.as_ref().is_some_and(|it| it.are_isolated);
     (connect.verbose, connect.pedantic, connect.echo) = (false, false, false);
     (connect.no_responders, connect.protocol) = (false, 0);
     let headers = connect.headers && ctx.options().headers;
     let parts = ctx.parts();
     let Some(session) = parts.sessions.get_mut(slot) else { return Ok(()) };
-    session.state.init_leaf().connect = introduction;
+    session.state.init_leaf().connect = leaf_connect;
     session.describe(&mut connect);
     session.connect(&connect, headers, parts.now);
     if let Some(link) = parts.links.at_mut(slot) {

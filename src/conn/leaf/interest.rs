@@ -46,7 +46,7 @@ pub(crate) fn unregister(
     let before = ctx.leafs().len();
     ctx.leafs_mut().joined.retain(|other| *other != slot);
     *ctx.leaf_count_mut(account) -= (before - ctx.leafs().len()) as u64;
-    ctx.router_mut().disown(|owner| owner == Owner::Leaf(slot))
+    ctx.router_mut().detach_interest(|owner| owner == Owner::Leaf(slot))
 }
 
 /// Updates the interest that is advertised for mappings and service imports.

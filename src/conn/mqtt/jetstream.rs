@@ -87,7 +87,7 @@ impl Reply {
     fn of(response: &Delivered) -> Self {
         let json = response.body.get(response.header_len as usize..).unwrap_or_default();
         let failed = |error: serde_json::Error| {
-            let description = format!("JetStream gives no answer: {error}");
+            let description = format!("no response from JetStream: {error}");
             Self { error: Some(Failure { err_code: 0, description }), ..Self::default() }
         };
         serde_json::from_slice(json).unwrap_or_else(failed)

@@ -26,11 +26,11 @@ pub(crate) fn unregister(ctx: &mut impl RouteContext, slot: ConnSlot) {
     let Some(mut route) = ctx.sessions_mut().remove_route(slot) else { return };
     ctx.drop_input(&mut route.publisher.input);
     ctx.routes_mut().registered.retain(|other| *other != slot);
-    let ids = ctx.router_mut().disown(|owner| owner.is_behind(slot));
+    let ids = ctx.router_mut().detach_interest(|owner| owner.is_behind(slot));
     let rounds =
         route.pings.iter().filter(|ping| !ping.is_superseded).filter_map(|ping| ping.round);
     for round in rounds.chain(route.deferred_rounds.iter().copied()) {
-        ctx.leave_round(round);
+        ctx.leave_barrier_round(round);
     }
     ctx.tear_down_route(slot, ids, route);
 }

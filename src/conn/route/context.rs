@@ -88,7 +88,7 @@ pub(crate) trait RouteContext: PeerContext {
     fn post_barrier(&mut self, shards: ShardSet, token: Token);
 
     /// Records that a barrier round no longer waits for one of its routes.
-    fn leave_round(&mut self, round: Token);
+    fn leave_barrier_round(&mut self, round: Token);
 
     // Closing.
 

@@ -81,7 +81,7 @@ pub(super) fn on_pong(ctx: &mut impl RouteContext, slot: ConnSlot) {
         return;
     }
     if let Some(round) = ping.round {
-        return ctx.leave_round(round);
+        return ctx.leave_barrier_round(round);
     }
     let rtt = route.rtt;
     let conn = conn_id(ctx, slot);

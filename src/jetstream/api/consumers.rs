@@ -215,7 +215,7 @@ impl Stream {
         core.charge(consumer.waiting.len());
         let waiting = consumer.waiting.iter();
         info.num_waiting = waiting.filter(|pull| pull.has_interest(bus, self.account)).count();
-        info.cluster = core.options.is_grouped.then(|| core.cluster_info('C', &self.config));
+        info.cluster = core.options.is_replicated.then(|| core.cluster_info('C', &self.config));
         info
     }
 
@@ -299,7 +299,7 @@ impl Stream {
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
     pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
         let consumer = &mut self.consumers[slot as usize];
-        let serves_requests = !core.options.is_clustered && !consumer.config.direct;
+        let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
             consumer.subscriptions.extend(subscribe(

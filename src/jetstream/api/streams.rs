@@ -151,7 +151,7 @@ impl Stream {
             created: Stamp(self.created),
             state: self.state(),
             domain: &core.options.domain,
-            cluster: core.options.is_grouped.then(|| core.cluster_info('S', &self.config)),
+            cluster: core.options.is_replicated.then(|| core.cluster_info('S', &self.config)),
             mirror: upstreams(true).next(),
             sources: upstreams(false).collect(),
             alternates: Vec::new(),
@@ -359,7 +359,7 @@ impl JetStream {
         let account = &self.accounts[account.index()].name;
         stream.log_config(&mut self.core, account);
         if must_resubscribe {
-            stream.subscribe(bus, self.core.options.is_clustered);
+            stream.subscribe(bus, self.core.options.requires_domain_prefix);
         }
         if !stream.config.mirror_direct || stream.config.mirror.is_none() {
             stream.serve_origin_gets(&self.core, bus, false);
@@ -455,7 +455,7 @@ impl JetStream {
 
     /// The stream and its mirrors. Only reported in a cluster.
     fn alternates(&self, account: AccountId, name: &str) -> Vec<Alternate<'_>> {
-        if !self.core.options.is_grouped {
+        if !self.core.options.is_replicated {
             return Vec::new();
         }
         let streams = self.streams_with(account, "").map(|(_, stream)| &stream.config);

@@ -102,7 +102,7 @@ struct RestoreAdvisory<'a> {
     client: &'a Client,
 }
 
-/// How long a client may take for the next piece.
+/// The timeout for the client's next chunk.
 const CHUNK_TIMEOUT: u64 = 5 * SECOND;
 /// The retry interval while the journal is busy.
 const RETRY_INTERVAL: u64 = SECOND / 200;
@@ -183,9 +183,9 @@ impl JetStream {
         let account = std::mem::take(&mut stream.account_name);
         stream.log_config(core, &account);
         let (account, name) = (stream.account, &stream.config.name);
-        let begun = RestoreAdvisory { stream: name, client: &client };
+        let advisory = RestoreAdvisory { stream: name, client: &client };
         let subject = format!("ADVISORY.STREAM.RESTORE_CREATE.{name}");
-        core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &begun);
+        core.send_advisory(bus, account, &subject, "advisory.v1.restore_create", &advisory);
         let entry = self.jobs.restores.vacant_entry();
         let slot = u32::try_from(entry.key()).expect("slots fit in u32");
         let inbox = format!("$JS.SNAPSHOT.RESTORE.{name}.{}", core.random_name(22));

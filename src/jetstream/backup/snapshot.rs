@@ -141,7 +141,7 @@ impl JetStream {
         let slot = u32::try_from(entry.key()).expect("slots fit in u32");
         let client = request.client();
         let snapshot = Snapshot::new(&mut self.core, bus, slot, stream, &params, client);
-        let begun = SnapshotAdvisory {
+        let advisory = SnapshotAdvisory {
             stream: &stream.config.name,
             state: stream.state(),
             client: &snapshot.client,
@@ -152,7 +152,7 @@ impl JetStream {
             stream.account,
             &subject,
             "advisory.v1.snapshot_create",
-            &begun,
+            &advisory,
         );
         entry.insert(snapshot);
         self.jobs.wake(Job::Snapshot(slot));

@@ -134,8 +134,8 @@ mod tests {
         Encoder::new().seal(Level::Fast, [&*plain], &mut sealed);
         let mut unpacker = Unpacker::new(1000);
         let (mut messages, mut is_over) = (0, false);
-        for piece in sealed.chunks(7) {
-            unpacker.feed(piece);
+        for chunk in sealed.chunks(7) {
+            unpacker.feed(chunk);
             while let Some(Unpacked { entry, .. }) = unpacker.step().unwrap() {
                 let Some(entry) = entry else { continue };
                 messages += usize::from(matches!(entry, Entry::Message(_)));

@@ -103,7 +103,7 @@ struct Asking {
     last: (u64, u64),
 }
 
-/// See the module's documentation.
+/// This server's state in the Raft group: membership, log position and snapshot transfers.
 pub(super) struct Group {
     id: u64,
     name: Box<str>,
@@ -415,7 +415,7 @@ impl JetStream {
     }
 
     /// Learns which part the server may have in the streams of its cluster.
-    pub fn take_part(&mut self, part: Participation, bus: &mut dyn MessageBus) {
+    pub fn set_participation(&mut self, part: Participation, bus: &mut dyn MessageBus) {
         let Some(group) = &mut self.group else { return };
         group.part = Some(part);
         if let Phase::Asking { since, .. } = &mut group.phase {
@@ -440,10 +440,10 @@ impl JetStream {
     /// While the cluster has JetStream members of another domain, the unprefixed API is ambiguous
     /// and this server serves only `$JS.<domain>.API`.
     pub fn require_domain_prefix(&mut self, is_required: bool, bus: &mut dyn MessageBus) {
-        if self.core.options.is_clustered != is_required {
+        if self.core.options.requires_domain_prefix != is_required {
             let was_serving = self.is_serving;
             self.serve(false, bus);
-            std::sync::Arc::make_mut(&mut self.core.options).is_clustered = is_required;
+            std::sync::Arc::make_mut(&mut self.core.options).requires_domain_prefix = is_required;
             self.serve(was_serving, bus);
         }
     }
@@ -537,7 +537,7 @@ impl JetStream {
                 match member.step(body) {
                     Ok(()) => {}
                     Err(StepError::Invalid(error)) => {
-                        tracing::warn!("A message of server {from:016x} is not taken: {error}");
+                        tracing::warn!("Rejected Raft message from server {from:016x}: {error}");
                     }
                     Err(StepError::MissingSnapshot) => group.ask(&self.core, &group.name, bus),
                     Err(StepError::LogLost) => {
@@ -621,9 +621,7 @@ impl JetStream {
         group.phase = Phase::asking(self.core.now);
         group.writing.clear();
         if self.streams.is_empty() {
-            tracing::info!(
-                "JetStream: this server joins those that began to store streams elsewhere"
-            );
+            tracing::info!("JetStream: this server leaves its empty Raft group to join another");
             (group.number, group.peers) = (0, Peers::new());
             group.catching_up = None;
             if let Some(journal) = &mut self.core.journal {
@@ -750,7 +748,7 @@ impl JetStream {
         group.vote = Vote { term: 1, member: group.id };
         group.write_vote(journal, group.vote);
         group.become_member(Vec::new());
-        tracing::info!("JetStream: this server begins to store the streams of the cluster");
+        tracing::info!("JetStream: this server bootstrapped the Raft group");
     }
 
     /// Takes over changes that another server has decided.
@@ -778,7 +776,7 @@ impl JetStream {
             && let Some(reading) = self.roll_back_and_replay(after, group.vote_at)
         {
             tracing::info!(
-                "JetStream takes changes back that were not answered, and reads its streams again"
+                "JetStream is rolling back uncommitted entries and replaying its journal"
             );
             group.phase = Phase::Reading(Box::new(reading));
             group.messages.clear();

@@ -181,8 +181,8 @@ pub(in super::super) struct GroupRecords {
 }
 
 impl GroupRecords {
-    pub(in super::super) fn new(is_grouped: bool) -> Self {
-        Self { records: is_grouped.then(Vec::new), ..Self::default() }
+    pub(in super::super) fn new(is_replicated: bool) -> Self {
+        Self { records: is_replicated.then(Vec::new), ..Self::default() }
     }
 
     /// The place up to which records stay; none where the server was never in a group.

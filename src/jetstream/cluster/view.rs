@@ -145,7 +145,7 @@ impl Group {
 impl JetStream {
     /// Learns the name of the cluster.
     pub fn set_cluster_name(&mut self, name: &str) {
-        if self.core.options.is_grouped && *self.core.view.cluster != *name {
+        if self.core.options.is_replicated && *self.core.view.cluster != *name {
             self.core.view.cluster = name.into();
         }
     }
@@ -172,7 +172,7 @@ impl JetStream {
 
     /// Why clients cannot use the streams of the cluster now, in the words of nats-server; empty if
     /// they can.
-    pub(in super::super) fn group_problem(&self) -> &'static str {
+    pub(in super::super) fn replication_error(&self) -> &'static str {
         match self.group.as_ref() {
             Some(group) if group.is_quarantined => {
                 "JetStream replica is quarantined: its storage is corrupt, incomplete or failing"

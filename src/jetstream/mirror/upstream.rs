@@ -326,7 +326,9 @@ impl Upstream {
             Some(external) if !external.api.is_empty() => {
                 format!("{}.{call}", external.api.trim_end_matches('.'))
             }
-            Some(_) | None if options.is_clustered => format!("$JS.{}.API.{call}", options.domain),
+            Some(_) | None if options.requires_domain_prefix => {
+                format!("$JS.{}.API.{call}", options.domain)
+            }
             Some(_) | None => format!("$JS.API.{call}"),
         }
     }

@@ -162,7 +162,7 @@ fn move_record(
             journal.relocate_tombstone(kind, body);
         }
         // The record that detached this store from its group overrides older entry records.
-        Some(Kind::Entry) if first == 0 && !core.options.is_grouped => {
+        Some(Kind::Entry) if first == 0 && !core.options.is_replicated => {
             journal.append(kind, |out| out.extend_from_slice(body));
         }
         // States were written anew, or are of no use any more.

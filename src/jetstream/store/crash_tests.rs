@@ -104,9 +104,9 @@ impl Process {
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),
             domain: String::new(),
-            is_clustered: false,
+            requires_domain_prefix: false,
             consumer_limits: ConsumerLimits::default(),
-            is_grouped: false,
+            is_replicated: false,
             server_name: String::new(),
             encryption: None,
         };

@@ -71,7 +71,7 @@ impl Recovery {
         seed: u64,
         now: Time,
     ) -> Self {
-        let group = GroupRecords::new(options.is_grouped);
+        let group = GroupRecords::new(options.is_replicated);
         let mut jetstream = JetStream::new(options, seed, now);
         jetstream.accounts.resize_with(accounts.len(), crate::jetstream::Account::default);
         jetstream.core.accounts = accounts;
@@ -84,7 +84,7 @@ impl Recovery {
         let Self { mut jetstream, replay, group, losses } = self;
         losses.log(&jetstream.streams);
         let Replay { places, removed_copies, obsolete } = replay;
-        if !jetstream.core.options.is_grouped {
+        if !jetstream.core.options.is_replicated {
             group.detach(&mut journal);
         } else if let Some(committed) = group.committed() {
             journal.join_group(committed);
@@ -95,9 +95,9 @@ impl Recovery {
         for (id, seq, copy) in removed_copies {
             log_removal(&mut journal, id, seq, copy);
         }
-        let is_grouped = jetstream.core.options.is_grouped;
+        let is_replicated = jetstream.core.options.is_replicated;
         jetstream.core.journal = Some(journal);
-        if is_grouped {
+        if is_replicated {
             jetstream.replay = Some(Replay { places, ..Replay::default() });
             jetstream.join_group(group);
         } else {

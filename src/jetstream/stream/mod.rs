@@ -143,7 +143,7 @@ impl Stream {
             subscriptions: Vec::new(),
             armed: None,
             account_name: Box::default(),
-            is_persisted: config.storage == Storage::File || core.options.is_grouped,
+            is_persisted: config.storage == Storage::File || core.options.is_replicated,
             is_complete: true,
             has_new_first: false,
             since: Position(0),
@@ -181,7 +181,7 @@ impl Stream {
         if core.ledger.is_disabled(self.account) {
             return;
         }
-        self.subscribe(bus, core.options.is_clustered);
+        self.subscribe(bus, core.options.requires_domain_prefix);
         let slots: Vec<u32> = self.names.values().copied().collect();
         for slot in slots {
             self.open_consumer(core, bus, slot);
@@ -201,13 +201,13 @@ impl Stream {
     }
 
     /// Subscribes to the stream's subjects and, if allowed, to direct gets.
-    pub(crate) fn subscribe(&mut self, bus: &mut dyn MessageBus, is_clustered: bool) {
+    pub(crate) fn subscribe(&mut self, bus: &mut dyn MessageBus, requires_domain_prefix: bool) {
         let before = std::mem::take(&mut self.subscriptions);
         let account = self.account;
         for subject in &self.config.subjects {
             self.subscriptions.extend(subscribe(bus, account, subject, None, STREAMS + self.slot));
         }
-        if self.config.allow_direct && !is_clustered {
+        if self.config.allow_direct && !requires_domain_prefix {
             for subject in direct_get_subjects(&self.config.name) {
                 let queue = Some(crate::base::subject::RESERVED_QUEUE);
                 self.subscriptions.extend(subscribe(bus, account, &subject, queue, DIRECT_ID));
@@ -224,7 +224,7 @@ impl Stream {
         let Some(mirror) = self.config.mirror.as_ref().filter(|_| self.reads.is_empty()) else {
             return;
         };
-        if core.options.is_clustered {
+        if core.options.requires_domain_prefix {
             return;
         }
         for subject in direct_get_subjects(&mirror.name) {

@@ -216,7 +216,7 @@ impl fmt::Display for PacketError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::TooLong => f.write_str("maximum packet size exceeded"),
-            Self::Truncated => f.write_str("packet is shorter than what it says"),
+            Self::Truncated => f.write_str("packet is truncated"),
             Self::Unexpected(head) => write!(f, "unexpected packet {:#04x}", head),
             Self::InvalidUtf8 => f.write_str("invalid utf8 in a text"),
             Self::Protocol => f.write_str("expected connect packet with protocol name \"MQTT\""),

@@ -79,7 +79,7 @@ pub enum ShardMessage {
     },
     /// Requests for the control plane. They pass through the first shard, which publishes the
     /// responses, so that the requester's interest arrives there first.
-    ForControl(Inbound<Delivered>),
+    ControlDeliveries(Inbound<Delivered>),
     /// Events for a trace that the receiver has open.
     Traced {
         /// The receiver's trace id.

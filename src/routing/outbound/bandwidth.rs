@@ -177,7 +177,10 @@ mod tests {
         let mut estimator = BandwidthEstimator::default();
         run(&mut estimator, 0, 50, 25_000, false, true);
         run(&mut estimator, 50, 61, 25_000, true, true);
-        assert!(estimator.low_bandwidth().unwrap().rate < 60_000_000, "one moment tells little");
+        assert!(
+            estimator.low_bandwidth().unwrap().rate < 60_000_000,
+            "one sample is not significant"
+        );
         run(&mut estimator, 61, 110, 25_000, true, true);
         assert_eq!(estimator.low_bandwidth(), None);
     }

@@ -340,7 +340,7 @@ mod tests {
             queue.share(&mut pool, &block, 0, 10);
         }
         let bytes = queue.pending_bytes();
-        assert!(queue.chunks() < bytes / LARGE_BYTES + 20, "{} pieces", queue.chunks());
+        assert!(queue.chunks() < bytes / LARGE_BYTES + 20, "{} chunks", queue.chunks());
         let held: usize = queue.segments.iter().map(held_bytes).sum();
         assert!(held < bytes * 5 / 4, "{held} bytes hold {bytes}");
     }

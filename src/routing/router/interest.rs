@@ -121,10 +121,10 @@ impl Router {
             let subscription = &subscriptions[id.index()];
             subscription.owner == owner && subscription.key() == key
         };
-        let found = self.foreign.find(hash, is_match);
+        let found = self.remote_index.find(hash, is_match);
         match (found, weight) {
             (Some(id), 0) => {
-                self.foreign.remove(hash, id);
+                self.remote_index.remove(hash, id);
                 self.unsubscribe(id).map_or(0, |subscription| subscription.weight)
             }
             (Some(id), weight) => self.set_weight(id, weight),
@@ -140,7 +140,7 @@ impl Router {
                     max: 0,
                     delivered: 0,
                 });
-                self.foreign.insert(hash, id);
+                self.remote_index.insert(hash, id);
                 0
             }
         }
@@ -161,24 +161,30 @@ impl Router {
     /// Removes remote interest from the lookup index. Returns its subscriptions, which the caller
     /// must [unsubscribe](Self::unsubscribe).
     #[must_use]
-    pub fn disown(&mut self, is_theirs: impl Fn(Owner) -> bool) -> Vec<SubscriptionId> {
+    pub fn detach_interest(
+        &mut self,
+        matches_owner: impl Fn(Owner) -> bool,
+    ) -> Vec<SubscriptionId> {
         let subscriptions = &self.subscriptions;
-        self.foreign.take(|id| is_theirs(subscriptions[id.index()].owner))
+        self.remote_index.take(|id| matches_owner(subscriptions[id.index()].owner))
     }
 
     /// The interest of other shards or servers.
     pub fn interest_of(
         &self,
-        is_theirs: impl Fn(Owner) -> bool,
+        matches_owner: impl Fn(Owner) -> bool,
     ) -> impl Iterator<Item = &Subscription> {
         let subscription = |id: SubscriptionId| self.subscriptions.get(id.index());
-        self.foreign.iter().filter_map(subscription).filter(move |sub| is_theirs(sub.owner))
+        self.remote_index
+            .iter()
+            .filter_map(subscription)
+            .filter(move |sub| matches_owner(sub.owner))
     }
 
     /// The number of remote subscriptions.
     #[must_use]
     pub fn remote_len(&self) -> usize {
-        self.foreign.len()
+        self.remote_index.len()
     }
 }
 
@@ -215,7 +221,7 @@ mod tests {
         assert_eq!(router.set_interest(route(1), a, 0), 1);
         assert_eq!(router.set_interest(route(1), a, 0), 0);
         assert_eq!(router.interest_of(|owner| owner == route(1)).count(), 1);
-        let disowned = router.disown(|owner| owner == route(1));
+        let disowned = router.detach_interest(|owner| owner == route(1));
         let weights: Vec<_> = disowned
             .iter()
             .filter_map(|id| router.unsubscribe(*id))

@@ -390,7 +390,7 @@ pub struct Router {
     /// All subscriptions; the sublists' members are slots of this.
     pub subscriptions: Slab<Subscription>,
     /// An index of remote subscriptions by owner and key.
-    foreign: SlotIndex<SubscriptionId>,
+    remote_index: SlotIndex<SubscriptionId>,
     hasher: FixedState,
     /// Shadow subscriptions for stream imports.
     shadows: shadows::Shadows,
@@ -451,7 +451,7 @@ impl Router {
             sublists: Vec::new(),
             accounts: Arc::default(),
             subscriptions: Slab::new(),
-            foreign: SlotIndex::default(),
+            remote_index: SlotIndex::default(),
             hasher: FixedState::with_seed(seed),
             shadows: shadows::Shadows::new(seed),
             marks,

@@ -14,7 +14,7 @@ const REFUSALS_MAX: usize = 1024;
 
 /// The members that are eligible, given the message's origin.
 #[derive(Clone, Copy)]
-#[expect(clippy::struct_excessive_bools, reason = "each kind of member is a question of its own")]
+#[expect(clippy::struct_excessive_bools, reason = "each kind of member is tested independently")]
 struct Allowed {
     /// Those of this shard: clients and the server itself.
     here: bool,

@@ -154,7 +154,7 @@ const fn stale(count: &Counters) -> Option<ByKind> {
     ByKind::new(count.stale_clients, count.stale_routes, count.stale_gateways, count.stale_leafs)
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands in a reference")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
 const fn is_zero(value: &u64) -> bool {
     *value == 0
 }

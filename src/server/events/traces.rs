@@ -31,7 +31,7 @@ struct Request {
     msgsize: u32,
 }
 
-#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde wants it so")]
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde requires this signature")]
 const fn is_none(count: &usize) -> bool {
     *count == 0
 }

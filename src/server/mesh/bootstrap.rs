@@ -33,7 +33,7 @@ pub enum BootstrapServer {
     /// The named Ringmesh server, which may be offline.
     Member(String),
     /// JetStream runs on nats-server members, including the named one.
-    Foreign(String),
+    NatsServer(String),
 }
 
 impl Mesh {
@@ -66,8 +66,8 @@ impl Mesh {
         match self.choose_member(now) {
             None => BootstrapServer::Unknown,
             Some(name) if name == self.options.server_name => BootstrapServer::Here,
-            Some(name) if self.foreign_members().any(|it| it == name) => {
-                BootstrapServer::Foreign(name.to_owned())
+            Some(name) if self.nats_server_members().any(|it| it == name) => {
+                BootstrapServer::NatsServer(name.to_owned())
             }
             Some(name) => BootstrapServer::Member(name.to_owned()),
         }
@@ -76,9 +76,9 @@ impl Mesh {
     /// The name of the bootstrap server, or `None` if it is too early to choose.
     fn choose_member(&self, now: Time) -> Option<&str> {
         let known = self.bootstrap_server();
-        let foreign: BTreeSet<&str> = self.foreign_members().collect();
-        if let Some(first) = foreign.first() {
-            return known.filter(|name| foreign.contains(name)).or(Some(first));
+        let nats_servers: BTreeSet<&str> = self.nats_server_members().collect();
+        if let Some(first) = nats_servers.first() {
+            return known.filter(|name| nats_servers.contains(name)).or(Some(first));
         }
         // Partitions may have chosen independently. All converge on the smallest name.
         let advertised = self.domain_members().filter_map(|remote| remote.streams());
@@ -113,9 +113,9 @@ impl Mesh {
     }
 
     /// The names of the nats-server members with JetStream enabled.
-    fn foreign_members(&self) -> impl Iterator<Item = &str> {
-        let is_foreign = |remote: &&Remote| !remote.is_ringmesh && remote.info.jetstream;
-        self.domain_members().filter(is_foreign).map(|remote| remote.name.as_str())
+    fn nats_server_members(&self) -> impl Iterator<Item = &str> {
+        let is_nats_server = |remote: &&Remote| !remote.is_ringmesh && remote.info.jetstream;
+        self.domain_members().filter(is_nats_server).map(|remote| remote.name.as_str())
     }
 
     /// The name of the current or persisted bootstrap server.
@@ -125,7 +125,7 @@ impl Mesh {
                 self.options.streams.as_deref().filter(|name| !name.is_empty())
             }
             BootstrapServer::Here => Some(&self.options.server_name),
-            BootstrapServer::Member(name) | BootstrapServer::Foreign(name) => Some(name),
+            BootstrapServer::Member(name) | BootstrapServer::NatsServer(name) => Some(name),
         }
     }
 

@@ -183,7 +183,7 @@ impl Mesh {
     ) -> Option<&mut Target> {
         if !self.targets.contains_key(endpoint) {
             if self.targets.len() >= TARGETS_MAX {
-                tracing::warn!("Too many route addresses, leaving out {endpoint}");
+                tracing::warn!("Too many route addresses, ignoring {endpoint}");
                 return None;
             }
             let auth = info.auth_required.then(|| self.gossip_auth()).flatten();

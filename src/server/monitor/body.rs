@@ -199,7 +199,7 @@ impl<S: Source> Monitor<S> {
         params.check_leader(&self.source).await.map_err(|text| (400, text))?;
         timeout(self.limits.response_timeout, self.dispatch(params, JsonRenderer))
             .await
-            .map_err(|_| (503, "the shards did not answer in time".into()))
+            .map_err(|_| (503, "the shards did not respond in time".into()))
     }
 
     /// Collects and renders the response.

@@ -316,7 +316,7 @@ fn timed_out() -> HttpReply {
     HttpReply {
         status: 503,
         kind: ContentType::Text,
-        body: "the shards did not answer in time".into(),
+        body: "the shards did not respond in time".into(),
     }
 }
 

@@ -25,7 +25,7 @@ pub struct CalloutRequest {
     /// The account of the service.
     pub account: AccountId,
     /// The client.
-    pub applicant: CalloutClient,
+    pub callout_client: CalloutClient,
 }
 
 /// The result of a [`CalloutRequest`].
@@ -53,20 +53,20 @@ impl Engine {
         if self.callouts == IN_FLIGHT_MAX {
             return Err(CloseReason::AuthenticationTimeout.into());
         }
-        let Some(applicant) = self.applicant(slot) else { return Ok(()) };
+        let Some(callout_client) = self.callout_client(slot) else { return Ok(()) };
         let (shard, token) = (self.mail.shard, self.links.token(slot));
         if let Some(client) = self.sessions.get_mut(slot) {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
         self.callouts += 1;
-        let request = CalloutRequest { shard, token, account, applicant };
+        let request = CalloutRequest { shard, token, account, callout_client };
         self.emit(ShardEvent::Callout(Box::new(request)));
         Ok(())
     }
 
     /// The client information for the authorization request.
-    fn applicant(&self, slot: ConnSlot) -> Option<CalloutClient> {
+    fn callout_client(&self, slot: ConnSlot) -> Option<CalloutClient> {
         let client = self.sessions.get(slot)?;
         let metadata = client.metadata.as_deref().cloned().unwrap_or_default();
         let (auth, credentials) = self.credentials(slot)?;

@@ -9,7 +9,7 @@ use crate::shard::Engine;
 
 impl Engine {
     /// Schedules the next expiry check, if the credentials expire.
-    pub(crate) fn await_expiry(&mut self, token: Token) {
+    pub(crate) fn schedule_expiry(&mut self, token: Token) {
         let client = self.sessions.get_mut(ConnSlot::of(token));
         if let Some(next) = client.and_then(|client| client.next_expiry_check(self.now)) {
             self.timers.schedule(next, token, Timer::Expiry);
@@ -20,7 +20,7 @@ impl Engine {
         let slot = ConnSlot::of(token);
         match self.sessions.get(slot).and_then(|client| client.expiry) {
             Some(expiry) if expiry.at <= self.now => self.close(slot, expired(expiry.is_account)),
-            Some(_) | None => self.await_expiry(token),
+            Some(_) | None => self.schedule_expiry(token),
         }
     }
 }

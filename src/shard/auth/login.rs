@@ -221,7 +221,7 @@ impl Engine {
         }
         let Some(client) = self.sessions.get_mut(slot) else { return };
         client.open(identity);
-        self.await_expiry(self.links.token(slot));
+        self.schedule_expiry(self.links.token(slot));
     }
 
     /// Handles the result of a bcrypt check. The credentials are evaluated again, because a reload

@@ -55,7 +55,7 @@ impl Rechecks {
     /// Stops waiting for a client's login check.
     pub(crate) fn note_outcome(&mut self, slot: ConnSlot) {
         if let Some(waiter) = self.logins.remove(&slot) {
-            waiter.note_gone();
+            waiter.cancel();
         }
     }
 

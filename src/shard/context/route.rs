@@ -121,8 +121,8 @@ impl RouteContext for Engine {
     }
 
     #[inline]
-    fn leave_round(&mut self, round: Token) {
-        Self::leave_round(self, round);
+    fn leave_barrier_round(&mut self, round: Token) {
+        Self::leave_barrier_round(self, round);
     }
 
     #[inline]

@@ -23,7 +23,7 @@ impl Engine {
                 self.set_options(options, recheck, announce);
             }
             ShardCommand::StopAccepting(on_closed) => self.accepting.stop(on_closed),
-            ShardCommand::DismissPulls => self.dismiss_pulls(),
+            ShardCommand::DismissPulls => self.terminate_pulls(),
             ShardCommand::RequireDomainPrefix(required) => self.require_domain_prefix(required),
             ShardCommand::ServeStreams(part) => self.serve_streams(part),
             ShardCommand::DialHub { dial, address, hub } => self.dial_hub(dial, address, hub),

@@ -229,7 +229,7 @@ impl Engine {
         if self.mail.shard == ShardId::FIRST {
             self.emit(ShardEvent::Deliveries(list));
         } else {
-            self.mail.post(ShardId::FIRST, ShardMessage::ForControl(list));
+            self.mail.post(ShardId::FIRST, ShardMessage::ControlDeliveries(list));
         }
     }
 

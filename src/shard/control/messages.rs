@@ -141,7 +141,7 @@ pub struct HashRequest {
 pub struct HashWaiter {
     address: Option<IpAddr>,
     has_ended: AtomicBool,
-    is_gone: AtomicBool,
+    is_cancelled: AtomicBool,
 }
 
 // Relaxed ordering suffices: a stale read only costs an unnecessary hash.
@@ -164,8 +164,8 @@ impl HashWaiter {
     }
 
     /// Cancels the check.
-    pub fn note_gone(&self) {
-        self.is_gone.store(true, Ordering::Relaxed);
+    pub fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
     /// Whether the client has sent EOF.
@@ -176,8 +176,8 @@ impl HashWaiter {
 
     /// Whether the check is cancelled.
     #[must_use]
-    pub fn is_gone(&self) -> bool {
-        self.is_gone.load(Ordering::Relaxed)
+    pub fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
     }
 }
 

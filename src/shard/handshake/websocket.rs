@@ -125,7 +125,7 @@ impl Engine {
         let is_trusted = native.acceptor.accepts(tls.peer_certificates(), self.now - Time::ZERO);
         self.budget.spend(work::SIGNATURE);
         if let Some(client) = self.sessions.get_mut(slot) {
-            client.has_foreign_certificate = !is_trusted;
+            client.has_untrusted_certificate = !is_trusted;
         }
     }
 

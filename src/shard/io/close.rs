@@ -116,10 +116,10 @@ impl Engine {
     }
 
     /// Advances the state machine of a closing connection.
-    pub(crate) fn advance_closing(&mut self, slot: ConnSlot, peer_is_gone: bool) {
+    pub(crate) fn advance_closing(&mut self, slot: ConnSlot, is_peer_closed: bool) {
         let token = self.links.token(slot);
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
-        if peer_is_gone && link.closing == Closing::Lingering {
+        if is_peer_closed && link.closing == Closing::Lingering {
             link.closing = Closing::Ending;
         }
         let drained = !link.is_sending() && !link.has_work();

@@ -89,10 +89,10 @@ impl Engine {
 
     /// Applies this turn's change to the server's pending bytes.
     fn share_pending(&mut self) {
-        let lent = self.links.pool.shared_bytes_in_use();
-        let lent_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, lent);
+        let in_use = self.links.pool.shared_bytes_in_use();
+        let in_use_before = std::mem::replace(&mut self.sends.shared_bytes_in_use, in_use);
         let change = std::mem::take(&mut self.sends.pending_change)
-            + lent.cast_signed().wrapping_sub(lent_before.cast_signed());
+            + in_use.cast_signed().wrapping_sub(in_use_before.cast_signed());
         if change != 0 {
             // Relaxed: the counter synchronizes nothing. A negative change subtracts by wrapping.
             self.shared.pending_bytes.fetch_add(change.cast_unsigned(), Ordering::Relaxed);
@@ -167,7 +167,7 @@ impl Engine {
     pub(crate) fn on_writable(&mut self, token: Token) {
         let slot = ConnSlot::of(token);
         let Some(link) = self.links.at_mut(slot) else { return };
-        debug_assert!(link.is_sending(), "a completion for nothing");
+        debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Writable;
         if let Some(estimator) = &mut link.estimator {
             estimator.record_writable(self.counters.turns);
@@ -184,7 +184,7 @@ impl Engine {
             return;
         }
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
-        debug_assert!(link.is_sending(), "a completion for nothing");
+        debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
         link.zero_copy &= !copied;
         let whole = bytes == batch.remaining();

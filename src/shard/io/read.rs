@@ -30,7 +30,7 @@ const SPARE_INPUTS: usize = 4;
 /// Reusable input buffers.
 #[derive(Default)]
 pub(crate) struct ReadMemory {
-    #[expect(clippy::vec_box, reason = "the boxes themselves are what is used again")]
+    #[expect(clippy::vec_box, reason = "the boxes are reused")]
     payloads: Vec<Box<PartialPayload>>,
     /// For unparsed input.
     inputs: Vec<Vec<u8>>,

@@ -89,7 +89,7 @@ impl Engine {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
         self.update_jetstream_accounts();
-        if self.options.jetstream.as_ref().is_none_or(|options| !options.is_grouped) {
+        if self.options.jetstream.as_ref().is_none_or(|options| !options.is_replicated) {
             self.with_jetstream(|jetstream, engine| jetstream.serve(true, engine));
         }
     }
@@ -162,7 +162,7 @@ impl Engine {
 
     /// Sets this server's role in the JetStream cluster.
     pub(crate) fn serve_streams(&mut self, part: Participation) {
-        self.with_jetstream(|jetstream, engine| jetstream.take_part(part, engine));
+        self.with_jetstream(|jetstream, engine| jetstream.set_participation(part, engine));
     }
 
     pub(crate) fn require_domain_prefix(&mut self, required: bool) {
@@ -170,7 +170,7 @@ impl Engine {
     }
 
     /// Terminates pending pull requests before shutdown.
-    pub(crate) fn dismiss_pulls(&mut self) {
+    pub(crate) fn terminate_pulls(&mut self) {
         self.with_jetstream(|jetstream, engine| jetstream.shut_down(engine));
     }
 

@@ -62,7 +62,7 @@ impl Queue {
     }
 }
 
-/// See the module's documentation.
+/// The per-account queues of messages that wait for JetStream.
 #[derive(Default)]
 pub(crate) struct Inbox {
     limits: InboxLimits,

@@ -338,7 +338,7 @@ impl Engine {
             }
             Some(PauseReason::FullRoutes(over)) => {
                 let limit = self.options.routes.outbound.max_pending;
-                over.iter().all(|token| self.is_gone_or(*token, |it| it.pending_bytes() <= limit))
+                over.iter().all(|token| self.is_closed_or(*token, |it| it.pending_bytes() <= limit))
             }
             Some(PauseReason::FullMailboxes(full)) => {
                 full.iter().all(|shard| !self.mail.is_full(shard))
@@ -360,7 +360,7 @@ impl Engine {
     /// Whether any of these recipients has caught up or closed, or all have stalled.
     fn is_wait_over(&self, slow: &[Token], account: AccountId) -> bool {
         let caught_up = |token: &Token| {
-            self.is_gone_or(*token, |link| self.options.has_caught_up(link, account))
+            self.is_closed_or(*token, |link| self.options.has_caught_up(link, account))
         };
         let stalled = |token: &Token| {
             self.links.at(ConnSlot::of(*token)).is_some_and(|link| is_stalled(link, self.now))
@@ -369,7 +369,7 @@ impl Engine {
     }
 
     /// Whether a connection is closed or closing, or satisfies the predicate.
-    fn is_gone_or(&self, token: Token, is: impl Fn(&Link) -> bool) -> bool {
+    fn is_closed_or(&self, token: Token, is: impl Fn(&Link) -> bool) -> bool {
         let slot = ConnSlot::of(token);
         !self.links.is_live(token)
             || !self.links.is_open(slot)

@@ -93,7 +93,7 @@ impl Engine {
     }
 
     /// Records that a route has responded or closed.
-    pub(crate) fn leave_round(&mut self, round: Token) {
+    pub(crate) fn leave_barrier_round(&mut self, round: Token) {
         let slot = round.index as usize;
         let Some(waiting) = self.barriers.rounds.get_mut(slot) else { return };
         if waiting.generation != round.generation {

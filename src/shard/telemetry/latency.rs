@@ -67,7 +67,7 @@ impl Latencies {
     }
 
     /// Records the mailbox latency of a batch.
-    pub(crate) fn taken(&mut self, now: Time, posted_at: Time, messages: u32) {
+    pub(crate) fn record_mailbox(&mut self, now: Time, posted_at: Time, messages: u32) {
         self.mailbox.record_n(nanos(now - posted_at), u64::from(messages));
     }
 
@@ -115,7 +115,7 @@ mod tests {
         latencies.end_turn(at(1100), at(1400));
         latencies.begin_turn(at(1400));
         latencies.sent(at(1600), arrived_at);
-        latencies.taken(at(1600), at(1500), 3);
+        latencies.record_mailbox(at(1600), at(1500), 3);
         latencies.end_turn(at(1600), at(1610));
         let expected = [
             ("delivery", 1, 600),

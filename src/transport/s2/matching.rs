@@ -20,7 +20,7 @@ pub(super) fn load_u32(source: &[u8], at: usize) -> Option<u32> {
 
 /// The low four bytes of a word.
 #[inline(always)]
-#[expect(clippy::cast_possible_truncation, reason = "the low half is what is asked for")]
+#[expect(clippy::cast_possible_truncation, reason = "only the low half is needed")]
 pub(super) const fn low_half(word: u64) -> u32 {
     word as u32
 }

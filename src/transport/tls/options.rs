@@ -107,7 +107,7 @@ pub enum TlsFileError {
     BadCa {
         /// The CA file, or `None` for the system roots.
         file: Option<PathBuf>,
-        /// What is wrong with it.
+        /// The cause.
         reason: String,
     },
     /// An invalid or mismatched certificate and key.
@@ -116,7 +116,7 @@ pub enum TlsFileError {
         cert_file: PathBuf,
         /// The key's file.
         key_file: PathBuf,
-        /// What is wrong with them.
+        /// The cause.
         reason: String,
     },
     /// A pin that is not 64 hexadecimal digits.

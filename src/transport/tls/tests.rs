@@ -112,7 +112,7 @@ fn handshake_completes_with_any_fragmentation() {
             pair.acceptor.open(&mut Vec::new(), &wire, &mut plain).unwrap();
             assert!(pair.connector.is_handshaking());
             let (accepted, _) = pair.settle(fragment).unwrap();
-            assert_eq!(accepted, b"CONNECT {}\r\n", "in pieces of {fragment}");
+            assert_eq!(accepted, b"CONNECT {}\r\n", "in chunks of {fragment}");
             assert!(!pair.connector.is_handshaking() && !pair.acceptor.is_handshaking());
 
             let bulk = vec![b'x'; 300_000];
@@ -122,7 +122,7 @@ fn handshake_completes_with_any_fragmentation() {
             wire.chunks(fragment).for_each(|bytes| {
                 pair.connector.open(&mut Vec::new(), bytes, &mut arrived).unwrap()
             });
-            assert!(arrived == bulk, "in pieces of {fragment}");
+            assert!(arrived == bulk, "in chunks of {fragment}");
         }
     }
 }

@@ -117,11 +117,11 @@ impl Anchors {
             return Err(CertificateError::Expired.into());
         }
         let uses = parsed.extended_key_usage().map_err(|_| bad())?;
-        let fits = uses.is_none_or(|uses| {
+        let is_permitted = uses.is_none_or(|uses| {
             let own = if is_client { uses.value.client_auth } else { uses.value.server_auth };
             uses.value.any || own
         });
-        if fits { Ok(true) } else { Err(CertificateError::InvalidPurpose.into()) }
+        if is_permitted { Ok(true) } else { Err(CertificateError::InvalidPurpose.into()) }
     }
 }
 

@@ -27,7 +27,7 @@ fn check(compresses: bool, wire: &[u8], expected: Result<&[u8], &str>) {
         let opened =
             fragments.try_for_each(|it| end.open(&mut deflate, it, &mut plain).map(|_| ()));
         let got = opened.map(|()| &*plain).map_err(|FrameError { text, .. }| text);
-        assert_eq!(got, expected.map_err(str::to_owned), "in pieces of {size}");
+        assert_eq!(got, expected.map_err(str::to_owned), "in chunks of {size}");
     }
 }
 
@@ -248,7 +248,7 @@ fn leaf_node_client_interoperates_with_the_server() {
         let mut hub = WebSocket::new(*negotiated, Vec::new(), LIMITS);
         let mut deflate = Deflate::default();
         assert_eq!(options.agree(&key, &output[..output.len() - 1]), Ok(None));
-        assert!(options.agree(&[8; 16], &output).is_err(), "the answer to another request");
+        assert!(options.agree(&[8; 16], &output).is_err(), "the response to another request");
         hub.seal(&mut deflate, [&text[..]], &mut output);
         let (len, negotiated) = options.agree(&key, &output).unwrap().unwrap();
         assert_eq!(negotiated.mask_seed.is_none(), no_masking);

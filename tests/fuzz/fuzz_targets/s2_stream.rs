@@ -18,12 +18,13 @@ fuzz_target!(|input: &[u8]| {
     assert!(whole.0.len() <= BUDGET);
     let pieces = |len: usize| stream.chunks(len.max(1)).collect::<Vec<_>>();
     assert_eq!(open(&pieces(1)), whole, "byte by byte");
-    assert_eq!(open(&pieces(7)), whole, "seven bytes a piece");
+    assert_eq!(open(&pieces(7)), whole, "seven-byte chunks");
     assert_eq!(open(&pieces(stream.len().div_ceil(2))), whole, "in two halves");
 });
 
 fn open(pieces: &[&[u8]]) -> (Vec<u8>, Option<TransportError>) {
-    let (mut transport, mut scratch, mut plain) = (Transport::plain(), Scratch::default(), Vec::new());
+    let (mut transport, mut scratch, mut plain) =
+        (Transport::plain(), Scratch::default(), Vec::new());
     let begun = transport.compress(Level::Fast, BUDGET, b"", &mut plain);
     assert_eq!(begun, Ok(Progress::Done));
     for piece in pieces {

@@ -1,4 +1,4 @@
-//! The subscription table answers as a list of all subscriptions does.
+//! The sublist matches the same subscriptions as a linear scan.
 
 #![no_main]
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use libfuzzer_sys::arbitrary::{self, Arbitrary};
 use libfuzzer_sys::fuzz_target;
 use ringmesh::base::ids::{ConnSlot, SubscriptionId};
-use ringmesh::base::{subject};
+use ringmesh::base::subject;
 use ringmesh::routing::sublist::{Groups, Matches, Member, QueueMatch, QueueMembership, Sublist};
 
 #[derive(Arbitrary, Debug)]
@@ -99,7 +99,7 @@ fn apply(op: &Op, list: &mut Sublist, naive: &mut Naive) {
         }
         Op::Match { subject } => {
             let subject = subject.text();
-            // The first answer may be computed, the second remembered.
+            // The first lookup may miss the cache and the second hit it.
             for _ in 0..2 {
                 assert_eq!(sorted(list.search(&subject)), naive.matches(&subject));
             }

@@ -148,9 +148,9 @@ impl Harness {
             max_storage: 16 << 20,
             store_dir: "store".into(),
             domain: "hub".into(),
-            is_clustered: false,
+            requires_domain_prefix: false,
             consumer_limits: ConsumerLimits::default(),
-            is_grouped: false,
+            is_replicated: false,
             server_name: "fuzz".into(),
             encryption: None,
         };

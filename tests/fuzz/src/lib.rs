@@ -9,13 +9,13 @@ use std::fmt::Debug;
 pub enum Next<E> {
     /// An operation of this length, and how it is shown.
     Op(usize, String),
-    /// More bytes are needed to tell.
+    /// The input is incomplete.
     More,
-    /// The stream cannot go on.
+    /// A fatal parse error.
     Failed(E),
 }
 
-/// Runs a stream through a parser in one piece, in two, in small pieces and byte by byte.
+/// Runs a stream through a parser in one chunk, in two, in small chunks and byte by byte.
 ///
 /// # Panics
 /// When that makes a difference.
@@ -23,7 +23,7 @@ pub fn check_cuts<E: Debug + PartialEq>(stream: &[u8], next: impl Fn(&[u8]) -> N
     let whole = run(&[stream], &next);
     let pieces = |len: usize| stream.chunks(len.max(1)).collect::<Vec<_>>();
     assert_eq!(run(&pieces(1), &next), whole, "byte by byte");
-    assert_eq!(run(&pieces(7), &next), whole, "seven bytes a piece");
+    assert_eq!(run(&pieces(7), &next), whole, "seven-byte chunks");
     assert_eq!(run(&pieces(stream.len().div_ceil(2)), &next), whole, "in two halves");
 }
 

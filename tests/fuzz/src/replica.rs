@@ -76,7 +76,7 @@ impl Store {
 
     /// Recovers a server named `n1`. `None` if it refuses to start.
     #[must_use]
-    pub fn open(&self, is_grouped: bool) -> Option<Replica> {
+    pub fn open(&self, is_replicated: bool) -> Option<Replica> {
         let mut accounts = Accounts::default();
         accounts.add(GLOBAL, true);
         let accounts = Arc::new(accounts);
@@ -86,9 +86,9 @@ impl Store {
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),
             domain: String::new(),
-            is_clustered: false,
+            requires_domain_prefix: false,
             consumer_limits: ConsumerLimits::default(),
-            is_grouped,
+            is_replicated,
             server_name: "n1".into(),
             encryption: None,
         });
@@ -98,8 +98,8 @@ impl Store {
         let (mut jetstream, _) =
             JetStream::open(options, Arc::clone(&accounts), Rc::clone(&home), now).ok()?;
         jetstream.set_accounts(&accounts, &mut bus);
-        jetstream.take_part(Participation::Join, &mut bus);
-        jetstream.serve(!is_grouped, &mut bus);
+        jetstream.set_participation(Participation::Join, &mut bus);
+        jetstream.serve(!is_replicated, &mut bus);
         Some(Replica { jetstream, bus, home, now })
     }
 }

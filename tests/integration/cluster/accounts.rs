@@ -331,7 +331,7 @@ fn service_imports_work_on_every_server() {
             let responses = requester.subscribe("answers.*");
             service.flush();
             let is_known = || (!requester.has_no_responders("ask.b")).then_some(());
-            assert!(poll(is_known).is_some(), "the service is not heard of");
+            assert!(poll(is_known).is_some(), "the service's interest did not propagate");
             requester.publish_with_reply("ask.c", "answers.1", "?");
             let request = loop {
                 let request = service.message_of(requests);

@@ -247,7 +247,7 @@ impl Peer {
                 Ok(length > 0)
             }
             Err(error) if error.kind() == ErrorKind::ConnectionReset => Ok(false),
-            Err(_) => Err("neither an answer nor the end".to_owned()),
+            Err(_) => Err("neither a response nor EOF".to_owned()),
         }
     }
 

@@ -8,7 +8,7 @@ use support::{Client, Layout, Message, Plan, await_interest, on_each_layout};
 #[track_caller]
 fn await_no_responders(client: &mut Client, subject: &str) {
     let gone = poll(|| client.has_no_responders(subject).then_some(()));
-    assert!(gone.is_some(), "somebody still wants {subject}");
+    assert!(gone.is_some(), "interest in {subject} remains");
 }
 
 #[test]

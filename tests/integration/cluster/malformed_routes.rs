@@ -301,7 +301,7 @@ fn check_response(received: &[u8], tally: &Tally) {
     let mut registered = false;
     for line in text[..whole].split_inclusive(|byte| *byte == b'\n') {
         let line = String::from_utf8_lossy(line);
-        assert!(VERBS.iter().any(|verb| line.starts_with(verb)), "the server says {line:?}");
+        assert!(VERBS.iter().any(|verb| line.starts_with(verb)), "the server sent {line:?}");
         registered |= line.starts_with("RS+ ");
         if let Some(error) = line.strip_prefix("-ERR '") {
             let known = ERRORS.iter().find(|known| error.contains(**known));
@@ -361,7 +361,7 @@ impl Server {
     fn monitor_json(&self, path: &str) -> Value {
         let stream = TcpStream::connect(("127.0.0.1", self.monitor.number));
         let stream = stream.unwrap_or_else(|error| panic!("no server: {error}\n{}", self.log()));
-        support::http::get(stream, path).expect("monitoring answers")
+        support::http::get(stream, path).expect("monitoring responds")
     }
 
     /// Waits until all routes and remote interest are gone; returns the memory usage.

@@ -79,12 +79,12 @@ fn clients_are_counted_per_account() {
         });
         let node = &cluster.nodes[0];
         let connz =
-            |query: &str| node.try_monitor(&format!("/connz?{query}")).expect("/connz answers");
+            |query: &str| node.try_monitor(&format!("/connz?{query}")).expect("/connz responds");
         assert_eq!(connz("acc=APP")["total"], 2);
         assert_eq!(connz("acc=OTHER&auth=1")["connections"][0]["account"], "OTHER");
-        let accountz = node.try_monitor("/accountz?acc=APP").expect("/accountz answers");
+        let accountz = node.try_monitor("/accountz?acc=APP").expect("/accountz responds");
         assert_eq!(accountz["account_detail"]["client_connections"], 2);
-        let accstatz = node.try_monitor("/accstatz").expect("/accstatz answers");
+        let accstatz = node.try_monitor("/accstatz").expect("/accstatz responds");
         let counts = accstatz["account_statz"].as_array().expect("accounts").iter();
         let mut counts: Vec<_> =
             counts.map(|it| (it["acc"].as_str().unwrap(), it["conns"].as_u64())).collect();
@@ -148,7 +148,7 @@ fn client_message_counters_count_only_client_deliveries() {
         // A no-responders status does not count as a message.
         client.send(b"SUB r 1\r\nPUB nobody r 2\r\nhi\r\n");
         assert!(client.message().text().is_empty());
-        let connz = cluster.nodes[0].try_monitor("/connz").expect("/connz answers");
+        let connz = cluster.nodes[0].try_monitor("/connz").expect("/connz responds");
         let counts = ["out_msgs", "out_bytes"].map(|key| connz["connections"][0][key].as_u64());
         assert_eq!(counts, [Some(0), Some(0)]);
         for node in 0..2 {
@@ -169,7 +169,7 @@ fn a_lame_duck_is_not_ready() {
             Plan::new(layout).top("lame_duck_grace_period: \"10s\"\nlame_duck_duration: \"30s\"");
         let cluster = plan.start();
         let mut client = cluster.client(1);
-        let health = |node: usize| cluster.nodes[node].try_monitor("/healthz").expect("an answer");
+        let health = |node: usize| cluster.nodes[node].try_monitor("/healthz").expect("a response");
         assert_eq!(health(1)["status"], "ok");
         cluster.nodes[1].signal("USR2");
         client.await_info(|info| info["ldm"] == true);

@@ -14,7 +14,7 @@ fn connect(cluster: &Cluster, node: usize, id: &str) -> (Client, bool) {
         let response = client.receive();
         response.ends_with(" 0").then_some((client, response == "CONNACK 1 0"))
     });
-    connected.unwrap_or_else(|| panic!("node {node} lets nobody in"))
+    connected.unwrap_or_else(|| panic!("node {node} accepts no connections"))
 }
 
 #[test]

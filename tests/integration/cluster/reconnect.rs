@@ -77,7 +77,7 @@ fn restored(cluster: &Cluster, node: usize) -> u64 {
 #[track_caller]
 fn await_no_responders(client: &mut Client, subject: &str) {
     let gone = poll(|| client.has_no_responders(subject).then_some(()));
-    assert!(gone.is_some(), "somebody still wants {subject}");
+    assert!(gone.is_some(), "interest in {subject} remains");
 }
 
 #[test]
@@ -328,7 +328,7 @@ fn retained_interest_is_restored_only_if_the_digest_matches() {
             peer.leave(&cluster);
             await_no_responders(&mut client, "a");
             let mut peer = Wire::peer(&cluster, GRACEFUL);
-            assert!(client.has_no_responders("a"), "nothing was said yet");
+            assert!(client.has_no_responders("a"), "nothing was sent yet");
             peer.send(&output);
             let lines = peer.flush();
             let output = String::from_utf8_lossy(&output).into_owned();

@@ -312,7 +312,7 @@ impl Fixture {
             let found = self.request_once(request);
             (!found[0].contains("\"error\"")).then_some(found)
         });
-        found.unwrap_or_else(|| panic!("no answer to {} {}", request.subject, request.body))
+        found.unwrap_or_else(|| panic!("no response to {} {}", request.subject, request.body))
     }
 
     /// Waits until the info of consumer `C` on stream `S` contains `text`.

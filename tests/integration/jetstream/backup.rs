@@ -180,7 +180,7 @@ impl Fixture {
             assert!(found.contains(error) && found.is_empty() == error.is_empty(), "{response}");
             return;
         }
-        panic!("the end of the backup has no answer");
+        panic!("the end of the backup has no reply");
     }
 
     fn restore_is_refused(&mut self, backup: &Backup, code: u64) {

@@ -65,7 +65,7 @@ fn messages_are_readable_only_with_their_key() {
             assert!(!output.status.success() && printed.contains(reason), "{printed}");
             assert!(
                 !printed.contains("two") || !printed.contains("key: two"),
-                "keys are not told: {printed}"
+                "keys are not logged: {printed}"
             );
         }
         check_messages(&start(&lines));

@@ -114,7 +114,7 @@ fn records_reported_durable_survive_a_kill() {
         let (journal, check) = open(directory.path());
         assert!(
             check.last >= reported,
-            "{reported} were told to be durable, {} are there",
+            "{reported} were reported durable, {} were recovered",
             check.last
         );
         assert_eq!(journal.appended(), Position(check.last));

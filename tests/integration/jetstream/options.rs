@@ -109,7 +109,7 @@ fn run(test: impl Future<Output = ()>) {
 }
 
 async fn within<T>(future: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TIMEOUT, future).await.expect("an answer")
+    tokio::time::timeout(TIMEOUT, future).await.expect("a response")
 }
 
 /// The next payloads, skipping empty control messages such as heartbeats.

@@ -43,7 +43,7 @@ impl Server {
     /// The routes in `/routez`.
     fn routes(&self) -> Vec<Value> {
         let stream = TcpStream::connect(("127.0.0.1", self.monitor)).unwrap();
-        let mut routez = http::get(stream, "/routez").expect("/routez answers");
+        let mut routez = http::get(stream, "/routez").expect("/routez responds");
         serde_json::from_value(routez["routes"].take()).unwrap()
     }
 

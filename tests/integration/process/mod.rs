@@ -629,7 +629,7 @@ fn delivery_updates_last_activity() {
         talker.send("PUB x 2\r\nhi\r\n");
         listener.await_text("MSG x 1 2\r\nhi\r\n");
         let stream = TcpStream::connect(broker.monitor_address()).unwrap();
-        let connz = http::get(stream, "/connz").expect("/connz answers");
+        let connz = http::get(stream, "/connz").expect("/connz responds");
         let active = |at: usize| connz["connections"][at]["last_activity"].as_str().unwrap();
         // Without the zone suffix, timestamps sort lexicographically.
         let [listener, talker] = [0, 1].map(|at| active(at).trim_end_matches('Z'));

@@ -13,7 +13,7 @@ pub struct Client {
     pub node: usize,
     pub peer: Peer,
     /// Its server, or its connection, is gone.
-    pub is_gone: bool,
+    pub is_closed: bool,
     unread: Vec<u8>,
     /// Outstanding PINGs, each with the subscribes and unsubscribes that its PONG confirms.
     pings: VecDeque<(Vec<usize>, Vec<usize>)>,
@@ -33,7 +33,7 @@ impl Client {
             id,
             node,
             peer,
-            is_gone: false,
+            is_closed: false,
             unread: Vec::new(),
             pings: VecDeque::new(),
             fresh: (Vec::new(), Vec::new()),
@@ -45,7 +45,7 @@ impl Client {
     }
 
     pub fn is_flushed(&self) -> bool {
-        self.is_gone || self.pings.is_empty()
+        self.is_closed || self.pings.is_empty()
     }
 
     pub fn subscribe(&mut self, history: &mut History, filter: &str, queue: Option<&str>) {
@@ -82,7 +82,7 @@ impl Client {
 
     /// Reads and checks pending input.
     pub fn read(&mut self, history: &mut History) {
-        if self.is_gone {
+        if self.is_closed {
             return;
         }
         let mut fresh = self.peer.take();
@@ -95,7 +95,7 @@ impl Client {
     }
 
     pub fn leave(&mut self, history: &mut History) {
-        self.is_gone = true;
+        self.is_closed = true;
         history.end_client(self.id);
     }
 
@@ -106,7 +106,7 @@ impl Client {
             ServerOp::Pong => self.on_pong(history),
             ServerOp::Error(text) => {
                 let is_stale = text.starts_with("Stale Connection");
-                assert!(is_stale, "client {} is told: {text}", self.id);
+                assert!(is_stale, "client {} received: {text}", self.id);
             }
             ServerOp::Message(delivered) => {
                 let sid: usize = delivered.sid.parse().unwrap();

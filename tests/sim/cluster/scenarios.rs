@@ -127,7 +127,10 @@ impl Scenario {
             match self.cluster.defect() {
                 Some(defect) => {
                     let took = self.since(start);
-                    assert!(took < MESH_TIMEOUT, "not whole after {MESH_TIMEOUT:?}: {defect}");
+                    assert!(
+                        took < MESH_TIMEOUT,
+                        "mesh incomplete after {MESH_TIMEOUT:?}: {defect}"
+                    );
                     complete_since = None;
                 }
                 None => {
@@ -166,7 +169,7 @@ impl Scenario {
 
     /// Performs a random operation on a connected client.
     fn act(&mut self) {
-        let present: Vec<_> = self.clients.iter().filter(|client| !client.is_gone).collect();
+        let present: Vec<_> = self.clients.iter().filter(|client| !client.is_closed).collect();
         if present.is_empty() {
             return;
         }
@@ -190,10 +193,10 @@ impl Scenario {
 
     /// Waits until all subscription changes have propagated.
     fn settle(&mut self) {
-        self.clients.iter_mut().filter(|client| !client.is_gone).for_each(Client::ping);
+        self.clients.iter_mut().filter(|client| !client.is_closed).for_each(Client::ping);
         self.wait("answers", |scenario| {
             let client = scenario.clients.iter().find(|client| !client.is_flushed());
-            client.map(|client| format!("client {}: a PING has no answer", client.id))
+            client.map(|client| format!("client {}: a PING got no PONG", client.id))
         });
         self.advance(2 * SECOND);
         self.history.all_live();
@@ -234,7 +237,7 @@ impl Scenario {
     }
 
     fn gone(&self) -> usize {
-        self.clients.iter().filter(|client| client.is_gone).count()
+        self.clients.iter().filter(|client| client.is_closed).count()
     }
 
     /// Injects or repairs a fault while the workload continues.
@@ -303,7 +306,7 @@ impl Scenario {
             }
         }
         self.found.recovery_time = self.await_full_mesh();
-        self.clients.iter_mut().filter(|client| !client.is_gone).for_each(Client::ping);
+        self.clients.iter_mut().filter(|client| !client.is_closed).for_each(Client::ping);
         self.advance(STALE_TIMEOUT);
         // A half-open client gets no PONG, and its server drops it.
         for client in self.clients.iter_mut().filter(|client| !client.is_flushed()) {
@@ -349,7 +352,7 @@ impl Scenario {
             let conns: usize = links.iter().map(|link| link.conns.len()).sum();
             assert_eq!(routes, conns as u64, "routes of server {node}");
             let urls = self.cluster.control(node).client_urls.len();
-            assert_eq!(urls, nodes, "URLs that clients of server {node} are told");
+            assert_eq!(urls, nodes, "URLs advertised to clients of server {node}");
         }
     }
 

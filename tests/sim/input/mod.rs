@@ -110,7 +110,7 @@ fn send(server: &mut Server, chunks: &[&[u8]]) -> Output {
 #[track_caller]
 fn check(received: &Output, foreseen: &Prediction, stream: &str) {
     assert_eq!(received.end.is_some(), foreseen.closes, "closed: {stream}");
-    assert_eq!(received.pongs(), foreseen.pongs, "answers to PING: {stream}");
+    assert_eq!(received.pongs(), foreseen.pongs, "responses to PING: {stream}");
     assert_eq!(received.last_error(), foreseen.error, "the last words: {stream}");
 }
 

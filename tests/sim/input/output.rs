@@ -118,7 +118,7 @@ fn len(bytes: &[u8]) -> usize {
             assert!(number(headers) <= number(size), "{shown}");
             message(bytes, end, number(size))
         }
-        _ => panic!("a server does not say {shown}"),
+        _ => panic!("unexpected server output: {shown}"),
     }
 }
 

@@ -277,7 +277,7 @@ impl Client {
         if subject == "void.x\r\n\r\n" {
             let refusal = self.no_responders.get_mut(delivered.subject);
             let (_, has_arrived) = refusal.expect("a 503 for a request");
-            assert!(!*has_arrived, "client {}: told twice", self.id);
+            assert!(!*has_arrived, "client {}: notified twice", self.id);
             *has_arrived = true;
         } else {
             assert_eq!(subject, "svc.x\r\n\r\n");
@@ -286,7 +286,7 @@ impl Client {
 
     /// Checks the invariants of a client that stayed connected.
     pub fn check_responses(&self) {
-        assert!(self.is_flushed(), "client {}: a PING has no answer", self.id);
+        assert!(self.is_flushed(), "client {}: a PING got no PONG", self.id);
         assert_eq!(self.errors, Vec::<String>::new(), "client {}", self.id);
     }
 }

@@ -547,7 +547,7 @@ fn client_that_only_sends_pongs_is_pinged_every_interval() {
         }
         ping_count += pings;
     }
-    assert!(ping_count >= 9, "asked {ping_count} times");
+    assert!(ping_count >= 9, "pinged {ping_count} times");
     assert_eq!(scenario.reasons(), [""; 0]);
     scenario.server.end();
 }

@@ -423,7 +423,7 @@ impl Run {
             *stats.reasons.entry(reason).or_default() += 1;
             assert!(
                 self.kind == Kind::Chaos || may_end(self.kind, client, reason),
-                "client {} ({:?}) ended: {reason}; it heard {:?}",
+                "client {} ({:?}) ended: {reason}; it received {:?}",
                 client.id,
                 client.behaviour,
                 client.errors

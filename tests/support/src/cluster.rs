@@ -191,13 +191,13 @@ impl Cluster {
     /// A node's `/routez`.
     #[track_caller]
     pub fn routez(&self, node: usize) -> Value {
-        self.nodes[node].try_monitor("/routez").expect("/routez answers")
+        self.nodes[node].try_monitor("/routez").expect("/routez responds")
     }
 
     /// A node's `/varz`.
     #[track_caller]
     pub fn varz(&self, node: usize) -> Value {
-        self.nodes[node].try_monitor("/varz").expect("/varz answers")
+        self.nodes[node].try_monitor("/varz").expect("/varz responds")
     }
 
     /// The number of route connections of a node, by remote server name.
@@ -234,7 +234,7 @@ impl Cluster {
         });
         if settled.is_none() {
             let found: Vec<_> = wanted.iter().map(|(node, _)| (node, self.links(*node))).collect();
-            panic!("the mesh is not whole: wanted {wanted:?}, found {found:?}");
+            panic!("the mesh is incomplete: wanted {wanted:?}, found {found:?}");
         }
     }
 

@@ -202,7 +202,7 @@ impl Node {
     #[track_caller]
     pub fn counter(&self, name: &str) -> u64 {
         let stream = self.dial_port(self.ports.monitor.number).expect("monitoring listens");
-        let text = http::text(stream, "/metrics").expect("/metrics answers");
+        let text = http::text(stream, "/metrics").expect("/metrics responds");
         let text = String::from_utf8(text).unwrap();
         let name = format!("ringmesh_{name}_total{{");
         let samples = text.lines().filter(|line| line.starts_with(&name));

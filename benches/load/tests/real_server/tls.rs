@@ -209,12 +209,12 @@ fn a_server_that_demands_a_certificate_says_so() {
 #[test]
 fn required_tls_fails_against_a_plain_server() {
     let (authority, Some(server)) = (Authority::new(), Server::start(&[])) else { return };
-    let why = "TLS was asked for, and the server has none";
+    let why = "TLS was requested, but the server does not offer it";
     check_fails(&["latency", "--server", &secure(&server)], 2, why);
     check_fails(&["storm", "--server", &secure(&server)], 2, why);
     check_fails(&["idle", "--server", &server.url, "--tls-ca", &authority.file], 2, why);
     let first = ["storm", "--server", &server.url, "--tls-first"];
-    check_fails(&first, 2, "what it says is not TLS");
+    check_fails(&first, 2, "the response is not TLS");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn nothing_may_come_between_info_and_tls() {
         received
     });
     check_fails(&["latency", "--server", &address], 2, "between INFO and TLS");
-    assert_eq!(server.join().unwrap(), b"", "not a byte to a server that cannot be told");
+    assert_eq!(server.join().unwrap(), b"", "nothing is sent to an unverified server");
 }
 
 #[test]

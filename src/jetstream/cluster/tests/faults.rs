@@ -14,7 +14,7 @@ impl Cluster {
     }
 
     fn is_healthy(&self, number: u8) -> bool {
-        self.servers[&number].jetstream.group_problem().is_empty()
+        self.servers[&number].jetstream.replication_error().is_empty()
     }
 
     fn segments(&self, number: u8) -> Vec<PathBuf> {
@@ -44,7 +44,7 @@ impl Cluster {
     /// Server 3 is quarantined and cut off. It must not complete a quorum until it is resynced.
     fn expect_quarantine_then_resync(&mut self) {
         self.run(Duration::from_millis(50));
-        assert!(self.servers[&3].jetstream.group_problem().contains("quarantined"));
+        assert!(self.servers[&3].jetstream.replication_error().contains("quarantined"));
         self.cut = 1;
         for _ in 0..2 {
             self.run(SECONDS_5);

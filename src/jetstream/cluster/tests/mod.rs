@@ -107,9 +107,9 @@ impl Server {
             max_storage: 1 << 30,
             store_dir: PathBuf::new(),
             domain: String::new(),
-            is_clustered: false,
+            requires_domain_prefix: false,
             consumer_limits: ConsumerLimits::default(),
-            is_grouped: true,
+            is_replicated: true,
             server_name: format!("n{number}"),
             encryption: None,
         };
@@ -123,7 +123,7 @@ impl Server {
         let mut server = Self { ring, jetstream, world, ops, done, lost_records };
         server.jetstream.set_accounts(&accounts, &mut server.world);
         let part = if number == 1 { Participation::Bootstrap } else { Participation::Join };
-        server.jetstream.take_part(part, &mut server.world);
+        server.jetstream.set_participation(part, &mut server.world);
         server
     }
 
@@ -249,7 +249,7 @@ impl Cluster {
             let mut messages = Vec::new();
             for (number, server) in &mut self.servers {
                 server.turn();
-                let is_quarantined = server.jetstream.group_problem().contains("quarantined");
+                let is_quarantined = server.jetstream.replication_error().contains("quarantined");
                 assert!(self.expects_corruption || !is_quarantined, "server {number}");
                 if let Some(group) = &server.jetstream.group
                     && let Some(member) = group.member().filter(|member| member.is_leader())
@@ -495,7 +495,7 @@ fn a_replica_that_lost_its_disk_cannot_vote_until_it_has_caught_up() {
 fn an_empty_group_merges_into_one_with_streams() {
     let mut cluster = Cluster::new(6, 3, 64 << 10);
     for server in cluster.servers.values_mut() {
-        server.jetstream.take_part(Participation::Bootstrap, &mut server.world);
+        server.jetstream.set_participation(Participation::Bootstrap, &mut server.world);
     }
     cluster.cut = 3;
     cluster.run_until("two groups", |it| it.servers[&3].leads() && it.votes() > 0);
@@ -511,7 +511,7 @@ fn an_empty_group_merges_into_one_with_streams() {
 fn the_smaller_of_two_groups_with_streams_reports_its_exclusion() {
     let mut cluster = Cluster::new(9, 3, 64 << 10);
     for server in cluster.servers.values_mut() {
-        server.jetstream.take_part(Participation::Bootstrap, &mut server.world);
+        server.jetstream.set_participation(Participation::Bootstrap, &mut server.world);
     }
     cluster.cut = 3;
     cluster.run_until("two groups", |it| it.servers[&3].leads() && it.votes() > 0);
@@ -522,7 +522,7 @@ fn the_smaller_of_two_groups_with_streams_reports_its_exclusion() {
     cluster.run(Duration::from_secs(1));
     cluster.cut = 0;
     cluster.run_until("a server that is left out", |it| {
-        it.servers[&3].jetstream.group_problem().contains("another part")
+        it.servers[&3].jetstream.replication_error().contains("another part")
     });
 }
 

@@ -68,7 +68,7 @@ fn partitions_converge_after_healing() {
 fn nats_server_members_with_jetstream_take_precedence() {
     for seed in 0..50 {
         let mut world = World::new(3, seed, with_jetstream);
-        world.is_foreign = |node| node == 2;
+        world.is_nats_server = |node| node == 2;
         (0..3).for_each(|node| world.start(node));
         world.run(20 * SECOND);
         for node in [0, 1] {

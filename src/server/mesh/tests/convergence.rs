@@ -131,7 +131,7 @@ fn dynamic_cluster_names_converge() {
 fn mixed_cluster_with_nats_server_converges() {
     for seed in 0..100 {
         let mut world = World::new(4, seed, options);
-        world.is_foreign = |node| node % 2 == 0;
+        world.is_nats_server = |node| node % 2 == 0;
         start_all(&mut world);
         assert_stable(&mut world, seed);
     }
@@ -293,7 +293,7 @@ fn a_lame_duck_keeps_its_routes_and_loses_its_clients() {
     world.kill(2, false);
     world.run(10 * SECOND);
     assert_eq!(world.defects(), None);
-    assert_eq!(world.missing_links(), 0, "nobody waits for who has said good-bye");
+    assert_eq!(world.missing_links(), 0, "a server that announced its shutdown is not awaited");
 }
 
 #[test]

@@ -388,7 +388,7 @@ fn new_peer_is_gossiped_according_to_gossip_mode() {
     assert_eq!(out, ["joined NY", "register Pool(0)", "INFO NY gossip=1"]);
     let third = harness.connected(3);
     let out = summaries(&harness.info(third, &RouteInfo { gossip_mode: 1, ..info("NZ") }));
-    assert_eq!(out, ["joined NZ", "register Pool(0)"], "whoever dials by gossip is no news");
+    assert_eq!(out, ["joined NZ", "register Pool(0)"], "an implicit route is not gossiped again");
 
     // Gossip about a configured peer, and gossip sent to it, uses the override mode.
     let mut harness =
@@ -452,7 +452,7 @@ fn gossip_triggers_dials_only_for_unknown_servers() {
     let (dialed, _) = harness.dialed(&out)[0];
     let out = summaries(&harness.info(dialed, &info("NY")));
     assert_eq!(out[0], "INFO NM off gossip=2");
-    assert!(out.contains(&"INFO NY".to_owned()), "mode 2 is told on: {out:?}");
+    assert!(out.contains(&"INFO NY".to_owned()), "mode 2 is forwarded: {out:?}");
     for bad in ["", "nats-route://", "nats-route://h", "nats-route://h:0"] {
         let announced = RouteInfo { ip: bad.to_owned(), ..info("NQ") };
         assert!(harness.info(conn, &announced).is_empty(), "{bad}");
@@ -603,7 +603,7 @@ fn hostname_is_resolved_until_stable_and_every_address_is_dialled() {
             out = harness.wait(Duration::from_secs(1));
         }
     }
-    assert_eq!(lookups, 5, "the second answer, and then three that are the same");
+    assert_eq!(lookups, 5, "the second response, then three identical ones");
     let (one, other) = (address(1), address(2));
     assert_eq!(dialled, [one, one, other, other], "but not this server itself");
 }
@@ -697,7 +697,7 @@ fn gateways_are_gossiped() {
     assert_eq!(summaries(&harness.info(conn, &announced)), ["gateway B at [\"10.0.0.9:7222\"]"]);
     let known: RemoteGateways = [("B".to_owned(), urls)].into();
     assert_eq!(summaries(&harness.handle(Event::Gateways(known.clone()))).len(), 1);
-    assert!(harness.handle(Event::Gateways(known)).is_empty(), "it is no news");
+    assert!(harness.handle(Event::Gateways(known)).is_empty(), "it is already known");
     let (conn, _) = harness.accept(2);
     harness.connect(conn, &RouteConnect { name: "NY".into(), ..connect() });
     let announced = summaries(&harness.info(conn, &info("NY")));

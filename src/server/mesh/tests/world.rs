@@ -25,7 +25,7 @@ pub(super) struct World {
     /// Pairs of servers that cannot reach each other.
     pub(super) partitions: BTreeSet<(usize, usize)>,
     /// Which nodes behave like nats-server: the `ringmesh` extension is stripped from their routes.
-    pub(super) is_foreign: fn(usize) -> bool,
+    pub(super) is_nats_server: fn(usize) -> bool,
     pub(super) latency_max: Duration,
     conns: BTreeMap<End, Socket>,
     queue: BinaryHeap<Reverse<(Time, u64, SimEvent)>>,
@@ -95,7 +95,7 @@ impl World {
             dials: 0,
             gossip: 0,
             partitions: BTreeSet::new(),
-            is_foreign: |_| false,
+            is_nats_server: |_| false,
             latency_max: Duration::from_millis(20),
             conns: BTreeMap::new(),
             queue: BinaryHeap::new(),
@@ -513,7 +513,7 @@ impl World {
         let latency = self.latency();
         let Some(socket) = self.conns.get_mut(&from) else { return };
         let peer = socket.peer;
-        if (self.is_foreign)(from.node) || (self.is_foreign)(peer.node) {
+        if (self.is_nats_server)(from.node) || (self.is_nats_server)(peer.node) {
             // The last field of INFO.
             let ours = text.find(",\"ringmesh\":{").map(|at| text.split_off(at));
             text +=

@@ -81,8 +81,8 @@ fn decodes_nats_server_output() {
     }
     for flush in [NATS_SERVER_FAST, NATS_SERVER_BETTER, NATS_SERVER_BEST] {
         let flush = from_hex(flush);
-        for pieces in [&[][..], &[1], &[3, 50]] {
-            assert!(open(&flush, pieces).as_ref() == Ok(&expected), "in pieces of {pieces:?}");
+        for chunks in [&[][..], &[1], &[3, 50]] {
+            assert!(open(&flush, chunks).as_ref() == Ok(&expected), "in chunks of {chunks:?}");
         }
     }
 }
@@ -90,8 +90,8 @@ fn decodes_nats_server_output() {
 #[test]
 fn accepts_all_valid_encodings() {
     let check = |wire: &[u8], expected: &[u8]| {
-        for pieces in [&[][..], &[1], &[11]] {
-            assert!(open(wire, pieces).as_deref() == Ok(expected), "{wire:02x?} in {pieces:?}");
+        for chunks in [&[][..], &[1], &[11]] {
+            assert!(open(wire, chunks).as_deref() == Ok(expected), "{wire:02x?} in {chunks:?}");
         }
     };
     // Identifiers of either kind, skippable chunks and empty chunks may appear anywhere.
@@ -138,8 +138,8 @@ fn accepts_all_valid_encodings() {
 #[test]
 fn rejects_invalid_streams() {
     let check = |wire: &[u8], expected: S2Error| {
-        for pieces in [&[][..], &[1]] {
-            assert_eq!(open(wire, pieces), Err(expected), "{wire:02x?} in {pieces:?}");
+        for chunks in [&[][..], &[1]] {
+            assert_eq!(open(wire, chunks), Err(expected), "{wire:02x?} in {chunks:?}");
         }
     };
     check(b"PING\r\n", S2Error::NoIdentifier);
@@ -243,8 +243,8 @@ fn corrupt_streams_stay_within_the_budget() {
         }
         let mut decoder = Decoder::new(BUDGET);
         let mut plain = Vec::new();
-        for piece in wire.chunks(random.usize(1..=400)) {
-            let result = decoder.open(piece, &mut plain);
+        for chunk in wire.chunks(random.usize(1..=400)) {
+            let result = decoder.open(chunk, &mut plain);
             assert!(plain.len() <= BUDGET && decoder.buffered_bytes() <= wire.len());
             if result.is_err() {
                 refused += 1;

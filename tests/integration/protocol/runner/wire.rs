@@ -73,7 +73,7 @@ impl Wire {
         for wanted in lines {
             let line = self.line().map_err(|error| format!("wanted {wanted:?}\n   but {error}"))?;
             if !wanted.matches(&line) {
-                return Err(format!("wanted {wanted:?}\n   but heard {}", show(&line)));
+                return Err(format!("expected {wanted:?}\n   but received {}", show(&line)));
             }
         }
         Ok(())
@@ -102,7 +102,7 @@ impl Wire {
         let text = String::from_utf8_lossy(&line);
         // The trailing space is part of the established wire format.
         let json = text.strip_prefix("INFO ").and_then(|rest| rest.strip_suffix(' '));
-        let json = json.ok_or_else(|| format!("wanted an INFO but heard {}", show(&line)))?;
+        let json = json.ok_or_else(|| format!("expected INFO but received {}", show(&line)))?;
         let info: Map<String, Value> = serde_json::from_str(json).map_err(|e| e.to_string())?;
         for (name, wanted) in fields {
             let found = info.get(name);
@@ -124,7 +124,7 @@ impl Wire {
             Received::Line(line) if may_ping && line == b"PING" => self.expect_closed(may_ping),
             Received::End if self.taken == self.received.len() => Ok(()),
             Received::End => Err(format!("before the end: {}", show(&self.received[self.taken..]))),
-            Received::Line(line) => Err(format!("wanted the end but heard {}", show(&line))),
+            Received::Line(line) => Err(format!("expected EOF but received {}", show(&line))),
         }
     }
 
