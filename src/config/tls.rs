@@ -214,8 +214,8 @@ impl Algorithms {
         for entry in named("cipher_suites", node)? {
             let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
             match names::suite(name) {
-                AlgorithmSupport::Known => self.suites.push(name.clone()),
-                AlgorithmSupport::Missing => warnings.push(unsupported_algorithm(entry, name)),
+                AlgorithmSupport::Supported => self.suites.push(name.clone()),
+                AlgorithmSupport::Unsupported => warnings.push(unsupported_algorithm(entry, name)),
                 AlgorithmSupport::Insecure => {
                     self.insecure.push(name.clone());
                     warnings.push(unsupported_algorithm(entry, name));
@@ -238,8 +238,8 @@ impl Algorithms {
         for entry in named("curve_preferences", node)? {
             let Value::Text(name) = &entry.value else { return Err(entry.not_a("string")) };
             match names::curve(name) {
-                AlgorithmSupport::Known => self.curves.push(name.clone()),
-                AlgorithmSupport::Missing | AlgorithmSupport::Insecure => {
+                AlgorithmSupport::Supported => self.curves.push(name.clone()),
+                AlgorithmSupport::Unsupported | AlgorithmSupport::Insecure => {
                     warnings.push(unsupported_algorithm(entry, name))
                 }
                 AlgorithmSupport::Unknown => {

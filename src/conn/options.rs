@@ -124,7 +124,7 @@ impl EngineOptions {
 
     /// Whether this server serves the JetStream API by itself, outside a replication group.
     #[must_use]
-    pub fn serves_jetstream_alone(&self) -> bool {
+    pub fn has_standalone_jetstream(&self) -> bool {
         let is_standalone = |it: &Arc<JetStreamOptions>| !it.is_replicated;
         self.jetstream.as_ref().is_some_and(is_standalone)
     }

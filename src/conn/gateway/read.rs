@@ -74,7 +74,10 @@ fn on_operation(
         RouteOp::Connect(_) | RouteOp::Message(_) => {
             return Err(CloseReason::ProtocolViolation.into());
         }
-        RouteOp::Ok | RouteOp::Ignored | RouteOp::Same { .. } | RouteOp::Differs { .. } => {}
+        RouteOp::Ok
+        | RouteOp::Ignored
+        | RouteOp::Digest { .. }
+        | RouteOp::DigestMismatch { .. } => {}
     }
     Ok(())
 }

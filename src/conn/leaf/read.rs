@@ -78,8 +78,8 @@ fn on_operation(
         RouteOp::Info(json) => return on_hub_info(ctx, slot, json),
         RouteOp::Ok
         | RouteOp::Ignored
-        | RouteOp::Same { .. }
-        | RouteOp::Differs { .. }
+        | RouteOp::Digest { .. }
+        | RouteOp::DigestMismatch { .. }
         | RouteOp::Message(_) => {}
     }
     Ok(())

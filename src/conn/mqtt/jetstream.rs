@@ -183,7 +183,7 @@ pub(super) fn request_api(
     let body = [body.as_bytes(), b"\r\n"].concat();
     let Some(message) = internal_message(account, subject.as_bytes(), reply, &body) else { return };
     ctx.publish_internal(&message);
-    if ctx.options().serves_jetstream_alone() {
+    if ctx.options().has_standalone_jetstream() {
         return;
     }
     // In a cluster, API requests travel in the system account.

@@ -16,7 +16,9 @@ use ring::Token;
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Name;
 use crate::conn::{Disconnect, Timer};
-use crate::proto::route::{Digest, RouteError, digest_len_max, encode_differs, encode_digest};
+use crate::proto::route::{
+    Digest, RouteError, digest_len_max, encode_digest, encode_digest_mismatch,
+};
 use crate::routing::router::LostRoute;
 use crate::routing::sublist::Subscription;
 
@@ -126,7 +128,7 @@ pub(super) fn on_digest(
     let Some(same) = same else {
         let accounts = Arc::clone(&parts.options.accounts);
         let name = named.map(|_| accounts.wire_name(account));
-        ctx.send(slot, |out| encode_differs(out, name));
+        ctx.send(slot, |out| encode_digest_mismatch(out, name));
         return Ok(());
     };
     for interest in same {

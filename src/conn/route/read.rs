@@ -147,10 +147,10 @@ fn on_operation(
             on_interest(ctx, slot, &interest);
             ctx.spend_change();
         }
-        RouteOp::Same { account, digest } => {
+        RouteOp::Digest { account, digest } => {
             return on_digest(ctx, slot, account, &digest);
         }
-        RouteOp::Differs { account } => return on_digest_mismatch(ctx, slot, account),
+        RouteOp::DigestMismatch { account } => return on_digest_mismatch(ctx, slot, account),
         RouteOp::Ok | RouteOp::Ignored | RouteOp::Message(_) => {}
     }
     Ok(())

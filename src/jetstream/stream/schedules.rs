@@ -103,16 +103,16 @@ impl Pattern {
 
     /// The next firing time after `from`. Firings missed during downtime are coalesced.
     fn next(&self, from: u64, now: u64) -> Option<u64> {
-        let whole = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
+        let round_to_second = |time: u64| time.saturating_add(SECOND / 2) / SECOND * SECOND;
         match self {
             Self::At(time) => Some(*time),
             Self::Every(interval) => {
-                let next = whole(from).saturating_add(*interval);
-                Some(if next < now { whole(now).saturating_add(*interval) } else { next })
+                let next = round_to_second(from).saturating_add(*interval);
+                Some(if next < now { round_to_second(now).saturating_add(*interval) } else { next })
             }
             Self::Cron(cron) => {
                 let next = cron.next(from)?;
-                if next < now { cron.next(whole(now)) } else { Some(next) }
+                if next < now { cron.next(round_to_second(now)) } else { Some(next) }
             }
         }
     }
@@ -188,13 +188,13 @@ impl Stream {
             !self.is_complete
                 || config.subjects.iter().any(|filter| subject::overlap(filter.as_bytes(), name))
         };
-        let times = Pattern::of(headers);
-        let has_schedule = !matches!(times, Ok(None));
+        let pattern = Pattern::of(headers);
+        let has_schedule = !matches!(pattern, Ok(None));
         if has_schedule && !config.allow_msg_schedules {
             return Err(SCHEDULES_DISABLED);
         }
-        if let Some(times) = times? {
-            times.next(now, now).ok_or(SCHEDULE_PATTERN)?;
+        if let Some(pattern) = pattern? {
+            pattern.next(now, now).ok_or(SCHEDULE_PATTERN)?;
             let own_ttl = headers.schedule_ttl.filter(|text| !text.is_empty());
             if own_ttl.is_some_and(|text| ttl(text).is_err()) {
                 return Err(SCHEDULE_TTL);
@@ -260,8 +260,8 @@ impl Stream {
         let scheduler = headers.scheduler.unwrap_or_default();
         let before = self.schedules.by_subject.get(*subject);
         let is_newest = before.is_none_or(|schedule| schedule.seq < seq);
-        let times = Pattern::of(&headers).ok().flatten().filter(|_| is_newest);
-        if let Some(at) = times.and_then(|times| times.next(*time, *time)) {
+        let pattern = Pattern::of(&headers).ok().flatten().filter(|_| is_newest);
+        if let Some(at) = pattern.and_then(|pattern| pattern.next(*time, *time)) {
             let (header_len, body) = (*header_len, body[..].into());
             let later = self.schedules.announced.remove(*subject);
             let at = later.filter(|(by, _)| *by > seq).map_or(at, |(_, next)| next);
@@ -318,8 +318,8 @@ impl Stream {
         let block = &schedule.body[..schedule.header_len as usize];
         core.charge(block.len() / 4);
         let headers = PublishHeaders::of(block);
-        let times = Pattern::of(&headers).ok().flatten();
-        let next = times.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
+        let pattern = Pattern::of(&headers).ok().flatten();
+        let next = pattern.filter(Pattern::is_repeated).map(|it| it.next(schedule.at, core.now));
         if next == Some(None) {
             self.schedules.remove(name);
             return None;

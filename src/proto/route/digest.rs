@@ -71,7 +71,7 @@ pub fn encode_digest(out: &mut Vec<u8>, account: Option<&Name>, digest: &Digest)
 }
 
 /// Appends `RI-`.
-pub fn encode_differs(out: &mut Vec<u8>, account: Option<&Name>) {
+pub fn encode_digest_mismatch(out: &mut Vec<u8>, account: Option<&Name>) {
     out.extend_from_slice(b"RI-");
     if let Some(account) = account {
         word(out, account);
@@ -101,7 +101,10 @@ pub(super) fn parse_digest(
 }
 
 /// Reads the arguments of `RI-`.
-pub(super) fn parse_differs(args: &[u8], accounts: bool) -> Result<Option<&[u8]>, RouteError> {
+pub(super) fn parse_digest_mismatch(
+    args: &[u8],
+    accounts: bool,
+) -> Result<Option<&[u8]>, RouteError> {
     let words = Words::<1>::split(args, is_blank_or_cr).ok_or(RouteError::BadArguments)?;
     match named(words.as_slice(), accounts)? {
         (account, []) => Ok(account),
@@ -192,9 +195,9 @@ mod tests {
             let args = line.strip_prefix(b"RI=").unwrap().strip_suffix(b"\r\n").unwrap();
             assert_eq!(parse_digest(args, account.is_some()), Ok((account, expected)));
             let mut line = Vec::new();
-            encode_differs(&mut line, account.map(valid::name));
+            encode_digest_mismatch(&mut line, account.map(valid::name));
             let args = line.strip_prefix(b"RI-").unwrap().strip_suffix(b"\r\n").unwrap();
-            assert_eq!(parse_differs(args, account.is_some()), Ok(account));
+            assert_eq!(parse_digest_mismatch(args, account.is_some()), Ok(account));
         }
     }
 
@@ -216,7 +219,7 @@ mod tests {
         check(format!("{good} 1 +{short}"));
         check(format!("{good} 1 g{short}"));
         assert_eq!(parse_digest(b"", true), Err(RouteError::BadArguments));
-        assert_eq!(parse_differs(b"", true), Err(RouteError::BadArguments));
-        assert_eq!(parse_differs(b"$G", false), Err(RouteError::BadArguments));
+        assert_eq!(parse_digest_mismatch(b"", true), Err(RouteError::BadArguments));
+        assert_eq!(parse_digest_mismatch(b"$G", false), Err(RouteError::BadArguments));
     }
 }

@@ -25,7 +25,7 @@ mod leaf;
 mod naming;
 mod queues;
 
-pub use digest::{Digest, digest_len_max, encode_differs, encode_digest};
+pub use digest::{Digest, digest_len_max, encode_digest, encode_digest_mismatch};
 pub use encode::{RoutedHead, encode_interest, encode_leaf_interest, interest_len_max};
 pub use leaf::next_of_leaf;
 pub use naming::{node_hash, pool_index};
@@ -41,14 +41,14 @@ pub enum RouteOp<'a> {
     /// `RS+`, `RS-`, `LS+` or `LS-`.
     Interest(Interest<'a>),
     /// `RI=`, a Ringmesh extension: the digest of an account's interest.
-    Same {
+    Digest {
         /// The account; `None` on a dedicated route.
         account: Option<&'a [u8]>,
         /// The digest.
         digest: Digest,
     },
     /// `RI-`, a Ringmesh extension: the digest did not match.
-    Differs {
+    DigestMismatch {
         /// The account; `None` on a dedicated route.
         account: Option<&'a [u8]>,
     },
@@ -349,8 +349,8 @@ impl<'a> Target<'a> {
 enum Verb {
     Interest { add: bool, leaf: bool },
     Message { headers: bool, leaf: bool },
-    Same,
-    Differs,
+    Digest,
+    DigestMismatch,
     Ping,
     Pong,
     Info,
@@ -369,8 +369,8 @@ const VERBS: [VerbName<Verb>; 19] = [
     (b"LMSG", Verb::Message { headers: true, leaf: true }, true),
     (b"LS+", Verb::Interest { add: true, leaf: true }, true),
     (b"LS-", Verb::Interest { add: false, leaf: true }, true),
-    (b"RI=", Verb::Same, true),
-    (b"RI-", Verb::Differs, false),
+    (b"RI=", Verb::Digest, true),
+    (b"RI-", Verb::DigestMismatch, false),
     (b"PING", Verb::Ping, false),
     (b"PONG", Verb::Pong, false),
     (b"INFO", Verb::Info, false),
@@ -411,11 +411,10 @@ fn operation(verb: Verb, args: &[u8], accounts: bool) -> Result<RouteOp<'_>, Rou
         Verb::Message { headers, leaf } => {
             message(args, headers, leaf, accounts).map(RouteOp::Message)
         }
-        Verb::Same => digest::parse_digest(args, accounts)
-            .map(|(account, digest)| RouteOp::Same { account, digest }),
-        Verb::Differs => {
-            digest::parse_differs(args, accounts).map(|account| RouteOp::Differs { account })
-        }
+        Verb::Digest => digest::parse_digest(args, accounts)
+            .map(|(account, digest)| RouteOp::Digest { account, digest }),
+        Verb::DigestMismatch => digest::parse_digest_mismatch(args, accounts)
+            .map(|account| RouteOp::DigestMismatch { account }),
         Verb::Ping => Ok(RouteOp::Ping),
         Verb::Pong => Ok(RouteOp::Pong),
         Verb::Info => Ok(RouteOp::Info(args.trim_ascii())),

@@ -67,7 +67,7 @@ impl Engine {
     pub(crate) fn is_for_jetstream(&self, account: AccountId, subject: &[u8]) -> bool {
         account != AccountId::SYSTEM
             && self.options.accounts.get(account).jetstream
-            && !self.options.serves_jetstream_alone()
+            && !self.options.has_standalone_jetstream()
             && is_imported(subject)
     }
 
@@ -89,7 +89,9 @@ impl Engine {
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
         let subject = message.subject;
-        self.note_step(message.traced, |it| it.service_event(AccountId::SYSTEM, subject, subject));
+        self.record_trace_step(message.traced, |it| {
+            it.service_event(AccountId::SYSTEM, subject, subject)
+        });
         if message.traced.is_some_and(|it| it.is_trace_only) {
             return Delivery::default();
         }
@@ -125,7 +127,7 @@ impl Engine {
     pub(crate) fn defer(&mut self, slot: ConnSlot, message: &Message<'_>) -> bool {
         let jetstream = message.subject.starts_with(PREFIX)
             && self.options.accounts.get(message.account).jetstream
-            && !self.options.serves_jetstream_alone()
+            && !self.options.has_standalone_jetstream()
             && !self.routes.registered().is_empty();
         let Some(reply) = message.reply.filter(|_| jetstream) else { return false };
         if !tenant_operation(message.subject).is_some_and(JsOp::is_served_by_asset)

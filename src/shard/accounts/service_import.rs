@@ -106,7 +106,7 @@ impl Engine {
         subject: &Subject,
     ) -> Delivery {
         let Request { slot, message, wants_responders, traced } = *request;
-        self.note_step(traced, |it| it.service_event(exporter, message.subject, subject));
+        self.record_trace_step(traced, |it| it.service_event(exporter, message.subject, subject));
         let traced = traced.filter(|_| service.allow_trace);
         if traced.is_none() && message.traced.is_some_and(|it| it.is_trace_only) {
             return Delivery::default();

@@ -187,7 +187,11 @@ impl Engine {
     }
 
     /// Adds an event to a trace.
-    pub(crate) fn note_step(&mut self, traced: Option<Traced>, step: impl FnOnce(&Self) -> Step) {
+    pub(crate) fn record_trace_step(
+        &mut self,
+        traced: Option<Traced>,
+        step: impl FnOnce(&Self) -> Step,
+    ) {
         if let Some(traced) = traced {
             let step = step(self);
             self.note_steps(traced.number, [step]);
@@ -213,7 +217,11 @@ impl Engine {
     }
 
     /// Records a permissions violation.
-    pub(crate) fn note_violation(&mut self, traced: Option<Traced>, violation: Violation<'_>) {
+    pub(crate) fn record_trace_violation(
+        &mut self,
+        traced: Option<Traced>,
+        violation: Violation<'_>,
+    ) {
         self.note_refusal(traced, text(&encode::violation_text(violation)));
     }
 

@@ -119,23 +119,23 @@ impl Engine {
             self.forward(sender, message);
             return Ingested::Published { mapped: None };
         }
-        let (slot, named) = (sender.slot, message.subject);
+        let (slot, original_subject) = (sender.slot, message.subject);
         let has_rules = self.options.accounts.has_rules();
-        let mapped = if has_rules { self.map_subject(slot, named) } else { None };
+        let mapped = if has_rules { self.map_subject(slot, original_subject) } else { None };
         let renamed;
         let message = if let Some(subject) = &mapped {
-            self.note_step(message.traced, |engine| engine.mapped(subject));
+            self.record_trace_step(message.traced, |engine| engine.mapped(subject));
             renamed = Message { subject, ..*message };
             &renamed
         } else {
             message
         };
         let is_pedantic = self.sessions.get(slot).is_some_and(|it| it.options.pedantic);
-        if is_pedantic && !subject::is_valid_literal(named) {
+        if is_pedantic && !subject::is_valid_literal(original_subject) {
             self.refuse(slot, ErrorText::InvalidPublishSubject);
         }
         let mut verdict = self
-            .authorize_subject(sender, named, message.subject)
+            .authorize_subject(sender, original_subject, message.subject)
             .and_then(|()| self.authorize_reply(sender, message));
         if has_directives {
             verdict = verdict.and_then(|()| self.authorize_stream_headers(sender, message));
@@ -154,7 +154,7 @@ impl Engine {
             publisher.invalidate_publish_cache();
         }
         let (Denial::Permission(violation) | Denial::Rule(violation)) = denial;
-        self.note_violation(message.traced, violation);
+        self.record_trace_violation(message.traced, violation);
         let outcome = match (sender.policy.trust, denial) {
             (Trust::Client, _) => Ingested::Dropped,
             (Trust::Leaf, Denial::Permission(_)) => Ingested::Fatal,

@@ -166,7 +166,7 @@ impl Tls {
             Some(_) | None => "",
         };
         let suite = state.negotiated_cipher_suite().and_then(|suite| suite.suite().as_str());
-        (version, suite.map_or("", |name| names::common_name(name)))
+        (version, suite.map_or("", |name| names::iana_name(name)))
     }
 
     /// A report for monitoring.

@@ -8,9 +8,9 @@ use rustls::crypto::{CryptoProvider, SupportedKxGroup, ring};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AlgorithmSupport {
     /// Supported.
-    Known,
+    Supported,
     /// Supported by nats-server, but not by Ringmesh.
-    Missing,
+    Unsupported,
     /// Not supported, and insecure.
     Insecure,
     /// Not a known name.
@@ -30,7 +30,7 @@ const SUITES: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256",
 ];
 
-const MISSING_SUITES: &[&str] = &[
+const UNSUPPORTED_SUITES: &[&str] = &[
     "TLS_ECDHE_ECDSA_WITH_AES_128_CBC_SHA",
     "TLS_ECDHE_ECDSA_WITH_AES_256_CBC_SHA",
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA",
@@ -52,15 +52,15 @@ const INSECURE_SUITES: &[&str] = &[
     "TLS_ECDHE_RSA_WITH_AES_128_CBC_SHA256",
 ];
 
-const MISSING_CURVES: &[&str] =
+const UNSUPPORTED_CURVES: &[&str] =
     &["X25519MLKEM768", "SecP256r1MLKEM768", "SecP384r1MLKEM1024", "CurveP521"];
 
 /// Classifies an entry of `cipher_suites`.
 #[must_use]
 pub fn suite(name: &str) -> AlgorithmSupport {
     match name {
-        _ if SUITES.contains(&name) => AlgorithmSupport::Known,
-        _ if MISSING_SUITES.contains(&name) => AlgorithmSupport::Missing,
+        _ if SUITES.contains(&name) => AlgorithmSupport::Supported,
+        _ if UNSUPPORTED_SUITES.contains(&name) => AlgorithmSupport::Unsupported,
         _ if INSECURE_SUITES.contains(&name) => AlgorithmSupport::Insecure,
         _ => AlgorithmSupport::Unknown,
     }
@@ -70,8 +70,8 @@ pub fn suite(name: &str) -> AlgorithmSupport {
 #[must_use]
 pub fn curve(name: &str) -> AlgorithmSupport {
     match name {
-        _ if group(name).is_some() => AlgorithmSupport::Known,
-        _ if MISSING_CURVES.contains(&name) => AlgorithmSupport::Missing,
+        _ if group(name).is_some() => AlgorithmSupport::Supported,
+        _ if UNSUPPORTED_CURVES.contains(&name) => AlgorithmSupport::Unsupported,
         _ => AlgorithmSupport::Unknown,
     }
 }
@@ -86,7 +86,7 @@ fn group(name: &str) -> Option<&'static dyn SupportedKxGroup> {
 }
 
 /// Converts a rustls suite name to its IANA name.
-pub(super) fn common_name(name: &str) -> &'static str {
+pub(super) fn iana_name(name: &str) -> &'static str {
     let bare = name.replacen("TLS13_", "TLS_", 1);
     SUITES.iter().find(|known| **known == bare).copied().unwrap_or_default()
 }
@@ -96,7 +96,7 @@ pub(super) fn provider(suites: &[String], curves: &[String]) -> Arc<CryptoProvid
     let mut provider = ring::default_provider();
     if !suites.is_empty() {
         provider.cipher_suites.retain(|suite| {
-            let name = common_name(suite.suite().as_str().unwrap_or_default());
+            let name = iana_name(suite.suite().as_str().unwrap_or_default());
             suite.tls13().is_some() || suites.iter().any(|wanted| wanted == name)
         });
     }

@@ -78,9 +78,9 @@ fn digest_lines_are_parsed() {
     let digest = Digest { seed: number(&seed), count: 42, sum: number(&sum) };
     for (account, named) in [(Some(&b"$G"[..]), "$G "), (None, "")] {
         let line = format!("RI= {named}{seed} 42 {sum}\r\n");
-        check(line.as_bytes(), account.is_some(), Ok(RouteOp::Same { account, digest }));
+        check(line.as_bytes(), account.is_some(), Ok(RouteOp::Digest { account, digest }));
         let line = format!("RI-{}{}\r\n", if named.is_empty() { "" } else { " " }, named.trim());
-        check(line.as_bytes(), account.is_some(), Ok(RouteOp::Differs { account }));
+        check(line.as_bytes(), account.is_some(), Ok(RouteOp::DigestMismatch { account }));
     }
     check(b"RI= $G 1 2 3\r\n", true, Err(RouteError::BadArguments));
     check(b"RI- $G $G\r\n", true, Err(RouteError::BadArguments));
