@@ -3,7 +3,9 @@
 //! [`Stream::put`] requires an [`Admission`], which only this module can issue, so every way into a
 //! stream is checked. Lowering a limit deletes nothing; it applies to later allocations.
 
-use super::consumer::config::{AckPolicy, ConsumerConfig, MAX_ACK_PENDING, too_many_acks};
+use super::consumer::config::{
+    AckPolicy, ConsumerConfig, DeliverPolicy, MAX_ACK_PENDING, too_many_acks,
+};
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, NO_TIER, NOT_ENABLED};
 use super::options::ConsumerLimits;
@@ -251,6 +253,12 @@ impl Stream {
                 return Err(CONSUMERS_MAX);
             }
         }
+        // The length of a start list is known only after a scan, so the last one may overshoot.
+        if config.deliver_policy == DeliverPolicy::LastPerSubject
+            && !core.quotas.allows(self.account, Resource::StartListBytes, 1)
+        {
+            return Err(ACCOUNT_MAX);
+        }
         let fits = core.quotas.allows(self.account, Resource::MetadataBytes, metadata_size(config));
         if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
     }
@@ -258,8 +266,12 @@ impl Stream {
     /// Charges a stream that was rebuilt from records to its account, regardless of limits.
     pub(crate) fn charge_account(&mut self, core: &mut Core) {
         core.ledger.add(self.account, &self.config, self.messages.bytes);
-        let consumers = self.consumers.iter_mut().map(|(_, consumer)| &mut consumer.permit);
-        for permit in consumers.chain([&mut self.permit, &mut self.ids.permit]) {
+        let consumers = self
+            .consumers
+            .iter_mut()
+            .flat_map(|(_, it)| [&mut it.permit, &mut it.start_list_permit]);
+        let own = [&mut self.permit, &mut self.ids.permit, &mut self.source_tracker.permit];
+        for permit in consumers.chain(own) {
             core.quotas.transfer(permit, self.account);
         }
     }

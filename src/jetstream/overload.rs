@@ -140,4 +140,25 @@ mod tests {
         let per_delivery = process.jetstream.core.state_bytes / MESSAGES;
         assert!((5..80).contains(&per_delivery), "{per_delivery} bytes");
     }
+
+    #[test]
+    fn start_lists_are_charged_until_they_are_delivered() {
+        let sim = SimWorld::with(SimOptions::default());
+        let mut process = start(&sim, &json!({}));
+        process.send("S", "", 0);
+        process.write_all(&sim);
+        let (quotas, resource) = (&mut process.jetstream.core.quotas, Resource::StartListBytes);
+        let _others = quotas.charge(AccountId::GLOBAL, resource, resource.limit() - 8);
+        let create = |process: &mut Process, name: &str| {
+            let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "S"});
+            let request = json!({"stream_name": "S", "config": config}).to_string();
+            process.send(&format!("$JS.API.CONSUMER.CREATE.S.{name}"), &request, 0);
+            process.jetstream.streams[0].consumer_count()
+        };
+        assert_eq!([create(&mut process, "D"), create(&mut process, "E")], [2, 2]);
+        process.send("$JS.API.CONSUMER.MSG.NEXT.S.D", "1", 0);
+        process.write_all(&sim);
+        process.end_turn();
+        assert_eq!(create(&mut process, "E"), 3);
+    }
 }

@@ -30,6 +30,10 @@ pub(crate) enum Resource {
     MessageIds,
     /// Stream and consumer definitions.
     MetadataBytes,
+    /// Start lists of `last_per_subject` consumers.
+    StartListBytes,
+    /// Progress entries of sources, including those that mirrors find in message headers.
+    SourceProgressBytes,
     /// Waiting pull requests.
     PullBytes,
     /// Deferred requests for subject listings.
@@ -56,10 +60,10 @@ impl Resource {
             Self::FastBatches => 50_000,
             Self::MessageIds => 8_000_000,
             Self::ListingBytes => 1 << 20,
-            Self::ReadBytes | Self::UnsyncedBytes => 16 << 20,
+            Self::ReadBytes | Self::UnsyncedBytes | Self::SourceProgressBytes => 16 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes | Self::HeldReplyBytes => 64 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,
-            Self::MetadataBytes => 256 << 20,
+            Self::MetadataBytes | Self::StartListBytes => 256 << 20,
         }
     }
 }
@@ -126,6 +130,11 @@ impl Permit {
         self.amount
     }
 
+    /// An empty permit for another resource of the same account.
+    pub(crate) fn sibling(&self, resource: Resource) -> Self {
+        Self { usage: Rc::clone(&self.usage), resource, amount: 0 }
+    }
+
     /// Changes the amount regardless of the limit; see [`Quotas::charge`].
     pub(crate) fn resize(&mut self, amount: usize) {
         let used = &self.usage[self.resource as usize];
@@ -133,11 +142,16 @@ impl Permit {
         self.amount = amount;
     }
 
+    /// Whether the amount could change to `amount` without growing beyond the limit.
+    pub(crate) fn allows(&self, amount: usize) -> bool {
+        let free = self.resource.limit().saturating_sub(self.usage[self.resource as usize].get());
+        amount <= self.amount + free
+    }
+
     /// Changes the amount unless growing would exceed the limit. Returns whether it did.
     #[must_use]
     pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
-        let free = self.resource.limit().saturating_sub(self.usage[self.resource as usize].get());
-        let fits = amount <= self.amount + free;
+        let fits = self.allows(amount);
         if fits {
             self.resize(amount);
         }

@@ -496,3 +496,34 @@ fn mirrors_and_pulls_end_with_their_import() {
     client.publish("inbox", "end");
     assert_eq!(puller.message().text(), "end");
 }
+
+#[test]
+fn a_system_response_is_not_stored_but_an_advisory_is() {
+    let (broker, mut owner) = with_vault(&json!({"publish": "$SYS.REQ.>"}));
+    let mut client = subscriber(&broker, "limited", "vault.new");
+    for request in ["USER.INFO", "ACCOUNT.PING.CONNZ", "ACCOUNT.PING.STATZ", "SERVER.PING.CONNZ"] {
+        client.publish_with_reply(&format!("$SYS.REQ.{request}"), "vault.new", "");
+        assert!(client.message().json()["server"].is_object());
+        assert_vault_intact(&mut owner);
+    }
+    let log = json!({"name": "LOG", "subjects": ["$JS.EVENT.ADVISORY.STREAM.DELETED.*"]});
+    owner.js_ok("STREAM.CREATE.LOG", log);
+    owner.js_ok("STREAM.DELETE.VAULT", "");
+    support::eventually("the advisory is stored", || {
+        owner.js_ok("STREAM.INFO.LOG", "")["state"]["messages"] == 1
+    });
+}
+
+#[test]
+fn a_leaf_node_cannot_show_subscribers_a_denied_subject() {
+    let permissions = json!({"publish": {"allow": "ok", "deny": ["admin.>", "$KV.secret.>"]}});
+    let broker = Broker::new(&config(JETSTREAM, &permissions));
+    let mut victim = subscriber(&broker, "a", "ok");
+    let mut leaf = broker.leaf(&credentials("limited", "p"));
+    for prefix in ["", GATEWAY_PREFIX] {
+        for shown in ["admin.stop", "$JS.hub.API.$KV.secret.key", "$KV.public.key"] {
+            leaf.publish_with_reply("ok", &format!("{prefix}$JS.ACK.S.C.1.1.1.1.0@{shown}"), "");
+        }
+        assert_eq!(victim.message().subject, "$KV.public.key");
+    }
+}

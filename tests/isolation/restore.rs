@@ -155,3 +155,17 @@ fn a_schedule_for_a_former_subject_can_be_restored() {
     let response = restore(&mut broker.login("a", "p"), &stream, &plain);
     assert_eq!(response["state"]["messages"], 1, "{response}");
 }
+
+#[test]
+fn restored_sourcing_consumers_count_only_against_the_account() {
+    let broker = Broker::new(&config("", "{max_consumers: 2}"));
+    let mut client = broker.login("a", "p");
+    let sourcing =
+        r#","sourcing":true,"deliver_subject":"d","flow_control":true,"idle_heartbeat":1000000000"#;
+    let all = [consumer("C", "", ""), consumer("M", sourcing, ""), consumer("N", sourcing, "")];
+    let stream = json!({"retention": "interest", "max_consumers": 1});
+    let response = restore(&mut client, &stream, &archive(&all));
+    assert!(response["error"].to_string().contains("maximum consumers"), "{response}");
+    let response = restore(&mut client, &stream, &archive(&all[..2]));
+    assert_eq!(response["state"]["consumer_count"], 2, "{response}");
+}

@@ -530,7 +530,13 @@ impl Stream {
         config.name.clone_from(&name);
         core.ledger.limit_consumer(self.account, &self.config, &mut config).map_err(rejected)?;
         let config = config.check(&self.config, false).map_err(rejected)?;
-        let slot = self.add_consumer(core, &name, config, Principal::User).map_err(rejected)?;
+        // Sourcing consumers are exempt from the stream's limit, as at their creation. A backup
+        // can be forged, so they are not exempt from the account's.
+        let limit =
+            core.ledger.limits_of(self.account, &self.config).map_err(rejected)?.max_consumers;
+        let is_full = usize::try_from(limit).is_ok_and(|it| it > 0 && self.consumers.len() >= it);
+        let creator = if is_full { Principal::User } else { Principal::Source };
+        let slot = self.add_consumer(core, &name, config, creator).map_err(rejected)?;
         let consumer = &mut self.consumers[slot as usize];
         consumer.restore(Progress::from(state));
         if created > 0 {

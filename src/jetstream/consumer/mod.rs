@@ -22,7 +22,7 @@ use self::pull::{Pin, Pull};
 use self::push::Push;
 use super::core::{Core, Timer};
 use super::json::Stamp;
-use super::quotas::{Permit, metadata_size};
+use super::quotas::{Permit, Resource, metadata_size};
 use super::stream::filters::any_matches;
 use super::stream::index::{MessageIndex, Stored};
 use crate::base::ids::{AccountId, SubscriptionId};
@@ -104,6 +104,8 @@ pub(crate) struct Consumer {
     pub(crate) pace: Pace,
     /// Covers its definition.
     pub(crate) permit: Permit,
+    /// Covers the capacity of `listed`.
+    pub(crate) start_list_permit: Permit,
 }
 
 /// The persisted delivery state of a consumer.
@@ -170,6 +172,7 @@ impl Consumer {
             active_at: core.now,
             delayed_until: 0,
             pace: Pace::default(),
+            start_list_permit: permit.sibling(Resource::StartListBytes),
             permit,
             config: Box::new(config),
         };
@@ -201,7 +204,9 @@ impl Consumer {
                 let lists = self.filters.iter().flat_map(|filter| messages.matching(filter));
                 let mut newest: Vec<u64> = lists.map(|(_, seqs)| seqs.last()).collect();
                 newest.sort_unstable();
+                newest.shrink_to_fit();
                 self.listed = newest.into();
+                self.charge_start_list();
                 last + 1
             }
         };
@@ -209,6 +214,14 @@ impl Consumer {
         self.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };
         self.ack_floor = self.delivered;
         self.count_pending(messages);
+    }
+
+    /// Charges the start list to the account, and frees it once it is empty.
+    fn charge_start_list(&mut self) {
+        if self.listed.is_empty() {
+            self.listed = VecDeque::new();
+        }
+        self.start_list_permit.resize(self.listed.capacity() * size_of::<u64>());
     }
 
     /// Recomputes `num_pending`.
@@ -234,6 +247,7 @@ impl Consumer {
     pub(crate) fn restore(&mut self, progress: Progress) {
         self.next = progress.next;
         self.listed = progress.listed.into();
+        self.charge_start_list();
         self.delivered = progress.delivered;
         self.ack_floor = progress.ack_floor;
         self.deliveries = progress.deliveries.into_iter().collect();
@@ -270,6 +284,7 @@ impl Consumer {
     pub(crate) fn reset(&mut self, seq: u64, messages: &MessageIndex) -> u64 {
         self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
         self.listed.clear();
+        self.charge_start_list();
         self.pending.clear();
         self.due.clear();
         self.redeliveries.clear();
@@ -321,6 +336,7 @@ impl Consumer {
     pub(crate) fn on_removed(&mut self, seq: u64) -> bool {
         if let Ok(index) = self.listed.binary_search(&seq) {
             self.listed.remove(index);
+            self.charge_start_list();
             self.num_pending = self.num_pending.saturating_sub(1);
             return false;
         }
@@ -338,6 +354,7 @@ impl Consumer {
             self.mark_acked(seq);
         }
         self.listed.clear();
+        self.charge_start_list();
         self.num_pending = 0;
     }
 
@@ -358,6 +375,7 @@ impl Consumer {
             self.mark_acked(seq);
         }
         self.listed.retain(|seq| messages.contains(*seq));
+        self.charge_start_list();
     }
 
     /// Selects the next message. Redeliveries have priority.
@@ -404,6 +422,7 @@ impl Consumer {
     pub(crate) fn advance_to(&mut self, seq: u64, consumer_seq: u64, now: u64) {
         while self.listed.front().is_some_and(|listed| *listed <= seq) {
             self.listed.pop_front();
+            self.charge_start_list();
         }
         self.next = self.next.max(seq.saturating_add(1));
         self.delivered = SequencePair { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
@@ -418,6 +437,7 @@ impl Consumer {
         if deliveries == 1 {
             if self.listed.front() == Some(&seq) {
                 self.listed.pop_front();
+                self.charge_start_list();
             } else {
                 self.next = seq.saturating_add(1);
             }

@@ -14,6 +14,7 @@ use crate::jetstream::error::{
     SOURCE_FILTERS_OVERLAP, SOURCE_MESSAGE_SIZE, SOURCE_NAME, SOURCE_SCHEDULES, SOURCE_TWICE,
 };
 use crate::jetstream::json::{Stamp, is_default};
+use crate::jetstream::quotas::Permit;
 use crate::jetstream::stream::config::{
     NAME_MAX, StreamConfig, SubjectTransform, is_name, pedantic_error,
 };
@@ -354,8 +355,10 @@ pub(crate) fn hash(text: &str) -> String {
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// The progress of each source, derived from the stream's own messages where possible.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct SourceTracker {
+    /// Covers all entries.
+    pub(crate) permit: Permit,
     by_key: BTreeMap<Box<str>, SourceProgress>,
     /// Source keys, by the local sequence of their latest message.
     recorded_by: BTreeMap<u64, Box<str>>,
@@ -375,12 +378,38 @@ pub(crate) struct SourceProgress {
 }
 
 impl SourceTracker {
+    pub(crate) const fn new(permit: Permit) -> Self {
+        Self { permit, by_key: BTreeMap::new(), recorded_by: BTreeMap::new() }
+    }
+
+    /// The estimated memory of all entries after an update, in bytes.
+    fn size_with(&self, key: &str, progress: &SourceProgress) -> usize {
+        const FIXED: usize = 192;
+        let size = |it: &SourceProgress| FIXED + 2 * key.len() + it.identity.len();
+        self.permit.amount() + size(progress) - self.get(key).map_or(0, size)
+    }
+
+    /// Like [`update`](Self::update), for the header of a stored message. A mirror's origin
+    /// chooses these, and the mirror does not depend on them, so it ignores them beyond the quota.
+    pub(crate) fn observe(
+        &mut self,
+        config: &StreamConfig,
+        key: &str,
+        progress: SourceProgress,
+    ) -> Position {
+        if config.mirror.is_some() && !self.permit.allows(self.size_with(key, &progress)) {
+            return Position::default();
+        }
+        self.update(key, progress)
+    }
+
     pub(crate) fn get(&self, key: &str) -> Option<&SourceProgress> {
         self.by_key.get(key)
     }
 
     /// Updates a source's progress. Returns the position of the superseded record.
     pub(crate) fn update(&mut self, key: &str, progress: SourceProgress) -> Position {
+        self.permit.resize(self.size_with(key, &progress));
         let recorded_by = progress.recorded_by;
         let before = match self.by_key.get_mut(key) {
             Some(known) => std::mem::replace(known, progress),
@@ -444,6 +473,16 @@ pub(crate) fn write_header(key: &str, seq: u64, subject: &str, identity: &str) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::ids::AccountId;
+    use crate::jetstream::quotas::{Quotas, Resource};
+
+    fn tracker() -> SourceTracker {
+        SourceTracker::new(Quotas::default().charge(
+            AccountId::GLOBAL,
+            Resource::SourceProgressBytes,
+            0,
+        ))
+    }
 
     fn stream(json: &str) -> StreamConfig {
         serde_json::from_str(json).unwrap()
@@ -463,7 +502,7 @@ mod tests {
 
     #[test]
     fn source_progress_survives_removal_of_its_message() {
-        let mut all = SourceTracker::default();
+        let mut all = tracker();
         let progress =
             |seq, recorded_by| SourceProgress { seq, recorded_by, ..SourceProgress::default() };
         all.update("A > >", progress(1, 10));
@@ -490,5 +529,18 @@ mod tests {
         assert!(has_cycle(r#"{"name":"A","mirror":{"name":"A"}}"#));
         assert!(!has_cycle(r#"{"name":"A","sources":[{"name":"D"}]}"#));
         assert!(!has_cycle(r#"{"name":"F","sources":[{"name":"G"}]}"#));
+    }
+
+    #[test]
+    fn a_mirror_tracks_sources_only_within_the_quota() {
+        let (mut all, mirror) = (tracker(), stream(r#"{"name":"M","mirror":{"name":"S"}}"#));
+        let key = |number: u64| "k".repeat(1 << 20) + &number.to_string();
+        let progress = |seq| SourceProgress { seq, ..SourceProgress::default() };
+        for seq in 0..20 {
+            all.observe(&mirror, &key(seq % 10), progress(seq));
+        }
+        assert_eq!((all.by_key.len(), all.get(&key(0))), (7, Some(&progress(10))));
+        all.observe(&stream(r#"{"name":"S"}"#), &key(9), progress(1));
+        assert_eq!(all.get(&key(9)), Some(&progress(1)), "a source needs its progress");
     }
 }

@@ -424,7 +424,7 @@ impl Stream {
         if is_newest {
             if let Some((key, progress)) = headers.source.and_then(read_header) {
                 let progress = SourceProgress { recorded_by: seq, ..progress };
-                obsolete.push(self.source_tracker.update(&key, progress));
+                obsolete.push(self.source_tracker.observe(&self.config, &key, progress));
             }
             self.last_msg_id = id.into();
         }

@@ -137,7 +137,11 @@ impl Stream {
             republish: None,
             ack_prefix: Box::default(),
             upstreams: BTreeMap::new(),
-            source_tracker: SourceTracker::default(),
+            source_tracker: SourceTracker::new(core.quotas.charge(
+                account,
+                Resource::SourceProgressBytes,
+                0,
+            )),
             reads: Vec::new(),
             expiring: BTreeSet::new(),
             subscriptions: Vec::new(),

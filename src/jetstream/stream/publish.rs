@@ -326,7 +326,7 @@ impl Stream {
             self.store(core, bus, message, rollup, admission);
             if let Some((key, progress)) = source {
                 let progress = SourceProgress { recorded_by: seq, ..progress };
-                core.mark_obsolete(self.source_tracker.update(&key, progress));
+                core.mark_obsolete(self.source_tracker.observe(&self.config, &key, progress));
             }
         } else {
             self.skip_to(core, seq);

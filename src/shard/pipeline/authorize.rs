@@ -67,7 +67,8 @@ impl Engine {
                     || (self.options.accounts.has_rules() && self.is_api_alias(sender, reply));
                 !is_denied
             }
-            Namespace::Ack | Namespace::FlowControl | Namespace::Snapshot => is_server,
+            Namespace::Ack => is_server && !self.is_delivered_as_denied(sender, reply),
+            Namespace::FlowControl | Namespace::Snapshot => is_server,
             Namespace::MqttResponse | Namespace::MqttInbox => {
                 is_server && self.may_use_mqtt_internals(sender)
             }
@@ -239,6 +240,17 @@ impl Engine {
         is_unassisted
             && (permissions.denies_publish(reply)
                 || !(permissions.may_publish(reply) || permissions.may_subscribe(reply, None)))
+    }
+
+    /// Whether a leaf node's `$JS.ACK...@subject` reply would show subscribers a subject in its
+    /// publish deny list. The allow list need not name the subjects that its streams store.
+    fn is_delivered_as_denied(&self, sender: Sender, reply: &[u8]) -> bool {
+        let Some(permissions) = self.permissions_of(sender) else { return false };
+        let (shown, _) = subject::delivered_as(b"", Some(namespace::strip_gateway_prefix(reply)));
+        sender.policy.trust == Trust::Leaf
+            && !shown.is_empty()
+            && (permissions.denies_publish(shown)
+                || permissions.denies_publish(&namespace::normalize(shown)))
     }
 
     /// Whether a mapping or service import turns a subject into one that the server acts on.
