@@ -180,7 +180,7 @@ fn split_acknowledgement(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     if !reply.starts_with(b"$JS.ACK.") {
         return None;
     }
-    let dots_before = |at: usize| reply[..at].iter().filter(|byte| **byte == b'.').count();
+    let dots_before = |at: usize| memchr_iter(b'.', &reply[..at]).count();
     let at = memchr_iter(b'@', reply).find(|at| dots_before(*at) >= DOTS)?;
     let subject = &reply[at + 1..];
     (!subject.is_empty()).then_some((&reply[..at], subject))

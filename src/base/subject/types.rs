@@ -308,7 +308,7 @@ impl From<&Name> for SharedName {
     }
 }
 
-/// Tests eight bytes a step; the last step overlaps the one before it.
+/// Tests 8 or 16 bytes a step; the last step overlaps the one before it.
 #[inline(always)]
 const fn has_space_or_control(mut bytes: &[u8]) -> bool {
     const ONES: u64 = 0x0101_0101_0101_0101;
@@ -318,19 +318,31 @@ const fn has_space_or_control(mut bytes: &[u8]) -> bool {
         let low = word & (ONES * 0x7f);
         (!(low + ONES * 0x5f) | (low + ONES)) & !word & (ONES * 0x80)
     }
-    let Some(last) = bytes.last_chunk() else {
+    /// Branch-free, so that it compiles to vector comparisons.
+    const fn is_in_block(block: &[u8; 16]) -> bool {
+        let (mut found, mut index) = (false, 0);
+        while index < block.len() {
+            found |= (block[index] <= b' ') | (block[index] == 0x7f);
+            index += 1;
+        }
+        found
+    }
+    let (Some(first), Some(last)) = (bytes.first_chunk(), bytes.last_chunk()) else {
         while let [0x21..=0x7e | 0x80.., rest @ ..] = bytes {
             bytes = rest;
         }
         return !bytes.is_empty();
     };
-    while let Some((chunk, rest)) = bytes.split_first_chunk() {
-        if marks(*chunk) != 0 {
-            return true;
+    if let Some(last) = bytes.last_chunk() {
+        while let Some((block, rest)) = bytes.split_first_chunk() {
+            if is_in_block(block) {
+                return true;
+            }
+            bytes = rest;
         }
-        bytes = rest;
+        return is_in_block(last);
     }
-    marks(*last) != 0
+    marks(*first) | marks(*last) != 0
 }
 
 #[cfg(test)]
@@ -339,7 +351,7 @@ mod tests {
 
     #[test]
     fn spaces_and_control_characters_are_rejected_at_every_offset() {
-        for len in 1..=25 {
+        for len in 1..=49 {
             for (at, byte) in (0..len).flat_map(|at| (0..=u8::MAX).map(move |byte| (at, byte))) {
                 let mut bytes = vec![b'!'; len];
                 bytes[at] = byte;

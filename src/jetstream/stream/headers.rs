@@ -39,7 +39,12 @@ pub(crate) struct PublishHeaders<'a> {
 
 impl<'a> PublishHeaders<'a> {
     /// Parses a header block in one pass.
+    #[inline]
     pub(crate) fn of(block: &'a [u8]) -> Self {
+        if block.is_empty() { Self::default() } else { Self::parse(block) }
+    }
+
+    fn parse(block: &'a [u8]) -> Self {
         let mut headers = Self::default();
         for line in headers::lines(block) {
             if let Some(operation) = line.strip_prefix(b"KV-Operation:") {

@@ -121,7 +121,9 @@ impl Stream {
         if !incoming.principal.may_be_stored() {
             return;
         }
-        strip_request_info(&mut incoming);
+        if incoming.header_len > 0 {
+            strip_request_info(&mut incoming);
+        }
         if let Some(traced) = incoming.traced {
             return self.ingest_traced(core, bus, incoming, traced.is_trace_only);
         }

@@ -354,7 +354,7 @@ pub struct Delivered {
     /// Headers and payload.
     pub body: Box<[u8]>,
     /// The publisher, if it is a client of this shard.
-    pub requester: Option<Requester>,
+    pub requester: Option<Box<Requester>>,
     /// On whose authority it was published.
     pub principal: Principal,
     /// Its trace, if it is traced.

@@ -97,7 +97,7 @@ impl World {
             reply: (!reply.is_empty()).then(|| reply.as_bytes().into()),
             header_len: 0,
             body: body.as_bytes().into(),
-            requester: Some(requester.clone()),
+            requester: Some(Box::new(requester.clone())),
             principal: crate::auth::permissions::Principal::User,
             traced: None,
         });
@@ -599,7 +599,7 @@ fn arbitrary_input_does_not_panic() {
             reply: random.bool().then(|| b"R".as_slice().into()),
             header_len: if random.u8(..10) == 0 { random.u32(..) } else { 0 },
             body: body.into(),
-            requester: random.bool().then(Requester::default),
+            requester: random.bool().then(Box::default),
             principal: crate::auth::permissions::Principal::User,
             traced: None,
         };

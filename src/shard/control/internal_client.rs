@@ -106,7 +106,9 @@ impl Engine {
             self.forward_response(&response);
         }
         if let Some(requester) = client.and_then(|slot| self.requester(slot)) {
-            inbox.iter_mut().for_each(|delivered| delivered.requester = Some(requester.clone()));
+            inbox
+                .iter_mut()
+                .for_each(|delivered| delivered.requester = Some(Box::new(requester.clone())));
         }
         self.note_deliveries(inbox);
     }

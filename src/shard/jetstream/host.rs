@@ -120,7 +120,7 @@ impl Engine {
         let ingress = if is_shared { Ingress::Shared } else { Ingress::Local };
         let client = origin.client().filter(|_| self.router.inbox.iter().any(is_request));
         let requester = client.and_then(|slot| self.requester(slot));
-        let requester = requester.map(|it| Requester { permissions: None, ..it });
+        let requester = requester.map(|it| Box::new(Requester { permissions: None, ..it }));
         for mut message in self.router.inbox.extract_if(.., |it| it.subscription >= WITH_CRLF) {
             let account = message.account;
             message.requester.clone_from(&requester);
