@@ -111,7 +111,7 @@ fn send(server: &mut Server, chunks: &[&[u8]]) -> Output {
 fn check(received: &Output, foreseen: &Prediction, stream: &str) {
     assert_eq!(received.end.is_some(), foreseen.closes, "closed: {stream}");
     assert_eq!(received.pongs(), foreseen.pongs, "responses to PING: {stream}");
-    assert_eq!(received.last_error(), foreseen.error, "the last words: {stream}");
+    assert_eq!(received.last_error(foreseen.error), foreseen.error, "final error: {stream}");
 }
 
 /// Checks that no connection or client state remains.

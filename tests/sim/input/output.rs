@@ -69,10 +69,11 @@ impl Output {
         self.ops.iter().filter(|op| error(op).is_some()).count()
     }
 
-    /// The `-ERR` that came right before the close.
-    pub fn last_error(&self) -> Option<&str> {
+    /// The `-ERR` that came right before the close. `Invalid Publish Subject` is fatal for a
+    /// control character but not for a pedantic client's wildcard, so it counts if `expected`.
+    pub fn last_error(&self, expected: Option<&str>) -> Option<&str> {
         let text = error(self.ops.last()?)?;
-        FATAL_ERRORS.contains(&text).then_some(text)
+        (FATAL_ERRORS.contains(&text) || expected == Some(text)).then_some(text)
     }
 
     /// Checks that every error is documented and that nothing follows a fatal one.
