@@ -47,7 +47,8 @@ pub use recover::{Lost, Recovered, Visitor, recover};
 pub use rollback::{Records, ReplayEvent};
 pub use segments::Span;
 use segments::{
-    CREATE, FREE, READ, RETRY_INTERVAL, Reclaimable, RecordSize, Segments, WRITE, Written,
+    CREATE, FREE, READ, REMOVE_OUTDATED, RETRY_INTERVAL, Reclaimable, RecordSize, Segments, WRITE,
+    Written,
 };
 
 /// Token indexes below this are reserved for the journal.
@@ -613,6 +614,9 @@ impl Journal {
                     // Retried when the next segment becomes reclaimable.
                     Err(_) => Freeing::Idle,
                 };
+            }
+            (REMOVE_OUTDATED, FileOutcome::Done { result }) => {
+                self.segments.on_outdated_removed(result);
             }
             (CREATE, FileOutcome::Opened { result }) => {
                 if let Err(error) = result {

@@ -422,6 +422,7 @@ impl Files<'_> {
             next: self.next,
             creating: None,
             has_rotated: false,
+            outdated_removals: 0,
             rotated_at: Time::default(),
             is_fast: false,
             failed: None,

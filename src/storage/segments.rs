@@ -23,6 +23,8 @@ pub(super) const CREATE: u32 = 1;
 pub(super) const CLEANUP: u32 = 2;
 pub(super) const FREE: u32 = 3;
 pub(super) const READ: u32 = 4;
+/// The removal of a segment that is not encrypted with the current key.
+pub(super) const REMOVE_OUTDATED: u32 = 5;
 
 /// The target number of spare segments.
 const READY: usize = 2;
@@ -229,6 +231,8 @@ pub(super) struct Segments {
     /// Oldest first.
     pub(super) full: VecDeque<Segment>,
     pub(super) ready: Vec<Segment>,
+    /// Removals of outdated segments that are in flight or have failed.
+    pub(super) outdated_removals: usize,
     /// The next file number.
     pub(super) next: u64,
     /// The segment being created.
@@ -374,7 +378,7 @@ impl Segments {
     /// Deletes a spare segment to free disk space.
     pub(super) fn remove_spare(&mut self, ops: &mut Vec<(Token, Op)>) {
         if let Some(segment) = self.ready.pop() {
-            remove(segment, ops);
+            self.remove(segment, ops);
         }
     }
 
@@ -440,17 +444,33 @@ impl Segments {
         let is_free = |it: &Segment| it.state == SegmentState::Freeing && !is_used(it.file.id());
         let (freed, live): (Vec<_>, Vec<_>) = all.partition(is_free);
         self.full = live.into();
-        let is_outdated = |segment: &Segment| segment.is_outdated;
-        if freed.iter().any(is_outdated) && !self.full.iter().any(is_outdated) {
-            tracing::info!("JetStream: everything stored is encrypted with the current key now");
-        }
         for mut segment in freed {
             if !segment.is_bad && !segment.is_outdated && self.ready.len() < READY_MAX {
                 segment.begin(Position(0));
                 self.ready.insert(0, segment);
                 continue;
             }
-            remove(segment, ops);
+            self.remove(segment, ops);
+        }
+    }
+
+    fn remove(&mut self, segment: Segment, ops: &mut Vec<(Token, Op)>) {
+        self.outdated_removals += usize::from(segment.is_outdated);
+        let removal = if segment.is_outdated { REMOVE_OUTDATED } else { CLEANUP };
+        ops.push((Token::new(CLEANUP, 0), Op::File(FileOp::Close { file: segment.file })));
+        ops.push((Token::new(removal, 0), Op::File(FileOp::Remove { path: segment.path })));
+    }
+
+    /// Reports the end of a key rotation, only once the last outdated file is gone.
+    pub(super) fn on_outdated_removed(&mut self, result: Result<(), Errno>) {
+        if let Err(error) = result {
+            tracing::warn!("Cannot remove a journal segment that lacks the current key: {error}");
+            return;
+        }
+        // A rollback reopens the journal, so the removal may predate this counter.
+        self.outdated_removals = self.outdated_removals.saturating_sub(1);
+        if self.outdated_removals == 0 && !self.full.iter().any(|segment| segment.is_outdated) {
+            tracing::info!("JetStream: everything stored is encrypted with the current key now");
         }
     }
 
@@ -509,12 +529,6 @@ pub(super) struct Located {
     pub(super) file: File,
     pub(super) bytes: std::ops::Range<u64>,
     pub(super) blocks: Vec<BlockStart>,
-}
-
-fn remove(segment: Segment, ops: &mut Vec<(Token, Op)>) {
-    let token = Token::new(CLEANUP, 0);
-    ops.push((token, Op::File(FileOp::Close { file: segment.file })));
-    ops.push((token, Op::File(FileOp::Remove { path: segment.path })));
 }
 
 /// A segment's file name. Segments are recycled, so names do not reflect journal order.
