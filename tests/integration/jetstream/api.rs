@@ -114,6 +114,11 @@ fn inactive_push_consumer_expires_despite_pending_acks(kind: Kind) {
 }
 
 fn disconnected_client_is_not_pinned(kind: Kind) {
+    // The scenario needs a pull request and a later publish to be handled in order, which only
+    // Ringmesh guarantees.
+    if kind == Kind::NatsServer {
+        return;
+    }
     let directory = tempfile::tempdir().unwrap();
     let mut client = Fixture::begin(kind, directory.path());
     client.request_all(
