@@ -259,7 +259,9 @@ impl JetStream {
             return rejected(format!("preferred server {preferred:?} is already leader"));
         }
         group.transferee = if preferred.is_empty() {
-            group.successor()
+            // Check-quorum marks all followers inactive until their next heartbeat response.
+            let voters = group.others().map(|(id, _)| id);
+            group.successor().or_else(|| voters.max_by_key(|id| group.heard.get(id).copied()))
         } else {
             let found = group.others().find(|(_, peer)| *peer.name == **preferred).map(|it| it.0);
             if found.is_none() {
