@@ -1,6 +1,7 @@
 //! Command-line parsing and validation.
 
 use crate::sys::SECOND_NS;
+use crate::uring::CONNECTIONS_MAX;
 use crate::url::ServerUrl;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::path::PathBuf;
@@ -32,6 +33,16 @@ pub(crate) enum Mode {
     Stall(StallArgs),
     /// Connect, PONG, close; several at once.
     Storm(StormArgs),
+    /// Open loop on thousands of connections that all publish and subscribe; needs io_uring.
+    Connections(ConnectionsArgs),
+    /// Open-loop requests to a queue group, each with a unique inbox; needs io_uring.
+    Service(ServiceArgs),
+    /// Open-loop publishing to a JetStream stream, until the PubAck; needs io_uring.
+    JsPublish(PublishArgs),
+    /// As js-publish, until delivery to pull workers that acknowledge; needs io_uring.
+    JsPull(PullArgs),
+    /// Open-loop gets and puts on a key-value bucket; needs io_uring.
+    Kv(KvArgs),
     /// Draw percentile curves from .hgrm files.
     Plot(PlotArgs),
 }
@@ -272,6 +283,98 @@ pub(crate) struct StormArgs {
     pub(crate) output: OutputArgs,
 }
 
+/// The options of all workloads that run on io_uring.
+#[derive(Args, Debug)]
+pub(crate) struct WorkloadArgs {
+    #[command(flatten)]
+    pub(crate) target: TargetArgs,
+    #[command(flatten)]
+    pub(crate) payload: PayloadArgs,
+    /// Operations per second over all connections: 10k, or a sweep: 1k,20k or 1k..100k (doubling)
+    /// or 1k..100k/5 (five rates)
+    #[arg(short, long, default_value = "10k", value_parser = rates)]
+    pub(crate) rate: Rates,
+    /// Length of the run of each rate; its first tenth warms up and is not recorded
+    #[arg(short, long, default_value = "5s", value_name = "TIME", value_parser = duration)]
+    pub(crate) duration: u64,
+    #[command(flatten)]
+    pub(crate) output: OutputArgs,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ConnectionsArgs {
+    #[command(flatten)]
+    pub(crate) common: WorkloadArgs,
+    /// Connections; with --subscribe-server, every second one goes there
+    #[arg(short = 'k', long, default_value = "2k", value_parser = connections)]
+    pub(crate) connections: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct ServiceArgs {
+    #[command(flatten)]
+    pub(crate) common: WorkloadArgs,
+    /// Connections that send requests
+    #[arg(short = 'k', long, default_value = "100", value_parser = connections)]
+    pub(crate) connections: u32,
+    /// Members of the queue group that responds
+    #[arg(long, default_value = "8", value_parser = connections)]
+    pub(crate) responders: u32,
+}
+
+/// The stream that a run creates, and deletes at its end.
+#[derive(Args, Debug)]
+pub(crate) struct StreamArgs {
+    /// Storage of the stream
+    #[arg(long, value_enum, default_value_t = Storage::File)]
+    pub(crate) storage: Storage,
+    /// Replicas of the stream
+    #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=5))]
+    pub(crate) replicas: u8,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Storage {
+    File,
+    Memory,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct PublishArgs {
+    #[command(flatten)]
+    pub(crate) common: WorkloadArgs,
+    #[command(flatten)]
+    pub(crate) stream: StreamArgs,
+    /// Connections that start operations
+    #[arg(short = 'k', long, default_value = "16", value_parser = connections)]
+    pub(crate) connections: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct PullArgs {
+    #[command(flatten)]
+    pub(crate) publish: PublishArgs,
+    /// Connections that pull from the one consumer
+    #[arg(long, default_value = "4", value_parser = connections)]
+    pub(crate) workers: u32,
+    /// Messages that each worker keeps requested
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
+    pub(crate) batch: u32,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct KvArgs {
+    #[command(flatten)]
+    pub(crate) publish: PublishArgs,
+    /// Keys, all of which are written before the run
+    #[arg(long, default_value_t = 1000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) keys: u32,
+    /// Share of gets; the other operations are puts
+    #[arg(long, default_value_t = 80, value_name = "PERCENT",
+          value_parser = clap::value_parser!(u8).range(0..=100))]
+    pub(crate) gets: u8,
+}
+
 #[derive(Args, Debug)]
 pub(crate) struct PlotArgs {
     /// Percentile distributions in microseconds: FILE, or LABEL=FILE
@@ -351,6 +454,11 @@ fn count(text: &str) -> Result<u64, String> {
     }
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked above")]
     Ok(number as u64)
+}
+
+fn connections(text: &str) -> Result<u32, String> {
+    let number = u32::try_from(count(text)?).ok().filter(|number| *number <= CONNECTIONS_MAX);
+    number.ok_or_else(|| format!("at most {CONNECTIONS_MAX} connections"))
 }
 
 /// Parses a number with an optional `k` or `m` suffix.
@@ -462,6 +570,8 @@ mod tests {
         check_refused("request --count 1.5", "whole number");
         check_refused("throughput --count 0", "whole number");
         check_refused("storm --at-once 0", "1..=");
+        check_refused("connections -k 17k", "at most 16000");
+        check_refused("kv --gets 101", "0..=100");
         check_refused("plot a.hgrm", "--output");
         check_refused("plot -o x.svg", "HGRM");
         check_refused("plot -o none/x.svg a.hgrm", "no directory none");

@@ -90,6 +90,31 @@ impl Client {
         self.await_response(Response::Pong)
     }
 
+    /// Waits for the next message and passes it to `take`.
+    ///
+    /// # Errors
+    /// [`Fault::Disconnected`] if none arrives within [`HANDSHAKE_NS_MAX`], or `take`'s error.
+    pub(crate) fn await_message<T>(
+        &mut self,
+        take: impl FnOnce(&Message<'_>) -> Result<T, Fault>,
+    ) -> Result<T, Fault> {
+        let deadline = sys::now_ns() + HANDSHAKE_NS_MAX;
+        loop {
+            match self.inbox.next()? {
+                Some(Event::Message(message)) => return take(&message),
+                Some(Event::Ping) => self.send_all(PONG)?,
+                Some(Event::Pong | Event::Info(_)) => {}
+                Some(Event::Error(text)) => return Err(disconnected(self.role, text)),
+                None => self.await_input(deadline)?,
+            }
+        }
+    }
+
+    /// The stream, the unparsed input and the role, for another I/O driver.
+    pub(crate) fn into_parts(self) -> (Stream, Inbox, &'static str) {
+        (self.stream, self.inbox, self.role)
+    }
+
     /// The socket, for epoll registration.
     pub(crate) fn socket(&self) -> &TcpStream {
         self.stream.socket()
@@ -213,11 +238,16 @@ impl Client {
                     return Ok(());
                 }
             }
-            let left = deadline.saturating_sub(sys::now_ns());
-            if !self.receive()? && !self.is_ready(self.stream.interest(), left)? {
-                return Err(self.disconnected("response timed out"));
-            }
+            self.await_input(deadline)?;
         }
+    }
+
+    fn await_input(&mut self, deadline: u64) -> Result<(), Fault> {
+        let left = deadline.saturating_sub(sys::now_ns());
+        if !self.receive()? && !self.is_ready(self.stream.interest(), left)? {
+            return Err(self.disconnected("response timed out"));
+        }
+        Ok(())
     }
 
     fn is_ready(&self, what: Interest, timeout_ns: u64) -> Result<bool, Fault> {

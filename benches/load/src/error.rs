@@ -14,6 +14,8 @@ pub(crate) enum Fault {
     Disconnected { role: String, why: String },
     /// The bytes are not the NATS client protocol.
     Protocol(String),
+    /// A response is an error or has the wrong content, or the server's counts differ from ours.
+    Unexpected(String),
     /// The connection or authentication failed.
     Connect { to: String, why: String },
     /// Invalid arguments.
@@ -29,7 +31,8 @@ impl Fault {
             Self::Lost { .. }
             | Self::Disordered { .. }
             | Self::Disconnected { .. }
-            | Self::Protocol(_) => 1,
+            | Self::Protocol(_)
+            | Self::Unexpected(_) => 1,
             Self::Connect { .. } | Self::Usage(_) | Self::Os { .. } => 2,
         }
     }
@@ -55,7 +58,7 @@ impl fmt::Display for Fault {
             }
             Self::Protocol(what) => write!(f, "not the NATS protocol: {what}"),
             Self::Connect { to, why } => write!(f, "cannot connect to {to}: {why}"),
-            Self::Usage(what) => f.write_str(what),
+            Self::Unexpected(what) | Self::Usage(what) => f.write_str(what),
             Self::Os { what, why } => write!(f, "{what}: {why}"),
         }
     }

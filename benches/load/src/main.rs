@@ -4,7 +4,7 @@
 //! The generator uses one thread, non-blocking sockets and epoll to keep its own overhead low. A
 //! [`client`] connects to a [`server`] over a [`stream`], optionally with [`tls`], using the codec
 //! in [`wire`]. The [`modes`] drive clients and produce a [`report`]. Raw system calls are in
-//! [`sys`].
+//! [`sys`]. Workloads with many active connections hand their clients to the [`uring`] driver.
 
 mod args;
 mod client;
@@ -18,6 +18,7 @@ mod server;
 mod stream;
 mod sys;
 mod tls;
+mod uring;
 mod url;
 mod usage;
 mod wire;
@@ -26,6 +27,7 @@ use args::{Cli, Mode, OutputArgs, PlotArgs, PrintArgs};
 use clap::Parser as _;
 use error::Fault;
 use latency::Curve;
+use modes::workloads;
 use report::Report;
 use std::fs;
 use std::io::{self, Write as _};
@@ -55,6 +57,21 @@ fn run(mode: Mode) -> Result<(), Fault> {
         Mode::Idle(args) => finish(modes::idle::run(&args)?, &args.print),
         Mode::Stall(args) => finish_with_files(modes::stall::run(&args)?, &args.output),
         Mode::Storm(args) => finish_with_files(modes::storm::run(&args)?, &args.output),
+        Mode::Connections(args) => {
+            finish_with_files(workloads::connections::run(&args)?, &args.common.output)
+        }
+        Mode::Service(args) => {
+            finish_with_files(workloads::service::run(&args)?, &args.common.output)
+        }
+        Mode::JsPublish(args) => {
+            finish_with_files(workloads::publish::run(&args)?, &args.common.output)
+        }
+        Mode::JsPull(args) => {
+            finish_with_files(workloads::pull::run(&args)?, &args.publish.common.output)
+        }
+        Mode::Kv(args) => {
+            finish_with_files(workloads::kv::run(&args)?, &args.publish.common.output)
+        }
         Mode::Plot(args) => plot(&args),
     }
 }

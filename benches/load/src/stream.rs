@@ -21,7 +21,7 @@ pub(crate) struct Stream {
 }
 
 /// The TLS state of a stream.
-struct Session {
+pub(crate) struct Session {
     connection: ClientConnection,
     /// The ciphertext read buffer.
     wire: Vec<u8>,
@@ -42,6 +42,10 @@ impl Stream {
 
     pub(crate) fn socket(&self) -> &TcpStream {
         &self.socket
+    }
+
+    pub(crate) fn into_parts(self) -> (TcpStream, Option<Session>) {
+        (self.socket, self.tls.map(|session| *session))
     }
 
     pub(crate) fn is_secure(&self) -> bool {
@@ -97,15 +101,28 @@ impl Stream {
 impl Session {
     fn receive(&mut self, socket: &TcpStream, inbox: &mut Inbox) -> io::Result<bool> {
         let len = read(socket, &mut self.wire)?;
-        let opened = self.open(len, inbox);
+        let wire = std::mem::take(&mut self.wire);
+        let opened = self.open(&wire[..len], inbox);
+        self.wire = wire;
         // Flush handshake records or an alert. A write error resurfaces on a later read.
         let _ = self.flush(socket);
         opened
     }
 
-    /// Decrypts the first `len` bytes of `wire` into the inbox. Returns whether there was output.
-    fn open(&mut self, len: usize, inbox: &mut Inbox) -> io::Result<bool> {
-        let (mut wire, mut any) = (&self.wire[..len], false);
+    /// Encrypts all of `plaintext`. The handshake must be complete.
+    pub(crate) fn seal(&mut self, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+        self.connection.set_buffer_limit(None);
+        self.connection.writer().write_all(plaintext)?;
+        let mut wire = Vec::new();
+        while self.connection.wants_write() {
+            self.connection.write_tls(&mut wire)?;
+        }
+        Ok(wire)
+    }
+
+    /// Decrypts `wire` into the inbox. Returns whether there was output.
+    pub(crate) fn open(&mut self, mut wire: &[u8], inbox: &mut Inbox) -> io::Result<bool> {
+        let mut any = false;
         // `read_tls` returns 0 after `close_notify`.
         while !wire.is_empty() && self.connection.read_tls(&mut wire)? > 0 {
             let result = self.connection.process_new_packets();

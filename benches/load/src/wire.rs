@@ -36,6 +36,20 @@ pub(crate) struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
+    pub(crate) fn subject(&self) -> &'a [u8] {
+        self.line.split(|&byte| byte == b' ').nth(1).unwrap_or_default()
+    }
+
+    /// The body without its headers.
+    pub(crate) fn payload(&self) -> &'a [u8] {
+        if !self.line.starts_with(b"HMSG") {
+            return self.body;
+        }
+        let digits = self.line.rsplit(|&byte| byte == b' ').nth(1).unwrap_or_default();
+        let headers_len = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse().ok());
+        headers_len.and_then(|len: usize| self.body.get(len..)).unwrap_or_default()
+    }
+
     /// The reply subject, if any.
     pub(crate) fn reply(&self) -> Option<&'a [u8]> {
         let words = self.line.split(|&byte| byte == b' ').filter(|word| !word.is_empty());
@@ -101,6 +115,17 @@ impl Inbox {
     pub(crate) fn filled(&mut self, len: usize) {
         self.end += len;
         assert!(self.end <= self.bytes.len(), "a read cannot fill more than the spare capacity");
+    }
+
+    /// Appends bytes that were read elsewhere.
+    pub(crate) fn extend(&mut self, mut bytes: &[u8]) {
+        while !bytes.is_empty() {
+            let spare = self.spare();
+            let (now, later) = bytes.split_at(bytes.len().min(spare.len()));
+            spare[..now.len()].copy_from_slice(now);
+            self.filled(now.len());
+            bytes = later;
+        }
     }
 
     /// Parses the next operation, or returns `None` if it is incomplete.
@@ -255,14 +280,7 @@ mod tests {
     fn parse_all(bytes: &[u8], cut: usize) -> Result<Vec<String>, String> {
         let (mut inbox, mut all) = (Inbox::with_capacity(8), Vec::new());
         for fragment in bytes.chunks(cut) {
-            let mut fragment = fragment;
-            while !fragment.is_empty() {
-                let spare = inbox.spare();
-                let (now, later) = fragment.split_at(fragment.len().min(spare.len()));
-                spare[..now.len()].copy_from_slice(now);
-                inbox.filled(now.len());
-                fragment = later;
-            }
+            inbox.extend(fragment);
             while let Some(event) = inbox.next().map_err(|fault| fault.to_string())? {
                 all.push(match event {
                     Event::Message(message) => format!(

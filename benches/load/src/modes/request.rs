@@ -118,8 +118,7 @@ impl Pair {
                 });
             }
             replies += 1;
-            let subject = message.line.split(|&byte| byte == b' ').nth(1);
-            if subject == Some(reply) { Ok(()) } else { Err(Fault::Disordered { messages: 1 }) }
+            if message.subject() == reply { Ok(()) } else { Err(Fault::Disordered { messages: 1 }) }
         })?;
         self.requester.answer_pings()?;
         match replies {

@@ -4,6 +4,7 @@
 
 mod server;
 mod tls;
+mod workloads;
 
 use server::{Server, check, check_fails, load, runs, tempfile};
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};

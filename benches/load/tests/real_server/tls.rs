@@ -89,6 +89,9 @@ fn check_every_mode(server: &Server, options: &[&str]) {
     run("fan-out --count 500 --subs 16", &[&[("delivered", 8000.0)]]);
     run("idle --connections 20 --settle 100ms --duration 100ms", &[&[("connections", 20.0)]]);
     run("storm --count 60 --at-once 8", &[&[("connections", 60.0)]]);
+    if crate::workloads::has_io_uring() {
+        run("service -k 3 --responders 2 -r 100 -d 100ms -b 60000", &[&[("completed", 10.0)]]);
+    }
     let all = [("sent", 1000.0), ("delivered", 1000.0)];
     run(
         "stall --rate 2000 --size 32768 --duration 500ms",

@@ -1,0 +1,170 @@
+//! The JetStream API, for setting up and verifying workloads.
+
+use super::{dial, unexpected, unique_token};
+use crate::args::{Storage, StreamArgs, WorkloadArgs};
+use crate::client::Client;
+use crate::error::Fault;
+use crate::modes::Bench;
+use crate::server::Server;
+use crate::sys;
+use crate::wire::{Message, encode_pub};
+use serde_json::{Value, json};
+
+/// The interval between polls of a count that has not been reached.
+const POLL_NS: u64 = 10_000_000;
+
+/// A stream of this run. Dropping it deletes the stream and its consumers.
+pub(super) struct Stream {
+    pub(super) name: String,
+    server: Server,
+    lost_after_ns: u64,
+}
+
+impl Stream {
+    /// Creates a stream from `config`, which needs only the fields that `args` does not cover.
+    ///
+    /// # Errors
+    /// [`Fault::Usage`] if the server rejects it or has no JetStream.
+    pub(super) fn create(
+        bench: &Bench,
+        args: &StreamArgs,
+        name: String,
+        mut config: Value,
+    ) -> Result<Self, Fault> {
+        config["name"] = name.as_str().into();
+        config["storage"] = args.storage.name().into();
+        config["num_replicas"] = args.replicas.into();
+        Api::dial(&bench.server)?
+            .request(&format!("STREAM.CREATE.{name}"), &config)
+            .map_err(|fault| Fault::Usage(format!("cannot create a JetStream stream: {fault}")))?;
+        Ok(Self { name, server: bench.server.clone(), lost_after_ns: bench.lost_after_ns })
+    }
+
+    /// Creates a stream with one unique subject below `subject`, which is also returned.
+    pub(super) fn create_log(
+        bench: &Bench,
+        args: &StreamArgs,
+        subject: &str,
+    ) -> Result<(Self, String), Fault> {
+        let token = unique_token();
+        let subject = format!("{subject}.{token}");
+        let config = json!({ "subjects": [subject] });
+        Ok((Self::create(bench, args, format!("LOAD_{token}"), config)?, subject))
+    }
+
+    /// A new connection. One that was kept during the run would not have answered PINGs.
+    pub(super) fn api(&self) -> Result<Api, Fault> {
+        Api::dial(&self.server)
+    }
+
+    /// Checks the stream's message count and last sequence.
+    pub(super) fn verify(&self, messages: u64, last_seq: u64) -> Result<(), Fault> {
+        let counts = [("/state/messages", messages), ("/state/last_seq", last_seq)];
+        self.await_counts(&format!("STREAM.INFO.{}", self.name), &counts)
+    }
+
+    /// Polls `endpoint` until each JSON pointer has its count.
+    ///
+    /// # Errors
+    /// [`Fault::Unexpected`] if one still differs after `--lost-after`.
+    pub(super) fn await_counts(&self, endpoint: &str, counts: &[(&str, u64)]) -> Result<(), Fault> {
+        let (mut api, deadline) = (self.api()?, sys::now_ns() + self.lost_after_ns);
+        loop {
+            let info = api.request(endpoint, &json!({}))?;
+            let found = |pointer| info.pointer(pointer).unwrap_or(&Value::Null);
+            let Some((pointer, count)) = counts.iter().find(|(it, count)| found(it) != count)
+            else {
+                return Ok(());
+            };
+            if sys::now_ns() > deadline {
+                let found = found(pointer);
+                let text = format!("{endpoint} reports {found} for {pointer}, expected {count}");
+                return Err(Fault::Unexpected(text));
+            }
+            sys::sleep_ns(POLL_NS);
+        }
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        // Best effort: the server may be the reason why the run ended.
+        if let Ok(mut api) = self.api() {
+            let _ = api.request(&format!("STREAM.DELETE.{}", self.name), &Value::Null);
+        }
+    }
+}
+
+/// A connection for blocking requests.
+pub(super) struct Api {
+    client: Client,
+    inbox: String,
+}
+
+impl Api {
+    fn dial(server: &Server) -> Result<Self, Fault> {
+        let inbox = format!("_INBOX.{}", unique_token());
+        Ok(Self { client: dial(server, "a JetStream API client", &inbox)?, inbox })
+    }
+
+    /// Sends a request to `$JS.API.<endpoint>`. A null `body` is sent as an empty payload.
+    ///
+    /// # Errors
+    /// [`Fault::Unexpected`] if the response is an error.
+    pub(super) fn request(&mut self, endpoint: &str, body: &Value) -> Result<Value, Fault> {
+        let body = if body.is_null() { String::new() } else { body.to_string() };
+        self.send(&format!("$JS.API.{endpoint}"), body.as_bytes())?;
+        self.receive()
+    }
+
+    pub(super) fn send(&mut self, subject: &str, body: &[u8]) -> Result<(), Fault> {
+        let mut out = Vec::new();
+        encode_pub(&mut out, subject.as_bytes(), Some(self.inbox.as_bytes()), body);
+        self.client.send_all(&out)
+    }
+
+    pub(super) fn receive(&mut self) -> Result<Value, Fault> {
+        self.client.await_message(parse_response)
+    }
+}
+
+fn parse_response(message: &Message<'_>) -> Result<Value, Fault> {
+    let response: Value =
+        serde_json::from_slice(message.payload()).map_err(|_| unexpected(message))?;
+    match response.get("error") {
+        Some(error) => Err(Fault::Unexpected(format!("JetStream error {error}"))),
+        None => Ok(response),
+    }
+}
+
+/// # Errors
+/// [`Fault::Unexpected`] unless the message acknowledges a publish.
+pub(super) fn check_pub_ack(message: &Message<'_>) -> Result<(), Fault> {
+    match parse_response(message)?["seq"].as_u64() {
+        Some(1..) => Ok(()),
+        Some(0) | None => Err(unexpected(message)),
+    }
+}
+
+/// "128 B, file storage, R1", for the report.
+pub(super) fn describe(common: &WorkloadArgs, stream: &StreamArgs) -> String {
+    format!("{} B, {} storage, R{}", common.payload.size, stream.storage.name(), stream.replicas)
+}
+
+/// # Errors
+/// [`Fault::Usage`] if `--subscribe-server` is set, for modes in which it would have no effect.
+pub(super) fn reject_subscribe_server(common: &WorkloadArgs) -> Result<(), Fault> {
+    match common.payload.subscribe_server {
+        Some(_) => Err(Fault::Usage("--subscribe-server: this mode has no subscribers".into())),
+        None => Ok(()),
+    }
+}
+
+impl Storage {
+    fn name(self) -> &'static str {
+        match self {
+            Self::File => "file",
+            Self::Memory => "memory",
+        }
+    }
+}

@@ -1,0 +1,157 @@
+//! Accounts for the operations of a run. It performs no I/O and reads no clock.
+//!
+//! Invariant: a run is complete only if every operation completed exactly once.
+
+use super::Outcome;
+use crate::error::Fault;
+use crate::latency::Latencies;
+use crate::modes::paced::Plan;
+use std::collections::VecDeque;
+
+pub(super) struct Ledger {
+    plan: Plan,
+    /// The oldest incomplete operation.
+    floor: u64,
+    /// Whether each started operation from `floor` on has completed.
+    window: VecDeque<bool>,
+    completed: u64,
+    latencies: Vec<Latencies>,
+    send_lag: Latencies,
+}
+
+impl Ledger {
+    pub(super) fn new(plan: Plan, kinds: usize) -> Self {
+        let (latencies, send_lag) = (vec![Latencies::new(); kinds], Latencies::new());
+        Self { plan, floor: 0, window: VecDeque::new(), completed: 0, latencies, send_lag }
+    }
+
+    /// Starts the next operation, if it is due and the window is below `in_flight_max`.
+    pub(super) fn poll_due(&mut self, now_ns: u64, in_flight_max: usize) -> Option<u64> {
+        let number = self.sent();
+        if number == self.plan.count || self.window.len() >= in_flight_max {
+            return None;
+        }
+        let lag_ns = now_ns.checked_sub(self.plan.due_ns(number))?;
+        if self.is_recorded(number) {
+            self.send_lag.record(lag_ns);
+        }
+        self.window.push_back(false);
+        Some(number)
+    }
+
+    /// Records the time since the operation was due.
+    ///
+    /// # Errors
+    /// [`Fault::Disordered`] if it has already completed or was never started.
+    pub(super) fn complete(&mut self, number: u64, kind: usize, now_ns: u64) -> Result<(), Fault> {
+        let index = number.checked_sub(self.floor).and_then(|index| usize::try_from(index).ok());
+        match index.and_then(|index| self.window.get_mut(index)) {
+            Some(done @ false) => *done = true,
+            Some(true) | None => return Err(Fault::Disordered { messages: 1 }),
+        }
+        self.completed += 1;
+        if self.is_recorded(number) {
+            self.latencies[kind].record(now_ns.saturating_sub(self.plan.due_ns(number)));
+        }
+        while self.window.front() == Some(&true) {
+            self.window.pop_front();
+            self.floor += 1;
+        }
+        Ok(())
+    }
+
+    /// # Errors
+    /// [`Fault::Lost`] if an operation is incomplete `lost_after_ns` after it was due.
+    pub(super) fn check_overdue(&self, now_ns: u64, lost_after_ns: u64) -> Result<(), Fault> {
+        if !self.is_complete() && now_ns > self.plan.due_ns(self.floor) + lost_after_ns {
+            return Err(Fault::Lost { received: self.completed, wanted: self.plan.count });
+        }
+        Ok(())
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.completed == self.plan.count
+    }
+
+    pub(super) fn completed(&self) -> u64 {
+        self.completed
+    }
+
+    pub(super) fn outcome(&self, fault: Option<Fault>) -> Outcome {
+        let (latencies, send_lag) = (self.latencies.clone(), self.send_lag.clone());
+        Outcome { sent: self.sent(), completed: self.completed, latencies, send_lag, fault }
+    }
+
+    fn sent(&self) -> u64 {
+        self.floor + self.window.len() as u64
+    }
+
+    /// The first tenth warms up.
+    fn is_recorded(&self, number: u64) -> bool {
+        number >= self.plan.count / 10
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: u64 = 1_000_000;
+
+    /// 100 operations, one per millisecond.
+    fn ledger() -> Ledger {
+        Ledger::new(Plan::new(0, 1000.0, 100 * MS), 1)
+    }
+
+    fn start_due(ledger: &mut Ledger, now_ns: u64, in_flight_max: usize) -> Vec<u64> {
+        std::iter::from_fn(|| ledger.poll_due(now_ns, in_flight_max)).collect()
+    }
+
+    #[test]
+    fn operations_start_on_schedule_without_waiting_for_responses() {
+        let mut ledger = ledger();
+        assert_eq!(start_due(&mut ledger, 2 * MS, 100), [0, 1, 2]);
+        assert_eq!(start_due(&mut ledger, 3 * MS - 1, 100), [0; 0]);
+        assert_eq!(start_due(&mut ledger, 1000 * MS, 5), [3, 4]);
+        assert_eq!(start_due(&mut ledger, 1000 * MS, 1000).last(), Some(&99));
+    }
+
+    #[test]
+    fn a_stall_counts_in_every_operation_that_was_due_during_it() {
+        let mut ledger = ledger();
+        // Nothing can be sent for 100 ms. Then each operation completes as soon as it starts.
+        while let Some(number) = ledger.poll_due(100 * MS, 1) {
+            ledger.complete(number, 0, 100 * MS).unwrap();
+        }
+        let outcome = ledger.outcome(None);
+        assert_eq!((outcome.completed, outcome.latencies[0].len()), (100, 90));
+        let median_ms = outcome.latencies[0].percentile_us(50.0) / 1e3;
+        assert!((44.0..47.0).contains(&median_ms), "{median_ms}");
+    }
+
+    #[test]
+    fn duplicate_and_unknown_completions_are_rejected() {
+        let mut ledger = ledger();
+        start_due(&mut ledger, 3 * MS, 100);
+        for number in [2, 0] {
+            ledger.complete(number, 0, 3 * MS).unwrap();
+        }
+        for number in [0, 2, 4, u64::MAX] {
+            assert!(ledger.complete(number, 0, 3 * MS).is_err(), "{number}");
+        }
+    }
+
+    #[test]
+    fn one_lost_operation_fails_the_run_while_others_complete() {
+        let mut ledger = ledger();
+        for number in start_due(&mut ledger, 100 * MS, 100) {
+            if number != 7 {
+                ledger.complete(number, 0, 100 * MS).unwrap();
+            }
+        }
+        assert!(!ledger.is_complete());
+        assert!(ledger.check_overdue(207 * MS, 200 * MS).is_ok());
+        let fault = ledger.check_overdue(208 * MS, 200 * MS).unwrap_err();
+        assert!(matches!(fault, Fault::Lost { received: 99, wanted: 100 }), "{fault}");
+    }
+}

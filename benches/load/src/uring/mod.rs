@@ -1,0 +1,234 @@
+//! An open-loop driver for many connections, on the tokio-uring runtime.
+//!
+//! A [`Workload`] encodes numbered operations and recognises their responses. The driver starts
+//! each operation at its scheduled time, whether or not earlier ones have completed, and measures
+//! latency from that time, which avoids coordinated omission. Every connection always has a read in
+//! flight, and one system call submits the I/O of all connections.
+
+mod connection;
+mod ledger;
+
+use crate::client::{Client, PONG};
+use crate::error::Fault;
+use crate::latency::Latencies;
+use crate::modes::paced::Plan;
+use crate::progress::Progress;
+use crate::sys;
+use crate::wire::{Event, Inbox, Message};
+use connection::Connection;
+use ledger::Ledger;
+use std::cell::RefCell;
+use std::rc::Rc;
+
+/// The most connections of one role. Two roles fit the kernel's largest completion queue.
+pub(crate) const CONNECTIONS_MAX: u32 = 16_000;
+const SUBMISSION_ENTRIES: u32 = 256;
+/// Operations started between two polls of the ring, so that catching up does not starve reads.
+const BURST_MAX: u64 = 128;
+/// Bounds the memory of incomplete operations. Those held back still count from their due time.
+const IN_FLIGHT_BYTES_MAX: usize = 256 << 20;
+/// An estimate of an operation's size without its payload.
+const OVERHEAD_BYTES: usize = 128;
+const READ_BYTES: usize = 16 << 10;
+
+/// Operations, numbered from 0, and their responses. Connections are identified by index.
+pub(crate) trait Workload {
+    /// The names of the histograms, if operations are of several kinds.
+    fn kinds(&self) -> &'static [&'static str] {
+        &[""]
+    }
+
+    /// The index of an operation's kind in [`kinds`](Self::kinds).
+    fn kind(&self, _number: u64) -> usize {
+        0
+    }
+
+    /// The connection that starts an operation.
+    fn sender(&self, number: u64) -> usize;
+
+    /// Appends an operation to its sender's output.
+    fn encode(&mut self, number: u64, out: &mut Vec<u8>);
+
+    /// Handles a message, and may append a response to `out`, the same connection's output. Returns
+    /// the operation that the message completes, if any.
+    ///
+    /// # Errors
+    /// If the message is an error or is not what the operation should produce.
+    fn handle(
+        &mut self,
+        connection: usize,
+        message: &Message<'_>,
+        out: &mut Vec<u8>,
+    ) -> Result<Option<u64>, Fault>;
+
+    /// Checks the server's state after `count` operations have completed. It may block.
+    ///
+    /// # Errors
+    /// If the server's counts differ.
+    fn verify(&self, _count: u64) -> Result<(), Fault> {
+        Ok(())
+    }
+}
+
+/// When operations are due, and when they count as lost.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Schedule {
+    /// Operations per second, over all connections.
+    pub(crate) rate: f64,
+    pub(crate) duration_ns: u64,
+    pub(crate) lost_after_ns: u64,
+    pub(crate) payload_bytes: usize,
+}
+
+/// The results of a run, which are partial if it has a fault.
+pub(crate) struct Outcome {
+    pub(crate) sent: u64,
+    pub(crate) completed: u64,
+    /// One histogram per kind of operation.
+    pub(crate) latencies: Vec<Latencies>,
+    /// How late operations started. If it is near the latency, the generator was the bottleneck.
+    pub(crate) send_lag: Latencies,
+    pub(crate) fault: Option<Fault>,
+}
+
+/// A ring with its tasks. Dropping it closes the connections of its run.
+pub(crate) struct Driver {
+    runtime: tokio_uring::Runtime,
+}
+
+impl Driver {
+    /// A ring with capacity for a read and a write on each of `connections`.
+    ///
+    /// # Errors
+    /// [`Fault::Usage`] if io_uring is unavailable.
+    pub(crate) fn new(connections: u32) -> Result<Self, Fault> {
+        let mut ring = tokio_uring::uring_builder();
+        ring.setup_cqsize(2 * (connections + SUBMISSION_ENTRIES));
+        let mut builder = tokio_uring::builder();
+        builder.entries(SUBMISSION_ENTRIES).uring_builder(&ring);
+        let runtime = tokio_uring::Runtime::new(&builder).map_err(|error| {
+            Fault::Usage(format!(
+                "this mode needs io_uring, which is unavailable: {error}. Check the seccomp \
+                 profile, the sysctl kernel.io_uring_disabled and the locked-memory limit, or use \
+                 the modes latency, request and throughput, which need only epoll"
+            ))
+        })?;
+        Ok(Self { runtime })
+    }
+
+    /// Runs `workload` on `clients` until every operation has completed or one has failed.
+    ///
+    /// # Errors
+    /// If a socket cannot be handed to the ring. Failures of the server are in the [`Outcome`].
+    pub(crate) fn run(
+        &self,
+        workload: Rc<RefCell<dyn Workload>>,
+        clients: Vec<Client>,
+        schedule: Schedule,
+        progress: &Progress,
+    ) -> Result<Outcome, Fault> {
+        let adopted: Result<Vec<_>, _> = clients.into_iter().map(Connection::adopt).collect();
+        let (connections, inboxes): (Vec<_>, Vec<_>) = adopted?.into_iter().unzip();
+        let kinds = workload.borrow().kinds().len();
+        let ledger = RefCell::new(Ledger::new(Plan::new(0, 1.0, 0), kinds));
+        let run = Rc::new(Run { workload, connections, ledger, fault: RefCell::new(None) });
+        self.runtime.block_on(async {
+            for (index, inbox) in inboxes.into_iter().enumerate() {
+                let run = Rc::clone(&run);
+                tokio_uring::spawn(async move {
+                    let Err(fault) = run.receive(index, inbox).await;
+                    run.fault.borrow_mut().get_or_insert(fault);
+                });
+            }
+            // Tasks run in order, so all reads are in flight before the schedule starts.
+            let _ = tokio_uring::spawn(poll_ring()).await;
+            let plan = Plan::new(sys::now_ns(), schedule.rate, schedule.duration_ns);
+            run.ledger.replace(Ledger::new(plan, kinds));
+            let fault = run.pace(schedule, progress).await.err();
+            Ok(run.ledger.borrow().outcome(fault))
+        })
+    }
+}
+
+/// The state that the tasks of a run share. No borrow is held across an `await`.
+struct Run {
+    workload: Rc<RefCell<dyn Workload>>,
+    connections: Vec<Rc<Connection>>,
+    ledger: RefCell<Ledger>,
+    /// The first failure of a receiving task.
+    fault: RefCell<Option<Fault>>,
+}
+
+impl Run {
+    /// Starts operations when they are due. It spins, because tokio's timers have a resolution of a
+    /// millisecond, which would be added to the latencies.
+    async fn pace(&self, schedule: Schedule, progress: &Progress) -> Result<(), Fault> {
+        let in_flight_max = IN_FLIGHT_BYTES_MAX / (schedule.payload_bytes + OVERHEAD_BYTES);
+        while !self.ledger.borrow().is_complete() {
+            self.start_due(in_flight_max);
+            poll_ring().await?;
+            self.fault.take().map_or(Ok(()), Err)?;
+            let ledger = self.ledger.borrow();
+            ledger.check_overdue(sys::now_ns(), schedule.lost_after_ns)?;
+            progress.set(ledger.completed());
+        }
+        // The last acknowledgements must reach the server before its counts are verified.
+        let deadline = sys::now_ns() + schedule.lost_after_ns;
+        while self.connections.iter().any(|it| it.is_writing()) && sys::now_ns() < deadline {
+            poll_ring().await?;
+        }
+        self.fault.take().map_or(Ok(()), Err)
+    }
+
+    fn start_due(&self, in_flight_max: usize) {
+        let (mut ledger, mut workload) = (self.ledger.borrow_mut(), self.workload.borrow_mut());
+        let now_ns = sys::now_ns();
+        for _ in 0..BURST_MAX {
+            let Some(number) = ledger.poll_due(now_ns, in_flight_max) else { break };
+            let connection = &self.connections[workload.sender(number)];
+            connection.send(|out| workload.encode(number, out));
+        }
+    }
+
+    async fn receive(
+        &self,
+        index: usize,
+        mut inbox: Inbox,
+    ) -> Result<std::convert::Infallible, Fault> {
+        let connection = &self.connections[index];
+        let mut buffer = Vec::with_capacity(READ_BYTES);
+        loop {
+            connection.send(|out| self.handle_input(index, &mut inbox, out))?;
+            buffer = connection.receive(buffer, &mut inbox).await?;
+        }
+    }
+
+    fn handle_input(
+        &self,
+        index: usize,
+        inbox: &mut Inbox,
+        out: &mut Vec<u8>,
+    ) -> Result<(), Fault> {
+        let (mut ledger, mut workload) = (self.ledger.borrow_mut(), self.workload.borrow_mut());
+        let now_ns = sys::now_ns();
+        while let Some(event) = inbox.next()? {
+            match event {
+                Event::Message(message) => {
+                    if let Some(number) = workload.handle(index, &message, out)? {
+                        ledger.complete(number, workload.kind(number), now_ns)?;
+                    }
+                }
+                Event::Ping => out.extend_from_slice(PONG),
+                Event::Pong | Event::Info(_) => {}
+                Event::Error(text) => return Err(self.connections[index].disconnected(text)),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Yields until the runtime has submitted the queued I/O and reaped its completions. A plain yield
+/// would not do, because tokio-uring submits only when the thread is about to park.
+async fn poll_ring() -> Result<(), Fault> {
+    tokio_uring::no_op().await.map_err(|why| Fault::os("io_uring")(why))
+}
