@@ -73,7 +73,7 @@ fn idle_connections_and_storms_are_counted() {
 fn slow_consumer_disconnect_is_detected() {
     let directory = tempfile();
     let config = directory.join("pending.conf");
-    std::fs::write(&config, "max_pending: 1MB\nmax_payload: 64KB\n").unwrap();
+    std::fs::write(&config, "max_pending: 16MB\nmax_payload: 64KB\n").unwrap();
     let Some(server) = Server::start(&["-c", config.to_str().unwrap()]) else { return };
     let line = ["stall", "--rate", "2000", "--size", "32768", "--duration", "500ms"];
     let found = runs(&server, &line);

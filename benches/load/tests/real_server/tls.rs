@@ -64,7 +64,8 @@ fn secure(server: &Server) -> String {
     server.url.replace("nats://", "tls://")
 }
 
-/// Runs every mode with `options`. The server's `max_pending` must be at most 1 MB.
+/// Runs every mode with `options`. The server's `max_pending` must be 16 MB: more than a throughput
+/// run sends, so that a subscriber that is descheduled survives, and half of what `stall` sends.
 #[track_caller]
 fn check_every_mode(server: &Server, options: &[&str]) {
     let run = |line: &str, counts: &[&[(&str, f64)]]| {
@@ -102,7 +103,7 @@ fn check_every_mode(server: &Server, options: &[&str]) {
 #[test]
 fn every_mode_runs_after_an_upgrade_to_tls() {
     let authority = Authority::new();
-    let Some(server) = authority.server("127.0.0.1", "", "max_pending: 1MB, max_payload: 64KB")
+    let Some(server) = authority.server("127.0.0.1", "", "max_pending: 16MB, max_payload: 64KB")
     else {
         return;
     };
@@ -113,7 +114,7 @@ fn every_mode_runs_after_an_upgrade_to_tls() {
 fn every_mode_runs_with_handshake_first_and_mutual_tls() {
     let authority = Authority::new();
     let tls = "verify: true, handshake_first: true";
-    let Some(server) = authority.server("127.0.0.1", tls, "max_pending: 1MB, max_payload: 64KB")
+    let Some(server) = authority.server("127.0.0.1", tls, "max_pending: 16MB, max_payload: 64KB")
     else {
         return;
     };
