@@ -5,6 +5,8 @@ use std::ops::Deref;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use crate::Extent;
+
 /// A contiguous range of bytes to send.
 #[derive(Clone)]
 pub enum Segment {
@@ -15,7 +17,7 @@ pub enum Segment {
     /// A range of a reference-counted block, which may be shared across threads.
     Shared {
         /// The block.
-        block: Arc<Vec<u8>>,
+        block: Arc<Block>,
         /// The first byte of the part.
         start: u32,
         /// One past the last byte of the part.
@@ -57,6 +59,54 @@ impl fmt::Debug for Segment {
     }
 }
 
+/// The memory of [shared](Segment::Shared) segments.
+#[derive(Debug)]
+pub enum Block {
+    /// Ordinary memory.
+    Heap(Vec<u8>),
+    /// Memory of a [`RegisteredPool`](crate::RegisteredPool).
+    Registered(Extent),
+}
+
+impl Block {
+    /// The allocated size in bytes.
+    #[must_use]
+    pub const fn capacity(&self) -> usize {
+        match self {
+            Self::Heap(bytes) => bytes.capacity(),
+            Self::Registered(extent) => extent.capacity(),
+        }
+    }
+
+    /// Whether it holds memory of a pool.
+    #[must_use]
+    pub const fn is_registered(&self) -> bool {
+        matches!(self, Self::Registered(_))
+    }
+
+    /// Appends bytes.
+    ///
+    /// # Panics
+    /// If they exceed the capacity of a registered block.
+    pub fn extend_from_slice(&mut self, bytes: &[u8]) {
+        match self {
+            Self::Heap(heap) => heap.extend_from_slice(bytes),
+            Self::Registered(extent) => extent.extend_from_slice(bytes),
+        }
+    }
+}
+
+impl Deref for Block {
+    type Target = [u8];
+
+    fn deref(&self) -> &[u8] {
+        match self {
+            Self::Heap(bytes) => bytes,
+            Self::Registered(extent) => extent,
+        }
+    }
+}
+
 /// The segments of one vectored send, with the progress of earlier short writes.
 ///
 /// Invariant: `sent <= len`.
@@ -91,7 +141,7 @@ impl Batch {
     }
 
     /// The bytes still to be sent, slice by slice.
-    pub fn slices(&self) -> impl Iterator<Item = &[u8]> {
+    pub fn slices(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let mut skip = self.sent;
         self.segments.iter().filter_map(move |segment| {
             let bytes = segment.as_slice();

@@ -25,6 +25,7 @@ pub mod epoll;
 pub mod file;
 mod heap;
 mod quota;
+mod registered;
 mod send_buffer;
 #[cfg(feature = "sim")]
 pub mod sim;
@@ -39,12 +40,13 @@ use std::ops::{Add, Sub};
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::time::Duration;
 
-pub use block::{Batch, Lease, Segment};
+pub use block::{Batch, Block, Lease, Segment};
 pub use busy_poll::BusyPoll;
 pub use doorbell::Doorbell;
 pub use file::{File, FileOp, FileOutcome, OwnedFile};
 pub use heap::Heap;
 pub use quota::cpu_quota;
+pub use registered::{AllocateError, Extent, PoolState, PoolUsage, RegisteredPool};
 
 /// Maximum bytes per completion of [`Op::Receive`].
 pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
@@ -82,6 +84,11 @@ pub trait Ring {
     /// The ring's cumulative counters.
     fn counters(&self) -> Counters;
 
+    /// The ring's pool. Zero-copy sends and file writes from its memory use a fixed buffer.
+    fn registered_pool(&self) -> RegisteredPool {
+        RegisteredPool::default()
+    }
+
     /// A handle with which other threads wake this ring.
     fn doorbell(&self) -> Doorbell;
 
@@ -100,6 +107,22 @@ pub struct Counters {
     pub spin_backoffs: u64,
     /// System calls made to submit, poll or wait.
     pub enters: u64,
+    /// [`SendMode::ZeroCopy`] sends submitted from the fixed buffer.
+    pub fixed_sends: u64,
+    /// [`SendMode::ZeroCopy`] sends submitted from ordinary memory.
+    pub fallback_sends: u64,
+    /// File writes submitted from the fixed buffer.
+    pub fixed_writes: u64,
+}
+
+impl Counters {
+    const fn count_zero_copy(&mut self, is_fixed: bool) {
+        if is_fixed {
+            self.fixed_sends += 1;
+        } else {
+            self.fallback_sends += 1;
+        }
+    }
 }
 
 /// Nanoseconds since the Unix epoch, from a clock that never goes backwards.
@@ -254,8 +277,8 @@ pub enum Op {
     /// usually with [`Errno::CANCELLED`].
     CancelConnect,
     /// Shuts the socket down. With [`Direction::Both`], a pending receive ends with
-    /// [`EndReason::Eof`] or an error, a pending send fails, and a wait for writability ends. Has
-    /// no completion.
+    /// [`EndReason::Eof`] or an error, a pending send fails, and a wait for writability ends. If a
+    /// zero-copy send still awaits its acknowledgement, the connection is reset. Has no completion.
     Shutdown {
         /// A connected socket.
         socket: Socket,
@@ -298,7 +321,8 @@ pub enum SendMode {
     /// Waits until at least one byte is written.
     Wait,
     /// Like `Wait`, but zero-copy where possible. [`Outcome::Sent`] is delivered once the kernel
-    /// releases the buffers.
+    /// releases the buffers. A batch that is mostly in the ring's [`RegisteredPool`] is sent from
+    /// the fixed buffer, which spares pinning its pages.
     ZeroCopy,
 }
 

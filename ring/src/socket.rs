@@ -121,6 +121,16 @@ pub(crate) fn shutdown(socket: Socket, how: Direction) {
     let _ = borrow(socket).shutdown(how);
 }
 
+/// Resets the connection and purges its queues, but keeps the descriptor open.
+pub(crate) fn reset(socket: Socket) {
+    // SAFETY: all zeros is a valid value of this plain structure. Its family is `AF_UNSPEC`.
+    let nowhere: libc::sockaddr = unsafe { mem::zeroed() };
+    #[expect(clippy::cast_possible_truncation, reason = "16 bytes")]
+    let len = size_of::<libc::sockaddr>() as libc::socklen_t;
+    // SAFETY: the address is valid for `len` bytes and outlives the call, which does not block.
+    unsafe { libc::connect(socket.0, &raw const nowhere, len) };
+}
+
 /// Takes `SO_ERROR`, the result of a non-blocking connect.
 pub(crate) fn take_error(socket: Socket) -> Result<(), Errno> {
     match borrow(socket).take_error() {

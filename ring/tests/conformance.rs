@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use support::files::*;
 use support::harness::{Harness, Seen, accept_end, own, pattern};
+use support::registered::*;
 use support::{Peer, Reading, World};
 
 /// Makes each function below a test of each ring.
@@ -68,11 +69,15 @@ suite! {
     zero_copy_send_reports_fallback
     blocked_zero_copy_send_resumes
     blocked_zero_copy_send_fails_on_shutdown
+    registered_blocks_arrive_between_their_control_lines
+    a_registered_block_is_not_reused_during_its_send
+    shutdown_ends_a_send_that_the_peer_never_acknowledges
     an_empty_batch_is_sent_at_once
     tokens_come_back_unchanged
     the_clock_does_not_go_backwards
     new_file_is_zero_filled
     bytes_that_were_written_are_read
+    registered_pages_are_written_from_the_fixed_buffer
     direct_io_requires_whole_pages
     concurrent_writes_all_complete
     files_are_created_replaced_and_removed
@@ -665,7 +670,7 @@ fn a_batch_of_many_segments_arrives_byte_for_byte<W: World>(mut harness: Harness
 /// A batch of segments of every kind and of all sizes, and what is in it.
 fn mixed_batch() -> (Batch, Vec<u8>) {
     static FIXED: &[u8] = b"MSG a.subject 1 5\r\n";
-    let block = Arc::new(pattern(1 << 20));
+    let block = Arc::new(ring::Block::Heap(pattern(1 << 20)));
     let mut segments = vec![
         Segment::Shared { block: Arc::clone(&block), start: 0, end: 1 << 20 },
         Segment::Static(b""),

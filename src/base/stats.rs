@@ -98,10 +98,20 @@ counters! {
     sends,
     /// Short writes.
     short_sends,
-    /// Zero-copy sends.
+    /// Zero-copy sends submitted.
     zero_copy_sends,
     /// Zero-copy sends that the kernel copied after all.
     zero_copy_copied,
+    /// Zero-copy sends from the registered pool.
+    fixed_buffer_sends,
+    /// Zero-copy sends from ordinary memory.
+    fallback_sends,
+    /// Journal writes from the registered pool.
+    fixed_buffer_writes,
+    /// Payloads put in ordinary memory because the registered pool was exhausted.
+    registered_pool_misses,
+    /// Payloads of slow connections that were moved out of the exhausted registered pool.
+    registered_pool_evictions,
     /// Receives rearmed after ending without an error.
     receive_rearms,
     /// Receives that ended because all provided buffers were taken (ENOBUFS).

@@ -4,6 +4,8 @@
 
 use std::sync::Arc;
 
+use ring::Block;
+
 /// The largest incomplete message, control line included, that is kept in the input buffer. A
 /// larger one is assembled in a shared block and sent from there without another copy.
 pub const INLINE_MESSAGE_MAX: usize = 8 << 10;
@@ -24,7 +26,7 @@ pub struct PartialPayload {
     /// Its control line.
     pub line: Vec<u8>,
     /// The headers, payload and CRLF received so far; `None` between messages.
-    pub body: Option<Arc<Vec<u8>>>,
+    pub body: Option<Arc<Block>>,
     /// The length of the complete body.
     pub len: usize,
 }

@@ -222,6 +222,13 @@ impl JetStream {
         }
     }
 
+    /// Lets the journal write from the ring's registered pool.
+    pub fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+        if let Some(journal) = &mut self.core.journal {
+            journal.set_registered_pool(pool.clone());
+        }
+    }
+
     /// Appends the file operations to submit in this turn.
     pub fn take_ops(&mut self, now: Time, ops: &mut Vec<(Token, Op)>) {
         if let Some(journal) = &mut self.core.journal {

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::fs;
 
 use ring::epoll::Epoll;
-use ring::{BusyPoll, uring};
+use ring::{BusyPoll, PoolState, RegisteredPool, uring};
 use rustix::process::{Resource, getrlimit};
 use rustix::system::uname;
 
@@ -36,6 +36,8 @@ struct Machine {
     is_filtered: bool,
     /// Bytes of memory that may be locked; `None` without a limit.
     locked_bytes_max: Option<u64>,
+    /// The result of registering the buffer pool of a server with one shard.
+    pool: PoolState,
     /// Files that may be open; `None` without a limit.
     descriptors_max: Option<u64>,
     cpus: usize,
@@ -58,12 +60,16 @@ impl Machine {
         let status = read("/proc/self/status").unwrap_or_default();
         let io_uring = uring::probe().map_err(|error| error.to_string());
         let epoll = || Epoll::new(BusyPoll::Off).err().map(|error| error.to_string());
+        // The server does not raise this limit, unlike that of open files.
+        let locked_bytes_max = getrlimit(Resource::Memlock).current;
+        let pool = uring::probe_pool(RegisteredPool::size_for(locked_bytes_max, 1));
         Self {
             kernel: uname().release().to_string_lossy().into_owned(),
             failure: if io_uring.is_ok() { None } else { epoll() },
             io_uring,
             is_filtered: status.lines().any(|line| line.starts_with("Seccomp:\t2")),
-            locked_bytes_max: getrlimit(Resource::Memlock).maximum,
+            locked_bytes_max,
+            pool: pool.unwrap_or_default(),
             descriptors_max: getrlimit(Resource::Nofile).maximum,
             cpus: std::thread::available_parallelism().map_or(1, usize::from),
             quota: ring::cpu_quota(),
@@ -71,11 +77,12 @@ impl Machine {
         }
     }
 
-    fn findings(&self) -> [Finding; 6] {
+    fn findings(&self) -> [Finding; 7] {
         [
             self.sockets(),
             self.filter(),
             self.locked_memory(),
+            self.registered_buffers(),
             self.descriptors(),
             self.cpu_time(),
             self.frequency(),
@@ -116,12 +123,34 @@ impl Machine {
                      and large messages are copied when they are sent.",
                     bytes >> 10
                 ),
-                "Set LimitMEMLOCK=infinity, or --ulimit memlock=-1.",
+                RAISE_MEMLOCK,
             ),
             Some(bytes) => {
                 ok(format!("{} MiB of memory may be locked, which is enough.", bytes >> 20))
             }
             None => ok("Any amount of memory may be locked.".to_owned()),
+        }
+    }
+
+    fn registered_buffers(&self) -> Finding {
+        let unused = |reason: &str, remedy| {
+            let cost = "Large messages are sent from ordinary memory, for a little more CPU time";
+            warning(format!("Registered buffers are not used: {reason}. {cost}."), remedy)
+        };
+        match self.pool {
+            PoolState::Registered | PoolState::Idle => ok(format!(
+                "Registered buffers work: a server with one shard has a pool of {} KiB. \
+                 registered_buffers in /varz counts its zero-copy, copied and fallback sends.",
+                RegisteredPool::size_for(self.locked_bytes_max, 1) >> 10
+            )),
+            PoolState::Unsupported => unused(
+                "they need io_uring and Linux 6.15",
+                "Upgrade the kernel, and allow io_uring.",
+            ),
+            PoolState::LimitTooLow => unused("the locked memory limit is too low", RAISE_MEMLOCK),
+            PoolState::Refused => {
+                unused("this user's processes have locked too much memory", RAISE_MEMLOCK)
+            }
         }
     }
 
@@ -180,6 +209,7 @@ fn warning(text: String, remedy: &str) -> Finding {
     Finding { text, remedy: format!(" Remedy: {remedy}") }
 }
 
+const RAISE_MEMLOCK: &str = "Set LimitMEMLOCK=infinity, or --ulimit memlock=-1.";
 /// Enough for several rings and some zero-copy sends.
 const LOCKED_BYTES_ENOUGH: u64 = 8 << 20;
 /// The default `max_connections`.
@@ -196,6 +226,7 @@ mod tests {
             failure: None,
             is_filtered: false,
             locked_bytes_max: None,
+            pool: PoolState::Registered,
             descriptors_max: Some(1 << 20),
             cpus: 4,
             quota: None,
@@ -220,6 +251,9 @@ mod tests {
         let docker = Machine { io_uring: forbidden, is_filtered: true, ..good() };
         check(&docker, &["epoll serves", "seccomp filter"]);
         check(&Machine { locked_bytes_max: Some(64 << 10), ..good() }, &["64 KiB"]);
+        check(&Machine { pool: PoolState::Unsupported, ..good() }, &["Linux 6.15"]);
+        check(&Machine { pool: PoolState::LimitTooLow, ..good() }, &["limit is too low"]);
+        check(&Machine { pool: PoolState::Refused, ..good() }, &["locked too much"]);
         check(&Machine { descriptors_max: Some(1024), ..good() }, &["1024 files"]);
         check(&Machine { quota: Some(0.5), ..good() }, &["0.5 CPUs"]);
         check(&Machine { cpus: 1, ..good() }, &["one CPU"]);

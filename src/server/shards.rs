@@ -7,7 +7,8 @@ use std::thread::{self, JoinHandle};
 
 use ring::epoll::Epoll;
 use ring::uring::{Uring, UringOptions};
-use ring::{BusyPoll, Doorbell, OwnedSocket, Ring, socket};
+use ring::{BusyPoll, Doorbell, OwnedSocket, RegisteredPool, Ring, socket};
+use rustix::process::{Resource, getrlimit};
 use tokio::sync::mpsc::UnboundedSender;
 
 use crate::config::{self, Options};
@@ -192,7 +193,8 @@ fn open_ring(
     shard_events: UnboundedSender<ShardEvent>,
 ) {
     if !start.io.is_epoll {
-        match Uring::new(UringOptions { busy_poll: start.busy_poll }) {
+        let pool_bytes = RegisteredPool::size_for(getrlimit(Resource::Memlock).current, shards);
+        match Uring::with_pool(UringOptions { busy_poll: start.busy_poll }, pool_bytes) {
             Ok(ring) => return run_shard(start, ring, mail, listeners, shards, shard_events),
             // The probe succeeded, but the locked memory limit may not cover all rings.
             Err(error) if start.io.may_fall_back => {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use memchr::memchr;
-use ring::{OwnedSocket, Token};
+use ring::{Block, OwnedSocket, Token};
 
 use crate::auth::Identity;
 use crate::base::close::{CloseReason, ErrorText};
@@ -168,7 +168,7 @@ impl Engine {
         &mut self,
         slot: ConnSlot,
         line: &[u8],
-        body: &Arc<Vec<u8>>,
+        body: &Arc<Block>,
     ) -> Result<(), Disconnect> {
         if let Some(dialect) = Dialect::of(&self.sessions, slot) {
             return read_assembled(self, slot, dialect, line, body, |engine, frame| {

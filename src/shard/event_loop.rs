@@ -43,7 +43,8 @@ struct Acceptor {
 impl<R: Ring> Shard<R> {
     /// A shard without a listener.
     #[must_use]
-    pub fn new(ring: R, engine: Engine) -> Self {
+    pub fn new(ring: R, mut engine: Engine) -> Self {
+        engine.set_registered_pool(ring.registered_pool());
         let done = Vec::with_capacity(COMPLETIONS_CAPACITY);
         Self { ring, engine, done, acceptors: Vec::new(), pushed: false }
     }

@@ -37,7 +37,7 @@ use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 use std::time::Duration;
 
-use ring::{Completion, Op, Outcome, Time, Token};
+use ring::{Completion, Op, Outcome, RegisteredPool, Time, Token};
 
 use crate::base::ids::AccountId;
 use crate::base::report::{ConnectionReport, MessageTrace};
@@ -321,6 +321,15 @@ impl Engine {
         self.counters.sleeps = ring.sleeps;
         self.counters.spin_backoffs = ring.spin_backoffs;
         self.counters.enters = ring.enters;
+        self.counters.fixed_buffer_sends = ring.fixed_sends;
+        self.counters.fallback_sends = ring.fallback_sends;
+        self.counters.fixed_buffer_writes = ring.fixed_writes;
+    }
+
+    /// Uses the ring's pool for large payloads and journal blocks.
+    fn set_registered_pool(&mut self, pool: RegisteredPool) {
+        self.jetstream_host.set_registered_pool(&pool);
+        self.links.pool.registered.set_pool(pool);
     }
 
     /// Counts an accept error.

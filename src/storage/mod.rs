@@ -32,7 +32,7 @@ use std::fmt;
 use std::path::PathBuf;
 
 use ring::file::{Access, Disk, Durable, Pages};
-use ring::{Errno, FileOp, FileOutcome, Op, Time, Token};
+use ring::{Errno, FileOp, FileOutcome, Op, RegisteredPool, Time, Token};
 
 use crate::base::fields::Fields;
 use block::{BlockHeader, HEADER, RECORD_HEADER};
@@ -58,6 +58,8 @@ pub const TOKENS: u32 = 16;
 const WRITES_MAX: usize = 2;
 /// The size at which a block is closed.
 const BLOCK_BYTES: usize = 1 << 20;
+/// The smallest block that is written from the registered pool.
+const REGISTERED_BYTES_MIN: usize = 64 << 10;
 /// A Raft entry larger than this is split across blocks.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// The write buffer size above which messages are rejected.
@@ -192,6 +194,8 @@ pub struct Journal {
     cache: Cache,
     cipher: Cipher,
     now: Time,
+    /// The memory of large writes.
+    registered: RegisteredPool,
     /// Reusable block buffers.
     spare: Vec<Pages>,
     spare_buffers: Vec<Vec<u8>>,
@@ -698,8 +702,7 @@ impl Journal {
         };
         self.next_block += 1;
         self.buffered_bytes -= bytes.len() - HEADER;
-        let mut pages = self.spare.pop().unwrap_or_default();
-        pages.clear();
+        let mut pages = self.write_buffer(length);
         pages.extend_from_slice(&bytes);
         if let Err(error) = self.cipher.seal(header.number, &mut pages) {
             tracing::error!("Cannot encrypt a journal block: {error}");
@@ -724,6 +727,23 @@ impl Journal {
         });
         ops.push(write(header.number, target, pages, self.durability));
         Some(())
+    }
+
+    /// Writes large blocks from `pool`, which belongs to the ring that runs the operations.
+    pub fn set_registered_pool(&mut self, pool: RegisteredPool) {
+        self.registered = pool;
+    }
+
+    /// An empty buffer for a block of `len` bytes.
+    fn write_buffer(&mut self, len: usize) -> Pages {
+        if len >= REGISTERED_BYTES_MIN
+            && let Ok(extent) = self.registered.allocate(len)
+        {
+            return extent.into();
+        }
+        let mut pages = self.spare.pop().unwrap_or_default();
+        pages.clear();
+        pages
     }
 
     /// Caches a written block. A small one is copied, so that it does not pin a large buffer.
@@ -785,6 +805,7 @@ impl Journal {
         early.extract_if(.., |at| *at <= last).for_each(|at| self.mark_obsolete(at));
         self.obsolete_unsynced = early;
         if let State::Written(pages) = state
+            && !pages.is_registered()
             && pages.capacity() <= 2 * BLOCK_BYTES
         {
             self.spare.push(pages);

@@ -125,6 +125,7 @@ pub fn recover(
         cache: Cache::default(),
         cipher,
         now: Time::ZERO,
+        registered: ring::RegisteredPool::default(),
         spare: Vec::new(),
         spare_buffers: Vec::new(),
     };

@@ -301,6 +301,7 @@ impl Server {
             assert_eq!(report.connections_open, 0, "connections are open");
             assert_eq!(report.subscriptions_open, 0, "subscriptions are left");
             assert_eq!(report.pending_bytes, 0, "bytes are queued");
+            assert_eq!(report.registered_pool.used, 0, "registered buffers are held");
             assert_eq!(report.paused_publishers, 0, "publishers are held");
             check_accounts(&report);
         }

@@ -125,6 +125,7 @@ impl Epoll {
         let (bytes, error) = self.send(socket, &batch);
         let is_complete = bytes == batch.remaining();
         let copied = mode == SendMode::ZeroCopy;
+        self.counters.fallback_sends += u64::from(copied);
         if mode == SendMode::Try && is_complete && error.is_none() {
             let outcome = Outcome::Sent { batch, bytes, error, copied, timely: true };
             return self.early.push(Completion { token, outcome });

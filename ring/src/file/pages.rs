@@ -2,18 +2,36 @@
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
+use std::slice;
+
+use crate::Extent;
 
 /// The alignment and size unit of direct I/O.
 pub const PAGE: usize = 4096;
 
 /// A growable, page-aligned byte buffer.
 ///
-/// Invariant: `len` does not exceed the size of `pages`. Shrinking keeps the pages, so a reused
+/// One made from an [`Extent`] is written from the fixed buffer of its ring, until it outgrows the
+/// extent.
+///
+/// Invariant: `len` does not exceed the size of the memory. Shrinking keeps the memory, so a reused
 /// buffer needs no zeroing.
 #[derive(Default)]
 pub struct Pages {
-    pages: Vec<Page>,
+    memory: Memory,
     len: usize,
+}
+
+enum Memory {
+    Heap(Vec<Page>),
+    /// Its length is its capacity.
+    Registered(Extent),
+}
+
+impl Default for Memory {
+    fn default() -> Self {
+        Self::Heap(Vec::new())
+    }
 }
 
 #[derive(Clone)]
@@ -24,7 +42,7 @@ impl Pages {
     /// Returns pages with `len` zeros.
     #[must_use]
     pub fn zeroed(len: usize) -> Self {
-        Self { pages: vec![Page([0; PAGE]); len.div_ceil(PAGE)], len }
+        Self { memory: Memory::Heap(vec![Page([0; PAGE]); len.div_ceil(PAGE)]), len }
     }
 
     /// Appends bytes.
@@ -54,14 +72,27 @@ impl Pages {
     /// The allocated size in bytes.
     #[must_use]
     pub const fn capacity(&self) -> usize {
-        self.pages.capacity() * PAGE
+        match &self.memory {
+            Memory::Heap(pages) => pages.capacity() * PAGE,
+            Memory::Registered(extent) => extent.capacity(),
+        }
+    }
+
+    /// Whether it holds memory of a pool, and so should be dropped rather than kept for reuse.
+    #[must_use]
+    pub const fn is_registered(&self) -> bool {
+        matches!(self.memory, Memory::Registered(_))
     }
 
     /// Sets the length without zeroing. New bytes may hold stale data from earlier use.
     pub fn grow(&mut self, len: usize) {
-        let pages = len.div_ceil(PAGE);
-        if pages > self.pages.len() {
-            self.pages.resize(pages, Page([0; PAGE]));
+        if self.is_registered() && len > self.capacity() {
+            *self = Self::from(&self[..]);
+        }
+        if let Memory::Heap(pages) = &mut self.memory
+            && len.div_ceil(PAGE) > pages.len()
+        {
+            pages.resize(len.div_ceil(PAGE), Page([0; PAGE]));
         }
         self.len = len;
     }
@@ -71,15 +102,33 @@ impl Deref for Pages {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
-        // SAFETY: the pages are contiguous and initialised, and hold at least `len` bytes.
-        unsafe { std::slice::from_raw_parts(self.pages.as_ptr().cast(), self.len) }
+        match &self.memory {
+            // SAFETY: the pages are contiguous and initialised, and hold at least `len` bytes.
+            Memory::Heap(pages) => unsafe {
+                slice::from_raw_parts(pages.as_ptr().cast(), self.len)
+            },
+            Memory::Registered(extent) => &extent[..self.len],
+        }
     }
 }
 
 impl DerefMut for Pages {
     fn deref_mut(&mut self) -> &mut [u8] {
-        // SAFETY: as above, and borrowed for writing as a whole.
-        unsafe { std::slice::from_raw_parts_mut(self.pages.as_mut_ptr().cast(), self.len) }
+        match &mut self.memory {
+            // SAFETY: as above, and borrowed for writing as a whole.
+            Memory::Heap(pages) => unsafe {
+                slice::from_raw_parts_mut(pages.as_mut_ptr().cast(), self.len)
+            },
+            Memory::Registered(extent) => &mut extent[..self.len],
+        }
+    }
+}
+
+impl From<Extent> for Pages {
+    fn from(mut extent: Extent) -> Self {
+        let len = extent.len();
+        extent.set_len(extent.capacity());
+        Self { memory: Memory::Registered(extent), len }
     }
 }
 
@@ -118,5 +167,15 @@ mod tests {
         assert!(pages.starts_with(b"short") && pages[5..].iter().all(|byte| *byte == 0));
         pages.truncate(2);
         assert_eq!(&pages[..], b"sh");
+    }
+
+    #[test]
+    fn pages_that_outgrow_their_extent_move_to_the_heap() {
+        let pool = crate::RegisteredPool::new(16 * PAGE);
+        let mut pages = Pages::from(pool.allocate(PAGE).expect("an extent"));
+        pages.extend_from_slice(&[1; PAGE]);
+        assert!(pages.is_registered());
+        pages.extend_from_slice(&[2]);
+        assert_eq!((pool.usage().used, &pages[PAGE - 1..]), (0, &[1, 2][..]));
     }
 }

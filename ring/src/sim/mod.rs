@@ -18,6 +18,7 @@ mod driver;
 mod faults;
 mod network;
 mod peer;
+mod registered;
 mod ring;
 mod rng;
 mod server;
@@ -59,6 +60,10 @@ pub struct SimOptions {
     pub buffers: usize,
     /// How many bytes a receive buffer holds.
     pub buffer_bytes: usize,
+    /// The size of each ring's [`RegisteredPool`](crate::RegisteredPool); 0 for none.
+    pub pool_bytes: usize,
+    /// Whether registering a pool fails.
+    pub refuses_pool: bool,
     /// The receive window: maximum unread bytes per direction of a connection.
     pub window: usize,
     /// The listen backlog.
@@ -83,6 +88,8 @@ impl Default for SimOptions {
             epoch: Time::from_nanos(1_700_000_000_000_000_000),
             buffers: 64,
             buffer_bytes: 32 * 1024,
+            pool_bytes: 512 * 1024,
+            refuses_pool: false,
             window: 64 * 1024,
             backlog_max: 128,
             descriptors_max: 10_000,

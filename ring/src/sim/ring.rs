@@ -9,8 +9,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use super::SimWorld;
+use super::registered::FixedBuffers;
 use super::server::{LeaseCount, RingState};
-use crate::{Completion, Counters, Doorbell, Op, OwnedSocket, Ring, Socket, Time, Token};
+use crate::{
+    Completion, Counters, Doorbell, Op, OwnedSocket, RegisteredPool, Ring, Socket, Time, Token,
+};
 
 /// Identifies a ring in a [`Simulation`](super::Simulation).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -23,6 +26,7 @@ pub struct SimRing {
     id: RingId,
     server: usize,
     bell: Doorbell,
+    fixed: FixedBuffers,
 }
 
 impl SimRing {
@@ -52,8 +56,9 @@ impl SimRing {
             seeds,
             is_dropped: false,
         });
+        let fixed = FixedBuffers::new(&inner.options);
         drop(inner);
-        Self { world, id, server, bell }
+        Self { world, id, server, bell, fixed }
     }
 
     /// Another ring of the same server: another shard, which shares its address and its sockets.
@@ -140,11 +145,19 @@ impl Ring for SimRing {
     }
 
     fn push(&mut self, token: Token, op: Op) {
+        self.fixed.on_push(token, &op);
         self.world.write().push(self.id.0, token, op);
     }
 
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
-        self.world.write().turn(self.id.0, wait, done)
+        let before = done.len();
+        self.world.write().turn(self.id.0, wait, done)?;
+        self.fixed.end_turn(self.now(), &done[before..]);
+        Ok(())
+    }
+
+    fn registered_pool(&self) -> RegisteredPool {
+        self.fixed.pool()
     }
 
     fn doorbell(&self) -> Doorbell {
@@ -154,7 +167,7 @@ impl Ring for SimRing {
     /// A simulated ring does not poll.
     fn counters(&self) -> Counters {
         let sleeps = self.world.read().rings[self.id.0].sleeps;
-        Counters { sleeps, ..Counters::default() }
+        Counters { sleeps, ..self.fixed.counters }
     }
 
     fn random_seed(&mut self) -> u64 {

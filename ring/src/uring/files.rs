@@ -2,6 +2,7 @@
 
 use io_uring::{opcode, squeue, types};
 
+use super::fixed::POOL_INDEX;
 use crate::file::{Durable, Pages, Worker};
 use crate::{Completion, Doorbell, Errno, FileOp, FileOutcome, Outcome, Token};
 
@@ -57,10 +58,12 @@ impl Files {
     }
 
     /// Stores an operation's buffer and builds its entries, or passes it to the worker.
+    /// `is_fixed` means that it is a write from the registered pool.
     pub(super) fn prepare(
         &mut self,
         token: Token,
         op: FileOp,
+        is_fixed: bool,
         done: &mut Vec<Completion>,
     ) -> [Option<Entry>; ENTRIES_MAX] {
         match op {
@@ -68,17 +71,20 @@ impl Files {
                 let (address, len) = (bytes.as_ptr(), length(&bytes));
                 let slot = self.insert(token, Pending::Write(bytes));
                 let fd = types::Fd(file.0);
-                let write = opcode::Write::new(fd, address, len).offset(at);
+                let flags = if durable == Durable::Synced { libc::RWF_DSYNC } else { 0 };
+                let write = if is_fixed {
+                    let write = opcode::WriteFixed::new(fd, address, len, POOL_INDEX);
+                    write.offset(at).rw_flags(flags).build()
+                } else {
+                    opcode::Write::new(fd, address, len).offset(at).rw_flags(flags).build()
+                };
                 match durable {
-                    Durable::No => [Some((write.build(), slot, PRIMARY)), None],
-                    Durable::Synced => {
-                        [Some((write.rw_flags(libc::RWF_DSYNC).build(), slot, PRIMARY)), None]
-                    }
+                    Durable::No | Durable::Synced => [Some((write, slot, PRIMARY)), None],
                     Durable::Flushed => {
                         // Exactly one of the two produces a completion: a failed or short write
                         // cancels the fsync.
                         let linked = squeue::Flags::IO_LINK | squeue::Flags::SKIP_SUCCESS;
-                        let write = write.build().flags(linked);
+                        let write = write.flags(linked);
                         [Some((write, slot, PRIMARY)), Some((flush(fd), slot, FLUSH))]
                     }
                 }

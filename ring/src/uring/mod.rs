@@ -10,6 +10,7 @@
 
 mod buffers;
 mod files;
+mod fixed;
 mod probe;
 mod queue;
 mod sends;
@@ -23,18 +24,19 @@ use io_uring::{IoUring, cqueue, opcode, squeue, types};
 
 use crate::busy_poll::PollPolicy;
 use crate::clock::clock;
+use crate::registered::registration::Registration;
 use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
-    BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Op, Outcome, OwnedSocket, Ring,
-    Socket, Time, Token,
+    Batch, BusyPoll, Completion, Counters, Direction, Doorbell, EndReason, Errno, FileOp, Op,
+    Outcome, OwnedSocket, RegisteredPool, Ring, SendMode, Socket, Time, Token,
 };
 use buffers::Buffers;
 use files::Files;
 use queue::Queues;
 use sends::Sends;
 
-pub use probe::{StartError, probe};
+pub use probe::{StartError, probe, probe_pool};
 
 const SQ_ENTRIES: u32 = 512;
 const CQ_ENTRIES: u32 = 4096;
@@ -56,6 +58,7 @@ pub struct Uring {
     bulk_buffers: Buffers,
     sends: Sends,
     files: Files,
+    registration: Registration,
     dials: Vec<Option<Dial>>,
     /// Completions collected during `push`, when a full submission queue had to be flushed.
     early: Vec<Completion>,
@@ -111,6 +114,7 @@ impl Uring {
             bulk_buffers,
             sends: Sends::default(),
             files: Files::new(doorbell.clone()),
+            registration: Registration::default(),
             dials: Vec::new(),
             early: Vec::with_capacity(TURN_COMPLETIONS),
             policy: PollPolicy::new(options.busy_poll),
@@ -123,6 +127,19 @@ impl Uring {
             wake_count: Box::new(0),
             now: clock(),
         })
+    }
+
+    /// Like [`new`](Self::new), with a [`RegisteredPool`] of `pool_bytes` if the kernel supports
+    /// one. See [`RegisteredPool::size_for`].
+    ///
+    /// # Errors
+    /// If io_uring is unavailable. The error suggests a remedy.
+    pub fn with_pool(options: UringOptions, pool_bytes: usize) -> Result<Self, StartError> {
+        let mut ring = Self::new(options)?;
+        if ring.queues.supports_fixed_sends() {
+            ring.registration = Registration::new(RegisteredPool::new(pool_bytes));
+        }
+        Ok(ring)
     }
 
     /// Queues a submission entry. Any memory that it references must be owned by this ring until
@@ -142,29 +159,41 @@ impl Uring {
         self.early = early;
     }
 
-    fn push_send(
-        &mut self,
-        token: Token,
-        socket: Socket,
-        batch: crate::Batch,
-        mode: crate::SendMode,
-    ) {
+    fn push_send(&mut self, token: Token, socket: Socket, batch: Batch, mode: SendMode) {
         // Flush before preparing this send, because flushing completes all prepared sends.
         while self.sends.is_full() || self.queues.sq.is_full() {
             self.flush_submissions();
         }
-        let (slot, entry) = self.sends.prepare(token, socket, batch, mode);
+        let mut fixed = None;
+        if mode == SendMode::ZeroCopy {
+            let slices = batch.slices().take(sends::SLICES_PER_SEND);
+            fixed = self.registration.prepare_send(&mut self.queues, slices);
+            self.counters.count_zero_copy(fixed.is_some());
+        }
+        let (slot, entry) = self.sends.prepare(token, socket, batch, mode, fixed);
         self.push_entry(&entry.user_data(user_data(Kind::Send, slot, 0)));
     }
 
-    fn push_file(&mut self, token: Token, op: crate::FileOp) {
+    fn push_file(&mut self, token: Token, op: FileOp) {
         // A write and its linked fsync must be submitted together.
         while self.queues.sq.capacity() - self.queues.sq.len() < files::ENTRIES_MAX {
             self.flush_submissions();
         }
-        let entries = self.files.prepare(token, op, &mut self.early);
+        let is_fixed = matches!(&op, FileOp::Write { bytes, .. }
+            if self.registration.prepare_write(&mut self.queues, bytes));
+        self.counters.fixed_writes += u64::from(is_fixed);
+        let entries = self.files.prepare(token, op, is_fixed, &mut self.early);
         for (entry, slot, stage) in entries.into_iter().flatten() {
             self.push_entry(&entry.user_data(user_data(Kind::File, slot, stage)));
+        }
+    }
+
+    fn shut_down(&self, socket: Socket, how: Direction) {
+        socket::shutdown(socket, how);
+        // A shutdown keeps the send queue, so a peer that never reads again would withhold the
+        // notification, and with it the buffers and the socket, for ever.
+        if how == Direction::Both && self.sends.is_unacknowledged(socket) {
+            socket::reset(socket);
         }
     }
 
@@ -392,7 +421,7 @@ impl Ring for Uring {
             }
             Op::Connect { address } => self.push_connect(token, address),
             Op::CancelConnect => self.cancel_connect(token),
-            Op::Shutdown { socket, how } => socket::shutdown(socket, how),
+            Op::Shutdown { socket, how } => self.shut_down(socket, how),
             Op::TuneSendBuffer { socket, rate } => self.send_buffers.tune(socket.0, rate),
             Op::Close { socket } => {
                 let Socket(fd) = socket.id();
@@ -404,6 +433,7 @@ impl Ring for Uring {
     }
 
     fn turn(&mut self, wait: Duration, done: &mut Vec<Completion>) -> io::Result<()> {
+        let wait = wait.min(self.registration.release_if_idle(&mut self.queues, self.now));
         self.buffers.replenish();
         self.bulk_buffers.replenish();
         let before = done.len();
@@ -436,6 +466,10 @@ impl Ring for Uring {
 
     fn discount_arrival(&mut self) {
         self.policy.discount_arrival();
+    }
+
+    fn registered_pool(&self) -> RegisteredPool {
+        self.registration.pool()
     }
 
     fn doorbell(&self) -> Doorbell {
@@ -563,7 +597,7 @@ const fn split_user_data(data: u64) -> (Option<Kind>, u32, u32) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Batch, Segment, SendMode};
+    use crate::Segment;
 
     #[test]
     fn user_data_holds_all_24_generation_bits() {

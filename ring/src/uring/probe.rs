@@ -4,7 +4,8 @@ use std::fmt;
 use std::fs;
 use std::io;
 
-use crate::socket;
+use crate::file::PAGE;
+use crate::{PoolState, Ring, socket};
 
 use super::{Uring, UringOptions};
 
@@ -35,9 +36,23 @@ pub fn probe() -> Result<(), StartError> {
     trial(&mut ring).map_err(|error| explain(&error))
 }
 
+/// Creates a ring with a pool of `pool_bytes`, registers the pool, and returns its state.
+///
+/// # Errors
+/// If io_uring is unavailable. The error suggests a remedy.
+pub fn probe_pool(pool_bytes: usize) -> Result<PoolState, StartError> {
+    let mut ring = Uring::with_pool(UringOptions::default(), pool_bytes)?;
+    let pool = ring.registered_pool();
+    if let Ok(mut extent) = pool.allocate(PAGE) {
+        extent.extend_from_slice(b"!");
+        ring.registration.prepare_write(&mut ring.queues, &extent);
+    }
+    Ok(pool.usage().state)
+}
+
 /// A byte over a loopback connection: accept, send, receive, as the broker does.
 fn trial(ring: &mut Uring) -> io::Result<()> {
-    use crate::{Batch, Op, Outcome, Ring, Segment, SendMode, Token};
+    use crate::{Batch, Op, Outcome, Segment, SendMode, Token};
     use std::time::Duration;
 
     let (listener, address) = socket::listen(std::net::SocketAddr::from(([127, 0, 0, 1], 0)))?;

@@ -2,6 +2,7 @@
 
 use io_uring::{cqueue, opcode, squeue, types};
 
+use crate::registered::registration::FixedSend;
 use crate::{Batch, Completion, Errno, Outcome, SendMode, Socket, Token};
 
 /// The `msghdr` and `iovec` capacity between two submissions. The kernel copies both on submission,
@@ -9,9 +10,10 @@ use crate::{Batch, Completion, Errno, Outcome, SendMode, Socket, Token};
 const HEADERS: usize = 512;
 const SLICES: usize = 8192;
 /// Maximum slices per send. The kernel's limit is 1,024.
-const SLICES_PER_SEND: usize = 512;
+pub(super) const SLICES_PER_SEND: usize = 512;
 
 const NOTIFICATION_COPIED: u32 = 1 << 31;
+const FIXED_BUFFER: u16 = 1 << 2;
 const REPORT_USAGE: u16 = 1 << 3;
 const SEND_FLAGS: i32 = libc::MSG_NOSIGNAL;
 /// Executes inline. `MSG_WAITALL` makes a short write count as a failure, so it posts a completion.
@@ -23,13 +25,18 @@ pub(super) struct Sends {
     free: Vec<u32>,
     /// Silent sends: those that post no completion on success.
     silent: Vec<u32>,
+    /// By descriptor: whether a zero-copy send has queued data and awaits its notification.
+    unacknowledged: Vec<bool>,
     headers: Vec<libc::msghdr>,
     slices: Vec<libc::iovec>,
 }
 
 struct Slot {
     token: Token,
+    socket: Socket,
     batch: Option<Batch>,
+    /// Held as long as the batch.
+    fixed: Option<FixedSend>,
     /// Bytes of the batch that this send carries.
     offered: usize,
     /// The result, if it arrived before the send can be completed.
@@ -52,6 +59,7 @@ impl Default for Sends {
             slots: Vec::new(),
             free: Vec::new(),
             silent: Vec::new(),
+            unacknowledged: Vec::new(),
             headers: Vec::with_capacity(HEADERS),
             slices: Vec::with_capacity(SLICES),
         }
@@ -73,26 +81,51 @@ impl Sends {
         self.slots.len() - self.free.len()
     }
 
-    /// Stores the batch and builds its submission entry.
+    /// Whether the socket's send queue refers to the memory of a zero-copy send.
+    pub(super) fn is_unacknowledged(&self, socket: Socket) -> bool {
+        usize::try_from(socket.0).is_ok_and(|fd| self.unacknowledged.get(fd) == Some(&true))
+    }
+
+    fn set_unacknowledged(&mut self, socket: Socket, value: bool) {
+        let Ok(fd) = usize::try_from(socket.0) else { return };
+        if fd >= self.unacknowledged.len() {
+            self.unacknowledged.resize(fd + 1, false);
+        }
+        self.unacknowledged[fd] = value;
+    }
+
+    /// Stores the batch and builds its submission entry. `fixed` was prepared from the batch's
+    /// first [`SLICES_PER_SEND`] slices.
     pub(super) fn prepare(
         &mut self,
         token: Token,
         socket: Socket,
         batch: Batch,
         mode: SendMode,
+        fixed: Option<FixedSend>,
     ) -> (u32, squeue::Entry) {
         let from = self.slices.len();
         assert!(from + SLICES_PER_SEND <= SLICES, "is_full was not checked: addresses would move");
-        self.slices.extend(batch.slices().take(SLICES_PER_SEND).map(|slice| libc::iovec {
-            iov_base: slice.as_ptr().cast_mut().cast(),
-            iov_len: slice.len(),
-        }));
+        let slices = batch.slices().take(SLICES_PER_SEND);
+        match &fixed {
+            Some(fixed) => self.slices.extend(fixed.slices(slices).map(iovec)),
+            None => self.slices.extend(slices.map(iovec)),
+        }
         let offered = self.slices[from..].iter().map(|slice| slice.iov_len).sum();
-        let entry = self.entry(socket, from, mode);
+        let entry = self.entry(socket, from, mode, fixed.is_some());
         let silent = mode == SendMode::Try;
         let zero_copy = mode == SendMode::ZeroCopy;
         let batch = Some(batch);
-        let slot = self.insert(Slot { token, batch, offered, result: None, silent, zero_copy });
+        let slot = self.insert(Slot {
+            token,
+            socket,
+            batch,
+            fixed,
+            offered,
+            result: None,
+            silent,
+            zero_copy,
+        });
         if silent {
             self.silent.push(slot);
             return (slot, entry.flags(squeue::Flags::SKIP_SUCCESS));
@@ -100,7 +133,13 @@ impl Sends {
         (slot, entry)
     }
 
-    fn entry(&mut self, socket: Socket, from: usize, mode: SendMode) -> squeue::Entry {
+    fn entry(
+        &mut self,
+        socket: Socket,
+        from: usize,
+        mode: SendMode,
+        is_fixed: bool,
+    ) -> squeue::Entry {
         let fd = types::Fd(socket.0);
         let flags = if mode == SendMode::Try { TRY_FLAGS } else { SEND_FLAGS };
         if let [one] = &self.slices[from..]
@@ -116,7 +155,8 @@ impl Sends {
         match mode {
             SendMode::Try | SendMode::Wait => opcode::SendMsg::new(fd, header).flags(flags).build(),
             SendMode::ZeroCopy => {
-                opcode::SendMsgZc::new(fd, header).flags(flags).ioprio(REPORT_USAGE).build()
+                let options = REPORT_USAGE | if is_fixed { FIXED_BUFFER } else { 0 };
+                opcode::SendMsgZc::new(fd, header).flags(flags).ioprio(options).build()
             }
         }
     }
@@ -152,12 +192,18 @@ impl Sends {
         done: &mut Vec<Completion>,
     ) {
         let slot = &mut self.slots[at as usize];
-        if slot.silent || cqueue::more(flags) {
-            // Silent sends complete in `conclude`; zero-copy sends wait for their notification.
+        let socket = slot.socket;
+        if slot.silent {
+            // It completes in `conclude`.
             slot.result = Some(result);
+        } else if cqueue::more(flags) {
+            // A notification follows, even if the send has failed or was cancelled.
+            slot.result = Some(result);
+            self.set_unacknowledged(socket, result > 0);
         } else if cqueue::notif(flags) {
             let copied = result.cast_unsigned() & NOTIFICATION_COPIED != 0;
             let result = slot.result.take().unwrap_or(0);
+            self.set_unacknowledged(socket, false);
             self.finish(at, Ended { result, copied, timely: true }, done);
         } else {
             self.finish(at, Ended { result, copied: false, timely: true }, done);
@@ -183,6 +229,7 @@ impl Sends {
         let Ended { result, copied, timely } = ended;
         let slot = &mut self.slots[at as usize];
         let Some(batch) = slot.batch.take() else { return };
+        slot.fixed = None;
         self.free.push(at);
         let (bytes, error) = match usize::try_from(result) {
             Ok(bytes) => (bytes, None),
@@ -198,4 +245,8 @@ impl Sends {
         let outcome = Outcome::Sent { batch, bytes, error, copied, timely };
         done.push(Completion { token: slot.token, outcome });
     }
+}
+
+const fn iovec(slice: &[u8]) -> libc::iovec {
+    libc::iovec { iov_base: slice.as_ptr().cast_mut().cast(), iov_len: slice.len() }
 }

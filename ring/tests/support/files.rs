@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use ring::file::{Access, Disk, Durable, PAGE, Pages, Preallocation};
-use ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Token};
+use ring::{Errno, File, FileOp, FileOutcome, Op, OwnedFile, Ring, Token};
 
 use super::World;
 use super::harness::{Harness, Seen, pattern};
@@ -195,4 +195,25 @@ pub(crate) fn synchronous_disk_sees_the_same_files<W: World>(mut harness: Harnes
         other => panic!("{other:?}"),
     }
     assert_eq!(disk.run(FileOp::Close { file }).error(), None);
+}
+
+pub(crate) fn registered_pages_are_written_from_the_fixed_buffer<W: World>(
+    mut harness: Harness<W>,
+) {
+    let file = harness.make("fixed", Access::Cached);
+    // So that the writes do not start at the beginning of the pool.
+    let _first = harness.pool().allocate(1);
+    let expected = pattern(SIZE);
+    let modes = [Durable::No, Durable::Synced, Durable::Flushed, Durable::Flushed];
+    for (number, (part, durable)) in (0..).zip(expected.chunks(SIZE / 4).zip(modes)) {
+        let mut bytes = harness.pool().allocate(part.len()).map(Pages::from).unwrap_or_default();
+        bytes.extend_from_slice(part);
+        let at = number * part.len() as u64;
+        assert_eq!(harness.run_file_op(FileOp::Write { file, at, bytes, durable }).error(), None);
+    }
+    assert!(harness.read(file, 0, SIZE) == expected, "the bytes differ");
+    harness.write(file, 0, b"from ordinary memory", Durable::No);
+    let fixed = if harness.has_registered() { 4 } else { 0 };
+    assert_eq!(harness.world.ring().counters().fixed_writes, fixed);
+    assert!(harness.pool().usage().used <= PAGE);
 }

@@ -317,7 +317,7 @@ pub(crate) fn own(bytes: &[u8]) -> Batch {
 
 /// A batch of `count` MiB that shares one 1 MiB block.
 fn megabytes(count: usize) -> Batch {
-    let block = std::sync::Arc::new(vec![0x5a; 1 << 20]);
+    let block = std::sync::Arc::new(ring::Block::Heap(vec![0x5a; 1 << 20]));
     let segment = Segment::Shared { block, start: 0, end: 1 << 20 };
     Batch::new(vec![segment; count])
 }

@@ -28,7 +28,7 @@ pub(crate) trait KernelRing: Ring {
 
 impl KernelRing for Uring {
     fn open() -> Self {
-        Self::new(UringOptions::default()).unwrap()
+        Self::with_pool(UringOptions::default(), super::registered::POOL_BYTES).unwrap()
     }
 }
 

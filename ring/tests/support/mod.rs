@@ -3,6 +3,7 @@
 pub(crate) mod files;
 pub(crate) mod harness;
 pub(crate) mod kernel;
+pub(crate) mod registered;
 pub(crate) mod simulated;
 
 use std::net::SocketAddr;

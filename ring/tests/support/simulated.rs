@@ -30,6 +30,7 @@ impl World for Simulated {
             faults: if run == 0 { Faults::NONE } else { timing_faults(run) },
             buffers: Self::BUFFERS,
             buffer_bytes: 4096,
+            pool_bytes: super::registered::POOL_BYTES,
             ..SimOptions::default()
         });
         let ring = world.ring();

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use ring::Time;
+use ring::{PoolUsage, Time};
 
 use crate::base::hist::Hist;
 use crate::base::ids::{AccountId, ShardId};
@@ -76,6 +76,8 @@ pub struct ShardReport {
     pub subscriptions_routed: u64,
     /// Bytes queued for all its connections.
     pub pending_bytes: u64,
+    /// The registered buffer pool of its ring.
+    pub registered_pool: PoolUsage,
     /// Publishers currently paused by backpressure.
     pub paused_publishers: u64,
     /// Statistics of the subscription table.

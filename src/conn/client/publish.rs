@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use ring::Block;
+
 use crate::auth::permissions::namespace;
 use crate::base::ids::ConnSlot;
 use crate::conn::{Disconnect, Policy};
@@ -44,7 +46,7 @@ fn publish_message(
     slot: ConnSlot,
     publish: &Publish<'_>,
     body: &[u8],
-    block: Option<&Arc<Vec<u8>>>,
+    block: Option<&Arc<Block>>,
 ) {
     ctx.trace_inbound_payload(slot, body, publish.header_len.unwrap_or(0));
     ctx.count_in(slot, 1, publish.size.into());
@@ -79,7 +81,7 @@ pub(crate) fn publish_large(
     ctx: &mut impl ClientContext,
     slot: ConnSlot,
     line: &[u8],
-    body: &Arc<Vec<u8>>,
+    body: &Arc<Block>,
 ) -> Result<(), Disconnect> {
     if let client::Step::Op { op: ClientOp::Publish(publish), .. } =
         client::next(line, ctx.options().limits.max_control_line)

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use ring::Block;
+
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::conn::{Context, Disconnect, Policy, SessionTable};
 use crate::proto::encode::CRLF;
@@ -52,7 +54,7 @@ pub(crate) struct Frame<'a> {
     /// The headers, the payload and the trailing CRLF.
     body: &'a [u8],
     /// The shared buffer that holds `body`, if it was assembled from several reads.
-    block: Option<&'a Arc<Vec<u8>>>,
+    block: Option<&'a Arc<Block>>,
 }
 
 impl<'a> Frame<'a> {
@@ -112,7 +114,7 @@ pub(crate) fn read_assembled<C: Context>(
     slot: ConnSlot,
     dialect: Dialect,
     line: &[u8],
-    body: &Arc<Vec<u8>>,
+    body: &Arc<Block>,
     publish: impl FnOnce(&mut C, &Frame<'_>) -> Result<(), Disconnect>,
 ) -> Result<(), Disconnect> {
     if dialect.is_traced() {

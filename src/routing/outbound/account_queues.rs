@@ -12,6 +12,7 @@ use crate::base::report::TransportCost;
 
 use super::pool::Pool;
 use super::queue::Queue;
+use super::registered::Eviction;
 
 /// Bytes dequeued from one account before moving to the next.
 const QUANTUM_BYTES: usize = 64 << 10;
@@ -45,6 +46,13 @@ impl AccountQueues {
             }
         };
         &mut self.accounts[at].queue
+    }
+
+    /// Moves the queued payloads out of registered memory.
+    pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
+        for entry in &mut self.accounts {
+            entry.queue.evict(pool, eviction);
+        }
     }
 
     /// Pending bytes in all queues.
@@ -159,7 +167,7 @@ mod tests {
     #[test]
     fn small_messages_are_not_batched_with_a_large_segment() {
         let (mut queues, mut pool) = (AccountQueues::default(), Pool::default());
-        let block = std::sync::Arc::new(vec![b'p'; 5000]);
+        let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 5000]));
         for _ in 0..3 {
             let queue = queues.queue(AccountId(0));
             queue.copy(&mut pool, b"head");
@@ -212,7 +220,7 @@ mod tests {
     fn control_line_and_payload_stay_together() {
         let (mut queues, mut pool, mut out) =
             (AccountQueues::default(), Pool::default(), Vec::new());
-        let block = std::sync::Arc::new(vec![b'p'; 100_000]);
+        let block = std::sync::Arc::new(ring::Block::Heap(vec![b'p'; 100_000]));
         for account in [0, 1] {
             for _ in 0..3 {
                 let queue = queues.queue(AccountId(account));

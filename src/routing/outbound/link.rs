@@ -23,6 +23,7 @@ use super::bandwidth::{BandwidthEstimator, LowBandwidth};
 use super::mqtt::MqttLink;
 use super::pool::Pool;
 use super::queue::Queue;
+use super::registered::Eviction;
 
 /// The batch size of a route whose socket is full. Kept small, so that control traffic and other
 /// accounts can get ahead of the backlog.
@@ -305,7 +306,7 @@ pub struct Link {
     /// A write-deadline timer is running.
     pub timed: bool,
     /// Whether the peer is remote, so that zero-copy sends may pay off.
-    pub zero_copy: bool,
+    zero_copy: bool,
 }
 
 impl Link {
@@ -365,6 +366,17 @@ impl Link {
     #[must_use]
     pub fn is_sending(&self) -> bool {
         self.send == SendState::InFlight
+    }
+
+    /// Whether large batches should be sent without copying.
+    #[must_use]
+    pub const fn uses_zero_copy(&self) -> bool {
+        self.zero_copy
+    }
+
+    /// Stops zero-copy sends for good.
+    pub fn disable_zero_copy(&mut self, pool: &mut Pool) {
+        pool.registered.zero_copy_links -= usize::from(std::mem::take(&mut self.zero_copy));
     }
 
     /// Takes the socket, to be closed.
@@ -633,6 +645,7 @@ impl LinkTable {
             self.entries.push(Entry::default());
             ConnSlot::at(self.entries.len() - 1)
         });
+        self.pool.registered.zero_copy_links += usize::from(link.zero_copy);
         let entry = &mut self.entries[slot.index()];
         entry.link = Some(Box::new(link));
         slot.token(entry.generation)
@@ -642,6 +655,7 @@ impl LinkTable {
     pub fn remove(&mut self, slot: ConnSlot) -> Option<Box<Link>> {
         let entry = self.entries.get_mut(slot.index())?;
         let link = entry.link.take()?;
+        self.pool.registered.zero_copy_links -= usize::from(link.zero_copy);
         entry.generation = (entry.generation + 1) & 0x00ff_ffff;
         self.free.push(slot);
         Some(link)
@@ -736,6 +750,17 @@ impl LinkTable {
     #[must_use]
     pub fn has_dirty(&self) -> bool {
         !self.dirty.is_empty()
+    }
+
+    /// Moves all queued payloads out of registered memory. Recipients still share them.
+    pub fn evict(&mut self) {
+        let mut eviction = Eviction::default();
+        for link in self.entries.iter_mut().filter_map(|entry| entry.link.as_deref_mut()) {
+            link.queue.evict(&mut self.pool, &mut eviction);
+            if let Some(account_queues) = &mut link.account_queues {
+                account_queues.evict(&mut self.pool, &mut eviction);
+            }
+        }
     }
 
     /// Iterates over all links and their slots.

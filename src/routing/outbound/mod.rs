@@ -6,6 +6,7 @@ mod link;
 mod mqtt;
 mod pool;
 mod queue;
+mod registered;
 
 pub use account_queues::AccountQueues;
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
@@ -16,3 +17,4 @@ pub use link::{
 pub use mqtt::MqttLink;
 pub use pool::Pool;
 pub use queue::{Queue, SHARE_BYTES_MIN};
+pub use registered::{Eviction, RegisteredBlocks, RegisteredCounters};

@@ -5,9 +5,11 @@
 
 use std::sync::Arc;
 
-use ring::{Batch, Segment};
+use ring::{Batch, Block, Segment};
 
 use crate::transport::Scratch;
+
+use super::registered::RegisteredBlocks;
 
 /// Capacity of a block for a few small messages.
 pub(super) const SMALL_BYTES: usize = 2 << 10;
@@ -30,10 +32,12 @@ pub struct Pool {
     small: Vec<Vec<u8>>,
     medium: Vec<Vec<u8>>,
     large: Vec<Vec<u8>>,
-    shared: Vec<Arc<Vec<u8>>>,
+    shared: Vec<Arc<Block>>,
     lists: Vec<Vec<Segment>>,
     /// The total capacity of the shared blocks in use.
     shared_bytes_in_use: usize,
+    /// The source of blocks for large payloads.
+    pub registered: RegisteredBlocks,
     /// Scratch buffers for compression and encryption.
     pub scratch: Scratch,
 }
@@ -54,29 +58,48 @@ impl Pool {
         free_list.pop().unwrap_or_else(|| Vec::with_capacity(capacity))
     }
 
-    /// An empty, uniquely owned block for sharing, with a capacity of at least `len` bytes.
+    /// Like [`shared`](Self::shared), for a payload of `len` bytes: in registered memory if a
+    /// recipient could benefit and there is space.
     #[must_use]
-    pub fn shared(&mut self, len: usize) -> Arc<Vec<u8>> {
-        let fits = |block: &Arc<Vec<u8>>| {
+    pub fn payload(&mut self, len: usize) -> Arc<Block> {
+        let Some(block) = self.registered.allocate(len) else { return self.shared(len) };
+        self.count(&block);
+        block
+    }
+
+    /// Replaces a registered block with a copy on the heap, of at least the same capacity.
+    pub fn move_to_heap(&mut self, block: &mut Arc<Block>) {
+        let mut copy = self.shared(block.capacity());
+        Arc::get_mut(&mut copy).expect("a new block is unique").extend_from_slice(block);
+        self.registered.counters.evictions += 1;
+        self.recycle_shared(std::mem::replace(block, copy));
+    }
+
+    /// An empty, uniquely owned heap block for sharing, with a capacity of at least `len` bytes.
+    #[must_use]
+    pub fn shared(&mut self, len: usize) -> Arc<Block> {
+        let fits = |block: &Arc<Block>| {
             // Limit the waste to a factor of two.
             block.capacity() >= len && block.capacity() <= (len * 2).max(LARGE_BYTES)
         };
         let block = match self.shared.iter().rposition(fits) {
             Some(at) => self.shared.swap_remove(at),
             // Round up, so that the block can be reused for similar sizes.
-            None => Arc::new(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))),
+            None => {
+                Arc::new(Block::Heap(Vec::with_capacity(len.next_power_of_two().max(LARGE_BYTES))))
+            }
         };
         self.shared_bytes_in_use += block.capacity();
         block
     }
 
     /// Excludes a block from memory accounting until [`count`](Self::count) is called.
-    pub fn set_aside(&mut self, block: &Arc<Vec<u8>>) {
+    pub fn set_aside(&mut self, block: &Arc<Block>) {
         self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(block.capacity());
     }
 
     /// Reverses [`set_aside`](Self::set_aside).
-    pub fn count(&mut self, block: &Arc<Vec<u8>>) {
+    pub fn count(&mut self, block: &Arc<Block>) {
         self.shared_bytes_in_use += block.capacity();
     }
 
@@ -127,9 +150,10 @@ impl Pool {
     }
 
     /// Drops a reference to a shared block, and recycles the block if it was the last.
-    pub fn recycle_shared(&mut self, mut block: Arc<Vec<u8>>) {
-        let Some(bytes) = Arc::get_mut(&mut block) else { return };
-        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(bytes.capacity());
+    pub fn recycle_shared(&mut self, mut block: Arc<Block>) {
+        let Some(unique) = Arc::get_mut(&mut block) else { return };
+        self.shared_bytes_in_use = self.shared_bytes_in_use.saturating_sub(unique.capacity());
+        let Block::Heap(bytes) = unique else { return self.registered.recycle(block) };
         if bytes.capacity() <= KEPT_BYTES_MAX {
             bytes.clear();
             if self.shared.len() == SHARED_FREE_MAX {

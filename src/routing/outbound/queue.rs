@@ -8,9 +8,10 @@
 
 use std::sync::Arc;
 
-use ring::{Batch, Segment};
+use ring::{Batch, Block, Segment};
 
 use super::pool::{LARGE_BYTES, MEDIUM_BYTES, Pool, SMALL_BYTES};
+use super::registered::Eviction;
 
 /// Maximum batch size, excluding the last segment. At least what one turn receives; otherwise
 /// queues would grow while their sockets are writable.
@@ -31,6 +32,8 @@ pub struct Queue {
     pending_bytes: usize,
     /// Bytes in shared segments, counted until their batch is fully sent.
     shared_bytes: usize,
+    /// The segments appended since the last eviction. Earlier ones are not in registered memory.
+    appended: u32,
     /// Whether the last append was a shared segment.
     ends_with_shared: bool,
     /// Selects smaller blocks for a low-bandwidth route, because blocks are dequeued whole.
@@ -107,7 +110,7 @@ impl Queue {
     }
 
     /// Appends a range of a shared block.
-    pub fn share(&mut self, pool: &mut Pool, block: &Arc<Vec<u8>>, start: u32, end: u32) {
+    pub fn share(&mut self, pool: &mut Pool, block: &Arc<Block>, start: u32, end: u32) {
         self.shared_bytes += (end - start) as usize;
         self.push(pool, Segment::Shared { block: Arc::clone(block), start, end });
         self.ends_with_shared = true;
@@ -124,6 +127,17 @@ impl Queue {
             self.segments = pool.list();
         }
         self.segments.push(segment);
+        self.appended = self.appended.saturating_add(1);
+    }
+
+    /// Moves the queued payloads out of registered memory, except those of the current batch.
+    pub fn evict(&mut self, pool: &mut Pool, eviction: &mut Eviction) {
+        let appended = std::mem::take(&mut self.appended) as usize;
+        for segment in self.segments.iter_mut().rev().take(appended) {
+            if let Segment::Shared { block, .. } = segment {
+                eviction.evict(pool, block);
+            }
+        }
     }
 
     fn close_tail(&mut self, pool: &mut Pool) {
@@ -279,7 +293,7 @@ mod tests {
     fn order_is_preserved_across_segment_kinds_and_short_writes() {
         for step in [1, 7, 100, usize::MAX] {
             let (mut queue, mut pool) = (Queue::default(), Pool::default());
-            let block = Arc::new(b"0123456789".to_vec());
+            let block = Arc::new(Block::Heap(b"0123456789".to_vec()));
             queue.copy(&mut pool, b"one ");
             queue.push_static(&mut pool, b"two ");
             queue.share(&mut pool, &block, 2, 5);
@@ -309,7 +323,7 @@ mod tests {
     #[test]
     fn control_lines_of_shared_payloads_use_small_blocks() {
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
-        let block = Arc::new(vec![7; 8 << 10]);
+        let block = Arc::new(Block::Heap(vec![7; 8 << 10]));
         for _ in 0..3 {
             queue.copy(&mut pool, b"head");
             queue.share(&mut pool, &block, 0, 8 << 10);
@@ -331,7 +345,7 @@ mod tests {
     fn static_segments_use_memory_proportional_to_their_length() {
         const PONG: &[u8] = b"PONG\r\n";
         let (mut queue, mut pool) = (Queue::default(), Pool::default());
-        let block = Arc::new(vec![7; SHARE_BYTES_MIN]);
+        let block = Arc::new(Block::Heap(vec![7; SHARE_BYTES_MIN]));
         for before in [0, 1, SMALL_BYTES, LARGE_BYTES - 1] {
             queue.copy(&mut pool, &vec![7; before]);
             for _ in 0..100_000 {

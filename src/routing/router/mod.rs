@@ -26,6 +26,8 @@ mod traced;
 
 use std::sync::Arc;
 
+use ring::Block;
+
 use foldhash::quality::FixedState;
 use slab::Slab;
 
@@ -62,7 +64,7 @@ pub struct Message<'a> {
     /// Headers, payload and CRLF.
     pub body: &'a [u8],
     /// The shared block that starts with the body, if it has one.
-    pub block: Option<&'a Arc<Vec<u8>>>,
+    pub block: Option<&'a Arc<Block>>,
     /// Where it came from.
     pub origin: Origin<'a>,
     /// On whose authority it is published.

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use ring::Block;
+
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::Subject;
 use crate::base::work;
@@ -274,7 +276,7 @@ impl Router {
             return delivered;
         }
         let mut block = links.pool.shared(bytes);
-        if let Some(bytes) = Arc::get_mut(&mut block) {
+        if let Some(Block::Heap(bytes)) = Arc::get_mut(&mut block) {
             repeated.encode(head, bytes);
         }
         for recipient in to {
@@ -292,7 +294,7 @@ impl Router {
         to: Recipient,
         repeated: &Repeated<'_>,
         bytes: &[u8],
-        block: Option<&Arc<Vec<u8>>>,
+        block: Option<&Arc<Block>>,
     ) -> u64 {
         if !self.admit(links, to, repeated, bytes.len()) {
             return 0;

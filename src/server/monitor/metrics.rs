@@ -6,7 +6,7 @@
 
 use std::fmt::{Display, Write as _};
 
-use ring::Time;
+use ring::{PoolState, Time};
 use serde::Serialize;
 use serde_json::Value;
 
@@ -204,12 +204,21 @@ impl Scrape<'_> {
 
     /// Writes the counters and gauges of each shard.
     fn shards(&self, text: &mut Text) {
-        let gauges: [(&str, &str, Gauge); 4] = [
+        let gauges: [(&str, &str, Gauge); 7] = [
             ("ringmesh_connections", "Open client connections.", |r| r.connections_open),
             ("ringmesh_subscriptions", "Subscriptions of clients.", |r| r.subscriptions_open),
             ("ringmesh_pending_bytes", "Bytes queued for connections.", |r| r.pending_bytes),
             ("ringmesh_held_publishers", "Publishers paused by backpressure.", |r| {
                 r.paused_publishers
+            }),
+            ("ringmesh_registered_pool_bytes", "Size of the registered buffer pool.", |r| {
+                r.registered_pool.capacity as u64
+            }),
+            ("ringmesh_registered_pool_used_bytes", "Bytes of the pool that hold data.", |r| {
+                r.registered_pool.used as u64
+            }),
+            ("ringmesh_registered_pool_active", "Whether the pool is registered now.", |r| {
+                u64::from(r.registered_pool.state == PoolState::Registered)
             }),
         ];
         for (name, help, of) in gauges {

@@ -52,8 +52,45 @@ pub(super) struct Varz<'a> {
     slow_consumer_stats: ByKind,
     stale_connection_stats: ByKind,
     disk_io_wait_stats: DiskWaits,
+    registered_buffers: RegisteredBuffers,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
+}
+
+/// The registered buffer pools and zero-copy sends of all shards. Our own addition.
+#[derive(Debug, Serialize)]
+struct RegisteredBuffers {
+    /// That of the shard whose pool is most in use.
+    state: &'static str,
+    size: usize,
+    used: usize,
+    refusals: u64,
+    zero_copy_sends: u64,
+    fixed_buffer_sends: u64,
+    fallback_sends: u64,
+    copied_sends: u64,
+    fixed_buffer_writes: u64,
+    misses: u64,
+    evictions: u64,
+}
+
+impl RegisteredBuffers {
+    fn new(counters: &Counters, reports: &[ShardReport]) -> Self {
+        let pools = || reports.iter().map(|report| report.registered_pool);
+        Self {
+            state: pools().map(|pool| pool.state).max().unwrap_or_default().as_str(),
+            size: pools().map(|pool| pool.capacity).sum(),
+            used: pools().map(|pool| pool.used).sum(),
+            refusals: pools().map(|pool| pool.refusals).sum(),
+            zero_copy_sends: counters.zero_copy_sends,
+            fixed_buffer_sends: counters.fixed_buffer_sends,
+            fallback_sends: counters.fallback_sends,
+            copied_sends: counters.zero_copy_copied,
+            fixed_buffer_writes: counters.fixed_buffer_writes,
+            misses: counters.registered_pool_misses,
+            evictions: counters.registered_pool_evictions,
+        }
+    }
 }
 
 /// The identity and configuration of the server. `ringmesh`, `io` and `io_reason` are our own
@@ -410,6 +447,7 @@ impl<'a> Varz<'a> {
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
             disk_io_wait_stats: DiskWaits::default(),
+            registered_buffers: RegisteredBuffers::new(&counters, reports),
             tls_cert_not_after: info.tls_cert_not_after.map(time_of_seconds),
         }
     }

@@ -8,6 +8,7 @@ use crate::base::close::CloseReason;
 use crate::base::ids::ConnSlot;
 use crate::routing::outbound::{Closing, Link, SendState};
 use crate::shard::Engine;
+use crate::shard::io::evict;
 
 /// The minimum size of a zero-copy send.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
@@ -65,6 +66,7 @@ impl Engine {
     /// Starts a send on each dirty link that has none in flight.
     pub(crate) fn flush(&mut self, clock: &dyn Fn() -> Time) {
         self.sends.begin_flush();
+        evict::evict_if_exhausted(&mut self.links, &mut self.sessions, self.now);
         let dirty = self.links.take_dirty();
         for slot in &dirty {
             if self.sends.bytes >= FLUSH_BYTES_PER_TURN && self.has_much_to_send(*slot) {
@@ -186,7 +188,9 @@ impl Engine {
         let Some((link, pool)) = self.links.with_pool(slot) else { return };
         debug_assert!(link.is_sending(), "completion without a pending operation");
         link.send = SendState::Idle;
-        link.zero_copy &= !copied;
+        if copied {
+            link.disable_zero_copy(pool);
+        }
         let whole = bytes == batch.remaining();
         // Publishers may still be waiting although the short write was completed in an earlier
         // turn.
@@ -235,7 +239,7 @@ impl Engine {
 }
 
 fn send_mode(link: &Link, batch: &Batch, is_writable: bool) -> SendMode {
-    if link.zero_copy && batch.remaining() >= ZERO_COPY_BYTES_MIN {
+    if link.uses_zero_copy() && batch.remaining() >= ZERO_COPY_BYTES_MIN {
         SendMode::ZeroCopy
     } else if link.refused && !is_writable {
         SendMode::Wait

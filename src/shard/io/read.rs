@@ -204,7 +204,7 @@ impl Engine {
         if line.len() + len <= INLINE_MESSAGE_MAX {
             return Ok(0);
         }
-        let mut body = self.links.pool.shared(len);
+        let mut body = self.links.pool.payload(len);
         // It counts as pending only when complete, because the peer controls how long that takes.
         self.links.pool.set_aside(&body);
         if let Some(body) = Arc::get_mut(&mut body) {

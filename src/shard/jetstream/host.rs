@@ -48,6 +48,13 @@ fn is_request(message: &Delivered) -> bool {
 }
 
 impl JetStreamHost {
+    /// Lets the journal write from the ring's registered pool.
+    pub(crate) fn set_registered_pool(&mut self, pool: &ring::RegisteredPool) {
+        if let Some(jetstream) = &mut self.jetstream {
+            jetstream.set_registered_pool(pool);
+        }
+    }
+
     /// JetStream's next timer.
     pub(crate) fn next_deadline(&self) -> Option<Time> {
         self.jetstream.as_ref()?.next_deadline()

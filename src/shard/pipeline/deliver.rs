@@ -11,7 +11,7 @@
 
 use std::sync::Arc;
 
-use ring::Token;
+use ring::{Block, Token};
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::conn::route::RoutePhase;
@@ -223,9 +223,9 @@ impl Engine {
     }
 
     /// Copies a large body into a shared block.
-    fn share(&mut self, body: &[u8]) -> Option<Arc<Vec<u8>>> {
+    fn share(&mut self, body: &[u8]) -> Option<Arc<Block>> {
         let mut block =
-            (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.shared(body.len()))?;
+            (body.len() > INLINE_MESSAGE_MAX).then(|| self.links.pool.payload(body.len()))?;
         Arc::get_mut(&mut block)?.extend_from_slice(body);
         Some(block)
     }

@@ -26,6 +26,7 @@ impl Engine {
             subscriptions_open: self.own_subscriptions(),
             subscriptions_routed: conn::route::subscription_count(self),
             pending_bytes: self.links.iter().map(|(_, l)| l.pending_bytes() as u64).sum(),
+            registered_pool: self.links.pool.registered.usage(),
             paused_publishers: self.backpressure.paused() as u64,
             sublist: self.sublist_stats(),
             connection_slots: slots(self.sessions.slots()),
@@ -67,7 +68,10 @@ impl Engine {
     /// The shard's counters, with client traffic summed over accounts.
     fn counters_of_all(&self) -> Counters {
         let clients = self.account_counters.sum();
+        let registered = self.links.pool.registered.counters;
         Counters {
+            registered_pool_misses: registered.misses,
+            registered_pool_evictions: registered.evictions,
             in_client_msgs: clients.in_msgs,
             in_client_bytes: clients.in_bytes,
             out_client_msgs: clients.out_msgs,

@@ -6,6 +6,7 @@
 mod examples;
 mod logging;
 mod packaging;
+mod registered_buffers;
 mod reload;
 mod seccomp;
 mod zero_copy;

@@ -511,6 +511,67 @@ fn every_stage_of_a_message_between_shards_is_measured() {
 }
 
 #[test]
+fn large_payloads_use_the_fixed_buffer_if_there_is_one() {
+    for (shards, pool_bytes, refuses_pool) in
+        [(1, 1 << 20, false), (3, 1 << 20, false), (1, 0, false), (1, 1 << 20, true)]
+    {
+        let world = SimOptions { pool_bytes, refuses_pool, window: 1 << 20, ..Default::default() };
+        let mut scenario = Scenario::new(&Config { shards, world, ..Config::default() }, 3);
+        let subs = [0, 1].map(|at| scenario.subscribe(at, "big"));
+        for count in 1..=3 {
+            scenario.publish(2, "big", 100_000);
+            scenario.wait("the message", |it| subs.iter().all(|sub| it.got(*sub) == count));
+        }
+        let counters = scenario.server.counters();
+        let expected = if pool_bytes == 0 || refuses_pool { (0, 6) } else { (6, 0) };
+        assert_eq!((counters.fixed_buffer_sends, counters.fallback_sends), expected);
+        scenario.server.end();
+    }
+}
+
+#[test]
+fn slow_connections_do_not_keep_the_registered_pool() {
+    const LEN: usize = 100_000;
+    for is_publisher in [false, true] {
+        let world = SimOptions { pool_bytes: 5 * LEN, ..SimOptions::default() };
+        let mut scenario = Scenario::new(&Config { world, ..Config::default() }, 6);
+        let fast = scenario.subscribe(0, "fast");
+        let slow = [2, 3].map(|at| scenario.subscribe(at, "slow"));
+        // Four payloads fill the pool.
+        for at in 2..6 {
+            if is_publisher {
+                scenario.clients[at].peer.send(format!("PUB nobody {LEN}\r\nstart").as_bytes());
+            } else {
+                scenario.clients[at].peer.stop_reading();
+                scenario.publish(1, "slow", LEN);
+            }
+            scenario.run_for(Duration::from_millis(100));
+        }
+        assert!(scenario.server.reports()[0].registered_pool.used > 4 * LEN);
+        let mut fixed_sends = Vec::new();
+        for count in 1..=2 {
+            let before = scenario.server.counters().fixed_buffer_sends;
+            scenario.publish(1, "fast", LEN);
+            scenario.wait("the message", |scenario| scenario.got(fast) == count);
+            fixed_sends.push(scenario.server.counters().fixed_buffer_sends - before);
+        }
+        // The first message finds the pool exhausted. A payload in flight is not evicted, and one
+        // with two recipients is copied once.
+        let counters = scenario.server.counters();
+        assert_eq!((fixed_sends, counters.registered_pool_misses), (vec![0, 1], 1));
+        assert_eq!(counters.registered_pool_evictions, if is_publisher { 4 } else { 3 });
+        if is_publisher {
+            scenario.clients[2].peer.send(format!("{}\r\n", "x".repeat(LEN - 5)).as_bytes());
+            scenario.flush(2);
+        } else {
+            (2..6).for_each(|at| scenario.clients[at].peer.resume());
+            scenario.wait("the backlog", |it| slow.iter().all(|sub| it.got(*sub) == 4));
+        }
+        scenario.server.end();
+    }
+}
+
+#[test]
 fn zero_copy_is_disabled_when_the_kernel_copies() {
     for copied in [0, 10_000] {
         let faults = Faults { zero_copy_copied: copied, ..Faults::NONE };

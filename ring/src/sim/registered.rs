@@ -1,0 +1,65 @@
+//! The registered pool of a simulated ring. The memory is real; only the kernel's table is not.
+
+use std::collections::BTreeMap;
+use std::io;
+
+use super::SimOptions;
+use crate::registered::registration::{BufferTable, FixedSend, Registration};
+use crate::{Completion, Counters, FileOp, Op, Outcome, RegisteredPool, SendMode, Time, Token};
+
+pub(super) struct FixedBuffers {
+    registration: Registration,
+    table: Table,
+    /// The fixed-buffer sends in flight.
+    sends: BTreeMap<Token, FixedSend>,
+    pub(super) counters: Counters,
+}
+
+impl FixedBuffers {
+    pub(super) fn new(options: &SimOptions) -> Self {
+        Self {
+            registration: Registration::new(RegisteredPool::new(options.pool_bytes)),
+            table: Table { refuses: options.refuses_pool },
+            sends: BTreeMap::new(),
+            counters: Counters::default(),
+        }
+    }
+
+    pub(super) fn pool(&self) -> RegisteredPool {
+        self.registration.pool()
+    }
+
+    /// Decides whether an operation uses the fixed buffer.
+    pub(super) fn on_push(&mut self, token: Token, op: &Op) {
+        if let Op::Send { batch, mode: SendMode::ZeroCopy, .. } = op {
+            let send = self.registration.prepare_send(&mut self.table, batch.slices());
+            self.counters.count_zero_copy(send.is_some());
+            self.sends.extend(send.map(|send| (token, send)));
+        } else if let Op::File(FileOp::Write { bytes, .. }) = op {
+            let is_fixed = self.registration.prepare_write(&mut self.table, bytes);
+            self.counters.fixed_writes += u64::from(is_fixed);
+        }
+    }
+
+    /// Releases what the turn's completions held. The ring does not wake for idle checks.
+    pub(super) fn end_turn(&mut self, now: Time, done: &[Completion]) {
+        for sent in done.iter().filter(|it| matches!(it.outcome, Outcome::Sent { .. })) {
+            self.sends.remove(&sent.token);
+        }
+        self.registration.release_if_idle(&mut self.table, now);
+    }
+}
+
+struct Table {
+    refuses: bool,
+}
+
+impl BufferTable for Table {
+    unsafe fn register(&mut self, _: libc::iovec) -> io::Result<()> {
+        if self.refuses { Err(io::ErrorKind::OutOfMemory.into()) } else { Ok(()) }
+    }
+
+    fn unregister(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}

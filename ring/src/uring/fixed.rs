@@ -1,0 +1,85 @@
+//! The kernel's table of fixed buffers.
+
+use std::io;
+use std::ptr;
+
+use io_uring::{Probe, opcode};
+
+use super::queue::Queues;
+use crate::registered::HEADROOM_BYTES;
+use crate::registered::registration::BufferTable;
+
+/// The index of the pool in the table. `SendMsgZc` has no setter for it, and leaves it zero.
+pub(super) const POOL_INDEX: u16 = 0;
+
+impl Queues {
+    /// Whether vectored sends can use a fixed buffer. That cannot be probed for, but came in Linux
+    /// 6.15 together with vectored writes, which can.
+    pub(super) fn supports_fixed_sends(&self) -> bool {
+        let mut probe = Probe::new();
+        self.submitter.register_probe(&mut probe).is_ok()
+            && probe.is_supported(opcode::WritevFixed::CODE)
+    }
+}
+
+impl BufferTable for Queues {
+    /// The kernel does not report how much memory a user has locked. To make sure that headroom
+    /// remains, this also registers aliases of the pool, which are charged again, and removes them.
+    unsafe fn register(&mut self, memory: libc::iovec) -> io::Result<()> {
+        let alias = |at| libc::iovec { iov_len: memory.iov_len.min(HEADROOM_BYTES - at), ..memory };
+        let aliases = (0..HEADROOM_BYTES).step_by(memory.iov_len).map(alias);
+        let mut buffers: Vec<_> = std::iter::once(memory).chain(aliases).collect();
+        // SAFETY: the caller keeps the memory mapped.
+        unsafe { self.submitter.register_buffers(&buffers) }?;
+        let aliases = &mut buffers[1..];
+        aliases.fill(libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 });
+        // SAFETY: empty entries refer to no memory. A failure only wastes the headroom.
+        let _ = unsafe { self.submitter.register_buffers_update(1, aliases, None) };
+        Ok(())
+    }
+
+    fn unregister(&mut self) -> io::Result<()> {
+        self.submitter.unregister_buffers()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsRawFd;
+    use std::os::unix::fs::FileExt;
+    use std::time::Duration;
+
+    use super::super::{Uring, UringOptions};
+    use crate::file::{Durable, PAGE, Pages};
+    use crate::{File, FileOp, Op, PoolState, Ring, Token};
+
+    /// A stale registration would make the kernel read the pages from before the release.
+    #[test]
+    fn a_released_pool_is_registered_again_with_its_new_pages() {
+        let mut ring = Uring::with_pool(UringOptions::default(), 64 * PAGE).expect("a ring");
+        let (pool, file) = (ring.registered_pool(), tempfile::tempfile().expect("a file"));
+        let (mut now, mut done) = (ring.now(), Vec::new());
+        for fill in [1, 2] {
+            let mut bytes = pool.allocate(PAGE).map(Pages::from).unwrap_or_default();
+            bytes.extend_from_slice(&[fill; PAGE]);
+            let (id, durable) = (File(file.as_raw_fd()), Durable::No);
+            ring.push(
+                Token::new(0, 0),
+                Op::File(FileOp::Write { file: id, at: 0, bytes, durable }),
+            );
+            while done.pop().is_none() {
+                ring.turn(Duration::MAX, &mut done).expect("a turn");
+            }
+            let mut written = [0; PAGE];
+            file.read_exact_at(&mut written, 0).expect("the page");
+            assert_eq!(written, [fill; PAGE]);
+            for _ in 0..2 {
+                now = now + Duration::from_secs(3600);
+                ring.registration.release_if_idle(&mut ring.queues, now);
+            }
+            assert_ne!(pool.usage().state, PoolState::Registered);
+        }
+        let supported = u64::from(pool.usage().capacity > 0);
+        assert_eq!(ring.counters().fixed_writes + pool.usage().refusals, 2 * supported);
+    }
+}
