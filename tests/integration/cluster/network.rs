@@ -10,7 +10,7 @@ use support::netns::{Namespace, Switch, Veth, available};
 use support::node::Host;
 use support::relay::{Direction, Flow, Relay};
 use support::{Cluster, Layout, Plan, await_interest, on_each_layout};
-use support::{Kind, poll};
+use support::{Kind, eventually, poll};
 
 /// Detects an unresponsive peer within about two seconds.
 const FAST_PINGS: &str = "ping_interval: \"1s\"\nping_max: 1";
@@ -182,21 +182,24 @@ fn stalled_route_is_closed_and_reconnects() {
         far.subscribe("bulk");
         await_interest(&mut publisher, &mut near);
         await_interest(&mut publisher, &mut far);
+        let routes = cluster.route_ids(0);
         relay.set_flow(Direction::Back, Flow::Stall);
         // Exceed the combined capacity of all buffers on the path.
         let body = vec![b'x'; 500_000];
         let mut sent = 0;
-        let closed = poll(|| {
+        // The peer redials at once, so the number of routes may never be seen to drop.
+        eventually("the stalled route to close", || {
             if sent < 100 {
                 publisher.publish("bulk", &body);
                 // A subscriber that keeps up is served while the route is stuck.
                 assert_eq!(near.message().payload.len(), body.len());
                 sent += 1;
             }
-            (cluster.links(0).get("b") == Some(&3)).then_some(())
+            !routes.is_subset(&cluster.route_ids(0))
         });
-        assert!(closed.is_some(), "the route stays open: {:?}", cluster.links(0));
-        assert!(cluster.nodes[0].log().contains("Slow Consumer"), "the reason is not logged");
+        cluster.nodes[0].await_log("Slow Consumer");
+        let open = routes.intersection(&cluster.route_ids(0)).count();
+        assert_eq!(open, routes.len() - 1, "only the route with a backlog is closed");
         relay.set_flow(Direction::Back, Flow::Pass);
         cluster.await_full_mesh();
         await_interest_all(&mut cluster.clients());
@@ -215,8 +218,9 @@ fn silent_route_is_closed_and_reconnects() {
             assert!(alone.is_some(), "node {node} still has {:?}", cluster.links(node));
         }
         // The node that notices first closes, and the other one sees that.
-        let logged = cluster.nodes.iter().any(|node| node.log().contains("Stale Connection"));
-        assert!(logged, "the reason is not logged");
+        eventually("the reason in a log", || {
+            cluster.nodes.iter().any(|node| node.log().contains("Stale Connection"))
+        });
         for way in [Direction::Out, Direction::Back] {
             relay.set_flow(way, Flow::Pass);
         }

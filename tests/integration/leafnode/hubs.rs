@@ -334,6 +334,7 @@ fn two_servers_that_dial_each_other_keep_one_connection(kind: Kind) {
         assert!(poll(|| (noticed(&own) && noticed(&other)).then_some(())).is_some());
         count(&mut here, &mut there, "x");
         count(&mut there, &mut here, "x");
+        [&own, &other].iter().for_each(|hub| hub.broker.await_log("Leafnode connection closed"));
         let both = [&own, &other].map(|hub| hub.broker.log());
         assert!(
             both.iter().all(|log| log.matches("Leafnode connection closed").count() == 1),

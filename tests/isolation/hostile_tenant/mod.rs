@@ -7,6 +7,7 @@
 mod jetstream;
 mod protocols;
 
+use std::collections::BTreeSet;
 use std::sync::mpsc::{self, Receiver};
 
 use serde_json::{Value, json};
@@ -150,15 +151,8 @@ fn is_system_traffic(message: &Message) -> bool {
 }
 
 /// The ids of all route connections; a reconnect changes them.
-fn routes(cluster: &Cluster) -> Vec<Vec<u64>> {
-    let ids = |node| {
-        let routez = cluster.routez(node);
-        let routes = routez["routes"].as_array().unwrap().iter();
-        let mut ids: Vec<_> = routes.map(|route| route["rid"].as_u64().unwrap()).collect();
-        ids.sort_unstable();
-        ids
-    };
-    (0..cluster.nodes.len()).map(ids).collect()
+fn routes(cluster: &Cluster) -> Vec<BTreeSet<u64>> {
+    (0..cluster.nodes.len()).map(|node| cluster.route_ids(node)).collect()
 }
 
 /// Runs `attack` with each hostile value, at each node in turn, and checks the property.

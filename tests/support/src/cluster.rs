@@ -1,6 +1,6 @@
 //! A cluster of server processes. Nodes keep their ports across restarts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 
@@ -198,6 +198,14 @@ impl Cluster {
     #[track_caller]
     pub fn varz(&self, node: usize) -> Value {
         self.nodes[node].try_monitor("/varz").expect("/varz responds")
+    }
+
+    /// The connection ids of a node's routes. A reconnect changes the id.
+    #[track_caller]
+    pub fn route_ids(&self, node: usize) -> BTreeSet<u64> {
+        let routez = self.routez(node);
+        let routes = routez["routes"].as_array().into_iter().flatten();
+        routes.map(|route| route["rid"].as_u64().unwrap()).collect()
     }
 
     /// The number of route connections of a node, by remote server name.
