@@ -4,6 +4,8 @@
 //! values were derived from single-core throughput. They need not be exact: a turn that takes twice
 //! its estimate is still short.
 
+use std::cell::Cell;
+
 /// Parsing a message and looking up its subscribers.
 pub const MESSAGE: u64 = 120;
 /// A message with the same control line as the previous one (the fast path).
@@ -29,4 +31,23 @@ const BYTES_PER_UNIT: u64 = 4;
 #[must_use]
 pub const fn bytes(count: u64) -> u64 {
     count / BYTES_PER_UNIT
+}
+
+thread_local! {
+    static INCURRED: Cell<u64> = const { Cell::new(0) };
+}
+
+/// Charges work to whichever connection or request the current thread is serving.
+///
+/// Subject matching, permission checks and transforms call this themselves, because tenants choose
+/// their input and they have too many callers to rely on each one to count them.
+#[inline]
+pub fn incur(work: u64) {
+    INCURRED.set(INCURRED.get().saturating_add(work));
+}
+
+/// The work that this thread has [incurred](incur) since the last call.
+#[inline]
+pub fn take_incurred() -> u64 {
+    INCURRED.take()
 }

@@ -2,7 +2,7 @@
 
 use ring::{Time, Token};
 
-use crate::base::ids::{ShardId, ShardSet};
+use crate::base::ids::{AccountId, ShardId, ShardSet};
 use crate::routing::router::CachedPublish;
 
 use super::input::Input;
@@ -55,6 +55,8 @@ pub enum PauseReason {
     FullRoutes(Vec<Token>),
     /// The mailboxes of these other shards are full.
     FullMailboxes(ShardSet),
+    /// Its account has filled a route of one of these shards.
+    FullRemoteRoutes(AccountId, ShardSet),
     /// The server-wide limit on pending bytes is reached.
     FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.

@@ -59,6 +59,10 @@ pub trait MessageBus {
     fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool;
     /// A counter that changes whenever the account's subscriptions do.
     fn generation(&self, account: AccountId) -> u64;
+    /// Whether an account's backlog fills a route, so that further messages would only use memory.
+    fn is_backlogged(&self, _account: AccountId) -> bool {
+        false
+    }
     /// The server's `max_payload`, in bytes.
     fn max_payload(&self) -> u32 {
         crate::base::limits::MAX_PAYLOAD_DEFAULT

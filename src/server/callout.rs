@@ -107,9 +107,9 @@ impl Control {
     pub(super) fn call_out(self: &Rc<Self>, request: CalloutRequest) {
         let control = Rc::clone(self);
         tokio::task::spawn_local(async move {
-            let (shard, token) = (request.shard, request.token);
+            let (shard, token, service) = (request.shard, request.token, request.account);
             let admission = control.authorize(request).await;
-            let outcome = Box::new(CalloutOutcome { token, admission });
+            let outcome = Box::new(CalloutOutcome { service, token, admission });
             control.send_to(shard, ShardCommand::Callout(outcome));
         });
     }

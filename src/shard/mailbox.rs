@@ -103,6 +103,10 @@ impl Engine {
             ShardMessage::Throttle { publisher, is_throttled } => {
                 self.backpressure.set_throttled(publisher, is_throttled);
             }
+            ShardMessage::FullRoutes { account, is_full } => {
+                self.backpressure.full_routes.set(from, account, is_full);
+                self.backpressure.note_progress();
+            }
             ShardMessage::ControlDeliveries(list) => self.emit(ShardEvent::Deliveries(list)),
             ShardMessage::Traced { number, steps } => self.add_to_trace(number, steps),
         }

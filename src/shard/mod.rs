@@ -130,8 +130,7 @@ pub struct Engine {
     events: control::events::PendingEvents,
     closed: VecDeque<ConnectionReport>,
     rechecks: auth::reload::Rechecks,
-    /// Auth callouts in flight.
-    callouts: usize,
+    callouts: auth::callout::Callouts,
     handshakes: handshake::tls::Handshakes,
     proxied: handshake::proxy_protocol::Proxied,
     upgrades: handshake::websocket::Upgrades,
@@ -198,7 +197,7 @@ impl Engine {
             events: control::events::PendingEvents::default(),
             closed: VecDeque::new(),
             rechecks: auth::reload::Rechecks::new(seed, hashing),
-            callouts: 0,
+            callouts: auth::callout::Callouts::default(),
             handshakes: handshake::tls::Handshakes::new(seed),
             proxied: handshake::proxy_protocol::Proxied::default(),
             upgrades: handshake::websocket::Upgrades::new(seed),
@@ -294,7 +293,7 @@ impl Engine {
             && self.starved.is_empty()
             && self.budget.is_empty()
             && self.teardowns.is_empty()
-            && self.jetstream_host.is_idle()
+            && self.jetstream_host.is_idle(&self.backpressure.full_routes)
             && self.mqtt.is_idle()
             && self.router.settled.is_empty()
             && self.backpressure.is_idle();

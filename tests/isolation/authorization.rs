@@ -527,3 +527,41 @@ fn a_leaf_node_cannot_show_subscribers_a_denied_subject() {
         assert_eq!(victim.message().subject, "$KV.public.key");
     }
 }
+
+#[test]
+fn a_wildcard_in_an_api_request_does_not_widen_an_import() {
+    let get = "$JS.API.DIRECT.GET.VAULT.vault.*";
+    let imports = json!([{"service": {"account": "B", "subject": get}, "to": "get.*"}]);
+    let broker = Broker::new(&importing(&imports));
+    let (mut client, mut owner) = (broker.login("a", "p"), broker.login("b", "p"));
+    let vault = json!({"name": "VAULT", "subjects": ["vault.>"], "allow_direct": true});
+    owner.js_ok("STREAM.CREATE.VAULT", vault);
+    owner.request("vault.a", "open");
+    owner.request("vault.a.private", "secret");
+    assert_eq!(client.request("get.*", "").text(), "open");
+    client.publish_with_reply("get.>", "inbox", "");
+    assert_violation(&mut client);
+}
+
+/// Each request names the generated reply subject of the previous one as its own.
+#[test]
+fn a_chain_of_pending_requests_does_not_overflow_the_stack() {
+    let account = |own: &str, other: &str| {
+        format!(
+            "{own} {{ users: [{{ user: {own}, password: p }}], exports: [{{ service: {own} }}]
+                     imports: [{{ service: {{ account: {other}, subject: {other} }} }}] }}"
+        )
+    };
+    let (a, b) = (account("a", "b"), account("b", "a"));
+    let config = format!("leafnodes {{ listen: {{leaf}} }}\n accounts {{ {a}\n {b} }}");
+    let broker = Broker::with_config(support::Kind::Ringmesh { shards: 1 }, &config);
+    let mut leafs = ["a", "b"].map(|user| broker.leaf(&credentials(user, "p")));
+    let mut services = ["b", "a"].map(|user| subscriber(&broker, user, user));
+    let mut reply = "end".to_owned();
+    for side in [0, 1].repeat(2500) {
+        leafs[side].publish_with_reply(["b", "a"][side], &reply, "");
+        reply = services[side].message().reply.unwrap();
+    }
+    services[1].publish(&reply, "response");
+    services[1].flush();
+}

@@ -185,3 +185,29 @@ fn long_message_ids_are_deduplicated_without_being_retained() {
     assert_eq!(publish(7)["seq"], 7);
     assert!(broker.rss() < before + (24 << 20));
 }
+
+#[test]
+fn sources_that_share_a_deliver_subject_do_not_multiply_a_message() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    client.subscribe("far.>");
+    let consumer = json!({"name": "C", "deliver_subject": "shared"});
+    let source =
+        |n| json!({"name": format!("O{n}"), "external": {"api": "far"}, "consumer": consumer});
+    create(&mut client, json!({"sources": (0..500).map(source).collect::<Vec<_>>()}));
+    client.message();
+    client.publish("shared", vec![0; 1_000_000]);
+    assert_eq!(stored(&mut client), 0);
+    assert!(broker.peak_rss() < 250 << 20, "{} bytes", broker.peak_rss());
+}
+
+#[test]
+fn headers_that_the_server_adds_count_towards_the_limit() {
+    let broker = Broker::new(&config("", "enabled"));
+    let mut client = broker.login("a", "p");
+    create(&mut client, json!({"subjects": ["s.*"], "allow_msg_schedules": true}));
+    let schedule = "Nats-Schedule: @every 1h\r\nNats-Schedule-Target: s.t\r\nPadding: ";
+    let padding = "x".repeat(65_535 - "NATS/1.0\r\n\r\n\r\n".len() - schedule.len());
+    let response = client.request_with_headers("s.a", &[&format!("{schedule}{padding}")], "");
+    assert_eq!(response.json()["error"]["err_code"], 10097);
+}

@@ -6,6 +6,7 @@
 use memchr::memchr;
 
 use crate::base::subject::Subject;
+use crate::base::work;
 
 /// The entries of one list.
 #[derive(Clone, Debug, Default)]
@@ -126,6 +127,7 @@ impl Node {
 
     fn find(&self, subject: Option<&[u8]>, search: Search<'_>, found: &mut Found) {
         let Some(subject) = subject else { return self.ends.note(search.queue, found) };
+        work::incur(work::NODE);
         self.rest.note(search.queue, found);
         let (token, tail) = split(subject);
         let is_rest = search.covers && token == b">" && tail.is_none();
@@ -149,6 +151,7 @@ impl Ends {
     fn note(&self, queue: Option<&[u8]>, found: &mut Found) {
         found.plain |= self.plain;
         if let Some(queue) = queue {
+            work::incur(self.queues.len() as u64 * work::bytes(queue.len() as u64 + 32));
             found.has_queues |= !self.queues.is_empty();
             found.names_queue |= self.queues.iter().any(|own| covers(own, queue));
         }

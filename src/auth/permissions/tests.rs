@@ -5,7 +5,7 @@ use ring::Time;
 
 use super::filters::covers;
 use super::*;
-use crate::base::subject;
+use crate::base::{subject, work};
 
 fn texts(entries: &[&str]) -> Vec<String> {
     entries.iter().map(|entry| (*entry).to_owned()).collect()
@@ -274,4 +274,21 @@ fn check_pair(universe: &[String], one: &str, other: &str, seed: u64) {
         any,
         "seed {seed}: {one} and {other}"
     );
+}
+
+#[test]
+fn checks_are_charged_in_proportion_to_the_entries_that_they_visit() {
+    let cost = |entries: usize| {
+        let deny =
+            (0..entries).map(|n| format!("{n:010b}").replace('0', "*.").replace('1', "a.") + "x");
+        let publish = Lists { allow: Vec::new(), deny: deny.collect() };
+        let permissions = Permissions::new(Rules { publish, ..Rules::default() });
+        let subject = "a.".repeat(10) + "y";
+        work::take_incurred();
+        assert!(permissions.may_publish(subject.as_bytes()));
+        let search = work::take_incurred();
+        assert!(permissions.may_publish_to_all(subject.as_bytes()));
+        search.min(work::take_incurred())
+    };
+    assert!(cost(1000) > 100 * cost(1));
 }

@@ -143,6 +143,25 @@ impl Peer {
 }
 
 impl Step {
+    /// The total length of its names, subjects and error texts, which tenants choose.
+    #[must_use]
+    pub const fn text_len(&self) -> usize {
+        match self {
+            Self::Ingress { peer, acc, subj, error, .. } => {
+                peer.name.len() + acc.len() + subj.len() + error.len()
+            }
+            Self::Mapped { to, .. } => to.len(),
+            Self::Service { acc, from, to, .. } => acc.len() + from.len() + to.len(),
+            Self::Export { acc, to, .. } => acc.len() + to.len(),
+            Self::Egress { peer, hop, acc, sub, queue, .. } => {
+                peer.name.len() + hop.len() + acc.len() + sub.len() + queue.len()
+            }
+            Self::Stream { stream, subject, error, .. } => {
+                stream.len() + subject.len() + error.len()
+            }
+        }
+    }
+
     /// Whether the message was forwarded to another server.
     #[must_use]
     pub fn is_hop(&self) -> bool {

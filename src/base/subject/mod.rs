@@ -45,6 +45,7 @@ pub fn token_count(subject: &[u8]) -> usize {
 /// an empty token matches nothing. The result is unspecified unless `filter` is
 /// [valid](is_valid_filter).
 pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
+    incur_comparison(filter, subject);
     let mut wanted = filter.split(|&b| b == b'.');
     let mut tokens = subject.split(|&b| b == b'.');
     loop {
@@ -60,6 +61,7 @@ pub fn matches(filter: &[u8], subject: &[u8]) -> bool {
 
 /// Whether some subject matches both valid filters.
 pub fn overlap(one: &[u8], other: &[u8]) -> bool {
+    incur_comparison(one, other);
     let mut ones = one.split(|&b| b == b'.');
     let mut others = other.split(|&b| b == b'.');
     loop {
@@ -101,6 +103,7 @@ pub fn intersection(one: &[u8], other: &[u8]) -> Option<Vec<u8>> {
 
 /// Whether every subject that matches `inner` also matches `outer`. Both must be valid.
 pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
+    incur_comparison(outer, inner);
     let mut wanted = outer.split(|&b| b == b'.');
     let mut tokens = inner.split(|&b| b == b'.');
     loop {
@@ -110,6 +113,11 @@ pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
             (Some(_) | None, Some(_)) | (Some(_), None) => return false,
         }
     }
+}
+
+/// Charges for a token-wise comparison, which takes about a nanosecond per byte.
+fn incur_comparison(one: &[u8], other: &[u8]) {
+    super::work::incur(one.len().min(other.len()) as u64);
 }
 
 /// Whether `subject` has a gateway or Raft prefix, which is reserved for servers.

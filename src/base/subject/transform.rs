@@ -2,6 +2,8 @@
 //!
 //! Account mappings and streams use them. Error messages are nats-server's.
 
+use crate::base::work;
+
 use super::{Bounds, SubjectBuf, SubjectError, is_valid_filter, matches};
 
 /// A compiled subject transform. Applying it allocates only the result.
@@ -139,7 +141,11 @@ impl Transform {
         subject: &[u8],
         random: &mut fastrand::Rng,
     ) -> Result<SubjectBuf, SubjectError> {
-        let token = |index| subject.split(|byte| *byte == b'.').nth(index).unwrap_or_default();
+        let token = |index| {
+            // A template may scan and hash the subject hundreds of times.
+            work::incur(subject.len() as u64);
+            subject.split(|byte| *byte == b'.').nth(index).unwrap_or_default()
+        };
         let mut found = Vec::with_capacity(subject.len() + 16);
         for (index, segment) in self.dest.iter().enumerate() {
             if index > 0 {
@@ -150,7 +156,10 @@ impl Transform {
                 Segment::Token(index, part) => part.write(token(*index), &mut found),
                 Segment::Partition(buckets, indexes) => {
                     let hash = match indexes.as_slice() {
-                        [] => fnv(&[subject]),
+                        [] => {
+                            work::incur(subject.len() as u64);
+                            fnv(&[subject])
+                        }
                         indexes => fnv(&indexes.iter().map(|it| token(*it)).collect::<Vec<_>>()),
                     };
                     write_number(hash.checked_rem(*buckets).unwrap_or(0), &mut found);

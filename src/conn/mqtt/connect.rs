@@ -114,7 +114,9 @@ pub(crate) fn establish_session(ctx: &mut impl MqttContext, slot: ConnSlot) {
     if ctx.state().ready.contains(&account) {
         load_session(ctx, slot);
     } else {
-        create_streams(ctx, slot, account);
+        let replicas = ctx.options().mqtt.as_ref().and_then(|rules| rules.replicas);
+        let replicas = replicas.unwrap_or_else(|| ctx.state().replicas);
+        create_streams(ctx, slot, account, replicas);
     }
 }
 
@@ -176,9 +178,7 @@ pub(super) fn await_responses(
 }
 
 /// Creates the account's streams unless they exist.
-fn create_streams(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId) {
-    let Some(rules) = &ctx.options().mqtt else { return };
-    let replicas = rules.replicas.unwrap_or_else(|| ctx.state().replicas);
+fn create_streams(ctx: &mut impl MqttContext, slot: ConnSlot, account: AccountId, replicas: u8) {
     let streams = streams(replicas);
     let remaining = u32::try_from(streams.len()).unwrap_or(0);
     await_responses(ctx, slot, remaining, Continuation::Load { replicas });
@@ -257,21 +257,17 @@ fn fail_step(ctx: &mut impl MqttContext, slot: ConnSlot, error: &Failure) {
     let Some(client) = ctx.sessions().get(slot) else { return };
     let account = client.account;
     let step = client.state.mqtt().and_then(|mqtt| mqtt.step.as_ref());
-    let makes_streams = step.is_some_and(|it| matches!(it.then, Continuation::Load { .. }));
-    let lacks_peers = TOO_MANY_REPLICAS.contains(&error.err_code);
-    if makes_streams && lacks_peers && reduce_replicas(ctx) {
-        return create_streams(ctx, slot, account);
+    let is_default = ctx.options().mqtt.as_ref().is_some_and(|rules| rules.replicas.is_none());
+    // A tenant can forge this error, so the lower count applies to this attempt only.
+    if let Some(Continuation::Load { replicas: replicas @ 2.. }) = step.map(|step| &step.then)
+        && is_default
+        && TOO_MANY_REPLICAS.contains(&error.err_code)
+    {
+        let fewer = replicas - 1;
+        return create_streams(ctx, slot, account, fewer);
     }
     ctx.state_mut().ready.retain(|ready| *ready != account);
     fail(ctx, slot, &format!("{} ({})", error.description, error.err_code));
-}
-
-/// Lowers the default replica count. Returns false if it is configured or already 1.
-fn reduce_replicas(ctx: &mut impl MqttContext) -> bool {
-    let is_default = ctx.options().mqtt.as_ref().is_some_and(|rules| rules.replicas.is_none());
-    let is_possible = is_default && ctx.state().replicas > 1;
-    ctx.state_mut().replicas -= u8::from(is_possible);
-    is_possible
 }
 
 /// Resumes or discards the stored session, if any, and persists the result.

@@ -24,12 +24,13 @@ mod options;
 mod publish;
 mod read;
 mod retained;
+mod scans;
 mod session;
 mod state;
 mod subscribe;
 
 pub use options::MqttRules;
-pub use session::{Continuation, Mqtt, PendingAck, PendingStep, RetainedScan, Will};
+pub use session::{Continuation, Mqtt, PendingAck, PendingStep, Will};
 
 pub(crate) use connect::{close_duplicate, establish_session};
 pub(crate) use context::MqttContext;

@@ -13,7 +13,7 @@ use crate::routing::router::mqtt::{FLAGS_HEADER, RETAINED};
 use super::authorize::is_revoked;
 use super::context::{MqttContext, account_at, mqtt_mut};
 use super::jetstream::{Purpose, Reply, Stored, begin_request, request_api};
-use super::session::RetainedScan;
+use super::scans::RetainedScan;
 use super::subscribe::subjects;
 
 /// The delay before the next read for a slow consumer.
@@ -30,20 +30,15 @@ pub(super) fn scan_retained(ctx: &mut impl MqttContext, slot: ConnSlot, filter: 
     for subject in subjects(filter) {
         let scan =
             RetainedScan { filter: filter.into(), subject: subject.into(), qos, next: 1, until };
-        // The first scan is in progress.
-        match mqtt.retained.iter_mut().skip(1).find(|it| it.subject == scan.subject) {
-            Some(before) => *before = scan,
-            None => mqtt.retained.push_back(scan),
-        }
+        mqtt.retained.push(scan);
     }
 }
 
 /// Requests the next retained message.
 pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
-    let Some(client) = ctx.sessions().get(slot) else { return };
-    let account = client.account;
-    let Some(mqtt) = client.state.mqtt().filter(|mqtt| !mqtt.reads_retained) else { return };
-    let Some(RetainedScan { subject, next, .. }) = mqtt.retained.front() else { return };
+    let Some(account) = account_at(ctx, slot) else { return };
+    let Some(mqtt) = mqtt_mut(ctx, slot).filter(|mqtt| !mqtt.reads_retained) else { return };
+    let Some(RetainedScan { subject, next, .. }) = mqtt.retained.current() else { return };
     let body = json!({ "seq": next, "next_by_subj": format!("{RETAINED}{subject}") });
     let is_slow =
         |link: &crate::routing::outbound::Link| link.is_slow(account, &ctx.router().marks);
@@ -62,14 +57,14 @@ pub(crate) fn read_retained(ctx: &mut impl MqttContext, slot: ConnSlot) {
 pub(super) fn on_retained(ctx: &mut impl MqttContext, slot: ConnSlot, reply: &Reply) {
     let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
     mqtt.reads_retained = false;
-    let Some(scan) = mqtt.retained.front_mut() else { return };
+    let Some(scan) = mqtt.retained.current() else { return };
     match &reply.message {
         Some(message) if message.nanos() <= scan.until.nanos() => {
             scan.next = message.seq + 1;
             let qos = scan.qos;
             write_retained(ctx, slot, message, qos);
         }
-        _ => drop(mqtt.retained.pop_front()),
+        _ => mqtt.retained.finish(),
     }
     read_retained(ctx, slot);
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use ring::Time;
 
+use super::scans::RetainedScans;
 use crate::proto::mqtt::record::Record;
 use crate::proto::mqtt::{AckKind, Qos};
 
@@ -27,7 +28,7 @@ pub struct Mqtt {
     /// Unsent acknowledgements, in the order of the publishes.
     pub pending_acks: VecDeque<PendingAck>,
     /// Unfinished scans for retained messages.
-    pub retained: VecDeque<RetainedScan>,
+    pub(super) retained: RetainedScans,
     /// Whether a retained message is being read.
     pub reads_retained: bool,
     /// JetStream requests in flight.
@@ -88,21 +89,6 @@ pub struct PendingAck {
     pub kind: AckKind,
     /// Whether it can be sent.
     pub is_done: bool,
-}
-
-/// A cursor over the retained messages that match a subscription.
-#[derive(Clone, Debug)]
-pub struct RetainedScan {
-    /// The filter in the client's subscription.
-    pub filter: Box<str>,
-    /// The subject filter to scan.
-    pub subject: Box<str>,
-    /// The granted QoS, which caps that of each message.
-    pub qos: Qos,
-    /// The next stream sequence to read.
-    pub next: u64,
-    /// The time of the subscription. Later messages are delivered live.
-    pub until: Time,
 }
 
 /// A will message.

@@ -233,10 +233,7 @@ pub(super) fn on_unsubscribe_packet(
         let Ok(subject) = topic::filter(filter) else { continue };
         let Some(mqtt) = mqtt_mut(ctx, slot) else { return };
         let Some(qos) = mqtt.record.filters.remove(&subject) else { continue };
-        mqtt.retained.iter_mut().filter(|it| *it.filter == *subject).for_each(|it| {
-            // Discard the result of any read in flight.
-            it.until = ring::Time::ZERO;
-        });
+        subjects(&subject).for_each(|scanned| mqtt.retained.cancel(&subject, scanned));
         remove_subscriptions(ctx, slot, &subject, Qos::from_bits(qos).unwrap_or_default());
         drop_consumers(ctx, slot, account, &subject);
     }

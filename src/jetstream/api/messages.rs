@@ -234,6 +234,7 @@ impl DirectGet {
     /// Sends the end-of-batch status.
     fn end(&self, core: &mut Core, bus: &mut dyn MessageBus) {
         let Some(Batch { left, last_seq, up_to }) = self.batch else { return };
+        let left = left + self.seqs.len() as u64;
         let mut lines = format!("Nats-Num-Pending: {left}\r\nNats-Last-Sequence: {last_seq}\r\n");
         if let Some(up_to) = up_to {
             lines += &format!("Nats-UpTo-Sequence: {up_to}\r\n");
@@ -261,6 +262,15 @@ impl JetStream {
         let stream = streams.get(stream_slot as usize).filter(|stream| stream.id == id);
         let Some(stream) = stream else { return };
         while let Some(seq) = get.seqs.front().copied() {
+            if bus.is_backlogged(get.account) {
+                // A partial batch reports the rest as pending.
+                if get.batch.is_some_and(|batch| batch.last_seq > 0) {
+                    break;
+                }
+                let to = Destination::response(get.account, &get.reply);
+                core.send_status(bus, to, "429 Too Many Requests", "");
+                return;
+            }
             if let Some(stored) = stream.messages.get(seq) {
                 match core.read_body(&stream.messages, seq, &stored) {
                     BodyRead::Ready => {

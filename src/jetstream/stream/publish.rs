@@ -282,15 +282,20 @@ impl Stream {
         body: &[u8],
         origin: Origin,
     ) -> Result<Option<Rewritten>, ApiError> {
-        if self.config.allow_msg_counter {
-            return self.count(headers, subject, before, header_len, body, origin).map(Some);
-        }
-        if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
+        let rewritten = if self.config.allow_msg_counter {
+            self.count(headers, subject, before, header_len, body, origin)?
+        } else if origin == Origin::Publisher && is_schedule(headers) && headers.rollup.is_none() {
             // A new schedule replaces the previous one on its subject.
             let (header_len, body) = with_header(body, header_len, "Nats-Rollup", "sub");
-            return Ok(Some(Rewritten { header_len, body, count: None }));
+            Rewritten { header_len, body, count: None }
+        } else {
+            return Ok(None);
+        };
+        if rewritten.header_len > HEADERS_MAX {
+            Err(HEADERS_TOO_LARGE)
+        } else {
+            Ok(Some(rewritten))
         }
-        Ok(None)
     }
 
     /// Derives a message's side effects from its headers.

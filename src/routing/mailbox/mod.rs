@@ -77,6 +77,13 @@ pub enum ShardMessage {
         /// Whether it must wait.
         is_throttled: bool,
     },
+    /// An account has filled a route of the sending shard, or that route has drained.
+    FullRoutes {
+        /// The account with the largest backlog.
+        account: AccountId,
+        /// Whether its producers must wait.
+        is_full: bool,
+    },
     /// Requests for the control plane. They pass through the first shard, which publishes the
     /// responses, so that the requester's interest arrives there first.
     ControlDeliveries(Inbound<Delivered>),

@@ -88,6 +88,9 @@ pub(super) struct FanOut<'a> {
 
 /// The capacity of the router's inbox. Further internal deliveries are dropped.
 const INBOX_MAX: usize = 1024;
+/// Bytes of one message's copies for the internal subscriptions of one account. Only sources that
+/// share a deliver subject need more than a few copies, and they detect the gap.
+const COPIED_BYTES_MAX: usize = 64 << 20;
 
 impl Router {
     /// Delivers a message to every matching plain subscription and to one member of each queue
@@ -454,6 +457,12 @@ impl FanOut<'_> {
         let is_for_stream = id >= WITH_CRLF && !message.subject.starts_with(b"$JS.");
         if !self.has_capacity() || (self.is_trace_only && !is_for_stream) {
             return false;
+        }
+        if self.inbox.len() * message.body.len() > COPIED_BYTES_MAX {
+            let copies = self.inbox.iter().filter(|it| it.account == message.account);
+            if copies.count() * message.body.len() > COPIED_BYTES_MAX {
+                return false;
+            }
         }
         let line_end = if id >= WITH_CRLF { 0 } else { CRLF.len() };
         let body = &message.body[..message.body.len() - line_end];

@@ -24,6 +24,9 @@ use crate::shard::Engine;
 const PENDING_MAX: usize = 16_384;
 /// Bytes of their subjects and reply subjects.
 const PENDING_BYTES_MAX: usize = 8 << 20;
+/// Nested forwards of one response. A request can name a pending request's reply subject as its own,
+/// and each link of such a chain is a level of recursion.
+const DEPTH_MAX: u8 = 16;
 /// The internal subscription id for responses.
 pub(crate) const RESPONSES: u32 = WITH_CRLF - 1;
 
@@ -44,6 +47,8 @@ pub(crate) struct PendingResponses {
     waiting: HashMap<Name, Pending, FixedState>,
     /// Usage by requesting and responding account.
     quotas: BTreeMap<(AccountId, AccountId), Quota>,
+    /// Calls of [`Engine::forward_response`] on the stack.
+    depth: u8,
 }
 
 /// The pending requests from one account to another.
@@ -172,6 +177,14 @@ impl Engine {
 
     /// Forwards a response to the requester's account.
     pub(crate) fn forward_response(&mut self, response: &Delivered) {
+        if self.responses.depth < DEPTH_MAX {
+            self.responses.depth += 1;
+            self.publish_response(response);
+            self.responses.depth -= 1;
+        }
+    }
+
+    fn publish_response(&mut self, response: &Delivered) {
         let Some(name) = response.subject.last_chunk::<6>() else { return };
         let Some(waiting) = self.responses.waiting.get_mut(name) else { return };
         if waiting.from != response.account {

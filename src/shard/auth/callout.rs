@@ -3,6 +3,8 @@
 //! The control plane completes every request within the authentication timeout, if necessary with a
 //! rejection. An unresponsive service therefore delays no other client.
 
+use std::collections::BTreeMap;
+
 use ring::Token;
 
 use crate::auth::callout::{Admission, CalloutClient, CalloutClientTls};
@@ -12,8 +14,12 @@ use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::conn::{Claim, Disconnect, PauseReason, Phase, Session};
 use crate::shard::{Engine, ShardEvent};
 
-/// Callouts in flight per shard. Further clients are rejected.
+/// Callouts in flight per shard and auth service. Further clients of that service are rejected.
 const IN_FLIGHT_MAX: usize = 1024;
+
+/// The number of callouts in flight, by the account of the service.
+#[derive(Default)]
+pub(crate) struct Callouts(BTreeMap<AccountId, usize>);
 
 /// An authorization request for the auth service.
 #[derive(Debug)]
@@ -31,6 +37,8 @@ pub struct CalloutRequest {
 /// The result of a [`CalloutRequest`].
 #[derive(Debug)]
 pub struct CalloutOutcome {
+    /// The account of the service.
+    pub service: AccountId,
     /// The client's connection.
     pub token: Token,
     /// The client's account and grant; `None` if it is rejected.
@@ -50,7 +58,7 @@ impl Engine {
         slot: ConnSlot,
         account: AccountId,
     ) -> Result<(), Disconnect> {
-        if self.callouts == IN_FLIGHT_MAX {
+        if self.callouts.0.get(&account) == Some(&IN_FLIGHT_MAX) {
             return Err(CloseReason::AuthenticationTimeout.into());
         }
         let Some(callout_client) = self.callout_client(slot) else { return Ok(()) };
@@ -59,7 +67,7 @@ impl Engine {
             client.phase = Phase::Callout;
             client.publisher.pause(PauseReason::Login);
         }
-        self.callouts += 1;
+        *self.callouts.0.entry(account).or_default() += 1;
         let request = CalloutRequest { shard, token, account, callout_client };
         self.emit(ShardEvent::Callout(Box::new(request)));
         Ok(())
@@ -96,8 +104,8 @@ impl Engine {
 
     /// Handles the result or timeout of a callout.
     pub(crate) fn on_callout(&mut self, outcome: CalloutOutcome) {
-        let CalloutOutcome { token, admission } = outcome;
-        self.callouts = self.callouts.saturating_sub(1);
+        let CalloutOutcome { service, token, admission } = outcome;
+        *self.callouts.0.get_mut(&service).expect("each outcome follows a request") -= 1;
         let slot = ConnSlot::of(token);
         let is_waiting = |client: &Session| client.phase == Phase::Callout;
         if !self.links.is_live(token) || !self.sessions.get(slot).is_some_and(is_waiting) {

@@ -12,10 +12,12 @@ use super::inbox::{Inbox, Ingress, PublisherId};
 use crate::auth::permissions::Principal;
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::report::{JetStreamReport, JetStreamRequest, Step};
+use crate::base::work;
 use crate::jetstream::{JetStream, MessageBus, Participation, PublishOutcome};
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, Requester, WITH_CRLF};
 use crate::shard::Engine;
+use crate::shard::scheduling::full_routes::FullRoutes;
 
 /// JetStream and its input queues.
 #[derive(Default)]
@@ -45,6 +47,12 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(1);
 
 fn is_request(message: &Delivered) -> bool {
     message.subject.starts_with(b"$JS.API.")
+}
+
+/// Whether an account's messages stay queued. A small request can have a large response, so they
+/// also wait while the account's backlog fills a route.
+fn is_blocked(jetstream: &JetStream, full_routes: &FullRoutes, account: AccountId) -> bool {
+    jetstream.is_blocked(account) || full_routes.contains(account)
 }
 
 impl JetStreamHost {
@@ -77,14 +85,14 @@ impl JetStreamHost {
     }
 
     /// Whether any queued message can be processed now.
-    pub(crate) fn has_messages(&self) -> bool {
+    pub(crate) fn has_messages(&self, full_routes: &FullRoutes) -> bool {
         let Some(jetstream) = &self.jetstream else { return false };
-        self.inbox.has_work(|account| jetstream.is_blocked(account))
+        self.inbox.has_work(|account| is_blocked(jetstream, full_routes, account))
     }
 
     /// Whether nothing is left for another turn.
-    pub(crate) fn is_idle(&self) -> bool {
-        !self.has_messages() && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
+    pub(crate) fn is_idle(&self, full_routes: &FullRoutes) -> bool {
+        !self.has_messages(full_routes) && self.jetstream.as_ref().is_none_or(|it| it.is_idle())
     }
 }
 
@@ -202,14 +210,14 @@ impl Engine {
         self.respond_to_rejected(&mut jetstream);
         // Messages queued during the loop wait for the next turn, as does the rest once the budget
         // is spent.
+        self.router.work += work::take_incurred();
         let before = self.router.work;
         let (mut visits, mut budget) = (0, self.options.work_per_turn);
         for _ in 0..self.jetstream_host.step(self.now).min(BACKLOG) {
-            let Some(message) = self.jetstream_host.inbox.pop(|it| jetstream.is_blocked(it)) else {
-                break;
-            };
+            let waits = |account| is_blocked(&jetstream, &self.backpressure.full_routes, account);
+            let Some(message) = self.jetstream_host.inbox.pop(waits) else { break };
             jetstream.handle(message, self);
-            visits += jetstream.take_visits();
+            visits += jetstream.take_visits() + work::take_incurred();
             if self.jetstream_host.inbox.len() > 2 * BACKLOG {
                 budget += CATCH_UP_WORK;
             }
@@ -223,6 +231,7 @@ impl Engine {
         }
         jetstream.end_turn(self);
         jetstream.take_visits();
+        work::take_incurred();
         jetstream.take_ops(self.now, &mut self.ops);
         self.jetstream_host.jetstream = Some(jetstream);
     }
@@ -262,15 +271,21 @@ impl MessageBus for Engine {
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.router.load.clear();
         let delivery = self.publish_internal(message);
+        self.note_full_routes(message.account);
+        let is_backlogged = self.is_backlogged(message.account);
         let fills_inbox =
             self.router.load.congested.is_some_and(|it| self.jetstream_host.inbox.is_full(it));
         if delivery.has_no_recipient() {
             PublishOutcome::NoInterest
-        } else if fills_inbox || self.router.load.all_slow() {
+        } else if fills_inbox || is_backlogged || self.router.load.all_slow() {
             PublishOutcome::Slow
         } else {
             PublishOutcome::Queued
         }
+    }
+
+    fn is_backlogged(&self, account: AccountId) -> bool {
+        self.backpressure.full_routes.contains(account)
     }
 
     fn max_payload(&self) -> u32 {

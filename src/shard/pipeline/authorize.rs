@@ -108,7 +108,7 @@ impl Engine {
         if is_allowed { Ok(()) } else { Err(Denial::Rule(Violation::Publish(message.subject))) }
     }
 
-    /// Whether the headers of a request for the exporter's `subject` make its streams access only
+    /// Whether a request for the exporter's `subject`, with its headers, makes streams access only
     /// subjects that the importer has imported.
     pub(crate) fn stays_within_imports(
         &self,
@@ -117,7 +117,9 @@ impl Engine {
         subject: &[u8],
         block: &[u8],
     ) -> bool {
-        if !headers::has_directives(block) {
+        // The API reads the tail of a direct get or consumer request as a filter.
+        let has_filter = subject.starts_with(b"$JS.") && subject::has_wildcard(subject);
+        if !has_filter && !headers::has_directives(block) {
             return true;
         }
         let services = &self.options.accounts.get(importer).services;
@@ -126,7 +128,11 @@ impl Engine {
             services
                 .any(|it| subject::covers(&namespace::normalize(it.subject().as_bytes()), filter))
         };
-        StreamAccess::authorize(&namespace::normalize(subject), block, |access| match access {
+        let subject = namespace::normalize(subject);
+        if has_filter && !is_imported(&subject) {
+            return false;
+        }
+        StreamAccess::authorize(&subject, block, |access| match access {
             StreamAccess::Write(filter) => is_imported(&filter),
             StreamAccess::Read(source) => is_imported(source),
         })

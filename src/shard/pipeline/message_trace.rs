@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::base::ids::{AccountId, ConnSlot, ShardId};
 use crate::base::report::{MessageTrace, Peer, Step};
 use crate::base::subject::{self, Name, Subject};
+use crate::base::work;
 use crate::conn::{Policy, Sender, Trust};
 use crate::proto::client::Publish;
 use crate::proto::encode::{self, Violation};
@@ -200,7 +201,8 @@ impl Engine {
 
     fn note_steps(&mut self, number: u32, steps: impl IntoIterator<Item = Step>) {
         if let Some(open) = self.traces.get(number) {
-            open.steps.extend(steps);
+            let charge = |step: &Step| work::incur((STEP_BYTES + step.text_len()) as u64);
+            open.steps.extend(steps.into_iter().inspect(charge));
         }
     }
 
@@ -340,7 +342,8 @@ impl Engine {
                         acc.clear();
                     }
                 }
-                let bytes = TRACE_BYTES + headers.len() + steps.len() * STEP_BYTES;
+                let events: usize = steps.iter().map(|step| STEP_BYTES + step.text_len()).sum();
+                let bytes = TRACE_BYTES + headers.len() + events;
                 let trace = MessageTrace { account, dest, headers, size, steps };
                 self.emit_inbound(
                     account,

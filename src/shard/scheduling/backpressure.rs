@@ -15,7 +15,8 @@
 //!   and [`CaughtUp`](ShardMessage::CaughtUp).
 //! - It has filled another shard's mailbox.
 //! - The server's pending bytes exceed `max_pending_total`.
-//! - A route or gateway exceeds `cluster.max_pending`, and its account has the largest share.
+//! - A route or gateway exceeds `cluster.max_pending`, and its account has the largest share;
+//!   see [`full_routes`](super::full_routes).
 //! - It adds to an account's JetStream backlog; see [`inbox`](crate::shard::jetstream::inbox).
 //!
 //! `no_fast_producer_stall` disables the first cause, and instead drops messages for recipients
@@ -34,9 +35,10 @@ use std::time::Duration;
 
 use ring::{Time, Token};
 
+use super::full_routes::FullRoutes;
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::conn::{Disconnect, EngineOptions, PauseReason, Timer};
+use crate::conn::{Disconnect, EngineOptions, PauseReason, Session, Timer};
 use crate::routing::mailbox::{MessageSource, ShardMessage};
 use crate::routing::outbound::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
@@ -126,6 +128,7 @@ pub(crate) struct Backpressure {
     reported: Vec<ReportedSlow>,
     /// Those of this shard that the JetStream inbox has throttled and not yet released.
     throttled: BTreeSet<Token>,
+    pub(crate) full_routes: FullRoutes,
     checked_at: Time,
     /// A blocked recipient has made progress in this turn.
     has_progress: bool,
@@ -148,11 +151,12 @@ impl ReportedSlow {
 }
 
 impl Backpressure {
-    pub(crate) const fn new(now: Time) -> Self {
+    pub(crate) fn new(now: Time) -> Self {
         Self {
             paused: VecDeque::new(),
             reported: Vec::new(),
             throttled: BTreeSet::new(),
+            full_routes: FullRoutes::default(),
             checked_at: now,
             has_progress: false,
             reached_shards: ShardSet::NONE,
@@ -186,7 +190,7 @@ impl Backpressure {
 
     /// Whether a publisher waits, here or on another shard.
     pub(crate) fn is_awaited(&self) -> bool {
-        !self.paused.is_empty() || !self.reported.is_empty()
+        !self.paused.is_empty() || !self.reported.is_empty() || self.full_routes.is_watching()
     }
 
     /// The polling interval, if any publisher is waiting.
@@ -225,14 +229,14 @@ impl Engine {
         let is_needed = |reason: &PauseReason| {
             !(is_multiplexed && matches!(reason, PauseReason::SlowRecipients { .. }))
         };
-        if let Some(reason) = self.reason_to_pause(client.slow_shards).filter(is_needed) {
+        if let Some(reason) = self.reason_to_pause(client).filter(is_needed) {
             self.pause(slot, reason);
         }
     }
 
-    /// Why the current publisher must pause, if at all. `slow_shards` have reported all its
-    /// recipients as slow.
-    fn reason_to_pause(&self, slow_shards: ShardSet) -> Option<PauseReason> {
+    /// Why the current publisher must pause, if at all.
+    fn reason_to_pause(&self, client: &Session) -> Option<PauseReason> {
+        let Session { account, slow_shards, .. } = *client;
         let (load, shards) = (&self.router.load, self.backpressure.reached_shards);
         // Only publishers with blocked recipients add to the memory in use.
         if load.refused && self.is_over_memory() {
@@ -247,6 +251,9 @@ impl Engine {
         if !load.over.is_empty() {
             return Some(PauseReason::FullRoutes(tokens(&load.over)));
         }
+        if self.has_full_route_on(account, shards) {
+            return Some(PauseReason::FullRemoteRoutes(account, shards));
+        }
         if load.has_fast || self.router.drop_for_slow || !shards.without(slow_shards).is_empty() {
             return None;
         }
@@ -256,6 +263,16 @@ impl Engine {
             return None;
         }
         Some(PauseReason::SlowRecipients { slow: tokens(&load.slow), shards })
+    }
+
+    fn has_full_route_on(&self, account: AccountId, shards: ShardSet) -> bool {
+        shards.without(self.backpressure.full_routes.shards_of(account)) != shards
+    }
+
+    /// Whether a route is within `cluster.max_pending`, or closed.
+    pub(super) fn has_route_capacity(&self, route: Token) -> bool {
+        let limit = self.options.routes.outbound.max_pending;
+        self.is_closed_or(route, |link| link.pending_bytes() <= limit)
     }
 
     fn is_over_memory(&self) -> bool {
@@ -268,6 +285,7 @@ impl Engine {
             PauseReason::SlowRecipients { slow, .. } => (slow, true),
             PauseReason::FullRoutes(over) => (over, false),
             PauseReason::FullMailboxes(_)
+            | PauseReason::FullRemoteRoutes(..)
             | PauseReason::FullMemory
             | PauseReason::JetStreamBacklog
             | PauseReason::Login
@@ -300,6 +318,7 @@ impl Engine {
         self.backpressure.has_progress = false;
         self.backpressure.checked_at = self.now;
         self.report_caught_up();
+        self.release_full_routes();
         let mut resumed = 0;
         for _ in 0..self.backpressure.paused.len() {
             let Some(token) = self.backpressure.paused.pop_front() else { break };
@@ -337,8 +356,10 @@ impl Engine {
                 !self.backpressure.throttled.contains(&publisher)
             }
             Some(PauseReason::FullRoutes(over)) => {
-                let limit = self.options.routes.outbound.max_pending;
-                over.iter().all(|token| self.is_closed_or(*token, |it| it.pending_bytes() <= limit))
+                over.iter().all(|route| self.has_route_capacity(*route))
+            }
+            Some(PauseReason::FullRemoteRoutes(account, shards)) => {
+                !self.has_full_route_on(*account, *shards)
             }
             Some(PauseReason::FullMailboxes(full)) => {
                 full.iter().all(|shard| !self.mail.is_full(shard))
@@ -384,6 +405,9 @@ impl Engine {
     ) {
         if let (Some((source, _)), Some(account)) = (source, self.router.load.congested) {
             self.throttle(PublisherId { shard: source.home, token: source.publisher }, account);
+        }
+        if let Some((_, account)) = source {
+            self.note_full_routes(account);
         }
         if let Some((MessageSource { publisher, hops: 0, .. }, account)) = source {
             if self.router.load.all_slow() {

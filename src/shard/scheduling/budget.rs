@@ -62,6 +62,8 @@ impl Budget {
     /// Starts a turn. Returns how many subscriptions teardown may remove first: at least as many as
     /// the previous turn changed, so that teardown keeps up.
     pub(crate) fn begin_turn(&mut self, work: u64, delivered: u64) -> u64 {
+        // Simulated shards share a thread.
+        work::take_incurred();
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
         (self.left, self.share) = (work, work / SMALL_READ_DIVISOR);
@@ -128,8 +130,8 @@ impl Budget {
 
 impl Engine {
     /// Charges the router's delivery work. Returns whether the current share is spent.
-    pub(crate) const fn is_share_used(&mut self) -> bool {
-        self.budget.spend(std::mem::replace(&mut self.router.work, 0));
+    pub(crate) fn is_share_used(&mut self) -> bool {
+        self.budget.spend(std::mem::take(&mut self.router.work) + work::take_incurred());
         self.budget.is_share_used()
     }
 
@@ -150,7 +152,8 @@ impl Engine {
     /// Never true twice in a row.
     pub(crate) fn should_yield(&mut self) -> bool {
         let has_bulk = !self.budget.is_empty() || !self.budget.chunks.is_empty();
-        let has_long_work = has_bulk || self.jetstream_host.has_messages();
+        let has_long_work =
+            has_bulk || self.jetstream_host.has_messages(&self.backpressure.full_routes);
         let should_yield = has_long_work && !self.budget.has_yielded && self.has_delivered();
         self.budget.has_yielded = should_yield;
         if should_yield {

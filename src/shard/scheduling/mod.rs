@@ -2,4 +2,5 @@
 
 pub(super) mod backpressure;
 pub(super) mod budget;
+pub(super) mod full_routes;
 pub(super) mod timers;

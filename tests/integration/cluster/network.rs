@@ -206,6 +206,53 @@ fn stalled_route_is_closed_and_reconnects() {
     });
 }
 
+/// Whichever shard has the route, and whether a client or JetStream produces the messages.
+#[test]
+fn producers_wait_for_a_stalled_route() {
+    const BODY: usize = 1_000_000;
+    const REQUESTS: usize = 400;
+    let relay = Relay::new();
+    let plan = Plan::new(&Layout(vec![Kind::DEFAULT; 2]));
+    let plan =
+        plan.cluster("write_deadline: 10m\nmax_pending: 8MB").each(|index, node| match index {
+            0 => node.top = "jetstream { store_dir: {dir} }".to_owned(),
+            _ => node.routes = vec![format!("nats://{}", relay.address)],
+        });
+    let cluster = plan.launch();
+    relay.forward_to(cluster.route_address(0));
+    cluster.await_full_mesh();
+    let (mut near, mut far) = (cluster.client(0), cluster.client(1));
+    eventually("JetStream", || {
+        let response = near.request("$JS.API.STREAM.NAMES", "");
+        !response.is_no_responders() && response.json().get("error").is_none()
+    });
+    near.js_ok("STREAM.CREATE.S", r#"{"name":"S","storage":"memory","allow_direct":true}"#);
+    near.request("S", &"x".repeat(BODY));
+    far.subscribe("sink");
+    await_interest(&mut near, &mut far);
+    relay.set_flow(Direction::Back, Flow::Stall);
+    near.send(encode_pub("$JS.API.DIRECT.GET.S.S", "sink", b"").repeat(REQUESTS));
+    // Consecutive connections are on different shards.
+    let publishers = [0, 1].map(|_| cluster.client(0)).map(|mut publisher| {
+        std::thread::spawn(move || {
+            let message = encode_pub("sink", "", &vec![b'x'; BODY]);
+            (0..REQUESTS / 2).take_while(|_| publisher.try_send(&message).is_ok()).count()
+        })
+    });
+    let progress = || cluster.varz(0)["out_bytes"].as_u64();
+    eventually("all producers to wait", || {
+        let before = progress();
+        std::thread::park_timeout(Duration::from_millis(300));
+        cluster.varz(0)["stalled_clients"].as_u64() >= Some(2) && progress() == before
+    });
+    let peak = cluster.nodes[0].peak_rss();
+    assert!(peak < 190 << 20, "{peak} bytes");
+    drop(far);
+    relay.set_flow(Direction::Back, Flow::Pass);
+    assert_eq!(publishers.map(|it| it.join().unwrap()), [REQUESTS / 2; 2]);
+    near.js_ok("STREAM.INFO.S", "");
+}
+
 #[test]
 fn silent_route_is_closed_and_reconnects() {
     on_each_layout(2, |layout| {
