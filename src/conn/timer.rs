@@ -17,6 +17,8 @@ pub(crate) enum Timer {
     RoutePing,
     /// Retry of deferred requests.
     Deferred,
+    /// Sweep of pull requests to other accounts.
+    ImportedPulls,
     /// Timeout of a cluster-wide PING barrier.
     Barrier,
     /// TLS handshake timeout.

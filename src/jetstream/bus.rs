@@ -34,6 +34,12 @@ pub(crate) const MIRROR_GETS: u32 = FIRST_ID + 0x2000_0000;
 /// Deliveries to mirrors and sources; offset by the link number.
 pub(crate) const UPSTREAMS: u32 = FIRST_ID + 0x4000_0000;
 
+/// Whether an internal subscription captures the subjects of a stream.
+#[must_use]
+pub const fn is_stream_id(id: u32) -> bool {
+    matches!(id, STREAMS..SNAPSHOTS)
+}
+
 /// The outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PublishOutcome {

@@ -55,10 +55,11 @@ use crate::base::work;
 use crate::routing::router::Delivered;
 use crate::storage::Position;
 
-pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome};
+pub use bus::{DISCARDED_ID, FIRST_ID, MessageBus, PublishOutcome, is_stream_id};
 pub use cluster::{Participation, StoreDir};
 pub use options::{ConsumerLimits, InboxLimits, JetStreamOptions};
 pub use store::records::Recovery;
+pub use stream::fast_batch::fast_batch_tokens;
 
 /// Each account's interest under `$JS.API.`. It is coarser than [`crate::base::api::ENDPOINTS`],
 /// which decides what is served, to keep the number of subscriptions per account low.

@@ -276,6 +276,7 @@ impl Engine {
         match timer {
             Timer::Dial => self.on_dial_timeout(token),
             Timer::Deferred => self.try_deferred(),
+            Timer::ImportedPulls => self.sweep_pulls(),
             Timer::RetainedInterest => conn::route::expire_retained(self),
             Timer::Recheck => self.recheck_next(),
             Timer::Throttled => self.log_throttled(),
@@ -387,6 +388,7 @@ impl Engine {
         match &session.state {
             ProtocolState::Leaf(leaf) => {
                 self.propagate_leaf_interest(leaf.cluster, key, -subscription.weight.cast_signed());
+                self.unsubscribe_shadows(id);
             }
             ProtocolState::Gateway(_) => conn::gateway::propagate_interest(self, key, -1),
             ProtocolState::None | ProtocolState::Mqtt(_) => {
@@ -397,6 +399,7 @@ impl Engine {
                 self.unsubscribe_shadows(id);
             }
         }
+        self.end_abandoned_pulls(key);
     }
 
     /// Releases what a closed connection holds until its last subscription is removed.

@@ -234,7 +234,7 @@ impl Engine {
         if self.requests.is_settled(*id) && self.links.is_live(*publisher) {
             self.counters.unrouted_msgs += 1;
             let slot = ConnSlot::of(*publisher);
-            match self.responses.cancel(reply) {
+            match self.cancel_request(reply) {
                 Some(ImportedRequest { account, subject, reply, .. }) => {
                     self.send_no_responders(slot, account, &reply, &subject);
                 }

@@ -8,6 +8,7 @@ mod cluster;
 mod compatibility;
 mod documentation;
 mod gateway;
+mod imports;
 mod jetstream;
 mod leafnode;
 mod message_tracing;

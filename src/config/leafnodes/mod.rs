@@ -284,7 +284,6 @@ impl LeafnodeSettings {
         } else {
             check_users(&mut users, options)?;
             check_account(account.as_deref(), options)?;
-            check_streams(&users, account.as_deref(), options)?;
         }
         Ok(Some(LeafnodeOptions {
             host,
@@ -332,28 +331,6 @@ fn check_users(users: &mut [LeafnodeUser], options: &Options) -> Result<(), Stri
         check_account(Some(&users[at].account), options)?;
     }
     Ok(())
-}
-
-/// Rejects accounts with stream imports, which are not delivered to leaf nodes.
-fn check_streams(
-    users: &[LeafnodeUser],
-    account: Option<&str>,
-    options: &Options,
-) -> Result<(), String> {
-    let may_join = |name: &str| match account {
-        _ if !users.is_empty() => users.iter().any(|user| user.account == name),
-        Some(account) if !options.auth_required() => account == name,
-        Some(_) | None => true,
-    };
-    let found = options.accounts.iter().find(|it| !it.streams.is_empty() && may_join(&it.name));
-    match found {
-        Some(found) => Err(format!(
-            "leafnodes in account {}, which imports streams, are not supported yet: list users of other \
-             accounts in the authorization of leafnodes",
-            quote(&found.name)
-        )),
-        None => Ok(()),
-    }
 }
 
 fn check_account(account: Option<&str>, options: &Options) -> Result<(), String> {

@@ -287,11 +287,6 @@ impl RemoteSettings {
         } else if !super::is_account(&account, options) {
             let name = quote(&account);
             Some(format!("cannot find local account {name} specified in leafnode remote"))
-        } else if options.accounts.iter().any(|it| it.name == account && !it.streams.is_empty()) {
-            let name = quote(&account);
-            Some(format!(
-                "a remote of account {name}, which imports streams, is not supported yet: join another account"
-            ))
         } else {
             None
         };

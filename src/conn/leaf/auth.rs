@@ -108,10 +108,6 @@ pub(crate) fn on_authenticated(ctx: &mut impl LeafContext, slot: ConnSlot) {
 fn validate_connect(ctx: &impl LeafContext, slot: ConnSlot) -> Result<(), Rejection> {
     let Some(session) = ctx.sessions().get(slot) else { return Ok(()) };
     let Some(Leaf { connect, .. }) = session.state.leaf() else { return Ok(()) };
-    if !ctx.options().accounts.get(session.account).streams.is_empty() {
-        let text = "leaf nodes in an account that imports streams are not supported yet";
-        return Err(Rejection { reason: CloseReason::AuthenticationFailure, text });
-    }
     if !connect.lang.is_empty() {
         return Err(Rejection {
             reason: CloseReason::IncorrectPort,

@@ -35,6 +35,10 @@ pub(crate) trait LeafContext: PeerContext {
     /// Counts a new outbound connection, as the listener does for inbound ones.
     fn count_connection(&mut self);
 
+    /// Sets the weight of a leaf node's interest, also in the accounts that it imports streams
+    /// from. Returns the previous weight.
+    fn set_leaf_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) -> u32;
+
     /// Propagates an interest change of the leaf nodes of an origin cluster.
     fn propagate_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32);
 

@@ -98,7 +98,7 @@ pub(super) fn on_interest(
     }
     let weight = weight_of(interest, 1..=WEIGHT_MAX);
 
-    let before = ctx.router_mut().set_interest(Owner::Leaf(slot), key, weight);
+    let before = ctx.set_leaf_interest(slot, key, weight);
     ctx.propagate_leaf_interest(cluster, key, weight.cast_signed() - before.cast_signed());
     touch_shards(ctx, slot, ctx.other_shards());
     let session = ctx.sessions_mut().get_mut(slot);

@@ -100,6 +100,13 @@ pub(crate) fn is_fast(reply: Option<&[u8]>) -> bool {
     reply.is_some_and(|reply| reply.ends_with(SUFFIX))
 }
 
+/// The end of a reply subject that describes a fast batch, from the dot before its id.
+#[must_use]
+pub fn fast_batch_tokens(reply: &[u8]) -> Option<&[u8]> {
+    let inbox = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.').nth(5)?;
+    Some(&reply[inbox.len()..])
+}
+
 impl<'a> BatchReply<'a> {
     fn parse(reply: &'a [u8]) -> Option<Self> {
         let mut tokens = reply.strip_suffix(SUFFIX)?.rsplitn(6, |byte| *byte == b'.');

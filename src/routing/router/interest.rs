@@ -5,7 +5,7 @@
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::base::slot_index::hash_of;
 use crate::base::subject::{Filter, FilterBuf, Name, NameBuf, SubjectError};
-use crate::routing::sublist::{Member, Owner, QueueMembership, Subscription};
+use crate::routing::sublist::{Importer, Member, Owner, QueueMembership, Subscription};
 
 use super::Router;
 
@@ -77,8 +77,9 @@ impl Subscription {
     /// Its queue group membership, if any.
     fn membership(&self) -> Option<QueueMembership<'_>> {
         let client = match self.owner {
-            Owner::Client(index) | Owner::Import(index) => Some(index),
-            Owner::Internal(_)
+            Owner::Client(index) | Owner::Import(Importer::Client(index)) => Some(index),
+            Owner::Import(Importer::Leaf(..) | Importer::Stream(_))
+            | Owner::Internal(_)
             | Owner::Route(_)
             | Owner::RouteLeafs(..)
             | Owner::Leaf(_)
@@ -116,13 +117,7 @@ impl Router {
     /// interest is capped at 1.
     pub fn set_interest(&mut self, owner: Owner, key: InterestKey<'_>, weight: u32) -> u32 {
         let hash = hash_of(&self.hasher, (owner, key));
-        let subscriptions = &self.subscriptions;
-        let is_match = |id: SubscriptionId| {
-            let subscription = &subscriptions[id.index()];
-            subscription.owner == owner && subscription.key() == key
-        };
-        let found = self.remote_index.find(hash, is_match);
-        match (found, weight) {
+        match (self.find_hashed(hash, owner, key), weight) {
             (Some(id), 0) => {
                 self.remote_index.remove(hash, id);
                 self.unsubscribe(id).map_or(0, |subscription| subscription.weight)
@@ -144,6 +139,19 @@ impl Router {
                 0
             }
         }
+    }
+
+    /// The subscription that represents remote interest.
+    #[must_use]
+    pub fn find_interest(&self, owner: Owner, key: InterestKey<'_>) -> Option<SubscriptionId> {
+        self.find_hashed(hash_of(&self.hasher, (owner, key)), owner, key)
+    }
+
+    fn find_hashed(&self, hash: u32, owner: Owner, key: InterestKey<'_>) -> Option<SubscriptionId> {
+        self.remote_index.find(hash, |id: SubscriptionId| {
+            let subscription = &self.subscriptions[id.index()];
+            subscription.owner == owner && subscription.key() == key
+        })
     }
 
     /// Sets the weight of a queue subscription. Returns the previous weight.

@@ -36,6 +36,7 @@ use crate::auth::permissions::{Permissions, Principal};
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet, SubscriptionId};
 use crate::base::slot_index::SlotIndex;
 use crate::base::subject::{self, Name, SharedName, Subject};
+use crate::proto::headers;
 use crate::routing::outbound::{Link, PendingWatermarks};
 use crate::routing::sublist::{Chosen, Sublist, SublistStats, Subscription};
 
@@ -48,6 +49,7 @@ pub use local_subjects::{
 pub use publish::Delivery;
 pub use replies::Replies;
 pub use retained::{LostRoute, RETAINED_FOR, RetainedInterest, RouteLane};
+pub use shadows::ImportingStream;
 pub use traced::{Hop, Hops, Offer, Refusal, Traced};
 
 /// A message that is being published.
@@ -84,6 +86,13 @@ impl<'a> Message<'a> {
     #[must_use]
     pub const fn sent_by(self, principal: Principal) -> Self {
         Self { principal, ..self }
+    }
+
+    /// The header length and body with tracing disabled, so that later servers do not trace it.
+    #[must_use]
+    pub fn untraced_body(&self) -> (u32, Vec<u8>) {
+        let header_len = self.header_len.unwrap_or(0);
+        headers::with(self.body, header_len, headers::TRACE_DEST, headers::TRACE_DISABLED)
     }
 
     /// The same message with another header length and body, if it has been rewritten.
@@ -298,6 +307,10 @@ pub struct RemoteTargets {
     pub groups: Vec<(RemoteTarget, SharedName)>,
     /// The queue groups named by the message for which a member was found.
     pub served: Vec<SharedName>,
+    /// Streams of other accounts that import it, for the caller to deliver to.
+    pub importing_streams: Vec<ImportingStream>,
+    /// This shard's leaf nodes in other accounts that import it.
+    importing_leafs: Vec<shadows::ImportingLeaf>,
 }
 
 /// A remote destination for a queue group.
@@ -317,6 +330,8 @@ impl RemoteTargets {
         self.routes.clear();
         self.groups.clear();
         self.served.clear();
+        self.importing_streams.clear();
+        self.importing_leafs.clear();
     }
 
     /// Whether a member was found for a queue group that the message named.

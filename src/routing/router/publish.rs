@@ -6,11 +6,12 @@ use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 use crate::base::subject::{self, Name, SharedName, Subject};
 use crate::base::work;
 use crate::proto::encode::{CRLF, MsgHead};
+use crate::proto::headers;
 use crate::proto::route::RoutedHead;
 use crate::routing::outbound::{
     Closing, LeafLink, Link, LinkTable, PendingWatermarks, Pool, Queue, SHARE_BYTES_MIN,
 };
-use crate::routing::sublist::{Chosen, Eligible, Member, Owner, Subscription};
+use crate::routing::sublist::{Chosen, Eligible, Importer, Member, Owner, Subscription};
 
 use super::local_subjects::{is_stored_here, stays_in_cluster};
 use super::shadows::Shadows;
@@ -146,7 +147,10 @@ impl Router {
                 Some(Owner::Client(slot)) => {
                     fan_out.publish_to_client(member.id, slot, message, index < matches.free())
                 }
-                Some(Owner::Import(slot)) => fan_out.publish_to_importer(member.id, slot, message),
+                Some(Owner::Import(importer)) => {
+                    fan_out.publish_to_importer(member.id, importer, message)
+                        && matches!(importer, Importer::Client(_))
+                }
                 Some(Owner::Leaf(_) | Owner::RouteLeafs(..)) if is_stored_here => false,
                 Some(owner) => fan_out.publish_to_other(owner, message),
                 None => false,
@@ -160,12 +164,51 @@ impl Router {
         if fan_out.is_checked && !is_renamed {
             self.cache_permitted(links, message);
         }
-        let routes = self.publish_to_routes(links, message);
-        let size = message.body.len() as u64;
-        let bytes = size + local_bytes + u64::from(routes) * size;
-        self.work += u64::from(local + routes) * work::DELIVERY + work::bytes(bytes);
         let own = u32::try_from(self.inbox.len() - inbox_len).unwrap_or(u32::MAX);
-        Delivery { local: local - own, local_bytes, own, routes, shards: self.targets.all_shards() }
+        let here = Delivery { local: local - own, local_bytes, own, ..Delivery::default() };
+        self.finish_publish(links, message, here)
+    }
+
+    /// Writes the message to the servers in `targets`, and charges the whole delivery.
+    #[inline]
+    fn finish_publish(
+        &mut self,
+        links: &mut LinkTable,
+        message: &Message<'_>,
+        here: Delivery,
+    ) -> Delivery {
+        let mut routes = self.publish_to_routes(links, message);
+        if !self.targets.importing_leafs.is_empty() {
+            routes += self.publish_to_importing_leafs(links, message);
+        }
+        let streams = u32::try_from(self.targets.importing_streams.len()).unwrap_or(u32::MAX);
+        let (size, own) = (message.body.len() as u64, here.own + streams);
+        let bytes = size + here.local_bytes + u64::from(routes + streams) * size;
+        self.work += u64::from(here.local + own + routes) * work::DELIVERY + work::bytes(bytes);
+        Delivery { own, routes, shards: self.targets.all_shards(), ..here }
+    }
+
+    /// Writes the message to the leaf nodes that import it, under their local subjects.
+    #[cold]
+    fn publish_to_importing_leafs(&mut self, links: &mut LinkTable, message: &Message<'_>) -> u32 {
+        // The trace destination was authorized in the exporting account only.
+        let untraced = headers::requests_trace(message.headers()).then(|| message.untraced_body());
+        let message = message.with_body(untraced.as_ref());
+        let mut written = 0;
+        for leaf in &self.targets.importing_leafs {
+            let imported = Message { account: leaf.account, subject: &leaf.subject, ..message };
+            let (groups, has_plain) = (leaf.groups.iter().map(|name| &**name), leaf.has_plain);
+            let names =
+                Names { accounts: &self.accounts, leafs: None, groups, only: false, has_plain };
+            let limits = QueueLimits {
+                marks: &self.marks,
+                load: &mut self.load,
+                overflowed: &mut self.overflowed,
+            };
+            let is_written = write_to_leaf(links, leaf.slot, &imported, &names, limits, self.now);
+            written += u32::from(is_written);
+        }
+        written
     }
 
     /// Writes the message once to each target server, with the queue groups that it must serve.

@@ -4,7 +4,7 @@
 //! would bias it towards their neighbours.
 
 use crate::base::ids::ConnSlot;
-use crate::routing::sublist::{Chosen, Eligible, Groups, Member, Owner, QueueMatch};
+use crate::routing::sublist::{Chosen, Eligible, Groups, Importer, Member, Owner, QueueMatch};
 
 use super::publish::{FanOut, may_go_to_leaf};
 use super::{Message, Origin, RemoteTarget, is_named};
@@ -169,6 +169,12 @@ impl FanOut<'_> {
                     && allowed.here
                     && may_go_to_leaf(self.links, slot, message, Some(&queue.name))
             }
+            Some(Owner::Import(Importer::Leaf(slot, _))) => {
+                let (shadow, group) = ((member.id, slot), Some(&*queue.name));
+                allowed.rank == Rank::Leafs
+                    && allowed.here
+                    && self.shadows.rename_for_leaf(self.links, shadow, message, group).is_some()
+            }
             Some(Owner::RouteLeafs(slot, cluster)) => {
                 allowed.rank == Rank::Leafs
                     && allowed.routes
@@ -196,7 +202,13 @@ impl FanOut<'_> {
         let member = chosen.member;
         let is_delivered = match self.owner(member)? {
             Owner::Client(slot) => self.publish_to_client(member.id, slot, message, is_permitted),
-            Owner::Import(slot) => self.publish_to_importer(member.id, slot, message),
+            Owner::Import(importer @ Importer::Client(_)) => {
+                self.publish_to_importer(member.id, importer, message)
+            }
+            Owner::Import(importer @ (Importer::Leaf(..) | Importer::Stream(_))) => {
+                let is_selected = self.publish_to_importer(member.id, importer, message);
+                return is_selected.then_some(Selected::Importer);
+            }
             Owner::Internal(number) => self.publish_to_server(number, message),
             Owner::Shard(shard) | Owner::ShardLeafs(shard) | Owner::ShardGateways(shard) => {
                 return Some(Selected::Remote(RemoteTarget::Shard(shard)));
@@ -219,5 +231,7 @@ impl FanOut<'_> {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Selected {
     Here,
+    /// In another account, and already recorded in the targets.
+    Importer,
     Remote(RemoteTarget),
 }

@@ -1,8 +1,11 @@
 //! Shadow subscriptions, which implement stream imports.
 //!
-//! A subscription has a shadow in the exporting account of each import that it overlaps. A message
-//! that matches the shadow is delivered on the original subscription, under the local subject, and
-//! counts towards its auto-unsubscribe limit.
+//! A subscription of a client, leaf node or stream has a shadow in the exporting account of each
+//! import that it overlaps. A message that matches the shadow is delivered on the original
+//! subscription, under the local subject, and counts towards its auto-unsubscribe limit.
+//!
+//! Invariant: an imported message reaches a stream or a leaf node only on an application subject,
+//! so an exporter cannot call the importer's APIs or write its MQTT state.
 
 use std::sync::Arc;
 
@@ -10,12 +13,14 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 
 use crate::auth::account::imports::StreamImport;
-use crate::base::ids::{ConnSlot, SubscriptionId};
-use crate::routing::sublist::{Owner, Subscription};
+use crate::auth::permissions::namespace::Namespace;
+use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::base::subject::{Name, NameBuf, SubjectBuf};
+use crate::routing::outbound::LinkTable;
+use crate::routing::sublist::{Importer, Owner, Subscription};
 
-use super::Router;
-use super::publish::FanOut;
-use super::{Message, WeightedInterest};
+use super::publish::{FanOut, may_go_to_leaf};
+use super::{Message, Router, WeightedInterest};
 
 /// The links between subscriptions and their shadows.
 pub(super) struct Shadows {
@@ -25,15 +30,78 @@ pub(super) struct Shadows {
 }
 
 struct Shadow {
-    /// The client's own subscription.
+    /// The importer's own subscription.
     of: SubscriptionId,
+    /// The importing account.
+    account: AccountId,
     import: Arc<StreamImport>,
+}
+
+/// A stream in another account that imports the last message.
+#[derive(Debug)]
+pub struct ImportingStream {
+    /// Its internal subscription id.
+    pub subscription: u32,
+    /// The importing account.
+    pub account: AccountId,
+    /// The subject in that account.
+    pub subject: SubjectBuf,
+    /// The import that matched.
+    pub import: Arc<StreamImport>,
+}
+
+/// A leaf node in another account that imports the last message. It gets one copy per local
+/// subject, however many of its subscriptions match.
+#[derive(Debug)]
+pub(super) struct ImportingLeaf {
+    pub(super) slot: ConnSlot,
+    pub(super) account: AccountId,
+    pub(super) subject: SubjectBuf,
+    /// The queue groups that it must serve.
+    pub(super) groups: Vec<NameBuf>,
+    pub(super) has_plain: bool,
 }
 
 impl Shadows {
     pub(super) fn new(seed: u64) -> Self {
         let hasher = FixedState::with_seed(seed);
         Self { by_id: HashMap::with_hasher(hasher.clone()), of: HashMap::with_hasher(hasher) }
+    }
+
+    /// A shadow, and the subject of a message in its account. `None` if it is not imported.
+    fn rename(&self, id: SubscriptionId, message: &Message<'_>) -> Option<(&Shadow, SubjectBuf)> {
+        // Imported service requests, recognized by their reply subject, are not exported again.
+        if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
+            return None;
+        }
+        let shadow = self.by_id.get(&id)?;
+        Some((shadow, shadow.import.rename(message.subject)?))
+    }
+
+    /// Like [`rename`](Self::rename), for a stream or leaf node. Traces end before those.
+    fn rename_for_server(
+        &self,
+        id: SubscriptionId,
+        message: &Message<'_>,
+    ) -> Option<(&Shadow, SubjectBuf)> {
+        let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
+        self.rename(id, message).filter(|(shadow, subject)| {
+            !is_trace_only && Namespace::of(shadow.account, subject) == Namespace::Application
+        })
+    }
+
+    /// The account and subject under which a leaf node gets a message through a shadow, if it may.
+    pub(super) fn rename_for_leaf(
+        &self,
+        links: &LinkTable,
+        (id, slot): (SubscriptionId, ConnSlot),
+        message: &Message<'_>,
+        queue: Option<&Name>,
+    ) -> Option<(AccountId, SubjectBuf)> {
+        let (shadow, subject) = self.rename_for_server(id, message)?;
+        let imported = Message { account: shadow.account, subject: &subject, ..*message };
+        may_go_to_leaf(links, slot, &imported, queue.map(Name::as_bytes))
+            .then_some((shadow.account, subject))
     }
 }
 
@@ -43,25 +111,26 @@ impl Router {
     pub fn subscribe_shadow(
         &mut self,
         of: SubscriptionId,
+        importer: Importer,
         import: &Arc<StreamImport>,
     ) -> Option<WeightedInterest> {
         let own = self.subscriptions.get(of.index())?;
-        let Owner::Client(slot) = own.owner else { return None };
         let subject = import.wanted_by(&own.subject)?;
         let account = self.accounts.find(import.exporter.as_bytes())?;
         let queue = own.queue.clone();
-        let interest = WeightedInterest { account, subject, queue, weight: 1 };
+        let interest = WeightedInterest { account, subject, queue, weight: own.weight };
+        let shadow = Shadow { of, account: own.account, import: Arc::clone(import) };
         let id = self.subscribe(Subscription {
-            owner: Owner::Import(slot),
+            owner: Owner::Import(importer),
             account,
-            weight: 1,
+            weight: interest.weight,
             sid: Box::default(),
             subject: interest.subject.clone(),
             queue: interest.queue.clone(),
             max: 0,
             delivered: 0,
         });
-        self.shadows.by_id.insert(id, Shadow { of, import: Arc::clone(import) });
+        self.shadows.by_id.insert(id, shadow);
         self.shadows.of.entry(of).or_default().push(id);
         Some(interest)
     }
@@ -70,12 +139,6 @@ impl Router {
     #[must_use]
     pub fn allows_trace(&self, shadow: SubscriptionId) -> bool {
         self.shadows.by_id.get(&shadow).is_some_and(|shadow| shadow.import.allow_trace)
-    }
-
-    /// Removes all shadows of a subscription, and returns them.
-    pub fn unsubscribe_shadows(&mut self, of: SubscriptionId) -> Vec<Subscription> {
-        let ids = self.take_shadows(of);
-        self.end_shadows(ids)
     }
 
     /// Detaches a subscription's shadows. They match until they are [removed](Self::end_shadows).
@@ -95,19 +158,36 @@ impl Router {
 }
 
 impl FanOut<'_> {
-    /// Delivers a message that matched a shadow to the importing client.
+    /// Handles a message that matched a shadow. Returns whether the importer takes it. A client
+    /// gets it immediately; streams and leaf nodes are recorded in the targets.
     pub(super) fn publish_to_importer(
+        &mut self,
+        id: SubscriptionId,
+        importer: Importer,
+        message: &Message<'_>,
+    ) -> bool {
+        match importer {
+            Importer::Client(slot) => self.publish_to_importing_client(id, slot, message),
+            Importer::Leaf(slot, _) => self.select_importing_leaf(id, slot, message),
+            Importer::Stream(subscription) => {
+                let Some((shadow, subject)) = self.shadows.rename_for_server(id, message) else {
+                    return false;
+                };
+                let (account, import) = (shadow.account, Arc::clone(&shadow.import));
+                let stream = ImportingStream { subscription, account, subject, import };
+                self.targets.importing_streams.push(stream);
+                true
+            }
+        }
+    }
+
+    fn publish_to_importing_client(
         &mut self,
         id: SubscriptionId,
         slot: ConnSlot,
         message: &Message<'_>,
     ) -> bool {
-        // Imported service requests, recognized by their reply subject, are not exported again.
-        if message.reply.is_some_and(|reply| reply.starts_with(b"_R_.")) {
-            return false;
-        }
-        let Some(shadow) = self.shadows.by_id.get(&id) else { return false };
-        let Some(subject) = shadow.import.rename(message.subject) else { return false };
+        let Some((shadow, subject)) = self.shadows.rename(id, message) else { return false };
         let message = Message { subject: &subject, ..*message };
         let is_delivered = self.publish_to_client(shadow.of, slot, &message, false);
         if message.traced.is_some()
@@ -116,5 +196,26 @@ impl FanOut<'_> {
             (offer.subscription, offer.imported_as) = (id, Some(subject.as_bytes().into()));
         }
         is_delivered
+    }
+
+    fn select_importing_leaf(
+        &mut self,
+        id: SubscriptionId,
+        slot: ConnSlot,
+        message: &Message<'_>,
+    ) -> bool {
+        let queue = self.subscriptions[id.index()].queue.as_deref();
+        let renamed = self.shadows.rename_for_leaf(self.links, (id, slot), message, queue);
+        let Some((account, subject)) = renamed else { return false };
+        let leafs = &mut self.targets.importing_leafs;
+        let known = leafs.iter().position(|it| it.slot == slot && it.subject == subject);
+        let index = known.unwrap_or_else(|| {
+            let groups = Vec::new();
+            leafs.push(ImportingLeaf { slot, account, subject, groups, has_plain: false });
+            leafs.len() - 1
+        });
+        leafs[index].has_plain |= queue.is_none();
+        leafs[index].groups.extend(queue.map(NameBuf::from));
+        true
     }
 }

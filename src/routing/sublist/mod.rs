@@ -19,7 +19,7 @@ mod weighted;
 
 pub use cache::Publishers;
 pub use groups::{Chosen, Eligible, Groups};
-pub use subscription::{Owner, Subscription};
+pub use subscription::{Importer, Owner, Subscription};
 
 use cache::{Cache, Probe};
 use hashing::Hashing;

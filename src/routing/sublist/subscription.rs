@@ -8,8 +8,8 @@ use crate::base::subject::{FilterBuf, NameBuf};
 pub enum Owner {
     /// A client of this shard, by its link's slot.
     Client(ConnSlot),
-    /// A client of this shard that subscribes through a stream import.
-    Import(ConnSlot),
+    /// A subscriber of this shard in another account, through a stream import.
+    Import(Importer),
     /// The server itself, with an internal subscription id.
     Internal(u32),
     /// A cluster peer, through a route on this shard.
@@ -28,6 +28,17 @@ pub enum Owner {
     ShardLeafs(ShardId),
     /// Another shard, for all other clusters behind its gateways.
     ShardGateways(ShardId),
+}
+
+/// The subscriber behind a shadow subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Importer {
+    /// A client, by its link's slot.
+    Client(ConnSlot),
+    /// A leaf node or hub: its link's slot, and the id of its origin cluster.
+    Leaf(ConnSlot, u32),
+    /// A JetStream stream, by its internal subscription id.
+    Stream(u32),
 }
 
 impl Owner {

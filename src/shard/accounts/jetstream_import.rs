@@ -84,7 +84,7 @@ impl Engine {
         if self.is_for_jetstream(message.account, message.subject) {
             return self.forward_to_jetstream(slot, message);
         }
-        self.request_services(slot, wants_responders, message)
+        self.request_services(Some(slot), wants_responders, message)
     }
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
@@ -101,7 +101,7 @@ impl Engine {
             self.expect_response(AccountId::SYSTEM, ResponsePolicy::default(), forwarded)
         });
         let (header_len, body) =
-            self.export_request(slot, message, Disclosure::Client, headers::TRACE_DISABLED);
+            self.export_request(Some(slot), message, Disclosure::Client, headers::TRACE_DISABLED);
         let imported = Message {
             account: AccountId::SYSTEM,
             reply: reply.as_deref(),
@@ -114,7 +114,7 @@ impl Engine {
         };
         let delivery = self.deliver(self.links.token(slot), false, &imported);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
-            self.responses.cancel(&reply);
+            self.cancel_request(&reply);
         }
         self.backpressure.note_shards(delivery.shards);
         delivery

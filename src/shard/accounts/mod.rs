@@ -1,6 +1,7 @@
 //! Messages that cross accounts: service, stream and JetStream API imports.
 
 pub(super) mod jetstream_import;
+mod pulls;
 pub(super) mod request_info;
 pub(super) mod responses;
 pub(super) mod service_import;

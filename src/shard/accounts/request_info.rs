@@ -23,22 +23,28 @@ pub(crate) enum Disclosure {
 
 impl Engine {
     /// The header length and body with `Nats-Request-Info` set, replacing any that the client sent.
+    /// Without a `slot`, the server publishes on behalf of the message's account.
     pub(crate) fn with_request_info(
         &self,
-        slot: ConnSlot,
+        slot: Option<ConnSlot>,
         message: &Message<'_>,
         disclosure: Disclosure,
     ) -> (u32, Vec<u8>) {
-        let (header_len, info) =
-            (message.header_len.unwrap_or(0), self.request_info(slot, disclosure));
-        headers::with(message.body, header_len, headers::REQUEST_INFO, &info)
+        let info = match slot {
+            Some(slot) => self.request_info(slot, disclosure),
+            None => {
+                let acc = self.options.accounts.name(message.account);
+                serde_json::to_vec(&AccountInfo { acc, svc: "", rtt: 0 }).unwrap_or_default()
+            }
+        };
+        headers::with(message.body, message.header_len.unwrap_or(0), headers::REQUEST_INFO, &info)
     }
 
     /// The header length and body of a request in the account of its service. A trace destination
     /// was authorized in the requester's account only, so it is replaced by `trace_dest`.
     pub(crate) fn export_request(
         &self,
-        slot: ConnSlot,
+        slot: Option<ConnSlot>,
         message: &Message<'_>,
         disclosure: Disclosure,
         trace_dest: &[u8],

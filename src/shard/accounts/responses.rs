@@ -3,6 +3,9 @@
 //! A request that leaves its account gets a generated reply subject, `_R_.<shard>.<request>`, which
 //! maps the response back to the requester.
 //!
+//! One wildcard subscription per shard receives the responses. Pull requests are the exception; see
+//! [`pulls`](super::pulls).
+//!
 //! Bounds: pending requests are limited per importer and exporter. At the limit the oldest request
 //! of that pair fails with status 503; other accounts are not affected.
 
@@ -12,11 +15,13 @@ use foldhash::quality::FixedState;
 use hashbrown::HashMap;
 use ring::{Time, Token};
 
+use super::pulls::{self, ImportedPulls};
 use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::permissions::Principal;
 use crate::auth::permissions::namespace::Namespace;
 use crate::base::ids::{AccountId, ConnSlot};
-use crate::base::subject::{self, Subject, SubjectBuf};
+use crate::base::subject::{Subject, SubjectBuf};
+use crate::jetstream;
 use crate::routing::router::{Delivered, InterestKey, Message, Origin, WITH_CRLF};
 use crate::shard::Engine;
 
@@ -35,7 +40,7 @@ const PREFIX: &[u8] = b"_R_.";
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
 /// A random token that identifies a request or a shard.
-type Name = [u8; 6];
+pub(super) type Name = [u8; 6];
 
 /// Requests that await a response.
 #[derive(Default)]
@@ -49,6 +54,8 @@ pub(crate) struct PendingResponses {
     quotas: BTreeMap<(AccountId, AccountId), Quota>,
     /// Calls of [`Engine::forward_response`] on the stack.
     depth: u8,
+    /// The pull requests among them.
+    pub(super) pulls: ImportedPulls,
 }
 
 /// The pending requests from one account to another.
@@ -113,6 +120,7 @@ impl PendingResponses {
                 }
                 quota.count -= 1;
                 quota.bytes -= waiting.bytes();
+                self.pulls.remove(&waiting.request, *oldest);
                 evicted.extend(self.waiting.remove(oldest).filter(|it| it.due > now));
             }
             quota.order.pop_front();
@@ -129,20 +137,49 @@ impl PendingResponses {
 
     fn remove(&mut self, name: Name) -> Option<Pending> {
         let waiting = self.waiting.remove(&name)?;
+        self.pulls.remove(&waiting.request, name);
         let quota = self.quotas.get_mut(&waiting.accounts())?;
         quota.count -= 1;
         quota.bytes -= waiting.bytes();
         Some(waiting)
     }
 
-    /// Removes a request without responders, identified by its generated reply subject.
-    pub(crate) fn cancel(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
-        let name = reply.starts_with(PREFIX).then(|| reply.last_chunk()).flatten()?;
-        self.remove(*name).map(|waiting| waiting.request)
+    /// Whether a request has not timed out.
+    pub(super) fn is_pending(&self, name: Name, now: Time) -> bool {
+        self.waiting.get(&name).is_some_and(|waiting| waiting.due > now)
     }
 }
 
+/// The request that a generated reply subject identifies.
+fn name_of(reply: &[u8]) -> Option<Name> {
+    reply.strip_prefix(PREFIX)?.split(|byte| *byte == b'.').nth(1)?.try_into().ok()
+}
+
 impl Engine {
+    /// Registers a request for `subject` of a service. Returns its reply subject in that account.
+    pub(super) fn expect_service_response(
+        &mut self,
+        (exporter, subject): (AccountId, &Subject),
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> SubjectBuf {
+        if pulls::is_pull(exporter, subject) {
+            let requester = (request.account, request.reply.clone());
+            let (shard, name) = self.register_request(exporter, responses, request);
+            // The extra letter keeps the wildcard subscription from matching.
+            let reply = [PREFIX, &shard, b"p.", &name].concat();
+            self.watch_pull(requester, name, (exporter, &reply));
+            return SubjectBuf::new(reply).expect("names are alphanumeric");
+        }
+        let Some(batch) = jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec) else {
+            return self.expect_response(exporter, responses, request);
+        };
+        // Most messages of a fast batch get no response, so their eviction is not a failure.
+        let request = ImportedRequest { client: None, ..request };
+        let reply = self.expect_response(exporter, responses, request);
+        SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
+    }
+
     /// Registers a request and returns its reply subject in the responding account.
     pub(crate) fn expect_response(
         &mut self,
@@ -150,6 +187,29 @@ impl Engine {
         responses: ResponsePolicy,
         request: ImportedRequest,
     ) -> SubjectBuf {
+        let (shard, name) = self.register_request(from, responses, request);
+        SubjectBuf::new([PREFIX, &shard, b".", &name].concat()).expect("names are alphanumeric")
+    }
+
+    /// Removes a request without responders, identified by its generated reply subject.
+    pub(crate) fn cancel_request(&mut self, reply: &[u8]) -> Option<ImportedRequest> {
+        self.end_request(name_of(reply)?)
+    }
+
+    /// Removes a request.
+    pub(super) fn end_request(&mut self, name: Name) -> Option<ImportedRequest> {
+        let waiting = self.responses.remove(name)?;
+        self.unsubscribe_ended_pulls();
+        Some(waiting.request)
+    }
+
+    /// Returns the tokens of this shard and of the request.
+    fn register_request(
+        &mut self,
+        from: AccountId,
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> (Name, Name) {
         let shard = match self.responses.shard {
             Some(shard) => shard,
             None => self.random_name(),
@@ -172,7 +232,8 @@ impl Engine {
                 self.send_no_responders(slot, request.account, &request.reply, &request.subject);
             }
         }
-        SubjectBuf::new([PREFIX, &shard, b".", &name].concat()).expect("names are alphanumeric")
+        self.unsubscribe_ended_pulls();
+        (shard, name)
     }
 
     /// Forwards a response to the requester's account.
@@ -185,22 +246,21 @@ impl Engine {
     }
 
     fn publish_response(&mut self, response: &Delivered) {
-        let Some(name) = response.subject.last_chunk::<6>() else { return };
-        let Some(waiting) = self.responses.waiting.get_mut(name) else { return };
-        if waiting.from != response.account {
-            return;
-        }
+        let Some(name) = name_of(&response.subject) else { return };
+        let waiting = self.responses.waiting.get(&name);
+        let Some(waiting) = waiting.filter(|it| it.from == response.account) else { return };
         // Each response extends the deadline, so a response stream could outlive its import.
-        let mut services = self.options.accounts.get(waiting.request.account).services.iter();
-        let is_revoked = waiting.responses.is_streamed
-            && !services
-                .any(|it| subject::matches(it.local().as_bytes(), &waiting.request.subject));
-        let is_late = waiting.due <= self.now || is_revoked;
+        let is_revoked = waiting.responses.is_streamed && !self.is_still_imported(&waiting.request);
+        let Some(waiting) = self.responses.waiting.get_mut(&name) else { return };
+        // A consumer delivers for as long as it sees interest, so a pull lasts until that ends.
+        let is_overdue =
+            waiting.due <= self.now && !self.responses.pulls.contains(&waiting.request, name);
+        let is_late = is_overdue || is_revoked;
         waiting.requester = None;
         waiting.due = self.now + waiting.responses.threshold;
         let ImportedRequest { account, reply, .. } = waiting.request.clone();
         if is_late || response.body.is_empty() || !waiting.responses.is_streamed {
-            self.responses.remove(*name);
+            self.end_request(name);
         }
         if is_late {
             return;
@@ -229,6 +289,12 @@ impl Engine {
             },
             traced: None,
         });
+    }
+
+    fn is_still_imported(&self, request: &ImportedRequest) -> bool {
+        let is_imported = |subject: &[u8]| self.imports_service(request.account, subject);
+        is_imported(&request.subject)
+            || self.in_own_domain(&request.subject).is_some_and(|local| is_imported(&local))
     }
 
     /// Maps the reply subject of a response, so that the requester can reply to it.
@@ -304,7 +370,7 @@ mod tests {
         for number in 1..5 * PENDING_MAX {
             insert_request(&mut responses, number, Time::ZERO);
             let reply = [PREFIX, b"shard0.", &name(number)].concat();
-            assert!(responses.cancel(&reply).is_some());
+            assert!(responses.remove(name_of(&reply).unwrap()).is_some());
             assert!(queued(&responses) <= 2 * PENDING_MAX);
         }
         assert!(responses.waiting.contains_key(&name(0)));

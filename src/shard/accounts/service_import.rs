@@ -3,22 +3,28 @@
 //! A message that matches an import is republished in the exporting account, where it may match
 //! another import. Each import applies at most once per message, which prevents cycles.
 
+use std::borrow::Cow;
 use std::sync::Arc;
 
 use super::request_info::Disclosure;
 use super::responses::ImportedRequest;
 use crate::auth::account::imports::{ResponsePolicy, ServiceImport};
-use crate::auth::permissions::Principal;
+use crate::auth::permissions::{Principal, namespace};
 use crate::base::ids::{AccountId, ConnSlot};
 use crate::base::subject::{self, Subject, SubjectBuf};
 use crate::proto::encode::Violation;
 use crate::proto::headers;
 use crate::routing::router::{Delivery, Message, Origin, Traced};
 use crate::shard::Engine;
+use crate::shard::pipeline::NO_PUBLISHER;
+
+/// The prefix of JetStream advisories and metrics.
+const ADVISORIES: &[u8] = b"$JS.EVENT.";
 
 /// A request that is being forwarded to services.
 struct Request<'a> {
-    slot: ConnSlot,
+    /// The requester; `None` for an advisory.
+    slot: Option<ConnSlot>,
     message: &'a Message<'a>,
     /// The client has enabled `no_responders`.
     wants_responders: bool,
@@ -31,7 +37,7 @@ impl Engine {
     #[cold]
     pub(crate) fn request_services(
         &mut self,
-        slot: ConnSlot,
+        slot: Option<ConnSlot>,
         wants_responders: bool,
         message: &Message<'_>,
     ) -> Delivery {
@@ -41,7 +47,8 @@ impl Engine {
         }
         let accounts = Arc::clone(&self.options.accounts);
         let mut used: Vec<&Arc<ServiceImport>> = Vec::new();
-        let mut next = vec![(message.account, SubjectBuf::from(message.subject), message.traced)];
+        let subject = self.subject_for_imports(message);
+        let mut next = vec![(message.account, subject, message.traced)];
         while let Some((account, subject, traced)) = next.pop() {
             let request = Request { slot, message, wants_responders, traced };
             for service in &accounts.get(account).services {
@@ -58,7 +65,9 @@ impl Engine {
                     message.headers(),
                 ) {
                     // A leaf node would disconnect on the error.
-                    if !self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf()) {
+                    if let Some(slot) = slot
+                        && !self.sessions.get(slot).is_some_and(|it| it.kind.is_leaf())
+                    {
                         self.deny(slot, Violation::Publish(message.subject), b"");
                     }
                     continue;
@@ -69,13 +78,53 @@ impl Engine {
             }
         }
         if !used.is_empty()
-            && let Some(publisher) = self.sessions.publisher_mut(slot)
+            && let Some(publisher) = slot.and_then(|slot| self.sessions.publisher_mut(slot))
         {
             // The repeated-publish fast path would skip the imports.
             publisher.invalidate_publish_cache();
         }
-        self.backpressure.note_shards(all.shards);
+        if slot.is_some() {
+            self.backpressure.note_shards(all.shards);
+        }
         all
+    }
+
+    /// The subject that is matched against the imports of a message's account. The prefix of this
+    /// server's JetStream domain is removed, unless an import names it.
+    fn subject_for_imports(&self, message: &Message<'_>) -> SubjectBuf {
+        let Message { account, subject, .. } = *message;
+        let local = self.in_own_domain(subject).filter(|local| {
+            !self.is_for_jetstream(account, local) && !self.imports_service(account, subject)
+        });
+        local.and_then(|local| SubjectBuf::new(&*local).ok()).unwrap_or_else(|| subject.into())
+    }
+
+    /// Forwards an advisory of JetStream to the services that its account imports. Deliveries and
+    /// republished messages, whose subjects tenants choose, have a reply subject or headers.
+    #[cold]
+    pub(crate) fn export_advisory(&mut self, message: &Message<'_>) -> Delivery {
+        let is_advisory = message.principal == Principal::Delivery
+            && message.header_len.is_none()
+            && message.reply.is_none();
+        if is_advisory { self.request_services(None, false, message) } else { Delivery::default() }
+    }
+
+    /// Whether an account forwards advisories on this subject to a service of another account.
+    #[inline]
+    pub(crate) fn is_imported_advisory(&self, account: AccountId, subject: &[u8]) -> bool {
+        subject.starts_with(ADVISORIES) && self.imports_service(account, subject)
+    }
+
+    /// Whether a subject matches one of an account's service imports.
+    pub(super) fn imports_service(&self, account: AccountId, subject: &[u8]) -> bool {
+        let mut services = self.options.accounts.get(account).services.iter();
+        services.any(|it| subject::matches(it.local().as_bytes(), subject))
+    }
+
+    /// The subject that `$JS.<own domain>.API.…` stands for; `None` for other subjects.
+    pub(crate) fn in_own_domain<'a>(&self, subject: &'a [u8]) -> Option<Cow<'a, [u8]>> {
+        let (domain, local) = namespace::split_domain(subject)?;
+        (self.options.jetstream.as_ref()?.domain.as_bytes() == domain).then_some(local)
     }
 
     /// A subject in the exporting account that forwards trace events to the requester's
@@ -120,7 +169,8 @@ impl Engine {
         let dest = dest.as_deref().map_or(headers::TRACE_DISABLED, Subject::as_bytes);
         let (header_len, body) = self.export_request(slot, message, disclosure, dest);
         let reply = message.reply.map(|reply| {
-            self.expect_response(exporter, service.responses, ImportedRequest::of(message, reply))
+            let request = ImportedRequest::of(message, reply);
+            self.expect_service_response((exporter, subject), service.responses, request)
         });
         // A subscriber in the client's own account also counts as a responder.
         let needs_responder =
@@ -132,13 +182,14 @@ impl Engine {
             header_len: Some(header_len),
             body: &body,
             block: None,
-            origin: Origin::Client { slot, echo: true },
-            principal: Principal::User,
+            origin: slot.map_or(Origin::Internal, |slot| Origin::Client { slot, echo: true }),
+            principal: if slot.is_some() { Principal::User } else { message.principal },
             traced,
         };
-        let delivery = self.deliver(self.links.token(slot), needs_responder, &forwarded);
+        let publisher = slot.map_or(NO_PUBLISHER, |slot| self.links.token(slot));
+        let delivery = self.deliver(publisher, needs_responder, &forwarded);
         if let Some(reply) = reply.filter(|_| delivery.has_no_recipient()) {
-            self.responses.cancel(&reply);
+            self.cancel_request(&reply);
         }
         delivery
     }

@@ -50,6 +50,15 @@ impl LeafContext for Engine {
     }
 
     #[inline]
+    fn set_leaf_interest(&mut self, slot: ConnSlot, key: InterestKey<'_>, weight: u32) -> u32 {
+        let before = Self::set_leaf_interest(self, slot, key, weight);
+        if weight == 0 {
+            self.end_abandoned_pulls(key);
+        }
+        before
+    }
+
+    #[inline]
     fn propagate_leaf_interest(&mut self, cluster: u32, key: InterestKey<'_>, change: i32) {
         Self::propagate_leaf_interest(self, cluster, key, change);
     }

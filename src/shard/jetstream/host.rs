@@ -145,6 +145,12 @@ impl Engine {
         }
     }
 
+    /// Queues a message of another account. Its publisher is not throttled, or an importer could
+    /// stall the exporter.
+    pub(crate) fn enqueue_imported(&mut self, message: Delivered) {
+        self.jetstream_host.inbox.push(message, Ingress::Shared);
+    }
+
     /// Makes a publisher wait for the congested queue of `account`.
     pub(crate) fn throttle(&mut self, publisher: PublisherId, account: AccountId) {
         if self.jetstream_host.inbox.throttle(publisher, account) {
@@ -244,10 +250,7 @@ impl MessageBus for Engine {
     }
 
     fn unsubscribe(&mut self, id: SubscriptionId) {
-        if let Some(subscription) = self.router.unsubscribe(id) {
-            self.internal_subscriptions -= 1;
-            self.announce(subscription.key(), -1);
-        }
+        self.unsubscribe_internal(id);
     }
 
     fn discard_queued(&mut self, account: AccountId, id: u32) {
@@ -256,7 +259,8 @@ impl MessageBus for Engine {
 
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool {
         Principal::Delivery.may_address(account, subject)
-            && self.router.has_interest_in(account, subject, queue)
+            && (self.router.has_interest_in(account, subject, queue)
+                || self.is_imported_advisory(account, subject))
     }
 
     fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool {
@@ -270,7 +274,10 @@ impl MessageBus for Engine {
 
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
         self.router.load.clear();
-        let delivery = self.publish_internal(message);
+        let mut delivery = self.publish_internal(message);
+        if self.is_imported_advisory(message.account, message.subject) {
+            delivery.add(&self.export_advisory(message));
+        }
         self.note_full_routes(message.account);
         let is_backlogged = self.is_backlogged(message.account);
         let fills_inbox =

@@ -3,7 +3,7 @@
 //! | an account's queue holds | effect |
 //! |---|---|
 //! | half its [`InboxLimits`], 16,384 messages or 16 MiB | local publishers are throttled |
-//! | its limits | messages from routes and gateways are rejected |
+//! | its limits | messages from routes, gateways and stream imports are rejected |
 //! | [`HEADROOM`] more | all messages are rejected |
 //!
 //! Routes and gateways carry other accounts too, so they are never throttled. Replication messages
@@ -29,7 +29,7 @@ const QUANTUM: usize = 32;
 pub(crate) enum Ingress {
     /// From a client, a leaf node or the server itself, all of which can be slowed down.
     Local,
-    /// Over a route or a gateway.
+    /// Over a route or a gateway, or through a stream import.
     Shared,
 }
 

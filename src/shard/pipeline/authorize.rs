@@ -267,7 +267,11 @@ impl Engine {
         let subject = mapped.as_deref().map_or(subject, Subject::as_bytes);
         let is_api = |it: &[u8]| Namespace::of(sender.account, it) != Namespace::Application;
         let services = &self.options.accounts.get(sender.account).services;
+        let imports_api = |subject: &[u8]| {
+            services.iter().filter_map(|it| it.request(subject)).any(|it| is_api(&it))
+        };
         is_api(subject)
-            || services.iter().filter_map(|it| it.request(subject)).any(|it| is_api(&it))
+            || imports_api(subject)
+            || self.in_own_domain(subject).is_some_and(|local| imports_api(&local))
     }
 }

@@ -181,6 +181,9 @@ impl Engine {
                 && Delivery { shards: ShardSet::NONE, ..delivery }.has_no_recipient();
             self.post_to_shards(publisher, needs_responder, message);
         }
+        if !self.router.targets.importing_streams.is_empty() {
+            self.deliver_to_importing_streams(message);
+        }
         while let Some(id) = self.router.exhausted.pop() {
             self.end_exhausted(id);
         }

@@ -22,7 +22,7 @@ use crate::proto::encode::{self, Violation};
 use crate::proto::headers;
 use crate::routing::mailbox::ShardMessage;
 use crate::routing::router::{Message, Origin, Refusal, Traced};
-use crate::routing::sublist::Owner;
+use crate::routing::sublist::{Importer, Owner};
 use crate::shard::{Engine, ShardEvent, dispatch};
 
 /// Open traces per account.
@@ -271,7 +271,10 @@ impl Engine {
         for offer in self.router.offers.iter().take(CLIENTS_MAX) {
             let subscription = self.router.subscriptions.get(offer.subscription.index());
             let Some(subscription) = subscription else { continue };
-            let (Owner::Client(slot) | Owner::Import(slot)) = subscription.owner else { continue };
+            let (Owner::Client(slot) | Owner::Import(Importer::Client(slot))) = subscription.owner
+            else {
+                continue;
+            };
             let Some(client) = self.sessions.get(slot) else { continue };
             let acc = self.options.accounts.name(client.account).to_owned();
             if let Some(subject) = &offer.imported_as {

@@ -14,7 +14,7 @@ pub(super) mod deliver;
 pub(super) mod mappings;
 pub(super) mod message_trace;
 pub(super) mod no_responders;
-mod stream_access;
+pub(super) mod stream_access;
 
 use ring::Token;
 
@@ -32,7 +32,7 @@ use super::accounts::request_info::Disclosure;
 use message_trace::{TraceDecision, TraceRequest};
 
 /// The publisher of the server's own messages: a token that names no link.
-const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
+pub(super) const NO_PUBLISHER: Token = Token::new(u32::MAX, 2);
 
 impl Engine {
     /// Publishes a message from a connection.
@@ -80,7 +80,7 @@ impl Engine {
                 self.reject(sender, message, Denial::Rule(Violation::Publish(&dest)))
             }
             TraceDecision::Denied(_) | TraceDecision::Unsampled => {
-                let body = disable_trace(message);
+                let body = message.untraced_body();
                 self.map_and_authorize(sender, &message.with_body(Some(&body)), true)
             }
         }
@@ -102,7 +102,7 @@ impl Engine {
             }
             Trust::Leaf => {
                 let disclosure = Disclosure::Account { by: sender.account };
-                Some(self.with_request_info(sender.slot, message, disclosure))
+                Some(self.with_request_info(Some(sender.slot), message, disclosure))
             }
             Trust::Hub | Trust::Peer => None,
         }
@@ -231,15 +231,9 @@ impl Engine {
         if message.header_len.is_some() && headers::requests_trace(message.headers()) {
             // The header was copied from a stored message or from another account. Nobody has
             // authorized its destination here, but the next server would trust it.
-            let body = disable_trace(message);
+            let body = message.untraced_body();
             return self.deliver(NO_PUBLISHER, false, &message.with_body(Some(&body)));
         }
         self.deliver(NO_PUBLISHER, false, message)
     }
-}
-
-/// The header length and body of a message that later servers will not trace.
-fn disable_trace(message: &Message<'_>) -> (u32, Vec<u8>) {
-    let header_len = message.header_len.unwrap_or(0);
-    headers::with(message.body, header_len, headers::TRACE_DEST, headers::TRACE_DISABLED)
 }

@@ -10,7 +10,7 @@ use crate::proto::headers;
 const ACCESSES_MAX: usize = 16;
 
 /// An access beyond storing the message under its own subject.
-pub(super) enum StreamAccess<'a> {
+pub(crate) enum StreamAccess<'a> {
     /// Messages that match this filter are added or removed.
     Write(Cow<'a, [u8]>),
     /// The last message on this subject is copied.
@@ -20,7 +20,7 @@ pub(super) enum StreamAccess<'a> {
 impl<'a> StreamAccess<'a> {
     /// Whether `is_allowed` accepts every access that a header block requests. `subject` must be
     /// normalized.
-    pub(super) fn authorize(
+    pub(crate) fn authorize(
         subject: &'a [u8],
         block: &'a [u8],
         is_allowed: impl Fn(Self) -> bool,

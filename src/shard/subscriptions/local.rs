@@ -35,9 +35,7 @@ impl Engine {
         }
         self.account_counters.of(key.account).subscriptions += 1;
         self.announce_client(slot, key, 1);
-        if !self.options.accounts.get(key.account).streams.is_empty() {
-            self.subscribe_shadows(slot, id);
-        }
+        self.subscribe_shadows(id);
     }
 
     /// Removes a client's subscription.
@@ -52,6 +50,7 @@ impl Engine {
         self.account_counters.of(subscription.account).subscriptions -= 1;
         self.announce_client(slot, subscription.key(), -1);
         self.unsubscribe_shadows(id);
+        self.end_abandoned_pulls(subscription.key());
     }
 
     /// Removes a subscription that has reached its auto-unsubscribe limit.
@@ -78,7 +77,7 @@ impl Engine {
         key: InterestKey<'_>,
     ) -> SubscriptionId {
         self.internal_subscriptions += 1;
-        self.router.subscribe(Subscription {
+        let id = self.router.subscribe(Subscription {
             owner: Owner::Internal(number),
             account: key.account,
             weight: 1,
@@ -87,6 +86,16 @@ impl Engine {
             queue: key.queue.map(Into::into),
             max: 0,
             delivered: 0,
-        })
+        });
+        self.subscribe_shadows(id);
+        id
+    }
+
+    /// Removes an internal subscription that was announced.
+    pub(crate) fn unsubscribe_internal(&mut self, id: SubscriptionId) {
+        let Some(subscription) = self.router.unsubscribe(id) else { return };
+        self.internal_subscriptions -= 1;
+        self.unsubscribe_shadows(id);
+        self.announce(subscription.key(), -1);
     }
 }

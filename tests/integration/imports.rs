@@ -1,0 +1,290 @@
+//! Imports in combination with JetStream, leaf nodes, clusters and reloads.
+
+use serde_json::{Value, json};
+use support::client::{Event, new_inbox};
+use support::{Broker, Client, Cluster, Kind, await_interest, credentials, eventually};
+use support::{on_each_kind, poll};
+
+on_each_kind! {
+    a_stream_stores_what_its_account_imports
+    a_pull_through_an_import_ends_with_its_subscription
+    jetstream_features_pass_a_service_import
+}
+
+const PULL: &str = "$JS.API.CONSUMER.MSG.NEXT.S.C";
+
+/// Account `A` exports everything, and `B` has these imports.
+fn config(imports: &Value) -> String {
+    let exports = json!([{"stream": ">"}, {"service": ">", "response": "stream"}]);
+    format!(
+        "jetstream {{ store_dir: {{dir}}, domain: hub }}
+        accounts {{
+            A {{ jetstream: enabled, users: [{{ user: a, password: p }}], exports: {exports} }}
+            B {{ jetstream: enabled, users: [{{ user: b, password: p }}], imports: {imports} }}
+        }}"
+    )
+}
+
+fn with_leaf_port(imports: &Value) -> String {
+    config(imports) + "\nleafnodes { listen: {leaf} }"
+}
+
+fn stream_import(subject: &str) -> Value {
+    json!({"stream": {"account": "A", "subject": subject}, "prefix": "in"})
+}
+
+fn service_import(subject: &str) -> Value {
+    json!({"service": {"account": "A", "subject": subject}})
+}
+
+/// Repeats an idempotent API request until a leader has executed it.
+#[track_caller]
+fn api(client: &mut Client, endpoint: &str, body: &Value) -> Value {
+    let response = poll(|| {
+        let response = client.request(&format!("$JS.API.{endpoint}"), &body.to_string());
+        let response = (!response.is_no_responders()).then(|| response.json());
+        response.filter(|it| it["error"]["code"] != 503)
+    });
+    let response = response.expect("a response");
+    assert!(response.get("error").is_none(), "{endpoint}: {response}");
+    response
+}
+
+fn create_stream(client: &mut Client, name: &str, subject: &str, options: &Value) {
+    let mut config = json!({"name": name, "subjects": [subject], "storage": "memory"});
+    support::jwt::merge(&mut config, options);
+    api(client, &format!("STREAM.CREATE.{name}"), &config);
+}
+
+#[track_caller]
+fn await_stored(client: &mut Client, stream: &str, count: u64) {
+    eventually(&format!("{count} messages in {stream}"), || {
+        api(client, &format!("STREAM.INFO.{stream}"), &json!({}))["state"]["messages"] == count
+    });
+}
+
+fn create_consumer(client: &mut Client) {
+    create_stream(client, "S", "s", &json!({}));
+    let config = json!({"durable_name": "C", "ack_policy": "explicit", "max_deliver": 1});
+    api(client, "CONSUMER.CREATE.S.C", &json!({"stream_name": "S", "config": config}));
+}
+
+#[track_caller]
+fn await_waiting(client: &mut Client, count: u64) {
+    eventually(&format!("{count} waiting pulls"), || {
+        api(client, "CONSUMER.INFO.S.C", &json!({}))["num_waiting"] == count
+    });
+}
+
+fn a_stream_stores_what_its_account_imports(kind: Kind) {
+    let subjects = ["news.*", "again.*", "$JS.EVENT.ADVISORY.STREAM.CREATED.*"];
+    let broker = Broker::with_config(kind, &config(&json!(subjects.map(stream_import))));
+    let mut b = broker.login("b", "p");
+    create_stream(&mut b, "IN", "in.>", &json!({}));
+    // Consecutive clients are on different shards.
+    let mut publishers = [(); 2].map(|()| broker.login("a", "p"));
+    let republish = json!({"republish": {"src": "s.*", "dest": "again.$1"}});
+    create_stream(&mut publishers[0], "S", "s.*", &republish);
+    for a in &mut publishers {
+        (0..3).for_each(|_| a.publish("news.1", "x"));
+        a.request("s.1", "y");
+    }
+    await_stored(&mut b, "IN", 9);
+    let last = b.js_ok("STREAM.MSG.GET.IN", json!({"last_by_subj": "in.again.1"}));
+    assert_eq!(last["message"]["data"], "eQ==");
+}
+
+#[test]
+fn a_stream_follows_the_imports_through_reloads_and_restarts() {
+    let mut broker = Broker::new(&config(&json!([])));
+    create_stream(&mut broker.login("b", "p"), "IN", "in.>", &json!({"storage": "file"}));
+    let publish = |broker: &Broker, subject: &str, stored: u64| {
+        let mut a = broker.login("a", "p");
+        // Retried only while the stream's interest has not reached this client's shard.
+        eventually("interest", || !a.has_no_responders(subject));
+        await_stored(&mut broker.login("b", "p"), "IN", stored);
+    };
+    broker.reload(&config(&json!([stream_import("one")])));
+    publish(&broker, "one", 1);
+    broker.reload(&config(&json!([stream_import("two")])));
+    publish(&broker, "two", 2);
+    assert!(broker.login("a", "p").request("one", "").is_no_responders());
+    broker.stop();
+    broker.restart();
+    publish(&broker, "two", 3);
+}
+
+#[test]
+fn imported_messages_and_the_end_of_a_pull_cross_routes() {
+    let imports = json!([stream_import("news"), service_import(PULL)]);
+    let cluster = Cluster::new(2, &config(&imports).replace(", domain: hub", ""));
+    let login = |user| [0, 1].map(|node| cluster.nodes[node].login(user, "p"));
+    let ([mut a0, mut a1], [mut b, _]) = (login("a"), login("b"));
+    create_stream(&mut b, "IN", "in.>", &json!({}));
+    create_consumer(&mut a0);
+    await_interest(&mut a0, &mut a1);
+    await_interest(&mut a1, &mut a0);
+    a0.publish("news", "0");
+    a1.publish("news", "1");
+    await_stored(&mut b, "IN", 2);
+    // One of them is not on the leader.
+    let mut pullers = login("b");
+    for puller in &mut pullers {
+        let inbox = new_inbox();
+        puller.subscribe(&inbox);
+        puller.publish_with_reply(PULL, &inbox, "5");
+    }
+    await_waiting(&mut a0, 2);
+    drop(pullers);
+    await_waiting(&mut a0, 0);
+}
+
+fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
+    let broker = Broker::with_config(kind, &config(&json!([service_import(PULL)])));
+    let mut a = broker.login("a", "p");
+    create_consumer(&mut a);
+    for filter in ["inbox.1", "inbox.*"] {
+        let mut b = broker.login("b", "p");
+        let sid = b.subscribe(filter);
+        b.publish_with_reply(PULL, "inbox.1", "5");
+        a.request("s", "first");
+        assert_eq!(b.message().text(), "first");
+        b.unsubscribe(sid);
+        b.flush();
+        // With `max_deliver: 1`, a delivery to the abandoned pull would be lost.
+        a.request("s", "second");
+        assert_eq!(a.request(PULL, "1").text(), "second");
+    }
+}
+
+#[test]
+fn a_pull_through_an_import_ends_when_its_responses_time_out() {
+    let config = config(&json!([service_import(PULL)]));
+    let broker = Broker::new(&config.replace(r#""response":"stream""#, r#""threshold":"1ms""#));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_consumer(&mut a);
+    let requests = a.subscribe(PULL);
+    a.flush();
+    b.subscribe("inbox");
+    b.publish_with_reply(PULL, "inbox", "5");
+    a.message_of(requests);
+    b.flush();
+    await_waiting(&mut a, 0);
+}
+
+fn jetstream_features_pass_a_service_import(kind: Kind) {
+    let advisories =
+        json!({"service": {"account": "A", "subject": "audit.>"}, "to": "$JS.EVENT.ADVISORY.>"});
+    let imports = json!([service_import(PULL), service_import("s"), advisories]);
+    let broker = Broker::with_config(kind, &config(&imports));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_consumer(&mut a);
+    let update =
+        json!({"name": "S", "subjects": ["s"], "storage": "memory", "allow_batched": true});
+    a.js_ok("STREAM.UPDATE.S", update);
+
+    b.subscribe("inbox.>");
+    b.publish_with_reply("s", "inbox.id.10.fail.1.2.$FI", "batched");
+    let ack = b.message().json();
+    assert_eq!((&ack["batch"], &ack["count"]), (&json!("id"), &json!(1)), "{ack}");
+
+    b.publish_with_reply("$JS.hub.API.CONSUMER.MSG.NEXT.S.C", "inbox.pull", "1");
+    while b.message().text() != "batched" {}
+
+    a.subscribe("audit.STREAM.CREATED.*");
+    a.flush();
+    create_stream(&mut b, "OWN", "own", &json!({}));
+    assert_eq!(a.message().json()["stream"], "OWN");
+}
+
+/// The control lines of the messages that a leaf node gets before one on `in.end`.
+fn lines_until_end(leaf: &mut Client) -> Vec<String> {
+    let text = leaf.read_until("LMSG in.end 0\r\n\r\n");
+    let lines = text.lines().filter(|line| line.starts_with("LMSG") && !line.contains("in.end"));
+    lines.map(str::to_owned).collect()
+}
+
+#[test]
+fn a_leaf_node_gets_an_imported_message_once() {
+    let broker = Broker::new(&with_leaf_port(&json!([stream_import(">")])));
+    let mut leaf = broker.leaf(&credentials("b", "p"));
+    let mut publishers = [(); 2].map(|()| broker.login("a", "p"));
+    let mut check = |changes: &str, expected: &[&str]| {
+        leaf.send_lines(changes);
+        leaf.flush();
+        for a in &mut publishers {
+            a.publish("news.1", "x");
+            a.publish("end", "");
+            assert_eq!(lines_until_end(&mut leaf), expected, "{changes}");
+        }
+    };
+    check("LS+ in.end\nLS+ in.news.*\nLS+ in.*.1", &["LMSG in.news.1 1"]);
+    check("LS+ in.news.1 q 2", &["LMSG in.news.1 | q 1"]);
+    check("LS- in.news.*\nLS- in.*.1\nLS+ in.news.1 q 1", &["LMSG in.news.1 | q 1"]);
+    check("LS- in.news.1 q", &[]);
+    drop(leaf);
+    eventually("the interest ends", || publishers[0].has_no_responders("end"));
+}
+
+#[test]
+fn imported_messages_reach_leaf_nodes_across_routes_and_reloads() {
+    let mut cluster = Cluster::new(2, &with_leaf_port(&json!([])));
+    let mut leaf = cluster.nodes[0].leaf(&credentials("b", "p"));
+    leaf.queue_subscribe("in.news", "q");
+    leaf.flush();
+    cluster.reload(0, |node| node.top = with_leaf_port(&json!([stream_import("news")])));
+    let mut a = cluster.nodes[1].login("a", "p");
+    eventually("interest", || !a.has_no_responders("news"));
+    assert_eq!(leaf.message().subject, "in.news");
+}
+
+#[test]
+fn a_hub_gets_what_the_account_of_a_remote_imports() {
+    let hub = Broker::new("leafnodes { listen: {leaf} }");
+    let url = hub.address(support::Listener::Leaf);
+    let remote = format!("\nleafnodes {{ remotes: [{{ url: \"nats://{url}\", account: B }}] }}");
+    let edge = Broker::new(&(config(&json!([stream_import("news")])) + &remote));
+    let (mut subscriber, mut a) = (hub.client(), edge.login("a", "p"));
+    subscriber.subscribe("in.news");
+    await_interest(&mut edge.login("b", "p"), &mut subscriber);
+    eventually("interest", || !a.has_no_responders("news"));
+    assert_eq!(subscriber.message().subject, "in.news");
+}
+
+#[test]
+fn an_exporter_has_no_authority_in_the_importing_account() {
+    let everything = |subject| json!({"stream": {"account": "A", "subject": subject}});
+    let imports = json!([everything("v.public"), everything("$JS.>")]);
+    let broker = Broker::new(&with_leaf_port(&imports));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    let options = json!({"allow_msg_schedules": true, "allow_rollup_hdrs": true});
+    create_stream(&mut b, "V", "v.*", &options);
+    b.subscribe("victim");
+    b.flush();
+    let mut leaf = broker.leaf(&credentials("b", "p"));
+    leaf.send_lines("LS+ $JS.edge.API.>\nLS+ v.public");
+    leaf.flush();
+
+    a.publish("$JS.API.STREAM.DELETE.V", "");
+    a.publish("$JS.edge.API.STREAM.DELETE.V", "");
+    a.publish_message("v.public", "victim", &["Nats-Trace-Dest: victim"], b"no PubAck");
+    let schedule = ["Nats-Schedule: @at 2099-01-01T00:00:00Z", "Nats-Schedule-Target: v.private"];
+    a.publish_with_headers("v.public", &schedule, "not stored");
+    a.publish_with_headers("v.public", &["Nats-Trace-Dest: t", "Nats-Trace-Only: true"], "");
+    a.publish("v.public", "last");
+    a.flush();
+
+    let last = b.js_ok("STREAM.MSG.GET.V", json!({"last_by_subj": "v.public"}));
+    assert_eq!(
+        (&last["message"]["seq"], &last["message"]["data"]),
+        (&json!(2), &json!("bGFzdA=="))
+    );
+    assert_eq!(b.take_all(), []);
+    let first = loop {
+        if let Event::Message(message) = leaf.next_event() {
+            break message;
+        }
+    };
+    assert_eq!(first.subject, "v.public");
+    assert_eq!(first.header("Nats-Trace-Dest"), Some("trace disabled"));
+}
