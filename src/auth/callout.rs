@@ -380,6 +380,9 @@ impl Callout {
             let expected = self.signers.concat().into();
             return Err(Denial::Issuer { expected, found: user.issuer });
         }
+        let expires_at =
+            super::connect_times::expiry(rights, user.validity.expires_at, seconds(now))
+                .map_err(Denial::User)?;
         // Services commonly omit the limits, so zero means unlimited here.
         let limit = |value: i64| u32::try_from(value).ok().filter(|value| *value > 0);
         Ok(Admission {
@@ -390,7 +393,7 @@ impl Callout {
                 payload: limit(rights.payload),
                 subscriptions: limit(rights.subs),
             },
-            expiry: Expiry::first(user.validity.expires_at, None),
+            expiry: Expiry::first(expires_at, None),
             jwt: None,
         })
     }

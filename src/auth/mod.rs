@@ -10,6 +10,7 @@
 pub mod account;
 pub mod callout;
 mod certificate;
+mod connect_times;
 mod connection_types;
 pub mod jwt;
 mod nkey;
@@ -142,6 +143,8 @@ impl Default for Credentials<'_> {
 pub struct Identity {
     /// The user name; `None` for anonymous and token clients.
     pub user: Option<Box<str>>,
+    /// The name in its JWT; empty without one.
+    pub display_name: Box<str>,
     /// The account that it belongs to.
     pub account: AccountId,
     /// The key that has signed its JWT, if it has one.
@@ -161,6 +164,18 @@ pub struct SessionLimits {
     pub payload: Option<u32>,
     /// Maximum subscriptions.
     pub subscriptions: Option<u32>,
+}
+
+impl SessionLimits {
+    /// The lower of each limit.
+    #[must_use]
+    pub fn min(self, other: Self) -> Self {
+        let lower = |one: Option<u32>, other| one.into_iter().chain(other).min();
+        Self {
+            payload: lower(self.payload, other.payload),
+            subscriptions: lower(self.subscriptions, other.subscriptions),
+        }
+    }
 }
 
 /// The expiry of a client's authentication.
@@ -366,6 +381,14 @@ impl Authenticator {
     #[must_use]
     pub const fn wants_jwt(&self) -> bool {
         matches!(self.rule, Rule::Jwts(_))
+    }
+
+    /// The JWT that a client logs in with: its own, or else `default_sentinel`. `None` outside
+    /// operator mode, because clients with a JWT send it to every server.
+    #[must_use]
+    pub fn login_jwt(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
+        let Rule::Jwts(trust) = &self.rule else { return None };
+        trust.or_sentinel(presented)
     }
 
     /// The authentication timeout.

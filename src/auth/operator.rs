@@ -1,7 +1,7 @@
 //! JWT authentication in operator mode: the account signs the user's claims, and the user signs the
 //! nonce.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use nkeys::KeyPair;
 use ring::Time;
 
 use super::callout;
+use super::connect_times;
 use super::nkey::{self, SignatureError};
 use super::template::TemplateContext;
 use super::{ConnectionTypes, Credentials, Expiry, Identity, Recheck, SessionLimits};
@@ -27,6 +28,10 @@ pub struct Trust {
     by_id: BTreeMap<AccountId, Arc<JwtAccount>>,
     /// Users must be signed with signing keys, not with their accounts' own.
     is_strict: bool,
+    /// The only accounts, beside the system account, whose users may log in. Empty for all.
+    pinned: BTreeSet<Box<str>>,
+    /// The JWT of clients that send none.
+    sentinel: Option<Box<str>>,
 }
 
 /// An account that an operator has signed.
@@ -51,6 +56,10 @@ pub enum JwtRejection {
     User(Invalid),
     /// No such account is known.
     UnknownAccount,
+    /// Its account is not in `resolver_pinned_accounts`.
+    NotPinned,
+    /// The time of day is not allowed.
+    ConnectTimes(&'static str),
     /// The account did not sign it.
     UnknownIssuer,
     /// It sets permissions or limits although its signing key is scoped.
@@ -79,6 +88,8 @@ impl fmt::Display for JwtRejection {
             Self::User(error) => return write!(f, "User JWT no longer valid: {error}"),
             Self::Missing => "Authentication requires a user JWT",
             Self::UnknownAccount => "Account JWT lookup error: account missing",
+            Self::NotPinned => "Account not listed as operator pinned account",
+            Self::ConnectTimes(reason) => return write!(f, "User JWT is refused: {reason}"),
             Self::UnknownIssuer => "User JWT issuer is not known",
             Self::HasOwnRights => {
                 "User JWT is not valid: scoped users require no permissions or limits set"
@@ -120,7 +131,32 @@ impl Trust {
         let named = by_id
             .iter()
             .map(|(id, account)| (account.jwt.subject.clone(), (*id, Arc::clone(account))));
-        Self { accounts: named.collect(), by_id, is_strict }
+        Self { accounts: named.collect(), by_id, is_strict, ..Self::default() }
+    }
+
+    /// Admits only users of these accounts and of the system account, unless the set is empty.
+    #[must_use]
+    pub fn with_pinned_accounts(self, pinned: BTreeSet<Box<str>>) -> Self {
+        Self { pinned, ..self }
+    }
+
+    /// Sets the user JWT of clients that send none.
+    #[must_use]
+    pub fn with_sentinel(self, sentinel: Option<Box<str>>) -> Self {
+        Self { sentinel, ..self }
+    }
+
+    /// The client's JWT, or the sentinel if it is none. An MQTT client's may be any password.
+    pub(super) fn or_sentinel(&self, presented: Option<Box<str>>) -> Option<Box<str>> {
+        let Some(sentinel) = &self.sentinel else { return presented };
+        let is_jwt = |text: &str| Jwt::<User>::decode_again(text).is_ok();
+        Some(presented.filter(|text| is_jwt(text)).unwrap_or_else(|| sentinel.clone()))
+    }
+
+    fn is_pinned(&self, id: AccountId, account: &JwtAccount) -> bool {
+        self.pinned.is_empty()
+            || id == AccountId::SYSTEM
+            || self.pinned.contains(&account.jwt.subject)
     }
 
     /// Returns the identity of a client that logs in. The two signatures take about 100 µs.
@@ -147,7 +183,7 @@ impl Trust {
         credentials: &Credentials<'_>,
         id: AccountId,
     ) -> Recheck {
-        let now = self.by_id.get(&id);
+        let now = self.by_id.get(&id).filter(|account| self.is_pinned(id, account));
         let is_same = now.is_some() && now == earlier.by_id.get(&id);
         if is_same && self.is_strict == earlier.is_strict {
             return Recheck::Unchanged;
@@ -178,6 +214,9 @@ impl Trust {
         user.validate(now).map_err(JwtRejection::User)?;
         let (id, account) =
             self.accounts.get(user.issuer_account()).ok_or(JwtRejection::UnknownAccount)?;
+        if !self.is_pinned(*id, account) {
+            return Err(JwtRejection::NotPinned);
+        }
         let rights = account.rights_of(&user, self.is_strict)?;
         let limits = &account.jwt.claims.limits;
         account.validity.check(now).map_err(JwtRejection::Account)?;
@@ -194,6 +233,8 @@ impl Trust {
                 .map_err(JwtRejection::Signature)?;
         }
         account.admit(&user, rights, presented.address)?;
+        let expires_at = connect_times::expiry(rights, user.validity.expires_at, now)
+            .map_err(JwtRejection::ConnectTimes)?;
         let permissions = account.permissions_of(&user, rights)?;
         let has_service = !account.jwt.claims.authorization.auth_users.is_empty();
         Ok(Identity {
@@ -202,9 +243,10 @@ impl Trust {
                 payload: least(rights.payload, limits.payload),
                 subscriptions: least(rights.subs, limits.subs),
             },
-            expiry: Expiry::first(user.validity.expires_at, account.validity.expires_at),
+            expiry: Expiry::first(expires_at, account.validity.expires_at),
             account: *id,
             user: Some(user.subject),
+            display_name: user.name,
             issuer: Some(user.issuer),
         })
     }

@@ -47,7 +47,9 @@ pub use jetstream::JetStreamConfig;
 pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
 pub use mqtt::MqttOptions;
-pub use operator::{AccountDeletion, AccountDirectory, OperatorOptions, ResolvedAccounts};
+pub use operator::{
+    AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, ResolvedAccounts,
+};
 pub use options::{
     Advertise, Authorization, BusyPoll, Options, Shards, SubBarrier, User, WriteTimeout,
 };

@@ -3,7 +3,7 @@
 //! JWTs are decoded after all keys are parsed. An account with an invalid JWT is logged and accepts
 //! no users. A preloaded account that uses an unsupported feature fails startup.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use super::syntax::tree::{ConfigError, Node, Value};
 use crate::auth::JwtAccount;
 use crate::auth::account::imports::ResponsePolicy;
 use crate::auth::account::mapping::{Mapping, WeightedDestination};
-use crate::auth::account::{MsgTrace, StorageLimits};
+use crate::auth::account::{AccountLimits, MsgTrace, StorageLimits};
 use crate::auth::jwt::{self, Activation, Claims as _, Jwt, Operator, Validity};
 use crate::base::subject;
 
@@ -31,6 +31,9 @@ pub(super) struct OperatorKeys {
     resolver: Option<Resolver>,
     /// Accounts by name.
     preload: Vec<(String, Node)>,
+    sentinel: Option<Node>,
+    /// `resolver_pinned_accounts`, and where it is set.
+    pinned: Option<(Node, BTreeSet<Box<str>>)>,
 }
 
 /// The source of account JWTs.
@@ -104,6 +107,23 @@ pub struct OperatorOptions {
     pub preload: Vec<String>,
     /// [`ResolvedAccounts::outdated_at`] of the accounts that are in force.
     pub outdated_at: Option<i64>,
+    /// `default_sentinel`: the user JWT of clients that send none.
+    pub sentinel: Option<Box<str>>,
+    /// `resolver_pinned_accounts`: the only accounts, beside the system account, whose users may
+    /// log in. Empty for all.
+    pub pinned_accounts: BTreeSet<Box<str>>,
+}
+
+/// An account JWT after the checks that depend neither on the time nor on other accounts. They
+/// include verifying signatures, so they run once per JWT and not at every resolution.
+#[derive(Clone, Debug)]
+pub struct CheckedAccount {
+    /// The account without its imports. An invalid one has no `jwt`.
+    options: AccountOptions,
+    /// The period in which it is valid, or why it never is.
+    validity: Result<Validity, String>,
+    /// The activation token of each import, if it has one.
+    activations: Vec<Option<Jwt<Activation>>>,
 }
 
 /// The accounts that a set of JWTs defines at one time.
@@ -120,7 +140,8 @@ pub struct ResolvedAccounts {
 /// The state of one run of [`OperatorOptions::accounts`].
 struct Resolution<'a> {
     operator: &'a OperatorOptions,
-    by_key: BTreeMap<&'a str, &'a Jwt<jwt::Account>>,
+    by_key: BTreeMap<&'a str, &'a CheckedAccount>,
+    system_account: &'a str,
     now: i64,
     result: ResolvedAccounts,
 }
@@ -161,6 +182,15 @@ impl ConfigReader {
                 }
                 _ => return false,
             },
+            "default_sentinel" => self.operator.sentinel = Some(node.clone()),
+            "resolver_pinned_accounts" => {
+                let nodes = match &node.value {
+                    Value::Array(items) => &items[..],
+                    _ => std::slice::from_ref(node),
+                };
+                let keys = nodes.iter().filter_map(|node| self.take(pinned_key(node))).collect();
+                self.operator.pinned = Some((node.clone(), keys));
+            }
             "resolver_preload" => {
                 if !matches!(node.value, Value::Map(_)) {
                     let text = "preload should be a map of account_public_key:account_jwt";
@@ -217,6 +247,7 @@ impl ConfigReader {
     /// Decodes the JWTs, after all keys are parsed.
     pub(super) fn load_jwts(&mut self, inputs: &Inputs<'_>) {
         let keys = std::mem::take(&mut self.operator);
+        let sentinel = keys.sentinel.as_ref().and_then(|node| self.take(sentinel(node))).flatten();
         let operators: Vec<Jwt<Operator>> =
             keys.operators.iter().filter_map(|node| self.take(operator(node, inputs))).collect();
         let accounts: Vec<(&Node, Jwt<jwt::Account>)> = keys
@@ -225,11 +256,7 @@ impl ConfigReader {
             .filter_map(|(name, node)| Some((node, self.take(account(name, node))?)))
             .collect();
         if keys.operators.is_empty() && keys.trusted.is_empty() {
-            if let Some((_, node)) = keys.preload.first() {
-                let text = "resolver_preload has no effect without an operator: name one";
-                self.errors.push(node.error(text));
-            }
-            return;
+            return self.errors.extend(keys.without_operator(sentinel.is_some()));
         }
         let is_both = !keys.operators.is_empty() && !keys.trusted.is_empty();
         let conflict = "conflicting options for 'TrustedKeys' and 'TrustedOperators'";
@@ -240,6 +267,8 @@ impl ConfigReader {
                 signers: signers(&operators)
                     .chain(keys.trusted.into_iter().map(|key| (key, Validity::default())))
                     .collect(),
+                sentinel,
+                pinned_accounts: keys.pinned.map(|(_, keys)| keys).unwrap_or_default(),
                 ..OperatorOptions::default()
             },
             has_resolver: keys.resolver.is_some(),
@@ -262,18 +291,29 @@ impl ConfigReader {
         if let Some(Resolver::Directory(directory)) = keys.resolver {
             settings.options.directory = Some(directory);
         }
-        let jwts = accounts.iter().map(|(_, jwt)| jwt);
-        let ResolvedAccounts { accounts, notices, outdated_at } =
-            settings.options.accounts(jwts, jiff::Timestamp::now().as_second());
-        (settings.accounts, settings.options.outdated_at) = (accounts, outdated_at);
+        let system = &mut self.settings.system_account;
+        *system = system.take().or_else(|| settings.system_accounts.first().cloned());
+        // The full resolver defines the accounts itself when it loads its directory.
         if settings.options.directory.is_none() {
-            // The full resolver logs these itself when it loads its directory.
-            settings.notices.extend(notices);
-        }
-        if self.settings.system_account.is_none() {
-            self.settings.system_account = settings.system_accounts.first().cloned();
+            let jwts = accounts.iter().map(|(_, jwt)| jwt);
+            settings.define_accounts(jwts, system.as_deref().unwrap_or_default());
         }
         self.settings.operator = Some(settings);
+    }
+}
+
+impl OperatorKeys {
+    /// The error for a key that is set although there is no operator.
+    fn without_operator(&self, has_sentinel: bool) -> Option<ConfigError> {
+        let no_effect = |key, node: &Node| {
+            node.error(format!("{key} has no effect without an operator: name one"))
+        };
+        let preload = self.preload.first().map(|(_, node)| no_effect("resolver_preload", node));
+        let pinned = self.pinned.as_ref().filter(|(_, keys)| !keys.is_empty());
+        let pinned = pinned.map(|(node, _)| no_effect("resolver_pinned_accounts", node));
+        let sentinel = self.sentinel.as_ref().filter(|_| has_sentinel);
+        let text = "default sentinel requires operators and accounts";
+        preload.or(pinned).or_else(|| sentinel.map(|node| node.error(text)))
     }
 }
 
@@ -281,17 +321,57 @@ impl OperatorOptions {
     /// Returns the accounts that the JWTs define at `now`, in Unix seconds.
     pub fn accounts<'a>(
         &self,
-        jwts: impl Iterator<Item = &'a Jwt<jwt::Account>> + Clone,
+        checked: impl Iterator<Item = &'a CheckedAccount> + Clone,
+        system_account: &str,
         now: i64,
     ) -> ResolvedAccounts {
-        let by_key = jwts.clone().map(|jwt| (&*jwt.subject, jwt)).collect();
-        let mut resolution =
-            Resolution { operator: self, by_key, now, result: ResolvedAccounts::default() };
-        jwts.for_each(|jwt| resolution.add(jwt));
+        let by_key = checked.clone().map(|account| (&*account.options.name, account)).collect();
+        let result = ResolvedAccounts::default();
+        let mut resolution = Resolution { operator: self, by_key, system_account, now, result };
+        checked.for_each(|account| resolution.add(account));
         let mut result = resolution.result;
         let problems = link(&mut result.accounts).into_iter();
         result.notices.extend(problems.map(|(name, text)| format!("Account {name}: {text}")));
         result
+    }
+
+    /// Checks an account's JWT for [`accounts`](Self::accounts).
+    #[must_use]
+    pub fn check_account(&self, jwt: &Jwt<jwt::Account>) -> CheckedAccount {
+        let bare = || AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
+        let mut options = options_of(jwt).unwrap_or_else(|_| bare());
+        let validity = self.check(jwt).and_then(|validity| {
+            // Logins check the period themselves, so that clients learn why they are closed.
+            options.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
+            Ok(validity)
+        });
+        let imports = jwt.claims.imports.iter().filter(|_| validity.is_ok());
+        let activations = imports.map(|import| Jwt::decode_again(&import.token).ok()).collect();
+        CheckedAccount { options, validity, activations }
+    }
+
+    /// A system account without limits, for a full resolver that does not have its JWT yet. It
+    /// admits the users that its identity key has signed, so that one of them can push the JWT.
+    #[must_use]
+    pub fn bootstrap_account(&self, key: &str) -> Option<CheckedAccount> {
+        let issuer = self.signers.keys().next().filter(|_| jwt::is_public_key(key, &['A']))?;
+        let limits = jwt::AccountLimits {
+            subs: -1,
+            payload: -1,
+            conn: -1,
+            leaf: -1,
+            ..jwt::AccountLimits::default()
+        };
+        Some(self.check_account(&Jwt {
+            issuer: issuer.clone(),
+            subject: key.into(),
+            audience: Box::default(),
+            name: Box::default(),
+            issued_at: 0,
+            validity: Validity::default(),
+            signature: Box::default(),
+            claims: jwt::Account { limits, ..jwt::Account::default() },
+        }))
     }
 
     /// Checks the issuer and the claims of an account's JWT. Returns the period in which both it
@@ -309,29 +389,32 @@ impl OperatorOptions {
 }
 
 impl Resolution<'_> {
-    fn add(&mut self, jwt: &Jwt<jwt::Account>) {
-        let bare = AccountOptions { name: jwt.subject.to_string(), ..Default::default() };
-        let mut account = options_of(jwt).unwrap_or(bare);
-        if let Err(reason) = self.enable(&mut account, jwt) {
+    fn add(&mut self, checked: &CheckedAccount) {
+        let mut account = checked.options.clone();
+        if let Err(reason) = self.enable(&mut account, checked) {
             account.exports.clear();
             self.result.notices.push(format!("Account {} is disabled: {reason}", account.name));
         }
         self.result.accounts.push(account);
     }
 
-    /// Gives a valid account its users and imports.
+    /// Gives an account that is valid now its imports.
     fn enable(
         &mut self,
         account: &mut AccountOptions,
-        jwt: &Jwt<jwt::Account>,
+        checked: &CheckedAccount,
     ) -> Result<(), String> {
-        let validity = self.operator.check(jwt)?;
-        // Logins check the period themselves, so that clients learn why they are closed.
-        account.jwt = Some(Arc::new(JwtAccount::new(jwt.clone(), validity)?));
+        let validity = checked.validity.clone()?;
         self.watch(validity);
         validity.check(self.now).map_err(|error| format!("account or operator {error}"))?;
-        let imports = jwt.claims.imports.iter();
-        account.imports = imports.map(|claims| import(claims, self.is_activated(claims))).collect();
+        let imports = checked.options.jwt.iter().flat_map(|it| &it.jwt.claims.imports);
+        for (claims, token) in imports.zip(&checked.activations) {
+            let is_activated = token.as_ref().is_some_and(|it| self.is_activated(claims, it));
+            account.imports.push(import(claims, is_activated));
+        }
+        if account.name == self.system_account {
+            add_system_exports(&mut account.exports);
+        }
         Ok(())
     }
 
@@ -342,22 +425,35 @@ impl Resolution<'_> {
 
     /// Whether the activation token of a validated import is in force. The exporter controls
     /// that, so a failure disables only the import and not the importing account.
-    fn is_activated(&mut self, import: &jwt::Import) -> bool {
-        let Some(exporter) = self.by_key.get(&*import.account).copied() else { return false };
-        let Ok(token) = Jwt::<Activation>::decode_again(&import.token) else { return false };
+    fn is_activated(&mut self, import: &jwt::Import, token: &Jwt<Activation>) -> bool {
+        let exporter = self.by_key.get(&*import.account).and_then(|it| it.options.jwt.as_ref());
+        let Some(exporter) = exporter.map(|account| &account.jwt) else { return false };
         self.watch(token.validity);
         let revokes = |export: &jwt::Export| {
             export.r#type == import.r#type
-                && export.revocations.contains(&token)
+                && export.revocations.contains(token)
                 && subject::overlap(export.subject.as_bytes(), import.remote_subject().as_bytes())
         };
         token.validate(self.now).is_ok()
-            && exporter.signer_of(&token, self.operator.is_strict).is_some()
+            && exporter.signer_of(token, self.operator.is_strict).is_some()
             && !exporter.claims.exports.iter().any(revokes)
     }
 }
 
 impl OperatorSettings {
+    /// Resolves the accounts of the memory resolver.
+    fn define_accounts<'a>(
+        &mut self,
+        jwts: impl Iterator<Item = &'a Jwt<jwt::Account>>,
+        system_account: &str,
+    ) {
+        let checked: Vec<_> = jwts.map(|jwt| self.options.check_account(jwt)).collect();
+        let now = jiff::Timestamp::now().as_second();
+        let resolved = self.options.accounts(checked.iter(), system_account, now);
+        (self.accounts, self.options.outdated_at) = (resolved.accounts, resolved.outdated_at);
+        self.notices.extend(resolved.notices);
+    }
+
     /// Rejects options that conflict with operator mode, with nats-server's messages.
     pub(super) fn into_options(self, options: &mut Options) -> Result<(), String> {
         if !self.has_resolver {
@@ -429,6 +525,50 @@ fn trusted_key(node: &Node) -> Result<Box<str>, ConfigError> {
         other => {
             let found = other.go_type();
             Err(node.error(format!("error parsing trusted: unsupported type {found}")))
+        }
+    }
+}
+
+/// Reads a key of `resolver_pinned_accounts`.
+fn pinned_key(node: &Node) -> Result<Box<str>, ConfigError> {
+    let key: String = decode(node)?;
+    if jwt::is_public_key(&key, &['A']) {
+        return Ok(key.into());
+    }
+    let key = quote(&key);
+    Err(node.error(format!("pinned account key {key} is not a valid public account nkey")))
+}
+
+/// Reads `default_sentinel`; `None` if it is empty. Clients cannot sign for it, so it must be a
+/// bearer token. Under a scoped signing key, the template decides that at each login.
+fn sentinel(node: &Node) -> Result<Option<Box<str>>, ConfigError> {
+    let text: String = decode(node)?;
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let user = Jwt::<jwt::User>::decode(&text);
+    let user = user.map_err(|_| node.error("default sentinel JWT not valid"))?.claims;
+    let may_be_scoped = !user.issuer_account.is_empty() && user.rights == jwt::Rights::default();
+    if !user.rights.bearer_token && !may_be_scoped {
+        return Err(node.error("default sentinel must be a bearer token"));
+    }
+    Ok(Some(text.into()))
+}
+
+/// Adds the services through which an account monitors itself, unless an export covers them.
+fn add_system_exports(exports: &mut Vec<Export>) {
+    for subject in ["$SYS.REQ.ACCOUNT.*.CONNZ", "$SYS.REQ.ACCOUNT.*.STATZ"] {
+        let covers = |it: &Export| {
+            it.kind == Kind::Service && subject::covers(it.subject.as_bytes(), subject.as_bytes())
+        };
+        if !exports.iter().any(covers) {
+            exports.push(export(&jwt::Export {
+                subject: subject.into(),
+                r#type: "service".into(),
+                response_type: "stream".into(),
+                account_token_position: 4,
+                ..jwt::Export::default()
+            }));
         }
     }
 }
@@ -526,6 +666,11 @@ fn options_of(jwt: &Jwt<jwt::Account>) -> Result<AccountOptions, String> {
         jetstream: has_any(jetstream) || tiered_limits.values().any(has_any),
         storage: storage_limits(jetstream),
         tiers: tiers.collect(),
+        limits: AccountLimits {
+            connections: u32::try_from(claims.limits.conn).ok(),
+            leafs: u32::try_from(claims.limits.leaf).ok(),
+            ..AccountLimits::default()
+        },
         mappings: mappings?,
         exports: claims.exports.iter().map(export).collect(),
         msg_trace: claims.trace.as_ref().and_then(msg_trace),

@@ -10,7 +10,7 @@ use super::options::{Authorization, Options};
 use super::settings::Settings;
 use super::syntax::duration::show;
 use super::tls::{HandshakeFirst, TlsOptions};
-use super::{AccountDirectory, Loaded, finish_file, read_file};
+use super::{AccountDirectory, JetStreamConfig, Loaded, finish_file, read_file};
 
 /// A validated reload.
 #[derive(Clone, Debug)]
@@ -112,6 +112,8 @@ pub enum ChangedOption {
     Cluster,
     /// `cluster.routes`
     ClusterRoutes,
+    /// The storage, queue and consumer limits in `jetstream`
+    JetStreamLimits,
     /// `pid_file`
     PidFile,
     /// `ports_file_dir`
@@ -363,8 +365,10 @@ impl Changes {
         if old.server_metadata != new.server_metadata {
             self.add(O::ServerMetadata, "Reloaded: metadata");
         }
-        let jetstream = |options: &Options| format!("{:?}", options.jetstream);
-        require_unchanged("JetStream", jetstream(old), jetstream(new))?;
+        require_unchanged("JetStream", old.jetstream.is_some(), new.jetstream.is_some())?;
+        if let (Some(was), Some(is)) = (&old.jetstream, &new.jetstream) {
+            self.jetstream(was, is)?;
+        }
         let (was, is) = (old.websocket.as_ref(), new.websocket.as_ref());
         listener("Websocket", was, is, |options| &mut options.tls)?;
         let (was, is) = (old.mqtt.as_ref(), new.mqtt.as_ref());
@@ -381,6 +385,37 @@ impl Changes {
         require_unchanged("IO", old.io, new.io)?;
         require_unchanged("MaxPendingTotal", old.max_pending_total, new.max_pending_total)?;
         require_unchanged("SubBarrier", old.sub_barrier, new.sub_barrier)
+    }
+
+    /// As in nats-server, the storage limits can only grow.
+    fn jetstream(&mut self, old: &JetStreamConfig, new: &JetStreamConfig) -> Result<(), String> {
+        // No `..`, so that a new option has to be classified here.
+        let JetStreamConfig {
+            store_dir,
+            domain,
+            encryption,
+            max_memory,
+            max_storage,
+            inbox_limits: _,
+            max_ack_pending: _,
+            max_request_batch: _,
+        } = new;
+        require_unchanged("JetStreamDomain", &old.domain, domain)?;
+        require_unchanged("StoreDir", &old.store_dir, store_dir)?;
+        let fixed = |what: &str| Err(format!("config reload not supported for {what}"));
+        if old.encryption != *encryption {
+            return fixed("JetStreamKey: key, prev_key and cipher need a restart");
+        }
+        if old.max_storage.is_some() != max_storage.is_some() {
+            return fixed("JetStreamMaxStore: setting or removing max_file_store needs a restart");
+        }
+        if *max_memory < old.max_memory || *max_storage < old.max_storage {
+            return fixed("decreasing jetstream max memory and store");
+        }
+        if old != new {
+            self.add(ChangedOption::JetStreamLimits, "Reloaded: jetstream limits");
+        }
+        Ok(())
     }
 
     fn record<T: PartialEq + fmt::Display>(

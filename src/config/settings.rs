@@ -347,7 +347,12 @@ pub(super) fn validate_no_auth_user(
 
 /// Checks that an explicit system account exists.
 fn validate_system_account(named: Option<&str>, options: &Options) -> Result<(), String> {
-    let exists = |name: &str| options.accounts.iter().any(|account| account.name == name);
+    // The full resolver may have the account in its directory, or receive it later.
+    let has_directory = options.operator.as_ref().is_some_and(|it| it.directory.is_some());
+    let exists = |name: &str| {
+        (has_directory && crate::auth::jwt::is_public_key(name, &['A']))
+            || options.accounts.iter().any(|account| account.name == name)
+    };
     match named {
         Some(name) if !exists(name) => {
             Err("error resolving system account: account missing".into())

@@ -75,11 +75,6 @@ pub(super) const TOP_LEVEL: &[Unsupported] = &[
     ),
     not_yet(&["resolver_tls"], "remove it, and list accounts in resolver_preload"),
     not_yet(
-        &["resolver_pinned_accounts"],
-        "remove it, and list only those accounts in resolver_preload",
-    ),
-    not_yet(&["default_sentinel"], "remove it, and let clients send their JWTs"),
-    not_yet(
         &["syslog", "remote_syslog"],
         "use log_file, or let the service manager collect standard error",
     ),
@@ -95,10 +90,7 @@ pub(super) const USER: &[Unsupported] =
     &[not_yet(&["proxy_required"], "remove it, clients connect directly")];
 
 /// In an account.
-pub(super) const ACCOUNT: &[Unsupported] = &[
-    not_yet(&["nkey"], "list users with passwords"),
-    not_yet(&["limits"], "remove it, the server's limits apply"),
-];
+pub(super) const ACCOUNT: &[Unsupported] = &[not_yet(&["nkey"], "list users with passwords")];
 
 /// In the `mqtt` block.
 pub(super) const MQTT: &[Unsupported] =

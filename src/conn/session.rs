@@ -71,6 +71,8 @@ pub struct ClientMetadata {
     pub version: Box<str>,
     /// The authenticated user.
     pub user: Box<str>,
+    /// The name in the user JWT.
+    pub display_name: Box<str>,
     /// The issuer of the user JWT.
     pub issuer: Box<str>,
     /// The claimed identity, which may be unverified.
@@ -174,6 +176,8 @@ pub struct Session {
     pub permissions: Option<Arc<Permissions>>,
     /// User and account limits, which apply in addition to the server's.
     pub limits: SessionLimits,
+    /// The limits of its identity alone, to which a reload applies those of the account again.
+    pub identity_limits: SessionLimits,
     /// When its credentials expire.
     pub expiry: Option<Expiry>,
     /// When the pending expiry timer fires.
@@ -217,6 +221,7 @@ impl Session {
             has_untrusted_certificate: false,
             permissions: None,
             limits: SessionLimits::default(),
+            identity_limits: SessionLimits::default(),
             expiry: None,
             expiry_check_at: Time::ZERO,
             sids: Sids::default(),
@@ -232,16 +237,18 @@ impl Session {
 
     /// Binds the session to an identity. This is the only transition to [`Phase::Open`].
     pub fn open(&mut self, identity: Identity) {
-        let Identity { user, account, issuer, permissions, limits, expiry } = identity;
+        let Identity { user, display_name, account, issuer, permissions, limits, expiry } =
+            identity;
         self.phase = Phase::Open(Authenticated(()));
         (self.account, self.permissions) = (account, permissions);
-        (self.limits, self.expiry) = (limits, expiry);
+        (self.limits, self.identity_limits, self.expiry) = (limits, limits, expiry);
         if let (Some(user), Some(issuer)) = (&user, issuer) {
             let metadata = self.metadata.get_or_insert_default();
             (metadata.claim, metadata.issuer) = (Some(Claim::Jwt(user.clone())), issuer);
         }
         if user.is_some() || self.metadata.is_some() {
-            self.metadata.get_or_insert_default().user = user.unwrap_or_default();
+            let metadata = self.metadata.get_or_insert_default();
+            (metadata.user, metadata.display_name) = (user.unwrap_or_default(), display_name);
         }
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct Ledger {
     /// Indexed by account id.
     accounts: Vec<AccountUsage>,
     /// The server's limits of each consumer.
-    consumers: ConsumerLimits,
+    pub(crate) consumers: ConsumerLimits,
 }
 
 #[derive(Clone, Debug, Default)]

@@ -174,6 +174,14 @@ impl JetStream {
         }
     }
 
+    /// Applies the server's storage and consumer limits. Existing consumers keep their settings.
+    pub fn set_limits(&mut self, options: &JetStreamOptions) {
+        let own = Arc::make_mut(&mut self.core.options);
+        (own.max_memory, own.max_storage) = (options.max_memory, options.max_storage);
+        own.consumer_limits = options.consumer_limits;
+        self.core.ledger.consumers = options.consumer_limits;
+    }
+
     /// Attaches recovered streams to accounts that were unknown at recovery.
     fn attach_streams(&mut self, bus: &mut dyn MessageBus) {
         let Self { core, streams, accounts, .. } = self;

@@ -7,7 +7,7 @@ use super::stream::Stream;
 use super::stream::config::{LEVEL, Storage};
 use super::{Account, JetStream};
 use crate::base::ids::AccountId;
-use crate::base::report::{JetStreamReport, JetStreamRequest};
+use crate::base::report::{JetStreamReport, JetStreamRequest, MissingAsset};
 
 impl JetStream {
     /// Returns the totals, and the details that `request` selects.
@@ -41,7 +41,24 @@ impl JetStream {
             meta_cluster: self.meta_cluster(),
             leads: self.is_serving && self.group.is_some(),
             problem: self.replication_error(),
+            missing: self.missing_asset(request),
         }
+    }
+
+    fn missing_asset(&self, request: &JetStreamRequest) -> Option<MissingAsset> {
+        let JetStreamRequest { account, stream, consumer, .. } = request;
+        if account.is_empty() {
+            return None;
+        }
+        let id = self.core.accounts.find(account.as_bytes());
+        let Some(id) = id.filter(|id| self.core.accounts.get(*id).jetstream) else {
+            return Some(MissingAsset::Account);
+        };
+        let Some(slot) = self.find(id, stream) else {
+            return (!stream.is_empty()).then_some(MissingAsset::Stream);
+        };
+        let exists = self.streams[slot as usize].names.contains_key(consumer.as_str());
+        (!consumer.is_empty() && !exists).then_some(MissingAsset::Consumer)
     }
 
     fn details(&self, request: &JetStreamRequest) -> Vec<Value> {

@@ -2,7 +2,7 @@
 //!
 //! Each account is stored as `<public key>.jwt`. The most recently issued JWT wins.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,7 +14,7 @@ use sha2::{Digest as _, Sha256};
 
 use crate::auth::jwt::{self, Jwt};
 use crate::base::files;
-use crate::config::{AccountDeletion, AccountDirectory, OperatorOptions, Options};
+use crate::config::{AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, Options};
 use crate::server::events::{ClaimsRequest, ClaimsResponse, ResolverSyncOptions};
 
 use super::control::wall_clock;
@@ -34,14 +34,23 @@ pub(super) struct AccountStore {
     deleted: BTreeMap<Box<str>, i64>,
     /// Accounts deleted since startup, kept as expired JWTs so that their clients get an expiry
     /// error.
-    expired: BTreeMap<Box<str>, Jwt<jwt::Account>>,
+    expired: BTreeMap<Box<str>, CheckedAccount>,
+    /// The log lines of the last resolution, which the next one does not repeat.
+    notices: BTreeSet<String>,
 }
 
-/// An account JWT, encoded and decoded.
+/// An account JWT: encoded, decoded and checked.
 #[derive(Debug)]
 struct Stored {
     text: Box<str>,
     jwt: Jwt<jwt::Account>,
+    checked: CheckedAccount,
+}
+
+impl Stored {
+    fn new(operator: &OperatorOptions, jwt: Jwt<jwt::Account>, text: &str) -> Self {
+        Self { text: text.trim().into(), checked: operator.check_account(&jwt), jwt }
+    }
 }
 
 impl AccountStore {
@@ -62,7 +71,7 @@ impl AccountStore {
             let Some((account, extension @ (EXTENSION | DELETED))) = name.split_once('.') else {
                 continue;
             };
-            match read(&path, account) {
+            match read(operator, &path, account) {
                 Ok(stored) if extension == DELETED => {
                     deleted.insert(account.into(), stored.jwt.issued_at);
                 }
@@ -70,7 +79,8 @@ impl AccountStore {
                 Err(reason) => tracing::error!("{} is not used: {reason}", path.display()),
             }
         }
-        let mut store = Self { directory, accounts, deleted, expired: BTreeMap::new() };
+        let (expired, notices) = Default::default();
+        let mut store = Self { directory, accounts, deleted, expired, notices };
         for text in &operator.preload {
             store.preload(operator, text)?;
         }
@@ -206,12 +216,12 @@ impl AccountStore {
         }
         let mut count = 0;
         for account in named {
-            count += usize::from(self.delete_one(&account)?);
+            count += usize::from(self.delete_one(operator, &account)?);
         }
         Ok(count)
     }
 
-    fn delete_one(&mut self, account: &str) -> Result<bool, String> {
+    fn delete_one(&mut self, operator: &OperatorOptions, account: &str) -> Result<bool, String> {
         let Some(stored) = self.accounts.get(account) else { return Ok(false) };
         let path = self.path(account);
         if self.directory.deletion == AccountDeletion::Soft {
@@ -226,7 +236,7 @@ impl AccountStore {
             self.deleted.insert(account.clone(), jwt.issued_at);
             // Clear the signature so that shards see the JWT as changed.
             (jwt.validity.expires_at, jwt.signature) = (Some(1), Box::default());
-            self.expired.insert(account, jwt);
+            self.expired.insert(account, operator.check_account(&jwt));
         }
         Ok(true)
     }
@@ -242,16 +252,26 @@ impl AccountStore {
     /// # Errors
     /// As [`open`](Self::open).
     pub(super) fn apply(options: &mut Options) -> Result<Option<Self>, String> {
-        let store = options.operator.as_ref().map(Self::open).transpose()?.flatten();
-        if let Some(store) = &store {
+        let mut store = options.operator.as_ref().map(Self::open).transpose()?.flatten();
+        if let Some(store) = &mut store {
             store.define_accounts(options);
         }
         Ok(store)
     }
 
     /// Replaces the accounts in `options` with the stored ones, and logs those that are invalid.
-    pub(super) fn define_accounts(&self, options: &mut Options) {
-        define(options, self.accounts.values().map(|it| &it.jwt).chain(self.expired.values()));
+    pub(super) fn define_accounts(&mut self, options: &mut Options) {
+        let system = &*options.system_account;
+        // An unreadable file may hold revocations, so only a missing one is substituted.
+        let is_missing = !self.accounts.contains_key(system) && !self.path(system).exists();
+        let operator = options.operator.as_ref().filter(|_| is_missing);
+        let bootstrap = operator.and_then(|operator| operator.bootstrap_account(system));
+        let stored = self.accounts.values().map(|it| &it.checked);
+        let notices = define(options, stored.chain(self.expired.values()).chain(&bootstrap));
+        for notice in notices.iter().filter(|notice| !self.notices.contains(*notice)) {
+            tracing::warn!("{notice}");
+        }
+        self.notices = notices.into_iter().collect();
     }
 
     /// Persists a JWT and then caches it, unless it is stale. Returns whether it was stored.
@@ -279,7 +299,7 @@ impl AccountStore {
         let text = text.trim();
         write(&self.path(&jwt.subject), text)?;
         self.expired.remove(&jwt.subject);
-        self.accounts.insert(jwt.subject.clone(), Stored { text: text.into(), jwt });
+        self.accounts.insert(jwt.subject.clone(), Stored::new(operator, jwt, text));
         Ok(true)
     }
 
@@ -300,9 +320,12 @@ impl AccountStore {
 
 /// Resolves the accounts of the memory resolver again.
 pub(super) fn define_preloaded_accounts(options: &mut Options) {
-    let texts = options.operator.iter().flat_map(|operator| &operator.preload);
-    let jwts: Vec<_> = texts.filter_map(|text| Jwt::decode_again(text).ok()).collect();
-    define(options, jwts.iter());
+    let Some(operator) = &options.operator else { return };
+    let jwts = operator.preload.iter().filter_map(|text| Jwt::decode_again(text).ok());
+    let checked: Vec<_> = jwts.map(|jwt| operator.check_account(&jwt)).collect();
+    for notice in define(options, checked.iter()) {
+        tracing::warn!("{notice}");
+    }
 }
 
 /// Completes once the wall clock has reached a Unix second; never for `None`.
@@ -315,13 +338,15 @@ pub(super) async fn outdated(at: Option<i64>) {
     }
 }
 
-fn define<'a>(options: &mut Options, jwts: impl Iterator<Item = &'a Jwt<jwt::Account>> + Clone) {
-    let Some(operator) = &mut options.operator else { return };
-    let resolved = operator.accounts(jwts, unix_now());
-    for notice in resolved.notices {
-        tracing::warn!("{notice}");
-    }
+/// Replaces the accounts in `options`. Returns log lines about invalid accounts and imports.
+fn define<'a>(
+    options: &mut Options,
+    checked: impl Iterator<Item = &'a CheckedAccount> + Clone,
+) -> Vec<String> {
+    let Some(operator) = &mut options.operator else { return Vec::new() };
+    let resolved = operator.accounts(checked, &options.system_account, unix_now());
     (options.accounts, operator.outdated_at) = (resolved.accounts, resolved.outdated_at);
+    resolved.notices
 }
 
 fn unix_now() -> i64 {
@@ -338,11 +363,11 @@ fn write(path: &Path, text: &str) -> Result<(), String> {
 }
 
 /// Reads the JWT of an account.
-fn read(path: &Path, account: &str) -> Result<Stored, String> {
+fn read(operator: &OperatorOptions, path: &Path, account: &str) -> Result<Stored, String> {
     let text = fs::read_to_string(path).map_err(|error| files::os_error(&error))?;
     let jwt = Jwt::<jwt::Account>::decode(&text).map_err(|error| error.to_string())?;
     if *account == *jwt.subject {
-        Ok(Stored { text: text.trim().into(), jwt })
+        Ok(Stored::new(operator, jwt, &text))
     } else {
         Err(format!("its subject is {}", jwt.subject))
     }
@@ -394,7 +419,7 @@ mod tests {
 
         fs::write(directory.path.join("AB.jwt"), account(3, &ours, 5)).unwrap();
         fs::write(directory.path.join("notes.txt"), "x").unwrap();
-        let again = AccountStore::open(&options).unwrap().unwrap();
+        let mut again = AccountStore::open(&options).unwrap().unwrap();
         assert_eq!(again.digest(), store.digest());
         let (mut options, mut names) =
             (Options { operator: Some(options), ..Options::default() }, Vec::new());

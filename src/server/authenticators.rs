@@ -130,12 +130,14 @@ fn delegation(options: &Options, accounts: &Accounts) -> Option<Delegation> {
 
 /// The accounts whose users log in by JWT.
 fn trust(options: &Options, accounts: &Accounts) -> Trust {
+    let Some(operator) = &options.operator else { return Trust::default() };
     let with_jwt = options.accounts.iter().filter_map(|account| {
         let number = accounts.find(account.name.as_bytes())?;
         Some((number, Arc::clone(account.jwt.as_ref()?)))
     });
-    let is_strict = options.operator.as_ref().is_some_and(|operator| operator.is_strict);
-    Trust::new(with_jwt, is_strict)
+    Trust::new(with_jwt, operator.is_strict)
+        .with_pinned_accounts(operator.pinned_accounts.clone())
+        .with_sentinel(operator.sentinel.clone())
 }
 
 fn only_user(name: &str, password: Option<&String>) -> AuthMethod {

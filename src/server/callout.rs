@@ -19,13 +19,20 @@ use crate::config::{GLOBAL_ACCOUNT, Options};
 use crate::routing::router::Delivered;
 use crate::server::monitor::Source;
 use crate::shard::{
-    CALLOUT_RESPONSES, CalloutOutcome, CalloutRequest, InternalCommand, Scope, ShardCommand,
+    CALLOUT_RESPONSES, CalloutOutcome, CalloutRefusal, CalloutRequest, InternalCommand, Scope,
+    ShardCommand,
 };
 
 use super::control::{Control, wall_clock};
 
 /// Maximum concurrent signing and verification tasks.
 const CRYPTO_TASKS_MAX: usize = 2;
+
+/// The reason for a rejection that is not the service's.
+const FAILED: &str = "Authorization callout failed";
+
+/// A client's account and grant, or the reason for its rejection.
+type Verdict = Result<(AccountId, Admission), String>;
 
 /// Pending callout requests.
 pub(super) struct Callouts {
@@ -109,24 +116,26 @@ impl Control {
         tokio::task::spawn_local(async move {
             let (shard, token, service) = (request.shard, request.token, request.account);
             let admission = control.authorize(request).await;
+            let admission = admission.map_err(|reason| CalloutRefusal { account: service, reason });
             let outcome = Box::new(CalloutOutcome { service, token, admission });
             control.send_to(shard, ShardCommand::Callout(outcome));
         });
     }
 
-    /// Returns the client's account and grant; `None` on denial or timeout.
-    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Option<(AccountId, Admission)> {
-        let callout = self.service(request.account)?;
+    /// Returns the client's account and grant, or the reason for a denial or timeout.
+    async fn authorize(self: &Rc<Self>, request: CalloutRequest) -> Verdict {
+        let callout = self.service(request.account).ok_or(FAILED)?;
         let account = callout.account.clone();
         self.subscribe_inbox(request.account);
         let (name, auth_timeout) = (name(&mut self.random()), self.options().authorization.timeout);
         let result = timeout(auth_timeout, self.call_service(callout, &name, request)).await;
         self.callouts.waiting.borrow_mut().remove(&name);
         result.unwrap_or_else(|_| {
-            tracing::debug!(
+            let reason = format!(
                 "Authorization callout response not received in time on account {account:?}"
             );
-            None
+            tracing::debug!("{reason}");
+            Err(reason)
         })
     }
 
@@ -167,25 +176,20 @@ impl Control {
         })
     }
 
-    async fn call_service(
-        &self,
-        callout: Callout,
-        name: &str,
-        request: CalloutRequest,
-    ) -> Option<(AccountId, Admission)> {
+    async fn call_service(&self, callout: Callout, name: &str, request: CalloutRequest) -> Verdict {
         let CalloutRequest { account, callout_client, .. } = request;
         let service = callout.account.clone();
         let auth_timeout = self.options().authorization.timeout;
-        let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
+        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
         let signed = spawn_blocking(move || {
             let pending = callout.build_request(&callout_client, wall_clock(), auth_timeout);
             drop(work);
             (callout, callout_client, pending)
         });
-        let (callout, callout_client, pending) = signed.await.ok()?;
+        let (callout, callout_client, pending) = signed.await.map_err(|_| FAILED)?;
         let mut pending = pending
             .inspect_err(|error| tracing::error!("Cannot create auth callout request: {error}"))
-            .ok()?;
+            .map_err(|_| FAILED)?;
         let (sender, receiver) = oneshot::channel();
         self.callouts.waiting.borrow_mut().insert(name.to_owned(), sender);
         let mut body = std::mem::take(&mut pending.body);
@@ -198,33 +202,29 @@ impl Control {
             header_len: pending.header_len,
             body,
         }));
-        let response = receiver.await.ok()?;
-        let work = Arc::clone(&self.callouts.work).acquire_owned().await.ok()?;
+        let response = receiver.await.map_err(|_| FAILED)?;
+        let work = Arc::clone(&self.callouts.work).acquire_owned().await.map_err(|_| FAILED)?;
         let verified = spawn_blocking(move || {
             let verified =
                 callout.verify_response(&pending, &callout_client, &response, wall_clock());
             drop(work);
             verified.map_err(|denial| callout.explain(&denial))
         });
-        let admission =
-            verified.await.ok()?.inspect_err(|reason| tracing::warn!("{reason}")).ok()?;
-        self.assigned_account(&service, admission)
+        let verified = verified.await.map_err(|_| FAILED)?;
+        let verdict = verified.and_then(|admission| self.assigned_account(&service, admission));
+        verdict.inspect_err(|reason| tracing::warn!("{reason}"))
     }
 
     /// Looks up the account that the service assigned.
-    fn assigned_account(
-        &self,
-        service: &str,
-        admission: Admission,
-    ) -> Option<(AccountId, Admission)> {
+    fn assigned_account(&self, service: &str, admission: Admission) -> Verdict {
         let (options, derived) = (self.options(), self.derived());
         let name = &*admission.account;
         let found = derived.accounts.find(name.as_bytes()).filter(|_| has_account(&options, name));
-        if found.is_none() {
-            tracing::warn!(
+        let Some(account) = found else {
+            return Err(format!(
                 "No valid account {name:?} for auth callout response on account {service:?}: account missing"
-            );
-        }
-        found.map(|account| (account, admission))
+            ));
+        };
+        Ok((account, admission))
     }
 }

@@ -461,7 +461,7 @@ impl Control {
 
     /// Rebuilds the accounts because a JWT has changed, expired or become valid.
     fn resolve_accounts(self: &Rc<Self>) {
-        match &*self.accounts.borrow() {
+        match &mut *self.accounts.borrow_mut() {
             Some(store) => store.define_accounts(&mut self.loaded.borrow_mut().options),
             None => account_store::define_preloaded_accounts(&mut self.loaded.borrow_mut().options),
         }
@@ -476,6 +476,8 @@ impl Control {
     fn apply_accounts(self: &Rc<Self>, accounts: Accounts) {
         let accounts = Arc::new(accounts);
         self.derived.borrow_mut().accounts = Arc::clone(&accounts);
+        Arc::make_mut(&mut self.details.borrow_mut()).accounts =
+            derived::account_names(&self.options());
         self.broadcast_options(true, false);
         self.step_events(Some(events::Event::Accounts(accounts)));
     }

@@ -1,7 +1,7 @@
 //! Derives the options of shards, JetStream and monitoring from the server options.
 
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use rustix::fs::statvfs;
 
@@ -45,6 +45,8 @@ pub(super) struct Identity {
     pub(super) keys: Arc<ServerKeys>,
     /// The I/O backend.
     pub(super) io: IoChoice,
+    /// The default of `max_file_store`, from the free space at startup.
+    default_max_storage: OnceLock<u64>,
 }
 
 impl Identity {
@@ -57,6 +59,7 @@ impl Identity {
             info: ServerInfo { server_id, server_name, ..ServerInfo::default() },
             keys,
             io: IoChoice::default(),
+            default_max_storage: OnceLock::new(),
         }
     }
 
@@ -122,10 +125,7 @@ pub(super) fn accounts(options: &Options, before: Option<&Accounts>) -> Accounts
         accounts.limit(id, account.storage, account.tiers.clone());
         let jwt = account.jwt.as_ref().map(|account| &account.jwt);
         accounts.set_display_name(id, jwt.map_or("", |jwt| &jwt.name));
-        let limits = jwt.map(|jwt| &jwt.claims.limits);
-        let max = |limit: Option<i64>| limit.and_then(|limit| u32::try_from(limit).ok());
-        let leafs = limits.map(|limits| limits.leaf);
-        accounts.set_connection_limits(id, max(limits.map(|limits| limits.conn)), max(leafs));
+        accounts.set_limits(id, account.limits);
         accounts.map(id, account.mappings.clone());
         accounts.trace(id, account.msg_trace.clone());
         accounts.import(id, account.streams.clone(), account.services.clone());
@@ -231,7 +231,9 @@ fn jetstream(options: &Options, identity: &Identity) -> Option<Arc<JetStreamOpti
     Some(Arc::new(JetStreamOptions {
         inbox_limits: config.inbox_limits,
         max_memory: config.max_memory,
-        max_storage: config.max_storage.unwrap_or_else(|| default_max_storage(&config.store_dir)),
+        max_storage: config.max_storage.unwrap_or_else(|| {
+            *identity.default_max_storage.get_or_init(|| default_max_storage(&config.store_dir))
+        }),
         store_dir: config.store_dir.as_str().into(),
         domain: config.domain.clone(),
         consumer_limits: ConsumerLimits {
@@ -350,13 +352,17 @@ pub(super) fn monitoring(
         } else {
             String::new()
         },
-        accounts: accounts(options, None)
-            .iter()
-            .filter(|(id, _)| *id != AccountId::SYSTEM || options.has_system_account())
-            .map(|(_, account)| account.name.to_string())
-            .collect(),
+        accounts: account_names(options),
         ..ServerDetails::default()
     }
+}
+
+/// The names of the accounts that exist. The account table also keeps removed ones.
+pub(super) fn account_names(options: &Options) -> Vec<String> {
+    let system = &options.system_account;
+    let others = options.accounts.iter().map(|it| &it.name).filter(|name| *name != system);
+    let named = options.has_system_account().then_some(system).into_iter().chain(others);
+    [account::GLOBAL.to_owned()].into_iter().chain(named.cloned()).collect()
 }
 
 /// Cluster settings for /varz; only the name if routes are disabled.

@@ -52,8 +52,8 @@ use crate::routing::mailbox::{Inbound, Mailboxes};
 use crate::routing::outbound::LinkTable;
 use crate::routing::router::{Delivered, Router};
 
-pub use auth::callout::{CalloutOutcome, CalloutRequest};
-pub use control::events::{ClientChange, ClientEvent};
+pub use auth::callout::{CalloutOutcome, CalloutRefusal, CalloutRequest};
+pub use control::events::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent};
 pub use control::internal_client::{CALLOUT_RESPONSES, InternalCommand, Scope};
 pub use control::messages::{ClientCommand, HashRequest, HashWaiter, ShardCommand, Shared};
 pub use handshake::tls::{HandshakeOffload, HandshakeRate, HandshakeStep, HandshakeStepDone};

@@ -65,7 +65,7 @@ fn await_stored(client: &mut Client, stream: &str, count: u64) {
 
 fn create_consumer(client: &mut Client) {
     create_stream(client, "S", "s", &json!({}));
-    let config = json!({"durable_name": "C", "ack_policy": "explicit", "max_deliver": 1});
+    let config = json!({"durable_name": "C", "ack_policy": "none"});
     api(client, "CONSUMER.CREATE.S.C", &json!({"stream_name": "S", "config": config}));
 }
 
@@ -116,27 +116,31 @@ fn a_stream_follows_the_imports_through_reloads_and_restarts() {
 
 #[test]
 fn imported_messages_and_the_end_of_a_pull_cross_routes() {
-    let imports = json!([stream_import("news"), service_import(PULL)]);
+    let imports = json!([stream_import("news.*"), service_import(PULL)]);
     let cluster = Cluster::new(2, &config(&imports).replace(", domain: hub", ""));
     let login = |user| [0, 1].map(|node| cluster.nodes[node].login(user, "p"));
-    let ([mut a0, mut a1], [mut b, _]) = (login("a"), login("b"));
-    create_stream(&mut b, "IN", "in.>", &json!({}));
-    create_consumer(&mut a0);
-    await_interest(&mut a0, &mut a1);
-    await_interest(&mut a1, &mut a0);
-    a0.publish("news", "0");
-    a1.publish("news", "1");
-    await_stored(&mut b, "IN", 2);
-    // One of them is not on the leader.
-    let mut pullers = login("b");
-    for puller in &mut pullers {
-        let inbox = new_inbox();
-        puller.subscribe(&inbox);
-        puller.publish_with_reply(PULL, &inbox, "5");
+    // One of each pair is not on the leader.
+    let (mut publishers, mut pullers) = (login("a"), login("b"));
+    create_stream(&mut pullers[0], "IN", "in.>", &json!({}));
+    create_consumer(&mut publishers[0]);
+    eventually("messages from both servers", || {
+        for (node, a) in publishers.iter_mut().enumerate() {
+            a.publish(&format!("news.{node}"), "");
+        }
+        api(&mut pullers[0], "STREAM.INFO.IN", &json!({}))["state"]["num_subjects"] == 2
+    });
+    let inboxes = [new_inbox(), new_inbox()];
+    for (b, inbox) in pullers.iter_mut().zip(&inboxes) {
+        b.subscribe(inbox);
+        eventually("a message through the import", || {
+            publishers[0].publish("s", "job");
+            b.publish_with_reply(PULL, inbox, "1000000");
+            b.flush();
+            b.take_all().iter().any(|message| message.text() == "job")
+        });
     }
-    await_waiting(&mut a0, 2);
     drop(pullers);
-    await_waiting(&mut a0, 0);
+    await_waiting(&mut publishers[0], 0);
 }
 
 fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
@@ -151,7 +155,7 @@ fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
         assert_eq!(b.message().text(), "first");
         b.unsubscribe(sid);
         b.flush();
-        // With `max_deliver: 1`, a delivery to the abandoned pull would be lost.
+        // Without acknowledgements, a delivery to the abandoned pull would be lost.
         a.request("s", "second");
         assert_eq!(a.request(PULL, "1").text(), "second");
     }

@@ -14,6 +14,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use serde::Serialize;
 
+use crate::auth::SessionLimits;
 use crate::base::ids::AccountId;
 use crate::base::subject::{Name, NameBuf};
 use imports::{ServiceImport, StreamImport};
@@ -53,6 +54,19 @@ pub struct Account {
     pub connections: ConnectionQuota,
     /// Maximum leaf node connections.
     pub leafs_max: Option<u32>,
+    /// The limits of each connection. Those of an account JWT are part of the user's identity.
+    pub session_limits: SessionLimits,
+}
+
+/// The limits of an account's connections to one server. `None` is unlimited.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct AccountLimits {
+    /// Client connections.
+    pub connections: Option<u32>,
+    /// Leaf node connections.
+    pub leafs: Option<u32>,
+    /// The limits of each connection.
+    pub session: SessionLimits,
 }
 
 /// Tracing options for messages with a sampled `traceparent` header.
@@ -202,6 +216,7 @@ impl Accounts {
             msg_trace: None,
             connections: ConnectionQuota::default(),
             leafs_max: None,
+            session_limits: SessionLimits::default(),
         });
         id
     }
@@ -228,15 +243,11 @@ impl Accounts {
         self.list[id.index()].title = (!title.is_empty()).then(|| title.into());
     }
 
-    /// Sets the client and leaf node connection limits.
-    pub fn set_connection_limits(
-        &mut self,
-        id: AccountId,
-        clients: Option<u32>,
-        leafs: Option<u32>,
-    ) {
+    /// Sets the limits of an account's connections.
+    pub fn set_limits(&mut self, id: AccountId, limits: AccountLimits) {
         let account = &mut self.list[id.index()];
-        (account.connections.max, account.leafs_max) = (clients, leafs);
+        (account.connections.max, account.leafs_max) = (limits.connections, limits.leafs);
+        account.session_limits = limits.session;
     }
 
     /// Sets an account's subject mappings.

@@ -188,7 +188,6 @@ impl Rights {
     /// # Errors
     /// The first such restriction.
     pub fn validate(&self) -> Result<(), Invalid> {
-        require(self.times.is_empty(), "times of the day are not supported yet")?;
         require(!self.proxy_required, "proxy_required is not supported yet")?;
         data_limit(self.data)
     }

@@ -16,6 +16,21 @@ pub struct JetStreamRequest {
     pub config: bool,
     /// Of this account only; empty for all.
     pub account: String,
+    /// A stream of that account whose existence is checked; empty for none.
+    pub stream: String,
+    /// Likewise a consumer of that stream.
+    pub consumer: String,
+}
+
+/// The first of the account, stream and consumer of a [`JetStreamRequest`] that does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MissingAsset {
+    /// The account is unknown, or has no JetStream.
+    Account,
+    /// The stream.
+    Stream,
+    /// The consumer.
+    Consumer,
 }
 
 /// Server-wide JetStream statistics.
@@ -61,4 +76,6 @@ pub struct JetStreamReport {
     pub leads: bool,
     /// Why JetStream is unavailable; empty if it is available.
     pub problem: &'static str,
+    /// What the request names, but does not exist.
+    pub missing: Option<MissingAsset>,
 }

@@ -20,7 +20,7 @@ mod route;
 mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
-pub use jetstream::{JetStreamReport, JetStreamRequest};
+pub use jetstream::{JetStreamReport, JetStreamRequest, MissingAsset};
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
 

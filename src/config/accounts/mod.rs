@@ -9,6 +9,7 @@ pub(super) mod jetstream;
 pub(super) mod mappings;
 pub(super) mod msg_trace;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::authorization::Block;
@@ -22,7 +23,7 @@ use super::unsupported;
 use crate::auth::JwtAccount;
 use crate::auth::account::imports::{ServiceImport, StreamImport};
 use crate::auth::account::mapping::Mapping;
-use crate::auth::account::{MsgTrace, StorageLimits, Tiers};
+use crate::auth::account::{AccountLimits, MsgTrace, StorageLimits, Tiers};
 use crate::base::subject::Name;
 use imports::{Export, Import};
 
@@ -39,6 +40,8 @@ pub struct AccountOptions {
     pub storage: StorageLimits,
     /// Limits by replica count. If present, they replace `storage`.
     pub tiers: Tiers,
+    /// `limits`
+    pub limits: AccountLimits,
     /// `mappings`, in the order of the file.
     pub mappings: Vec<Mapping>,
     /// `imports` of streams.
@@ -65,15 +68,18 @@ impl ConfigReader {
         self.settings.accounts.clear();
         match &node.value {
             Value::Array(names) => {
+                let mut known = BTreeSet::new();
                 for name in names {
-                    self.account_name(name);
+                    self.account_name(name, &mut known);
                 }
             }
             Value::Map(_) => {
+                let users = self.settings.users.iter().flatten();
+                let mut users = users.map(|user| user.user.clone()).collect();
                 for (name, entry) in node.entries() {
                     // A key that is referenced as a variable does not define an account.
                     if !entry.used {
-                        self.account(name, entry);
+                        self.account(name, entry, &mut users);
                     }
                 }
             }
@@ -89,19 +95,20 @@ impl ConfigReader {
     }
 
     /// An account that has a name and nothing else.
-    fn account_name(&mut self, node: &Node) {
+    fn account_name(&mut self, node: &Node, known: &mut BTreeSet<String>) {
         let Some(name) = self.take(decode::<String>(node)) else { return };
         let accounts = &mut self.settings.accounts;
         if let Err(error) = check_name(&name, node) {
             self.errors.push(error);
-        } else if accounts.iter().any(|account| account.name == name) {
+        } else if !known.insert(name.clone()) {
             self.errors.push(node.error(format!("Duplicate Account Entry: {name}")));
         } else {
             accounts.push(AccountOptions { name, ..AccountOptions::default() });
         }
     }
 
-    fn account(&mut self, name: &str, node: &Node) {
+    /// Parses an account. `users` holds the user names so far.
+    fn account(&mut self, name: &str, node: &Node, users: &mut BTreeSet<String>) {
         if !matches!(node.value, Value::Map(_)) {
             self.errors.push(node.error("Expected map entries for accounts"));
             return;
@@ -123,19 +130,50 @@ impl ConfigReader {
                 "exports" => account.exports = self.exports(value),
                 "imports" => account.imports = self.imports(value),
                 "jetstream" => self.account_jetstream(&mut account, value),
+                "limits" => account.limits = self.account_limits(value),
                 "msg_trace" | "trace_dest" => self.account_msg_trace(&mut account, key, value),
                 "default_permissions" => default = self.user_permissions(value),
                 name => self.unknown(key, name, value, unsupported::ACCOUNT),
             }
         }
         apply_default_permissions(&mut account.users, default.as_ref());
-        if let Err(error) = self.check_account(&account, users_at) {
+        if let Err(error) = self.check_account(&account, users_at, users) {
             self.errors.push(error);
         }
         self.settings.accounts.push(account);
     }
 
-    fn check_account(&self, account: &AccountOptions, users_at: &Node) -> Result<(), ConfigError> {
+    /// Parses `limits`. A negative limit is unlimited, and 0 allows nothing.
+    fn account_limits(&mut self, node: &Node) -> AccountLimits {
+        let mut limits = AccountLimits::default();
+        if !matches!(node.value, Value::Map(_)) {
+            let text = format!("Expected account limits to be a map/struct, got {}", node.value);
+            self.errors.push(node.error(text));
+        }
+        for (key, value) in node.entries() {
+            let limit = match key.to_lowercase().as_str() {
+                "max_connections" | "max_conn" => &mut limits.connections,
+                "max_leafnodes" | "max_leafs" => &mut limits.leafs,
+                "max_subscriptions" | "max_subs" => &mut limits.session.subscriptions,
+                "max_payload" | "max_pay" => &mut limits.session.payload,
+                _ if value.used => continue,
+                _ => {
+                    let text = format!("Unknown field {} parsing account limits", quote(key));
+                    self.errors.push(value.error(text));
+                    continue;
+                }
+            };
+            *limit = self.take(decode::<i64>(value)).and_then(|it| u32::try_from(it).ok());
+        }
+        limits
+    }
+
+    fn check_account(
+        &self,
+        account: &AccountOptions,
+        users_at: &Node,
+        users: &mut BTreeSet<String>,
+    ) -> Result<(), ConfigError> {
         if account.users.is_empty() {
             return Ok(());
         }
@@ -146,8 +184,7 @@ impl ConfigReader {
         if given(&self.settings.token) {
             return Err(users_at.error("Can not have a token and accounts"));
         }
-        let before = self.settings.users.iter().flatten().chain(self.settings.account_users());
-        match repeated(before.chain(&account.users)) {
+        match account.users.iter().find(|user| !users.insert(user.user.clone())) {
             Some(user) => Err(users_at.error(duplicate(user))),
             None => Ok(()),
         }

@@ -158,11 +158,13 @@ fn conflicting_accounts_are_rejected() {
 
 #[test]
 fn unsupported_account_keys_are_rejected() {
-    for key in ["nkey: AX", "limits { max_conn: 1 }"] {
-        let name = key.split([':', ' ']).next().unwrap();
-        let start = format!("x.conf:1:15: \"{name}\" is not supported yet: ");
+    for (key, error) in [
+        ("nkey: AX", "x.conf:1:15: \"nkey\" is not supported yet: "),
+        ("limits { data: 1 }", "Unknown field \"data\" parsing account limits"),
+        ("limits: 5", "Expected account limits to be a map/struct, got 5"),
+    ] {
         let output = diagnostics(&format!("accounts {{ A {{ {key} }} }}"));
-        assert!(output.starts_with(&start), "{key}: {output}");
+        assert!(output.contains(error), "{key}: {output}");
     }
     assert_eq!(diagnostics("accounts { A { imports: [], exports: [] } }"), "");
     let user = diagnostics("accounts { A { users: [{proxy_required: true}] } }");

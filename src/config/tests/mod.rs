@@ -625,6 +625,7 @@ fn one_change_that_needs_a_restart_refuses_the_whole_reload() {
         ("shards: 2", "Shards: old=auto, new=2"),
         ("busy_poll: 100us", "BusyPoll: old=auto, new=100µs"),
         ("io: epoll", "IO: old=auto, new=epoll"),
+        ("jetstream { key: secret }", "JetStream: old=false, new=true"),
     ] {
         let new = format!("{new}\ndebug: on");
         let error = format!("config reload not supported for {change}");

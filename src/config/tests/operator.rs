@@ -126,6 +126,8 @@ fn options_conflicting_with_operator_mode_are_rejected() {
         ),
         ("operator: 5".into(), "text:1:0: error parsing operators: unsupported type int64"),
         (defaults(), "text:3:2: resolver_preload has no effect without an operator"),
+        (plain() + "default_sentinel: x", "text:2:1: default sentinel JWT not valid"),
+        (plain() + "resolver_pinned_accounts: x", "text:2:1: pinned account key \"x\" is not a"),
         (plain() + "resolver_preload { A: b }", "text:2:20: invalid account JWT: "),
         (plain() + "resolver: URL(\"http://h\")", "text:2:1: \"resolver\" is not supported yet"),
         (

@@ -188,6 +188,7 @@ impl JetStream {
         fresh.home = self.home.take();
         fresh.core.view.cluster = std::mem::take(&mut self.core.view.cluster);
         fresh.core.options = Arc::clone(&self.core.options);
+        fresh.set_limits(&self.core.options);
         let accounts = Arc::clone(&self.core.accounts);
         *self = fresh;
         self.set_accounts(&accounts, bus);

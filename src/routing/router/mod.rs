@@ -394,6 +394,10 @@ pub struct Requester {
     pub cid: u64,
     /// The user name; empty if anonymous.
     pub user: Box<str>,
+    /// The name in its JWT; empty without one.
+    pub display_name: Box<str>,
+    /// When its authentication expires.
+    pub expires_at: Option<ring::Time>,
     /// The permissions of its user, if it has any.
     pub permissions: Option<Arc<Permissions>>,
 }

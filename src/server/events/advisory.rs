@@ -25,7 +25,7 @@ pub(super) struct Disconnected<'a> {
     who: Connected<'a>,
     sent: Traffic,
     received: Traffic,
-    reason: &'static str,
+    reason: &'a str,
 }
 
 /// Client information, in nats-server's field order.
@@ -78,6 +78,10 @@ impl<'a> Disconnected<'a> {
             received: Traffic { msgs: client.out_msgs, bytes: client.out_bytes },
             reason: client.end.map_or("", |end| end.reason),
         }
+    }
+
+    pub(super) fn with_reason(self, reason: &'a str) -> Self {
+        Self { reason, ..self }
     }
 }
 

@@ -143,8 +143,13 @@ pub(super) struct UserInfo<'a> {
     pub(super) user: &'a str,
     pub(super) account: &'a str,
     pub(super) account_name: &'a str,
+    #[serde(skip_serializing_if = "str::is_empty")]
+    pub(super) user_name: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) permissions: Option<UserPermissions<'a>>,
+    /// Nanoseconds until its authentication expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) expires: Option<u64>,
 }
 
 /// The permissions of a client's user.

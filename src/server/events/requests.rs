@@ -28,6 +28,8 @@ use crate::shard::ClientCommand;
 const RELAYED_BYTES_MAX: usize = 4096;
 /// The status of a malformed request.
 const BAD_REQUEST: u16 = 400;
+/// The status of a health check of something that does not exist.
+const NOT_FOUND: u16 = 404;
 /// The status of a request that cannot be served.
 pub(super) const INTERNAL_ERROR: u16 = 500;
 
@@ -102,7 +104,11 @@ impl Events {
         let account = accounts.name(message.account);
         let permissions = requester.permissions.as_deref().map(Into::into);
         let account_name = accounts.title(message.account);
-        let data = UserInfo { user: &requester.user, account, account_name, permissions };
+        let (user, user_name) = (&requester.user, &requester.display_name);
+        // Clients decode it as a signed integer.
+        let remaining = |at: Time| at.nanos().saturating_sub(now.nanos()).min(u64::MAX >> 1);
+        let expires = requester.expires_at.map(remaining);
+        let data = UserInfo { user, account, account_name, user_name, permissions, expires };
         let content = Content::Data { data };
         let body = json(&Envelope { server: self.stamper.stamp(now), content });
         out.push(Action::Publish {
@@ -349,10 +355,8 @@ impl Events {
                 let total = body.ok().and_then(|body| body.get("total").and_then(Value::as_u64));
                 publish(&reply, total.unwrap_or(0).to_string().into_bytes(), out);
             }
-            (Purpose::Health { reply, code }, QueryResult::Body(Ok(mut health))) => {
-                let is_healthy = health.get("status").is_some_and(|status| status == "ok");
-                request::set(&mut health, "status_code", if is_healthy { 200 } else { code });
-                self.respond(now, &reply, &health, out);
+            (Purpose::Health { reply, code }, QueryResult::Body(Ok(health))) => {
+                self.respond(now, &reply, &with_status_code(health, code), out);
             }
             (Purpose::Data(reply), QueryResult::Body(Ok(data))) => {
                 self.respond(now, &reply, &data, out)
@@ -478,4 +482,13 @@ impl Events {
         };
         publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
     }
+}
+
+/// Sets the status of a health report: `code` for any failure but a missing asset.
+fn with_status_code(mut health: Value, code: u16) -> Value {
+    if health["status_code"] != NOT_FOUND {
+        let code = if health["status"] == "ok" { 200 } else { code };
+        request::set(&mut health, "status_code", code);
+    }
+    health
 }

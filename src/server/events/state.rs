@@ -23,7 +23,7 @@ use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
 use crate::base::report::AccountReport;
 use crate::server::monitor::AccountStats;
-use crate::shard::{ClientChange, ClientEvent, Scope};
+use crate::shard::{ACCOUNT_AUTH_ERRORS, ClientChange, ClientEvent, Scope};
 
 /// The initial heartbeat interval, which doubles after each heartbeat.
 const HEARTBEAT_FIRST: Duration = Duration::from_millis(250);
@@ -328,13 +328,23 @@ impl Events {
             ClientChange::Connected => of_account("CONNECT"),
             ClientChange::Disconnected => of_account("DISCONNECT"),
             ClientChange::Refused => self.subject_of("CLIENT.AUTH.ERR"),
+            ClientChange::RefusedByCallout(refusal) => {
+                let event = Disconnected::new(client, id, time(at), self.stamper.stamp(now));
+                return out.push(Action::Publish {
+                    principal: Principal::Server,
+                    account: refusal.account,
+                    subject: ACCOUNT_AUTH_ERRORS.into(),
+                    reply: None,
+                    header_len: 0,
+                    body: json(&event.with_reason(&refusal.reason)),
+                });
+            }
         };
         let server = self.stamper.stamp(now);
-        let body = match change {
-            ClientChange::Connected => json(&Connected::new(client, id, time(at), server)),
-            ClientChange::Disconnected | ClientChange::Refused => {
-                json(&Disconnected::new(client, id, time(at), server))
-            }
+        let body = if matches!(change, ClientChange::Connected) {
+            json(&Connected::new(client, id, time(at), server))
+        } else {
+            json(&Disconnected::new(client, id, time(at), server))
         };
         publish_as(Principal::Server, subject.as_bytes(), body, out);
     }

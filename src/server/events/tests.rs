@@ -80,7 +80,7 @@ impl World {
         reply: &str,
         body: &str,
     ) -> Vec<Action> {
-        let requester = Requester { cid: 9, user: "a".into(), permissions: None };
+        let requester = Requester { cid: 9, user: "a".into(), ..Requester::default() };
         let matching: Vec<u32> = self
             .subscribed
             .iter()

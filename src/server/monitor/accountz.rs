@@ -63,7 +63,7 @@ pub(super) async fn accountz(source: &impl Source, params: &Params) -> Accountz 
                 is_system: *accounts.name(account) == info.system_account,
                 expired: false,
                 complete: true,
-                jetstream_enabled: false,
+                jetstream_enabled: info.jetstream && accounts.get(account).jetstream,
                 leafnode_connections: report.leafs,
                 client_connections: report.clients,
                 subscriptions: report.subscriptions,

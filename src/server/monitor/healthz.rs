@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use super::format::json_compact;
 use super::query::Query;
 use super::{ContentType, HttpReply, Monitor, Source, jsz};
-use crate::base::report::{JetStreamRequest, ReportRequest};
+use crate::base::report::{JetStreamRequest, MissingAsset, ReportRequest};
 
 /// The parameters of a request.
 #[derive(Debug, Default, Deserialize)]
@@ -64,12 +64,17 @@ impl<S: Source> Monitor<S> {
             };
         };
         let (error, errors) = if params.details {
-            (None, vec![HealthError { r#type: kind, error }])
+            let name = |name: &String, kinds: &[&str]| kinds.contains(&kind).then(|| name.clone());
+            let account = name(&params.account, &["ACCOUNT", "STREAM", "CONSUMER"]);
+            let stream = name(&params.stream, &["STREAM", "CONSUMER"]);
+            let consumer = name(&params.consumer, &["CONSUMER"]);
+            (None, vec![HealthError { r#type: kind, account, stream, consumer, error }])
         } else {
             (Some(error), Vec::new())
         };
         let code = status;
-        let status = if code == 503 { "unavailable" } else { "error" };
+        let is_unavailable = code == 503 || (code == 404 && !params.details);
+        let status = if is_unavailable { "unavailable" } else { "error" };
         Health { status, status_code: Some(code), error, errors }
     }
 
@@ -77,7 +82,12 @@ impl<S: Source> Monitor<S> {
     async fn check_shards(&self, params: &Params) -> Option<Problem> {
         let limit = self.limits.health_timeout;
         let request = ReportRequest {
-            jetstream: Some(JetStreamRequest::default()),
+            jetstream: Some(JetStreamRequest {
+                account: params.account.clone(),
+                stream: params.stream.clone(),
+                consumer: params.consumer.clone(),
+                ..JetStreamRequest::default()
+            }),
             ..ReportRequest::default()
         };
         match timeout(limit, self.source.reports(request)).await {
@@ -86,18 +96,33 @@ impl<S: Source> Monitor<S> {
                 Some(Problem { status: 503, kind: "CONNECTION", error })
             }
             Ok(reports) => {
-                let problem = jsz::find_report(&reports).map_or("", |report| report.problem);
-                (!problem.is_empty() && !params.js_server_only).then(|| Problem {
-                    status: 503,
-                    kind: "JETSTREAM",
-                    error: problem.into(),
-                })
+                let report = jsz::find_report(&reports).filter(|_| !params.js_server_only)?;
+                if report.problem.is_empty() {
+                    return report.missing.map(|missing| not_found(missing, params));
+                }
+                Some(Problem { status: 503, kind: "JETSTREAM", error: report.problem.into() })
             }
         }
     }
 }
 
-/// Checks readiness and validates the parameters. Individual streams and consumers are not checked.
+/// The problem of an account, stream or consumer that does not exist, in nats-server's words.
+fn not_found(missing: MissingAsset, params: &Params) -> Problem {
+    let Params { account, stream, consumer, .. } = params;
+    let (kind, what) = match missing {
+        MissingAsset::Account => ("ACCOUNT", format!("account {account:?} not found")),
+        MissingAsset::Stream => {
+            ("STREAM", format!("stream {stream:?} not found on account {account:?}"))
+        }
+        MissingAsset::Consumer => (
+            "CONSUMER",
+            format!("consumer {consumer:?} not found for stream {stream:?} on account {account:?}"),
+        ),
+    };
+    Problem { status: 404, kind, error: format!("JetStream {what}") }
+}
+
+/// Checks readiness and validates the parameters.
 fn check_request(readiness_error: Option<String>, params: &Params) -> Option<Problem> {
     let missing = |name: &str, kind: &str| {
         let error = format!("\"{name}\" must not be empty when checking {kind} health");
@@ -137,5 +162,11 @@ pub(super) struct Health {
 #[derive(Clone, Debug, Serialize)]
 struct HealthError {
     r#type: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    account: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stream: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    consumer: Option<String>,
     error: String,
 }

@@ -69,7 +69,8 @@ pub(super) async fn jsz(source: &impl Source, params: Params) -> Jsz {
     let Params { accounts, streams, consumers, config, account, .. } = params;
     let accounts = accounts || streams || consumers || !account.is_empty();
     let streams = streams || consumers;
-    let request = JetStreamRequest { accounts, streams, consumers, config, account };
+    let request =
+        JetStreamRequest { accounts, streams, consumers, config, account, ..Default::default() };
     let request = ReportRequest { jetstream: Some(request), ..ReportRequest::default() };
     let report = find_report(&source.reports(request).await);
     let has_streams = report.is_some();

@@ -41,8 +41,17 @@ pub struct CalloutOutcome {
     pub service: AccountId,
     /// The client's connection.
     pub token: Token,
-    /// The client's account and grant; `None` if it is rejected.
-    pub admission: Option<(AccountId, Admission)>,
+    /// The client's account and grant, or why it is rejected.
+    pub admission: Result<(AccountId, Admission), CalloutRefusal>,
+}
+
+/// A rejection by, or for lack of, the auth service.
+#[derive(Debug)]
+pub struct CalloutRefusal {
+    /// The account of the service, in which the rejection is published.
+    pub account: AccountId,
+    /// The reason, which may quote the service's error.
+    pub reason: String,
 }
 
 impl Engine {
@@ -127,12 +136,16 @@ impl Engine {
     fn apply_callout(
         &mut self,
         slot: ConnSlot,
-        admission: Option<(AccountId, Admission)>,
+        admission: Result<(AccountId, Admission), CalloutRefusal>,
     ) -> Result<(), Disconnect> {
         let Some(client) = self.sessions.get_mut(slot) else { return Ok(()) };
-        let Some((account, admission)) = admission else {
-            client.show_claimed_user();
-            return Err(CloseReason::AuthenticationFailure.into());
+        let (account, admission) = match admission {
+            Ok(admission) => admission,
+            Err(refusal) => {
+                client.show_claimed_user();
+                self.note_callout_refusal(slot, refusal);
+                return Err(CloseReason::AuthenticationFailure.into());
+            }
         };
         if admission.jwt.is_some() {
             return self.admit_by_jwt(slot, admission);
@@ -148,7 +161,8 @@ impl Engine {
         // nats-server reports the account as the issuer of such users.
         metadata.issuer = self.options.accounts.name(account).into();
         let user = Some(user);
-        let identity = Identity { user, account, permissions, limits, expiry, issuer: None };
+        let identity =
+            Identity { user, account, permissions, limits, expiry, ..Identity::default() };
         self.accept_login(slot, identity)
     }
 
@@ -165,6 +179,7 @@ impl Engine {
         let metadata = client.metadata.get_or_insert_default();
         metadata.claim = Some(Claim::User(user.clone()));
         metadata.issuer = identity.issuer.unwrap_or_default();
-        self.accept_login(slot, Identity { user: Some(user), issuer: None, ..identity })
+        let (user, display_name) = (Some(user), Box::default());
+        self.accept_login(slot, Identity { user, display_name, issuer: None, ..identity })
     }
 }

@@ -55,8 +55,7 @@ impl Engine {
         let Some(client) = self.sessions.get_mut(slot) else { return };
         let auth = self.options.auth_of(client);
         let Connect { user, pass, auth_token: token, nkey, sig: signature, jwt, .. } = connect;
-        // Clients with a JWT send it to every server.
-        let jwt = jwt.filter(|_| auth.wants_jwt());
+        let jwt = auth.login_jwt(jwt);
         if jwt.is_some() || (signature.is_some() && auth.wants_nonce()) {
             self.budget.spend(work::SIGNATURE);
         }
@@ -101,7 +100,12 @@ impl Engine {
             (kind, Phase::Unauthenticated)
                 if !kind.profile().requires_connect && !may_be_connect(bytes) =>
             {
-                self.admit_anonymous(slot).map(|()| true)
+                self.admit_anonymous(slot)?;
+                // Omitting CONNECT must not bypass the account's connection limit.
+                if !self.note_connected(slot) {
+                    return Err(CloseReason::MaxAccountConnectionsExceeded.into());
+                }
+                Ok(true)
             }
             // A hub sends its verdict in band.
             (ConnectionKind::OutboundLeaf, _) | (_, Phase::Unauthenticated | Phase::Open(_)) => {
@@ -221,6 +225,7 @@ impl Engine {
         }
         let Some(client) = self.sessions.get_mut(slot) else { return };
         client.open(identity);
+        client.limits = client.limits.min(self.options.accounts.get(client.account).session_limits);
         self.schedule_expiry(self.links.token(slot));
     }
 

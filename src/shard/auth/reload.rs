@@ -102,6 +102,7 @@ impl Engine {
                     now.recheck(before, &credentials, client.account)
                 };
                 self.apply_recheck(slot, standing);
+                self.recheck_account_limits(slot, earlier);
             }
         }
         if !self.rechecks.is_busy {
@@ -132,6 +133,24 @@ impl Engine {
             self.apply_recheck(slot, standing);
         }
         self.recheck_next();
+    }
+
+    /// Applies the limits of a session's account, if a reload has changed them.
+    fn recheck_account_limits(&mut self, slot: ConnSlot, earlier: &EngineOptions) {
+        let Some(client) = self.sessions.get_mut(slot).filter(|_| self.links.is_open(slot)) else {
+            return;
+        };
+        let [now, before] = [&*self.options, earlier].map(|it| it.accounts.get(client.account));
+        let limits = client.identity_limits.min(now.session_limits);
+        let has_changed = std::mem::replace(&mut client.limits, limits) != limits;
+        if client.kind.is_leaf() {
+            // It learns its payload limit in the handshake, so it has to reconnect.
+            if has_changed {
+                self.close(slot, CloseReason::ClientClosed.into());
+            }
+        } else if has_changed || now.connections != before.connections {
+            self.recheck_limits(slot);
+        }
     }
 
     /// Closes a client that exceeds a limit which its account has lowered.

@@ -14,8 +14,10 @@ use crate::base::report::{ConnectionReport, End};
 use crate::conn;
 use crate::routing::mailbox::{Inbound, ShardMessage};
 use crate::routing::router::Delivered;
-use crate::shard::{ClientCommand, Engine, EventSink, ShardEvent};
+use crate::shard::{CalloutRefusal, ClientCommand, Engine, EventSink, ShardEvent};
 
+/// The subject of an auth callout's rejections, in the account of its service.
+pub const ACCOUNT_AUTH_ERRORS: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 /// The estimated size of a client event, excluding its strings.
 const CLIENT_EVENT_BYTES: usize = 512;
 /// The estimated size of a message, excluding subject and body.
@@ -33,7 +35,7 @@ pub struct ClientEvent {
 }
 
 /// The type of a [`ClientEvent`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum ClientChange {
     /// It has logged in.
     Connected,
@@ -41,6 +43,8 @@ pub enum ClientChange {
     Disconnected,
     /// It has failed authentication.
     Refused,
+    /// An auth callout has rejected it. `Refused` follows.
+    RefusedByCallout(CalloutRefusal),
 }
 
 /// The events of the current turn.
@@ -141,6 +145,16 @@ impl Engine {
             self.push_client_event(slot, ClientChange::Disconnected, Some(reason));
         }
         self.leave_account(slot);
+    }
+
+    /// Queues the event for a client that an auth callout has rejected.
+    pub(crate) fn note_callout_refusal(&mut self, slot: ConnSlot, mut refusal: CalloutRefusal) {
+        if self.router.has_interest(refusal.account, ACCOUNT_AUTH_ERRORS.as_bytes()) {
+            // The service chooses the text, and the event must keep to its estimated size.
+            refusal.reason = refusal.reason.chars().take(CLIENT_EVENT_BYTES).collect();
+            let reason = Some(CloseReason::AuthenticationFailure);
+            self.push_client_event(slot, ClientChange::RefusedByCallout(refusal), reason);
+        }
     }
 
     /// Marks an account's connection count as changed. The global account is not reported.

@@ -116,9 +116,14 @@ impl Engine {
     /// The identity of a client, for internal request handlers.
     pub(crate) fn requester(&self, slot: ConnSlot) -> Option<Requester> {
         let client = self.sessions.get(slot)?;
-        let user =
-            client.metadata.as_ref().map(|metadata| metadata.user.clone()).unwrap_or_default();
-        Some(Requester { cid: client.cid, user, permissions: client.permissions.clone() })
+        let metadata = client.metadata.as_ref();
+        Some(Requester {
+            cid: client.cid,
+            user: metadata.map(|it| it.user.clone()).unwrap_or_default(),
+            display_name: metadata.map(|it| it.display_name.clone()).unwrap_or_default(),
+            expires_at: client.expiry.map(|expiry| expiry.at),
+            permissions: client.permissions.clone(),
+        })
     }
 }
 

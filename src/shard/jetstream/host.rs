@@ -116,8 +116,13 @@ impl Engine {
         }
     }
 
-    /// Passes the current accounts and cluster name to JetStream.
+    /// Passes the current limits, accounts and cluster name to JetStream.
     pub(crate) fn update_jetstream_accounts(&mut self) {
+        let JetStreamHost { jetstream, inbox, .. } = &mut self.jetstream_host;
+        if let (Some(jetstream), Some(options)) = (jetstream, &self.options.jetstream) {
+            jetstream.set_limits(options);
+            inbox.set_limits(options.inbox_limits);
+        }
         let accounts = std::sync::Arc::clone(&self.options.accounts);
         let cluster = std::sync::Arc::clone(&self.options.cluster_name);
         self.with_jetstream(|jetstream, engine| {

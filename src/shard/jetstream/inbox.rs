@@ -84,6 +84,11 @@ impl Inbox {
         Self { limits, ..Self::default() }
     }
 
+    /// Changes the limits. Queued messages stay.
+    pub(crate) const fn set_limits(&mut self, limits: InboxLimits) {
+        self.limits = limits;
+    }
+
     /// Messages queued for all accounts.
     pub(crate) const fn len(&self) -> usize {
         self.len

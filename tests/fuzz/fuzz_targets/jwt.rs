@@ -91,8 +91,9 @@ fn validate<C: Claims>(text: &str) {
 
 fn authenticator(jwts: &[Jwt<jwt::Account>]) -> Authenticator {
     let signers = [(KEYS[0].1.public_key().into(), Validity::default())].into();
-    let resolved =
-        OperatorOptions { signers, ..OperatorOptions::default() }.accounts(jwts.iter(), NOW);
+    let operator = OperatorOptions { signers, ..OperatorOptions::default() };
+    let checked: Vec<_> = jwts.iter().map(|jwt| operator.check_account(jwt)).collect();
+    let resolved = operator.accounts(checked.iter(), "", NOW);
     assert!(resolved.outdated_at.is_none_or(|at| at > NOW), "the control loop would spin");
     let mut ids = Accounts::new("$SYS");
     let accounts =

@@ -508,3 +508,19 @@ fn callout_requests_cross_routes() {
         assert!(entered.unwrap().contains(r#""user":"dyn","account":"APP""#));
     }
 }
+
+#[test]
+fn a_refusal_is_published_in_the_account_of_the_service() {
+    let broker = Broker::with_config(Kind::DEFAULT, &Keys::PLAIN.config(60, ""));
+    let _service = Service::start(&broker, &Keys::PLAIN);
+    let mut observer = broker.login("auth", "auth");
+    observer.subscribe("$SYS.ACCOUNT.CLIENT.AUTH.ERR");
+    observer.flush();
+    let credentials = support::credentials("empty", "secret");
+    assert!(broker.connect(Listener::Client).handshake(&credentials).is_err());
+    let event = observer.message();
+    assert!(!event.text().contains("secret"));
+    let event = event.json();
+    assert_eq!(event["client"]["user"], "empty", "{event}");
+    assert!(event["reason"].as_str().unwrap().contains("no reason supplied"), "{event}");
+}

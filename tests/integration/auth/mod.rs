@@ -1,5 +1,6 @@
 //! Authentication and authorization, compared with nats-server.
 
+mod account_limits;
 mod callout;
 mod callout_jwt;
 mod denied;
@@ -7,5 +8,6 @@ mod injection;
 mod matrix;
 mod nkey;
 mod operator;
+mod operator_options;
 mod permissions;
 mod tiers;

@@ -4,4 +4,5 @@ mod api;
 mod backup;
 mod encryption;
 mod journal;
+mod operations;
 mod options;

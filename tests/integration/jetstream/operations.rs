@@ -1,0 +1,70 @@
+//! Reloads of the server's JetStream limits, and health checks of single streams.
+
+use serde_json::json;
+use support::{Broker, Kind, on_each_kind};
+
+on_each_kind! {
+    a_reload_raises_the_storage_limits
+    healthz_checks_the_stream_and_consumer_that_it_names
+}
+
+fn config(options: &str) -> String {
+    format!("jetstream {{ store_dir: {{dir}}, {options} }}")
+}
+
+fn a_reload_raises_the_storage_limits(kind: Kind) {
+    let broker = Broker::with_config(kind, &config("max_file: 1MB, max_mem: 1MB"));
+    let mut client = broker.client();
+    let mut create = |storage: &str| {
+        let stream = json!({"name": storage, "storage": storage, "max_bytes": 2 << 20});
+        client.js(&format!("STREAM.CREATE.{storage}"), stream)["error"]["err_code"].as_u64()
+    };
+    assert_eq!([create("file"), create("memory")], [Some(10047), Some(10028)]);
+    broker.reload(&config("max_file: 4MB, max_mem: 4MB"));
+    support::eventually("the new limits apply", || create("file").is_none());
+    assert_eq!(create("memory"), None);
+    let log = broker.try_reload(&config("max_file: 1MB, max_mem: 4MB")).unwrap_err();
+    assert!(log.contains("not supported for decreasing jetstream max memory and store"), "{log}");
+}
+
+#[test]
+fn a_reload_applies_consumer_limits_and_names_the_option_that_it_refuses() {
+    let broker = Broker::new(&config("key: secret"));
+    for (options, error) in [
+        ("key: secret, domain: d", "JetStreamDomain: old=, new=d"),
+        ("key: another_secret", "JetStreamKey: "),
+        ("key: secret, max_file: 1GB", "JetStreamMaxStore: "),
+    ] {
+        let log = broker.try_reload(&config(options)).unwrap_err();
+        assert!(log.contains(error) && !log.contains("secret"), "{log}");
+    }
+    broker.reload(&config("key: secret, limits { max_ack_pending: 5 }"));
+    // A shard answers a monitoring request after it has applied the reload.
+    broker.monitor("/jsz");
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S", "storage": "memory"}));
+    let consumer = json!({"stream_name": "S", "config": {"name": "C", "ack_policy": "explicit"}});
+    assert_eq!(client.js_ok("CONSUMER.CREATE.S.C", consumer)["config"]["max_ack_pending"], 5);
+}
+
+fn healthz_checks_the_stream_and_consumer_that_it_names(kind: Kind) {
+    let broker = Broker::with_args(kind, &config(""), &["-m", "-1"]);
+    let mut client = broker.client();
+    client.js_ok("STREAM.CREATE.S", json!({"name": "S"}));
+    let consumer = json!({"durable_name": "C", "ack_policy": "explicit"});
+    client.js_ok("CONSUMER.CREATE.S.C", json!({"stream_name": "S", "config": consumer}));
+    for (query, error) in [
+        ("account=$G&stream=S&consumer=C", None),
+        ("account=$G&stream=X&js-server-only=true", None),
+        ("account=X", Some(r#"JetStream account "X" not found"#)),
+        ("account=$G&stream=X", Some(r#"JetStream stream "X" not found on account "$G""#)),
+        (
+            "account=$G&stream=S&consumer=X",
+            Some(r#"JetStream consumer "X" not found for stream "S" on account "$G""#),
+        ),
+    ] {
+        assert_eq!(broker.monitor(&format!("/healthz?{query}"))["error"].as_str(), error);
+    }
+    let health = broker.monitor("/healthz?account=$G&stream=X&details=true");
+    assert_eq!((&health["status"], &health["errors"][0]["stream"]), (&json!("error"), &json!("X")));
+}
