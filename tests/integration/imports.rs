@@ -162,6 +162,22 @@ fn a_pull_through_an_import_ends_with_its_subscription(kind: Kind) {
 }
 
 #[test]
+fn repeated_pulls_share_a_reply_subject_and_survive_empty_messages() {
+    let broker = Broker::new(&config(&json!([service_import(PULL)])));
+    let [mut a, mut b] = ["a", "b"].map(|user| broker.login(user, "p"));
+    create_consumer(&mut a);
+    let requests = a.subscribe(PULL);
+    a.flush();
+    b.subscribe("inbox");
+    (0..2).for_each(|_| b.publish_with_reply(PULL, "inbox", "2"));
+    assert_eq!(a.message_of(requests).reply, a.message_of(requests).reply);
+    for payload in ["", "second", "", "fourth"] {
+        a.request("s", payload);
+        assert_eq!(b.message().text(), payload);
+    }
+}
+
+#[test]
 fn a_pull_through_an_import_ends_when_its_responses_time_out() {
     let config = config(&json!([service_import(PULL)]));
     let broker = Broker::new(&config.replace(r#""response":"stream""#, r#""threshold":"1ms""#));

@@ -44,6 +44,14 @@ impl ImportedPulls {
         !self.subscriptions.is_empty() && self.subscriptions.contains_key(&key_of(request, name))
     }
 
+    /// The first few pulls that have the account and the reply subject of a request.
+    pub(super) fn with_reply_of(&self, request: &ImportedRequest) -> impl Iterator<Item = Name> {
+        /// An inbox rarely serves more consumers.
+        const CANDIDATES_MAX: usize = 8;
+        let keys = key_of(request, Name::default())..=key_of(request, [u8::MAX; 6]);
+        self.subscriptions.range(keys).map(|((_, _, name), _)| *name).take(CANDIDATES_MAX)
+    }
+
     /// Forgets a request, if it is a pull.
     pub(super) fn remove(&mut self, request: &ImportedRequest, name: Name) {
         if !self.subscriptions.is_empty() {

@@ -144,6 +144,25 @@ impl PendingResponses {
         Some(waiting)
     }
 
+    /// Extends the timeout of an identical pull with streamed responses, if there is one. Returns
+    /// the tokens of this shard and of that request.
+    fn renew_pull(
+        &mut self,
+        from: AccountId,
+        responses: ResponsePolicy,
+        request: &ImportedRequest,
+        now: Time,
+    ) -> Option<(Name, Name)> {
+        let shard = self.shard.filter(|_| responses.is_streamed)?;
+        let is_same = |it: &Pending| {
+            it.from == from && it.responses == responses && it.request.subject == request.subject
+        };
+        let mut names = self.pulls.with_reply_of(request);
+        let name = names.find(|name| self.waiting.get(name).is_some_and(is_same))?;
+        self.waiting.get_mut(&name)?.due = now + responses.threshold;
+        Some((shard, name))
+    }
+
     /// Whether a request has not timed out.
     pub(super) fn is_pending(&self, name: Name, now: Time) -> bool {
         self.waiting.get(&name).is_some_and(|waiting| waiting.due > now)
@@ -164,12 +183,7 @@ impl Engine {
         request: ImportedRequest,
     ) -> SubjectBuf {
         if pulls::is_pull(exporter, subject) {
-            let requester = (request.account, request.reply.clone());
-            let (shard, name) = self.register_request(exporter, responses, request);
-            // The extra letter keeps the wildcard subscription from matching.
-            let reply = [PREFIX, &shard, b"p.", &name].concat();
-            self.watch_pull(requester, name, (exporter, &reply));
-            return SubjectBuf::new(reply).expect("names are alphanumeric");
+            return self.expect_pulled_messages(exporter, responses, request);
         }
         let Some(batch) = jetstream::fast_batch_tokens(&request.reply).map(<[u8]>::to_vec) else {
             return self.expect_response(exporter, responses, request);
@@ -178,6 +192,29 @@ impl Engine {
         let request = ImportedRequest { client: None, ..request };
         let reply = self.expect_response(exporter, responses, request);
         SubjectBuf::new([reply.as_bytes(), &batch].concat()).unwrap_or(reply)
+    }
+
+    /// Registers a pull request. Clients repeat pulls on one inbox, and those share an entry, so
+    /// that each does not add interest to the exporter's cluster.
+    fn expect_pulled_messages(
+        &mut self,
+        exporter: AccountId,
+        responses: ResponsePolicy,
+        request: ImportedRequest,
+    ) -> SubjectBuf {
+        // The extra letter keeps the wildcard subscription from matching.
+        let reply_of = |(shard, name): (Name, Name)| {
+            SubjectBuf::new([PREFIX, &shard, b"p.", &name].concat())
+                .expect("names are alphanumeric")
+        };
+        if let Some(names) = self.responses.renew_pull(exporter, responses, &request, self.now) {
+            return reply_of(names);
+        }
+        let requester = (request.account, request.reply.clone());
+        let (shard, name) = self.register_request(exporter, responses, request);
+        let reply = reply_of((shard, name));
+        self.watch_pull(requester, name, (exporter, &reply));
+        reply
     }
 
     /// Registers a request and returns its reply subject in the responding account.
@@ -253,13 +290,13 @@ impl Engine {
         let is_revoked = waiting.responses.is_streamed && !self.is_still_imported(&waiting.request);
         let Some(waiting) = self.responses.waiting.get_mut(&name) else { return };
         // A consumer delivers for as long as it sees interest, so a pull lasts until that ends.
-        let is_overdue =
-            waiting.due <= self.now && !self.responses.pulls.contains(&waiting.request, name);
-        let is_late = is_overdue || is_revoked;
+        // Nor does an empty message end it.
+        let is_pull = self.responses.pulls.contains(&waiting.request, name);
+        let is_late = (waiting.due <= self.now && !is_pull) || is_revoked;
         waiting.requester = None;
         waiting.due = self.now + waiting.responses.threshold;
         let ImportedRequest { account, reply, .. } = waiting.request.clone();
-        if is_late || response.body.is_empty() || !waiting.responses.is_streamed {
+        if is_late || (response.body.is_empty() && !is_pull) || !waiting.responses.is_streamed {
             self.end_request(name);
         }
         if is_late {
