@@ -31,6 +31,7 @@ mod send_buffer;
 pub mod sim;
 pub mod socket;
 pub mod spsc;
+mod tcp_stats;
 pub mod uring;
 
 use std::fmt;
@@ -47,6 +48,7 @@ pub use file::{File, FileOp, FileOutcome, OwnedFile};
 pub use heap::Heap;
 pub use quota::cpu_quota;
 pub use registered::{AllocateError, Extent, PoolState, PoolUsage, RegisteredPool};
+pub use tcp_stats::{Bottleneck, TcpStats};
 
 /// Maximum bytes per completion of [`Op::Receive`].
 pub const RECEIVE_BYTES_MAX: usize = 16 << 10;
@@ -87,6 +89,11 @@ pub trait Ring {
     /// The ring's pool. Zero-copy sends and file writes from its memory use a fixed buffer.
     fn registered_pool(&self) -> RegisteredPool {
         RegisteredPool::default()
+    }
+
+    /// Samples an open socket, for diagnostics only. `None` in a simulation.
+    fn tcp_stats(&self, _socket: Socket) -> Option<TcpStats> {
+        None
     }
 
     /// A handle with which other threads wake this ring.

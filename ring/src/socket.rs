@@ -71,8 +71,8 @@ pub(crate) fn queued_bytes(fd: i32) -> u64 {
     check(got).ok().and_then(|_| u64::try_from(bytes).ok()).unwrap_or(0)
 }
 
-/// The minimum RTT that the kernel has measured.
-pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
+/// `TCP_INFO`, and how many bytes of it this kernel has filled.
+pub(crate) fn tcp_info(fd: i32) -> Option<(libc::tcp_info, usize)> {
     // SAFETY: all zeros is a valid value of this plain structure.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     #[expect(clippy::cast_possible_truncation, reason = "some two hundred")]
@@ -80,7 +80,12 @@ pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
     let to = (&raw mut info).cast();
     // SAFETY: `to` is valid for `len` bytes, and both outlive the call.
     let got = unsafe { libc::getsockopt(fd, libc::IPPROTO_TCP, libc::TCP_INFO, to, &raw mut len) };
-    check(got).ok()?;
+    check(got).ok().map(|_| (info, len as usize))
+}
+
+/// The minimum RTT that the kernel has measured.
+pub(crate) fn round_trip(fd: i32) -> Option<Duration> {
+    let (info, _) = tcp_info(fd)?;
     // It is `u32::MAX` before the first sample.
     (info.tcpi_min_rtt < u32::MAX).then(|| Duration::from_micros(u64::from(info.tcpi_min_rtt)))
 }

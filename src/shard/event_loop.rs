@@ -127,6 +127,7 @@ impl<R: Ring> Shard<R> {
         if self.engine.received_only_tls() {
             self.ring.discount_arrival();
         }
+        self.engine.incidents.sample_sockets(|socket| self.ring.tcp_stats(socket));
         let ops = self.engine.take_ops();
         self.pushed = !ops.is_empty();
         for (token, op) in ops.drain(..) {

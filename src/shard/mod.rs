@@ -139,6 +139,7 @@ pub struct Engine {
     account_counters: telemetry::account_stats::AccountCounters,
     counters: Counters,
     latency: telemetry::latency::Latencies,
+    incidents: telemetry::incidents::Incidents,
     log_throttle: telemetry::log::LogThrottle,
 }
 
@@ -206,6 +207,7 @@ impl Engine {
             account_counters: telemetry::account_stats::AccountCounters::default(),
             counters: Counters::default(),
             latency: telemetry::latency::Latencies::default(),
+            incidents: telemetry::incidents::Incidents::default(),
             log_throttle: telemetry::log::LogThrottle::default(),
         }
     }

@@ -25,7 +25,7 @@ use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Completion, Counters, Doorbell, EndReason, Errno, Lease, Op, Outcome,
-    OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, Time, Token,
+    OwnedSocket, RECEIVE_BYTES_MAX, Ring, SendMode, Socket, TcpStats, Time, Token,
 };
 use calls::{ENDED, Poller, READABLE, SLICES_MAX, URGENT, WRITABLE};
 use sockets::{PendingRead, PendingWrite, ReadKind, Sockets};
@@ -494,6 +494,10 @@ impl Ring for Epoll {
 
     fn discount_arrival(&mut self) {
         self.policy.discount_arrival();
+    }
+
+    fn tcp_stats(&self, socket: Socket) -> Option<TcpStats> {
+        TcpStats::of(socket)
     }
 
     fn doorbell(&self) -> Doorbell {

@@ -29,7 +29,7 @@ use crate::send_buffer::SendBuffers;
 use crate::socket::{self, close};
 use crate::{
     Batch, BusyPoll, Completion, Counters, Direction, Doorbell, EndReason, Errno, FileOp, Op,
-    Outcome, OwnedSocket, RegisteredPool, Ring, SendMode, Socket, Time, Token,
+    Outcome, OwnedSocket, RegisteredPool, Ring, SendMode, Socket, TcpStats, Time, Token,
 };
 use buffers::Buffers;
 use files::Files;
@@ -470,6 +470,10 @@ impl Ring for Uring {
 
     fn registered_pool(&self) -> RegisteredPool {
         self.registration.pool()
+    }
+
+    fn tcp_stats(&self, socket: Socket) -> Option<TcpStats> {
+        TcpStats::of(socket)
     }
 
     fn doorbell(&self) -> Doorbell {

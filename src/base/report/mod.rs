@@ -6,6 +6,7 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use ring::{PoolUsage, Time};
@@ -15,11 +16,13 @@ use crate::base::ids::{AccountId, ShardId};
 use crate::base::stats::Counters;
 
 mod gateway;
+mod incident;
 mod jetstream;
 mod route;
 mod trace;
 
 pub use gateway::{AccountInterest, GatewayReport, GatewaySettings};
+pub use incident::{INCIDENTS_MAX, Incident, PendingSubject};
 pub use jetstream::{JetStreamReport, JetStreamRequest, MissingAsset};
 pub use route::{RouteReport, TransportCost, WireCounts};
 pub use trace::{MessageTrace, Peer, Step};
@@ -42,6 +45,8 @@ pub struct ReportRequest {
     pub route_subscriptions: Option<Slots>,
     /// The latency histograms (4 KiB each).
     pub latency: bool,
+    /// The latest stalls and slow consumers.
+    pub incidents: bool,
     /// Per-account statistics.
     pub accounts: bool,
     /// JetStream statistics.
@@ -103,6 +108,8 @@ pub struct ShardReport {
     pub route_subscriptions: Vec<SubscriptionReport>,
     /// Latencies by stage, if requested.
     pub latency: Vec<(Stage, Hist)>,
+    /// The latest stalls and slow consumers, oldest first, if requested.
+    pub incidents: Vec<Arc<Incident>>,
     /// Accounts that have or had clients, ordered by id, if requested.
     pub accounts: Vec<AccountReport>,
     /// Sublist statistics indexed by account id, if accounts were requested. The subscription

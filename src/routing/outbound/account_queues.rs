@@ -55,6 +55,11 @@ impl AccountQueues {
         }
     }
 
+    /// The queues of the accounts.
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Queue> {
+        self.accounts.iter().map(|entry| &entry.queue)
+    }
+
     /// Pending bytes in all queues.
     #[must_use]
     pub fn pending_bytes(&self) -> usize {

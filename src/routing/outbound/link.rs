@@ -279,6 +279,8 @@ pub struct Link {
     pub arrived_at: Time,
     /// When a message was last sent.
     pub active_at: Time,
+    /// The earliest time at which another stall is recorded for `/slowz`.
+    pub next_stall_at: Time,
     /// Messages queued so far.
     pub out_msgs: u64,
     /// Header and payload bytes queued so far.
@@ -339,6 +341,7 @@ impl Link {
             batch_at: now,
             arrived_at: now,
             active_at: Time::ZERO,
+            next_stall_at: Time::ZERO,
             out_msgs: 0,
             out_bytes: 0,
             headers: false,

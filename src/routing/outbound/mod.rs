@@ -1,6 +1,7 @@
 //! Outbound queues, their buffer pool, and per-socket flow control.
 
 mod account_queues;
+mod backlog;
 mod bandwidth;
 mod link;
 mod mqtt;
@@ -9,6 +10,7 @@ mod queue;
 mod registered;
 
 pub use account_queues::AccountQueues;
+pub use backlog::{Destination, heaviest_subjects};
 pub use bandwidth::{BandwidthEstimator, LowBandwidth};
 pub use link::{
     Closing, LeafLink, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,

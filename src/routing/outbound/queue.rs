@@ -60,6 +60,12 @@ impl Queue {
         rest + self.segments.len() + usize::from(!self.tail.is_empty())
     }
 
+    /// The segments after the current batch: their bytes, and whether they are shared.
+    pub(super) fn queued(&self) -> impl Iterator<Item = (&[u8], bool)> {
+        let segments = self.segments.iter().map(|it| (it.as_slice(), shared_len(it) > 0));
+        segments.chain([(&self.tail[..], false)])
+    }
+
     /// The block size for bulk data.
     #[must_use]
     pub const fn block_bytes(&self) -> usize {

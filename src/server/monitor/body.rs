@@ -9,7 +9,7 @@ use tokio::time::timeout;
 use super::query::Query;
 use super::{
     HttpReply, Monitor, Source, accountz, connz, format, gatewayz, healthz, jsz, latencyz, leafz,
-    routez, subsz,
+    routez, slowz, subsz,
 };
 
 /// A monitoring endpoint with a JSON response.
@@ -37,6 +37,8 @@ pub enum Body {
     Healthz,
     /// Internal latency percentiles.
     Latencyz,
+    /// Stalls and slow consumers.
+    Slowz,
 }
 
 impl Body {
@@ -54,6 +56,7 @@ impl Body {
             Self::Jsz => "/jsz",
             Self::Healthz => "/healthz",
             Self::Latencyz => "/latencyz",
+            Self::Slowz => "/slowz",
         }
     }
 }
@@ -72,6 +75,7 @@ pub(super) enum Params {
     Jsz(jsz::Params),
     Healthz(healthz::Params),
     Latencyz,
+    Slowz,
 }
 
 impl Params {
@@ -99,6 +103,7 @@ impl Params {
             Body::Jsz => Self::Jsz(jsz::Params::from_query(query)?),
             Body::Healthz => Self::Healthz(healthz::Params::from_query(query)?),
             Body::Latencyz => Self::Latencyz,
+            Body::Slowz => Self::Slowz,
         })
     }
 
@@ -137,6 +142,7 @@ impl Params {
             Body::Jsz => Self::Jsz(parse_options(options)?),
             Body::Healthz => Self::Healthz(parse_options(options)?),
             Body::Latencyz => Self::Latencyz,
+            Body::Slowz => Self::Slowz,
         })
     }
 }
@@ -235,6 +241,7 @@ impl<S: Source> Monitor<S> {
             Params::Jsz(params) => renderer.render(&jsz::jsz(source, params).await),
             Params::Healthz(params) => renderer.render(&self.health(&params).await),
             Params::Latencyz => renderer.render(&latencyz::latencyz(source).await),
+            Params::Slowz => renderer.render(&slowz::slowz(source).await),
         }
     }
 }

@@ -259,6 +259,7 @@ impl Endpoint {
             "/leafz" => Self::Body(Body::Leafz),
             "/jsz" => Self::Body(Body::Jsz),
             "/latencyz" => Self::Body(Body::Latencyz),
+            "/slowz" => Self::Body(Body::Slowz),
             _ => return None,
         })
     }

@@ -33,5 +33,6 @@ const LINKS: &[(&str, &str)] = &[
     ("gatewayz", "Gateways"),
     ("healthz", "Health Probe"),
     ("latencyz", "Latencies"),
+    ("slowz", "Slow Consumers"),
     ("metrics", "Metrics"),
 ];

@@ -25,6 +25,7 @@ mod metrics;
 mod process;
 mod query;
 mod routez;
+mod slowz;
 mod subsz;
 mod varz;
 

@@ -21,6 +21,7 @@ use crate::shard::Engine;
 use crate::shard::handshake::websocket;
 use crate::shard::scheduling::timers::LINGER;
 use crate::shard::subscriptions::teardown::EndedSession;
+use crate::shard::telemetry::incidents::Recipient;
 
 impl Engine {
     /// Closes a connection: stops its deliveries and sends the `-ERR`, if there is one.
@@ -40,6 +41,11 @@ impl Engine {
             end.reason,
             CloseReason::SlowConsumerPendingBytes | CloseReason::SlowConsumerWriteDeadline
         );
+        if slow && let Some(link) = self.links.at_mut(slot) {
+            let (sessions, accounts) = (&self.sessions, &*self.options.accounts);
+            let recipient = Recipient { slot, link, sessions, accounts };
+            self.incidents.on_close(&recipient, self.now, end.reason);
+        }
         self.log_close(slot, end.reason);
         if let Some(error) = end.error {
             self.trace_error(slot, error);

@@ -9,6 +9,7 @@ use crate::base::ids::ConnSlot;
 use crate::routing::outbound::{Closing, Link, SendState};
 use crate::shard::Engine;
 use crate::shard::io::evict;
+use crate::shard::telemetry::incidents::Recipient;
 
 /// The minimum size of a zero-copy send.
 const ZERO_COPY_BYTES_MIN: usize = 64 << 10;
@@ -111,6 +112,9 @@ impl Engine {
         self.sends.count_pending(link);
         if self.options.is_overflowed(link) {
             self.router.overflowed.push(slot);
+        } else if self.options.is_behind(link) {
+            let (sessions, accounts) = (&self.sessions, &*self.options.accounts);
+            self.incidents.on_stall(Recipient { slot, link, sessions, accounts }, self.now);
         }
         if link.is_sending() {
             return;

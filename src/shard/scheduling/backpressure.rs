@@ -102,6 +102,13 @@ impl EngineOptions {
         link.pending_of(account) < marks(self.limits_of(link)).high_water_of(link) / 2
     }
 
+    /// Whether an open link is blocked and above its high-water mark.
+    pub(crate) fn is_behind(&self, link: &Link) -> bool {
+        (link.refused || link.is_sending())
+            && link.closing == Closing::No
+            && link.pending_bytes() > marks(self.limits_of(link)).high_water_of(link)
+    }
+
     /// Whether a link exceeds `max_pending`, including protocol responses.
     pub(crate) fn is_overflowed(&self, link: &Link) -> bool {
         let is_bounded = !is_route_or_gateway(link) && link.closing == Closing::No;

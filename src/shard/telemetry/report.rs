@@ -52,6 +52,7 @@ impl Engine {
                 },
             ),
             latency: if request.latency { self.latency.report() } else { Vec::new() },
+            incidents: if request.incidents { self.incidents.report() } else { Vec::new() },
             accounts: if request.accounts { self.account_counters.reports() } else { Vec::new() },
             account_sublists: if request.accounts {
                 self.router.account_stats().map(|stats| sublist_stats(&stats)).collect()

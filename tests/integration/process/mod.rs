@@ -9,6 +9,7 @@ mod packaging;
 mod registered_buffers;
 mod reload;
 mod seccomp;
+mod slowz;
 mod zero_copy;
 
 use std::net::{TcpListener, TcpStream};

@@ -1,0 +1,217 @@
+//! Estimates which subjects a connection's queued bytes belong to.
+//!
+//! Counting by subject would cost every delivery, and parsing a whole queue would stall the shard.
+//! The queue is therefore sampled at regular byte intervals. That is possible because a segment
+//! either starts with a message, or is the shared payload of the message that ends the one before.
+
+use std::collections::BTreeMap;
+
+use super::link::Link;
+use super::queue::Queue;
+
+/// The number of samples per connection.
+const SAMPLES: usize = 512;
+/// The messages parsed per sample.
+const MESSAGES_PER_SAMPLE: usize = 8;
+/// The messages parsed in search of a shared payload's control line.
+const MESSAGES_BEFORE_PAYLOAD_MAX: usize = 64;
+
+/// What a queued message is addressed to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Destination<'a> {
+    /// The account, on a connection that names it in each message.
+    pub account: Option<&'a [u8]>,
+    /// The subject, or the MQTT topic.
+    pub subject: &'a [u8],
+}
+
+/// The destinations of a link's queued messages and their estimated bytes, the largest first.
+/// Excludes the batch that is being sent.
+#[must_use]
+pub fn heaviest_subjects(link: &Link) -> Vec<(Destination<'_>, usize)> {
+    let framing = match link {
+        Link { mqtt: Some(_), .. } => Framing::Mqtt,
+        Link { leaf: Some(_), .. } => Framing::Lines { has_origin: false, has_account: false },
+        _ => Framing::Lines { has_origin: true, has_account: link.names_accounts },
+    };
+    let interval = link.pending_bytes().div_ceil(SAMPLES).max(1);
+    let mut sampler = Sampler { framing, interval, offset: 0, bytes: BTreeMap::new() };
+    match &link.account_queues {
+        Some(queues) => queues.iter().for_each(|queue| sampler.sample(queue)),
+        None => sampler.sample(&link.queue),
+    }
+    let mut heaviest: Vec<_> = sampler.bytes.into_iter().collect();
+    heaviest.sort_by_key(|(_, bytes)| std::cmp::Reverse(*bytes));
+    heaviest
+}
+
+struct Sampler<'a> {
+    framing: Framing,
+    /// The bytes between two samples.
+    interval: usize,
+    /// The bytes since the last sample.
+    offset: usize,
+    bytes: BTreeMap<Destination<'a>, usize>,
+}
+
+impl<'a> Sampler<'a> {
+    fn sample(&mut self, queue: &'a Queue) {
+        let mut previous = None;
+        for (bytes, is_shared) in queue.queued() {
+            self.offset += bytes.len();
+            let samples = self.offset / self.interval;
+            self.offset %= self.interval;
+            match (previous.replace((bytes, is_shared)), is_shared) {
+                _ if samples == 0 => {}
+                // It may be a payload whose control line has been sent.
+                (None, true) => {}
+                (Some((before, false)), true) => self.sample_shared(before, bytes, samples),
+                (_, false) | (Some((_, true)), true) => self.sample_messages(bytes, samples),
+            }
+        }
+    }
+
+    /// Samples a shared segment, which is a payload if `before` ends with a control line.
+    fn sample_shared(&mut self, before: &'a [u8], bytes: &'a [u8], samples: usize) {
+        let (mut end, mut last) = (0, None);
+        for frame in self.framing.frames(before).take(MESSAGES_BEFORE_PAYLOAD_MAX * samples) {
+            (end, last) = (end + frame.len, frame.destination);
+        }
+        if end == before.len() {
+            self.sample_messages(bytes, samples);
+        } else if let Some(destination) = last.filter(|_| end > before.len()) {
+            *self.bytes.entry(destination).or_default() += samples * self.interval;
+        }
+    }
+
+    /// Divides the weight of the samples among the first messages of `bytes`, by their size.
+    fn sample_messages(&mut self, bytes: &'a [u8], samples: usize) {
+        let mut left = bytes.len();
+        let frames = self.framing.frames(bytes).take(MESSAGES_PER_SAMPLE * samples);
+        let clip = |frame: Frame<'a>| {
+            let len = frame.len.min(left);
+            left -= len;
+            Frame { len, ..frame }
+        };
+        let frames: Vec<_> = frames.map(clip).collect();
+        let weight = samples * self.interval;
+        for Frame { destination, len } in frames {
+            let Some(destination) = destination else { continue };
+            *self.bytes.entry(destination).or_default() += weight * len / (bytes.len() - left);
+        }
+    }
+}
+
+/// How a connection's output is framed.
+#[derive(Clone, Copy)]
+enum Framing {
+    Lines {
+        /// Whether `LMSG` names the origin cluster.
+        has_origin: bool,
+        has_account: bool,
+    },
+    Mqtt,
+}
+
+/// A message or other protocol operation.
+struct Frame<'a> {
+    destination: Option<Destination<'a>>,
+    /// Its length with the payload, which may lie beyond the parsed bytes. Never zero.
+    len: usize,
+}
+
+impl Framing {
+    fn frames(self, mut bytes: &[u8]) -> impl Iterator<Item = Frame<'_>> {
+        std::iter::from_fn(move || {
+            let frame = match self {
+                Self::Lines { has_origin, has_account } => {
+                    parse_line(bytes, has_origin, has_account)
+                }
+                Self::Mqtt => parse_packet(bytes),
+            }?;
+            bytes = bytes.get(frame.len..).unwrap_or_default();
+            Some(frame)
+        })
+    }
+}
+
+fn parse_line(bytes: &[u8], has_origin: bool, has_account: bool) -> Option<Frame<'_>> {
+    let len = memchr::memchr(b'\n', bytes)? + 1;
+    let mut words = bytes[..len].trim_ascii_end().split(|byte| *byte == b' ');
+    match words.next()? {
+        b"LMSG" if has_origin => _ = words.next(),
+        b"MSG" | b"HMSG" | b"RMSG" | b"LMSG" => {}
+        _ => return Some(Frame { destination: None, len }),
+    }
+    let account = if has_account { words.next() } else { None };
+    let destination = Some(Destination { account, subject: words.next()? });
+    let size: u32 = str::from_utf8(words.next_back()?).ok()?.parse().ok()?;
+    Some(Frame { destination, len: len + size as usize + b"\r\n".len() })
+}
+
+fn parse_packet(bytes: &[u8]) -> Option<Frame<'_>> {
+    const PUBLISH: u8 = 3;
+    let (first, rest) = bytes.split_first()?;
+    let digits = rest.iter().take(4).position(|byte| byte & 0x80 == 0)? + 1;
+    let (digits, body) = rest.split_at(digits);
+    let size = digits.iter().rev().fold(0, |size, digit| size << 7 | usize::from(digit & 0x7f));
+    let topic = body.split_first_chunk().filter(|_| first >> 4 == PUBLISH);
+    let topic = topic.and_then(|(len, rest)| rest.get(..u16::from_be_bytes(*len).into()));
+    let destination = topic.map(|subject| Destination { account: None, subject });
+    Some(Frame { destination, len: 1 + digits.len() + size })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use ring::{Block, OwnedSocket, Time};
+
+    use super::super::Pool;
+    use super::*;
+
+    #[test]
+    fn every_framing_yields_the_destination_and_the_length() {
+        let lines = |has_origin, has_account| Framing::Lines { has_origin, has_account };
+        let cases: [(Framing, &[u8], &str, usize); 8] = [
+            (lines(true, false), b"MSG a.b 1 reply 5\r\n", "a.b", 7),
+            (lines(true, false), b"HMSG a.b 1 12 20\r\n", "a.b", 22),
+            (lines(true, false), b"PING\r\n", "", 0),
+            (lines(true, true), b"RMSG ACC a.b | workers 5\r\n", "ACC a.b", 7),
+            (lines(true, true), b"LMSG edge ACC a.b 0 5\r\n", "ACC a.b", 7),
+            (lines(false, false), b"LMSG a.b 5\r\n", "a.b", 7),
+            (Framing::Mqtt, b"\x30\x85\x01\x00\x03a/b", "a/b", 128),
+            (Framing::Mqtt, b"\xd0\x00", "", 0),
+        ];
+        for (framing, head, expected, payload_len) in cases {
+            let Frame { destination, len } = framing.frames(head).next().expect("a frame");
+            let words =
+                destination.iter().flat_map(|it| it.account.into_iter().chain([it.subject]));
+            assert_eq!(words.collect::<Vec<_>>().join(&b' '), expected.as_bytes());
+            assert_eq!(len, head.len() + payload_len, "{expected}");
+        }
+    }
+
+    #[test]
+    fn copied_messages_shared_runs_and_shared_payloads_are_all_counted() {
+        let mut link = Link::new(OwnedSocket::simulated(0), Time::ZERO, false);
+        let (queue, pool) = (&mut link.queue, &mut Pool::default());
+        let block = |text: String| Arc::new(Block::Heap(text.into_bytes()));
+        // A payload that imitates messages.
+        let payload = block("MSG forged 1 2\r\nxx\r\n".repeat(500));
+        let run = block("MSG shared 1 2\r\nxx\r\n".repeat(500));
+        queue.share(pool, &payload, 0, 10_000);
+        (0..50_000).for_each(|_| queue.copy(pool, b"MSG copied 1 2\r\nxx\r\n"));
+        (0..200).for_each(|_| queue.share(pool, &run, 0, 10_000));
+        for _ in 0..300 {
+            queue.copy(pool, b"MSG large 1 9998\r\n");
+            queue.share(pool, &payload, 0, 10_000);
+        }
+        let in_tenths_of_mb = |(to, bytes): (Destination<'_>, usize)| {
+            (String::from_utf8_lossy(to.subject).into_owned(), (bytes + 100_000) / 200_000 * 2)
+        };
+        let found: Vec<_> = heaviest_subjects(&link).into_iter().map(in_tenths_of_mb).collect();
+        let expected = [("large", 30), ("shared", 20), ("copied", 10)];
+        assert_eq!(found, expected.map(|(subject, tenths)| (subject.to_owned(), tenths)));
+    }
+}

@@ -1,0 +1,89 @@
+//! `/slowz`: which connection fell behind, on which subjects, and why.
+
+use std::net::TcpStream;
+
+use serde_json::Value;
+use support::client::await_interest;
+use support::netns::{Namespace, Veth, available};
+use support::{Broker, Client, Kind, Listener, TIMEOUT, poll};
+
+/// Stalls begin at 2 MiB. No timer closes a connection.
+const LIMITS: &str = "max_pending: 8MB\nwrite_deadline: 1h\nping_max: 1000\n";
+
+#[test]
+fn a_client_that_stops_reading_stalls_and_becomes_a_slow_consumer() {
+    let accounts = "accounts { A { users: [{ user: ann, password: pw }] } }";
+    let broker = Broker::new(&format!("{LIMITS}{accounts}"));
+    assert_eq!(broker.monitor("/slowz")["incidents"], Value::Array(Vec::new()));
+    let mut stalled = broker.client_with(r#""user":"ann","pass":"pw","name":"<sleepy>""#);
+    stalled.subscribe(">");
+    stalled.flush();
+    let slowz = || broker.monitor("/slowz");
+    let closed = publish_until(&mut broker.login("ann", "pw"), "slow_consumer", slowz);
+    assert_eq!(closed["reason"], "Slow Consumer (Pending Bytes)");
+    assert_eq!(closed["cause"], "receiver", "{closed}");
+    let subjects: Vec<_> = closed["subjects"].as_array().unwrap().iter().collect();
+    assert_eq!(subjects.iter().map(|it| &it["subject"]).collect::<Vec<_>>(), ["heavy", "light"]);
+    let incidents = slowz()["incidents"].as_array().unwrap().clone();
+    assert_eq!([&incidents[0]["type"], &incidents[1]["type"]], ["slow_consumer", "stall"]);
+    let port = stalled.socket().local_addr().unwrap().port();
+    for incident in incidents {
+        let names = ["kind", "name", "authorized_user", "account"].map(|key| &incident[key]);
+        assert_eq!(names, ["Client", "<sleepy>", "ann", "A"]);
+        assert!(incident["port"] == port && incident["pending_bytes"].as_u64() > Some(2 << 20));
+    }
+}
+
+#[test]
+fn a_route_to_a_stopped_server_stalls() {
+    let start = |name: &str, routes: &str| {
+        let cluster = format!("cluster {{ name: c, listen: {{route}}, routes: [{routes}] }}");
+        Broker::new(&format!("{LIMITS}server_name: {name}\n{cluster}"))
+    };
+    let near = start("near", "");
+    let far = start("far", &format!("nats://{}", near.address(Listener::Route)));
+    let (mut publisher, mut subscriber) = (near.client(), far.client());
+    subscriber.subscribe("heavy");
+    await_interest(&mut publisher, &mut subscriber);
+    far.signal("STOP");
+    let stall = publish_until(&mut publisher, "stall", || near.monitor("/slowz"));
+    assert_eq!([&stall["kind"], &stall["name"]], ["Router", "far"]);
+    let heaviest = &stall["subjects"][0];
+    assert_eq!([&heaviest["account"], &heaviest["subject"]], ["$G", "heavy"], "{stall}");
+}
+
+#[test]
+fn a_cut_cable_is_attributed_to_the_network() {
+    if !available("a cut cable") {
+        return;
+    }
+    let (near, far) = (Namespace::new(), Namespace::new());
+    let cable = Veth::new(&near, "10.96.0.1", &far, "10.96.0.2");
+    let args = ["-a", "0.0.0.0", "-m", "-1"];
+    let broker = near.enter(|| Broker::with_args(Kind::DEFAULT, LIMITS, &args));
+    let stream = far.enter(|| TcpStream::connect(("10.96.0.1", broker.port)).unwrap());
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+    let mut subscriber = Client::login(stream, "");
+    subscriber.subscribe(">");
+    subscriber.flush();
+    cable.cut();
+    let mut publisher = Client::login(near.enter(|| broker.dial(Listener::Client)), "");
+    let slowz = || near.enter(|| broker.monitor("/slowz"));
+    let closed = publish_until(&mut publisher, "slow_consumer", slowz);
+    assert_eq!(closed["cause"], "network", "{closed}");
+}
+
+/// Publishes half a megabyte at a time, four fifths of it on `heavy`, until the latest incident
+/// has this type.
+#[track_caller]
+fn publish_until(publisher: &mut Client, r#type: &str, slowz: impl Fn() -> Value) -> Value {
+    let found = poll(|| {
+        for _ in 0..4 {
+            publisher.publish("heavy", vec![b'x'; 100_000]);
+            (0..5).for_each(|_| publisher.publish("light", [b'x'; 5_000]));
+        }
+        publisher.flush();
+        Some(slowz()["incidents"][0].clone()).filter(|incident| incident["type"] == r#type)
+    });
+    found.unwrap_or_else(|| panic!("no {type} in {}", slowz()))
+}
