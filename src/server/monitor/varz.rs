@@ -51,8 +51,8 @@ pub(super) struct Varz<'a> {
     system_account: &'a str,
     slow_consumer_stats: ByKind,
     stale_connection_stats: ByKind,
-    disk_io_wait_stats: DiskWaits,
     registered_buffers: RegisteredBuffers,
+    disk_io_wait_stats: DiskWaits,
     #[serde(skip_serializing_if = "Option::is_none")]
     tls_cert_not_after: Option<String>,
 }
@@ -446,8 +446,8 @@ impl<'a> Varz<'a> {
             system_account: &info.system_account,
             slow_consumer_stats: slow_consumers_by_kind(&counters),
             stale_connection_stats: stale_by_kind(&counters),
-            disk_io_wait_stats: DiskWaits::default(),
             registered_buffers: RegisteredBuffers::new(&counters, reports),
+            disk_io_wait_stats: DiskWaits::default(),
             tls_cert_not_after: info.tls_cert_not_after.map(time_of_seconds),
         }
     }

@@ -425,7 +425,12 @@ fn shape(json: &str) -> Vec<String> {
             .iter()
             .any(|own| line.contains(&format!("\"{own}\":")))
     };
-    json.lines().filter(ours_or_optional).map(line).collect()
+    let mut lines: Vec<_> = json.lines().collect();
+    if let Some(start) = lines.iter().position(|line| line.contains("\"registered_buffers\":")) {
+        let len = lines[start..].iter().position(|line| line.contains('}')).unwrap() + 1;
+        lines.drain(start..start + len);
+    }
+    lines.into_iter().filter(ours_or_optional).map(line).collect()
 }
 
 /// A fake with the same state as [`NatsServer`]: one subscribed client and one closed connection.
