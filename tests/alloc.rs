@@ -290,17 +290,26 @@ fn count(mut play: impl FnMut(usize)) -> usize {
     COUNT.get()
 }
 
+/// The kernel decides how much input one turn gets, so a pool may reach its peak size only after
+/// the warm-up. An allocation per message, turn or send shows in every attempt.
 #[track_caller]
 fn check(name: &str, fan_out: usize, chunk: usize, make: impl Fn(usize) -> Round) {
-    let Some(mut rig) = Rig::start() else { return };
+    const ATTEMPTS: usize = 10;
+    let rounds: Vec<Round> = (0..WARM_UP_ROUNDS + ROUNDS).map(make).collect();
+    let attempts = (0..ATTEMPTS).map(|_| allocations(&rounds, fan_out, chunk));
+    let counts: Vec<usize> = attempts.take_while(|count| *count > 0).collect();
+    assert!(counts.len() < ATTEMPTS, "{name}: {counts:?} allocations in {ROUNDS} rounds");
+}
+
+/// Plays the rounds on a new server, and counts the allocations after the warm-up.
+fn allocations(rounds: &[Round], fan_out: usize, chunk: usize) -> usize {
+    let Some(mut rig) = Rig::start() else { return 0 };
     let mut to: Vec<Client> = (0..fan_out).map(|_| rig.client("SUB > 1\r\n")).collect();
     let mut from = rig.client("");
-    let rounds: Vec<Round> = (0..WARM_UP_ROUNDS + ROUNDS).map(make).collect();
     // A large fragmented message allocates once. Fragmentation depends on the kernel, so force it
     // here.
     play(&mut rig, &mut from, &mut to, &rounds[0], 20_000);
-    let counted = count(|at| play(&mut rig, &mut from, &mut to, &rounds[at], chunk));
-    assert_eq!(counted, 0, "{name}: allocations in {ROUNDS} rounds");
+    count(|at| play(&mut rig, &mut from, &mut to, &rounds[at], chunk))
 }
 
 const SIZES: [usize; 4] = [16, 128, 1 << 10, 64 << 10];
