@@ -1,8 +1,8 @@
 //! The registered buffer pool: memory that a ring pins once, instead of for every operation.
 //!
-//! A pool is one mapping, registered as one fixed buffer, because all slices of a vectored send must
-//! lie in the same one. It hands out [`Extent`]s. Pages are faulted in on use; the ring registers
-//! the pool on first use and releases it when idle (see [`registration`]).
+//! A pool is one mapping, registered as one fixed buffer, because all slices of a vectored send
+//! must lie in the same one. It hands out [`Extent`]s. Pages are faulted in on use; the ring
+//! registers the pool on first use and releases it when idle (see [`registration`]).
 //!
 //! Invariant: a byte of the mapping is either in the free list or in exactly one extent.
 
