@@ -15,6 +15,7 @@
 mod advisory;
 mod claims;
 mod connection_count;
+mod encoding;
 mod event;
 mod peers;
 mod pending;

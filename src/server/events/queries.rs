@@ -5,8 +5,10 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use super::encoding::Encoding;
 use super::event::{Action, Query};
 use crate::base::ids::AccountId;
+use crate::routing::router::Delivered;
 
 /// Maximum concurrent queries for requests.
 const RUNNING_MAX: usize = 8;
@@ -18,6 +20,21 @@ const SHARED_MAX: usize = 256;
 /// A reply subject in the system account.
 pub(super) type ReplyTo = Box<[u8]>;
 
+/// The reply subject of a request whose response may be compressed.
+#[derive(Debug)]
+pub(super) struct EncodedReply {
+    pub(super) subject: ReplyTo,
+    pub(super) encoding: Encoding,
+}
+
+impl EncodedReply {
+    /// `None` if the request has no reply subject.
+    pub(super) fn of(request: &Delivered) -> Option<Self> {
+        let headers = request.body.get(..request.header_len as usize).unwrap_or_default();
+        Some(Self { subject: request.reply.clone()?, encoding: Encoding::negotiate(headers) })
+    }
+}
+
 /// How to use a query's result.
 #[derive(Debug)]
 pub(super) enum Purpose {
@@ -26,19 +43,19 @@ pub(super) enum Purpose {
     /// Respond to STATSZ requests.
     Statistics(Vec<ReplyTo>),
     /// Respond with the result as `data`.
-    Data(ReplyTo),
+    Data(EncodedReply),
     /// Respond to HEALTHZ, with `code` if unhealthy.
-    Health { reply: ReplyTo, code: u16 },
+    Health { reply: EncodedReply, code: u16 },
     /// Acknowledge a command, if it has a reply subject.
-    Done(Option<ReplyTo>),
+    Done(Option<EncodedReply>),
     /// Publish the connection counts of `accounts` and, with `all`, every nonzero count.
     Counts { accounts: BTreeSet<AccountId>, all: bool },
     /// Respond with one account's connection count.
     Count { reply: ReplyTo, account: AccountId },
     /// Respond with account statistics, unless there are none.
-    AccountStats(ReplyTo),
+    AccountStats(EncodedReply),
     /// Respond with the `account_detail` field.
-    AccountDetail(ReplyTo),
+    AccountDetail(EncodedReply),
     /// Respond to a resolver request, if it has a reply subject.
     Claims(Option<ReplyTo>),
     /// Publish a resolver pack request.
@@ -116,7 +133,7 @@ mod tests {
     fn running_and_queued_queries_are_bounded() {
         let (mut queries, mut out) = (Queries::default(), Vec::new());
         for _ in 0..2 * WAITING_MAX {
-            let purpose = Purpose::Data(b"R".as_slice().into());
+            let purpose = Purpose::Subscribers(b"R".as_slice().into());
             queries.submit(Query::Accounts, purpose, &mut out);
         }
         assert_eq!(out.len(), RUNNING_MAX);

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::event::{Action, Query, QueryResult};
 use super::pending::Arrival;
-use super::queries::Purpose;
+use super::queries::{EncodedReply, Purpose};
 use super::request::{
     self, ApiError, ClientRequest, Content, CountRequest, Envelope, Filter, Identity, UserInfo,
     json,
@@ -46,7 +46,7 @@ impl Events {
             Topic::Claims(topic) => self.on_claims_request(now, topic, message, out),
             Topic::Client(command) => self.on_client_request(command, message, out),
             Topic::Reload => {
-                self.queries.submit(Query::Reload, Purpose::Done(message.reply.clone()), out);
+                self.queries.submit(Query::Reload, Purpose::Done(EncodedReply::of(message)), out);
             }
             Topic::Identity
             | Topic::Statistics
@@ -160,7 +160,7 @@ impl Events {
         if let Some(ClientRequest { cid }) = parsed.and_then(|options| request::read(&options).ok())
         {
             let query_id = Query::Client { cid, command };
-            self.queries.submit(query_id, Purpose::Done(message.reply.clone()), out);
+            self.queries.submit(query_id, Purpose::Done(EncodedReply::of(message)), out);
         }
     }
 
@@ -180,7 +180,7 @@ impl Events {
         match filtered {
             Ok((filter, _)) if !filter.matches(&self.stamper.server) => {}
             Ok((_, options)) => {
-                if let Err(text) = self.start_query(now, topic, message, reply, options, out) {
+                if let Err(text) = self.start_query(now, topic, message, options, out) {
                     self.respond_error(now, reply, BAD_REQUEST, text, out);
                 }
             }
@@ -194,22 +194,24 @@ impl Events {
         now: Time,
         topic: Topic,
         message: &Delivered,
-        reply: &[u8],
         options: Value,
         out: &mut Vec<Action>,
     ) -> Result<(), String> {
+        let Some(reply) = EncodedReply::of(message) else { return Ok(()) };
         match topic {
             Topic::Statistics => {
-                if !self.queries.share_statistics(reply) {
-                    let purpose = Purpose::Statistics(vec![reply.into()]);
+                if !self.queries.share_statistics(&reply.subject) {
+                    let purpose = Purpose::Statistics(vec![reply.subject]);
                     self.queries.submit(Query::Statistics, purpose, out);
                 }
             }
             Topic::Body(body) => self.query_monitor(body, options, reply, out),
-            Topic::Nothing => self.respond(now, reply, &BTreeMap::<&str, &str>::new(), out),
+            Topic::Nothing => {
+                self.respond_encoded(now, &reply, &BTreeMap::<&str, &str>::new(), out)
+            }
             Topic::Unsupported(what) => return Err(format!("{what} is not supported")),
             Topic::AccountStats => self.query_stats(options, reply, out),
-            Topic::Subscribers => self.count_here(&request::read(&options)?, reply, out),
+            Topic::Subscribers => self.count_here(&request::read(&options)?, &reply.subject, out),
             Topic::Account(topic) => {
                 let name = topic::token(&message.subject, ACCOUNT_TOKEN).unwrap_or_default();
                 self.query_account(now, topic, name, reply, options, out);
@@ -229,22 +231,28 @@ impl Events {
         Ok(())
     }
 
-    fn query_monitor(&mut self, body: Body, options: Value, reply: &[u8], out: &mut Vec<Action>) {
+    fn query_monitor(
+        &mut self,
+        body: Body,
+        options: Value,
+        reply: EncodedReply,
+        out: &mut Vec<Action>,
+    ) {
         let purpose = if body == Body::Healthz {
             // A failed check of a specific stream or consumer is a bad request.
             let named = options.get("stream").is_some() || options.get("consumer").is_some();
             let code = if named { BAD_REQUEST } else { INTERNAL_ERROR };
-            Purpose::Health { reply: reply.into(), code }
+            Purpose::Health { reply, code }
         } else {
-            Purpose::Data(reply.into())
+            Purpose::Data(reply)
         };
         self.queries.submit(Query::Body { body, options }, purpose, out);
     }
 
     /// Queries account statistics.
-    fn query_stats(&mut self, options: Value, reply: &[u8], out: &mut Vec<Action>) {
+    fn query_stats(&mut self, options: Value, reply: EncodedReply, out: &mut Vec<Action>) {
         let query_id = Query::Body { body: Body::Accstatz, options };
-        self.queries.submit(query_id, Purpose::AccountStats(reply.into()), out);
+        self.queries.submit(query_id, Purpose::AccountStats(reply), out);
     }
 
     /// Starts a query about one account, which may not exist.
@@ -253,7 +261,7 @@ impl Events {
         now: Time,
         topic: AccountTopic,
         name: &str,
-        reply: &[u8],
+        reply: EncodedReply,
         mut options: Value,
         out: &mut Vec<Action>,
     ) {
@@ -273,19 +281,20 @@ impl Events {
                 self.query_monitor(Body::Leafz, options, reply, out);
             }
             (AccountTopic::JetStream, _) => {
-                self.respond_error(now, reply, INTERNAL_ERROR, "jetstream not enabled".into(), out);
+                let text = "jetstream not enabled".into();
+                self.respond_error(now, &reply.subject, INTERNAL_ERROR, text, out);
             }
             (AccountTopic::Info, _) => {
                 request::set(&mut options, "account", name);
                 let query_id = Query::Body { body: Body::Accountz, options };
-                self.queries.submit(query_id, Purpose::AccountDetail(reply.into()), out);
+                self.queries.submit(query_id, Purpose::AccountDetail(reply), out);
             }
             (AccountTopic::Stats, _) => {
                 request::set(&mut options, "accounts", vec![name]);
                 self.query_stats(options, reply, out);
             }
             (AccountTopic::Count, Some(account)) => {
-                let purpose = Purpose::Count { reply: reply.into(), account };
+                let purpose = Purpose::Count { reply: reply.subject, account };
                 self.queries.submit(Query::Accounts, purpose, out);
             }
             (AccountTopic::Count, None) => {}
@@ -356,10 +365,10 @@ impl Events {
                 publish(&reply, total.unwrap_or(0).to_string().into_bytes(), out);
             }
             (Purpose::Health { reply, code }, QueryResult::Body(Ok(health))) => {
-                self.respond(now, &reply, &with_status_code(health, code), out);
+                self.respond_encoded(now, &reply, &with_status_code(health, code), out);
             }
             (Purpose::Data(reply), QueryResult::Body(Ok(data))) => {
-                self.respond(now, &reply, &data, out)
+                self.respond_encoded(now, &reply, &data, out)
             }
             (Purpose::AccountStats(reply), QueryResult::Body(Ok(stats))) => {
                 // Only servers with statistics for the account respond.
@@ -368,11 +377,11 @@ impl Events {
                     .and_then(Value::as_array)
                     .is_some_and(|all| !all.is_empty())
                 {
-                    self.respond(now, &reply, &stats, out);
+                    self.respond_encoded(now, &reply, &stats, out);
                 }
             }
             (Purpose::AccountDetail(reply), QueryResult::Body(Ok(list))) => {
-                self.respond(now, &reply, &list.get("account_detail"), out);
+                self.respond_encoded(now, &reply, &list.get("account_detail"), out);
             }
             (
                 Purpose::Data(reply)
@@ -380,7 +389,7 @@ impl Events {
                 | Purpose::AccountStats(reply)
                 | Purpose::AccountDetail(reply),
                 QueryResult::Body(Err((code, text))),
-            ) if text != NOT_LEADER => self.respond_error(now, &reply, code, text, out),
+            ) if text != NOT_LEADER => self.respond_error(now, &reply.subject, code, text, out),
             (Purpose::Done(Some(reply)), QueryResult::Done(done)) => {
                 self.respond_done(now, &reply, done, out);
             }
@@ -406,18 +415,22 @@ impl Events {
     fn respond_done(
         &mut self,
         now: Time,
-        reply: &[u8],
+        reply: &EncodedReply,
         done: Result<(), String>,
         out: &mut Vec<Action>,
     ) {
-        let content: Content<()> = match done {
-            Ok(()) => Content::Done {},
-            Err(description) => {
-                Content::Error { error: ApiError { code: INTERNAL_ERROR, description } }
+        let server = self.stamper.stamp(now);
+        match done {
+            Ok(()) => {
+                let envelope = Envelope { server, content: Content::<()>::Done {} };
+                publish_encoded(reply, json(&envelope), out);
             }
-        };
-        let envelope = Envelope { server: self.stamper.stamp(now), content };
-        publish(reply, json(&envelope), out);
+            Err(description) => {
+                let error = ApiError { code: INTERNAL_ERROR, description };
+                let envelope = Envelope { server, content: Content::<()>::Error { error } };
+                publish(&reply.subject, json(&envelope), out);
+            }
+        }
     }
 
     /// Handles per-account statistics.
@@ -465,6 +478,18 @@ impl Events {
         publish(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
     }
 
+    /// Publishes monitoring data in the requested encoding.
+    fn respond_encoded(
+        &mut self,
+        now: Time,
+        reply: &EncodedReply,
+        data: &impl Serialize,
+        out: &mut Vec<Action>,
+    ) {
+        let content = Content::Data { data };
+        publish_encoded(reply, json(&Envelope { server: self.stamper.stamp(now), content }), out);
+    }
+
     /// Publishes an error response.
     pub(super) fn respond_error(
         &mut self,
@@ -491,4 +516,16 @@ fn with_status_code(mut health: Value, code: u16) -> Value {
         request::set(&mut health, "status_code", code);
     }
     health
+}
+
+fn publish_encoded(reply: &EncodedReply, payload: Vec<u8>, out: &mut Vec<Action>) {
+    let (header_len, body) = reply.encoding.encode(payload);
+    out.push(Action::Publish {
+        principal: Principal::Response,
+        account: AccountId::SYSTEM,
+        subject: reply.subject.to_vec(),
+        reply: None,
+        header_len,
+        body,
+    });
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use ring::Time;
 use serde::Serialize;
 
+use super::encoding::Encoding;
 use super::event::Action;
 use super::request::json;
 use super::server_info::ServerInfo;
@@ -50,13 +51,14 @@ impl Events {
             hops: trace.steps.iter().filter(|step| step.is_hop()).count(),
             events: &trace.steps,
         };
+        let (header_len, body) = Encoding::negotiate(&trace.headers).encode(json(&event));
         out.push(Action::Publish {
             principal: Principal::Delivery,
             account: trace.account,
             subject: trace.dest.to_vec(),
             reply: None,
-            header_len: 0,
-            body: json(&event),
+            header_len,
+            body,
         });
     }
 }

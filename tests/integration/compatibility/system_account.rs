@@ -1,6 +1,7 @@
 //! System account requests and messages.
 
 use super::run::{Server, both};
+use support::client::Message;
 use support::{Client, credentials};
 
 const ACCOUNTS: &str = "accounts {
@@ -11,7 +12,10 @@ system_account: SYS";
 
 fn login(server: &Server, user: &str) -> Client {
     let mut client = Client::new(server.connect());
-    client.send_lines(&format!("CONNECT {{\"verbose\":false,{}}}", credentials(user, user)));
+    client.send_lines(&format!(
+        "CONNECT {{\"verbose\":false,\"headers\":true,{}}}",
+        credentials(user, user)
+    ));
     client.flush();
     client
 }
@@ -76,5 +80,58 @@ fn requests_to_jetstream_reach_subscribers_in_their_account() {
         requester.send("PUB $JS.API.INFO answers 0\r\n\r\n");
         requester.flush();
         assert_eq!(listener.line().unwrap(), "MSG $JS.API.INFO 1 answers 0");
+    }
+}
+
+/// The `Content-Encoding` of a message, and its decoded payload.
+fn decode(message: &Message) -> (Option<&str>, serde_json::Value) {
+    let (encoding, payload) = (message.header("Content-Encoding"), &message.payload[..]);
+    let json = match encoding {
+        Some("snappy") => serde_json::from_reader(snap::read::FrameDecoder::new(payload)),
+        Some("gzip") => serde_json::from_reader(flate2::read::GzDecoder::new(payload)),
+        _ => serde_json::from_slice(payload),
+    };
+    (encoding, json.unwrap())
+}
+
+#[test]
+fn responses_and_traces_are_compressed_on_request() {
+    let dir = tempfile::tempdir().unwrap();
+    for server in both(ACCOUNTS, &[], dir.path()) {
+        let (mut system, mut app) = (login(&server, "sys"), login(&server, "app"));
+        let traces = app.subscribe("traces");
+        app.flush();
+        for (header, expected) in [
+            ("Accept-Encoding: snappy", Some("snappy")),
+            ("Accept-Encoding: S2", Some("snappy")),
+            ("Accept-Encoding: gzip", Some("gzip")),
+            ("Accept-Encoding: gzip, snappy", Some("snappy")),
+            ("Accept-Encoding: br", Some("identity")),
+            ("accept-encoding: gzip", None),
+        ] {
+            app.publish_with_headers("x", &["Nats-Trace-Dest: traces", header], "");
+            for (message, field) in [
+                (app.message_of(traces), "events"),
+                (system.request_with_headers("$SYS.REQ.SERVER.PING.VARZ", &[header], ""), "data"),
+                (app.request_with_headers("$SYS.REQ.ACCOUNT.PING.CONNZ", &[header], ""), "data"),
+            ] {
+                let (encoding, json) = decode(&message);
+                assert_eq!(encoding, expected, "{header}: {json}");
+                assert!(json.get(field).is_some(), "{header}: {json}");
+            }
+        }
+        for (endpoint, options, expected) in [
+            ("SERVER.PING.HEALTHZ", "", Some("snappy")),
+            ("ACCOUNT.APP.INFO", "", Some("snappy")),
+            ("ACCOUNT.APP.STATZ", "", Some("snappy")),
+            ("SERVER.PING.VARZ", "{", None),
+            ("SERVER.PING", "", None),
+            ("SERVER.PING.IDZ", "", None),
+            ("USER.INFO", "", None),
+        ] {
+            let (subject, headers) = (format!("$SYS.REQ.{endpoint}"), ["Accept-Encoding: s2"]);
+            let response = system.request_with_headers(&subject, &headers, options);
+            assert_eq!(decode(&response).0, expected, "{endpoint}");
+        }
     }
 }
