@@ -102,10 +102,9 @@ impl ServerInfo {
     pub(crate) fn parse(json: &[u8]) -> Result<Self, Fault> {
         let wrong = |error| Fault::Protocol(format!("INFO is not JSON: {error}"));
         let info: serde_json::Value = serde_json::from_slice(json).map_err(wrong)?;
-        let (product, version) = match info["ringmesh"].as_str() {
-            Some(version) => ("ringmesh", version),
-            None => ("nats-server", info["version"].as_str().unwrap_or("(version unknown)")),
-        };
+        // Ringmesh's INFO has nats-server's fields and version, but names its language.
+        let product = if info["go"] == "rust" { "ringmesh, as nats-server" } else { "nats-server" };
+        let version = info["version"].as_str().unwrap_or("(version unknown)");
         let max_payload = info["max_payload"].as_u64().unwrap_or(1 << 20);
         let tls = if info["tls_required"] == true {
             TlsOffer::Required
@@ -136,7 +135,11 @@ mod tests {
     #[test]
     fn info_names_the_product_behind_the_compatible_version() {
         check(r#"{"version":"2.15.1","max_payload":1048576}"#, "nats-server 2.15.1", 1_048_576);
-        check(r#"{"version":"2.15.1","ringmesh":"0.1.0","max_payload":9}"#, "ringmesh 0.1.0", 9);
+        check(
+            r#"{"version":"2.15.1","go":"rust","max_payload":9}"#,
+            "ringmesh, as nats-server 2.15.1",
+            9,
+        );
     }
 
     fn server(url: &str) -> Server {
