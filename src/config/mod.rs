@@ -126,7 +126,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
     if program == NATS_SERVER && args.first().is_some_and(|arg| arg == NATS_SERVER) {
         args.remove(0);
     }
-    match flags::parse(&args) {
+    match flags::parse(program, &args) {
         CommandLine::Run { flags, config, check } => run(program, *flags, config, check),
         CommandLine::Signal(request) => Invocation::Signal(request),
         CommandLine::Version => Invocation::Exit {
@@ -135,9 +135,7 @@ pub fn command_line(args: impl Iterator<Item = OsString>) -> Invocation {
             code: 0,
         },
         CommandLine::Help => help(program, String::new()),
-        CommandLine::HelpTls => {
-            Invocation::Exit { stdout: flags::TLS_HELP.to_owned(), stderr: String::new(), code: 0 }
-        }
+        CommandLine::Print(stdout) => Invocation::Exit { stdout, stderr: String::new(), code: 0 },
         CommandLine::Doctor => Invocation::Doctor,
         CommandLine::UsageError(text) => help(program, format!("{text}\n")),
         CommandLine::Failed(text) => failed(program, &text),
@@ -269,8 +267,8 @@ impl File {
     }
 }
 
-fn help(program: &str, stderr: String) -> Invocation {
-    Invocation::Exit { stdout: flags::usage(program) + "\n", stderr, code: 0 }
+fn help(program: &'static str, stderr: String) -> Invocation {
+    Invocation::Exit { stdout: flags::usage(program), stderr, code: 0 }
 }
 
 fn failed(program: &str, text: &str) -> Invocation {

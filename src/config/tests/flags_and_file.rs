@@ -4,7 +4,6 @@
 use std::path::Path;
 
 use super::*;
-use crate::config::flags::FLAGS;
 
 /// Flags and the equivalent configuration.
 const PAIRS: &[(&str, &str)] = &[
@@ -55,9 +54,6 @@ const PAIRS: &[(&str, &str)] = &[
     ),
 ];
 
-/// Flags without a configuration key.
-const WITHOUT_KEY: &[&str] = &["config", "t", "signal", "help", "version", "help_tls", "doctor"];
-
 /// A directory with a file for certificates and keys.
 fn home() -> tempfile::TempDir {
     let home = tempfile::tempdir().unwrap();
@@ -96,11 +92,12 @@ fn every_flag_does_what_its_key_does() {
         by_file.authorization.present = false;
         assert_eq!(by_flags, by_file, "{flags}");
     }
-    let missing: Vec<_> = FLAGS
-        .iter()
-        .filter(|flag| flag.is_supported() && !WITHOUT_KEY.contains(&flag.id()))
-        .map(|flag| flag.id())
-        .filter(|id| !PAIRS.iter().any(|(flags, _)| is_in(id, flags)))
+    let command = <Flags as clap::Args>::augment_args(clap::Command::new("flags"));
+    let is_paired = |name: &&str| PAIRS.iter().any(|(flags, _)| is_in(name, flags));
+    let missing: Vec<_> = command
+        .get_arguments()
+        .filter(|arg| !arg.get_long_and_visible_aliases().unwrap().iter().any(is_paired))
+        .map(|arg| arg.get_id().as_str())
         .collect();
     assert_eq!(missing, [""; 0], "flags that no pair has");
 }

@@ -456,6 +456,15 @@ fn flag_errors_match_go() {
         (&["-D=maybe"], "invalid boolean value \"maybe\" for -D: parse error|+ usage", 0),
         (&["---x"], "bad flag syntax: ---x|+ usage", 0),
         (&["-=5"], "bad flag syntax: -=5|+ usage", 0),
+        (&["-Dt"], "flag provided but not defined: -Dt|+ usage", 0),
+        (&["-p=x", "-p=1"], "invalid value \"x\" for flag -p: parse error|+ usage", 0),
+        (&["-t="], "invalid boolean value \"\" for -t: parse error|+ usage", 0),
+        (
+            &["--completions", "csh"],
+            "invalid value \"csh\" for flag -completions: use bash, elvish, fish, powershell, \
+             zsh|+ usage",
+            0,
+        ),
         (&["-h"], "+ usage", 0),
         (&["help"], "+ usage", 0),
         (&["-v"], "nats-server: v2.15.1", 0),

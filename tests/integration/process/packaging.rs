@@ -22,7 +22,10 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
     succeed(Command::new("sha256sum").args(["--check", "SHA256SUMS"]).current_dir(dir.path()));
     let tarball = find(dir.path(), ".tar.gz").expect("a tarball");
     let entries = succeed(Command::new("tar").arg("-tf").arg(tarball));
-    for wanted in ["/ringmesh\n", "/LICENSE\n", "/packaging/ringmesh.service\n"] {
+    let generated = ["/share/man/man1/ringmesh.1.gz\n", "/bash-completion/completions/ringmesh\n"];
+    for wanted in
+        ["/ringmesh\n", "/LICENSE\n", "/packaging/ringmesh.service\n"].iter().chain(&generated)
+    {
         assert!(entries.contains(wanted), "{entries}");
     }
     let list = std::fs::read(find(dir.path(), ".cdx.json").expect("a list")).unwrap();
@@ -34,6 +37,7 @@ fn a_release_has_a_tarball_a_package_a_list_of_dependencies_and_right_checksums(
         Some(package) => {
             let entries = succeed(Command::new("dpkg-deb").arg("--contents").arg(package));
             assert!(entries.contains("./usr/bin/ringmesh\n"), "{entries}");
+            assert!(generated.iter().all(|path| entries.contains(path)), "{entries}");
         }
         None => skipped("the Debian package: dpkg-deb is not installed"),
     }

@@ -1,0 +1,312 @@
+//! The command line: parsing, generated documentation, and how flags override the file.
+
+mod definition;
+mod go_syntax;
+
+use clap::{ArgAction, Command, CommandFactory as _, FromArgMatches as _};
+use clap_complete::Shell;
+
+pub use definition::Flags;
+
+use super::cluster::route_url::{RouteUrl, Url};
+use super::cluster::settings::ClusterSettings;
+use super::settings::Settings;
+use super::signal::SignalRequest;
+use super::syntax::duration::quote;
+use super::tls::TlsFlags;
+use definition::Cli;
+
+impl Flags {
+    /// Initial settings for parsing the file, so that conflicts between credential flags and
+    /// accounts are detected.
+    pub(super) fn credentials(&self) -> Settings {
+        Settings {
+            user: self.user.clone(),
+            password: self.pass.clone(),
+            token: self.auth.clone(),
+            ..Settings::default()
+        }
+    }
+
+    /// Overrides the file's settings.
+    pub(super) fn apply(&self, settings: &mut Settings) -> Result<(), String> {
+        over(&mut settings.host, &self.addr);
+        over(&mut settings.port, &self.port);
+        over(&mut settings.server_name, &self.server_name);
+        over(&mut settings.client_advertise, &self.client_advertise);
+        over(&mut settings.debug, &self.debug);
+        over(&mut settings.trace, &self.trace);
+        // The combined flags win over the single ones, in Go's order: by name.
+        for combined in [&self.debug_trace, &self.debug_trace_verbose] {
+            over(&mut settings.debug, combined);
+            over(&mut settings.trace, combined);
+        }
+        over(&mut settings.trace_verbose, &self.debug_trace_verbose);
+        over(&mut settings.trace, &self.trace_verbose);
+        over(&mut settings.trace_verbose, &self.trace_verbose);
+        over(&mut settings.logtime, &self.logtime);
+        over(&mut settings.logtime_utc, &self.logtime_utc);
+        over(&mut settings.user, &self.user);
+        over(&mut settings.password, &self.pass);
+        over(&mut settings.token, &self.auth);
+        over(&mut settings.http_port, &self.http_port);
+        over(&mut settings.https_port, &self.https_port);
+        over(&mut settings.pid_file, &self.pid);
+        over(&mut settings.ports_file_dir, &self.ports_file_dir);
+        over(&mut settings.log_file, &self.log);
+        over(&mut settings.log_size_limit, &self.log_size_limit);
+        over(&mut settings.max_traced_msg_len, &self.max_traced_msg_len);
+        over(&mut settings.shards, &self.shards);
+        over(&mut settings.busy_poll, &self.busy_poll);
+        over(&mut settings.io, &self.io);
+        over(&mut settings.jetstream.enabled, &self.jetstream);
+        over(&mut settings.jetstream.store_dir, &self.store_dir);
+        self.apply_tls(settings)?;
+        self.apply_to_cluster(&mut settings.cluster)
+    }
+
+    /// `--tls=false` overrides every other TLS setting.
+    fn apply_tls(&self, settings: &mut Settings) -> Result<(), String> {
+        if self.tls == Some(false) {
+            settings.tls = None;
+            return Ok(());
+        }
+        let flags = TlsFlags {
+            cert_file: self.tlscert.as_deref(),
+            key_file: self.tlskey.as_deref(),
+            ca_file: self.tlscacert.as_deref(),
+            verify: self.tlsverify,
+        };
+        if flags.is_any() || (self.tls == Some(true) && settings.tls.is_none()) {
+            settings.tls = Some(flags.over(settings.tls.take())?);
+        }
+        Ok(())
+    }
+
+    fn apply_to_cluster(&self, cluster: &mut ClusterSettings) -> Result<(), String> {
+        over(&mut cluster.name, &self.cluster_name);
+        over(&mut cluster.advertise, &self.cluster_advertise);
+        over(&mut cluster.no_advertise, &self.no_advertise);
+        over(&mut cluster.connect_retries, &self.connect_retries);
+        if let Some(text) = &self.cluster {
+            cluster_listen(text, cluster)?;
+        }
+        if let Some(text) = &self.routes {
+            let routes = routes(text)?;
+            if !routes.is_empty() && !cluster.listens() && !cluster.off {
+                return Err("solicited routes require cluster capabilities, e.g. --cluster".into());
+            }
+            cluster.routes = Some(routes);
+        }
+        Ok(())
+    }
+}
+
+fn over<T: Clone>(slot: &mut Option<T>, value: &Option<T>) {
+    if value.is_some() {
+        slot.clone_from(value);
+    }
+}
+
+/// Applies `--cluster`. The URL replaces the listen address and the route credentials, even if it
+/// has none. An empty value disables clustering.
+fn cluster_listen(text: &str, cluster: &mut ClusterSettings) -> Result<(), String> {
+    if text.is_empty() {
+        cluster.off = true;
+        return Ok(());
+    }
+    // Port -1 (ephemeral) is not valid in a URL, so handle it separately.
+    let any_port = text.strip_suffix(":-1");
+    let url = Url::parse(&any_port.map_or_else(|| text.to_owned(), |text| format!("{text}:0")))?;
+    let (host, port) = url.host_and_port()?;
+    cluster.host = Some(host.to_owned());
+    cluster.port = Some(match any_port {
+        Some(_) => -1,
+        None => port.parse().map_err(|_| format!("invalid port {} in {text}", quote(port)))?,
+    });
+    match (url.user, url.password) {
+        (Some(_), None) => return Err("expected cluster password to be set".into()),
+        (user, password) => (cluster.user, cluster.password) = (user, password),
+    }
+    Ok(())
+}
+
+/// Parses the comma-separated URLs of `--routes`.
+fn routes(text: &str) -> Result<Vec<RouteUrl>, String> {
+    let mut routes: Vec<RouteUrl> = Vec::new();
+    for url in text.split(',').filter(|_| !text.is_empty()) {
+        let route = RouteUrl::parse(url).map_err(|error| error.describe(url))?;
+        if !routes.contains(&route) {
+            routes.push(route);
+        }
+    }
+    Ok(routes)
+}
+
+/// The parsed command line.
+#[derive(Debug, PartialEq)]
+pub(super) enum CommandLine {
+    /// Start, or with `check` only read the file.
+    Run { flags: Box<Flags>, config: Option<String>, check: bool },
+    /// `--signal`.
+    Signal(SignalRequest),
+    /// `--version`.
+    Version,
+    /// `--help`.
+    Help,
+    /// `--help_tls`, `--completions` or `--man`: the text to print.
+    Print(String),
+    /// `--doctor`.
+    Doctor,
+    /// A flag syntax error: print it with the usage and exit with 0, as nats-server does.
+    UsageError(String),
+    /// Any other error: print it and exit with 1.
+    Failed(String),
+}
+
+/// Parses the arguments that follow the program's name.
+pub(super) fn parse(program: &'static str, args: &[String]) -> CommandLine {
+    let (matches, word) = match go_syntax::parse(Cli::command(), args) {
+        Ok(parsed) => parsed,
+        Err(text) => return CommandLine::UsageError(text),
+    };
+    let cli = Cli::from_arg_matches(&matches).expect("the matches come from the same definition");
+    if cli.version {
+        CommandLine::Version
+    } else if cli.help {
+        CommandLine::Help
+    } else if cli.help_tls {
+        CommandLine::Print(TLS_HELP.to_owned())
+    } else if cli.doctor {
+        CommandLine::Doctor
+    } else if cli.man {
+        CommandLine::Print(man_page(program))
+    } else if let Some(shell) = cli.completions {
+        CommandLine::Print(completions(program, shell))
+    } else if let Some(word) = word {
+        match word.to_lowercase().as_str() {
+            "version" => CommandLine::Version,
+            "help" => CommandLine::Help,
+            _ => CommandLine::Failed(format!("unrecognized command: {}", quote(word))),
+        }
+    } else if let Some((flag, remedy)) = unsupported(&cli) {
+        CommandLine::Failed(format!("flag -{flag} is not supported yet: {remedy}"))
+    } else if let Some(signal) = cli.signal.filter(|text| !text.is_empty()) {
+        SignalRequest::parse(&signal).map_or_else(CommandLine::Failed, CommandLine::Signal)
+    } else {
+        let config = cli.config.filter(|path| !path.is_empty());
+        CommandLine::Run { flags: Box::new(cli.flags), config, check: cli.check }
+    }
+}
+
+/// The first flag that enables an unsupported feature, and its remedy.
+fn unsupported(cli: &Cli) -> Option<(&'static str, &'static str)> {
+    if cli.syslog {
+        Some(("syslog", "use -l, or let the service manager collect the log"))
+    } else if cli.remote_syslog.as_ref().is_some_and(|address| !address.is_empty()) {
+        Some(("remote_syslog", "use -l, or let the service manager collect it"))
+    } else if cli.profile.is_some_and(|port| port != 0) {
+        Some(("profile", "leave it out, and use perf"))
+    } else {
+        None
+    }
+}
+
+/// The command as it is documented, with switches that show no value.
+fn documented(program: &'static str) -> Command {
+    Cli::command().name(program).mut_args(|arg| {
+        if go_syntax::is_switch(&arg) {
+            arg.action(ArgAction::SetTrue).value_name(None)
+        } else {
+            arg
+        }
+    })
+}
+
+/// The text of `--help`.
+pub(super) fn usage(program: &'static str) -> String {
+    documented(program).render_help().to_string()
+}
+
+fn completions(program: &'static str, shell: Shell) -> String {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut documented(program), program, &mut script);
+    String::from_utf8_lossy(&script).into_owned()
+}
+
+fn man_page(program: &'static str) -> String {
+    // The generator omits aliases, of which `-js` and `-sd` are the usual spellings.
+    let command = documented(program).mut_args(|arg| match arg.get_visible_aliases() {
+        Some(aliases) if !aliases.is_empty() => {
+            let help = arg.get_help().cloned().unwrap_or_default();
+            let help = format!("{help} [alias: --{}]", aliases.join(", --"));
+            arg.help(help)
+        }
+        Some(_) | None => arg,
+    });
+    let mut page = Vec::new();
+    clap_mangen::Man::new(command).render(&mut page).expect("writing to a vector cannot fail");
+    String::from_utf8_lossy(&page).into_owned()
+}
+
+/// The text that `--help_tls` shows.
+const TLS_HELP: &str = r#"
+TLS between servers is specified in the cluster section of a configuration file:
+
+    cluster {
+        tls {
+            cert_file: "./certs/server-cert.pem"
+            key_file:  "./certs/server-key.pem"
+            ca_file:   "./certs/ca.pem"
+            verify:    true
+            timeout:   2
+        }
+    }
+
+TLS for clients is specified by the flags --tlscert and --tlskey, or by a top-level tls block,
+which also accepts these options:
+
+    tls {
+        cert_file: "./certs/server-cert.pem"
+        key_file:  "./certs/server-key.pem"
+        verify_and_map: true        # map client certificates to users
+        handshake_first: auto       # allow the TLS handshake before INFO
+        min_version: "1.3"
+        connection_rate_limit: 500  # handshakes per second
+    }
+
+"#;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_supported_flag_is_in_the_help_the_man_page_and_the_completions() {
+        let mut texts = vec![usage("ringmesh"), man_page("ringmesh").replace("\\-", "-")];
+        texts.extend([Shell::Bash, Shell::Zsh].map(|shell| completions("ringmesh", shell)));
+        for arg in Cli::command().get_arguments().filter(|arg| !arg.is_hide_set()) {
+            assert!(arg.get_help().is_some(), "{} has no help", arg.get_id());
+            for long in arg.get_long_and_visible_aliases().unwrap_or_default() {
+                for text in &texts {
+                    assert!(text.contains(&format!("--{long}")), "--{long} is not in\n{text}");
+                }
+            }
+        }
+        assert!(texts[0].lines().all(|line| line.len() <= 100), "{}", texts[0]);
+    }
+
+    #[test]
+    fn values_are_passed_through_whatever_they_look_like() {
+        for value in ["", "-", "--", "-D", "--help", "=x", "a=b", " "] {
+            for name in ["-n", "--name", "-server_name"] {
+                let expected = Flags { server_name: Some(value.into()), ..Flags::default() };
+                let expected =
+                    CommandLine::Run { flags: Box::new(expected), config: None, check: false };
+                for args in [vec![name.into(), value.into()], vec![format!("{name}={value}")]] {
+                    assert_eq!(parse("ringmesh", &args), expected, "{args:?}");
+                }
+            }
+        }
+    }
+}
