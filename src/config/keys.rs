@@ -10,6 +10,7 @@ use serde::de::{self, Deserializer, Visitor};
 
 use super::accounts::GLOBAL_ACCOUNT;
 use super::io::Io;
+use super::log_format::LogFormat;
 use super::operator::OperatorKeys;
 use super::options::{BusyPoll, Shards, SubBarrier, WriteTimeout};
 use super::settings::{NAME_HAS_SPACES, Settings, split_host_port};
@@ -99,6 +100,7 @@ impl ConfigReader {
             }
             "logtime" => self.set(node, |s| &mut s.logtime),
             "logtime_utc" => self.set(node, |s| &mut s.logtime_utc),
+            "log_format" => self.set(node, |s| &mut s.log_format),
             "logfile" | "log_file" => self.set(node, |s| &mut s.log_file),
             "logfile_size_limit" | "log_size_limit" => self.set(node, |s| &mut s.log_size_limit),
             "logfile_max_num" | "log_max_num" => self.set(node, |s| &mut s.log_max_num),
@@ -412,6 +414,12 @@ impl<'de> Deserialize<'de> for BusyPoll {
 }
 
 impl<'de> Deserialize<'de> for Io {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(WordOrNumber(Self::parse))
+    }
+}
+
+impl<'de> Deserialize<'de> for LogFormat {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(WordOrNumber(Self::parse))
     }

@@ -17,6 +17,7 @@ mod jetstream;
 mod keys;
 mod leafnodes;
 mod listen_address;
+mod log_format;
 mod memory;
 mod mqtt;
 mod operator;
@@ -46,6 +47,7 @@ pub use io::Io;
 pub use jetstream::JetStreamConfig;
 pub use leafnodes::remotes::{LeafRemote, RemoteCredentials};
 pub use leafnodes::{LeafWriteOptions, LeafnodeOptions, LeafnodeUser};
+pub use log_format::LogFormat;
 pub use mqtt::MqttOptions;
 pub use operator::{
     AccountDeletion, AccountDirectory, CheckedAccount, OperatorOptions, ResolvedAccounts,

@@ -20,6 +20,7 @@ use super::io::Io;
 use super::jetstream::JetStreamConfig;
 use super::leafnodes::remotes::LeafRemote;
 use super::leafnodes::{LeafWriteOptions, LeafnodeOptions};
+use super::log_format::LogFormat;
 use super::mqtt::MqttOptions;
 use super::operator::OperatorOptions;
 use super::syntax::duration;
@@ -56,6 +57,8 @@ pub struct Options {
     pub logtime: bool,
     /// `logtime_utc`: in UTC, not in local time.
     pub logtime_utc: bool,
+    /// `log_format`.
+    pub log_format: LogFormat,
     /// `max_connections`; 0 rejects every client, as in nats-server.
     pub max_connections: u32,
     /// `max_subscriptions` of one connection.
@@ -253,6 +256,7 @@ impl Default for Options {
             proxy_protocol: false,
             logtime: true,
             logtime_utc: false,
+            log_format: LogFormat::Text,
             max_connections: 65_536,
             max_subscriptions: None,
             max_sub_tokens: None,

@@ -50,6 +50,8 @@ pub enum ChangedOption {
     Logtime,
     /// `logtime_utc`
     LogtimeUtc,
+    /// `log_format`
+    LogFormat,
     /// `max_connections`
     MaxConnections,
     /// `authorization.users`
@@ -220,6 +222,7 @@ impl Changes {
         require_unchanged("ProxyProtocol", old.proxy_protocol, new.proxy_protocol)?;
         self.record(O::Logtime, "logtime", old.logtime, new.logtime);
         self.record(O::LogtimeUtc, "logtime_utc", old.logtime_utc, new.logtime_utc);
+        self.record(O::LogFormat, "log_format", old.log_format, new.log_format);
         Ok(())
     }
 

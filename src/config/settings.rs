@@ -13,6 +13,7 @@ use super::gateway::GatewaySettings;
 use super::io::Io;
 use super::jetstream::JetStreamSettings;
 use super::leafnodes::LeafnodeSettings;
+use super::log_format::LogFormat;
 use super::mqtt::MqttSettings;
 use super::operator::OperatorSettings;
 use super::options::{
@@ -42,6 +43,7 @@ pub(super) struct Settings {
     pub(super) proxy_protocol: Option<bool>,
     pub(super) logtime: Option<bool>,
     pub(super) logtime_utc: Option<bool>,
+    pub(super) log_format: Option<LogFormat>,
     pub(super) max_connections: Option<i64>,
     pub(super) max_subscriptions: Option<i64>,
     pub(super) max_sub_tokens: Option<u8>,
@@ -226,6 +228,7 @@ impl Settings {
         set(&mut options.trace_headers, self.trace_headers);
         set(&mut options.logtime, self.logtime);
         set(&mut options.logtime_utc, self.logtime_utc);
+        options.log_format = self.log_format.unwrap_or_default();
         options.log_file = non_empty(self.log_file.as_ref());
         options.log_size_limit = positive(self.log_size_limit);
         options.log_max_num = positive(self.log_max_num);

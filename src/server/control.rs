@@ -30,6 +30,7 @@ use crate::transport::tls::TlsAcceptor;
 use super::Shared;
 use super::account_store::{self, AccountStore};
 use super::callout::Callouts;
+use super::certificate_watch::CertificateWatch;
 use super::cluster::{self, ClusterInfo, Outcome};
 use super::derived::{self, DerivedOptions, Identity};
 use super::gateways::Gateways;
@@ -228,7 +229,9 @@ impl Control {
         tracing::info!("Server is ready");
         self.hubs.dial(self);
         self.dial_gateways();
+        let mut certificates = CertificateWatch::new();
         loop {
+            let has_tls_files = self.derived().tls.fingerprint.is_some();
             let outdated_at = self.options().operator.as_ref().and_then(|it| it.outdated_at);
             let next = tokio::select! {
                 Some(signal) = channels.signals.recv() => self.on_signal(signal, logging, &done),
@@ -241,6 +244,7 @@ impl Control {
                     self.resolve_accounts();
                     Next::Wait
                 }
+                () = certificates.due(), if has_tls_files => self.poll_certificates(&mut certificates),
                 Some(()) = lame_duck_done.recv() => Next::End,
                 else => Next::End,
             };
@@ -480,6 +484,19 @@ impl Control {
             derived::account_names(&self.options());
         self.broadcast_options(true, false);
         self.step_events(Some(events::Event::Accounts(accounts)));
+    }
+
+    /// Switches new connections to certificates whose files have changed.
+    fn poll_certificates(&self, watch: &mut CertificateWatch) -> Next {
+        let renewed = watch.poll(&self.options(), &self.derived().tls);
+        if let Some(tls) = renewed {
+            self.derived.borrow_mut().tls = tls;
+            let loaded_at = self.details.borrow().config_load_time;
+            self.refresh_details(loaded_at);
+            self.broadcast_options(false, false);
+            tracing::info!("Reloaded TLS certificates, because their files changed");
+        }
+        Next::Wait
     }
 
     /// Reloads the configuration.

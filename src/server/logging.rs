@@ -1,4 +1,4 @@
-//! Asynchronous logging in nats-server's format.
+//! Asynchronous logging in nats-server's format or as JSON.
 //!
 //! Threads log with the `tracing` macros, and lines go through a bounded channel to a writer
 //! thread. If the channel is full, the line is dropped and counted, so logging never blocks on I/O.
@@ -26,6 +26,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
 
 use crate::base::files;
+use crate::config::LogFormat;
 
 /// The target that makes an error a fatal one: `error!(target: FATAL, "…")`.
 pub const FATAL: &str = "fatal";
@@ -35,6 +36,8 @@ pub const FATAL: &str = "fatal";
 pub struct LogOptions {
     /// The file; standard error without one.
     pub file: Option<PathBuf>,
+    /// The format of lines.
+    pub format: LogFormat,
     /// Whether lines begin with the time.
     pub time: bool,
     /// Whether that is UTC instead of local time.
@@ -53,6 +56,7 @@ impl Default for LogOptions {
     fn default() -> Self {
         Self {
             file: None,
+            format: LogFormat::Text,
             time: true,
             utc: false,
             debug: false,
@@ -181,13 +185,13 @@ enum Message {
 #[derive(Debug)]
 struct Line {
     at: Timestamp,
-    label: &'static str,
+    severity: Severity,
     text: String,
 }
 
 impl Line {
-    fn new(label: &'static str, text: String) -> Self {
-        Self { at: Timestamp::now(), label, text }
+    fn new(severity: Severity, text: String) -> Self {
+        Self { at: Timestamp::now(), severity, text }
     }
 }
 
@@ -220,7 +224,7 @@ impl<S: Subscriber> Layer<S> for LogLayer {
     fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
         let mut text = Text { out: String::new() };
         event.record(&mut text);
-        let line = Line::new(label(event.metadata()), text.out);
+        let line = Line::new(Severity::of(event.metadata()), text.out);
         if self.sender.try_send(Message::Line(line)).is_err() {
             self.levels.dropped.fetch_add(1, Ordering::Relaxed);
         }
@@ -232,15 +236,61 @@ fn is_ours(target: &str) -> bool {
     matches!(target.split("::").next(), Some("ringmesh" | "ring" | FATAL))
 }
 
-fn label(metadata: &Metadata<'_>) -> &'static str {
-    match *metadata.level() {
-        Level::ERROR if metadata.target() == FATAL => "FTL",
-        Level::ERROR => "ERR",
-        Level::WARN => "WRN",
-        Level::INFO => "INF",
-        Level::DEBUG => "DBG",
-        Level::TRACE => "TRC",
+#[derive(Clone, Copy, Debug)]
+enum Severity {
+    Fatal,
+    Error,
+    Warn,
+    Info,
+    Debug,
+    Trace,
+}
+
+impl Severity {
+    fn of(metadata: &Metadata<'_>) -> Self {
+        match *metadata.level() {
+            Level::ERROR if metadata.target() == FATAL => Self::Fatal,
+            Level::ERROR => Self::Error,
+            Level::WARN => Self::Warn,
+            Level::INFO => Self::Info,
+            Level::DEBUG => Self::Debug,
+            Level::TRACE => Self::Trace,
+        }
     }
+
+    /// nats-server's label.
+    const fn label(self) -> &'static str {
+        match self {
+            Self::Fatal => "FTL",
+            Self::Error => "ERR",
+            Self::Warn => "WRN",
+            Self::Info => "INF",
+            Self::Debug => "DBG",
+            Self::Trace => "TRC",
+        }
+    }
+
+    /// The name that log collectors recognise.
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Fatal => "fatal",
+            Self::Error => "error",
+            Self::Warn => "warn",
+            Self::Info => "info",
+            Self::Debug => "debug",
+            Self::Trace => "trace",
+        }
+    }
+}
+
+/// A line in [`LogFormat::Json`].
+#[derive(serde::Serialize)]
+struct JsonLine<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    time: Option<String>,
+    level: &'static str,
+    pid: u32,
+    msg: &'a str,
 }
 
 /// The message of an event, then its fields as ` name=value`; bounded, and without line breaks.
@@ -339,24 +389,45 @@ impl Writer {
         }
     }
 
-    fn log(&mut self, label: &'static str, text: String) {
-        self.append(&Line::new(label, text));
+    fn log(&mut self, severity: Severity, text: String) {
+        self.append(&Line::new(severity, text));
     }
 
     fn append(&mut self, line: &Line) {
+        match self.options.format {
+            LogFormat::Text => self.append_text(line),
+            LogFormat::Json => self.append_json(line),
+        }
+    }
+
+    fn append_json(&mut self, line: &Line) {
+        let time = self.options.time.then(|| {
+            line.at.to_zoned(self.zone.clone()).strftime("%Y-%m-%dT%H:%M:%S%.6f%:z").to_string()
+        });
+        let (level, pid) = (line.severity.name(), std::process::id());
+        // Writing into memory cannot fail.
+        let _ =
+            serde_json::to_writer(&mut self.batch, &JsonLine { time, level, pid, msg: &line.text });
+        self.batch.push(b'\n');
+    }
+
+    fn append_text(&mut self, line: &Line) {
         // Writing into memory cannot fail.
         let _ = write!(self.batch, "[{}] ", std::process::id());
         if self.options.time {
             let at = line.at.to_zoned(self.zone.clone());
             let _ = write!(self.batch, "{} ", at.strftime("%Y/%m/%d %H:%M:%S%.6f"));
         }
-        let _ = writeln!(self.batch, "[{}] {}", line.label, line.text);
+        let _ = writeln!(self.batch, "[{}] {}", line.severity.label(), line.text);
     }
 
     fn log_dropped(&mut self) {
         let dropped = self.levels.dropped.swap(0, Ordering::Relaxed);
         if dropped > 0 {
-            self.log("WRN", format!("log lines dropped, the log is too slow count={dropped}"));
+            self.log(
+                Severity::Warn,
+                format!("log lines dropped, the log is too slow count={dropped}"),
+            );
         }
     }
 
@@ -370,14 +441,16 @@ impl Writer {
     fn reopen(&mut self) {
         self.write_out();
         let Some(path) = self.options.file.clone() else {
-            return self.log("INF", "File log re-open ignored, not a file logger".into());
+            return self.log(Severity::Info, "File log re-open ignored, not a file logger".into());
         };
         match Output::open(Some(&path)) {
             Ok(output) => {
                 self.output = output;
-                self.log("INF", "File log re-opened".into());
+                self.log(Severity::Info, "File log re-opened".into());
             }
-            Err(error) => self.log("ERR", format!("Unable to re-open the log file: {error}")),
+            Err(error) => {
+                self.log(Severity::Error, format!("Unable to re-open the log file: {error}"))
+            }
         }
     }
 
@@ -387,7 +460,7 @@ impl Writer {
             match Output::open(options.file.as_deref()) {
                 Ok(output) => self.output = output,
                 Err(error) => {
-                    self.log("ERR", format!("Unable to open the log file: {error}"));
+                    self.log(Severity::Error, format!("Unable to open the log file: {error}"));
                     options.file = self.options.file.take();
                 }
             }
@@ -405,12 +478,18 @@ impl Writer {
         }
         match self.rotate(&path) {
             Ok(backup) => {
-                self.log("INF", format!("Rotated log, backup saved as \"{}\"", backup.display()));
+                self.log(
+                    Severity::Info,
+                    format!("Rotated log, backup saved as \"{}\"", backup.display()),
+                );
                 self.purge(&path);
             }
             Err(error) => {
                 self.output.postpone();
-                self.log("ERR", format!("Unable to rotate the log, trying later: {error}"));
+                self.log(
+                    Severity::Error,
+                    format!("Unable to rotate the log, trying later: {error}"),
+                );
             }
         }
         self.write_out();
@@ -438,9 +517,12 @@ impl Writer {
         for backup in backups.into_iter().take(surplus) {
             let name = backup.file_name().unwrap_or_default().to_string_lossy().into_owned();
             match fs::remove_file(&backup) {
-                Ok(()) => self.log("INF", format!("Purged log file \"{name}\"")),
+                Ok(()) => self.log(Severity::Info, format!("Purged log file \"{name}\"")),
                 Err(error) => {
-                    self.log("ERR", format!("Unable to purge log file \"{name}\": {error}"));
+                    self.log(
+                        Severity::Error,
+                        format!("Unable to purge log file \"{name}\": {error}"),
+                    );
                 }
             }
         }
@@ -621,6 +703,17 @@ mod tests {
         assert_eq!(lines[0], "[INF] c\\r\\nd name=a\\nb\\u{1b}[31m");
         assert_eq!(lines[1].len(), LINE_BYTES_MAX + "[INF] ".len());
         assert_eq!(lines.len(), 2);
+    }
+
+    #[test]
+    fn json_lines_have_time_level_and_an_escaped_message() {
+        let options = LogOptions { format: LogFormat::Json, ..LogOptions::default() };
+        let lines = logged(&options, |_| warn!(cid = 1, "{}", "\",\"level\":\"x\n"));
+        let [line] = &lines[..] else { panic!("{lines:?}") };
+        let line: serde_json::Value = serde_json::from_str(line).unwrap();
+        assert_eq!(line["level"], "warn");
+        assert_eq!(line["msg"], "\",\"level\":\"x\\n cid=1");
+        line["time"].as_str().unwrap().parse::<Timestamp>().unwrap();
     }
 
     #[test]

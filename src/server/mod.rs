@@ -6,6 +6,7 @@
 mod account_store;
 mod authenticators;
 mod callout;
+mod certificate_watch;
 mod cluster;
 mod control;
 mod derived;
@@ -248,6 +249,7 @@ fn files_of(
 fn log_options(options: &Options) -> LogOptions {
     LogOptions {
         file: options.log_file.as_ref().map(Into::into),
+        format: options.log_format,
         time: options.logtime,
         utc: options.logtime_utc,
         debug: options.debug,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::certificate_watch::Fingerprint;
 use crate::config::{HandshakeFirst, LeafRemote, Options, TlsOptions, TlsVersion};
 use crate::conn::ClientTls;
 use crate::conn::peer::OutboundTls;
@@ -28,6 +29,8 @@ pub(super) struct Certificates {
     pub(super) hubs: Vec<OutboundTls>,
     /// HTTPS monitoring, which requests no client certificate.
     pub(super) monitor: Option<TlsAcceptor>,
+    /// The files that were read; `None` if there are none.
+    pub(super) fingerprint: Option<Fingerprint>,
 }
 
 impl Certificates {
@@ -40,6 +43,8 @@ impl Certificates {
         let mqtt = options.mqtt.as_ref().and_then(|mqtt| mqtt.tls.as_ref());
         let leafnodes = options.leafnodes.as_ref().and_then(|leafnodes| leafnodes.tls.as_ref());
         Ok(Self {
+            // First, so that a change during the reads below causes another reload.
+            fingerprint: Fingerprint::read(options),
             routes: routes(options)?,
             clients: clients(options.tls.as_ref(), options.allow_non_tls)?,
             websockets: clients(websocket, false)?,

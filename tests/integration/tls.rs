@@ -4,6 +4,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::TcpStream;
+use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -262,6 +263,41 @@ fn reload_rotates_certificates(kind: Kind) {
     broker.signal("HUP");
     broker.await_log("Failed to reload server configuration");
     connect_tls(&broker, &ca.client(None), "").unwrap();
+}
+
+/// The files are symlinks through `..data`, which is swapped, as in a Kubernetes secret volume.
+#[test]
+fn certificates_are_reloaded_when_their_files_change() {
+    let ca = Authority::new();
+    let publish = |version: &str, files: [&str; 2]| {
+        std::fs::create_dir(ca.path(version)).unwrap();
+        for (from, to) in files.into_iter().zip(["tls.crt", "tls.key"]) {
+            std::fs::copy(ca.path(from), ca.path(version).join(to)).unwrap();
+        }
+        symlink(version, ca.path("..new")).unwrap();
+        std::fs::rename(ca.path("..new"), ca.path("..data")).unwrap();
+    };
+    publish("..1", ["server.pem", "server.key"]);
+    let [cert, key] = ["tls.crt", "tls.key"].map(|name| {
+        symlink(format!("..data/{name}"), ca.path(name)).unwrap();
+        ca.path(name).display().to_string()
+    });
+    let config = format!("tls {{ cert_file: {cert:?}, key_file: {key:?}, timeout: 30 }}");
+    let broker = Broker::new(&config);
+    let connect = || connect_tls(&broker, &ca.client(None), "").unwrap();
+    let shown = |stream: &TlsStream| stream.conn.peer_certificates().unwrap()[0].clone();
+    let mut before = connect();
+
+    let renewed = ca.sign("renewed", vec![SanType::IpAddress([127, 0, 0, 1].into())]);
+    publish("..2", ["renewed.pem", "server.key"]);
+    broker.await_log("[ERR] Failed to reload TLS certificates, keeping the old ones");
+    assert_eq!(shown(&connect()), shown(&before));
+
+    publish("..3", ["renewed.pem", "renewed.key"]);
+    broker.await_log("Reloaded TLS certificates");
+    support::eventually("the renewed certificate is served", || shown(&connect()) == renewed);
+    before.write_all(b"PING\r\n").unwrap();
+    while line(&mut before).unwrap() != "PONG\r\n" {}
 }
 
 fn monitoring_reports_tls_details(kind: Kind) {

@@ -8,6 +8,7 @@ use clap::{Args, Parser, ValueHint};
 use clap_complete::Shell;
 
 use crate::config::io::Io;
+use crate::config::log_format::LogFormat;
 use crate::config::options::{BusyPoll, Shards};
 
 const SERVER: &str = "Server";
@@ -113,6 +114,9 @@ pub struct Flags {
     #[arg(short, long, value_name = "FILE", value_hint = ValueHint::FilePath)]
     #[arg(help_heading = LOGGING)]
     pub(super) log: Option<String>,
+    /// Format of log lines: text (default) or json
+    #[arg(long, value_name = "FORMAT", value_parser = LogFormat::parse, help_heading = LOGGING)]
+    pub(super) log_format: Option<LogFormat>,
     /// Begin log lines with the time (default: true)
     #[arg(short = 'T', long, help_heading = LOGGING)]
     pub(super) logtime: Option<bool>,

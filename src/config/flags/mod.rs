@@ -46,6 +46,7 @@ impl Flags {
         over(&mut settings.trace_verbose, &self.trace_verbose);
         over(&mut settings.logtime, &self.logtime);
         over(&mut settings.logtime_utc, &self.logtime_utc);
+        over(&mut settings.log_format, &self.log_format);
         over(&mut settings.user, &self.user);
         over(&mut settings.password, &self.pass);
         over(&mut settings.token, &self.auth);

@@ -18,6 +18,7 @@ const PAIRS: &[(&str, &str)] = &[
     ("--log l", "log_file: l"),
     ("--logtime=false", "logtime: off"),
     ("--logtime_utc", "logtime_utc: on"),
+    ("--log_format json", "log_format: json"),
     ("--debug", "debug: on"),
     ("--trace", "trace: on"),
     ("-VV", "trace_verbose: on"),

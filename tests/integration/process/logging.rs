@@ -376,3 +376,15 @@ fn verbose_trace_includes_system_messages() {
         assert_eq!(system_trace(kind, "-V"), BTreeSet::new(), "{kind}");
     }
 }
+
+#[test]
+fn a_reload_switches_the_log_to_json() {
+    let broker = Broker::new("");
+    broker.write_config("log_format: json");
+    broker.signal("HUP");
+    broker.await_log(r#""msg":"Reloaded server configuration"#);
+    let log = broker.log();
+    let line = log.lines().find(|line| line.contains("Reloaded server configuration")).unwrap();
+    let line: serde_json::Value = serde_json::from_str(line).unwrap();
+    assert_eq!((&line["level"], &line["pid"]), (&"info".into(), &broker.pid().into()));
+}
