@@ -34,6 +34,19 @@ impl Fields<'_> {
         self.0.extend_from_slice(bytes);
         self
     }
+
+    /// Appends a byte string that `write` encodes in place. Its length always has four bytes.
+    ///
+    /// # Panics
+    /// If `write` appends 4 GiB or more.
+    pub fn bytes_with(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> &mut Self {
+        self.0.extend_from_slice(&[FOUR_BYTES, 0, 0, 0, 0]);
+        let start = self.0.len();
+        write(self.0);
+        let length = u32::try_from(self.0.len() - start).expect("a field is below 4 GiB");
+        self.0[start - 4..start].copy_from_slice(&length.to_le_bytes());
+        self
+    }
 }
 
 /// Decodes fields from a buffer.

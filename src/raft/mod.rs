@@ -92,12 +92,19 @@ pub struct PersistentState {
 }
 
 /// A message to another member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub struct Outgoing {
     /// The recipient's id.
     pub to: u64,
-    /// The encoded message.
-    pub body: Vec<u8>,
+    /// Its entries share their data with the log and with the messages to other members.
+    message: raft::eraftpb::Message,
+}
+
+impl Outgoing {
+    /// Appends the bytes that the recipient passes to [`Member::step`].
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        wire::encode_into(&self.message, out);
+    }
 }
 
 /// A batch of state to persist and messages to send.
@@ -294,10 +301,10 @@ impl Member {
         }
         work.entries = entries.into_iter().map(from_raft).collect();
         for message in ready.take_messages() {
-            self.encode_into(&message, &mut work.messages);
+            self.enqueue(message, &mut work.messages);
         }
         for message in ready.take_persisted_messages() {
-            self.encode_into(&message, &mut work.persisted_messages);
+            self.enqueue(message, &mut work.persisted_messages);
         }
         let committed = ready.take_committed_entries();
         self.node.advance_append_async(ready);
@@ -316,13 +323,15 @@ impl Member {
         Some(work)
     }
 
-    fn encode_into(&mut self, message: &raft::eraftpb::Message, to: &mut Vec<Outgoing>) {
+    fn enqueue(&mut self, message: raft::eraftpb::Message, to: &mut Vec<Outgoing>) {
         if message.get_msg_type() == MessageType::MsgSnapshot {
             // The data was transferred out of band. If this message is lost, the next heartbeat
             // triggers another.
             self.node.report_snapshot(message.to, SnapshotStatus::Finish);
         }
-        to.extend(wire::encode(message).map(|body| Outgoing { to: message.to, body }));
+        if wire::is_remote(&message) {
+            to.push(Outgoing { to: message.to, message });
+        }
     }
 
     fn apply_change(&mut self, entry: &Entry) {

@@ -78,7 +78,8 @@ impl Cluster {
 
     /// Delivers messages, dropping `loss` percent and all to or from the partitioned member `cut`.
     fn deliver(&mut self, loss: u32, cut: u64) {
-        for Outgoing { to, body } in std::mem::take(&mut self.messages) {
+        for Outgoing { to, message } in std::mem::take(&mut self.messages) {
+            let body = wire::encode(&message).unwrap();
             let from = wire::decode(&body).unwrap().from;
             let is_lost = self.rng.u32(..100) < loss || to == cut || from == cut;
             let server = self.servers.get_mut(&to).filter(|_| !is_lost);

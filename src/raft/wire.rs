@@ -22,12 +22,18 @@ const KINDS: [MessageType; 11] = [
     MessageType::MsgRequestPreVoteResponse,
 ];
 
-/// Encodes a message; `None` for a local message type.
-pub(super) fn encode(message: &Message) -> Option<Vec<u8>> {
-    let kind = KINDS.iter().position(|kind| *kind == message.get_msg_type())?;
+/// Whether a message's type is one that members exchange, and not a local one.
+pub(super) fn is_remote(message: &Message) -> bool {
+    KINDS.contains(&message.get_msg_type())
+}
+
+/// Appends a [remote](is_remote) message, and leaves spare capacity for a short trailer.
+pub(super) fn encode_into(message: &Message, out: &mut Vec<u8>) {
+    let kind = KINDS.iter().position(|kind| *kind == message.get_msg_type());
+    let kind = kind.expect("local messages are never sent");
     let bytes: usize = message.get_entries().iter().map(|it| 64 + it.data.len()).sum();
-    let mut out = Vec::with_capacity(bytes + 160);
-    let mut fields = Fields(&mut out);
+    out.reserve(bytes + 160);
+    let mut fields = Fields(out);
     fields.number(kind as u64).number(message.to).number(message.from).number(message.term);
     fields.number(message.log_term).number(message.index);
     fields.number(message.commit).number(message.commit_term);
@@ -41,7 +47,6 @@ pub(super) fn encode(message: &Message) -> Option<Vec<u8>> {
         fields.number((entry.get_entry_type() != EntryType::EntryNormal).into());
         fields.number(entry.term).number(entry.index).bytes(&entry.context).bytes(&entry.data);
     }
-    Some(out)
 }
 
 /// Decodes a message.
@@ -94,6 +99,13 @@ pub(super) fn members(fields: &mut Fields<'_>, members: &ConfState) {
 
 fn read_members(fields: &mut Reader<'_>) -> Result<ConfState, String> {
     Ok(ConfState::from((fields.numbers()?, fields.numbers()?)))
+}
+
+#[cfg(test)]
+pub(super) fn encode(message: &Message) -> Option<Vec<u8>> {
+    let mut out = is_remote(message).then(Vec::new)?;
+    encode_into(message, &mut out);
+    Some(out)
 }
 
 #[cfg(test)]

@@ -252,8 +252,9 @@ impl Group {
     }
 
     fn post(&self, core: &Core, bus: &mut dyn MessageBus, messages: Vec<raft::Outgoing>) {
-        for letter in messages {
-            self.send(core, bus, &protocol::subject(letter.to), PeerMessage::Log(&letter.body));
+        for message in messages {
+            let body = Envelope::encode_log(self.number, self.id, |out| message.encode(out));
+            core.replicate(bus, protocol::subject(message.to).as_bytes(), &body);
         }
     }
 

@@ -109,6 +109,15 @@ impl<'a> Envelope<'a> {
         out
     }
 
+    /// Like [`encode`](Self::encode) for a [`PeerMessage::Log`], which `write` encodes in place, so
+    /// that its entries are copied only once.
+    pub(super) fn encode_log(group: u64, from: u64, write: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
+        let mut out = Vec::new();
+        Fields(&mut out).number(group).number(from).number(0).bytes_with(write);
+        out.extend_from_slice(b"\r\n");
+        out
+    }
+
     pub(super) fn decode(body: &'a [u8]) -> Result<Self, String> {
         let mut fields = Reader(body);
         let (group, from) = (fields.number()?, fields.number()?);
@@ -143,6 +152,16 @@ impl<'a> Envelope<'a> {
 mod tests {
     use super::*;
     use crate::raft::Peer;
+
+    #[test]
+    fn a_raft_message_is_encoded_in_place() {
+        for length in [0, 1, 251, 70_000] {
+            let message = vec![7; length];
+            let body = Envelope::encode_log(8, 3, |out| out.extend_from_slice(&message));
+            let expected = Envelope { group: 8, from: 3, text: PeerMessage::Log(&message) };
+            assert_eq!(Envelope::decode(&body), Ok(expected), "{length}");
+        }
+    }
 
     #[test]
     fn messages_round_trip_and_truncation_is_detected() {
