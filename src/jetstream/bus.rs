@@ -61,8 +61,15 @@ pub trait MessageBus {
     fn discard_queued(&mut self, _account: AccountId, _id: u32) {}
     /// Whether `subject` has a subscriber or, if `queue` is given, a member of that queue group.
     fn has_interest(&mut self, account: AccountId, subject: &[u8], queue: Option<&[u8]>) -> bool;
-    /// Whether `subject` has a literal subscription. Wildcard matches do not count.
-    fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool;
+    /// Whether a subscription has exactly this subject and queue group.
+    fn has_literal_interest(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool;
+    /// Visits the account and subject of each subscription that was added since the last call.
+    fn take_new_interest(&mut self, _visit: &mut dyn FnMut(AccountId, &[u8])) {}
     /// A counter that changes whenever the account's subscriptions do.
     fn generation(&self, account: AccountId) -> u64;
     /// Whether an account's backlog fills a route, so that further messages would only use memory.

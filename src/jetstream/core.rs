@@ -9,6 +9,7 @@ use ring::Time;
 use slab::Slab;
 
 use super::bus::{Destination, MessageBus, PublishOutcome, publish};
+use super::consumer::push::Unbound;
 use super::json::{self, Stamp};
 use super::limits::Ledger;
 use super::options::JetStreamOptions;
@@ -23,7 +24,7 @@ use crate::base::ids::AccountId;
 use crate::base::report::Step;
 use crate::base::timer::Wheel;
 use crate::proto::encode::single_line;
-use crate::storage::{Journal, Position, RecordKind};
+use crate::storage::{AppendError, Journal, Position, RecordKind};
 
 /// The owner of a timer. The id detects reuse of a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +58,9 @@ pub(crate) struct Core {
     /// Stream and consumer slots that may have messages to deliver, without duplicates.
     pub(crate) ready: Vec<(u32, u32)>,
     /// Push consumers whose deliver subject has no interest.
-    pub(crate) unbound: Vec<(u32, u32)>,
+    pub(crate) unbound: Unbound,
+    /// Streams with unfinished tasks or a backlog, in round-robin order.
+    pub(crate) busy: VecDeque<u32>,
     /// All accounts, with their imports and exports.
     pub(crate) accounts: Arc<Accounts>,
     /// Cluster membership, as reported to clients.
@@ -138,7 +141,8 @@ impl Core {
             timers: Wheel::new(now),
             expired: VecDeque::new(),
             ready: Vec::new(),
-            unbound: Vec::new(),
+            unbound: Unbound::default(),
+            busy: VecDeque::new(),
             accounts: Arc::default(),
             view: View::default(),
             ledger,
@@ -222,6 +226,12 @@ impl Core {
         }
     }
 
+    /// Starts or ends a sequence of records that a crash cannot separate. Returns the previous
+    /// setting, for the caller to restore.
+    pub(crate) fn set_atomic(&mut self, is_atomic: bool) -> bool {
+        self.journal.as_mut().is_some_and(|journal| journal.set_atomic(is_atomic))
+    }
+
     /// Marks the record at `at` as obsolete. Position 0 is ignored.
     pub(crate) fn mark_obsolete(&mut self, at: Position) {
         if let Some(journal) = self.journal.as_mut().filter(|_| at > Position(0)) {
@@ -246,6 +256,20 @@ impl Core {
     /// Starts handling a message. Its responses wait for the records that it appends.
     pub(crate) fn begin_message(&mut self) {
         self.reply_barrier = self.journal.as_ref().map_or(Position(0), Journal::appended);
+    }
+
+    /// Makes the response to the current message wait for earlier records too, because it reveals
+    /// their effects. Reads still work if the disk is full or has failed, and may never sync.
+    pub(crate) fn await_all_writes(&mut self) {
+        if self.will_sync() {
+            self.reply_barrier = Position(0);
+        }
+    }
+
+    /// Whether appended records can be expected to become durable.
+    pub(crate) fn will_sync(&self) -> bool {
+        let accepts = self.journal.as_ref().map(|journal| journal.accepts(0));
+        matches!(accepts, Some(Ok(()) | Err(AppendError::Busy)))
     }
 
     /// Responds to the current message once its effects are durable.
@@ -286,6 +310,8 @@ impl Core {
                 return;
             }
         }
+        // A commit earlier in this turn must not let it overtake held responses.
+        self.release_replies(bus);
         publish(bus, to, None, header_len, body);
     }
 

@@ -9,7 +9,7 @@ use super::consumer::config::{
 use super::core::Core;
 use super::error::{ACCOUNT_MAX, ApiError, CONSUMERS_MAX, INSUFFICIENT, NO_TIER, NOT_ENABLED};
 use super::options::ConsumerLimits;
-use super::quotas::{Resource, metadata_size};
+use super::quotas::Resource;
 use super::stream::Stream;
 use super::stream::config::{Storage, StreamConfig};
 use crate::auth::account::{Accounts, StorageLimits, Tiers};
@@ -242,7 +242,7 @@ impl Stream {
         let total = self.consumers.len();
         if total >= limit {
             core.charge(total);
-            let ordinary = self.consumers.iter().filter(|(_, it)| !it.config.is_sourcing());
+            let ordinary = self.consumers.iter().filter(|it| !it.config.is_sourcing());
             let ceiling = of_account.unwrap_or_else(|| limit.max(CONSUMERS_DEFAULT_MAX));
             let is_rejected = if config.is_sourcing() {
                 creator == Principal::User
@@ -259,17 +259,15 @@ impl Stream {
         {
             return Err(ACCOUNT_MAX);
         }
-        let fits = core.quotas.allows(self.account, Resource::MetadataBytes, metadata_size(config));
+        let fits = core.quotas.allows(self.account, Resource::MetadataBytes, config.memory_size());
         if fits { Ok(()) } else { Err(ACCOUNT_MAX) }
     }
 
     /// Charges a stream that was rebuilt from records to its account, regardless of limits.
     pub(crate) fn charge_account(&mut self, core: &mut Core) {
         core.ledger.add(self.account, &self.config, self.messages.bytes);
-        let consumers = self
-            .consumers
-            .iter_mut()
-            .flat_map(|(_, it)| [&mut it.permit, &mut it.start_list_permit]);
+        let consumers =
+            self.consumers.iter_mut().flat_map(|it| [&mut it.permit, &mut it.start_list_permit]);
         let own = [&mut self.permit, &mut self.ids.permit, &mut self.source_tracker.permit];
         for permit in consumers.chain(own) {
             core.quotas.transfer(permit, self.account);

@@ -8,9 +8,11 @@
 //! `consumer::acks` handles acknowledgements. `store` persists state in the journal and `cluster`
 //! replicates it.
 //!
-//! `limits` and `quotas` bound what an account can allocate. The work per turn is bounded too.
+//! `limits` and `quotas` bound what an account can allocate. The work per turn is bounded too:
+//! long operations are `stream::tasks`, which `backlog` schedules.
 
 mod api;
+mod backlog;
 mod backup;
 mod bus;
 mod cluster;
@@ -27,14 +29,17 @@ mod quotas;
 mod report;
 mod store;
 mod stream;
+#[cfg(test)]
+mod tests;
 mod time;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use ring::{FileOutcome, Op, Time, Token};
 use slab::Slab;
 
+use self::backlog::Backlogs;
 use self::bus::{
     ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DOMAIN_ID, Destination, FLOW_ID, GROUP_ID, MIRROR_GETS,
     SNAPSHOTS, STREAMS, UPSTREAMS,
@@ -100,6 +105,7 @@ pub struct JetStream {
     /// Indexed by account id.
     accounts: Vec<Account>,
     jobs: Jobs,
+    backlogs: Backlogs,
     /// The segment compaction in progress.
     compaction: Option<Compaction>,
     due: Vec<Timer>,
@@ -111,8 +117,6 @@ pub struct JetStream {
     replay: Option<Replay>,
     /// The journal's location.
     home: Option<std::rc::Rc<StoreDir>>,
-    /// The interest generation when unbound push consumers were last checked.
-    generation: u64,
     /// When a follower next expires the message ids of idle streams.
     id_sweep_at: u64,
 }
@@ -124,13 +128,13 @@ impl JetStream {
             streams: Slab::new(),
             accounts: Vec::new(),
             jobs: Jobs::default(),
+            backlogs: Backlogs::default(),
             compaction: None,
             due: Vec::new(),
             is_serving: false,
             group: None,
             replay: None,
             home: None,
-            generation: 0,
             id_sweep_at: 0,
         }
     }
@@ -163,6 +167,8 @@ impl JetStream {
         self.attach_streams(bus);
         if self.is_serving {
             self.subscribe_accounts(bus);
+            // A reload can permit deliveries that an existing subscription was denied.
+            self.bind_push_consumers(self.core.unbound.all().collect(), bus);
             for ((id, old), (_, new)) in previous.iter().zip(accounts.iter()) {
                 if old.services == new.services && old.streams == new.streams {
                     continue;
@@ -265,7 +271,7 @@ impl JetStream {
     fn end_pulls(&mut self, bus: &mut dyn MessageBus, status: &str) {
         let Self { core, streams, .. } = self;
         for (_, stream) in streams {
-            for (_, consumer) in &mut stream.consumers {
+            for consumer in stream.consumers.iter_mut() {
                 while !consumer.waiting.is_empty() {
                     consumer.end_pull(core, bus, stream.account, 0, status);
                 }
@@ -319,7 +325,8 @@ impl JetStream {
     /// The earliest timer deadline.
     #[must_use]
     pub fn next_deadline(&self) -> Option<Time> {
-        let deadlines = [self.core.timers.next_deadline(), self.group_deadline()];
+        let backlogs = self.backlogs.next_deadline(self.core.now);
+        let deadlines = [self.core.timers.next_deadline(), self.group_deadline(), backlogs];
         deadlines.into_iter().flatten().min()
     }
 
@@ -336,11 +343,18 @@ impl JetStream {
             && !has_loaded
             && self.core.purged.is_empty()
             && self.jobs.is_idle()
+            && !self.has_runnable_backlog()
             && !is_compacting
     }
 
     /// Handles a message from one of JetStream's subscriptions. Its body ends with CR LF.
     pub fn handle(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
+        if let Some(message) = self.defer_message(message) {
+            self.handle_now(message, bus);
+        }
+    }
+
+    fn handle_now(&mut self, message: Delivered, bus: &mut dyn MessageBus) {
         let traced = message.traced;
         let (account, state_bytes) = (message.account, self.core.state_bytes);
         self.handle_one(message, bus);
@@ -360,16 +374,11 @@ impl JetStream {
         }
         self.core.begin_message();
         match message.subscription {
-            API_ID => {
-                if let Some(request) = self.jobs.defer_listing(&mut self.core.quotas, message) {
-                    self.on_request(&request, bus);
-                }
-            }
             DOMAIN_ID => self.on_domain_request(message, bus),
             DISCARDED_ID => {}
             ACK_ID => self.on_ack(&message, bus),
             FLOW_ID => self.on_flow_response(&message, bus),
-            CONSUMER_ID | DIRECT_ID => self.on_request(&message, bus),
+            API_ID | CONSUMER_ID | DIRECT_ID => self.on_request(&message, bus),
             UPSTREAMS.. => {
                 let number = message.subscription - UPSTREAMS;
                 let stream_slot = self.core.upstream_owners.get(number as usize).copied();
@@ -394,7 +403,9 @@ impl JetStream {
 
     /// Runs replication, timers, deliveries and compaction.
     pub fn end_turn(&mut self, bus: &mut dyn MessageBus) {
+        self.log_first_seqs();
         self.run_group(bus);
+        self.rebind_push_consumers(bus);
         if self.group.is_none() || self.is_serving {
             self.run_leader_turn(bus);
         } else {
@@ -425,7 +436,7 @@ impl JetStream {
         self.core.release_replies(bus);
         self.wake_readers(bus);
         self.expire(bus);
-        self.rebind_push_consumers(bus);
+        self.run_backlogs(bus);
         self.run_jobs(bus);
         // Consumers that become ready meanwhile, or exceed the budget, run in the next turn.
         let mut ready = std::mem::take(&mut self.core.ready).into_iter();
@@ -438,6 +449,12 @@ impl JetStream {
             }
         }
         self.core.ready.splice(..0, ready);
+        self.log_first_seqs();
+    }
+
+    /// Logs the first sequences that have advanced. This must precede the end of a Raft entry, so
+    /// that a message and the removals that it caused commit together.
+    fn log_first_seqs(&mut self) {
         for stream_slot in std::mem::take(&mut self.core.first_seq_dirty) {
             if let Some(stream) = self.streams.get_mut(stream_slot as usize) {
                 stream.log_new_first(&mut self.core);
@@ -454,27 +471,33 @@ impl JetStream {
             && let Some(due) = self.core.expired.pop_front()
         {
             self.core.charge(MESSAGE_VISITS);
-            let Self { core, streams, .. } = self;
-            match due {
-                Timer::Stream { stream, id } => {
-                    if let Some(stream) = streams.get_mut(stream as usize)
-                        && stream.id == id
-                    {
-                        stream.on_timer(core, bus);
-                    }
-                }
-                Timer::Upstream { stream, number } => {
-                    if let Some(stream) = streams.get_mut(stream as usize) {
-                        stream.on_upstream_timer(core, bus, number);
-                    }
-                }
-                Timer::Job(job) => self.jobs.on_timer(job),
-                Timer::Consumer { stream, consumer, id } => {
-                    self.on_consumer_timer(stream, consumer, id, bus);
-                }
+            if let Some(due) = self.defer_timer(due) {
+                self.on_timer(due, bus);
             }
         }
         self.core.visited.set(visited);
+    }
+
+    fn on_timer(&mut self, due: Timer, bus: &mut dyn MessageBus) {
+        let Self { core, streams, .. } = self;
+        match due {
+            Timer::Stream { stream, id } => {
+                if let Some(stream) = streams.get_mut(stream as usize)
+                    && stream.id == id
+                {
+                    stream.on_timer(core, bus);
+                }
+            }
+            Timer::Upstream { stream, number } => {
+                if let Some(stream) = streams.get_mut(stream as usize) {
+                    stream.on_upstream_timer(core, bus, number);
+                }
+            }
+            Timer::Job(job) => self.jobs.on_timer(job),
+            Timer::Consumer { stream, consumer, id } => {
+                self.on_consumer_timer(stream, consumer, id, bus);
+            }
+        }
     }
 
     fn on_consumer_timer(
@@ -487,8 +510,7 @@ impl JetStream {
         let Self { core, streams, .. } = self;
         let Some(stream) = streams.get_mut(stream_slot as usize) else { return };
         let parent = StreamRef { account: stream.account, name: &stream.config.name };
-        let Some(consumer) =
-            stream.consumers.get_mut(slot as usize).filter(|consumer| consumer.id == id)
+        let Some(consumer) = stream.consumers.get_mut(slot).filter(|consumer| consumer.id == id)
         else {
             return;
         };
@@ -501,31 +523,24 @@ impl JetStream {
 
     /// Resumes push consumers whose deliver subject has gained interest.
     fn rebind_push_consumers(&mut self, bus: &mut dyn MessageBus) {
-        if self.core.unbound.is_empty() {
-            return;
-        }
-        let subscribed = (0..self.accounts.len())
-            .filter(|index| !self.accounts[*index].subscriptions.is_empty());
-        let numbers = subscribed.filter_map(|index| u16::try_from(index).ok());
-        let generation = numbers.map(|number| bus.generation(AccountId(number))).sum();
-        if std::mem::replace(&mut self.generation, generation) == generation {
-            return;
-        }
-        let Self { core, streams, .. } = self;
-        let mut unbound = std::mem::take(&mut core.unbound);
-        unbound.retain(|(stream_slot, slot)| {
-            let Some(stream) = streams.get_mut(*stream_slot as usize) else { return false };
-            let Some(consumer) = stream.consumers.get_mut(*slot as usize) else { return false };
-            if consumer.push.as_ref().is_none_or(|push| push.is_bound) {
-                return false;
+        let (unbound, mut subjects) = (&self.core.unbound, BTreeSet::new());
+        bus.take_new_interest(&mut |account, subject| {
+            if unbound.on_subject(account, subject).next().is_some() {
+                subjects.insert((account, Box::<[u8]>::from(subject)));
             }
-            if !consumer.has_push_interest(bus, stream.account) {
-                return true;
-            }
-            consumer.bind(core, *stream_slot);
-            false
         });
-        core.unbound.append(&mut unbound);
+        let slots = subjects.iter().flat_map(|(account, it)| unbound.on_subject(*account, it));
+        let slots = slots.collect();
+        self.bind_push_consumers(slots, bus);
+    }
+
+    fn bind_push_consumers(&mut self, slots: Vec<(u32, u32)>, bus: &mut dyn MessageBus) {
+        self.core.charge(slots.len());
+        // Serving again binds all consumers.
+        for (stream_slot, slot) in slots.into_iter().filter(|_| self.is_serving) {
+            let stream = &mut self.streams[stream_slot as usize];
+            stream.consumers[slot].bind(&mut self.core, bus, stream.account, stream_slot);
+        }
     }
 
     fn on_ack(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
@@ -541,7 +556,7 @@ impl JetStream {
         let (Some(stream), Some(consumer)) = (tokens.next(), tokens.next()) else { return };
         let Some(stream_slot) = self.find(message.account, stream) else { return };
         let stream = &mut self.streams[stream_slot as usize];
-        if let Some(slot) = stream.names.get(consumer).copied() {
+        if let Some(slot) = stream.consumers.slot_of(consumer) {
             stream.on_flow_response(&mut self.core, bus, slot, message);
         }
     }
@@ -555,10 +570,12 @@ impl JetStream {
     fn remove_consumer(&mut self, stream_slot: u32, slot: u32, bus: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
-        let Some(mut consumer) = stream.consumers.try_remove(slot as usize) else { return };
-        stream.names.remove(&consumer.name);
-        stream.direct_consumers -= usize::from(consumer.config.direct);
+        let Some(mut consumer) = stream.consumers.remove(slot) else { return };
+        core.unbound.remove(stream.account, stream_slot, &consumer);
+        let was_atomic = core.set_atomic(true);
         consumer.log_deleted(core);
+        stream.release_matching(core, std::mem::take(&mut consumer.filters));
+        core.set_atomic(was_atomic);
         consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         for pull in consumer.waiting.drain(..) {
             core.send_status(
@@ -568,7 +585,6 @@ impl JetStream {
                 "",
             );
         }
-        stream.release_all(core);
         let name = &stream.config.name;
         let advisory = api::consumers::ConsumerAdvisory {
             stream: name,
@@ -591,10 +607,10 @@ impl JetStream {
             match reader {
                 Reader::Consumer(stream_slot, slot) => {
                     let stream = self.streams.get_mut(stream_slot as usize);
-                    let consumer = stream.and_then(|it| it.consumers.get_mut(slot as usize));
+                    let consumer = stream.and_then(|it| it.consumers.get_mut(slot));
                     if let Some(consumer) = consumer {
                         consumer.waits_for = Position(0);
-                        consumer.wake(&mut self.core, stream_slot, slot as usize);
+                        consumer.wake(&mut self.core, stream_slot);
                     }
                 }
                 Reader::Job(job) => self.jobs.wake(job),

@@ -11,7 +11,6 @@ use super::quotas::Resource;
 use super::{JetStream, json};
 use crate::base::ids::AccountId;
 use crate::routing::router::Delivered;
-use crate::storage::AppendError;
 
 impl Core {
     /// Charges an account for the state records appended since `state_bytes` was `before`. An empty
@@ -25,17 +24,21 @@ impl Core {
 
     /// See [`JetStream::is_blocked`].
     pub(crate) fn is_blocked(&self, account: AccountId) -> bool {
-        let Some(journal) = &self.journal else { return false };
+        self.is_write_blocked(account) || !self.quotas.allows(account, Resource::BacklogBytes, 1)
+    }
+
+    /// Whether an account must wait for its writes to be synced or committed.
+    pub(crate) fn is_write_blocked(&self, account: AccountId) -> bool {
         let is_exhausted = |resource| !self.quotas.allows(account, resource, 1);
         // A full or failed disk may never sync: clients need the error, and may delete streams.
-        let will_sync = || matches!(journal.accepts(0), Ok(()) | Err(AppendError::Busy));
         is_exhausted(Resource::HeldReplyBytes)
-            || (is_exhausted(Resource::UnsyncedBytes) && will_sync())
+            || (is_exhausted(Resource::UnsyncedBytes) && self.will_sync())
     }
 }
 
 impl JetStream {
-    /// Whether an account's messages should stay queued until earlier ones are synced or committed.
+    /// Whether an account's messages should stay queued until earlier ones are synced or committed,
+    /// or until its busy streams have caught up.
     #[must_use]
     pub fn is_blocked(&self, account: AccountId) -> bool {
         self.core.is_blocked(account)
@@ -122,7 +125,7 @@ mod tests {
         process.write_all(&sim);
         process.end_turn();
         assert!(process.jetstream.core.readers.has_ready() && !process.jetstream.is_idle());
-        (0..10).for_each(|_| process.end_turn());
+        (0..10).for_each(|_| _ = process.end_turn());
         assert!(!process.jetstream.core.readers.has_ready());
     }
 

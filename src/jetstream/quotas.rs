@@ -36,8 +36,8 @@ pub(crate) enum Resource {
     SourceProgressBytes,
     /// Waiting pull requests.
     PullBytes,
-    /// Deferred requests for subject listings.
-    ListingBytes,
+    /// Messages that wait for a busy stream.
+    BacklogBytes,
     /// Read requests that wait for the disk.
     ReadBytes,
     /// Deliveries to a mirror or source that overtook the response to its consumer request.
@@ -59,7 +59,7 @@ impl Resource {
             Self::AtomicBatches => 1000,
             Self::FastBatches => 50_000,
             Self::MessageIds => 8_000_000,
-            Self::ListingBytes => 1 << 20,
+            Self::BacklogBytes => 16 << 20,
             Self::ReadBytes | Self::UnsyncedBytes | Self::SourceProgressBytes => 16 << 20,
             Self::PullBytes | Self::EarlyDeliveryBytes | Self::HeldReplyBytes => 64 << 20,
             Self::StagedBytes | Self::BackupBytes => 128 << 20,

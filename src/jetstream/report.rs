@@ -57,7 +57,7 @@ impl JetStream {
         let Some(slot) = self.find(id, stream) else {
             return (!stream.is_empty()).then_some(MissingAsset::Stream);
         };
-        let exists = self.streams[slot as usize].names.contains_key(consumer.as_str());
+        let exists = self.streams[slot as usize].consumers.slot_of(consumer).is_some();
         (!consumer.is_empty() && !exists).then_some(MissingAsset::Consumer)
     }
 
@@ -104,7 +104,7 @@ impl JetStream {
             detail["config"] = json!(stream.config);
         }
         if request.consumers {
-            let consumers = stream.names.values().map(|slot| &stream.consumers[*slot as usize]);
+            let consumers = stream.consumers.by_name();
             let info = |consumer: &super::consumer::Consumer| {
                 let is_bound = consumer.push.as_ref().is_some_and(|push| push.is_bound);
                 json!(consumer.info(&self.core, &stream.config.name, is_bound))

@@ -51,7 +51,9 @@ impl Cache {
 
     /// Evicts durable blocks down to the capacity, recycling some buffers into `spare`.
     pub(super) fn trim(&mut self, durable: Position, spare: &mut Vec<Vec<u8>>) {
+        // One block always stays, or a very long one would be evicted before its reader runs.
         while self.bytes > BYTES_MAX
+            && self.order.len() > 1
             && let Some(after) = self.order.pop_front()
         {
             let Some(cached) = self.blocks.get_mut(&after) else { continue };
@@ -62,7 +64,7 @@ impl Cache {
                 }
             } else if let Some(Cached { bytes: Some(bytes), .. }) = self.blocks.remove(&after) {
                 self.bytes -= bytes.capacity();
-                if spare.len() < SPARE_MAX {
+                if spare.len() < SPARE_MAX && bytes.capacity() <= BYTES_MAX / 2 {
                     spare.push(bytes);
                 }
             }

@@ -64,6 +64,10 @@ const REGISTERED_BYTES_MIN: usize = 64 << 10;
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 /// The write buffer size above which messages are rejected.
 const BUFFERED_MAX: usize = 64 << 20;
+/// The longest record: a message of 64 MiB with its subject.
+const RECORD_BYTES_MAX: usize = 65 << 20;
+/// The same for 16 MiB if the journal is replicated, since a route must carry it in one message.
+const REPLICATED_BYTES_MAX: usize = 17 << 20;
 /// Consecutive write failures, each retried in a new segment, before the journal fails for good.
 const FAILURES_MAX: u32 = 3;
 
@@ -104,7 +108,7 @@ impl RecordKind {
 pub struct JournalOptions {
     /// A dedicated directory, created if it is missing.
     pub directory: PathBuf,
-    /// The segment size, a multiple of the page size. A record may take up to half of it.
+    /// The segment size, a multiple of the page size. A longer block extends its segment.
     pub segment_bytes: u64,
     /// The I/O mode. [`Access::Direct`] falls back to buffered I/O where it is unsupported.
     pub access: Access,
@@ -131,7 +135,7 @@ impl JournalOptions {
 pub enum AppendError {
     /// The disk is full. Reads and tombstones still work.
     Full,
-    /// The record exceeds half a segment.
+    /// The record exceeds the size limit.
     TooLong,
     /// The write buffer is full.
     Busy,
@@ -161,8 +165,8 @@ pub struct Journal {
     /// The write buffer: unsealed blocks, of which the last accepts appends.
     buffered: VecDeque<BufferedBlock>,
     buffered_bytes: usize,
-    /// Keeps the open block open beyond [`BLOCK_BYTES`].
-    is_atomic: bool,
+    /// While set, the records after this position stay in one block, even beyond [`BLOCK_BYTES`].
+    atomic_after: Option<Position>,
     in_flight: VecDeque<Block>,
     appended: Position,
     durable: Position,
@@ -287,7 +291,8 @@ impl Journal {
             self.fail(Errno::NO_SPACE);
         }
         let entry = self.group.as_ref().and_then(|group| group.entry);
-        let is_atomic = self.is_atomic || entry.is_some_and(|it| it < ENTRY_BYTES_MAX);
+        let is_atomic = self.atomic_after.is_some_and(|after| after.0 + 1 < at.0)
+            || entry.is_some_and(|it| it < ENTRY_BYTES_MAX);
         let is_full = |open: &BufferedBlock| open.bytes.len() >= BLOCK_BYTES && !is_atomic;
         let after = Position(at.0 - 1);
         if self.buffered.back().is_none_or(is_full) || self.discarded == Some(after) {
@@ -370,9 +375,11 @@ impl Journal {
     }
 
     /// While set, appends go to one block and are atomic across a crash. Together they must respect
-    /// the size limit of a single record.
-    pub const fn set_atomic(&mut self, is_atomic: bool) {
-        self.is_atomic = is_atomic;
+    /// the size limit of a single record. Returns the previous setting, so that calls can nest.
+    pub fn set_atomic(&mut self, is_atomic: bool) -> bool {
+        let before = self.atomic_after;
+        self.atomic_after = is_atomic.then(|| before.unwrap_or(self.appended));
+        before.is_some()
     }
 
     /// Switches to replicated mode with the given commit position, unless already in it.
@@ -458,7 +465,8 @@ impl Journal {
             return Err(AppendError::Failed(error));
         }
         let length = (body + RECORD_HEADER) as u64;
-        if length > self.segments.bytes / 2 {
+        let limit = if self.group.is_some() { REPLICATED_BYTES_MAX } else { RECORD_BYTES_MAX };
+        if body > limit {
             return Err(AppendError::TooLong);
         }
         // One segment is reserved for tombstones.
@@ -466,7 +474,8 @@ impl Journal {
         if self.segments.failed.is_some() && self.segments.free_bytes() < needed {
             return Err(AppendError::Full);
         }
-        if self.buffered_bytes + body > BUFFERED_MAX { Err(AppendError::Busy) } else { Ok(()) }
+        let is_busy = self.buffered_bytes + body.min(BUFFERED_MAX / 2) > BUFFERED_MAX;
+        if is_busy { Err(AppendError::Busy) } else { Ok(()) }
     }
 
     /// Marks a record as obsolete. A segment without live records is recycled.

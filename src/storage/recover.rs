@@ -102,7 +102,7 @@ pub fn recover(
         segments,
         buffered: VecDeque::new(),
         buffered_bytes: 0,
-        is_atomic: false,
+        atomic_after: None,
         in_flight: VecDeque::new(),
         appended: last,
         durable: last,

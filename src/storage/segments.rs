@@ -249,7 +249,7 @@ pub(super) struct Segments {
 impl Segments {
     /// Allocates `length` bytes for a block, rotating if needed. `None` if no segment is spare.
     pub(super) fn allocate(&mut self, length: u64, after: Position) -> Option<(File, u64)> {
-        if self.at + length > self.bytes {
+        if self.at > 0 && self.at + length > self.bytes {
             self.rotate(after)?;
         }
         let at = self.at;
@@ -257,6 +257,8 @@ impl Segments {
             self.current.begin(after);
         }
         self.at += length;
+        // A block that is longer than a segment extends an empty one.
+        self.current.is_bad |= self.at > self.bytes;
         Some((self.current.file.id(), at))
     }
 
@@ -372,7 +374,8 @@ impl Segments {
 
     /// The bytes that can be written without creating a segment.
     pub(super) fn free_bytes(&self) -> u64 {
-        self.bytes - self.at + self.bytes * self.ready.len().saturating_sub(RESERVED) as u64
+        self.bytes.saturating_sub(self.at)
+            + self.bytes * self.ready.len().saturating_sub(RESERVED) as u64
     }
 
     /// Deletes a spare segment to free disk space.

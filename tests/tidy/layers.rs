@@ -26,6 +26,7 @@ const LAYERS: &[&[&str]] = &[
     &["jetstream::stream::filters", "jetstream::stream::headers"],
     &["jetstream::stream::config", "jetstream::stream::features", "jetstream::consumer::config"],
     &["jetstream::stream::index"],
+    &["jetstream::stream::scan"],
     // One stream with its consumers and sources. It cannot name `JetStream` or an API request.
     &["jetstream::stream"],
     &["jetstream::backup::archive", "jetstream::backup::legacy_archive"],

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{Request, identity_block};
+use super::{ApiResult, Completion, Request, json_response};
 use crate::base::api::JsOp;
 use crate::jetstream::bus::{API_ID, Destination, MessageBus, publish};
 use crate::jetstream::consumer::Consumer;
@@ -12,6 +12,7 @@ use crate::jetstream::core::Core;
 use crate::jetstream::error::{API_LEVEL, ApiError};
 use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::headers::has_level;
+use crate::jetstream::stream::index::MessageIndex;
 use crate::jetstream::stream::{Stream, config};
 use crate::jetstream::{JetStream, json};
 use crate::proto::headers;
@@ -32,15 +33,15 @@ impl JetStream {
         bus: &mut dyn MessageBus,
     ) {
         let Ok((stream_slot, slot)) = self.consumer_of(request) else { return };
+        let Some(reply) = &request.message.reply else { return };
+        if op == JsOp::ConsumerReset {
+            let result = self.reset_consumer(request, stream_slot, slot, bus);
+            return self.finish_request(op, request, result, bus);
+        }
         let stream = &mut self.streams[stream_slot as usize];
         let request = request.message;
-        let Some(reply) = &request.reply else { return };
-        if op == JsOp::ConsumerReset {
-            stream.reset_consumer(&mut self.core, bus, slot, request, reply);
-            return;
-        }
         let (block, body) = request.body.split_at(request.header_len as usize);
-        let is_push = stream.consumers[slot as usize].config.is_push();
+        let is_push = stream.consumers[slot].config.is_push();
         let rejected = match (is_push, has_level(block, config::LEVEL)) {
             (true, _) => "409 Consumer is push based",
             (false, false) => "412 Required Api Level",
@@ -51,6 +52,29 @@ impl JetStream {
         self.core.send_status(bus, Destination::response(request.account, reply), rejected, "");
     }
 
+    fn reset_consumer(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        slot: u32,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let Self { core, streams, .. } = self;
+        let stream = &mut streams[stream_slot as usize];
+        let seq = stream.consumers[slot].check_reset(request.message, &stream.messages)?;
+        let block = &request.message.body[..request.message.header_len as usize];
+        if headers::value(block, b"Nats-Stream-Identity").is_some() {
+            request.identity.replace(stream.identity());
+        }
+        let consumer = &mut stream.consumers[slot];
+        let reset_seq = consumer.reset(seq);
+        consumer.log_state(core);
+        consumer.wake(core, stream_slot);
+        stream.recount(core, slot);
+        let completion = Completion::ConsumerReset(slot, reset_seq);
+        self.complete_after_tasks(request, stream_slot, completion, bus)
+    }
+
     /// Strips the domain prefix and dispatches the request.
     pub(crate) fn on_domain_request(&mut self, mut request: Delivered, bus: &mut dyn MessageBus) {
         let prefix = format!("$JS.{}.API.", self.core.options.domain);
@@ -59,7 +83,8 @@ impl JetStream {
             request.subject = rest.into();
             return self.republish(&request, bus);
         }
-        request.subscription = API_ID;
+        // The caller completes the trace.
+        (request.subscription, request.traced) = (API_ID, None);
         request.subject = [b"$JS.API.", rest].concat().into();
         self.handle(request, bus);
     }
@@ -83,7 +108,7 @@ impl Stream {
         reply: &[u8],
     ) {
         let account = self.account;
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         consumer.active_at = core.now;
         core.charge(body.len() / 16);
         let rejected = match PullRequest::parse(body) {
@@ -122,7 +147,7 @@ impl Stream {
                 consumer.waiting.push_back(pull);
                 if consumer.config.priority_policy == PriorityPolicy::Prioritized {
                     // A request with a higher priority may arrive in the same turn.
-                    consumer.wake(core, self.slot, slot as usize);
+                    consumer.wake(core, self.slot);
                 } else {
                     self.serve(slot, core, bus);
                 }
@@ -130,48 +155,20 @@ impl Stream {
         }
     }
 
-    fn reset_consumer(
-        &mut self,
-        core: &mut Core,
+    pub(super) fn reset_response(
+        &self,
+        core: &Core,
         bus: &mut dyn MessageBus,
         slot: u32,
-        request: &Delivered,
-        reply: &[u8],
-    ) {
+        reset_seq: u64,
+    ) -> ApiResult {
         #[derive(Serialize)]
         struct Reset<'a> {
-            r#type: &'a str,
             #[serde(flatten)]
             info: super::consumers::ConsumerInfo<'a>,
             reset_seq: u64,
         }
-        #[derive(Serialize)]
-        struct ResetError<'a> {
-            r#type: &'a str,
-            error: ApiError,
-            reset_seq: u64,
-        }
-        const KIND: &str = "io.nats.jetstream.api.v1.consumer_reset_response";
-        let block = &request.body[..request.header_len as usize];
-        let (mut text, mut header_len) = (Vec::new(), 0);
-        let target = self.consumers[slot as usize].check_reset(request);
-        match target {
-            Ok(seq) => {
-                if headers::value(block, b"Nats-Stream-Identity").is_some() {
-                    text = identity_block(&self.identity());
-                    header_len = u32::try_from(text.len()).unwrap_or(0);
-                }
-                let consumer = &mut self.consumers[slot as usize];
-                let reset_seq = consumer.reset(seq, &self.messages);
-                consumer.log_state(core);
-                consumer.wake(core, self.slot, slot as usize);
-                let info = self.consumer_info(core, bus, slot);
-                json::write(&mut text, &Reset { r#type: KIND, info, reset_seq });
-            }
-            Err(error) => json::write(&mut text, &ResetError { r#type: KIND, error, reset_seq: 0 }),
-        }
-        text.extend_from_slice(b"\r\n");
-        core.send_when_durable(bus, Destination::response(self.account, reply), header_len, &text);
+        json_response(&Reset { info: self.consumer_info(core, bus, slot), reset_seq })
     }
 }
 
@@ -251,7 +248,7 @@ impl Consumer {
     }
 
     /// Validates a reset request. Returns the target sequence, or 0 for the ack floor.
-    fn check_reset(&self, request: &Delivered) -> Result<u64, ApiError> {
+    fn check_reset(&self, request: &Delivered, messages: &MessageIndex) -> Result<u64, ApiError> {
         let rejected =
             |text: &str| Err(ApiError::new(400, 10204, format!("invalid reset: {text}")));
         let (block, body) = request.body.split_at(request.header_len as usize);
@@ -261,7 +258,11 @@ impl Consumer {
         let ResetRequest { seq } = json::read_optional(&body[..body.len() - 2])?;
         match self.config.deliver_policy {
             _ if seq == 0 => Ok(seq),
-            DeliverPolicy::All | DeliverPolicy::ByStartTime => Ok(seq),
+            DeliverPolicy::All => Ok(seq),
+            DeliverPolicy::ByStartTime => {
+                let start = messages.first_at(self.config.opt_start_time.unwrap_or_default().0);
+                if seq >= start { Ok(seq) } else { rejected("below start time") }
+            }
             DeliverPolicy::ByStartSequence if seq >= self.config.opt_start_seq => Ok(seq),
             DeliverPolicy::ByStartSequence => rejected("below start seq"),
             DeliverPolicy::Last | DeliverPolicy::New | DeliverPolicy::LastPerSubject => {

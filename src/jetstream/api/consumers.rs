@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::streams::{INFOS_PER_PAGE, NAMES_PER_PAGE};
-use super::{ApiResult, Page, PageRequest, Request, json_response, success};
+use super::{ApiResult, Completion, Page, PageRequest, Request, json_response};
 use crate::auth::permissions::Principal;
 use crate::jetstream::JetStream;
 use crate::jetstream::bus::{CONSUMER_ID, MessageBus, subscribe};
@@ -21,7 +21,7 @@ use crate::jetstream::error::{
     WORKQUEUE_UNFILTERED,
 };
 use crate::jetstream::json::{self, Stamp, is_default};
-use crate::jetstream::quotas::{Resource, metadata_size};
+use crate::jetstream::quotas::Resource;
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Retention, require_level};
 use crate::jetstream::stream::filters::OverlapIndex;
@@ -147,15 +147,6 @@ impl Consumer {
             priority_groups: self.config.priority_groups.iter().map(group).collect(),
         }
     }
-
-    /// Resumes a push consumer whose deliver subject has interest.
-    pub(crate) fn bind(&mut self, core: &mut Core, stream: u32) {
-        if let Some(push) = &mut self.push {
-            push.is_bound = true;
-            push.last_sent = core.now;
-        }
-        self.wake(core, stream, self.slot as usize);
-    }
 }
 
 /// Reconciles the names and the filter in the request subject with those in the body.
@@ -208,7 +199,7 @@ impl Stream {
         bus: &mut dyn MessageBus,
         slot: u32,
     ) -> ConsumerInfo<'a> {
-        let consumer = &self.consumers[slot as usize];
+        let consumer = &self.consumers[slot];
         let is_bound = consumer.has_push_interest(bus, self.account);
         let mut info = consumer.info(core, &self.config.name, is_bound);
         // Clients poll this count after unsubscribing, so exclude requests without interest.
@@ -232,7 +223,7 @@ impl Stream {
         }
         let filters = config.filters();
         let index = OverlapIndex::new(&filters);
-        let others = self.consumers.iter().map(|(_, it)| it);
+        let others = self.consumers.iter();
         let others = others.filter(|it| Some(it.slot) != own && !it.config.direct);
         for other in others.filter(|it| !it.config.is_sourcing()) {
             if filters.is_empty() {
@@ -251,16 +242,15 @@ impl Stream {
 
     /// The names and slots of all consumers except direct ones, which are hidden.
     fn visible_consumers(&self) -> impl Iterator<Item = (&str, u32)> {
-        self.messages.charge(self.names.len());
-        let names = self.names.iter().map(|(name, slot)| (&**name, *slot));
-        names.filter(|(_, slot)| !self.consumers[*slot as usize].config.direct)
+        self.messages.charge(self.consumers.len());
+        self.consumers.by_name().filter(|it| !it.config.direct).map(|it| (&*it.name, it.slot))
     }
 
     pub(crate) fn consumer_count(&self) -> usize {
-        self.consumers.len() - self.direct_consumers
+        self.consumers.visible()
     }
 
-    /// Adds a new consumer if the limits allow it. It is not subscribed to requests yet.
+    /// Adds a new consumer if the limits allow it. It has no position and no subscriptions yet.
     pub(crate) fn add_consumer(
         &mut self,
         core: &mut Core,
@@ -270,7 +260,8 @@ impl Stream {
     ) -> Result<u32, ApiError> {
         self.admit_consumer(core, &config, creator)?;
         self.check_work_queue(&config, None)?;
-        Ok(self.insert_consumer(core, name, config))
+        let id = core.next_id();
+        Ok(self.insert_consumer(core, id, name, config))
     }
 
     /// Inserts a consumer that [`add_consumer`](Self::add_consumer) has admitted, possibly before a
@@ -278,27 +269,21 @@ impl Stream {
     pub(crate) fn insert_consumer(
         &mut self,
         core: &mut Core,
+        id: u32,
         name: &str,
         config: ConsumerConfig,
     ) -> u32 {
-        let entry = self.consumers.vacant_entry();
-        let slot = u32::try_from(entry.key()).expect("slots fit in u32");
-        let stream = &*self.config.name;
+        let is_persisted = self.is_persisted && config.is_persisted(core.options.is_replicated);
         let permit =
-            core.quotas.charge(self.account, Resource::MetadataBytes, metadata_size(&config));
-        let mut consumer = Consumer::new(core, stream, slot, name, config, &self.messages, permit);
-        let is_persisted =
-            self.is_persisted && !consumer.config.mem_storage && !consumer.config.direct;
+            core.quotas.charge(self.account, Resource::MetadataBytes, config.memory_size());
+        let mut consumer = Consumer::new(core, &self.config.name, id, name, config, permit);
         consumer.persisted_in = is_persisted.then_some(self.id);
-        self.direct_consumers += usize::from(consumer.config.direct);
-        self.names.insert(std::rc::Rc::clone(&consumer.name), slot);
-        entry.insert(consumer);
-        slot
+        self.consumers.insert(consumer)
     }
 
     /// Subscribes to the consumer's request subjects and starts push delivery if there is interest.
     pub(crate) fn open_consumer(&mut self, core: &mut Core, bus: &mut dyn MessageBus, slot: u32) {
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         let serves_requests = !core.options.requires_domain_prefix && !consumer.config.direct;
         for call in ["MSG.NEXT", "RESET"].into_iter().filter(|_| serves_requests) {
             let subject = format!("$JS.API.CONSUMER.{call}.{}.{}", self.config.name, consumer.name);
@@ -310,11 +295,7 @@ impl Stream {
                 CONSUMER_ID,
             ));
         }
-        if consumer.has_push_interest(bus, self.account) {
-            consumer.bind(core, self.slot);
-        } else if consumer.config.is_push() {
-            core.unbound.push((self.slot, slot));
-        }
+        consumer.bind(core, bus, self.account, self.slot);
         consumer.arm(core, self.slot);
     }
 }
@@ -335,17 +316,22 @@ impl JetStream {
         self.core.ledger.limit_consumer(stream.account, &stream.config, &mut config)?;
         let requested_threshold =
             config.inactive_threshold.max(stream.config.consumer_limits.inactive_threshold);
+        let name = if config.name.is_empty() { &config.durable_name } else { &config.name };
+        let known = stream.consumers.slot_of(name);
+        if let Some(slot) = known {
+            // Only a pause request changes the pause of an existing consumer.
+            config.pause_until = stream.consumers[slot].config.pause_until;
+        }
         let mut config = config.check(&stream.config, pedantic)?;
-        let known = stream.names.get(&*config.name).copied();
         if let Some(slot) = known
             && config.inactive_threshold == 0
         {
             // An ephemeral consumer that becomes durable keeps its inactivity threshold.
-            config.inactive_threshold = stream.consumers[slot as usize].config.inactive_threshold;
+            config.inactive_threshold = stream.consumers[slot].config.inactive_threshold;
         }
         let slot = match known {
             Some(slot) => {
-                let consumer = &stream.consumers[slot as usize];
+                let consumer = &stream.consumers[slot];
                 // For action `create`, a defaulted threshold counts as a different configuration.
                 let is_new = action == Action::Create
                     && requested_threshold == 0
@@ -368,8 +354,7 @@ impl JetStream {
             None if action == Action::Update => return Err(CONSUMER_MISSING),
             None => self.new_consumer(stream_slot, config, request.message.principal, bus)?,
         };
-        let stream = &self.streams[stream_slot as usize];
-        json_response(&stream.consumer_info(&self.core, bus, slot))
+        self.complete_after_tasks(request, stream_slot, Completion::ConsumerInfo(slot), bus)
     }
 
     fn new_consumer(
@@ -383,8 +368,8 @@ impl JetStream {
         let stream = &mut streams[stream_slot as usize];
         let name = if config.name.is_empty() { core.random_name(8) } else { config.name.clone() };
         let slot = stream.add_consumer(core, &name, config, creator)?;
+        stream.seek_to_start(core, slot);
         stream.open_consumer(core, bus, slot);
-        stream.consumers[slot as usize].log_state(core);
         let advisory =
             ConsumerAdvisory { stream: &stream.config.name, consumer: &name, action: "create" };
         let subject = format!("ADVISORY.CONSUMER.CREATED.{}.{name}", stream.config.name);
@@ -401,7 +386,7 @@ impl JetStream {
     ) -> Result<(), ApiError> {
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
-        let before = &stream.consumers[slot as usize];
+        let before = &stream.consumers[slot];
         config.check_update(&before.config)?;
         stream.check_work_queue(&config, Some(slot))?;
         let changes_subject = config.deliver_subject != before.config.deliver_subject;
@@ -409,28 +394,39 @@ impl JetStream {
             return Err(CONSUMER_NAME_IN_USE);
         }
         let account = stream.account;
-        let consumer = &mut stream.consumers[slot as usize];
-        if !consumer.permit.try_resize(metadata_size(&config)) {
+        let consumer = &mut stream.consumers[slot];
+        if !consumer.permit.try_resize(config.memory_size()) {
             return Err(ACCOUNT_MAX);
         }
-        consumer.configure(config, &stream.messages);
-        if consumer.config.sourcing {
+        core.unbound.remove(account, stream_slot, consumer);
+        let old_filters = stream.consumers.configure(slot, config);
+        let consumer = &mut stream.consumers[slot];
+        let is_reset = consumer.config.sourcing;
+        if is_reset {
             // Redeliver what the sourcing stream has not acknowledged.
-            consumer.reset(0, &stream.messages);
+            consumer.reset(0);
+        } else if changes_subject {
+            consumer.redeliver_pending();
         }
-        if changes_subject && consumer.has_push_interest(bus, account) {
-            consumer.bind(core, stream_slot);
+        consumer.bind(core, bus, account, stream_slot);
+        consumer.wake(core, stream_slot);
+        let was_atomic = core.set_atomic(true);
+        consumer.log_state(core);
+        if is_reset || old_filters.is_some() {
+            stream.recount(core, slot);
         }
-        consumer.wake(core, stream_slot, slot as usize);
-        stream.consumers[slot as usize].log_state(core);
+        if let Some(filters) = old_filters {
+            stream.release_matching(core, filters);
+        }
+        core.set_atomic(was_atomic);
         Ok(())
     }
 
     /// The slots of the stream and the consumer named in the subject.
     pub(crate) fn consumer_of(&self, request: &Request<'_>) -> Result<(u32, u32), ApiError> {
         let stream_slot = self.stream_of(request)?;
-        let names = &self.streams[stream_slot as usize].names;
-        Ok((stream_slot, names.get(request.consumer()).copied().ok_or(CONSUMER_NOT_FOUND)?))
+        let slot = self.streams[stream_slot as usize].consumers.slot_of(request.consumer());
+        Ok((stream_slot, slot.ok_or(CONSUMER_NOT_FOUND)?))
     }
 
     pub(crate) fn consumer_names(&self, request: &Request<'_>) -> ApiResult {
@@ -465,7 +461,7 @@ impl JetStream {
         let mut page = Page::new(slots.len(), params.offset, INFOS_PER_PAGE);
         let slots = page.of(slots).into_iter();
         let consumers = slots.map(|slot| ConsumerInfo {
-            config: (*stream.consumers[slot as usize].config).clone(),
+            config: (*stream.consumers[slot].config).clone(),
             ..stream.consumer_info(&self.core, bus, slot)
         });
         let consumers = page.fill(consumers, json::encoded_len);
@@ -495,7 +491,7 @@ impl JetStream {
         }
         let (stream_slot, slot) = self.consumer_of(request)?;
         self.remove_consumer(stream_slot, slot, bus);
-        success()
+        self.complete_after_tasks(request, stream_slot, Completion::Success, bus)
     }
 
     pub(crate) fn pause_consumer(
@@ -507,14 +503,14 @@ impl JetStream {
         let (stream_slot, slot) = self.consumer_of(request)?;
         let Self { core, streams, .. } = self;
         let stream = &mut streams[stream_slot as usize];
-        let consumer = &mut stream.consumers[slot as usize];
+        let consumer = &mut stream.consumers[slot];
         let paused = params.pause_until.0 > core.now;
         consumer.config.pause_until = if paused { params.pause_until } else { Stamp::default() };
         let is_level_1 = paused || consumer.config.priority_policy != PriorityPolicy::None;
         require_level(&mut consumer.config.metadata, u64::from(is_level_1));
-        consumer.wake(core, stream_slot, slot as usize);
-        stream.consumers[slot as usize].log_state(core);
-        let consumer = &stream.consumers[slot as usize];
+        consumer.wake(core, stream_slot);
+        stream.consumers[slot].log_state(core);
+        let consumer = &stream.consumers[slot];
         let (name, consumer) = (&*stream.config.name, &*consumer.name);
         let pause_until = params.pause_until;
         let advisory =
@@ -534,7 +530,7 @@ impl JetStream {
         let (stream_slot, slot) = self.consumer_of(request)?;
         let stream = &mut self.streams[stream_slot as usize];
         let parent = StreamRef { account: stream.account, name: &stream.config.name };
-        let consumer = &mut stream.consumers[slot as usize];
+        let consumer = &mut stream.consumers[slot];
         if !consumer.config.priority_groups.contains(&params.group) {
             return Err(GROUP_UNKNOWN);
         }
@@ -542,7 +538,7 @@ impl JetStream {
             return Err(BAD_REQUEST);
         }
         consumer.unpin(&mut self.core, bus, parent, &params.group, "admin");
-        consumer.wake(&mut self.core, stream_slot, slot as usize);
+        consumer.wake(&mut self.core, stream_slot);
         Ok(b"{}".to_vec())
     }
 
@@ -577,9 +573,9 @@ impl JetStream {
         config.durable_name.clone_from(&config.name);
         config.ack_policy = AckPolicy::FlowControl;
         (config.ack_wait, config.max_deliver, config.inactive_threshold) = (0, 0, 0);
-        if let Some(slot) = stream.names.get(&*config.name) {
+        if let Some(slot) = stream.consumers.slot_of(&config.name) {
             // Resume the existing consumer, whose start options are immutable.
-            let before = &stream.consumers[*slot as usize].config;
+            let before = &stream.consumers[slot].config;
             config.deliver_policy = before.deliver_policy;
             config.opt_start_seq = before.opt_start_seq;
             config.opt_start_time = before.opt_start_time;

@@ -413,7 +413,17 @@ impl JetStream {
         match stream.find_all(to, &params) {
             Ok(get) => self.resume_direct_get(Box::new(get), bus),
             Err(status) => {
-                self.core.send_status(bus, to, status, "");
+                let slot = stream.slot;
+                self.log_first_seqs();
+                self.core.begin_message();
+                // "Not found" may reveal a removal that a crash can still undo.
+                let removed_at = self.streams[slot as usize].removed_at;
+                if self.core.journal.as_ref().is_some_and(|it| it.committed() < removed_at) {
+                    self.core.await_all_writes();
+                }
+                let block = format!("NATS/1.0 {status}\r\n\r\n");
+                let header_len = u32::try_from(block.len()).unwrap_or(0);
+                self.core.send_when_durable(bus, to, header_len, (block + "\r\n").as_bytes());
             }
         }
     }

@@ -5,7 +5,7 @@ pub(super) mod consumers;
 pub(super) mod messages;
 pub(super) mod streams;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 
 use serde::Serialize;
@@ -34,9 +34,39 @@ pub(crate) struct Request<'a> {
     pub(crate) body: &'a [u8],
     /// The `Nats-Stream-Identity` to return, if the handler sets one.
     pub(crate) identity: RefCell<String>,
+    /// Set if the response has to wait for the tasks of the stream in this slot.
+    suspended: Cell<Option<(u32, Completion)>>,
 }
 
-impl Request<'_> {
+/// The response to build once a stream's tasks have finished.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Completion {
+    Success,
+    Purged,
+    StreamUpdated,
+    StreamInfo,
+    /// The info of the consumer in this slot.
+    ConsumerInfo(u32),
+    /// The same with the new start sequence.
+    ConsumerReset(u32, u64),
+}
+
+/// A request that waits for the tasks that it has started.
+pub(crate) struct SuspendedRequest {
+    message: Delivered,
+    identity: String,
+    stream: u32,
+    completion: Completion,
+}
+
+impl<'a> Request<'a> {
+    fn parse(message: &'a Delivered) -> Option<(JsOp, Self)> {
+        let call = api::resolve(message.account, &message.subject)?;
+        let body = &message.body[message.header_len as usize..message.body.len() - 2];
+        let (identity, suspended) = (RefCell::default(), Cell::new(None));
+        Some((call.jetstream()?, Self { message, call, body, identity, suspended }))
+    }
+
     /// The stream named in the subject.
     pub(crate) fn stream(&self) -> &str {
         self.call.names[0].unwrap_or_default()
@@ -129,15 +159,14 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 impl JetStream {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
-        let Some(call) = api::resolve(message.account, &message.subject) else { return };
-        let Some(op) = call.jetstream() else { return };
-        let body = &message.body[message.header_len as usize..message.body.len() - 2];
-        let request = Request { message, call, body, identity: RefCell::default() };
-        self.core.charge(body.len() / JSON_BYTES_PER_VISIT);
+        let Some((op, request)) = Request::parse(message) else { return };
+        self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
         match op {
             JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, bus),
             JsOp::DirectGet => self.on_direct_get(&request, bus),
-            _ if call.endpoint.scope == Scope::System => self.on_admin_request(op, &request, bus),
+            _ if request.call.endpoint.scope == Scope::System => {
+                self.on_admin_request(op, &request, bus)
+            }
             _ => self.on_tenant_request(op, &request, bus),
         }
     }
@@ -167,11 +196,73 @@ impl JetStream {
             return self.core.wait_for(&stored, Reader::Request(Box::new(message.clone())));
         }
         let result = self.admit(request).and_then(|()| self.call(op, request, bus));
+        self.finish_request(op, request, result, bus);
+    }
+
+    /// Builds a response, or suspends the request if the stream's tasks have not finished.
+    pub(crate) fn complete_after_tasks(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+        completion: Completion,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
+        let stream = &self.streams[stream_slot as usize];
+        if stream.tasks.is_running() {
+            request.suspended.set(Some((stream_slot, completion)));
+            return Ok(Vec::new());
+        }
+        match completion {
+            Completion::Success => success(),
+            Completion::Purged => stream.purge_response(),
+            Completion::StreamUpdated => self.describe_stream(stream_slot),
+            Completion::StreamInfo => self.stream_info_response(request, stream_slot),
+            Completion::ConsumerInfo(slot) => {
+                json_response(&stream.consumer_info(&self.core, bus, slot))
+            }
+            Completion::ConsumerReset(slot, seq) => {
+                stream.reset_response(&self.core, bus, slot, seq)
+            }
+        }
+    }
+
+    /// Responds to a request whose tasks have finished.
+    pub(crate) fn resume_request(
+        &mut self,
+        suspended: &SuspendedRequest,
+        bus: &mut dyn MessageBus,
+    ) {
+        let SuspendedRequest { message, identity, stream, completion } = suspended;
+        let Some((op, request)) = Request::parse(message) else { return };
+        request.identity.replace(identity.clone());
+        self.core.begin_message();
+        let result = self.complete_after_tasks(&request, *stream, *completion, bus);
+        self.finish_request(op, &request, result, bus);
+    }
+
+    /// Sends the response and the audit advisory, unless the request is suspended.
+    fn finish_request(
+        &mut self,
+        op: JsOp,
+        request: &Request<'_>,
+        result: ApiResult,
+        bus: &mut dyn MessageBus,
+    ) {
+        let message = request.message;
+        if let Some((stream, completion)) = request.suspended.take() {
+            let (message, identity) = (message.clone(), request.identity.take());
+            let suspended = SuspendedRequest { message, identity, stream, completion };
+            return self.backlogs.suspend(stream, suspended);
+        }
+        if self.reveals_journal(op, request) {
+            self.log_first_seqs();
+            self.core.await_all_writes();
+        }
         let response = encode_response(response_type(op), &result);
         self.core.charge(response.len() / JSON_BYTES_PER_VISIT);
         self.respond(request, result.is_ok(), &response, bus);
         // An audit advisory would disclose the message to subscribers that may not read the stream.
-        if op == JsOp::MessageGet && result.is_ok() {
+        if (op == JsOp::MessageGet && result.is_ok()) || op == JsOp::ConsumerReset {
             return;
         }
         if let Some(account) = self.accounts.get_mut(message.account.index()) {
@@ -179,6 +270,15 @@ impl JetStream {
             account.errors += u64::from(result.is_err());
         }
         self.audit(request, &response[..response.len() - 2], bus);
+    }
+
+    /// Whether the response may depend on records that are not committed yet.
+    fn reveals_journal(&self, op: JsOp, request: &Request<'_>) -> bool {
+        // These responses must precede what they announce.
+        let is_announcement =
+            matches!(op, JsOp::StreamStepDown | JsOp::ConsumerStepDown | JsOp::StreamSnapshot);
+        let stream = self.stream_of(request).map(|slot| &self.streams[slot as usize]);
+        !is_announcement && stream.map_or(true, |stream| stream.is_persisted)
     }
 
     /// Checks that the account has JetStream and that the required API level is supported.
@@ -198,9 +298,9 @@ impl JetStream {
             JsOp::StreamUpdate => self.update_stream(request, bus),
             JsOp::StreamNames => self.stream_names(request),
             JsOp::StreamList => self.stream_list(request),
-            JsOp::StreamInfo => self.stream_info(request),
+            JsOp::StreamInfo => self.stream_info(request, bus),
             JsOp::StreamDelete => self.delete_stream(request, bus),
-            JsOp::StreamPurge => self.purge_stream(request),
+            JsOp::StreamPurge => self.purge_stream(request, bus),
             JsOp::MessageGet => self.get_message(request),
             JsOp::MessageDelete => self.delete_message(request),
             JsOp::ConsumerCreate => self.create_consumer(request, false, bus),
@@ -328,6 +428,7 @@ pub(crate) fn encode_response(kind: &str, result: &ApiResult) -> Vec<u8> {
 fn error_fields(kind: &str) -> &'static str {
     match kind {
         "stream_purge" => r#","purged":0"#,
+        "consumer_reset" => r#","reset_seq":0"#,
         "consumer_pause" => r#","paused":false,"pause_until":"0001-01-01T00:00:00Z""#,
         "stream_info" => r#","total":0,"offset":0,"limit":0"#,
         "stream_names" => r#","total":0,"offset":0,"limit":0,"streams":null"#,
@@ -392,7 +493,8 @@ fn response_type(op: JsOp) -> &'static str {
         JsOp::AccountPurge => "account_purge",
         JsOp::AccountStreamMove => "stream_update",
         JsOp::AccountStreamCancelMove => "stream_update",
-        JsOp::ConsumerNext | JsOp::ConsumerReset | JsOp::DirectGet => {
+        JsOp::ConsumerReset => "consumer_reset",
+        JsOp::ConsumerNext | JsOp::DirectGet => {
             unreachable!("streams and consumers write their own responses")
         }
     }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::{ApiResult, Page, PageRequest, Request, json_response, success};
+use super::{ApiResult, Completion, Page, PageRequest, Request, json_response, success};
 use crate::base::ids::AccountId;
 use crate::base::subject;
 use crate::jetstream::JetStream;
@@ -160,6 +160,10 @@ impl Stream {
         }
     }
 
+    pub(super) fn purge_response(&self) -> ApiResult {
+        json_response(&Purged { success: true, purged: self.tasks.purged })
+    }
+
     /// Rejects new consumer limits that existing consumers would violate.
     fn check_consumers(&self, config: &StreamConfig) -> Result<(), ApiError> {
         let (old, new) = (&self.config.consumer_limits, &config.consumer_limits);
@@ -170,7 +174,7 @@ impl Stream {
             return Ok(());
         }
         let is_over = |value: i64, max: i64| max > 0 && value > max;
-        let consumers = self.consumers.iter().map(|(_, consumer)| consumer);
+        let consumers = self.consumers.iter();
         let wrong: Vec<&str> = consumers
             .filter(|consumer| {
                 is_over(consumer.config.inactive_threshold, new.inactive_threshold)
@@ -352,12 +356,17 @@ impl JetStream {
         let stream = &mut self.streams[stream_slot as usize];
         let must_resubscribe = stream.config.subjects != config.subjects
             || stream.config.allow_direct != config.allow_direct;
+        let has_new_subject_limit =
+            stream.config.max_msgs_per_subject != config.max_msgs_per_subject;
         // A different replica count may move the stream to another tier.
         stream.release_bytes(&mut self.core);
         stream.configure(&self.core, config);
         self.core.ledger.add(stream.account, &stream.config, stream.messages.bytes);
         let account = &self.accounts[account.index()].name;
+        let was_atomic = self.core.set_atomic(true);
         stream.log_config(&mut self.core, account);
+        stream.enforce_limits(&mut self.core, has_new_subject_limit);
+        self.core.set_atomic(was_atomic);
         if must_resubscribe {
             stream.subscribe(bus, self.core.options.requires_domain_prefix);
         }
@@ -365,11 +374,10 @@ impl JetStream {
             stream.serve_origin_gets(&self.core, bus, false);
         }
         stream.start_sourcing(&mut self.core, bus, account);
-        stream.enforce_all(&mut self.core);
         stream.expire(&mut self.core);
         stream.arm(&mut self.core);
         self.send_stream_advisory(stream_slot, "UPDATED", "modify", bus);
-        json_response(&self.streams[stream_slot as usize].info(&self.core))
+        self.complete_after_tasks(request, stream_slot, Completion::StreamUpdated, bus)
     }
 
     pub(crate) fn delete_stream(
@@ -394,7 +402,8 @@ impl JetStream {
         bus.discard_queued(stream.account, STREAMS + stream.slot);
         stream.unsubscribe(bus);
         stream.stop_sourcing(&mut self.core, bus);
-        for (_, consumer) in &stream.consumers {
+        for consumer in stream.consumers.iter() {
+            self.core.unbound.remove(stream.account, stream_slot, consumer);
             for pull in &consumer.waiting {
                 let to = Destination::response(stream.account, &pull.reply);
                 self.core.send_status(bus, to, "409 Consumer Deleted", "");
@@ -469,9 +478,30 @@ impl JetStream {
         if all.len() > 1 { all } else { Vec::new() }
     }
 
-    pub(crate) fn stream_info(&self, request: &Request<'_>) -> ApiResult {
+    pub(crate) fn stream_info(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
         let params: InfoRequest = json::read_optional(request.body)?;
-        let stream = &self.streams[self.stream_of(request)? as usize];
+        let stream_slot = self.stream_of(request)?;
+        if !params.subjects_filter.is_empty() {
+            let offset = usize::try_from(params.offset).unwrap_or(0);
+            let page = offset..offset.saturating_add(SUBJECTS_PER_PAGE);
+            let stream = &mut self.streams[stream_slot as usize];
+            stream.list_subjects(&mut self.core, params.subjects_filter.as_bytes(), page);
+        }
+        self.complete_after_tasks(request, stream_slot, Completion::StreamInfo, bus)
+    }
+
+    pub(super) fn stream_info_response(
+        &mut self,
+        request: &Request<'_>,
+        stream_slot: u32,
+    ) -> ApiResult {
+        let params: InfoRequest = json::read_optional(request.body)?;
+        let listing = std::mem::take(&mut self.streams[stream_slot as usize].tasks.listing);
+        let stream = &self.streams[stream_slot as usize];
         let mut info = stream.info(&self.core);
         info.cluster = Some(self.core.cluster_info('S', &stream.config));
         info.alternates = self.alternates(request.message.account, &stream.config.name);
@@ -479,21 +509,19 @@ impl JetStream {
         if params.deleted_details {
             info.state.deleted = stream.deleted();
         }
-        if !params.subjects_filter.is_empty() {
-            let filter = params.subjects_filter.as_bytes();
-            let found: Vec<_> = stream.messages.matching(filter).collect();
-            if !found.is_empty() && usize::try_from(params.offset).unwrap_or(0) < found.len() {
-                page = Page::new(found.len(), params.offset, SUBJECTS_PER_PAGE);
-                let shown =
-                    page.of(found).into_iter().map(|(name, seqs)| (name.clone(), seqs.len()));
-                info.state.subjects = page.fill(shown, |(name, _)| name.len());
-            }
+        if !listing.subjects.is_empty() {
+            page = Page::new(listing.total, params.offset, SUBJECTS_PER_PAGE);
+            info.state.subjects = page.fill(listing.subjects.into_iter(), |(name, _)| name.len());
         }
         info.page = Some(page);
         json_response(&info)
     }
 
-    pub(crate) fn purge_stream(&mut self, request: &Request<'_>) -> ApiResult {
+    pub(crate) fn purge_stream(
+        &mut self,
+        request: &Request<'_>,
+        bus: &mut dyn MessageBus,
+    ) -> ApiResult {
         let params: PurgeRequest = json::read_optional(request.body)?;
         let stream_slot = self.stream_of(request)?;
         let stream = &mut self.streams[stream_slot as usize];
@@ -506,9 +534,8 @@ impl JetStream {
         if params.seq > 0 && params.keep > 0 {
             return Err(BAD_REQUEST);
         }
-        let purged =
-            stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
-        json_response(&Purged { success: true, purged })
+        stream.purge(&mut self.core, params.filter.as_bytes(), params.seq, params.keep);
+        self.complete_after_tasks(request, stream_slot, Completion::Purged, bus)
     }
 
     /// Checks a new or updated stream against its account's limits.

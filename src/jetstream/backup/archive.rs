@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::jetstream::consumer::SequencePair;
 use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{Progress, SequencePair};
+use crate::jetstream::consumer::state::Progress;
 
 /// A decoded archive entry.
 #[derive(Debug, PartialEq)]
@@ -117,7 +118,8 @@ impl From<Progress> for ConsumerState {
         let pending =
             pending.map(|(seq, sequence, timestamp)| (seq, PendingState { sequence, timestamp }));
         // nats-server does not count the first delivery.
-        let redelivered = progress.deliveries.into_iter().map(|(seq, count)| (seq, count - 1));
+        let redelivered =
+            progress.deliveries.into_iter().map(|(seq, count)| (seq, count.saturating_sub(1)));
         Self {
             delivered: progress.delivered,
             ack_floor: progress.ack_floor,
@@ -142,6 +144,7 @@ impl From<ConsumerState> for Progress {
             pending: pending.collect(),
             deliveries: deliveries.map(|(seq, count)| (*seq, count.saturating_add(1))).collect(),
             exhausted,
+            delays: Vec::new(),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::base::subject::Subject;
 use crate::jetstream::JetStream;
 use crate::jetstream::api::{ApiResult, Client, Request, encode_response, json_response};
 use crate::jetstream::bus::{MessageBus, RESTORES, subscribe};
-use crate::jetstream::consumer::Progress;
+use crate::jetstream::consumer::state::Progress;
 use crate::jetstream::core::{Core, Job};
 use crate::jetstream::error::{
     ACCOUNT_MAX, ApiError, BAD_REQUEST, INSUFFICIENT, NAME_TAKEN_FOR_RESTORE, NOT_ENABLED,
@@ -51,7 +51,7 @@ pub(crate) struct Restore {
     /// Bytes of the distinct source names in message headers, which outlive their messages.
     source_bytes: usize,
     /// Consumers that were reconciled with the messages after the end of the archive.
-    reconciled: usize,
+    reconciled: u32,
     account: AccountId,
     /// The stream's slot.
     stream: u32,
@@ -516,7 +516,9 @@ impl Stream {
     ) -> Result<(), ApiError> {
         let StoredConsumer { name, created, mut config, state } = consumer;
         let bad = |text: &str| failed(format!("failed to add consumer \"{name}\": {text}"));
-        if !crate::jetstream::stream::config::is_name(&name) || self.names.contains_key(&*name) {
+        if !crate::jetstream::stream::config::is_name(&name)
+            || self.consumers.slot_of(&name).is_some()
+        {
             return Err(bad("invalid or duplicate name"));
         }
         if !state.is_valid() {
@@ -537,7 +539,7 @@ impl Stream {
         let is_full = usize::try_from(limit).is_ok_and(|it| it > 0 && self.consumers.len() >= it);
         let creator = if is_full { Principal::User } else { Principal::Source };
         let slot = self.add_consumer(core, &name, config, creator).map_err(rejected)?;
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         consumer.restore(Progress::from(state));
         if created > 0 {
             consumer.created = created;

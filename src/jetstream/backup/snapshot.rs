@@ -219,7 +219,7 @@ impl Snapshot {
         let mut plain = Vec::new();
         archive::begin(&mut plain, core.now, &state);
         let copied = consumers.iter().map(|(name, _, state)| {
-            let consumer = stream.names.get(name).map(|slot| &stream.consumers[*slot as usize]);
+            let consumer = stream.consumers.slot_of(name).map(|slot| &stream.consumers[slot]);
             state.memory_size() + consumer.map_or(0, |it| it.permit.amount())
         });
         let copied: usize = copied.sum();
@@ -261,7 +261,7 @@ impl Snapshot {
         stream: &Stream,
     ) -> Result<Step, &'static str> {
         // A client's wildcard inbox subscription matches before it has subscribed for the chunks.
-        if !bus.has_literal_interest(self.account, &self.deliver) {
+        if !bus.has_literal_interest(self.account, &self.deliver, None) {
             let is_late = self.sent > 0 || core.now >= self.started + INTEREST_TIMEOUT;
             let next = core.now + INTEREST_POLL_INTERVAL;
             return if is_late { Err("408 No Interest") } else { Ok(Step::Blocked(next)) };
@@ -384,10 +384,10 @@ impl Snapshot {
 impl Stream {
     /// Copies the state of all consumers except direct ones.
     fn stored_consumers(&self) -> Vec<(Rc<str>, ConsumerConfig, ConsumerState)> {
-        let consumers = self.consumers.iter().map(|(_, consumer)| consumer);
+        let consumers = self.consumers.iter();
         let known = consumers.filter(|consumer| !consumer.config.direct);
         let stored = known.map(|it| {
-            (Rc::clone(&it.name), (*it.config).clone(), ConsumerState::from(it.progress()))
+            (Rc::clone(&it.name), (*it.config).clone(), ConsumerState::from(it.backup_progress()))
         });
         stored.collect()
     }

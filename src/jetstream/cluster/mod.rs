@@ -467,9 +467,11 @@ impl JetStream {
 
     /// Makes an entry of changes if they have at least this many bytes.
     pub(super) fn close_entry(&mut self, bytes: usize, bus: &mut dyn MessageBus) {
-        if let Some(group) = &mut self.group
-            && self.core.journal.as_ref().is_some_and(|journal| journal.captured_bytes() >= bytes)
-        {
+        if self.core.journal.as_ref().is_none_or(|journal| journal.captured_bytes() < bytes) {
+            return;
+        }
+        self.log_first_seqs();
+        if let Some(group) = &mut self.group {
             group.close_entry(&mut self.core, bus);
         }
     }

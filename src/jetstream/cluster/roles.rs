@@ -81,6 +81,7 @@ impl JetStream {
     pub(super) fn follow(&mut self, bus: &mut dyn MessageBus) {
         self.serve(false, bus);
         std::mem::take(&mut self.jobs).abandon(bus);
+        std::mem::take(&mut self.backlogs).abandon(bus);
         let now = Time::from_nanos(self.core.now);
         let fresh = Core::new(Arc::clone(&self.core.options), self.core.random.u64(..), now);
         let before = std::mem::replace(&mut self.core, fresh);

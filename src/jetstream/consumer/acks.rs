@@ -2,10 +2,10 @@
 
 use super::config::AckPolicy;
 use super::deliver::MessageAdvisory;
+use super::state::{Change, QUEUED};
 use super::{Consumer, StreamRef};
 use crate::jetstream::bus::{Destination, MessageBus};
 use crate::jetstream::core::Core;
-use crate::jetstream::json::Stamp;
 use crate::jetstream::stream::Stream;
 use crate::jetstream::time::duration;
 use crate::routing::router::Delivered;
@@ -95,13 +95,12 @@ impl Stream {
         ack: AckSubject<'_>,
         message: &Delivered,
     ) {
-        let slot = self.names.get(ack.consumer).copied();
-        let expects_acks =
-            |slot: u32| self.consumers[slot as usize].config.ack_policy != AckPolicy::None;
+        let slot = self.consumers.slot_of(ack.consumer);
+        let expects_acks = |slot: u32| self.consumers[slot].config.ack_policy != AckPolicy::None;
         let Some(slot) = slot.filter(|slot| expects_acks(*slot)) else {
             return self.send_no_responders(core, bus, message);
         };
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         let seq = ack.stream_seq;
         let kind = AckKind::of(&message.body[message.header_len as usize..message.body.len() - 2]);
         let is_unknown = seq > consumer.delivered.stream_seq;
@@ -112,35 +111,32 @@ impl Stream {
         consumer.active_at = core.now;
         let is_pending = consumer.pending.contains_key(&seq);
         let parent = StreamRef { account: self.account, name: &self.config.name };
-        let mut acked = Vec::new();
+        let (mut acked, at) = (Vec::new(), core.now);
         match kind {
             AckKind::Ack | AckKind::Next(_) => {
                 consumer.sample(core, bus, parent, ack);
-                acked = consumer.acknowledge(seq);
-                consumer.ack_floor.last_active = Stamp(core.now);
+                acked = consumer.acknowledge(core, seq);
             }
-            AckKind::Nak(delay) => {
-                if is_pending {
-                    consumer.schedule_redelivery(seq, core.now, delay);
-                    consumer.send_ack_advisory(core, bus, parent, ack, None);
-                }
+            AckKind::Nak(delay) if is_pending => {
+                let until = if delay == 0 { QUEUED } else { at.saturating_add(delay) };
+                consumer.record(core, Change::Delayed { seq, until });
+                consumer.send_ack_advisory(core, bus, parent, ack, None);
             }
-            AckKind::InProgress => consumer.restart_ack_wait(seq, core.now),
+            AckKind::InProgress if is_pending => {
+                consumer.record(core, Change::InProgress { seq, at });
+            }
             AckKind::Term(reason) => {
-                consumer.mark_acked(seq);
+                consumer.record(core, Change::Acked { seq, at: consumer.ack_floor.last_active.0 });
                 acked.push(seq);
                 let reason = String::from_utf8_lossy(reason);
                 consumer.send_ack_advisory(core, bus, parent, ack, Some(&reason));
             }
-            AckKind::Unknown => {}
+            AckKind::Nak(_) | AckKind::InProgress | AckKind::Unknown => {}
         }
         if consumer.has_demand() {
-            consumer.wake(core, self.slot, slot as usize);
+            consumer.wake(core, self.slot);
         }
         consumer.arm(core, self.slot);
-        for seq in &acked {
-            self.consumers[slot as usize].log_acked(core, *seq);
-        }
         self.release(core, &acked);
         match (kind, &message.reply) {
             (AckKind::Next(request), Some(reply)) => {
@@ -162,12 +158,16 @@ impl Stream {
 }
 
 impl Consumer {
-    fn acknowledge(&mut self, seq: u64) -> Vec<u64> {
-        if self.config.ack_policy == AckPolicy::All {
-            return self.ack_up_to(seq);
+    /// Applies an ACK. Returns the messages that it covers.
+    fn acknowledge(&mut self, core: &mut Core, seq: u64) -> Vec<u64> {
+        let at = core.now;
+        if self.config.ack_policy != AckPolicy::All {
+            self.record(core, Change::Acked { seq, at });
+            return vec![seq];
         }
-        self.mark_acked(seq);
-        vec![seq]
+        let acked = self.pending_up_to(seq);
+        self.record(core, Change::AckedUpTo { seq, at });
+        acked
     }
 
     /// Publishes the advisory for a TERM or, without `term_reason`, for a NAK.
@@ -218,7 +218,7 @@ impl Consumer {
             consumer: &self.name,
             consumer_seq: ack.consumer_seq,
             stream_seq: ack.stream_seq,
-            ack_time: core.now.saturating_sub(pending.delivered),
+            ack_time: core.now.saturating_sub(pending.since),
             deliveries: ack.deliveries,
             reason: "",
         };

@@ -16,6 +16,7 @@ use crate::jetstream::error::{
     TWO_FILTER_FORMS, TWO_NAMES,
 };
 use crate::jetstream::json::{LIST_MAX, Stamp, check_len, is_default};
+use crate::jetstream::quotas::metadata_size;
 use crate::jetstream::stream::config::{
     NAME_MAX, Retention, StreamConfig, has_name_syntax, metadata_len, pedantic_error,
     require_level, strip_metadata, unlimited,
@@ -169,6 +170,22 @@ impl ConsumerConfig {
             one.chain(&self.filter_subjects).map(|filter| filter.as_bytes().into()).collect();
         filters.sort_unstable();
         filters
+    }
+
+    /// Estimates the bytes of the definition, including its part of the stream's filter index.
+    pub(crate) fn memory_size(&self) -> usize {
+        const TRIE_NODE_BYTES: usize = 80;
+        let filters = std::iter::once(&self.filter_subject).chain(&self.filter_subjects);
+        let tokens: usize = filters.map(|it| subject::token_count(it.as_bytes())).sum();
+        metadata_size(self) + tokens * TRIE_NODE_BYTES
+    }
+
+    /// Whether the consumer is in the journal, if its stream is. In a cluster that includes
+    /// `mem_storage` consumers, which must survive a leader change. Ordered consumers, which are
+    /// ephemeral and have one replica, are recreated by their clients instead.
+    pub(crate) fn is_persisted(&self, is_replicated: bool) -> bool {
+        let is_ordered = self.durable_name.is_empty() && self.num_replicas == 1;
+        !self.direct && (!self.mem_storage || (is_replicated && !is_ordered))
     }
 
     /// Applies defaults and validates the configuration against its stream.
@@ -386,7 +403,7 @@ impl ConsumerConfig {
             if !subject::is_valid_filter(filter) {
                 return Err(ApiError::config("invalid subject"));
             }
-            if index.count(filter)? > 1 {
+            if index.count_covering(filter)? > 1 {
                 return Err(FILTERS_OVERLAP);
             }
         }

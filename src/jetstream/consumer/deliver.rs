@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::config::{AckPolicy, PriorityPolicy};
 use super::pull::Pin;
+use super::state::Change;
 use super::{Consumer, Pick, StreamRef};
 use crate::auth::permissions::Principal;
 use crate::base::ids::AccountId;
@@ -71,28 +72,36 @@ impl Stream {
     /// Delivers a consumer's available messages, within the turn's budget.
     pub(crate) fn serve(&mut self, slot: u32, core: &mut Core, bus: &mut dyn MessageBus) {
         let stream_slot = self.slot;
-        let Some(consumer) = self.consumers.get_mut(slot as usize) else { return };
-        consumer.is_ready = false;
+        let Some(consumer) = self.consumers.get_mut(slot) else { return };
+        consumer.is_ready = self.tasks.is_running();
+        if consumer.is_ready {
+            return self.tasks.deferred_consumers.push(slot);
+        }
         if core.ledger.is_disabled(self.account) {
             return;
         }
+        consumer.check_binding(core, bus, self.account, stream_slot);
         let mut acked = Vec::new();
         if !consumer.is_paused(core.now) && consumer.delayed_until <= core.now {
             let mut served = 0;
             while self.deliver_one(slot, core, bus, &mut acked) == Flow::Continue {
                 served += 1;
-                core.charge(1 + self.consumers[slot as usize].waiting.len() / 32);
+                core.charge(1 + self.consumers[slot].waiting.len() / 32);
                 if served == DELIVERIES_PER_TURN || core.is_budget_spent() {
-                    self.consumers[slot as usize].wake(core, stream_slot, slot as usize);
+                    self.consumers[slot].wake(core, stream_slot);
                     break;
                 }
             }
         }
         if !acked.is_empty() {
-            self.consumers[slot as usize].log_advanced(core);
+            // One record covers all deliveries of the turn.
+            let consumer = &mut self.consumers[slot];
+            let last = consumer.delivered;
+            let (seq, consumer_seq, at) = (last.stream_seq, last.consumer_seq, last.last_active.0);
+            consumer.log(core, Change::Advanced { seq, consumer_seq, at });
         }
         self.release(core, &acked);
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         consumer.end_no_wait_pulls(core, bus, self.account);
         consumer.arm(core, stream_slot);
     }
@@ -104,7 +113,7 @@ impl Stream {
         core: &mut Core,
         bus: &mut dyn MessageBus,
     ) -> Result<Next, Flow> {
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         let pull_index = match &consumer.push {
             Some(push) if !push.is_bound || push.is_stalled() => return Err(Flow::Stop),
             Some(_) => None,
@@ -119,9 +128,10 @@ impl Stream {
         }
         let (seq, deliveries, stored) = match consumer.pick(&self.messages) {
             Pick::Nothing => return Err(Flow::Stop),
-            Pick::Exhausted { seq, deliveries } => {
+            Pick::Skipped => return Err(Flow::Continue),
+            Pick::Exhausted { seq } => {
                 let parent = StreamRef { account: self.account, name: &self.config.name };
-                consumer.send_max_deliveries_advisory(core, bus, parent, seq, deliveries);
+                consumer.exhaust(core, bus, parent, seq);
                 return Err(Flow::Continue);
             }
             Pick::Message { seq, deliveries, stored } => (seq, deliveries, stored),
@@ -163,7 +173,7 @@ impl Stream {
             Err(flow) => return flow,
         };
         let (account, name) = (self.account, &*self.config.name);
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         if let Some(pull_index) = pull_index
             && consumer.has_lost_pin(pull_index)
         {
@@ -174,7 +184,7 @@ impl Stream {
             && consumer.is_pinned_next(pull_index)
             && !consumer.waiting[pull_index].has_interest(bus, account)
         {
-            return consumer.on_no_interest(core, self.slot, Some(pull_index));
+            return consumer.on_no_interest(core, account, self.slot, Some(pull_index));
         }
         let (reply, size) = consumer.encode_reply(core, seq, &stored, deliveries);
         if let Some(pull_index) = pull_index
@@ -195,14 +205,15 @@ impl Stream {
         let sent = consumer.send(bus, account, to, &reply, found, pin.as_deref());
         core.scratch = reply;
         if sent == PublishOutcome::NoInterest {
-            return consumer.on_no_interest(core, self.slot, pull_index);
+            return consumer.on_no_interest(core, account, self.slot, pull_index);
         }
-        consumer.record_delivery(seq, deliveries, core.now);
+        let change = Change::Delivered { seq, deliveries, at: core.now };
+        consumer.apply(change);
         consumer.update_pace(core.now, stored.time, size);
         if consumer.config.ack_policy == AckPolicy::None {
             acked.push(seq);
         } else {
-            consumer.log_delivered(core, seq, deliveries);
+            consumer.log(core, change);
         }
         match pull_index {
             Some(pull_index) => consumer.charge_pull(core, bus, account, pull_index, size),
@@ -327,9 +338,10 @@ impl Consumer {
         }
     }
 
-    /// Ends `no_wait` requests if no message is available.
+    /// Ends `no_wait` requests if no message is available, or the consumer is paused.
     fn end_no_wait_pulls(&mut self, core: &mut Core, bus: &mut dyn MessageBus, account: AccountId) {
-        if self.available() > 0 || !self.waiting.iter().any(|pull| pull.no_wait) {
+        let is_available = self.available() > 0 && !self.is_paused(core.now);
+        if is_available || !self.waiting.iter().any(|pull| pull.no_wait) {
             return;
         }
         self.waiting.retain(|pull| {
@@ -346,25 +358,22 @@ impl Consumer {
     }
 
     /// Handles a delivery without interest: drops the pull request or suspends the push consumer.
-    fn on_no_interest(&mut self, core: &mut Core, stream: u32, pull_index: Option<usize>) -> Flow {
+    fn on_no_interest(
+        &mut self,
+        core: &mut Core,
+        account: AccountId,
+        stream: u32,
+        pull_index: Option<usize>,
+    ) -> Flow {
         match pull_index {
             Some(pull_index) => {
                 self.waiting.remove(pull_index);
                 Flow::Continue
             }
             None => {
-                self.unbind(core, stream);
+                self.unbind(core, account, stream);
                 Flow::Stop
             }
-        }
-    }
-
-    /// Suspends a push consumer until its deliver subject has interest again.
-    pub(crate) fn unbind(&mut self, core: &mut Core, stream: u32) {
-        if let Some(push) = &mut self.push {
-            push.is_bound = false;
-            self.active_at = core.now;
-            core.unbound.push((stream, self.slot));
         }
     }
 
@@ -421,14 +430,17 @@ impl Consumer {
         );
     }
 
-    fn send_max_deliveries_advisory(
-        &self,
+    /// Stops redelivering a message that has reached `max_deliver`. It can still be acknowledged.
+    fn exhaust(
+        &mut self,
         core: &mut Core,
         bus: &mut dyn MessageBus,
         stream: StreamRef<'_>,
         stream_seq: u64,
-        deliveries: u32,
     ) {
+        let deliveries = self.delivery_count(stream_seq);
+        self.record(core, Change::Exhausted { seq: stream_seq });
+        core.charge(4 * MESSAGE_VISITS);
         let StreamRef { account, name: stream } = stream;
         let advisory = MessageAdvisory {
             stream,
@@ -493,7 +505,16 @@ impl Consumer {
         stream_slot: u32,
     ) -> bool {
         self.armed = None;
-        self.expire_acks(core.now);
+        // What exceeds the budget stays overdue, so the timer fires again in the next turn.
+        while let Some(seq) = self.expire_next(core.now) {
+            if self.has_reached_max_deliver(seq) {
+                self.exhaust(core, bus, stream, seq);
+            }
+            core.charge(MESSAGE_VISITS);
+            if core.is_budget_spent() {
+                break;
+            }
+        }
         self.expire_pulls(core, bus, stream.account);
         let expired: Vec<Box<str>> = self
             .pins
@@ -504,11 +525,7 @@ impl Consumer {
         for group in expired {
             self.unpin(core, bus, stream, &group, "timeout");
         }
-        if self.push.as_ref().is_some_and(|push| push.is_bound)
-            && !self.has_push_interest(bus, stream.account)
-        {
-            self.unbind(core, stream_slot);
-        }
+        self.check_binding(core, bus, stream.account, stream_slot);
         self.send_heartbeat(core, bus, stream);
         self.inactive_deadline(core.now) <= core.now
     }

@@ -9,22 +9,25 @@ pub(super) mod deliver;
 pub(super) mod pacing;
 pub(super) mod pull;
 pub(super) mod push;
+pub(super) mod seek;
 pub(super) mod sourcing;
+pub(super) mod state;
+pub(super) mod table;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
-use self::config::{AckPolicy, ConsumerConfig, DeliverPolicy};
+use self::config::ConsumerConfig;
 use self::pacing::Pace;
 use self::pull::{Pin, Pull};
 use self::push::Push;
+use self::state::{Pending, Progress};
 use super::core::{Core, Timer};
 use super::json::Stamp;
-use super::quotas::{Permit, Resource, metadata_size};
-use super::stream::filters::any_matches;
-use super::stream::index::{MessageIndex, Stored};
+use super::quotas::{Permit, Resource};
+use super::stream::index::{MessageIndex, Search, Stored};
 use crate::base::ids::{AccountId, SubscriptionId};
 use crate::storage::Position;
 
@@ -45,17 +48,6 @@ pub(crate) struct SequencePair {
     pub(crate) last_active: Stamp,
 }
 
-/// A delivered message that is not acknowledged yet.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Pending {
-    /// The consumer sequence of its first delivery.
-    pub(crate) consumer_seq: u64,
-    /// The time of its latest delivery.
-    pub(crate) delivered: u64,
-    /// The ack deadline; 0 while it is queued for redelivery.
-    due: u64,
-}
-
 /// A push or pull consumer.
 pub(crate) struct Consumer {
     /// Its slot in the stream's consumer table.
@@ -69,7 +61,7 @@ pub(crate) struct Consumer {
     /// The lowest stream sequence that has not been considered for delivery.
     pub(crate) next: u64,
     /// For `last_per_subject`: sequences below `next` that are delivered first.
-    listed: VecDeque<u64>,
+    listed: BTreeSet<u64>,
     pub(crate) delivered: SequencePair,
     pub(crate) ack_floor: SequencePair,
     pub(crate) pending: BTreeMap<u64, Pending>,
@@ -104,21 +96,10 @@ pub(crate) struct Consumer {
     pub(crate) pace: Pace,
     /// Covers its definition.
     pub(crate) permit: Permit,
-    /// Covers the capacity of `listed`.
+    /// Covers `listed`.
     pub(crate) start_list_permit: Permit,
-}
-
-/// The persisted delivery state of a consumer.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Progress {
-    pub(crate) next: u64,
-    pub(crate) listed: Vec<u64>,
-    pub(crate) delivered: SequencePair,
-    pub(crate) ack_floor: SequencePair,
-    /// Stream sequence, first consumer sequence and latest delivery time.
-    pub(crate) pending: Vec<(u64, u64, u64)>,
-    pub(crate) deliveries: Vec<(u64, u32)>,
-    pub(crate) exhausted: Vec<u64>,
+    /// The last search of the consumer table that found it.
+    last_search: u64,
 }
 
 /// The choice of what to deliver next.
@@ -127,29 +108,36 @@ pub(crate) enum Pick {
     /// A message, with a delivery count that includes this delivery.
     Message { seq: u64, deliveries: u32, stored: Stored },
     /// A message that has reached `max_deliver`.
-    Exhausted { seq: u64, deliveries: u32 },
+    Exhausted { seq: u64 },
+    /// The cursor has passed messages that do not match. There are more to search.
+    Skipped,
     /// Nothing can be delivered now.
     Nothing,
 }
 
+/// The memory of an entry of a start list, in bytes.
+const LISTED_BYTES: usize = 16;
+/// The effort of one search for the next message; see [`MessageIndex::search`].
+const SEARCH_EFFORT_MAX: usize = 2048;
+
 impl Consumer {
+    /// A consumer without a slot and without a position.
     pub(crate) fn new(
-        core: &mut Core,
+        core: &Core,
         stream: &str,
-        slot: u32,
+        id: u32,
         name: &str,
         config: ConsumerConfig,
-        messages: &MessageIndex,
         permit: Permit,
     ) -> Self {
-        let mut consumer = Self {
-            slot,
-            id: core.next_id(),
+        Self {
+            slot: 0,
+            id,
             name: name.into(),
             filters: config.filters(),
             created: core.now,
-            next: 0,
-            listed: VecDeque::new(),
+            next: 1,
+            listed: BTreeSet::new(),
             delivered: SequencePair::default(),
             ack_floor: SequencePair::default(),
             pending: BTreeMap::new(),
@@ -174,130 +162,40 @@ impl Consumer {
             pace: Pace::default(),
             start_list_permit: permit.sibling(Resource::StartListBytes),
             permit,
+            last_search: 0,
             config: Box::new(config),
-        };
-        consumer.seek_to_start(messages);
-        consumer
-    }
-
-    /// Positions the cursor according to the deliver policy.
-    fn seek_to_start(&mut self, messages: &MessageIndex) {
-        let first = messages.first_seq().max(1);
-        let last = messages.last_seq;
-        self.next = match self.config.deliver_policy {
-            DeliverPolicy::All => first,
-            DeliverPolicy::New => last + 1,
-            DeliverPolicy::Last => {
-                let found = if self.filters.is_empty() {
-                    messages.last_matching(b">")
-                } else {
-                    self.filters.iter().filter_map(|filter| messages.last_matching(filter)).max()
-                };
-                found.unwrap_or(last + 1)
-            }
-            DeliverPolicy::ByStartSequence => self.config.opt_start_seq.max(first),
-            DeliverPolicy::ByStartTime => {
-                let time = self.config.opt_start_time.unwrap_or_default();
-                messages.first_at(time.0).max(first)
-            }
-            DeliverPolicy::LastPerSubject => {
-                let lists = self.filters.iter().flat_map(|filter| messages.matching(filter));
-                let mut newest: Vec<u64> = lists.map(|(_, seqs)| seqs.last()).collect();
-                newest.sort_unstable();
-                newest.shrink_to_fit();
-                self.listed = newest.into();
-                self.charge_start_list();
-                last + 1
-            }
-        };
-        let start = self.listed.front().copied().unwrap_or(self.next);
-        self.delivered = SequencePair { stream_seq: start - 1, ..SequencePair::default() };
-        self.ack_floor = self.delivered;
-        self.count_pending(messages);
-    }
-
-    /// Charges the start list to the account, and frees it once it is empty.
-    fn charge_start_list(&mut self) {
-        if self.listed.is_empty() {
-            self.listed = VecDeque::new();
         }
-        self.start_list_permit.resize(self.listed.capacity() * size_of::<u64>());
     }
 
-    /// Recomputes `num_pending`.
+    fn charge_start_list(&mut self) {
+        self.start_list_permit.resize(self.listed.len() * LISTED_BYTES);
+    }
+
+    /// Recomputes `num_pending` in one step.
     pub(crate) fn count_pending(&mut self, messages: &MessageIndex) {
         self.num_pending = self.listed.len() as u64 + messages.count_from(self.next, &self.filters);
     }
 
-    /// The delivery state to persist.
-    pub(crate) fn progress(&self) -> Progress {
-        let pending = self.pending.iter();
-        Progress {
-            next: self.next,
-            listed: self.listed.iter().copied().collect(),
-            delivered: self.delivered,
-            ack_floor: self.ack_floor,
-            pending: pending.map(|(seq, it)| (*seq, it.consumer_seq, it.delivered)).collect(),
-            deliveries: self.deliveries.iter().map(|(seq, count)| (*seq, *count)).collect(),
-            exhausted: self.exhausted.iter().copied().collect(),
-        }
-    }
-
-    /// Restores persisted delivery state.
-    pub(crate) fn restore(&mut self, progress: Progress) {
-        self.next = progress.next;
-        self.listed = progress.listed.into();
-        self.charge_start_list();
-        self.delivered = progress.delivered;
-        self.ack_floor = progress.ack_floor;
-        self.deliveries = progress.deliveries.into_iter().collect();
-        self.exhausted = progress.exhausted.into_iter().collect();
-        self.redeliveries.clear();
-        self.due.clear();
-        self.pending.clear();
-        for (seq, consumer_seq, delivered) in progress.pending {
-            let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
-            let due = delivered.saturating_add(self.ack_wait(deliveries));
-            self.pending.insert(seq, Pending { consumer_seq, delivered, due });
-            self.due.insert((due, seq));
-        }
-    }
-
-    /// Applies a validated configuration.
-    pub(crate) fn configure(&mut self, config: ConsumerConfig, messages: &MessageIndex) {
-        let filters = config.filters();
-        if config.rate_limit_bps != self.config.rate_limit_bps {
+    /// Applies a validated configuration, except for its filters.
+    fn configure(&mut self, config: ConsumerConfig) {
+        self.permit.resize(config.memory_size());
+        let before = std::mem::replace(&mut *self.config, config);
+        if before.rate_limit_bps != self.config.rate_limit_bps {
             // The remaining delay was computed for the old rate.
             (self.pace, self.delayed_until) = (Pace::default(), 0);
         }
-        if *self.config != config {
-            self.permit.resize(metadata_size(&config));
-        }
-        *self.config = config;
-        if filters != self.filters {
-            self.filters = filters;
-            self.count_pending(messages);
+        if before.ack_wait != self.config.ack_wait || before.backoff != self.config.backoff {
+            self.recompute_deadlines();
         }
     }
 
-    /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence.
-    pub(crate) fn reset(&mut self, seq: u64, messages: &MessageIndex) -> u64 {
-        self.next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
-        self.listed.clear();
-        self.charge_start_list();
-        self.pending.clear();
-        self.due.clear();
-        self.redeliveries.clear();
-        self.deliveries.clear();
-        self.exhausted.clear();
-        self.delivered = SequencePair { stream_seq: self.next - 1, ..SequencePair::default() };
-        self.ack_floor = self.delivered;
-        self.count_pending(messages);
-        self.next
-    }
-
-    pub(crate) fn matches(&self, subject: &[u8]) -> bool {
-        self.filters.is_empty() || any_matches(&self.filters, subject)
+    /// Restarts at `seq`, or after the ack floor if it is 0. Returns the new start sequence. The
+    /// caller must recompute `num_pending`.
+    pub(crate) fn reset(&mut self, seq: u64) -> u64 {
+        let next = if seq > 0 { seq } else { self.ack_floor.stream_seq.saturating_add(1) };
+        let start = SequencePair { stream_seq: next - 1, ..SequencePair::default() };
+        self.restore(Progress { next, delivered: start, ack_floor: start, ..Progress::default() });
+        next
     }
 
     /// Whether a pull request is waiting or a push subscriber is bound.
@@ -306,45 +204,35 @@ impl Consumer {
     }
 
     /// Schedules delivery for the end of this turn.
-    pub(crate) fn wake(&mut self, core: &mut Core, stream: u32, slot: usize) {
+    pub(crate) fn wake(&mut self, core: &mut Core, stream: u32) {
         if !self.is_ready {
             self.is_ready = true;
-            core.ready.push((stream, u32::try_from(slot).expect("slots fit in u32")));
+            core.ready.push((stream, self.slot));
         }
-    }
-
-    /// The number of sequences in its [`Progress`].
-    pub(crate) fn state_len(&self) -> usize {
-        self.listed.len() + self.pending.len() + self.deliveries.len() + self.exhausted.len()
     }
 
     pub(crate) fn is_paused(&self, now: u64) -> bool {
         self.config.pause_until.0 > now
     }
 
-    /// Whether interest or work queue retention must keep the message for this consumer.
-    pub(crate) fn needs(&self, seq: u64, subject: &[u8]) -> bool {
-        let is_open = seq >= self.next
+    /// Whether interest or work queue retention must keep a matching message for this consumer.
+    pub(crate) fn needs(&self, seq: u64) -> bool {
+        seq >= self.next
             || self.pending.contains_key(&seq)
             || self.exhausted.contains(&seq)
-            || self.listed.binary_search(&seq).is_ok();
-        is_open && self.matches(subject)
+            || self.listed.contains(&seq)
     }
 
     /// Handles the removal of a matching message. Returns whether it was unacknowledged, in which
     /// case delivery may resume.
     pub(crate) fn on_removed(&mut self, seq: u64) -> bool {
-        if let Ok(index) = self.listed.binary_search(&seq) {
-            self.listed.remove(index);
+        if self.listed.remove(&seq) {
             self.charge_start_list();
-            self.num_pending = self.num_pending.saturating_sub(1);
-            return false;
+        } else if seq < self.next {
+            return self.mark_acked(seq);
         }
-        if seq >= self.next {
-            self.num_pending = self.num_pending.saturating_sub(1);
-            return false;
-        }
-        self.mark_acked(seq)
+        self.num_pending = self.num_pending.saturating_sub(1);
+        false
     }
 
     /// Handles a purge of the whole stream.
@@ -360,22 +248,8 @@ impl Consumer {
 
     /// Skips a corrupt message.
     pub(crate) fn skip(&mut self, seq: u64) {
-        let is_new = seq >= self.next;
         self.on_removed(seq);
-        if is_new {
-            self.next = seq + 1;
-        }
-    }
-
-    /// Drops the state of messages that are no longer in the stream, after recovery or a restore.
-    pub(crate) fn drop_missing(&mut self, messages: &MessageIndex) {
-        let open = self.pending.keys().chain(&self.exhausted).copied();
-        let missing: Vec<u64> = open.filter(|seq| !messages.contains(*seq)).collect();
-        for seq in missing {
-            self.mark_acked(seq);
-        }
-        self.listed.retain(|seq| messages.contains(*seq));
-        self.charge_start_list();
+        self.next = self.next.max(seq + 1);
     }
 
     /// Selects the next message. Redeliveries have priority.
@@ -385,106 +259,38 @@ impl Consumer {
                 self.mark_acked(seq);
                 continue;
             };
-            let before = self.deliveries.get(&seq).copied().unwrap_or(1);
-            let max = u32::try_from(self.config.max_deliver).unwrap_or(u32::MAX);
-            if before >= max {
-                self.exhaust(seq);
-                return Pick::Exhausted { seq, deliveries: before };
+            if self.has_reached_max_deliver(seq) {
+                return Pick::Exhausted { seq };
             }
-            return Pick::Message { seq, deliveries: before.saturating_add(1), stored };
+            return Pick::Message { seq, deliveries: self.delivery_count(seq) + 1, stored };
         }
-        if self.num_pending == 0 && self.next <= messages.last_seq {
+        if self.num_pending == 0 {
             // No remaining message matches.
-            self.next = messages.last_seq + 1;
-            self.delivered.stream_seq = messages.last_seq;
-        }
-        if self.is_full() || self.num_pending == 0 {
+            self.next = self.next.max(messages.last_seq + 1);
             return Pick::Nothing;
         }
-        let next = match self.listed.front() {
-            Some(seq) => messages.get(*seq).map(|stored| (*seq, stored)),
-            None => messages.next_matching(self.next, &self.filters),
-        };
-        match next {
-            Some((seq, stored)) => Pick::Message { seq, deliveries: 1, stored },
-            None => Pick::Nothing,
+        if self.is_full() {
+            return Pick::Nothing;
         }
-    }
-
-    /// Stops redelivering a message. It can still be acknowledged.
-    fn exhaust(&mut self, seq: u64) {
-        self.pending.remove(&seq);
-        self.redeliveries.remove(&seq);
-        self.exhausted.insert(seq);
-    }
-
-    /// Advances both the cursor and the ack floor, when replaying a consumer without acks.
-    pub(crate) fn advance_to(&mut self, seq: u64, consumer_seq: u64, now: u64) {
-        while self.listed.front().is_some_and(|listed| *listed <= seq) {
-            self.listed.pop_front();
-            self.charge_start_list();
-        }
-        self.next = self.next.max(seq.saturating_add(1));
-        self.delivered = SequencePair { consumer_seq, stream_seq: seq, last_active: Stamp(now) };
-        self.ack_floor = self.delivered;
-    }
-
-    /// Records a delivery and starts its ack wait.
-    pub(crate) fn record_delivery(&mut self, seq: u64, deliveries: u32, now: u64) {
-        self.delivered.consumer_seq = self.delivered.consumer_seq.saturating_add(1);
-        self.delivered.last_active = Stamp(now);
-        let consumer_seq = self.delivered.consumer_seq;
-        if deliveries == 1 {
-            if self.listed.front() == Some(&seq) {
-                self.listed.pop_front();
-                self.charge_start_list();
-            } else {
-                self.next = seq.saturating_add(1);
+        // After a filter update, the consumer is not notified of every removal.
+        while let Some(seq) = self.listed.first().copied() {
+            if let Some(stored) = messages.get(seq) {
+                return Pick::Message { seq, deliveries: 1, stored };
             }
-            self.delivered.stream_seq = seq;
-            self.num_pending = self.num_pending.saturating_sub(1);
-        } else {
-            self.redeliveries.remove(&seq);
-            self.deliveries.insert(seq, deliveries);
+            self.on_removed(seq);
         }
-        if self.config.ack_policy == AckPolicy::None {
-            self.ack_floor = self.delivered;
-            return;
+        match messages.search(self.next, &self.filters, SEARCH_EFFORT_MAX) {
+            Search::Found(seq, stored) => {
+                // The delivery may have to wait for the disk; do not search again then.
+                self.next = seq;
+                Pick::Message { seq, deliveries: 1, stored }
+            }
+            Search::Paused(next) => {
+                self.next = next;
+                Pick::Skipped
+            }
+            Search::End => Pick::Nothing,
         }
-        let due = now.saturating_add(self.ack_wait(deliveries));
-        let pending = Pending { consumer_seq, delivered: now, due };
-        let entry = self.pending.entry(seq).or_insert(pending);
-        (entry.delivered, entry.due) = (now, due);
-        self.due.insert((due, seq));
-    }
-
-    fn ack_wait(&self, deliveries: u32) -> u64 {
-        if self.config.ack_policy == AckPolicy::FlowControl {
-            return u64::MAX;
-        }
-        let index = (deliveries as usize).saturating_sub(1);
-        let backoff = &self.config.backoff;
-        let wait = backoff.get(index).or_else(|| backoff.last()).unwrap_or(&self.config.ack_wait);
-        wait.unsigned_abs()
-    }
-
-    /// Marks a message as acknowledged. Returns whether it was outstanding.
-    pub(crate) fn mark_acked(&mut self, seq: u64) -> bool {
-        self.deliveries.remove(&seq);
-        let was_exhausted = self.exhausted.remove(&seq);
-        let Some(pending) = self.pending.remove(&seq) else { return was_exhausted };
-        self.due.remove(&(pending.due, seq));
-        self.redeliveries.remove(&seq);
-        if self.pending.is_empty() {
-            let last_active = self.ack_floor.last_active;
-            self.ack_floor = SequencePair { last_active, ..self.delivered };
-        } else if pending.consumer_seq == self.ack_floor.consumer_seq.saturating_add(1)
-            && let Some((next, open)) = self.pending.first_key_value()
-        {
-            self.ack_floor.consumer_seq = open.consumer_seq.saturating_sub(1);
-            self.ack_floor.stream_seq = next.saturating_sub(1);
-        }
-        true
     }
 
     /// Whether `max_ack_pending` is reached.
@@ -493,46 +299,9 @@ impl Consumer {
             .is_ok_and(|max| max > 0 && self.pending.len() >= max)
     }
 
-    /// Acknowledges all pending messages up to `seq`, and returns their sequences.
-    pub(crate) fn ack_up_to(&mut self, seq: u64) -> Vec<u64> {
-        let open: Vec<u64> = self.pending.range(..=seq).map(|(seq, _)| *seq).collect();
-        for seq in &open {
-            self.mark_acked(*seq);
-        }
-        open
-    }
-
-    /// Schedules a redelivery after `delay` nanoseconds.
-    pub(crate) fn schedule_redelivery(&mut self, seq: u64, now: u64, delay: u64) {
-        let Some(pending) = self.pending.get_mut(&seq) else { return };
-        self.due.remove(&(pending.due, seq));
-        if delay == 0 {
-            pending.due = 0;
-            self.redeliveries.insert(seq);
-        } else {
-            self.redeliveries.remove(&seq);
-            pending.due = now.saturating_add(delay);
-            self.due.insert((pending.due, seq));
-        }
-    }
-
-    /// Restarts a message's ack wait.
-    pub(crate) fn restart_ack_wait(&mut self, seq: u64, now: u64) {
-        let deliveries = self.deliveries.get(&seq).copied().unwrap_or(1);
-        self.schedule_redelivery(seq, now, self.ack_wait(deliveries).max(1));
-    }
-
-    /// Queues the messages whose ack wait has expired for redelivery.
-    pub(crate) fn expire_acks(&mut self, now: u64) {
-        while let Some((at, seq)) = self.due.first().copied()
-            && at <= now
-        {
-            self.due.pop_first();
-            if let Some(pending) = self.pending.get_mut(&seq) {
-                pending.due = 0;
-                self.redeliveries.insert(seq);
-            }
-        }
+    /// The unacknowledged messages that a cumulative acknowledgement of `seq` covers.
+    pub(crate) fn pending_up_to(&self, seq: u64) -> Vec<u64> {
+        self.pending.range(..=seq).map(|(seq, _)| *seq).collect()
     }
 
     /// The earliest ack deadline.

@@ -1,5 +1,7 @@
 //! Push consumers: interest, idle heartbeats and flow control.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::config::AckPolicy;
 use super::{Consumer, StreamRef};
 use crate::base::ids::AccountId;
@@ -11,6 +13,8 @@ use crate::jetstream::core::Core;
 pub(crate) struct Push {
     /// Whether the deliver subject has interest.
     pub(crate) is_bound: bool,
+    /// The account's interest generation when that was last confirmed.
+    generation: Option<u64>,
     /// When the last message or heartbeat was sent.
     pub(crate) last_sent: u64,
     /// The flow control window, in bytes.
@@ -21,6 +25,46 @@ pub(crate) struct Push {
     flow_request: Option<(Box<[u8]>, u64)>,
 }
 
+/// The push consumers that wait for a subscriber, by account and deliver subject.
+#[derive(Debug, Default)]
+pub(crate) struct Unbound(BTreeMap<AccountId, BTreeMap<Box<[u8]>, BTreeSet<Slots>>>);
+
+/// The slots of a stream and of one of its consumers.
+type Slots = (u32, u32);
+
+impl Unbound {
+    /// The consumers that deliver to `subject`.
+    pub(crate) fn on_subject(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+    ) -> impl Iterator<Item = Slots> {
+        self.0.get(&account).and_then(|it| it.get(subject)).into_iter().flatten().copied()
+    }
+
+    pub(crate) fn all(&self) -> impl Iterator<Item = Slots> {
+        self.0.values().flat_map(BTreeMap::values).flatten().copied()
+    }
+
+    fn insert(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
+        let subject = consumer.config.deliver_subject.as_bytes().into();
+        let subjects = self.0.entry(account).or_default();
+        subjects.entry(subject).or_default().insert((stream, consumer.slot));
+    }
+
+    /// Removes a consumer, if present. Call it before its deliver subject changes.
+    pub(crate) fn remove(&mut self, account: AccountId, stream: u32, consumer: &Consumer) {
+        let subject = consumer.config.deliver_subject.as_bytes();
+        if let Some(subjects) = self.0.get_mut(&account)
+            && let Some(consumers) = subjects.get_mut(subject)
+            && consumers.remove(&(stream, consumer.slot))
+            && consumers.is_empty()
+        {
+            subjects.remove(subject);
+        }
+    }
+}
+
 const WINDOW_INITIAL: u64 = 2 << 20;
 const WINDOW_MAX: u64 = 32 << 20;
 
@@ -28,6 +72,7 @@ impl Default for Push {
     fn default() -> Self {
         Self {
             is_bound: false,
+            generation: None,
             last_sent: 0,
             window: WINDOW_INITIAL,
             unconfirmed: 0,
@@ -44,11 +89,57 @@ impl Push {
 }
 
 impl Consumer {
-    /// Whether this is a push consumer with interest in its deliver subject.
+    /// Whether this is a push consumer with interest in its deliver subject. As in nats-server, a
+    /// wildcard subscription or one outside the deliver group does not count: its owner would
+    /// consume the messages of an absent client.
     pub(crate) fn has_push_interest(&self, bus: &mut dyn MessageBus, account: AccountId) -> bool {
         let group = Some(self.config.deliver_group.as_bytes()).filter(|group| !group.is_empty());
         let subject = self.config.deliver_subject.as_bytes();
-        self.push.is_some() && bus.has_interest(account, subject, group)
+        self.push.is_some() && bus.has_literal_interest(account, subject, group)
+    }
+
+    /// Resumes a push consumer if its deliver subject has interest, and suspends it otherwise.
+    pub(crate) fn bind(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        stream: u32,
+    ) {
+        if !self.has_push_interest(bus, account) {
+            return self.unbind(core, account, stream);
+        }
+        core.unbound.remove(account, stream, self);
+        if let Some(push) = &mut self.push {
+            (push.is_bound, push.last_sent) = (true, core.now);
+        }
+        self.wake(core, stream);
+    }
+
+    /// Suspends a push consumer until its deliver subject gets a subscription.
+    pub(super) fn unbind(&mut self, core: &mut Core, account: AccountId, stream: u32) {
+        let Some(push) = &mut self.push else { return };
+        if std::mem::take(&mut push.is_bound) {
+            self.active_at = core.now;
+        }
+        core.unbound.insert(account, stream, self);
+    }
+
+    /// Suspends a push consumer whose subscriber has left.
+    pub(super) fn check_binding(
+        &mut self,
+        core: &mut Core,
+        bus: &mut dyn MessageBus,
+        account: AccountId,
+        stream: u32,
+    ) {
+        let Some(push) = self.push.as_mut().filter(|push| push.is_bound) else { return };
+        let generation = bus.generation(account);
+        if push.generation.replace(generation) != Some(generation)
+            && !self.has_push_interest(bus, account)
+        {
+            self.unbind(core, account, stream);
+        }
     }
 
     /// Accounts for a delivery, and requests flow control once half the window is used.
@@ -130,10 +221,11 @@ impl Consumer {
 
     /// The `Nats-Last-Consumer` and `Nats-Last-Stream` headers.
     pub(crate) fn last_sequence_headers(&self) -> String {
-        let delivered = self.delivered;
+        // The stream sequence includes messages that the filters have skipped.
+        let last = self.listed.first().copied().unwrap_or(self.next).saturating_sub(1);
         format!(
             "Nats-Last-Consumer: {}\r\nNats-Last-Stream: {}\r\n",
-            delivered.consumer_seq, delivered.stream_seq
+            self.delivered.consumer_seq, last
         )
     }
 

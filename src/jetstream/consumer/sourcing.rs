@@ -5,6 +5,7 @@
 //! before the other stream has stored it.
 
 use super::config::AckPolicy;
+use super::state::Change;
 use crate::jetstream::bus::MessageBus;
 use crate::jetstream::core::Core;
 use crate::jetstream::json::Stamp;
@@ -28,16 +29,15 @@ impl Stream {
         slot: u32,
         message: &Delivered,
     ) {
-        let consumer = &mut self.consumers[slot as usize];
+        let consumer = &mut self.consumers[slot];
         if !consumer.on_flow_response(&message.subject) {
             return;
         }
         if consumer.config.ack_policy == AckPolicy::FlowControl {
             let block = &message.body[..message.header_len as usize];
             let last = headers::value(block, b"Nats-Last-Stream").and_then(number).unwrap_or(0);
-            let acked = consumer.ack_up_to(last);
-            consumer.ack_floor.last_active = Stamp(core.now);
-            acked.iter().for_each(|seq| consumer.log_acked(core, *seq));
+            let acked = consumer.pending_up_to(last);
+            consumer.record(core, Change::AckedUpTo { seq: last, at: core.now });
             self.release(core, &acked);
         }
         self.serve(slot, core, bus);

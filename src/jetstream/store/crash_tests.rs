@@ -1,9 +1,10 @@
 //! Crash consistency on a simulated disk: acknowledged changes survive, and nothing is invented.
 //!
 //! The state is recorded after every turn. Recovery must yield one of those states, no older than
-//! the last response. Consumer progress is excluded, because it is persisted lazily.
+//! the last response. Consumer progress is excluded, because it is persisted lazily;
+//! `jetstream::tests::redelivery` checks it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -25,13 +26,48 @@ use crate::storage::{Algorithm, Encryption, JournalOptions, recover};
 
 /// A message bus that records subscriptions and responses.
 #[derive(Default)]
-struct TestBus {
+pub(crate) struct TestBus {
+    /// Everything that was published.
+    pub(crate) sent: Vec<Sent>,
+    /// Subjects with a subscriber, besides `in.>`, and those that are new.
+    interest: BTreeSet<String>,
+    new_interest: Vec<String>,
+    generation: u64,
     subscriptions: Vec<Option<(Box<[u8]>, u32)>>,
     responses: Vec<usize>,
     /// The highest sequence that a client was sent.
     delivered: u64,
     /// Requests to a domain that is absent.
     undeliverable: usize,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Sent {
+    pub(crate) subject: String,
+    reply: String,
+    pub(crate) body: String,
+}
+
+impl Sent {
+    /// The stream sequence and delivery count, if it is a delivery.
+    pub(crate) fn delivery(&self) -> Option<(u64, u32)> {
+        let mut tokens = self.reply.strip_prefix("$JS.ACK.")?.split('.').skip(2);
+        let count = tokens.next()?.parse().ok()?;
+        Some((tokens.next()?.parse().ok()?, count))
+    }
+}
+
+impl TestBus {
+    pub(crate) fn add_interest(&mut self, subject: &str) {
+        self.interest.insert(subject.to_owned());
+        self.new_interest.push(subject.to_owned());
+        self.generation += 1;
+    }
+
+    pub(crate) fn remove_interest(&mut self, subject: &str) {
+        self.interest.remove(subject);
+        self.generation += 1;
+    }
 }
 
 impl MessageBus for TestBus {
@@ -45,15 +81,19 @@ impl MessageBus for TestBus {
     }
 
     fn has_interest(&mut self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
-        subject.starts_with(b"in.")
+        subject.starts_with(b"in.") || subject.starts_with(b"$JS.EVENT.ADVISORY.CONSUMER.MAX_")
     }
 
-    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
-        subject.starts_with(b"in.")
+    fn has_literal_interest(&self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        subject.starts_with(b"in.") || self.interest.contains(&*String::from_utf8_lossy(subject))
+    }
+
+    fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
+        self.new_interest.drain(..).for_each(|it| visit(AccountId::GLOBAL, it.as_bytes()));
     }
 
     fn generation(&self, _: AccountId) -> u64 {
-        0
+        self.generation
     }
 
     fn publish(&mut self, message: &Message<'_>) -> PublishOutcome {
@@ -65,10 +105,11 @@ impl MessageBus for TestBus {
         if let Some(number) = subject.strip_prefix("in.answer.") {
             self.responses.push(number.parse().unwrap());
         }
-        let ack = message.reply.and_then(|reply| std::str::from_utf8(reply).ok());
-        if let Some(seq) = ack.and_then(|ack| ack.strip_prefix("$JS.ACK.")?.split('.').nth(3)) {
-            self.delivered = self.delivered.max(seq.parse().unwrap());
-        }
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+        let reply = message.reply.map(|reply| text(reply)).unwrap_or_default();
+        let sent = Sent { subject: subject.to_owned(), reply, body: text(message.body) };
+        self.delivered = self.delivered.max(sent.delivery().map_or(0, |(seq, _)| seq));
+        self.sent.push(sent);
         PublishOutcome::Queued
     }
 
@@ -78,7 +119,7 @@ impl MessageBus for TestBus {
 pub(crate) struct Process {
     pub(crate) ring: SimRing,
     pub(crate) jetstream: JetStream,
-    bus: TestBus,
+    pub(crate) bus: TestBus,
     /// For each request the turn in which it changed something; none if it did not.
     changes: Vec<Option<usize>>,
     ops: Vec<(Token, ring::Op)>,
@@ -90,7 +131,7 @@ impl Process {
         Self::start_with(sim, 64 << 10)
     }
 
-    fn start_with(sim: &SimWorld, segment_bytes: u64) -> Self {
+    pub(crate) fn start_with(sim: &SimWorld, segment_bytes: u64) -> Self {
         let mut accounts = Accounts::default();
         accounts.add(GLOBAL, true);
         Self::start_for(sim, segment_bytes, &Arc::new(accounts))
@@ -141,6 +182,19 @@ impl Process {
         }
     }
 
+    /// Makes everything durable without running a turn.
+    pub(crate) fn sync(&mut self, sim: &SimWorld) {
+        while !self.jetstream.is_durable() {
+            self.use_disk();
+            sim.advance(Duration::from_micros(100));
+        }
+    }
+
+    /// The number in the reply subject of the last message.
+    pub(crate) const fn last_request(&self) -> usize {
+        self.changes.len() - 1
+    }
+
     /// The number of requests to the domain `absent`.
     pub(crate) const fn undeliverable(&self) -> usize {
         self.bus.undeliverable
@@ -183,10 +237,13 @@ impl Process {
         turns.max().unwrap_or(0)
     }
 
-    pub(crate) fn end_turn(&mut self) {
+    /// Returns the work of the turn's messages and deliveries, in subject visits.
+    pub(crate) fn end_turn(&mut self) -> u64 {
         self.jetstream.end_turn(&mut self.bus);
+        let visits = self.jetstream.core.visited.get();
         self.use_disk();
         self.jetstream.begin_turn(self.ring.now());
+        visits
     }
 
     fn use_disk(&mut self) {
@@ -200,7 +257,7 @@ impl Process {
     }
 
     /// Reads a payload, waiting for the disk if necessary.
-    fn payload(&mut self, stream_slot: usize, seq: u64) -> String {
+    pub(crate) fn payload(&mut self, stream_slot: usize, seq: u64) -> String {
         for _ in 0..10_000 {
             let JetStream { streams, core, .. } = &mut self.jetstream;
             let stored = streams[stream_slot].messages.get(seq).expect("a message");
@@ -235,8 +292,8 @@ impl Process {
                 let payload = self.payload(stream_slot, seq);
                 writeln!(text, "{name} {seq} {time} {payload}").unwrap();
             }
-            for consumer in self.jetstream.streams[stream_slot].names.keys() {
-                writeln!(text, "{name} {consumer}").unwrap();
+            for consumer in self.jetstream.streams[stream_slot].consumers.by_name() {
+                writeln!(text, "{name} {}", consumer.name).unwrap();
             }
         }
         text
@@ -274,7 +331,7 @@ fn send_request(process: &mut Process, rng: &mut Rng, number: usize) {
 }
 
 /// The number of seeds; override with `JETSTREAM_SEEDS`.
-fn seeds() -> u64 {
+pub(crate) fn seeds() -> u64 {
     std::env::var("JETSTREAM_SEEDS").map_or(40, |seeds| seeds.parse().expect("a number"))
 }
 
@@ -408,7 +465,7 @@ fn a_consumer_without_acks_resumes_after_a_restart() {
     process.send("S", "y", 0);
     process.write_all(&sim);
     process.end_turn();
-    let (_, consumer) = process.jetstream.streams[0].consumers.iter().next().unwrap();
+    let consumer = process.jetstream.streams[0].consumers.iter().next().unwrap();
     assert_eq!((consumer.delivered.consumer_seq, consumer.delivered.stream_seq), (101, 101));
 }
 

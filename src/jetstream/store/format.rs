@@ -6,7 +6,7 @@ use crate::storage::RecordKind;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
-    /// A stream's configuration.
+    /// A stream's configuration and unfinished removals.
     Stream = 1,
     Message,
     /// The last sequence, when no message implies it.
@@ -25,6 +25,16 @@ pub(crate) enum Kind {
     Vote,
     /// The cursor of a consumer without acknowledgements.
     Advanced,
+    /// A cumulative acknowledgement.
+    AckedUpTo,
+    /// A NAK.
+    Delayed,
+    /// An in-progress acknowledgement.
+    InProgress,
+    /// A message that has reached `max_deliver`.
+    Exhausted,
+    /// A consumer's position after a purge.
+    Purged,
     StreamDeleted = RecordKind::FIRST_TOMBSTONE,
     ConsumerDeleted,
     /// The tombstone of a message.
@@ -48,6 +58,11 @@ impl Kind {
             Self::Entry,
             Self::Vote,
             Self::Advanced,
+            Self::AckedUpTo,
+            Self::Delayed,
+            Self::InProgress,
+            Self::Exhausted,
+            Self::Purged,
         ];
         all.into_iter().find(|known| *known as u8 == kind.0)
     }

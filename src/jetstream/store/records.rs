@@ -5,7 +5,6 @@
 //! still be present. So the last record of an object wins, and a tombstone must outlive its target.
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 use std::sync::Arc;
 
 use ring::Time;
@@ -16,23 +15,27 @@ use crate::auth::account::Accounts;
 use crate::base::fields::{Fields, Reader};
 use crate::base::ids::AccountId;
 use crate::jetstream::cluster::GroupRecords;
+use crate::jetstream::consumer::Consumer;
 use crate::jetstream::consumer::config::ConsumerConfig;
-use crate::jetstream::consumer::{Consumer, Progress};
+use crate::jetstream::consumer::state::{Change, Progress};
 use crate::jetstream::core::Core;
-use crate::jetstream::json::Stamp;
 use crate::jetstream::mirror::config::{SourceProgress, read_header};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::config::{Storage, StreamConfig};
 use crate::jetstream::stream::headers::PublishHeaders;
 use crate::jetstream::stream::index::{Body, Incoming};
+use crate::jetstream::stream::tasks::Intent;
 use crate::jetstream::{JetStream, JetStreamOptions};
 use crate::storage::{Journal, Lost, Position, RecordKind, RecordLocation, Span, Visitor};
 
 /// No stream reaches this sequence: requests can skip at most half of the range.
 const SEQ_MAX: u64 = u64::MAX / 4 * 3;
 
-/// Changes of a consumer after which its whole state is written down again, and they are forgotten.
-const CHANGES_MAX: usize = 1024;
+/// A follower frees a larger index over several turns when it is purged.
+const REMOVED_AT_ONCE_MAX: u64 = 1024;
+
+/// The fewest changes between two checkpoints of a consumer.
+const CHANGES_MIN: usize = 1024;
 
 /// Writes down that the message of a record is gone.
 fn log_removal(journal: &mut Journal, stream: u32, seq: u64, message: Position) {
@@ -145,9 +148,7 @@ impl Replay {
             Kind::First => {
                 let first = fields.number()?;
                 obsolete.push(std::mem::replace(&mut stream.first_at, at));
-                let gone: Vec<u64> =
-                    stream.messages.seqs_from(0).take_while(|seq| *seq < first).collect();
-                gone.into_iter().for_each(|seq| stream.take_removed(seq, obsolete));
+                stream.take_first(core, first, obsolete);
                 stream.messages.skip_to(first.saturating_sub(1));
             }
             Kind::Last => {
@@ -165,9 +166,14 @@ impl Replay {
                 let _since_and_until = (fields.number()?, fields.number()?);
                 stream.take_consumer_end(fields.small()?, obsolete);
             }
-            Kind::Delivered | Kind::Acked | Kind::Advanced => {
-                stream.take_change(at, kind, &mut fields, obsolete)?
-            }
+            Kind::Delivered
+            | Kind::Advanced
+            | Kind::Acked
+            | Kind::AckedUpTo
+            | Kind::Delayed
+            | Kind::InProgress
+            | Kind::Exhausted
+            | Kind::Purged => stream.take_change(at, kind, &mut fields, obsolete)?,
             Kind::Stream | Kind::StreamDeleted | Kind::Entry | Kind::Vote => {}
         }
         Ok(())
@@ -204,9 +210,8 @@ impl Replay {
             (Kind::ConsumerDeleted, Some(stream)) => {
                 let _since_and_until = (fields.number()?, fields.number()?);
                 let consumer = fields.small()?;
-                let known = stream.consumers.iter().find(|(_, it)| it.id == consumer);
-                if let Some((_, known)) = known {
-                    core.log_tombstone(kind, id, known.since, |fields| {
+                if let Some(slot) = stream.consumers.slot_of_id(consumer) {
+                    core.log_tombstone(kind, id, stream.consumers[slot].since, |fields| {
                         fields.number(consumer.into());
                     });
                     stream.take_consumer_end(consumer, &mut self.obsolete);
@@ -233,8 +238,8 @@ impl Replay {
     /// A stream was deleted.
     fn take_end(&mut self, jetstream: &mut JetStream, id: u32) {
         let Some(place) = self.places.remove(&id) else { return };
-        let stream = jetstream.streams.remove(place as usize);
-        self.obsolete.extend(stream.messages.positions());
+        let mut stream = jetstream.streams.remove(place as usize);
+        stream.take_first(&mut jetstream.core, u64::MAX, &mut self.obsolete);
         self.obsolete.extend(stream.records());
         let names = &mut jetstream.accounts[stream.account.index()].streams;
         // The name may belong to a younger stream.
@@ -274,6 +279,7 @@ impl Replay {
         let (account, created, is_complete) = (fields.text()?, fields.number()?, fields.number()?);
         let config: StreamConfig =
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
+        let intents = read_intents(fields)?;
         let JetStream { core, streams, accounts, .. } = jetstream;
         let stream = &mut streams[place as usize];
         if config.name.is_empty() {
@@ -293,7 +299,7 @@ impl Replay {
         stream.messages.skip_to(config.first_seq.saturating_sub(1));
         stream.configure(core, config);
         (stream.account_name, stream.created) = (account.into(), created);
-        stream.is_complete = is_complete > 0;
+        (stream.is_complete, stream.tasks.intents) = (is_complete > 0, intents);
         self.obsolete.push(std::mem::replace(&mut stream.config_at, at));
         Ok(())
     }
@@ -306,17 +312,13 @@ impl JetStream {
         self.remove_remains();
         let Self { streams, core, .. } = self;
         for (_, stream) in streams {
-            let (consumers, messages) = (&mut stream.consumers, &stream.messages);
-            for (_, consumer) in consumers {
-                consumer.drop_missing(messages);
-                consumer.count_pending(messages);
-            }
             stream.drop_disabled_state();
             stream.charge_account(core);
             if stream.is_served() {
                 stream.expire(core);
                 stream.arm(core);
             }
+            stream.resume_tasks(core);
         }
     }
 
@@ -436,6 +438,20 @@ impl Stream {
         obsolete.extend(self.unindex(seq).map(|stored| stored.location.at));
     }
 
+    /// Removes the messages below `first`.
+    fn take_first(&mut self, core: &mut Core, first: u64, obsolete: &mut Vec<Position>) {
+        if first > self.messages.last_seq && self.messages.len() > REMOVED_AT_ONCE_MAX {
+            self.unindex_all(core);
+            if core.journal.is_none() {
+                // Recovery has no turns, and must not accumulate purged indexes.
+                let mut purged = core.purged.pop().unwrap_or_default();
+                while purged.free_some(|at| obsolete.push(at)) {}
+            }
+        }
+        let gone: Vec<u64> = self.messages.seqs_from(0).take_while(|seq| *seq < first).collect();
+        gone.into_iter().for_each(|seq| self.take_removed(seq, obsolete));
+    }
+
     fn take_consumer(
         &mut self,
         core: &mut Core,
@@ -448,17 +464,16 @@ impl Stream {
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
         let progress: Progress =
             serde_json::from_slice(fields.bytes()?).map_err(|error| error.to_string())?;
-        let slot = match self.consumers.iter().find(|(_, it)| it.id == id) {
-            Some((slot, _)) => slot,
-            None => {
-                let slot = self.insert_consumer(core, name, config.clone()) as usize;
-                self.consumers[slot].since = at;
-                slot
-            }
+        let slot = if let Some(slot) = self.consumers.slot_of_id(id) {
+            self.consumers.configure(slot, config);
+            slot
+        } else {
+            let slot = self.insert_consumer(core, id, name, config);
+            self.consumers[slot].since = at;
+            slot
         };
         let consumer = &mut self.consumers[slot];
-        (consumer.id, consumer.created) = (id, created);
-        consumer.configure(config, &self.messages);
+        (consumer.created, consumer.persisted_in) = (created, Some(self.id));
         consumer.restore(progress);
         obsolete.append(&mut consumer.records);
         consumer.records.push(at);
@@ -467,15 +482,10 @@ impl Stream {
     }
 
     fn take_consumer_end(&mut self, id: u32, obsolete: &mut Vec<Position>) {
-        let found = self.consumers.iter_mut().find(|(_, consumer)| consumer.id == id);
-        let Some((slot, consumer)) = found else { return };
-        obsolete.append(&mut consumer.records);
-        let name = Rc::clone(&consumer.name);
-        // The name may belong to a younger consumer.
-        if self.names.get(&name).is_some_and(|it| *it as usize == slot) {
-            self.names.remove(&name);
+        let slot = self.consumers.slot_of_id(id);
+        if let Some(mut consumer) = slot.and_then(|slot| self.consumers.remove(slot)) {
+            obsolete.append(&mut consumer.records);
         }
-        self.consumers.remove(slot);
     }
 
     fn take_change(
@@ -485,31 +495,20 @@ impl Stream {
         fields: &mut Reader<'_>,
         obsolete: &mut Vec<Position>,
     ) -> Result<(), String> {
-        let id = fields.small()?;
-        let Some((_, consumer)) = self.consumers.iter_mut().find(|(_, it)| it.id == id) else {
-            obsolete.push(at);
-            return Ok(());
-        };
-        consumer.records.push(at);
-        match kind {
-            Kind::Delivered => {
-                let (seq, deliveries, at) = (fields.number()?, fields.small()?, fields.number()?);
-                consumer.record_delivery(seq, deliveries, at);
+        let (id, change) = (fields.small()?, read_change(kind, fields)?);
+        match self.consumers.slot_of_id(id) {
+            Some(slot) => {
+                self.consumers[slot].records.push(at);
+                self.consumers[slot].apply(change);
             }
-            Kind::Advanced => {
-                consumer.advance_to(fields.number()?, fields.number()?, fields.number()?);
-            }
-            _ => {
-                consumer.mark_acked(fields.number()?);
-                consumer.ack_floor.last_active = Stamp(fields.number()?);
-            }
+            None => obsolete.push(at),
         }
         Ok(())
     }
 
     /// Where everything of the stream but its messages is written down.
     fn records(&self) -> Vec<Position> {
-        let consumers = self.consumers.iter().flat_map(|(_, it)| it.records.iter().copied());
+        let consumers = self.consumers.iter().flat_map(|it| it.records.iter().copied());
         let sources = self.source_tracker.records();
         consumers.chain(sources).chain(self.own_records()).collect()
     }
@@ -523,11 +522,17 @@ impl Stream {
         if *self.account_name != *account {
             self.account_name = account.into();
         }
+        self.relog_config(core);
+    }
+
+    /// Logs the configuration and the unfinished removals, for the same account as before.
+    pub(crate) fn relog_config(&mut self, core: &mut Core) {
         if self.is_persisted {
             let at = core.log(Kind::Stream, self.id, |fields| {
                 let config = serde_json::to_vec(&self.config).unwrap_or_default();
                 fields.bytes(self.account_name.as_bytes()).number(self.created);
                 fields.number(self.is_complete.into()).bytes(&config);
+                write_intents(fields, &self.tasks.intents);
             });
             if self.since == Position(0) {
                 self.since = at;
@@ -539,8 +544,7 @@ impl Stream {
     /// Writes down again the states whose records are in a span.
     pub(crate) fn log_states_in(&mut self, core: &mut Core, span: Span) {
         if span.contains(self.config_at) {
-            let account = std::mem::take(&mut self.account_name);
-            self.log_config(core, &account);
+            self.relog_config(core);
         }
         if span.contains(self.first_at) {
             self.log_first(core);
@@ -551,7 +555,7 @@ impl Stream {
         for (key, progress) in self.source_tracker.written_in(span) {
             self.log_progress(core, &key, progress);
         }
-        for (_, consumer) in &mut self.consumers {
+        for consumer in self.consumers.iter_mut() {
             let place = consumer.records.partition_point(|at| *at <= span.after);
             if consumer.records.get(place).is_some_and(|at| span.contains(*at)) {
                 consumer.log_state(core);
@@ -600,6 +604,7 @@ impl Stream {
             for at in copy.into_iter().chain([message]) {
                 log_removal(journal, self.id, seq, at);
             }
+            self.removed_at = journal.appended();
         }
         core.mark_obsolete(message);
         if seq == self.messages.last_seq {
@@ -611,6 +616,7 @@ impl Stream {
     pub(crate) fn log_new_first(&mut self, core: &mut Core) {
         if std::mem::take(&mut self.has_new_first) && core.journal.is_some() {
             self.log_first(core);
+            self.removed_at = self.first_at;
         }
     }
 
@@ -649,41 +655,34 @@ impl Stream {
 }
 
 impl Consumer {
-    /// Writes down what has changed of a consumer that is kept.
-    pub(crate) fn log(&mut self, core: &mut Core, kind: Kind, write: impl FnOnce(&mut Fields<'_>)) {
+    /// Logs a change that has been applied, if the consumer is persisted.
+    pub(crate) fn log(&mut self, core: &mut Core, change: Change) {
         let Some(stream) = self.persisted_in else { return };
+        let (kind, numbers): (Kind, &[u64]) = match change {
+            Change::Delivered { seq, deliveries, at } => {
+                (Kind::Delivered, &[seq, deliveries.into(), at])
+            }
+            Change::Advanced { seq, consumer_seq, at } => {
+                (Kind::Advanced, &[seq, consumer_seq, at])
+            }
+            Change::Acked { seq, at } => (Kind::Acked, &[seq, at]),
+            Change::AckedUpTo { seq, at } => (Kind::AckedUpTo, &[seq, at]),
+            Change::Delayed { seq, until } => (Kind::Delayed, &[seq, until]),
+            Change::InProgress { seq, at } => (Kind::InProgress, &[seq, at]),
+            Change::Exhausted { seq } => (Kind::Exhausted, &[seq]),
+            Change::Purged { first } => (Kind::Purged, &[first]),
+        };
         let at = core.log(kind, stream, |fields| {
             fields.number(self.id.into());
-            write(fields);
+            for number in numbers {
+                fields.number(*number);
+            }
         });
         self.records.push(at);
-        // Checkpointing a large state at a fixed interval would write a quadratic number of bytes.
-        if self.records.len() > CHANGES_MAX.max(self.state_len()) {
+        // The interval grows with the state, so checkpoints add a constant cost per change.
+        if self.records.len() > CHANGES_MIN.max(2 * self.state_len()) {
             self.log_state(core);
         }
-    }
-
-    /// Writes down that a message was delivered.
-    pub(crate) fn log_delivered(&mut self, core: &mut Core, seq: u64, deliveries: u32) {
-        let now = core.now;
-        self.log(core, Kind::Delivered, |fields| {
-            fields.number(seq).number(deliveries.into()).number(now);
-        });
-    }
-
-    /// Writes down how far the consumer is, once for all that it delivered in a turn.
-    pub(crate) fn log_advanced(&mut self, core: &mut Core) {
-        let at = self.delivered;
-        self.log(core, Kind::Advanced, |fields| {
-            fields.number(at.stream_seq).number(at.consumer_seq).number(at.last_active.0);
-        });
-    }
-
-    pub(crate) fn log_acked(&mut self, core: &mut Core, seq: u64) {
-        let at = self.ack_floor.last_active.0;
-        self.log(core, Kind::Acked, |fields| {
-            fields.number(seq).number(at);
-        });
     }
 
     /// Writes down what the consumer is, and where. Records that were written of it before are
@@ -711,4 +710,48 @@ impl Consumer {
         });
         self.records.drain(..).for_each(|at| core.mark_obsolete(at));
     }
+}
+
+/// Decodes what [`Consumer::log`] has written after the consumer's id.
+fn read_change(kind: Kind, fields: &mut Reader<'_>) -> Result<Change, String> {
+    let seq = fields.number()?;
+    Ok(match kind {
+        Kind::Delivered => {
+            Change::Delivered { seq, deliveries: fields.small()?, at: fields.number()? }
+        }
+        Kind::Advanced => {
+            Change::Advanced { seq, consumer_seq: fields.number()?, at: fields.number()? }
+        }
+        Kind::Acked => Change::Acked { seq, at: fields.number()? },
+        Kind::AckedUpTo => Change::AckedUpTo { seq, at: fields.number()? },
+        Kind::Delayed => Change::Delayed { seq, until: fields.number()? },
+        Kind::InProgress => Change::InProgress { seq, at: fields.number()? },
+        Kind::Exhausted => Change::Exhausted { seq },
+        Kind::Purged => Change::Purged { first: seq },
+        other => return Err(format!("{other:?} is not a change of a consumer")),
+    })
+}
+
+fn write_intents(fields: &mut Fields<'_>, intents: &[Intent]) {
+    for intent in intents {
+        match intent {
+            Intent::Purge { filter, below } => fields.number(0).bytes(filter).number(*below),
+            Intent::Limits => fields.number(1),
+            Intent::Interest => fields.number(2),
+        };
+    }
+}
+
+/// Decodes the rest of a configuration record.
+fn read_intents(fields: &mut Reader<'_>) -> Result<Vec<Intent>, String> {
+    let mut intents = Vec::new();
+    while !fields.0.is_empty() {
+        intents.push(match fields.number()? {
+            0 => Intent::Purge { filter: fields.bytes()?.into(), below: fields.number()? },
+            1 => Intent::Limits,
+            2 => Intent::Interest,
+            other => return Err(format!("unknown removal {other}")),
+        });
+    }
+    Ok(intents)
 }

@@ -111,8 +111,6 @@ struct Draft {
     counts: BTreeMap<Box<[u8]>, Count>,
     messages: u64,
     bytes: u64,
-    /// Stored messages that the batch rolls up.
-    replaced: u64,
 }
 
 #[derive(Serialize)]
@@ -325,11 +323,8 @@ impl Stream {
         }
         let mut admission =
             self.admit(core, Demand { bytes: draft.bytes, ids: draft.ids.len() })?;
-        // The tombstones of rolled-up messages go into the same block.
-        self.check_disk(core, draft.bytes + (draft.messages + draft.replaced) * RECORD_OVERHEAD)?;
-        if let Some(journal) = &mut core.journal {
-            journal.set_atomic(true);
-        }
+        self.check_disk(core, draft.bytes + draft.messages * RECORD_OVERHEAD)?;
+        let was_atomic = core.set_atomic(true);
         for Checked { message, expires, is_marker, effects } in checked {
             let Staged { subject, header_len, body } = message;
             let (time, subject) = (core.now, &*subject);
@@ -339,9 +334,7 @@ impl Stream {
             let admission = self.has_interest(subject).then_some(&mut admission);
             self.store_checked(core, bus, self.messages.last_seq + 1, message, effects, admission);
         }
-        if let Some(journal) = &mut core.journal {
-            journal.set_atomic(false);
-        }
+        core.set_atomic(was_atomic);
         Ok(self.messages.last_seq)
     }
 
@@ -378,7 +371,6 @@ impl Stream {
             Some(_) | None => {}
         }
         let (effects, rolls_up) = (self.effects_of(&headers), headers.rollup.is_some());
-        draft.replaced += self.count_replaced(&subject, &effects);
         let (before, is_marker) = (draft.counts.get(&subject), headers.marker.is_some());
         let rewritten =
             self.rewrite(&headers, &subject, before, header_len, &body, Origin::Publisher)?;
@@ -499,20 +491,17 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_that_removes_too_much_for_the_journal_is_refused() {
+    fn a_large_rollup_in_a_batch_does_not_trigger_the_limits() {
         let sim = SimWorld::with(SimOptions::default());
         let mut process = start(&sim);
         process.send("s.first", "x", 0);
-        let mut check = |older: u64, expected: u64| {
-            for _ in 0..older {
-                process.send("s.a", "x", 0);
-                process.write_all(&sim);
-            }
-            send_batch(&mut process, "Nats-Rollup: sub");
-            process.write_all(&sim);
-            assert_eq!(process.jetstream.streams[0].messages.len(), expected);
-        };
-        check(100, 2);
-        check(1500, 1502);
+        (0..3000).for_each(|_| process.send("s.a", "", 0));
+        // The batch fits only once most of the older messages are gone.
+        let stream = &mut process.jetstream.streams[0];
+        stream.config.max_bytes = i64::try_from(stream.messages.bytes).unwrap();
+        process.end_turn();
+        send_batch(&mut process, &format!("Nats-Rollup: sub\r\nA: {}", "x".repeat(64_000)));
+        (0..10).for_each(|_| _ = process.end_turn());
+        assert!(process.jetstream.streams[0].messages.seqs_from(0).eq([1, 3002]));
     }
 }

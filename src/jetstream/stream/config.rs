@@ -335,6 +335,17 @@ impl StreamConfig {
             }
             republish.src = ">".into();
         }
+        // `>` to `>` stands for the transformed subjects, if all subjects are transformed.
+        if let Some(transform) = &self.subject_transform
+            && (republish.src == ">" && republish.dest == ">")
+            && self.subjects == std::slice::from_ref(&transform.src)
+        {
+            if pedantic {
+                return Err(pedantic_error("implicit republish based on subject transform"));
+            }
+            republish.src.clone_from(&transform.dest);
+            republish.dest.clone_from(&transform.dest);
+        }
         let (src, dest) = (&republish.src, &republish.dest);
         let published = Transform::filter_of(dest);
         if OverlapIndex::new(&self.subjects).count(published.as_bytes())? > 0 {

@@ -65,11 +65,20 @@ impl<'a> OverlapIndex<'a> {
 
     /// The number of indexed filters that overlap `filter`, itself included if it is indexed.
     pub(crate) fn count(&self, filter: &[u8]) -> Result<usize, ApiError> {
+        self.count_if(filter, |_| true)
+    }
+
+    /// The number of indexed filters that match every subject that `filter` does.
+    pub(crate) fn count_covering(&self, filter: &[u8]) -> Result<usize, ApiError> {
+        self.count_if(filter, |other| subject::covers(other, filter))
+    }
+
+    fn count_if(&self, filter: &[u8], holds: impl Fn(&[u8]) -> bool) -> Result<usize, ApiError> {
         self.budget.spend(filter.len())?;
         let prefix = wildcard_prefix(filter);
         let mut count = 0;
         for other in candidates(&self.sorted, prefix.unwrap_or(filter), prefix.is_some()) {
-            count += usize::from(self.budget.overlap(filter, other)?);
+            count += usize::from(self.budget.overlap(filter, other)? && holds(other));
         }
         Ok(count)
     }

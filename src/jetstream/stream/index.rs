@@ -7,6 +7,7 @@
 
 use std::cell::Cell;
 use std::collections::{BTreeMap, VecDeque};
+use std::ops::ControlFlow;
 use std::rc::Rc;
 
 use slab::Slab;
@@ -120,14 +121,25 @@ pub(crate) struct MessageIndex {
     pub(crate) visited: Rc<Cell<u64>>,
 }
 
+/// The index entry of a subject.
 #[derive(Debug)]
-struct Subject {
+pub(crate) struct Subject {
     number: u32,
-    seqs: Sequences,
+    pub(crate) seqs: Sequences,
 }
 
-/// Chunks or subjects freed per turn after a purge.
+/// The result of a bounded search for the next matching message.
+#[derive(Debug)]
+pub(crate) enum Search {
+    Found(u64, Stored),
+    /// No message below this sequence matches.
+    Paused(u64),
+    End,
+}
+
+/// Chunks and subjects freed per turn after a purge.
 const CHUNKS_PER_TURN: usize = 16;
+const SUBJECTS_PER_TURN: usize = 1024;
 /// Messages scanned linearly before falling back to the subject index.
 const SCANNED_MAX: usize = 32;
 
@@ -310,19 +322,14 @@ impl MessageIndex {
         Some(stored)
     }
 
-    /// The journal positions of all messages.
-    pub(crate) fn positions(&self) -> impl Iterator<Item = Position> {
-        self.chunks.from(0).flat_map(|(_, chunk)| &chunk.entries).map(|entry| entry.at)
-    }
-
     /// Frees a bounded number of messages, passing their positions to the callback. Returns whether
     /// any remain.
     pub(crate) fn free_some(&mut self, mut release: impl FnMut(Position)) -> bool {
-        for _ in 0..CHUNKS_PER_TURN {
-            match self.chunks.pop_first() {
-                Some(chunk) => chunk.entries.iter().for_each(|entry| release(entry.at)),
-                None => drop(self.subjects.pop_first()),
-            }
+        for chunk in std::iter::from_fn(|| self.chunks.pop_first()).take(CHUNKS_PER_TURN) {
+            chunk.entries.iter().for_each(|entry| release(entry.at));
+        }
+        for (_, known) in std::iter::from_fn(|| self.subjects.pop_first()).take(SUBJECTS_PER_TURN) {
+            self.names.remove(known.number as usize);
         }
         !self.chunks.is_empty() || !self.subjects.is_empty()
     }
@@ -377,6 +384,30 @@ impl MessageIndex {
         all.map(|(subject, known)| (subject, &known.seqs))
     }
 
+    /// Like [`matching`](Self::matching), but bounded and resumable; see [`Matching::resume`].
+    pub(crate) fn scan<'a>(
+        &'a self,
+        filter: &'a [u8],
+        after: Option<&[u8]>,
+        visits: u64,
+    ) -> Matching<'a, Subject> {
+        self.charge(1);
+        Matching::new(&self.subjects, filter, &self.visited).resume(after, visits)
+    }
+
+    /// The sequence of the `n`-th newest message, counting from 1.
+    pub(crate) fn nth_newest(&self, n: u64) -> Option<u64> {
+        let mut left = usize::try_from(n).ok().filter(|_| (1..=self.len).contains(&n))?;
+        for (high, chunk) in self.chunks.from(0).rev() {
+            self.charge(1);
+            match chunk.entries.len().checked_sub(left) {
+                Some(index) => return Some(high << 8 | u64::from(chunk.entries[index].low)),
+                None => left -= chunk.entries.len(),
+            }
+        }
+        None
+    }
+
     pub(crate) fn subject_count(&self) -> usize {
         self.subjects.len()
     }
@@ -396,43 +427,91 @@ impl MessageIndex {
 
     /// The first message at or after `seq` that matches the sorted `filters`. No filters match all.
     pub(crate) fn next_matching(&self, seq: u64, filters: &[Box<[u8]>]) -> Option<(u64, Stored)> {
-        if filters.is_empty() {
-            return self.get(seq).map(|stored| (seq, stored)).or_else(|| self.from(seq).next());
+        match self.search(seq, filters, usize::MAX) {
+            Search::Found(seq, stored) => Some((seq, stored)),
+            Search::Paused(_) | Search::End => None,
         }
-        if let [filter] = filters
-            && !subject::has_wildcard(filter)
-        {
-            return self.next_of(self.of_subject(filter)?, seq);
-        }
-        let mut last = seq;
-        for (seq, entry) in self.entries_from(seq).take(SCANNED_MAX) {
-            let subject = &self.names[entry.subject as usize];
-            if any_matches(filters, subject) {
-                return Some((seq, self.stored(seq, entry)));
+    }
+
+    /// Like [`next_matching`](Self::next_matching), but pauses after a few times `effort_max`
+    /// visits.
+    ///
+    /// Scanning messages costs the distance to the match, and the subject index costs the number of
+    /// matching subjects. Neither is known, so the two alternate with doubling effort. That costs a
+    /// constant factor more than the cheaper one, which keeps a pass over a stream linear.
+    pub(crate) fn search(&self, mut seq: u64, filters: &[Box<[u8]>], effort_max: usize) -> Search {
+        let found = |seq: Option<u64>| {
+            seq.and_then(|seq| Some(Search::Found(seq, self.get(seq)?))).unwrap_or(Search::End)
+        };
+        match filters {
+            [] => {
+                let next =
+                    self.get(seq).map(|stored| (seq, stored)).or_else(|| self.from(seq).next());
+                return next.map_or(Search::End, |(seq, stored)| Search::Found(seq, stored));
             }
-            last = seq + 1;
+            [filter] if !subject::has_wildcard(filter) => {
+                return found(self.of_subject(filter).and_then(|seqs| seqs.next_from(seq)));
+            }
+            _ => {}
         }
-        let lists = filters.iter().flat_map(|filter| self.matching(filter));
-        let next = lists.filter_map(|(_, seqs)| seqs.next_from(last)).min()?;
-        Some((next, self.get(next)?))
+        let mut entries = self.entries_from(seq);
+        let mut effort = SCANNED_MAX;
+        loop {
+            for _ in 0..effort {
+                let Some((next, entry)) = entries.next() else { return Search::End };
+                self.charge(1);
+                if any_matches(filters, &self.names[entry.subject as usize]) {
+                    return Search::Found(next, self.stored(next, entry));
+                }
+                seq = next + 1;
+            }
+            if let ControlFlow::Break(next) = self.search_subjects(seq, filters, effort as u64 / 2)
+            {
+                return found(next);
+            }
+            if effort >= effort_max {
+                return Search::Paused(seq);
+            }
+            effort *= 2;
+        }
     }
 
-    fn next_of(&self, seqs: &Sequences, from: u64) -> Option<(u64, Stored)> {
-        let seq = seqs.next_from(from)?;
-        Some((seq, self.get(seq)?))
+    /// Breaks with the first match at or after `seq`, unless that takes more than `visits`.
+    fn search_subjects(
+        &self,
+        seq: u64,
+        filters: &[Box<[u8]>],
+        visits: u64,
+    ) -> ControlFlow<Option<u64>> {
+        let visited_max = self.visited.get() + visits;
+        let mut next = None;
+        for filter in filters {
+            let Some(left) = visited_max.checked_sub(self.visited.get()) else {
+                return ControlFlow::Continue(());
+            };
+            let mut subjects = self.scan(filter, None, left);
+            next = subjects.by_ref().filter_map(|(_, it)| it.seqs.next_from(seq)).chain(next).min();
+            if subjects.paused_after().is_some() {
+                return ControlFlow::Continue(());
+            }
+        }
+        ControlFlow::Break(next)
     }
 
-    /// Counts the matching messages at or after `seq`. The filters must not overlap.
+    /// Counts the messages at or after `seq` that match the sorted `filters`.
     pub(crate) fn count_from(&self, seq: u64, filters: &[Box<[u8]>]) -> u64 {
         if filters.is_empty() {
             return self.count_all_from(seq);
         }
-        let lists = filters.iter().flat_map(|filter| self.matching(filter));
+        let lists = filters.iter().enumerate().flat_map(|(index, filter)| {
+            self.matching(filter)
+                .filter(move |(subject, _)| !any_matches(&filters[..index], subject))
+        });
         lists.map(|(_, seqs)| (seqs.len() - seqs.count_below(seq)) as u64).sum()
     }
 
-    /// Counts whole chunks from the nearer end.
-    fn count_all_from(&self, seq: u64) -> u64 {
+    /// Counts all messages at or after `seq`, by whole chunks from the nearer end.
+    pub(crate) fn count_all_from(&self, seq: u64) -> u64 {
         let (high, low) = split(seq);
         let below = self
             .chunks

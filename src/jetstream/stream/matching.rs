@@ -21,6 +21,11 @@ pub(crate) struct Matching<'a, T> {
     /// No subject before this one matches.
     next: Vec<u8>,
     visited: &'a Cell<u64>,
+    /// The scan pauses once `visited` has reached this.
+    visited_max: u64,
+    /// The last subject visited.
+    last: Option<&'a Rc<[u8]>>,
+    is_paused: bool,
 }
 
 /// Subjects skipped linearly before seeking.
@@ -37,7 +42,34 @@ impl<'a, T> Matching<'a, T> {
         let prefix = &filter[..wildcard.unwrap_or(filter.len())];
         let end = if wildcard.is_some() { Bound::Unbounded } else { Bound::Included(filter) };
         let rest = subjects.range::<[u8], _>((Bound::Included(prefix), end));
-        Self { subjects, rest, filter, prefix, next: Vec::new(), visited }
+        let (next, visited_max) = (Vec::new(), u64::MAX);
+        Self {
+            subjects,
+            rest,
+            filter,
+            prefix,
+            next,
+            visited,
+            visited_max,
+            last: None,
+            is_paused: false,
+        }
+    }
+
+    /// Continues an earlier scan `after` a subject, and pauses after about `visits` visits.
+    pub(crate) fn resume(mut self, after: Option<&[u8]>, visits: u64) -> Self {
+        if let Some(after) = after {
+            let is_literal = self.prefix.len() == self.filter.len();
+            let end = if is_literal { Bound::Included(after) } else { Bound::Unbounded };
+            self.rest = self.subjects.range::<[u8], _>((Bound::Excluded(after), end));
+        }
+        self.visited_max = self.visited.get() + visits;
+        self
+    }
+
+    /// Where to resume, if the iterator has ended before the scan was complete.
+    pub(crate) fn paused_after(&self) -> Option<&'a Rc<[u8]>> {
+        self.last.filter(|_| self.is_paused)
     }
 }
 
@@ -47,7 +79,12 @@ impl<'a, T> Iterator for Matching<'a, T> {
     fn next(&mut self) -> Option<Self::Item> {
         let mut passed = 0;
         loop {
+            self.is_paused = self.last.is_some() && self.visited.get() >= self.visited_max;
+            if self.is_paused {
+                return None;
+            }
             let (subject, value) = self.rest.next()?;
+            self.last = Some(subject);
             self.visited.set(self.visited.get() + 1 + subject.len() as u64 / 64);
             if !subject.starts_with(self.prefix) {
                 return None;

@@ -17,14 +17,14 @@ pub(super) mod headers;
 pub(super) mod index;
 pub(super) mod matching;
 pub(super) mod publish;
+pub(super) mod scan;
 pub(super) mod schedules;
 pub(super) mod sequences;
+pub(super) mod tasks;
 pub(super) mod trace;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-
-use slab::Slab;
 
 use self::atomic_batch::Batches;
 use self::config::{Discard, Retention, Storage, StreamConfig};
@@ -33,8 +33,9 @@ use self::dedup::DedupWindow;
 use self::fast_batch::FastBatches;
 use self::index::{Body, Incoming, MessageIndex, NEVER, Stored, message_size};
 use self::schedules::Schedules;
+use self::tasks::Tasks;
 use super::bus::{DIRECT_ID, MIRROR_GETS, MessageBus, STREAMS, subscribe};
-use super::consumer::Consumer;
+use super::consumer::table::Consumers;
 use super::core::{Core, Timer};
 use super::json;
 use super::limits::{Admission, Demand};
@@ -62,11 +63,8 @@ pub(crate) struct Stream {
     pub(crate) fast_batches: FastBatches,
     pub(crate) counters: Counters,
     pub(crate) schedules: Schedules,
-    pub(crate) consumers: Slab<Consumer>,
-    /// The number of direct consumers, which are hidden from clients.
-    pub(crate) direct_consumers: usize,
-    /// Consumer slots by name.
-    pub(crate) names: BTreeMap<Rc<str>, u32>,
+    pub(crate) consumers: Consumers,
+    pub(crate) tasks: Tasks,
     pub(crate) transform: Option<Transform>,
     pub(crate) republish: Option<Transform>,
     /// The beginning of every PubAck, up to the sequence.
@@ -90,6 +88,8 @@ pub(crate) struct Stream {
     pub(crate) is_complete: bool,
     /// The first sequence has advanced since it was last persisted.
     pub(crate) has_new_first: bool,
+    /// The last record that removed messages.
+    pub(crate) removed_at: Position,
     /// The oldest record of the stream.
     pub(crate) since: Position,
     /// The records of its configuration, first sequence and last sequence. The latter two are 0 if
@@ -104,8 +104,11 @@ fn direct_get_subjects(name: &str) -> [String; 2] {
     [format!("$JS.API.DIRECT.GET.{name}"), format!("$JS.API.DIRECT.GET.{name}.>")]
 }
 
-/// Messages expired per turn.
+/// Messages expired per turn, and the most that this may cost in subject visits.
 const EXPIRED_PER_TURN: usize = 4096;
+const EXPIRY_VISITS_MAX: u64 = 64_000;
+/// The cost of removing a message from the indexes and the journal, in subject visits.
+const REMOVAL_VISITS: usize = 12;
 
 impl Stream {
     pub(crate) fn new(
@@ -130,9 +133,8 @@ impl Stream {
             fast_batches: FastBatches::default(),
             counters: Counters::new(),
             schedules: Schedules::default(),
-            consumers: Slab::new(),
-            direct_consumers: 0,
-            names: BTreeMap::new(),
+            consumers: Consumers::new(core.random.u64(..)),
+            tasks: Tasks::default(),
             transform: None,
             republish: None,
             ack_prefix: Box::default(),
@@ -150,6 +152,7 @@ impl Stream {
             is_persisted: config.storage == Storage::File || core.options.is_replicated,
             is_complete: true,
             has_new_first: false,
+            removed_at: Position(0),
             since: Position(0),
             config_at: Position(0),
             first_at: Position(0),
@@ -186,7 +189,7 @@ impl Stream {
             return;
         }
         self.subscribe(bus, core.options.requires_domain_prefix);
-        let slots: Vec<u32> = self.names.values().copied().collect();
+        let slots: Vec<u32> = self.consumers.by_name().map(|it| it.slot).collect();
         for slot in slots {
             self.open_consumer(core, bus, slot);
         }
@@ -197,7 +200,7 @@ impl Stream {
     pub(crate) fn suspend(&mut self, core: &mut Core, bus: &mut dyn MessageBus) {
         self.unsubscribe(bus);
         self.pause_sourcing(core, bus);
-        for (_, consumer) in &mut self.consumers {
+        for consumer in self.consumers.iter_mut() {
             while !consumer.waiting.is_empty() {
                 consumer.end_pull(core, bus, self.account, 0, "409 JetStream Not Enabled");
             }
@@ -246,7 +249,7 @@ impl Stream {
     /// Removes the subscriptions of the stream and its consumers.
     pub(crate) fn unsubscribe(&mut self, bus: &mut dyn MessageBus) {
         self.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
-        for (_, consumer) in &mut self.consumers {
+        for consumer in self.consumers.iter_mut() {
             consumer.subscriptions.drain(..).for_each(|id| bus.unsubscribe(id));
         }
     }
@@ -266,14 +269,13 @@ impl Stream {
         self.source_tracker = before.source_tracker;
         self.account_name = before.account_name;
         (self.ids, self.last_msg_id) = (before.ids, before.last_msg_id);
-        for (_, consumer) in before.consumers {
-            if consumer.persisted_in.is_none() {
-                continue;
-            }
+        self.tasks.intents = before.tasks.intents;
+        // A consumer that is still being positioned has no record yet.
+        for consumer in before.consumers.into_values().filter(|it| !it.records.is_empty()) {
             let progress = consumer.progress();
-            let slot = self.insert_consumer(core, &consumer.name, *consumer.config);
-            let fresh = &mut self.consumers[slot as usize];
-            (fresh.id, fresh.created) = (consumer.id, consumer.created);
+            let slot = self.insert_consumer(core, consumer.id, &consumer.name, *consumer.config);
+            let fresh = &mut self.consumers[slot];
+            (fresh.created, fresh.persisted_in) = (consumer.created, consumer.persisted_in);
             (fresh.records, fresh.since) = (consumer.records, consumer.since);
             fresh.restore(progress);
         }
@@ -293,14 +295,13 @@ impl Stream {
     ) -> u64 {
         let seq = self.messages.last_seq + 1;
         message.location = self.log_message(core, seq, &message).unwrap_or_default();
-        for (slot, consumer) in &mut self.consumers {
-            if consumer.matches(message.subject) {
-                consumer.num_pending += 1;
-                if consumer.has_demand() {
-                    consumer.wake(core, self.slot, slot);
-                }
+        let visits = self.consumers.for_each_matching(message.subject, |consumer| {
+            consumer.num_pending += u64::from(seq >= consumer.next);
+            if consumer.has_demand() {
+                consumer.wake(core, self.slot);
             }
-        }
+        });
+        core.charge(visits);
         let (before, position) = (self.messages.bytes, message.location.at);
         self.index(seq, message);
         let size = self.messages.bytes - before;
@@ -316,7 +317,7 @@ impl Stream {
         if message.expires != 0 && message.expires != NEVER {
             self.expiring.insert((message.expires, seq));
         }
-        self.messages.charge(self.consumers.len() + message.header_len as usize / 16);
+        self.messages.charge(1 + message.header_len as usize / 16);
         self.index_counter(seq, &message);
         self.index_schedule(seq, &message);
         self.messages.push(seq, message);
@@ -336,42 +337,43 @@ impl Stream {
     /// Removes a message and notifies the consumers.
     pub(crate) fn take(&mut self, core: &mut Core, seq: u64) -> Option<Stored> {
         let stored = self.unindex(seq)?;
-        core.charge(1 + self.consumers.len());
         self.log_removed(core, seq, stored.location.at);
         core.ledger.remove(self.account, &self.config, stored.size(self.config.storage));
         if let Some((key, progress)) = self.source_tracker.on_removed(seq) {
             self.log_progress(core, &key, progress);
         }
-        for (slot, consumer) in &mut self.consumers {
-            if consumer.matches(&stored.subject)
-                && consumer.on_removed(seq)
-                && consumer.has_demand()
-            {
-                consumer.wake(core, self.slot, slot);
+        let visits = self.consumers.for_each_matching(&stored.subject, |consumer| {
+            if consumer.on_removed(seq) && consumer.has_demand() {
+                consumer.wake(core, self.slot);
             }
-        }
+        });
+        core.charge(REMOVAL_VISITS + visits);
         Some(stored)
+    }
+
+    /// Removes all messages from the in-memory indexes. They are freed over later turns.
+    pub(crate) fn unindex_all(&mut self, core: &mut Core) {
+        core.purged.push(self.messages.take_all());
+        self.expiring.clear();
+        self.counters.clear();
+        self.schedules = Schedules::default();
     }
 
     /// Removes all messages and notifies the consumers. Returns the number removed.
     fn take_all(&mut self, core: &mut Core) -> u64 {
-        let messages = self.messages.take_all();
-        let count = messages.len();
+        let count = self.messages.len();
         if count == 0 {
             return 0;
         }
-        core.ledger.remove(self.account, &self.config, messages.bytes);
-        core.purged.push(messages);
-        self.expiring.clear();
-        self.counters.clear();
-        self.schedules = Schedules::default();
+        self.release_bytes(core);
+        self.unindex_all(core);
         for (key, progress) in self.source_tracker.on_purged() {
             self.log_progress(core, &key, progress);
         }
-        for (slot, consumer) in &mut self.consumers {
+        for consumer in self.consumers.iter_mut() {
             consumer.on_purged();
             if consumer.has_demand() {
-                consumer.wake(core, self.slot, slot);
+                consumer.wake(core, self.slot);
             }
         }
         self.has_new_first = self.is_persisted;
@@ -388,39 +390,46 @@ impl Stream {
 
     /// Enforces the limits after a message was stored on `subject`.
     pub(crate) fn enforce(&mut self, core: &mut Core, subject: &[u8]) {
-        if let Ok(max @ 1..) = usize::try_from(self.config.max_msgs_per_subject) {
-            while let Some(seqs) = self.messages.of_subject(subject).filter(|it| it.len() > max) {
-                self.take(core, seqs.first());
-            }
+        while let Some(seq) = self.excess_of_subject(subject) {
+            self.take(core, seq);
         }
-        if self.config.discard == Discard::Old {
-            self.enforce_totals(core);
+        if self.config.discard == Discard::Old && self.excess_of_totals().is_some() {
+            if self.tasks.is_running() {
+                // An unfinished roll-up may still free enough capacity.
+                self.enforce_limits(core, false);
+            } else {
+                self.enforce_totals(core);
+            }
         }
     }
 
     /// Removes the oldest messages until `max_msgs` and `max_bytes` hold.
     pub(crate) fn enforce_totals(&mut self, core: &mut Core) {
-        let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|max| sum > max);
-        while over(self.config.max_msgs, self.messages.len())
-            || over(self.config.max_bytes, self.messages.bytes)
-        {
-            let Some(first) = self.messages.seqs_from(0).next() else { break };
-            self.take(core, first);
+        while let Some(seq) = self.excess_of_totals() {
+            self.take(core, seq);
         }
     }
 
-    /// Enforces all limits after a configuration update.
-    pub(crate) fn enforce_all(&mut self, core: &mut Core) {
-        if self.config.max_msgs_per_subject > 0 {
-            let subjects: Vec<Rc<[u8]>> =
-                self.messages.matching(b">").map(|(subject, _)| Rc::clone(subject)).collect();
-            subjects.iter().for_each(|subject| self.enforce(core, subject));
-        }
-        self.enforce_totals(core);
+    /// The oldest message of a subject, if it exceeds `max_msgs_per_subject`.
+    fn excess_of_subject(&self, subject: &[u8]) -> Option<u64> {
+        let max = usize::try_from(self.config.max_msgs_per_subject).ok().filter(|max| *max > 0)?;
+        Some(self.messages.of_subject(subject).filter(|seqs| seqs.len() > max)?.first())
+    }
+
+    /// The oldest message, if the stream exceeds `max_msgs` or `max_bytes`.
+    fn excess_of_totals(&self) -> Option<u64> {
+        let over = |limit: i64, sum: u64| u64::try_from(limit).is_ok_and(|max| sum > max);
+        let is_over = over(self.config.max_msgs, self.messages.len())
+            || over(self.config.max_bytes, self.messages.bytes);
+        if is_over { self.messages.seqs_from(0).next() } else { None }
     }
 
     /// Expires messages by `max_age` and by TTL.
     pub(crate) fn expire(&mut self, core: &mut Core) {
+        if self.tasks.is_running() {
+            // The stream's timer is deferred until its tasks have finished.
+            return;
+        }
         let now = core.now;
         let mut expired = Vec::new();
         let age = self.config.max_age.unsigned_abs();
@@ -431,7 +440,12 @@ impl Stream {
         }
         let own = self.expiring.iter().take_while(|(at, _)| *at <= now).map(|(_, seq)| *seq);
         expired.extend(own.take(EXPIRED_PER_TURN));
+        // Many consumers make each removal expensive. The timer fires again for the rest.
+        let visited_max = core.visited.get() + EXPIRY_VISITS_MAX;
         for seq in expired {
+            if core.visited.get() > visited_max {
+                break;
+            }
             if let Some(stored) = self.take(core, seq) {
                 self.store_delete_marker(core, &stored);
             }
@@ -509,57 +523,18 @@ impl Stream {
         if self.config.retention == Retention::Limits {
             return;
         }
-        core.charge(seqs.len() * self.consumers.len());
-        for seq in seqs {
-            let Some(stored) = self.messages.get(*seq) else { continue };
-            let is_needed = |consumer: &Consumer| consumer.needs(*seq, &stored.subject);
-            if !self.consumers.iter().any(|(_, consumer)| is_needed(consumer)) {
-                self.take(core, *seq);
-            }
-        }
+        seqs.iter().for_each(|seq| self.release_one(core, *seq));
         self.log_new_first(core);
     }
 
-    /// Applies interest retention after a consumer was deleted.
-    pub(crate) fn release_all(&mut self, core: &mut Core) {
-        if self.config.retention == Retention::Interest {
-            let all: Vec<u64> = self.messages.seqs_from(0).collect();
-            self.release(core, &all);
+    /// Removes a message unless a consumer needs it.
+    fn release_one(&mut self, core: &mut Core, seq: u64) {
+        let Some(stored) = self.messages.get(seq) else { return };
+        let (is_needed, visits) = self.consumers.any_matching(&stored.subject, |it| it.needs(seq));
+        core.charge(2 + visits);
+        if !is_needed {
+            self.take(core, seq);
         }
-    }
-
-    /// Purges the messages that match `filter`: those below `seq`, or all but the newest `keep`. An
-    /// empty or zero argument is unset. Returns the number removed.
-    pub(crate) fn purge(&mut self, core: &mut Core, filter: &[u8], seq: u64, keep: u64) -> u64 {
-        if matches!(filter, b"" | b">") && keep == 0 && (seq == 0 || seq > self.messages.last_seq) {
-            let count = self.take_all(core);
-            if seq > 0 {
-                self.skip_to(core, seq - 1);
-            }
-            self.log_new_first(core);
-            return count;
-        }
-        let below = if seq > 0 { seq } else { u64::MAX };
-        let mut purged: Vec<u64> = if matches!(filter, b"" | b">") {
-            self.messages.seqs_from(0).take_while(|seq| *seq < below).collect()
-        } else {
-            let lists = self.messages.matching(filter);
-            lists.flat_map(|(_, seqs)| seqs.iter().take_while(|seq| *seq < below)).collect()
-        };
-        core.charge(purged.len());
-        if keep > 0 {
-            purged.sort_unstable();
-            let kept = usize::try_from(keep).unwrap_or(usize::MAX);
-            purged.truncate(purged.len().saturating_sub(kept));
-        }
-        for seq in &purged {
-            self.take(core, *seq);
-        }
-        if seq > 0 && filter.is_empty() {
-            self.skip_to(core, seq - 1);
-        }
-        self.log_new_first(core);
-        purged.len() as u64
     }
 
     /// Drops counter and schedule state that replay built before it knew the configuration.

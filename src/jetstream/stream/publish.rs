@@ -12,9 +12,8 @@ use super::headers::{
     write_origin_headers,
 };
 use super::index::{Body, Incoming, NEVER, message_size};
-use super::sequences::Sequences;
 use crate::auth::permissions::Principal;
-use crate::base::subject::{self, Subject, SubjectBuf, SubjectError};
+use crate::base::subject::{Subject, SubjectBuf, SubjectError};
 use crate::jetstream::bus::{Destination, MessageBus, publish};
 use crate::jetstream::core::Core;
 use crate::jetstream::error::{
@@ -168,7 +167,12 @@ impl Stream {
         text.clear();
         match accepted {
             Ok(accepted) => self.write_ack(&mut text, &accepted),
-            Err(error) => self.write_error(&mut text, &error),
+            Err(error) => {
+                if self.is_persisted && error.reveals_state() {
+                    core.await_all_writes();
+                }
+                self.write_error(&mut text, &error);
+            }
         }
         core.reply(bus, self.account, reply, &text);
         core.scratch = text;
@@ -328,6 +332,8 @@ impl Stream {
     ) -> Accepted {
         let Effects { id, rollup, source, cancelled_schedule } = effects;
         let is_stored = admission.is_some();
+        // A crash must not separate a message from the removals that it requests.
+        let was_atomic = core.set_atomic(true);
         if let Some(admission) = admission {
             self.messages.skip_to(seq - 1);
             self.store(core, bus, message, rollup, admission);
@@ -337,19 +343,24 @@ impl Stream {
             }
         } else {
             self.skip_to(core, seq);
+            self.roll_up(core, message.subject, seq, rollup);
         }
         if let Some(schedule) = cancelled_schedule {
             self.purge(core, &schedule, 0, 0);
         }
+        core.set_atomic(was_atomic);
         self.record_id(core, id, seq);
         Accepted { seq, is_duplicate: false, is_stored, count: None }
     }
 
     /// Whether a message on `subject` is retained. Interest retention requires a matching consumer.
     pub(crate) fn has_interest(&self, subject: &[u8]) -> bool {
-        let mut consumers = self.consumers.iter().inspect(|_| self.messages.charge(1));
-        self.config.retention != Retention::Interest
-            || consumers.any(|(_, consumer)| consumer.matches(subject))
+        if self.config.retention != Retention::Interest {
+            return true;
+        }
+        let (has_match, visits) = self.consumers.any_matching(subject, |_| true);
+        self.messages.charge(visits);
+        has_match
     }
 
     /// Appends a validated message, then applies rollup, limits and republishing.
@@ -552,34 +563,11 @@ impl Stream {
 
     /// Removes the messages that a rollup replaces.
     fn roll_up(&mut self, core: &mut Core, subject: &[u8], seq: u64, rollup: Option<Rollup>) {
-        let older: Vec<u64> = match rollup {
-            None => return,
-            Some(Rollup::All) => self.messages.seqs_from(0).take_while(|it| *it < seq).collect(),
+        match rollup {
+            None => {}
+            Some(Rollup::All) => self.purge(core, b"", seq, 0),
             // A stored subject may contain wildcards. Its rollup covers every match.
-            Some(Rollup::Subject) if subject::has_wildcard(subject) => {
-                let seqs = self.messages.matching(subject).flat_map(|(_, seqs)| seqs.iter());
-                let mut older: Vec<u64> = seqs.filter(|it| *it < seq).collect();
-                older.sort_unstable();
-                older
-            }
-            Some(Rollup::Subject) => {
-                let seqs = self.messages.of_subject(subject).into_iter().flat_map(Sequences::iter);
-                seqs.take_while(|it| *it < seq).collect()
-            }
-        };
-        for seq in older {
-            self.take(core, seq);
-        }
-    }
-
-    /// The tombstones that a rollup would write. A full rollup only advances the first sequence.
-    pub(crate) fn count_replaced(&self, subject: &[u8], effects: &Effects) -> u64 {
-        if effects.rollup != Some(Rollup::Subject) {
-            0
-        } else if subject::has_wildcard(subject) {
-            self.messages.matching(subject).map(|(_, seqs)| seqs.len() as u64).sum()
-        } else {
-            self.messages.of_subject(subject).map_or(0, |seqs| seqs.len() as u64)
+            Some(Rollup::Subject) => self.purge(core, subject, seq, 0),
         }
     }
 
@@ -610,6 +598,10 @@ impl Stream {
         body.extend_from_slice(if headers_only { b"" } else { payload });
         body.extend_from_slice(b"\r\n");
         let dest = Destination::new(Principal::Delivery, self.account, &subject);
-        publish(bus, dest, None, header_len, &body);
+        if self.is_persisted {
+            core.send_when_durable(bus, dest, header_len, &body);
+        } else {
+            publish(bus, dest, None, header_len, &body);
+        }
     }
 }

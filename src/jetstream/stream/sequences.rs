@@ -44,7 +44,8 @@ impl Sequences {
         self.others.iter().flat_map(|others| &others.lists)
     }
 
-    pub(crate) fn iter(&self) -> impl Iterator<Item = u64> {
+    #[cfg(test)]
+    fn iter(&self) -> impl Iterator<Item = u64> {
         std::iter::once(self.first).chain(self.lists().flatten().copied())
     }
 

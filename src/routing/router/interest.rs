@@ -102,7 +102,20 @@ impl Router {
         let member = Member { id, weight: subscription.weight };
         self.sublists[account.index()].insert(subject, subscription.membership(), member);
         entry.insert(subscription);
+        if let Some(added) = &mut self.new_interest {
+            added.push(id);
+        }
         id
+    }
+
+    /// Visits the account and subject of the subscriptions added since the last call. The first
+    /// call starts the recording; from then on, the caller must call it in every turn.
+    pub fn take_new_interest(&mut self, mut visit: impl FnMut(AccountId, &[u8])) {
+        for id in self.new_interest.get_or_insert_default().drain(..) {
+            if let Some(subscription) = self.subscriptions.get(id.index()) {
+                visit(subscription.account, &subscription.subject);
+            }
+        }
     }
 
     /// Removes a subscription.

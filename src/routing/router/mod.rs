@@ -452,6 +452,8 @@ pub struct Router {
     pub has_gateways: bool,
     /// Gateway reply mappings.
     pub replies: Replies,
+    /// Subscriptions added since [`take_new_interest`](Self::take_new_interest), once it is used.
+    new_interest: Option<Vec<SubscriptionId>>,
     /// Filters that route permissions deny for export.
     export_deny: Vec<String>,
     /// For picking members of queue groups.
@@ -493,6 +495,7 @@ impl Router {
             gateways: Vec::new(),
             has_gateways: false,
             replies: Replies::new(seed),
+            new_interest: None,
             export_deny: Vec::new(),
             random: fastrand::Rng::with_seed(seed),
             refused: Vec::new(),
@@ -573,10 +576,16 @@ impl Router {
         }
     }
 
-    /// Whether a subscription has exactly this subject. Wildcard matches do not count.
+    /// Whether a subscription has exactly this subject and queue group.
     #[must_use]
-    pub fn has_subscription_to(&self, account: AccountId, subject: &[u8]) -> bool {
-        self.sublists[account.index()].has_filter(subject)
+    pub fn has_subscription_to(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
+        let sublist = &self.sublists[account.index()];
+        queue.map_or_else(|| sublist.has_filter(subject), |name| sublist.has_group(subject, name))
     }
 
     /// Sublist statistics, ordered by account id.

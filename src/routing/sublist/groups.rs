@@ -101,6 +101,10 @@ impl Groups {
         is_removed
     }
 
+    pub(super) fn contains(&self, hashing: &Hashing, node: u32, name: &[u8]) -> bool {
+        self.name(hashing, name).is_some_and(|name| self.group(node, name).is_some())
+    }
+
     pub(super) fn members_mut(
         &mut self,
         hashing: &Hashing,

@@ -291,6 +291,13 @@ impl Sublist {
         node.is_some_and(|node| !self.trie.node(node).plain.as_slice().is_empty())
     }
 
+    /// Whether a queue group has a member with exactly this filter.
+    #[must_use]
+    pub fn has_group(&self, filter: &[u8], name: &[u8]) -> bool {
+        let node = self.trie.find(&self.hashing, filter);
+        node.is_some_and(|node| self.groups.contains(&self.hashing, node, name))
+    }
+
     /// How many members are in the table.
     #[must_use]
     pub fn len(&self) -> usize {

@@ -100,6 +100,7 @@ impl Engine {
     /// Starts JetStream on this shard.
     pub fn start_jetstream(&mut self, jetstream: JetStream) {
         self.jetstream_host.jetstream = Some(Box::new(jetstream));
+        self.router.take_new_interest(|_, _| {});
         if let Some(options) = &self.options.jetstream {
             self.jetstream_host.inbox = Inbox::new(options.inbox_limits);
         }
@@ -268,9 +269,18 @@ impl MessageBus for Engine {
                 || self.is_imported_advisory(account, subject))
     }
 
-    fn has_literal_interest(&self, account: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(
+        &self,
+        account: AccountId,
+        subject: &[u8],
+        queue: Option<&[u8]>,
+    ) -> bool {
         Principal::Delivery.may_address(account, subject)
-            && self.router.has_subscription_to(account, subject)
+            && self.router.has_subscription_to(account, subject, queue)
+    }
+
+    fn take_new_interest(&mut self, visit: &mut dyn FnMut(AccountId, &[u8])) {
+        self.router.take_new_interest(visit);
     }
 
     fn generation(&self, account: AccountId) -> u64 {

@@ -75,8 +75,8 @@ impl MessageBus for Bus {
         has_client(subject) || !self.subscribers(account, subject).is_empty()
     }
 
-    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
-        has_client(subject)
+    fn has_literal_interest(&self, account: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
+        has_client(subject) || !self.subscribers(account, subject).is_empty()
     }
 
     fn generation(&self, _: AccountId) -> u64 {

@@ -193,7 +193,7 @@ impl MessageBus for Bus {
         true
     }
 
-    fn has_literal_interest(&self, _: AccountId, _: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, _: &[u8], _: Option<&[u8]>) -> bool {
         true
     }
 

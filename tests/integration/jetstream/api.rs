@@ -150,6 +150,37 @@ fn concurrent_pull_requests_are_served_by_priority() {
 }
 
 #[test]
+fn a_push_consumer_waits_for_its_own_subscriber() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut fixture = Fixture::begin(Kind::Ringmesh { shards: 2 }, directory.path());
+    let mut client = fixture.broker.client();
+    client.js_ok("STREAM.CREATE.S", r#"{"name":"S","storage":"memory"}"#);
+    for (name, group) in [("C", ""), ("G", "g")] {
+        let config = serde_json::json!({"deliver_subject": format!("out.{name}"), "deliver_group": group, "durable_name": name});
+        let request = serde_json::json!({"stream_name": "S", "config": config});
+        client.js_ok(&format!("CONSUMER.CREATE.S.{name}"), request);
+    }
+    // Wildcards and other groups do not count, even after the group has had a member.
+    let mut bystander = fixture.broker.client();
+    bystander.subscribe("out.>");
+    bystander.subscribe("out.G");
+    bystander.queue_subscribe("out.G", "other");
+    bystander.flush();
+    let member = client.queue_subscribe("out.G", "g");
+    client.flush();
+    fixture.request_all("> S first");
+    assert_eq!(client.message_of(member).text(), "first");
+    client.unsubscribe(member);
+    client.flush();
+    fixture.request_all("> S second\n> $JS.API.STREAM.INFO.S");
+
+    let member = client.queue_subscribe("out.G", "g");
+    assert_eq!(client.message_of(member).text(), "second");
+    let owner = client.subscribe("out.C");
+    assert_eq!(client.message_of(owner).text(), "first");
+}
+
+#[test]
 fn acknowledged_writes_survive_a_kill() {
     let directory = tempfile::tempdir().unwrap();
     let kind = Kind::Ringmesh { shards: 2 };

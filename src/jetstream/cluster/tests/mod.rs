@@ -54,7 +54,7 @@ impl MessageBus for World {
         subject.starts_with(b"in.")
     }
 
-    fn has_literal_interest(&self, _: AccountId, subject: &[u8]) -> bool {
+    fn has_literal_interest(&self, _: AccountId, subject: &[u8], _: Option<&[u8]>) -> bool {
         subject.starts_with(b"in.")
     }
 
@@ -185,8 +185,8 @@ impl Server {
                 writeln!(text, "{name} {seq} {subject} {} {}", stored.time, stored.body_len)
                     .unwrap();
             }
-            for consumer in stream.names.keys() {
-                writeln!(text, "{name} {consumer}").unwrap();
+            for consumer in stream.consumers.by_name() {
+                writeln!(text, "{name} {}", consumer.name).unwrap();
             }
         }
         text
@@ -261,11 +261,14 @@ impl Cluster {
                 self.answers.append(&mut server.world.answers);
                 for subject in std::mem::take(&mut server.world.deliveries) {
                     // Every third message stays pending.
-                    if !model::acked_seq(&subject).is_multiple_of(3) {
-                        let reply = Some(self.requests.len());
-                        server.hand(AccountId::GLOBAL, subject.as_bytes(), reply, b"\r\n");
-                        self.requests.push(model::Request { subject, payload: String::new() });
-                    }
+                    let payload = match model::acked_seq(&subject) % 6 {
+                        0 => model::NAK,
+                        3 => "+WPI",
+                        _ => "",
+                    };
+                    let (reply, body) = (Some(self.requests.len()), format!("{payload}\r\n"));
+                    server.hand(AccountId::GLOBAL, subject.as_bytes(), reply, body.as_bytes());
+                    self.requests.push(model::Request { subject, payload: payload.into() });
                 }
                 let sent = std::mem::take(&mut server.world.messages);
                 messages.extend(sent.into_iter().map(|letter| (*number, letter)));
@@ -604,32 +607,55 @@ fn join_and_begin_anew(seed: u64) {
     assert!(cluster.check() > 1);
 }
 
-/// The purge is so long that its changes have no room in one block of the journal.
 #[test]
-fn a_large_entry_is_atomic() {
-    const MESSAGES: usize = 100_000;
-    let mut found = [0; 2];
-    for seed in 0..6 {
-        let mut rng = Rng::new(seed);
-        let mut cluster = Cluster::new(seed, 1, 16 << 20);
-        cluster.call("$JS.API.STREAM.CREATE.S", r#"{"name":"S","subjects":["s.*"]}"#);
-        for number in 0..MESSAGES {
-            cluster.ask(["s.a", "s.b"][number % 2], "");
-            if number % 10_000 == 0 {
-                cluster.run(Duration::from_millis(20));
-            }
+fn a_new_leader_completes_an_interrupted_purge() {
+    const MESSAGES: usize = 16_000;
+    let mut rng = Rng::new(1);
+    let mut cluster = Cluster::with_stream(1);
+    for number in 0..MESSAGES {
+        cluster.ask(if number % 8 == 0 { "s.a" } else { "s.b" }, "");
+        if number % 1000 == 0 {
+            cluster.run(Duration::from_millis(5));
         }
-        cluster.run(Duration::from_millis(100));
-        cluster.ask("$JS.API.STREAM.PURGE.S", r#"{"filter":"s.b"}"#);
-        cluster.run(Duration::from_millis(rng.below_u64(3)));
-        cluster.kill(1, &mut rng);
-        cluster.restart(1);
-        cluster.run_until("a leader", |it| it.servers[&1].leads());
-        let left = cluster.servers[&1].jetstream.streams[0].messages.len();
-        assert!([50_000, 100_000].contains(&left), "seed {seed}: {left} are left");
-        found[usize::from(left == 50_000)] += 1;
     }
-    assert!(found[0] > 0, "{found:?}");
+    cluster.run_until("equal replicas", are_equal);
+    let left = |server: &Server| server.jetstream.streams[0].messages.len();
+    let leader = cluster.leader();
+    let purge = cluster.ask("$JS.API.STREAM.PURGE.S", r#"{"filter":"s.b"}"#).unwrap();
+    while cluster.servers.values().any(|it| left(it) == MESSAGES as u64) {
+        cluster.run(Duration::from_millis(1));
+    }
+    assert!(left(&cluster.servers[&leader]) > 2000 && cluster.answer(purge).is_none());
+    cluster.kill(leader, &mut rng);
+    assert!(cluster.call("$JS.API.STREAM.INFO.S", "").contains("\"messages\":2000,"));
+    cluster.restart(leader);
+    cluster.run_until("equal replicas", are_equal);
+    // A follower takes a shortcut for a purge of everything.
+    assert!(cluster.call("$JS.API.STREAM.PURGE.S", "").contains("\"purged\":2000"));
+    cluster.run_until("equal replicas", are_equal);
+}
+
+#[test]
+fn a_new_leader_keeps_backoff_and_memory_consumers() {
+    let mut cluster = Cluster::with_stream(1);
+    // The simulated client acknowledges the message as in progress, which restarts its back-off.
+    let consumer = r#"{"stream_name":"S","config":{"durable_name":"M","ack_policy":"explicit",
+        "mem_storage":true,"filter_subject":"s.c","backoff":[200000000,3600000000000]}}"#;
+    cluster.call("$JS.API.CONSUMER.CREATE.S.M", consumer);
+    for subject in ["s.a", "s.b", "s.c"] {
+        cluster.call(subject, "x");
+    }
+    let pull = |cluster: &mut Cluster| {
+        cluster.run(Duration::from_millis(300));
+        cluster.call("$JS.API.CONSUMER.MSG.NEXT.S.M", r#"{"no_wait":true}"#)
+    };
+    assert_eq!([pull(&mut cluster), pull(&mut cluster)], ["x", "x"]);
+    let first = cluster.leader();
+    cluster.call("$JS.API.STREAM.LEADER.STEPDOWN.S", "");
+    cluster.run_until("another leader", |it| {
+        it.servers.iter().any(|(n, it)| it.leads() && *n != first)
+    });
+    assert_eq!(pull(&mut cluster), "NATS/1.0 404 No Messages");
 }
 
 /// How many seeds are played; `GROUP_SEEDS=500` asks for more.

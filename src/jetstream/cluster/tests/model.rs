@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
+use crate::jetstream::consumer::state::Change;
 use crate::jetstream::stream::bodies::BodyRead;
 
 /// A client request, or the message that it stored.
@@ -16,14 +17,20 @@ pub(super) struct Request {
     pub(super) payload: String,
 }
 
+/// A NAK whose delay outlasts every test.
+pub(super) const NAK: &str = "-NAK 2h";
+
 /// The contents of one replica.
 #[derive(Debug, PartialEq, Eq)]
 struct Replica {
     messages: BTreeMap<u64, Request>,
     /// Stored messages that the consumer will not deliver again.
     consumed: BTreeSet<u64>,
-    /// Stored messages that await an ack, with their consumer sequences.
-    pending: BTreeMap<u64, u64>,
+    /// Stored messages that await an ack, with their consumer sequences and the start of their ack
+    /// wait.
+    pending: BTreeMap<u64, (u64, u64)>,
+    /// Stored messages with a NAK delay, and when it ends.
+    delayed: BTreeMap<u64, u64>,
 }
 
 /// The stream sequences that one kind of request applied to.
@@ -48,6 +55,7 @@ struct Model {
     indeterminate: Vec<Request>,
     deletes: Outcomes,
     acks: Outcomes,
+    naks: Outcomes,
 }
 
 fn seq_in(json: &str) -> u64 {
@@ -70,7 +78,11 @@ impl Model {
             if request.subject == "$JS.API.STREAM.MSG.DELETE.S" {
                 model.deletes.record(seq_in(&request.payload), response);
             } else if request.subject.starts_with("$JS.ACK.S.C.") {
-                model.acks.record(acked_seq(&request.subject), response);
+                match &*request.payload {
+                    "" => model.acks.record(acked_seq(&request.subject), response),
+                    NAK => model.naks.record(acked_seq(&request.subject), response),
+                    _ => {}
+                }
             } else if request.subject.starts_with("s.") {
                 let Some(seq) = response.map(|it| seq_in(it)) else {
                     model.indeterminate.push(request.clone());
@@ -96,6 +108,11 @@ impl Model {
             let was_published =
                 self.acknowledged.contains_key(seq) || indeterminate.any(|it| it == stored);
             assert!(was_published, "message {seq} is spurious, duplicated or out of order");
+            if replica.delayed.contains_key(seq) {
+                assert!(self.naks.possible.contains(seq), "message {seq} was never delayed");
+            } else {
+                assert!(!self.naks.confirmed.contains(seq), "the NAK of message {seq} was lost");
+            }
             if replica.consumed.contains(seq) {
                 assert!(self.acks.possible.contains(seq), "the consumer skipped message {seq}");
             } else {
@@ -126,13 +143,17 @@ impl Cluster {
         let stream = &jetstream.streams[slot];
         let seqs: Vec<u64> = stream.messages.seqs_from(0).collect();
         let (mut consumed, mut pending) = (BTreeSet::new(), BTreeMap::new());
-        for (_, consumer) in &stream.consumers {
-            consumed.extend(seqs.iter().filter(|seq| !consumer.needs(**seq, b"s.a")));
-            let delivery = |seq: &u64| Some((*seq, consumer.pending.get(seq)?.consumer_seq));
-            pending.extend(seqs.iter().filter_map(delivery));
+        let mut delayed = BTreeMap::new();
+        for consumer in stream.consumers.iter() {
+            consumed.extend(seqs.iter().filter(|seq| !consumer.needs(**seq)));
+            let progress = consumer.progress();
+            pending.extend(progress.pending.iter().map(|(seq, first, at)| (*seq, (*first, *at))));
+            delayed.extend(progress.delays);
         }
+        pending.retain(|seq, _| stream.messages.contains(*seq));
+        delayed.retain(|seq, _| stream.messages.contains(*seq));
         let messages = seqs.iter().map(|seq| (*seq, self.read_message(number, slot, *seq)));
-        Replica { messages: messages.collect(), consumed, pending }
+        Replica { messages: messages.collect(), consumed, pending, delayed }
     }
 
     /// Reads a message from the journal of one server, whatever its role.
@@ -188,5 +209,7 @@ fn detects_a_lost_ack() {
 #[test]
 #[should_panic(expected = "the consumer skipped message 3")]
 fn detects_a_skipped_delivery() {
-    check_with_fault(|stream| stream.consumers[0].pending.clear());
+    check_with_fault(|stream| {
+        stream.consumers[0].apply(Change::Acked { seq: 3, at: 0 });
+    });
 }

@@ -1,0 +1,195 @@
+//! Scheduling of busy streams: their [tasks](super::stream::tasks), the request that waits for the
+//! result, and whatever else arrives for them meanwhile.
+//!
+//! Messages and timers are deferred in one FIFO queue per stream, so an acknowledgement still
+//! precedes the ack timeout that followed it. Deferred messages count against a per-account quota;
+//! beyond it the account's inbox is not served, which throttles its publishers.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use ring::Time;
+
+use super::JetStream;
+use super::api::SuspendedRequest;
+use super::bus::{
+    ACK_ID, API_ID, CONSUMER_ID, DIRECT_ID, DISCARDED_ID, FLOW_ID, MIRROR_GETS, MessageBus,
+    SNAPSHOTS, STREAMS, UPSTREAMS,
+};
+use super::cluster::ENTRY_BYTES;
+use super::core::{MESSAGE_VISITS, Timer};
+use super::quotas::{Permit, Resource};
+use crate::base::api;
+use crate::routing::router::Delivered;
+
+/// What waits for each busy stream, by stream slot.
+#[derive(Default)]
+pub(crate) struct Backlogs(BTreeMap<u32, Backlog>);
+
+#[derive(Default)]
+struct Backlog {
+    /// The request that started the tasks.
+    request: Option<SuspendedRequest>,
+    queue: VecDeque<Deferred>,
+    /// The account's responses fill a route.
+    waits_for_route: bool,
+}
+
+enum Deferred {
+    Message { message: Delivered, _permit: Permit },
+    Timer(Timer),
+}
+
+/// The least that a deferred message is charged, which bounds their number.
+const MESSAGE_BYTES_MIN: usize = 1024;
+/// In nanoseconds.
+const ROUTE_POLL_INTERVAL: u64 = 2_000_000;
+
+impl Backlogs {
+    /// Completes `request` once the stream's tasks have finished.
+    pub(crate) fn suspend(&mut self, stream: u32, request: SuspendedRequest) {
+        let before = self.0.entry(stream).or_default().request.replace(request);
+        debug_assert!(before.is_none(), "a busy stream handles no second request");
+    }
+
+    /// When to check again whether a full route has drained, which is not signalled.
+    pub(crate) fn next_deadline(&self, now: u64) -> Option<Time> {
+        let waits = self.0.values().any(|backlog| backlog.waits_for_route);
+        waits.then(|| Time::from_nanos(now + ROUTE_POLL_INTERVAL))
+    }
+
+    /// Drops everything. Clients have to retry with the new leader.
+    pub(crate) fn abandon(self, bus: &mut dyn MessageBus) {
+        for deferred in self.0.into_values().flat_map(|backlog| backlog.queue) {
+            if let Deferred::Message { message, .. } = deferred
+                && let Some(traced) = message.traced
+            {
+                bus.record_trace_event(traced.number, None);
+            }
+        }
+    }
+}
+
+impl JetStream {
+    /// Defers a message if its stream is busy. Returns it otherwise.
+    pub(super) fn defer_message(&mut self, message: Delivered) -> Option<Delivered> {
+        if self.core.busy.is_empty() || !self.is_serving {
+            return Some(message);
+        }
+        let Some(slot) = self.stream_for(&message).filter(|slot| self.is_busy(*slot)) else {
+            return Some(message);
+        };
+        let size = message.memory_size().max(MESSAGE_BYTES_MIN);
+        let permit = self.core.quotas.charge(message.account, Resource::BacklogBytes, size);
+        let backlog = self.backlogs.0.entry(slot).or_default();
+        backlog.queue.push_back(Deferred::Message { message, _permit: permit });
+        None
+    }
+
+    /// Defers a timer if its stream is busy. Returns it otherwise.
+    pub(super) fn defer_timer(&mut self, timer: Timer) -> Option<Timer> {
+        match timer {
+            Timer::Stream { stream, .. }
+            | Timer::Consumer { stream, .. }
+            | Timer::Upstream { stream, .. }
+                if self.is_busy(stream) =>
+            {
+                self.backlogs.0.entry(stream).or_default().queue.push_back(Deferred::Timer(timer));
+                None
+            }
+            Timer::Stream { .. } | Timer::Consumer { .. } | Timer::Upstream { .. } => Some(timer),
+            Timer::Job(_) => Some(timer),
+        }
+    }
+
+    fn is_busy(&self, slot: u32) -> bool {
+        self.streams.get(slot as usize).is_some_and(|stream| stream.tasks.is_busy)
+    }
+
+    /// The slot of the stream that a message concerns.
+    fn stream_for(&self, message: &Delivered) -> Option<u32> {
+        let name = match message.subscription {
+            id @ STREAMS..SNAPSHOTS => return Some(id - STREAMS),
+            id @ UPSTREAMS.. => {
+                return self.core.upstream_owners.get((id - UPSTREAMS) as usize).copied();
+            }
+            id @ MIRROR_GETS.. => return Some(id - MIRROR_GETS),
+            ACK_ID | FLOW_ID => std::str::from_utf8(&message.subject).ok()?.split('.').nth(2)?,
+            API_ID | CONSUMER_ID | DIRECT_ID => {
+                api::resolve(message.account, &message.subject)?.names[0]?
+            }
+            _ => return None,
+        };
+        self.find(message.account, name)
+    }
+
+    /// Whether a busy stream can make progress without waiting for the disk or a quorum.
+    pub(super) fn has_runnable_backlog(&self) -> bool {
+        let is_runnable = |slot: &u32| {
+            let stream = self.streams.get(*slot as usize);
+            stream.is_none_or(|stream| !self.core.is_write_blocked(stream.account))
+                && self.backlogs.0.get(slot).is_none_or(|backlog| !backlog.waits_for_route)
+        };
+        self.is_serving && self.core.busy.iter().any(is_runnable)
+    }
+
+    /// Runs busy streams in round-robin order. They share a budget of their own, so that they
+    /// cannot starve deliveries.
+    pub(super) fn run_backlogs(&mut self, bus: &mut dyn MessageBus) {
+        let visited = self.core.visited.take();
+        for _ in 0..self.core.busy.len() {
+            if !self.is_serving || self.core.is_budget_spent() {
+                break;
+            }
+            let Some(slot) = self.core.busy.pop_front() else { break };
+            self.run_backlog(slot, bus);
+        }
+        self.core.visited.set(visited);
+    }
+
+    fn run_backlog(&mut self, slot: u32, bus: &mut dyn MessageBus) {
+        let Some(id) = self.streams.get(slot as usize).map(|stream| stream.id) else { return };
+        loop {
+            let Self { core, streams, backlogs, .. } = self;
+            let Some(stream) = streams.get_mut(slot as usize).filter(|it| it.id == id) else {
+                return self.drain_deleted(slot, bus);
+            };
+            if core.is_budget_spent() || core.is_write_blocked(stream.account) {
+                return core.busy.push_back(slot);
+            }
+            let backlog = backlogs.0.entry(slot).or_default();
+            let is_running = stream.tasks.is_running();
+            backlog.waits_for_route = !is_running && bus.is_backlogged(stream.account);
+            if backlog.waits_for_route {
+                return core.busy.push_back(slot);
+            }
+            if is_running {
+                stream.run_tasks(core);
+                self.close_entry(ENTRY_BYTES, bus);
+            } else if let Some(request) = backlog.request.take() {
+                self.resume_request(&request, bus);
+            } else if let Some(deferred) = backlog.queue.pop_front() {
+                core.charge(4 * MESSAGE_VISITS);
+                match deferred {
+                    Deferred::Message { message, .. } => self.handle_now(message, bus),
+                    Deferred::Timer(timer) => self.on_timer(timer, bus),
+                }
+            } else {
+                stream.tasks.is_busy = false;
+                backlogs.0.remove(&slot);
+                return;
+            }
+        }
+    }
+
+    /// Empties the backlog of a deleted stream, before another one can take its slot.
+    fn drain_deleted(&mut self, slot: u32, bus: &mut dyn MessageBus) {
+        let Some(backlog) = self.backlogs.0.remove(&slot) else { return };
+        for deferred in backlog.queue {
+            let Deferred::Message { mut message, .. } = deferred else { continue };
+            if message.subscription >= STREAMS {
+                message.subscription = DISCARDED_ID;
+            }
+            self.handle(message, bus);
+        }
+    }
+}

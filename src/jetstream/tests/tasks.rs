@@ -1,0 +1,181 @@
+//! Long operations: bounded turns, no visible partial result, and completion after a crash.
+
+use super::*;
+use crate::base::ids::AccountId;
+use crate::jetstream::quotas::Resource;
+
+const MESSAGES: u64 = 4000;
+
+/// A long request, and which of the messages of [`filled`] it keeps.
+struct Removal {
+    api: &'static str,
+    body: Value,
+    keeps: fn(u64) -> bool,
+}
+
+fn removals() -> Vec<Removal> {
+    let purge = |body, keeps| Removal { api: "STREAM.PURGE.S", body, keeps };
+    let update = |mut body: Value, keeps| {
+        body["retention"] = json!("interest");
+        Removal { api: "STREAM.UPDATE.S", body: Server::stream_config(&body), keeps }
+    };
+    let narrowed = Server::consumer_request("most", &json!({"filter_subject": "s.most.1"}));
+    vec![
+        purge(json!({"filter": "s.most.*"}), |seq| seq % 10 == 0),
+        purge(json!({"seq": 3900}), |seq| seq >= 3900),
+        purge(json!({"keep": 300}), |seq| seq > MESSAGES - 300),
+        purge(json!({"filter": "s.most.*", "keep": 9}), |seq| seq % 10 == 0 || seq > MESSAGES - 10),
+        update(json!({"max_msgs": 5}), |seq| seq > MESSAGES - 5),
+        update(json!({"max_msgs_per_subject": 1}), |seq| seq > MESSAGES - 100),
+        Removal { api: "CONSUMER.DELETE.S.most", body: Value::Null, keeps: |seq| seq % 10 == 0 },
+        Removal {
+            api: "CONSUMER.CREATE.S.most",
+            body: narrowed,
+            keeps: |seq| seq % 10 == 0 || seq % 100 == 1,
+        },
+    ]
+}
+
+/// An interest stream with 100 subjects. Every tenth message is for the consumer `few`.
+fn filled() -> Server {
+    let mut server = Server::new(&json!({"retention": "interest", "allow_rollup_hdrs": true}));
+    server.consumer("most", &json!({"filter_subject": "s.most.*"}));
+    server.consumer("few", &json!({"filter_subject": "s.few.*"}));
+    let group = |seq: u64| if seq.is_multiple_of(10) { "few" } else { "most" };
+    server.publish((1..=MESSAGES).map(|seq| format!("s.{}.{}", group(seq), seq % 100)));
+    server
+}
+
+fn is_busy(server: &Server) -> bool {
+    server.process.jetstream.streams[0].tasks.is_running()
+}
+
+#[test]
+fn a_long_removal_takes_several_turns_and_appears_atomic() {
+    for Removal { api, body, keeps } in removals() {
+        let mut server = filled();
+        server.call("STREAM.CREATE.T", &json!({"name": "T", "storage": "memory"}));
+        let expected: Vec<u64> = (1..=MESSAGES).filter(|seq| keeps(*seq)).collect();
+        let removal = server.request(api, &body);
+        let info = server.request("STREAM.INFO.S", &Value::Null);
+        let other = server.request("STREAM.INFO.T", &Value::Null);
+        assert!(is_busy(&server) && server.response(other).is_some(), "{api} {body}");
+        let mut left = MESSAGES;
+        while server.response(removal).is_none() {
+            let before = std::mem::replace(&mut left, server.seqs().len() as u64);
+            assert!(before - left < 1700, "{api} {body}: {before} to {left} in one turn");
+            server.turn();
+        }
+        assert_eq!(server.seqs(), expected, "{api} {body}");
+        server.settle();
+        assert_eq!(server.response(info).unwrap()["state"]["messages"], expected.len());
+        if api.contains("PURGE") {
+            assert_eq!(server.response(removal).unwrap()["purged"], MESSAGES - left);
+        }
+        let few = expected.iter().filter(|seq| *seq % 10 == 0).count();
+        assert_eq!(server.call("CONSUMER.INFO.S.few", &Value::Null)["num_pending"], few);
+    }
+}
+
+/// Makes the first turn of a task durable, and nothing more.
+fn crash_after_first_step(mut server: Server) -> Server {
+    while server.seqs().len() as u64 == MESSAGES {
+        server.turn();
+    }
+    assert!(is_busy(&server));
+    server.process.sync(&server.sim);
+    let mut server = server.restart();
+    server.settle();
+    server
+}
+
+#[test]
+fn recovery_completes_an_interrupted_removal() {
+    for Removal { api, body, keeps } in removals() {
+        let mut server = filled();
+        server.request(api, &body);
+        let server = crash_after_first_step(server);
+        assert!(
+            server.seqs().into_iter().eq((1..=MESSAGES).filter(|seq| keeps(*seq))),
+            "{api} {body}"
+        );
+        assert_eq!(server.restart().process.jetstream.streams[0].tasks.intents, []);
+    }
+}
+
+#[test]
+fn recovery_completes_an_interrupted_rollup() {
+    let mut server = filled();
+    server.process.send_with(b"s.few.0", "NATS/1.0\r\nNats-Rollup: all\r\n\r\n", "", 0);
+    assert_eq!(crash_after_first_step(server).seqs(), [MESSAGES + 1]);
+}
+
+#[test]
+fn messages_behind_a_task_keep_their_order_even_if_the_stream_is_deleted() {
+    let mut server = filled();
+    server.request("STREAM.PURGE.S", &json!({"keep": 1}));
+    server.process.send("s.few.0", "", 0);
+    let before = server.request("STREAM.INFO.S", &Value::Null);
+    server.request("STREAM.DELETE.S", &Value::Null);
+    server.request("STREAM.CREATE.S", &json!({"name": "S", "subjects": ["other"]}));
+    server.process.send("s.few.0", "", 0);
+    let after = server.request("STREAM.INFO.S", &Value::Null);
+    server.settle();
+    let messages = |number| server.response(number).unwrap()["state"]["messages"].clone();
+    assert_eq!([messages(before), messages(after)], [2, 0]);
+}
+
+#[test]
+fn an_ack_that_waits_for_a_task_precedes_its_timeout() {
+    let mut server = filled();
+    server.consumer(
+        "few",
+        &json!({"filter_subject": "s.few.*", "ack_wait": SECOND, "max_deliver": 1}),
+    );
+    assert_eq!(server.pull("few", 1), [(10, 1)]);
+    server.request("STREAM.PURGE.S", &json!({"filter": "s.most.*"}));
+    server.ack("few", 10, "+ACK");
+    server.process.jetstream.core.now += 2 * SECOND;
+    server.advance(2 * SECOND);
+    assert!(server.take_sent("$JS.EVENT").is_empty() && !server.seqs().contains(&10));
+}
+
+#[test]
+fn a_long_backlog_blocks_its_account_until_it_has_drained() {
+    let mut server = filled();
+    server.request("STREAM.PURGE.S", &json!({"keep": 1}));
+    let quotas = &mut server.process.jetstream.core.quotas;
+    let (account, resource) = (AccountId::GLOBAL, Resource::BacklogBytes);
+    let _others = quotas.charge(account, resource, resource.limit() - 1);
+    assert!(!server.process.jetstream.is_blocked(account));
+    server.process.send("s.few.0", "", 0);
+    assert!(server.process.jetstream.is_blocked(account));
+    server.settle();
+    assert!(!server.process.jetstream.is_blocked(account));
+}
+
+#[test]
+fn key_listings_take_several_turns_and_see_one_state() {
+    const KEYS: usize = 22_000;
+    let mut server = Server::new(&json!({"storage": "memory", "max_msgs_per_subject": 1}));
+    server.publish((0..KEYS).map(|key| format!("s.{key}")));
+    for (policy, pending) in [("last_per_subject", KEYS), ("all", KEYS), ("last", 1)] {
+        let config = json!({"deliver_policy": policy, "filter_subject": "s.*"});
+        let api = format!("CONSUMER.CREATE.S.{policy}");
+        let create = server.request(&api, &Server::consumer_request(policy, &config));
+        assert!(is_busy(&server) && server.take_visits() < 25_000, "{policy}");
+        server.process.send("s.5", "", 0);
+        server.settle();
+        assert_eq!(server.response(create).unwrap()["num_pending"], pending, "{policy}");
+    }
+    assert_eq!(server.pull("last_per_subject", 6).last(), Some(&(7, 1)));
+    let listing =
+        server.request("STREAM.INFO.S", &json!({"subjects_filter": "s.*", "offset": KEYS - 1}));
+    assert!(is_busy(&server));
+    server.settle();
+    let listing = server.response(listing).unwrap();
+    assert_eq!(
+        (&listing["total"], &listing["state"]["subjects"]),
+        (&json!(KEYS), &json!({"s.9999": 1}))
+    );
+}
