@@ -112,11 +112,12 @@ impl JetStream {
             id @ UPSTREAMS.. => {
                 return self.core.upstream_owners.get((id - UPSTREAMS) as usize).copied();
             }
-            id @ MIRROR_GETS.. => return Some(id - MIRROR_GETS),
-            ACK_ID | FLOW_ID => std::str::from_utf8(&message.subject).ok()?.split('.').nth(2)?,
-            API_ID | CONSUMER_ID | DIRECT_ID => {
-                api::resolve(message.account, &message.subject)?.names[0]?
+            DIRECT_ID | MIRROR_GETS.. => {
+                let name = api::resolve(message.account, &message.subject)?.names[0]?;
+                return self.direct_get_target(message, name).map(|stream| stream.slot);
             }
+            ACK_ID | FLOW_ID => std::str::from_utf8(&message.subject).ok()?.split('.').nth(2)?,
+            API_ID | CONSUMER_ID => api::resolve(message.account, &message.subject)?.names[0]?,
             _ => return None,
         };
         self.find(message.account, name)
@@ -170,6 +171,12 @@ impl JetStream {
             } else if let Some(deferred) = backlog.queue.pop_front() {
                 core.charge(4 * MESSAGE_VISITS);
                 match deferred {
+                    // A direct get can have moved between a mirror and its origin meanwhile.
+                    Deferred::Message { message, .. }
+                        if self.stream_for(&message).is_some_and(|it| it != slot) =>
+                    {
+                        self.handle(message, bus);
+                    }
                     Deferred::Message { message, .. } => self.handle_now(message, bus),
                     Deferred::Timer(timer) => self.on_timer(timer, bus),
                 }

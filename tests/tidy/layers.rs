@@ -27,6 +27,7 @@ const LAYERS: &[&[&str]] = &[
     &["jetstream::stream::config", "jetstream::stream::features", "jetstream::consumer::config"],
     &["jetstream::stream::index"],
     &["jetstream::stream::scan"],
+    &["jetstream::stream::select"],
     // One stream with its consumers and sources. It cannot name `JetStream` or an API request.
     &["jetstream::stream"],
     &["jetstream::backup::archive", "jetstream::backup::legacy_archive"],

@@ -1,22 +1,25 @@
 //! The message API: `STREAM.MSG.GET`, `STREAM.MSG.DELETE` and direct get.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
 
 use super::{ApiResult, Request, json_response, success};
+use crate::base::api::JsOp;
 use crate::base::subject;
 use crate::jetstream::JetStream;
 use crate::jetstream::bus::{Destination, MIRROR_GETS, MessageBus, publish};
-use crate::jetstream::core::{Core, MESSAGE_VISITS, VISITS_PER_REQUEST};
+use crate::jetstream::core::{Core, MESSAGE_VISITS};
 use crate::jetstream::error::{ApiError, BAD_REQUEST, NO_MESSAGE, SEALED, TOO_MANY_REQUESTS};
 use crate::jetstream::json::{self, Stamp};
 use crate::jetstream::stream::Stream;
 use crate::jetstream::stream::bodies::{Batch, BodyRead, DirectGet, LoadedMessage, Reader};
 use crate::jetstream::stream::filters::check_scans;
 use crate::jetstream::stream::headers::{extend_headers, line, write_origin_headers};
-use crate::jetstream::stream::index::Stored;
+use crate::jetstream::stream::index::{Search, Stored};
+use crate::jetstream::stream::select::{Query, Selected, Selection};
+use crate::routing::router::Delivered;
 
 /// The body of a get request.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
@@ -90,18 +93,71 @@ const BATCH_MAX: usize = 32_768;
 /// The default and maximum bytes per batch.
 const BYTES_MAX: usize = 16 << 20;
 
+/// The effort of a search for the next match before the subjects are scanned in steps instead.
+const SEARCH_EFFORT_MAX: usize = 1024;
+
 impl Stream {
-    fn find(&self, params: &GetRequest) -> Option<(u64, Stored)> {
+    /// The subject scan that a request needs, unless a lookup or a short search answers it.
+    fn plan(&self, params: &GetRequest) -> Option<Selection> {
+        let (filters, query) = if !params.multi_last.is_empty() {
+            let mut filters: Vec<Box<[u8]>> =
+                params.multi_last.iter().map(|it| it.as_bytes().into()).collect();
+            filters.sort_unstable();
+            filters.dedup();
+            check_scans(&filters).ok()?;
+            let (from, up_to) = (params.seq, self.up_to(params));
+            (filters, Query::LastPerSubject { from, up_to, max: RESULTS_MAX })
+        } else if subject::has_wildcard(params.last_by_subj.as_bytes()) {
+            let filter = params.last_by_subj.as_bytes();
+            // A batch ignores this filter.
+            if params.batch > 0 || self.messages.recent_matching(filter).is_some() {
+                return None;
+            }
+            (vec![filter.into()], Query::Last)
+        } else if subject::has_wildcard(params.next_by_subj.as_bytes()) {
+            let (filters, from) =
+                (vec![params.next_by_subj.as_bytes().into()], self.start_of(params));
+            let search = || self.messages.search(from, &filters, SEARCH_EFFORT_MAX);
+            if params.batch <= 0 && !matches!(search(), Search::Paused(_)) {
+                return None;
+            }
+            let max = if params.batch > 0 { limits(params).0 } else { 1 };
+            (filters, Query::Next { from, max })
+        } else {
+            return None;
+        };
+        Some(Selection::new(filters, query))
+    }
+
+    /// The lowest sequence that a request selects.
+    fn start_of(&self, params: &GetRequest) -> u64 {
+        let time = params.start_time.0;
+        if time > 0 { self.messages.first_at(time) } else { params.seq }
+    }
+
+    /// The highest sequence that a `multi_last` request selects.
+    fn up_to(&self, params: &GetRequest) -> u64 {
+        let time = params.up_to_time.0;
+        if time > 0 {
+            self.messages.first_at(time).saturating_sub(1)
+        } else if params.up_to_seq > 0 {
+            params.up_to_seq
+        } else {
+            self.messages.last_seq
+        }
+    }
+
+    fn find(&self, params: &GetRequest, selected: Option<&Selected>) -> Option<(u64, Stored)> {
         let messages = &self.messages;
+        if let Some(selected) = selected {
+            let seq = *selected.seqs.first()?;
+            return Some((seq, messages.get(seq)?));
+        }
         if !params.last_by_subj.is_empty() {
             let seq = messages.last_matching(params.last_by_subj.as_bytes())?;
             return Some((seq, messages.get(seq)?));
         }
-        let from = if params.start_time.0 > 0 {
-            messages.first_at(params.start_time.0)
-        } else {
-            params.seq
-        };
+        let from = self.start_of(params);
         if !params.next_by_subj.is_empty() {
             return messages.next_matching(from, &[params.next_by_subj.as_bytes().into()]);
         }
@@ -116,17 +172,19 @@ impl Stream {
         &self,
         to: Destination<'_>,
         params: &GetRequest,
+        selected: Option<&Selected>,
     ) -> Result<DirectGet, &'static str> {
         let (seqs, batch) = if !params.multi_last.is_empty() {
-            self.find_last(params)?
+            // There is no plan for too many filters.
+            self.find_last(params, selected.ok_or("408 Too Many Wildcards")?)?
         } else if !params.has_start() {
             return Err("408 Empty Request");
         } else if !params.is_valid() {
             return Err("408 Bad Request");
         } else if params.batch > 0 {
-            self.find_batch(params)?
+            self.find_batch(params, selected)?
         } else {
-            let (seq, _) = self.find(params).ok_or("404 Message Not Found")?;
+            let (seq, _) = self.find(params, selected).ok_or("404 Message Not Found")?;
             (VecDeque::from([seq]), None)
         };
         let (account, reply, stream) = (to.account, to.subject.into(), (self.slot, self.id));
@@ -136,70 +194,53 @@ impl Stream {
     fn find_batch(
         &self,
         params: &GetRequest,
+        selected: Option<&Selected>,
     ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
-        let filter = params.next_by_subj.as_bytes();
-        let filters: Vec<Box<[u8]>> =
-            if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
-        let time = params.start_time.0;
-        let mut next = if time > 0 { self.messages.first_at(time) } else { params.seq };
-        let mut found = VecDeque::new();
-        let (max, mut bytes_left) = limits(params);
-        // A short batch is valid: the client continues while `Nats-Num-Pending` is not 0.
-        let visits_max = self.messages.visited.get() + VISITS_PER_REQUEST;
-        while found.len() < max
-            && self.messages.visited.get() < visits_max
-            && bytes_left > 0
-            && let Some((seq, stored)) = self.messages.next_matching(next, &filters)
-        {
-            bytes_left = bytes_left.saturating_sub(counted_size(&stored));
-            found.push_back(seq);
-            next = seq + 1;
-        }
+        let (found, total) = if let Some(selected) = selected {
+            (self.take_batch(params, selected.seqs.iter().copied()), selected.total)
+        } else {
+            let filter = params.next_by_subj.as_bytes();
+            let filters: Vec<Box<[u8]>> =
+                if filter.is_empty() { Vec::new() } else { vec![filter.into()] };
+            let next = |seq: u64| Some(self.messages.next_matching(seq, &filters)?.0);
+            let from = self.start_of(params);
+            let seqs = std::iter::successors(next(from), |seq| next(seq + 1));
+            (self.take_batch(params, seqs), self.messages.count_from(from, &filters))
+        };
         if found.is_empty() {
             return Err("404 Message Not Found");
         }
-        let left = self.messages.count_from(next, &filters);
+        let left = total.saturating_sub(found.len() as u64);
         Ok((found, Some(Batch { left, last_seq: 0, up_to: None })))
     }
 
     fn find_last(
         &self,
         params: &GetRequest,
+        selected: &Selected,
     ) -> Result<(VecDeque<u64>, Option<Batch>), &'static str> {
-        let time = params.up_to_time.0;
-        let up_to = if time > 0 {
-            self.messages.first_at(time).saturating_sub(1)
-        } else if params.up_to_seq > 0 {
-            params.up_to_seq
-        } else {
-            self.messages.last_seq
-        };
-        let mut filters: Vec<&String> = params.multi_last.iter().collect();
-        filters.sort_unstable();
-        filters.dedup();
-        check_scans(&filters).map_err(|_| "408 Too Many Wildcards")?;
-        let mut all = BTreeSet::new();
-        for (_, seqs) in filters.iter().flat_map(|it| self.messages.matching(it.as_bytes())) {
-            all.extend(seqs.last_up_to(up_to).filter(|seq| *seq >= params.seq));
-            if all.len() > RESULTS_MAX {
-                return Err("413 Too Many Results");
-            }
+        let all = &selected.seqs;
+        if all.len() > RESULTS_MAX {
+            return Err("413 Too Many Results");
         }
         if all.is_empty() {
             return Err("404 No Results");
         }
-        let (max, mut bytes_left) = limits(params);
-        let mut found = VecDeque::new();
-        for seq in &all {
-            let Some(stored) = self.messages.get(*seq) else { continue };
-            if found.len() == max || bytes_left == 0 {
-                break;
-            }
-            bytes_left = bytes_left.saturating_sub(counted_size(&stored));
-            found.push_back(*seq);
-        }
+        let found = self.take_batch(params, all.iter().copied());
         let left = (all.len() - found.len()) as u64;
-        Ok((found, Some(Batch { left, last_seq: 0, up_to: Some(up_to) })))
+        Ok((found, Some(Batch { left, last_seq: 0, up_to: Some(self.up_to(params)) })))
+    }
+
+    /// The leading messages that fit the request's `batch` and `max_bytes`.
+    fn take_batch(&self, params: &GetRequest, seqs: impl Iterator<Item = u64>) -> VecDeque<u64> {
+        let (max, mut bytes_left) = limits(params);
+        let fits = |seq: &u64| {
+            let size = self.messages.get(*seq).map_or(0, |stored| counted_size(&stored));
+            let before = bytes_left;
+            bytes_left = before.saturating_sub(size);
+            before > 0
+        };
+        seqs.take(max).take_while(fits).collect()
     }
 
     /// Sends one message with its stream metadata headers.
@@ -248,6 +289,12 @@ fn counted_size(stored: &Stored) -> usize {
     stored.subject.len() + stored.body_len as usize - 2
 }
 
+/// Whether a request body can have a wildcard or `multi_last`, possibly escaped. This spares plain
+/// gets a second parse.
+fn may_need_scan(body: &[u8]) -> bool {
+    memchr::memchr3(b'*', b'>', b'\\', body).is_some() || body.contains(&b'[')
+}
+
 fn limits(params: &GetRequest) -> (usize, usize) {
     let positive = |number: i64| usize::try_from(number).ok().filter(|number| *number > 0);
     let max = positive(params.batch).unwrap_or(RESULTS_MAX).min(BATCH_MAX);
@@ -255,6 +302,28 @@ fn limits(params: &GetRequest) -> (usize, usize) {
 }
 
 impl JetStream {
+    /// Starts the subject scan of a get request, if it needs one. Returns the stream's slot then.
+    pub(super) fn start_selection(&mut self, op: JsOp, request: &Request<'_>) -> Option<u32> {
+        if !matches!(op, JsOp::MessageGet | JsOp::DirectGet) {
+            return None;
+        }
+        let key = request.call.tail.filter(|_| op == JsOp::DirectGet);
+        let params = match key {
+            Some(key) if !subject::has_wildcard(key.as_bytes()) => return None,
+            Some(key) => GetRequest { last_by_subj: key.to_owned(), ..GetRequest::default() },
+            None if !may_need_scan(request.body) => return None,
+            None => json::read(request.body.trim_ascii()).ok()?,
+        };
+        let stream = if op == JsOp::DirectGet {
+            self.direct_get_target(request.message, request.stream())?
+        } else {
+            &self.streams[self.stream_of(request).ok()? as usize]
+        };
+        let (slot, selection) = (stream.slot, stream.plan(&params)?);
+        self.streams[slot as usize].select(&mut self.core, selection);
+        Some(slot)
+    }
+
     /// Continues a direct get until it completes or blocks on a disk read.
     pub(crate) fn resume_direct_get(&mut self, mut get: Box<DirectGet>, bus: &mut dyn MessageBus) {
         let Self { core, streams, .. } = self;
@@ -306,8 +375,9 @@ impl JetStream {
     pub(crate) fn missing_message(&mut self, request: &Request<'_>) -> Option<Stored> {
         let params: GetRequest = json::read(request.body).ok()?;
         let stream = &self.streams[self.stream_of(request).ok()? as usize];
-        let (seq, stored) =
-            stream.find(&params).filter(|_| params.is_valid() && params.is_single())?;
+        let (seq, stored) = stream
+            .find(&params, request.selected.as_ref())
+            .filter(|_| params.is_valid() && params.is_single())?;
         let read = self.core.read_body(&stream.messages, seq, &stored);
         (read == BodyRead::Pending && self.core.may_wait(stream.account)).then_some(stored)
     }
@@ -318,7 +388,7 @@ impl JetStream {
         if !params.is_valid() || !params.is_single() {
             return Err(BAD_REQUEST);
         }
-        let (seq, stored) = stream.find(&params).ok_or(NO_MESSAGE)?;
+        let (seq, stored) = stream.find(&params, request.selected.as_ref()).ok_or(NO_MESSAGE)?;
         match self.core.read_body(&stream.messages, seq, &stored) {
             BodyRead::Ready => {}
             BodyRead::Pending => return Err(TOO_MANY_REQUESTS),
@@ -366,15 +436,16 @@ impl JetStream {
         }
     }
 
-    fn direct_get_target(&self, request: &Request<'_>) -> Option<&Stream> {
-        let named = self.stream_of(request).ok().map(|index| &self.streams[index as usize]);
+    /// The stream that serves a direct get for the stream `name`.
+    pub(crate) fn direct_get_target(&self, message: &Delivered, name: &str) -> Option<&Stream> {
+        let named = self.find(message.account, name).map(|index| &self.streams[index as usize]);
         named.filter(|stream| stream.config.allow_direct).or_else(|| {
             // The slot may have been reused, even by another account, since the request was queued.
-            let index = request.message.subscription.checked_sub(MIRROR_GETS)?;
+            let index = message.subscription.checked_sub(MIRROR_GETS)?;
             self.streams.get(index as usize).filter(|stream| {
-                stream.account == request.message.account
+                stream.account == message.account
                     && stream.config.mirror_direct
-                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == request.stream())
+                    && stream.config.mirror.as_ref().is_some_and(|it| it.name == name)
             })
         })
     }
@@ -383,7 +454,9 @@ impl JetStream {
     /// reads.
     pub(crate) fn on_direct_get(&mut self, request: &Request<'_>, bus: &mut dyn MessageBus) {
         let Some(reply) = &request.message.reply else { return };
-        let Some(stream) = self.direct_get_target(request) else { return };
+        let Some(stream) = self.direct_get_target(request.message, request.stream()) else {
+            return;
+        };
         let key = request.call.tail.map(str::as_bytes);
         let body = request.body.trim_ascii();
         let params = json::read::<GetRequest>(body).ok();
@@ -410,7 +483,7 @@ impl JetStream {
                 GetRequest { last_by_subj: String::from_utf8_lossy(key).into_owned(), ..plain }
             }
         };
-        match stream.find_all(to, &params) {
+        match stream.find_all(to, &params, request.selected.as_ref()) {
             Ok(get) => self.resume_direct_get(Box::new(get), bus),
             Err(status) => {
                 let slot = stream.slot;

@@ -16,6 +16,7 @@ use super::json::{self, is_default};
 use super::stream::bodies::Reader;
 use super::stream::config::{self, Storage};
 use super::stream::headers::has_level;
+use super::stream::select::Selected;
 use super::{Account, JetStream, Stream};
 use crate::auth::account::StorageLimits;
 use crate::base::api::{self, Call, JsOp, Scope};
@@ -36,6 +37,8 @@ pub(crate) struct Request<'a> {
     pub(crate) identity: RefCell<String>,
     /// Set if the response has to wait for the tasks of the stream in this slot.
     suspended: Cell<Option<(u32, Completion)>>,
+    /// The result of the subject scan of a get request, if it needs one.
+    selected: Option<Selected>,
 }
 
 /// The response to build once a stream's tasks have finished.
@@ -49,6 +52,8 @@ pub(crate) enum Completion {
     ConsumerInfo(u32),
     /// The same with the new start sequence.
     ConsumerReset(u32, u64),
+    /// Handle a get request with the selected messages.
+    Get,
 }
 
 /// A request that waits for the tasks that it has started.
@@ -64,7 +69,7 @@ impl<'a> Request<'a> {
         let call = api::resolve(message.account, &message.subject)?;
         let body = &message.body[message.header_len as usize..message.body.len() - 2];
         let (identity, suspended) = (RefCell::default(), Cell::new(None));
-        Some((call.jetstream()?, Self { message, call, body, identity, suspended }))
+        Some((call.jetstream()?, Self { message, call, body, identity, suspended, selected: None }))
     }
 
     /// The stream named in the subject.
@@ -159,15 +164,31 @@ pub(crate) fn identity_block(identity: &str) -> Vec<u8> {
 impl JetStream {
     /// Dispatches an API request. Like nats-server, it ignores subjects that are not in the table.
     pub(crate) fn on_request(&mut self, message: &Delivered, bus: &mut dyn MessageBus) {
-        let Some((op, request)) = Request::parse(message) else { return };
+        let Some((op, mut request)) = Request::parse(message) else { return };
         self.core.charge(request.body.len() / JSON_BYTES_PER_VISIT);
-        match op {
-            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, &request, bus),
-            JsOp::DirectGet => self.on_direct_get(&request, bus),
-            _ if request.call.endpoint.scope == Scope::System => {
-                self.on_admin_request(op, &request, bus)
+        if let Some(slot) = self.start_selection(op, &request) {
+            let tasks = &mut self.streams[slot as usize].tasks;
+            if tasks.is_running() {
+                return self.suspend_request(&request, slot, Completion::Get);
             }
-            _ => self.on_tenant_request(op, &request, bus),
+            request.selected = Some(std::mem::take(&mut tasks.selected));
+        }
+        self.dispatch(op, &request, bus);
+    }
+
+    fn suspend_request(&mut self, request: &Request<'_>, stream: u32, completion: Completion) {
+        let (message, identity) = (request.message.clone(), request.identity.take());
+        self.backlogs.suspend(stream, SuspendedRequest { message, identity, stream, completion });
+    }
+
+    fn dispatch(&mut self, op: JsOp, request: &Request<'_>, bus: &mut dyn MessageBus) {
+        match op {
+            JsOp::ConsumerNext | JsOp::ConsumerReset => self.on_consumer_request(op, request, bus),
+            JsOp::DirectGet => self.on_direct_get(request, bus),
+            _ if request.call.endpoint.scope == Scope::System => {
+                self.on_admin_request(op, request, bus)
+            }
+            _ => self.on_tenant_request(op, request, bus),
         }
     }
 
@@ -214,6 +235,7 @@ impl JetStream {
         }
         match completion {
             Completion::Success => success(),
+            Completion::Get => unreachable!("a get request is dispatched again"),
             Completion::Purged => stream.purge_response(),
             Completion::StreamUpdated => self.describe_stream(stream_slot),
             Completion::StreamInfo => self.stream_info_response(request, stream_slot),
@@ -233,9 +255,14 @@ impl JetStream {
         bus: &mut dyn MessageBus,
     ) {
         let SuspendedRequest { message, identity, stream, completion } = suspended;
-        let Some((op, request)) = Request::parse(message) else { return };
+        let Some((op, mut request)) = Request::parse(message) else { return };
         request.identity.replace(identity.clone());
         self.core.begin_message();
+        if matches!(completion, Completion::Get) {
+            let tasks = &mut self.streams[*stream as usize].tasks;
+            request.selected = Some(std::mem::take(&mut tasks.selected));
+            return self.dispatch(op, &request, bus);
+        }
         let result = self.complete_after_tasks(&request, *stream, *completion, bus);
         self.finish_request(op, &request, result, bus);
     }
@@ -250,9 +277,7 @@ impl JetStream {
     ) {
         let message = request.message;
         if let Some((stream, completion)) = request.suspended.take() {
-            let (message, identity) = (message.clone(), request.identity.take());
-            let suspended = SuspendedRequest { message, identity, stream, completion };
-            return self.backlogs.suspend(stream, suspended);
+            return self.suspend_request(request, stream, completion);
         }
         if self.reveals_journal(op, request) {
             self.log_first_seqs();

@@ -417,12 +417,15 @@ impl MessageIndex {
         if !subject::has_wildcard(filter) {
             return self.of_subject(filter).map(Sequences::last);
         }
+        self.recent_matching(filter)
+            .or_else(|| self.matching(filter).map(|(_, it)| it.last()).max())
+    }
+
+    /// The last message that a filter matches, if it is among the newest few.
+    pub(crate) fn recent_matching(&self, filter: &[u8]) -> Option<u64> {
         let mut newest = self.entries_from(0).rev().take(SCANNED_MAX);
         let matches = |entry: &Entry| subject::matches(filter, &self.names[entry.subject as usize]);
-        if let Some((seq, _)) = newest.find(|(_, entry)| matches(entry)) {
-            return Some(seq);
-        }
-        self.matching(filter).map(|(_, seqs)| seqs.last()).max()
+        newest.find(|(_, entry)| matches(entry)).map(|(seq, _)| seq)
     }
 
     /// The first message at or after `seq` that matches the sorted `filters`. No filters match all.

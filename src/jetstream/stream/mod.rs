@@ -19,6 +19,7 @@ pub(super) mod matching;
 pub(super) mod publish;
 pub(super) mod scan;
 pub(super) mod schedules;
+pub(super) mod select;
 pub(super) mod sequences;
 pub(super) mod tasks;
 pub(super) mod trace;

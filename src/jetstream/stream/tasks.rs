@@ -16,6 +16,7 @@ use std::rc::Rc;
 use super::Stream;
 use super::config::Retention;
 use super::scan::{MessageScan, Scanned, SubjectScan};
+use super::select::{Selected, Selection};
 use crate::jetstream::consumer::seek::Seek;
 use crate::jetstream::consumer::state::Change;
 use crate::jetstream::core::Core;
@@ -34,6 +35,8 @@ pub(crate) struct Tasks {
     pub(crate) purged: u64,
     /// The result of the last subject listing.
     pub(crate) listing: Listing,
+    /// The result of the last selection.
+    pub(crate) selected: Selected,
 }
 
 /// The persistent form of a removal. Repeating one is harmless.
@@ -81,6 +84,7 @@ enum Task {
         slot: u32,
         seek: Seek,
     },
+    Select(Selection),
     List {
         scan: SubjectScan,
         page: std::ops::Range<usize>,
@@ -109,7 +113,7 @@ impl Task {
             }
             Self::Limits { .. } => Some(Intent::Limits),
             Self::Interest { .. } => Some(Intent::Interest),
-            Self::Keep { .. } | Self::Seek { .. } | Self::List { .. } => None,
+            Self::Keep { .. } | Self::Seek { .. } | Self::Select(_) | Self::List { .. } => None,
         }
     }
 }
@@ -195,6 +199,11 @@ impl Stream {
     ) {
         self.tasks.listing = Listing::default();
         self.start(core, Task::List { scan: SubjectScan::new(vec![filter.into()]), page });
+    }
+
+    /// Runs the scan of a get request, and leaves its result in [`Tasks::selected`].
+    pub(crate) fn select(&mut self, core: &mut Core, selection: Selection) {
+        self.start(core, Task::Select(selection));
     }
 
     /// Restarts the persisted removals, and rebuilds the consumer state that is not persisted.
@@ -314,6 +323,12 @@ impl Stream {
             },
             Task::Seek { slot, seek } => {
                 return seek.step(core, &mut self.consumers[*slot], &self.messages);
+            }
+            Task::Select(selection) => {
+                if selection.step(&self.messages).is_break() {
+                    self.tasks.selected = std::mem::take(&mut selection.selected);
+                    return ControlFlow::Break(());
+                }
             }
             Task::List { scan, .. } if scan.is_done() => return ControlFlow::Break(()),
             Task::List { scan, page } => {
