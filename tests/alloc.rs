@@ -139,6 +139,13 @@ impl Rig {
         turned.unwrap();
     }
 
+    /// Ends the short turns that follow a handshake, in which the pools' high-water marks depend on
+    /// how the kernel fragments the input.
+    fn settle(&mut self) {
+        let ring = self.shard.ring_mut();
+        ring.now = ring.now + Duration::from_millis(200);
+    }
+
     /// Connects a client, sends `input` and waits for the response.
     fn client(&mut self, input: &str) -> Client {
         let stream = TcpStream::connect(self.address).unwrap();
@@ -306,6 +313,7 @@ fn allocations(rounds: &[Round], fan_out: usize, chunk: usize) -> usize {
     let Some(mut rig) = Rig::start() else { return 0 };
     let mut to: Vec<Client> = (0..fan_out).map(|_| rig.client("SUB > 1\r\n")).collect();
     let mut from = rig.client("");
+    rig.settle();
     // A large fragmented message allocates once. Fragmentation depends on the kernel, so force it
     // here.
     play(&mut rig, &mut from, &mut to, &rounds[0], 20_000);
@@ -364,6 +372,7 @@ fn requests_and_their_replies_allocate_nothing() {
         let Some(mut rig) = Rig::start() else { return };
         let mut asks = [rig.client("SUB _INBOX.a.* 1\r\n")];
         let mut serves = [rig.client("SUB service workers 1\r\n")];
+        rig.settle();
         let pairs: Vec<(Round, Round)> = (0..WARM_UP_ROUNDS + ROUNDS)
             .map(|at| {
                 let reply = format!("_INBOX.a.{at}");

@@ -21,6 +21,8 @@ pub struct Publisher {
     pub last_read_at: Time,
     /// The time of the last message or interest change.
     pub active_at: Time,
+    /// Until this time it counts as a bulk connection, for which turns are not shortened.
+    pub bulk_until: Time,
     /// Messages received.
     pub in_msgs: u64,
     /// Header and payload bytes received.
@@ -61,6 +63,8 @@ pub enum PauseReason {
     FullMemory,
     /// The JetStream queue that it publishes to is above its high-water mark.
     JetStreamBacklog,
+    /// Its last message was expensive to match, so it waits until this time.
+    Cooldown(Time),
     /// Authentication or the TLS handshake is in progress.
     Login,
     /// These shards have not yet processed the operations that preceded its PING.
@@ -81,6 +85,7 @@ impl Publisher {
             has_ended: false,
             last_read_at: now,
             active_at: now,
+            bulk_until: Time::ZERO,
             in_msgs: 0,
             in_bytes: 0,
             touched_shards: ShardSet::NONE,

@@ -13,6 +13,8 @@ pub(crate) enum Timer {
     Write,
     /// End of a lingering close.
     Linger,
+    /// End of the pause after a message that was expensive to match.
+    Cooldown,
     /// Periodic PING on a route.
     RoutePing,
     /// Retry of deferred requests.

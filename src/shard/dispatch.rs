@@ -288,6 +288,7 @@ impl Engine {
             Timer::FirstPing => self.on_ping_timer(token, true),
             Timer::Write => self.on_write_deadline(token),
             Timer::Linger => self.on_linger_timeout(token),
+            Timer::Cooldown => self.on_cooldown_end(slot),
             Timer::Expiry => self.on_expiry_timer(token),
             Timer::MqttFlapping => conn::mqtt::close_duplicate(self, slot),
             Timer::MqttRequest => conn::mqtt::on_request_timeout(self, token),

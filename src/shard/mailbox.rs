@@ -1,13 +1,13 @@
 //! Messages between this shard and the others.
 
-use ring::Token;
+use ring::{Time, Token};
 
 use crate::base::ids::{ConnSlot, ShardId};
 use crate::conn;
 use crate::routing::mailbox::{
-    BatchedMessage, GroupLists, MessageBatch, RequestId, ShardMessage, UnansweredRequest,
+    BatchedMessage, GroupLists, MessageBatch, RequestId, Run, ShardMessage, UnansweredRequest,
 };
-use crate::routing::router::{Message, Origin, RemoteTarget, names};
+use crate::routing::router::{CachedPublish, Message, Origin, RemoteTarget, names};
 
 use super::accounts::responses::ImportedRequest;
 use super::subscriptions::cluster_barrier::BarrierWaiter;
@@ -21,12 +21,21 @@ pub(super) struct Incoming {
     has_more: bool,
     /// A batch that exceeded the turn's budget.
     partial_batch: Option<(ShardId, MessageBatch)>,
+    /// The recipients of the last run.
+    last_run: Option<Box<CachedPublish>>,
+    /// Until this time the mailboxes count as a bulk source, for which turns are not shortened.
+    bulk_until: Time,
 }
 
 impl Incoming {
     /// Whether everything has been read.
     pub(super) const fn is_idle(&self) -> bool {
         !self.has_more
+    }
+
+    /// Invalidates the cached recipients.
+    pub(super) fn invalidate_publish_cache(&mut self) {
+        self.last_run = None;
     }
 
     /// Requests another turn if an outgoing mailbox is full.
@@ -52,7 +61,7 @@ impl Engine {
         while let Some(command) = self.mail.next_command() {
             self.on_command(command);
         }
-        self.budget.begin_part(self.options.work_per_turn / BUDGET_DIVISOR);
+        self.budget.begin_part(self.bulk_work().min(self.options.work_per_turn / BUDGET_DIVISOR));
         for _ in 0..MESSAGES_PER_TURN {
             let Some((from, message)) = self.next_shard_message() else { return };
             if let ShardMessage::Batch(mut batch) = message {
@@ -92,6 +101,7 @@ impl Engine {
                 conn::route::on_lost_route(self, lost);
             }
             ShardMessage::Batch(_) => unreachable!("the caller delivers batches"),
+            ShardMessage::Drained => self.backpressure.note_progress(),
             ShardMessage::Barrier { token, hops } => self.on_barrier(from, token, hops),
             ShardMessage::RoutesBarrier(token) => {
                 self.begin_cluster_barrier(BarrierWaiter { shard: from, token });
@@ -146,37 +156,58 @@ impl Engine {
 
     /// Delivers messages of a batch until the budget is spent, but at least one.
     fn on_batch(&mut self, from: ShardId, batch: &mut MessageBatch) {
-        if batch.read == 0 {
+        if (batch.read, batch.bodies_read) == (0, 0) {
             self.counters.mailbox_in_msgs += u64::from(batch.messages);
             self.latency.record_mailbox(self.now, batch.posted_at, batch.messages);
+            let bulk_until = &mut self.incoming.bulk_until;
+            self.budget.bulk_limit.note_input(self.now, batch.weight, bulk_until);
         }
+        let dirty_before = self.links.dirty_count();
         let mut last = None;
-        let mut at = batch.read;
+        let mut last_run = self.incoming.last_run.take().unwrap_or_default();
+        let (mut at, mut bodies_at) = (batch.read, batch.bodies_read);
         self.router.load.clear();
-        while let Some((batched, next)) = batch.message(at, self.mail.shard) {
-            at = next;
+        while let Some((mut batched, run)) = batch.message(at, self.mail.shard) {
             let source = (batched.source, batched.message.account);
             if last != Some(source) {
                 self.report_load(from, last.replace(source));
             }
-            let message = &batched.message;
-            let traced = message.traced;
-            let traced = traced.map(|it| self.trace_for_shard(from, it, message.account));
-            let message = Message { traced, ..*message };
-            let delivery = self.deliver(batched.source.publisher, false, &message);
-            self.close_trace(traced);
-            let redirected = self.redirect_unserved(from, &batched);
-            let is_unanswered = delivery.has_no_recipient() && !redirected;
-            if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
-                self.report_no_responders(&batched, id);
+            let rest = Run { bodies: &run.bodies[bodies_at..], ..run };
+            batched.message.body = &rest.bodies[..batched.message.body.len()];
+            bodies_at += match self.deliver_run(&mut last_run, &batched.message, &rest) {
+                0 => self.deliver_batched(from, &batched),
+                used => used,
+            };
+            if bodies_at == run.bodies.len() {
+                (at, bodies_at) = (run.next, 0);
             }
             if self.is_share_used() {
                 break;
             }
         }
-        batch.read = at;
+        (batch.read, batch.bodies_read) = (at, bodies_at);
+        self.incoming.last_run = Some(last_run);
+        if self.now < self.incoming.bulk_until {
+            self.budget.bulk_limit.note_sockets(self.links.dirty_count() - dirty_before);
+        }
         self.report_load(from, last);
         self.settle_overflowed();
+    }
+
+    /// Delivers one message of a batch. Returns the length of its body.
+    fn deliver_batched(&mut self, from: ShardId, batched: &BatchedMessage<'_>) -> usize {
+        let message = &batched.message;
+        let traced = message.traced;
+        let traced = traced.map(|it| self.trace_for_shard(from, it, message.account));
+        let message = Message { traced, ..*message };
+        let delivery = self.deliver(batched.source.publisher, false, &message);
+        self.close_trace(traced);
+        let redirected = self.redirect_unserved(from, batched);
+        let is_unanswered = delivery.has_no_recipient() && !redirected;
+        if let Some(id) = batched.source.request_id.filter(|_| is_unanswered) {
+            self.report_no_responders(batched, id);
+        }
+        message.body.len()
     }
 
     /// Redirects a message for queue groups that have no local member any more. The target shard

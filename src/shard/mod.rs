@@ -227,6 +227,9 @@ impl Engine {
     /// Handles a completion from the ring.
     pub fn complete(&mut self, completion: Completion) {
         let Completion { token, outcome } = completion;
+        if let Outcome::Received { bytes } = &outcome {
+            self.note_receive(token, bytes.len());
+        }
         match outcome {
             Outcome::Received { bytes } if self.is_bulk(token) => {
                 self.budget.postpone(token, bytes);
@@ -314,6 +317,7 @@ impl Engine {
     /// Records the duration of a turn that ended at `clock`.
     pub fn measure_turn(&mut self, clock: Time) {
         self.latency.end_turn(self.now, clock);
+        self.budget.bulk_limit.correct_cooldown(clock - self.now);
     }
 
     /// Copies the ring's counters.

@@ -2,7 +2,7 @@
 //!
 //! Each pair of shards has one FIFO queue per direction, shared by interest, messages and barriers.
 //! A turn's messages for a shard are batched into one block. The sender wakes the receiver with its
-//! doorbell.
+//! doorbell. Messages that differ only in their bodies cross as one entry, a [`Run`].
 //!
 //! Above its byte limit a mailbox [is full](Mailboxes::is_full), and the publisher is paused.
 //! Entries that do not fit the queue are buffered by the sender and never dropped.
@@ -31,9 +31,9 @@ pub use inbound::Inbound;
 
 /// The capacity of a queue, in entries.
 const MESSAGES_MAX: usize = 1024;
-/// Bytes of batches in a mailbox above which it is full.
+/// The [weight](MessageBatch::weight) of a mailbox's batches above which it is full.
 const MAILBOX_BYTES_MAX: usize = 8 << 20;
-/// The size at which a new batch is started.
+/// The weight at which a new batch is started.
 const BATCH_BYTES_MAX: usize = 128 << 10;
 
 /// A message from one shard to another.
@@ -53,6 +53,8 @@ pub enum ShardMessage {
     LostRoute(Arc<LostRoute>),
     /// Messages for the receiver's clients.
     Batch(MessageBatch),
+    /// The mailbox from the receiver is half empty again, so its publishers may resume.
+    Drained,
     /// Requests an acknowledgement once all earlier entries are processed.
     Barrier {
         /// Identifies the barrier to the sender.
@@ -188,12 +190,30 @@ impl<'a> GroupLists<'a> {
 #[derive(Default)]
 pub struct MessageBatch {
     bytes: Vec<u8>,
+    /// The bytes that its messages would take as separate entries. Limits apply to this, because
+    /// each message of a run gets its own control line on delivery.
+    pub weight: usize,
     /// The number of messages.
     pub messages: u32,
+    /// The offset of the last entry.
+    last: usize,
     /// The turn that posted them.
     pub posted_at: Time,
     /// The receiver's read offset.
     pub read: usize,
+    /// The receiver's read offset in the [bodies](Run::bodies) of the entry at `read`.
+    pub bodies_read: usize,
+}
+
+/// The messages of one entry of a batch. Their bodies have the same length.
+#[derive(Clone, Copy)]
+pub struct Run<'a> {
+    /// Equal for entries with the same fields, whoever published them.
+    pub key: &'a [u8],
+    /// The bodies, back to back; at least one.
+    pub bodies: &'a [u8],
+    /// The offset of the next entry.
+    pub next: usize,
 }
 
 /// One message of a batch.
@@ -224,12 +244,15 @@ pub struct MessageSource {
 }
 
 /// The size of a serialized message's fixed header.
-const HEAD: usize = 4 * 12;
+const HEAD: usize = 4 * 13;
+/// Where the fields after the message count and the publisher begin in that header.
+const KEY_OFFSET: usize = 4 * 3;
 /// Encodes `None` in that header.
 const NONE: u32 = u32::MAX;
 
 impl MessageBatch {
     fn add(&mut self, source: MessageSource, message: &Message<'_>, groups: GroupLists<'_>) {
+        self.last = self.bytes.len();
         let MessageSource { publisher, home, no_echo, routed, request_id, is_redirected, hops } =
             source;
         let is_trace_only = message.traced.is_some_and(|it| it.is_trace_only);
@@ -239,6 +262,7 @@ impl MessageBatch {
         let flags = flags | (message.principal as u32) << 4;
         #[expect(clippy::cast_possible_truncation, reason = "a message's parts fit 32 bits")]
         let head = [
+            1,
             publisher.index,
             publisher.generation,
             u32::from(home.0) << 16 | flags << 8 | u32::from(hops),
@@ -252,25 +276,38 @@ impl MessageBatch {
             request_id.map_or(NONE, RequestId::encode),
             message.traced.map_or(NONE, |it| it.number),
         ];
-        for word in head {
-            self.bytes.extend_from_slice(&word.to_le_bytes());
-        }
+        self.bytes.extend_from_slice(head.map(u32::to_le_bytes).as_flattened());
         for part in [groups.routes, message.subject.as_bytes(), reply, groups.clients, message.body]
         {
             self.bytes.extend_from_slice(part);
         }
         self.messages += 1;
+        self.weight += self.bytes.len() - self.last;
     }
 
-    /// Decodes the message at offset `at` for shard `here`. Returns it with the next offset, or
+    /// Turns the message that was just added into a run, with these further bodies of its length.
+    fn repeat<'a>(&mut self, len: usize, bodies: impl ExactSizeIterator<Item = &'a [u8]>) {
+        let more = bodies.len();
+        let count = u32::try_from(more + 1).expect("a run is no longer than a receive");
+        self.messages += count - 1;
+        self.weight += more * (self.bytes.len() - self.last);
+        self.bytes[self.last..][..4].copy_from_slice(&count.to_le_bytes());
+        self.bytes.reserve(more * len);
+        for body in bodies {
+            debug_assert_eq!(body.len(), len);
+            self.bytes.extend_from_slice(body);
+        }
+    }
+
+    /// Decodes the entry at offset `at` for shard `here`: its first message and its run. Returns
     /// `None` at the end.
     #[must_use]
-    pub fn message(&self, at: usize, here: ShardId) -> Option<(BatchedMessage<'_>, usize)> {
-        let (head, mut parts) = self.bytes[at..].split_at_checked(HEAD)?;
-        let mut words = head
-            .chunks_exact(4)
-            .map(|word| word.iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte)));
+    #[inline]
+    pub fn message(&self, at: usize, here: ShardId) -> Option<(BatchedMessage<'_>, Run<'_>)> {
+        let (head, mut parts) = self.bytes[at..].split_first_chunk::<HEAD>()?;
+        let mut words = head.as_chunks().0.iter().map(|word| u32::from_le_bytes(*word));
         let mut word = || words.next().unwrap_or(0);
+        let count = word();
         let publisher = Token::new(word(), word());
         let [hops, flags, low, high] = word().to_le_bytes();
         let home = ShardId(u16::from_le_bytes([low, high]));
@@ -296,6 +333,10 @@ impl MessageBatch {
         let (subject, reply) =
             Subject::with_reply(subject, reply).expect("a batch holds valid messages");
         let groups = part(groups);
+        let bodies = &parts[..count as usize * body as usize];
+        let bodies_at = self.bytes.len() - parts.len();
+        let key = &self.bytes[at + KEY_OFFSET..bodies_at];
+        let run = Run { key, bodies, next: bodies_at + bodies.len() };
         let message = Message {
             account,
             subject,
@@ -303,11 +344,11 @@ impl MessageBatch {
             origin: Origin::Shard { groups, route_groups, is_redirected, routed, except },
             principal: Principal::ALL[usize::from(flags >> 4)],
             header_len: (header_len != NONE).then_some(header_len),
-            body: part(body),
+            body: &bodies[..body as usize],
             block: None,
             traced: (traced != NONE).then_some(Traced { number: traced, is_trace_only }),
         };
-        Some((BatchedMessage { source, message }, self.bytes.len() - parts.len()))
+        Some((BatchedMessage { source, message }, run))
     }
 
     /// Whether all messages have been delivered.
@@ -334,7 +375,7 @@ struct Outgoing {
     /// Shard messages of this turn, and those that found the queue full.
     waiting: VecDeque<ShardMessage>,
     open: MessageBatch,
-    /// Bytes of batches that the receiver has not taken yet.
+    /// The weight of the batches that the receiver has not taken yet.
     bytes: Arc<AtomicUsize>,
     bell: Option<Doorbell>,
 }
@@ -431,6 +472,21 @@ impl<C> Mailboxes<C> {
         self.post_from(shard, source, message, groups);
     }
 
+    /// Posts `first`, and messages that differ from it only in their bodies, as one [`Run`]. They
+    /// are for plain subscriptions, and a lack of responders is not reported.
+    pub fn post_run<'a>(
+        &mut self,
+        shard: ShardId,
+        publisher: Token,
+        first: &Message<'_>,
+        more: impl ExactSizeIterator<Item = &'a [u8]>,
+    ) {
+        self.post_message(shard, publisher, None, first, GroupLists::default());
+        if let Some(outgoing) = &mut self.outgoing[shard.index()] {
+            outgoing.open.repeat(first.body.len(), more);
+        }
+    }
+
     /// Redirects another shard's message to a shard that has a member of its queue group.
     pub fn redirect(
         &mut self,
@@ -475,10 +531,10 @@ impl<C> Mailboxes<C> {
         groups: GroupLists<'_>,
     ) {
         if let Some(outgoing) = &mut self.outgoing[shard.index()] {
-            outgoing.open.add(source, message, groups);
-            if outgoing.open.bytes.len() >= BATCH_BYTES_MAX {
+            if outgoing.open.weight >= BATCH_BYTES_MAX {
                 outgoing.close_batch(self.now);
             }
+            outgoing.open.add(source, message, groups);
         }
     }
 
@@ -487,7 +543,7 @@ impl<C> Mailboxes<C> {
     pub fn is_full(&self, shard: ShardId) -> bool {
         self.outgoing[shard.index()].as_ref().is_some_and(|outgoing| {
             // Relaxed: the counter synchronizes nothing.
-            outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.bytes.len() > MAILBOX_BYTES_MAX
+            outgoing.bytes.load(Ordering::Relaxed) + outgoing.open.weight > MAILBOX_BYTES_MAX
                 || outgoing.waiting.len() > MESSAGES_MAX
         })
     }
@@ -508,9 +564,13 @@ impl<C> Mailboxes<C> {
         for step in 0..shards {
             // Round-robin, so that no sender starves.
             let from = (self.next_from + step) % shards;
-            if let Some(message) = self.incoming[from].as_mut().and_then(Incoming::next) {
+            let next = self.incoming[from].as_mut().and_then(Incoming::next);
+            if let Some((message, has_drained)) = next {
                 self.next_from = (from + 1) % shards;
                 let from = ShardId(u16::try_from(from).unwrap_or(u16::MAX));
+                if has_drained {
+                    self.post(from, ShardMessage::Drained);
+                }
                 return Some((from, message));
             }
         }
@@ -528,7 +588,7 @@ impl Outgoing {
         if self.open.messages > 0 {
             let mut batch = std::mem::take(&mut self.open);
             batch.posted_at = now;
-            self.bytes.fetch_add(batch.bytes.len(), Ordering::Relaxed);
+            self.bytes.fetch_add(batch.weight, Ordering::Relaxed);
             self.waiting.push_back(ShardMessage::Batch(batch));
         }
     }
@@ -550,11 +610,12 @@ impl Outgoing {
 }
 
 impl Incoming {
-    fn next(&mut self) -> Option<ShardMessage> {
+    /// The next entry, and whether it took the mailbox below half of its limit.
+    fn next(&mut self) -> Option<(ShardMessage, bool)> {
         let message = self.queue.pop()?;
-        if let ShardMessage::Batch(batch) = &message {
-            self.bytes.fetch_sub(batch.bytes.len(), Ordering::Relaxed);
-        }
-        Some(message)
+        let ShardMessage::Batch(batch) = &message else { return Some((message, false)) };
+        let before = self.bytes.fetch_sub(batch.weight, Ordering::Relaxed);
+        let has_drained = (before - batch.weight..before).contains(&(MAILBOX_BYTES_MAX / 2));
+        Some((message, has_drained))
     }
 }

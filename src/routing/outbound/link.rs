@@ -755,6 +755,12 @@ impl LinkTable {
         !self.dirty.is_empty()
     }
 
+    /// The number of links that must be flushed.
+    #[must_use]
+    pub const fn dirty_count(&self) -> usize {
+        self.dirty.len()
+    }
+
     /// Moves all queued payloads out of registered memory. Recipients still share them.
     pub fn evict(&mut self) {
         let mut eviction = Eviction::default();

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use crate::base::ids::{AccountId, ConnSlot, SubscriptionId};
+use crate::base::ids::{AccountId, ConnSlot, ShardSet, SubscriptionId};
 
 /// A cached control line and its recipients.
 #[derive(Default)]
@@ -26,6 +26,8 @@ pub struct CachedPublish {
     pub(crate) heads: Vec<u8>,
     pub(crate) groups: Vec<RecipientGroup>,
     pub(crate) members: Vec<Recipient>,
+    /// The other shards that have recipients.
+    pub(crate) shards: ShardSet,
 }
 
 /// Recipients that get the same bytes.

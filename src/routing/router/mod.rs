@@ -245,6 +245,8 @@ pub struct RecipientLoad {
     pub over: Vec<ConnSlot>,
     /// An account whose JetStream queue they filled beyond its high-water mark.
     pub congested: Option<AccountId>,
+    /// The [`work`](crate::base::work) by which matching the last message exceeded its deliveries.
+    pub excess_work: u64,
 }
 
 /// The maximum number of slow recipients tracked per publisher.
@@ -257,6 +259,7 @@ impl RecipientLoad {
         self.slow.clear();
         self.over.clear();
         self.congested = None;
+        self.excess_work = 0;
     }
 
     fn note(&mut self, slot: ConnSlot, link: &Link, slow: bool) {

@@ -111,7 +111,7 @@ impl Router {
         let skips_routes = self.skips_routes(message.subject) || is_from_hub;
         let (matches, groups) = self.sublists[message.account.index()].search(message.subject);
         let plain = if message.origin.is_for_plain() { &matches.plain[..] } else { &[] };
-        self.work += work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
+        let matching = work::MESSAGE + matches.work + plain.len() as u64 * work::MEMBER;
         let leaf_cluster = leaf_cluster(links, &message.origin);
         let subscribers = plain.iter().filter_map(|it| self.subscriptions.get(it.id.index()));
         let is_stored_here = is_stored_here(message.subject, subscribers);
@@ -166,16 +166,17 @@ impl Router {
         }
         let own = u32::try_from(self.inbox.len() - inbox_len).unwrap_or(u32::MAX);
         let here = Delivery { local: local - own, local_bytes, own, ..Delivery::default() };
-        self.finish_publish(links, message, here)
+        self.finish_publish(links, message, here, matching)
     }
 
-    /// Writes the message to the servers in `targets`, and charges the whole delivery.
+    /// Writes the message to the servers in `targets`, and charges matching and delivery.
     #[inline]
     fn finish_publish(
         &mut self,
         links: &mut LinkTable,
         message: &Message<'_>,
         here: Delivery,
+        matching: u64,
     ) -> Delivery {
         let mut routes = self.publish_to_routes(links, message);
         if !self.targets.importing_leafs.is_empty() {
@@ -184,7 +185,9 @@ impl Router {
         let streams = u32::try_from(self.targets.importing_streams.len()).unwrap_or(u32::MAX);
         let (size, own) = (message.body.len() as u64, here.own + streams);
         let bytes = size + here.local_bytes + u64::from(routes + streams) * size;
-        self.work += u64::from(here.local + own + routes) * work::DELIVERY + work::bytes(bytes);
+        let delivering = u64::from(here.local + own + routes) * work::DELIVERY + work::bytes(bytes);
+        self.work += matching + delivering;
+        self.load.excess_work = matching.saturating_sub(delivering);
         Delivery { own, routes, shards: self.targets.all_shards(), ..here }
     }
 

@@ -1,22 +1,23 @@
 //! The fast path for consecutive messages with the same control line.
 //!
 //! The recipients and their outbound control lines (*heads*) are cached until interest changes. A
-//! run of messages is encoded once per distinct head and shared among its recipients.
+//! run of messages is encoded once per distinct head and shared among its recipients. It crosses to
+//! another shard whole, and takes the same path there.
 
 use std::sync::Arc;
 
 use ring::Block;
 
-use crate::base::ids::{AccountId, ConnSlot};
+use crate::base::ids::{AccountId, ShardSet};
 use crate::base::subject::Subject;
 use crate::base::work;
-use crate::proto::encode::MsgHead;
+use crate::proto::encode::{CRLF, MsgHead};
 use crate::proto::route::RoutedHead;
 use crate::routing::outbound::{Closing, LinkTable, SHARE_BYTES_MIN};
 use crate::routing::sublist::Owner;
 
 use super::cached_publish::{CachedPublish, Recipient, RecipientGroup};
-use super::{Router, stays_in_cluster};
+use super::{Origin, Router, stays_in_cluster};
 
 /// The maximum number of distinct heads. Beyond it the fast path is disabled.
 const GROUPS_MAX: usize = 256;
@@ -30,16 +31,22 @@ pub struct Repeated<'a> {
     pub bytes: &'a [u8],
     /// The number of messages.
     pub count: usize,
-    /// Bytes of each, line and payload.
+    /// Bytes of each. They end with the payload and CRLF.
     pub stride: usize,
 }
 
-impl Repeated<'_> {
+impl<'a> Repeated<'a> {
+    /// The payloads, each with its CRLF.
+    pub fn bodies(&self) -> impl ExactSizeIterator<Item = &'a [u8]> + use<'a> {
+        let from = self.stride - (self.last.size as usize + CRLF.len());
+        self.bytes[..self.count * self.stride].chunks_exact(self.stride).map(move |it| &it[from..])
+    }
+
     /// Appends the messages as recipients with this head get them.
     fn encode(&self, head: &[u8], out: &mut Vec<u8>) {
-        for message in self.bytes[..self.count * self.stride].chunks_exact(self.stride) {
+        for body in self.bodies() {
             out.extend_from_slice(head);
-            out.extend_from_slice(&message[self.last.bytes.len()..]);
+            out.extend_from_slice(body);
         }
     }
 }
@@ -62,10 +69,8 @@ pub struct PublishTemplate<'a> {
     pub subject: &'a Subject,
     /// The reply subject.
     pub reply: Option<&'a Subject>,
-    /// The publisher, if it has disabled echo.
-    pub except: Option<ConnSlot>,
-    /// They came from a route, and go only to plain subscriptions of clients.
-    pub routed: bool,
+    /// A client, or a route or another shard that names no queue group.
+    pub origin: Origin<'a>,
 }
 
 impl Router {
@@ -78,7 +83,8 @@ impl Router {
     }
 
     /// Computes the recipients of a line. The fast path applies if all are plain subscriptions of
-    /// this shard's clients, routes or gateways, without an auto-unsubscribe limit.
+    /// this shard's clients, routes or gateways, without an auto-unsubscribe limit, or of other
+    /// shards.
     pub fn prepare_repeated(
         &mut self,
         links: &LinkTable,
@@ -90,12 +96,15 @@ impl Router {
         last.heads.clear();
         last.groups.clear();
         last.members.clear();
-        last.work =
+        last.shards = ShardSet::NONE;
+        let each =
             work::REPEATED_MESSAGE + work::bytes(last.bytes.len() as u64 + u64::from(last.size));
+        last.work = each;
         last.simple = self.collect(links, last, template) && self.group(links, last, template);
+        last.work += each * u64::from(last.shards.len());
     }
 
-    /// Collects the recipients. Returns whether there are any and all qualify.
+    /// Collects the recipients. Returns whether all qualify.
     fn collect(
         &mut self,
         links: &LinkTable,
@@ -103,10 +112,11 @@ impl Router {
         template: &PublishTemplate<'_>,
     ) -> bool {
         let (subject, reply) = template.subject.delivered_as(template.reply);
-        let skips_routes = template.routed || self.skips_routes(template.subject);
-        let is_kept = template.routed || stays_in_cluster(template.account, template.subject);
+        let origin = template.origin;
+        let skips_routes = !origin.may_leave() || self.skips_routes(template.subject);
+        let is_kept = !origin.may_leave() || stays_in_cluster(template.account, template.subject);
         let matches = self.sublists[template.account.index()].matches(template.subject);
-        if !matches.queues.is_empty() && !template.routed {
+        if !matches.queues.is_empty() && origin.client().is_some() {
             return false;
         }
         for member in &matches.plain {
@@ -114,7 +124,7 @@ impl Router {
                 return false;
             };
             let (slot, is_route) = match subscription.owner {
-                Owner::Client(slot) if template.except == Some(slot) => continue,
+                Owner::Client(slot) if origin.excluded() == Some(slot) => continue,
                 Owner::Client(slot) => (slot, false),
                 Owner::Route(_) | Owner::RouteLeafs(..) | Owner::ShardRoutes(_) if skips_routes => {
                     continue;
@@ -123,11 +133,21 @@ impl Router {
                 // A reply subject may need a gateway prefix.
                 Owner::Gateway(slot) if template.reply.is_none() => (slot, true),
                 Owner::Route(slot) | Owner::RouteLeafs(slot, _) => (slot, true),
+                Owner::Shard(_)
+                | Owner::ShardRoutes(_)
+                | Owner::ShardLeafs(_)
+                | Owner::ShardGateways(_)
+                    if !origin.may_cross_shards() =>
+                {
+                    continue;
+                }
+                Owner::Shard(shard) | Owner::ShardRoutes(shard) => {
+                    last.shards.insert(shard);
+                    continue;
+                }
                 Owner::Import(_)
                 | Owner::Internal(_)
                 | Owner::Leaf(_)
-                | Owner::Shard(_)
-                | Owner::ShardRoutes(_)
                 | Owner::ShardLeafs(_)
                 | Owner::Gateway(_)
                 | Owner::ShardGateways(_) => return false,
@@ -152,7 +172,8 @@ impl Router {
                 last.members.push(Recipient { slot, subscription: member.id, is_route });
             }
         }
-        !last.members.is_empty()
+        // A request without a recipient here may need status 503.
+        !last.members.is_empty() || template.reply.is_none() || origin.client().is_none()
     }
 
     /// Sorts the recipients into groups that get the same head, and encodes the heads.
@@ -233,22 +254,22 @@ impl Router {
         head: &[u8],
         to: Recipient,
     ) -> u64 {
-        let Repeated { last, bytes, count, stride } = *repeated;
+        let Repeated { last, count, .. } = *repeated;
         let each = head.len() + last.size as usize + 2;
         if !self.admit(links, to, repeated, each * count) {
             return 0;
         }
         let Some((link, pool)) = links.writer(to.slot) else { return 0 };
-        let mut messages = bytes[..count * stride].chunks_exact(stride);
+        let mut bodies = repeated.bodies();
         let mut left = count;
         while left > 0 {
             // As many as fit in one block.
             let queue = link.queue_of(last.account);
             let some = left.min((queue.block_bytes() / each).max(1));
             queue.write(pool, some * each, |out| {
-                for message in messages.by_ref().take(some) {
+                for body in bodies.by_ref().take(some) {
                     out.extend_from_slice(head);
-                    out.extend_from_slice(&message[last.bytes.len()..]);
+                    out.extend_from_slice(body);
                 }
             });
             left -= some;

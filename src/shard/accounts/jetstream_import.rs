@@ -88,6 +88,10 @@ impl Engine {
     }
 
     fn forward_to_jetstream(&mut self, slot: ConnSlot, message: &Message<'_>) -> Delivery {
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            // The repeated-publish fast path would skip the import.
+            publisher.invalidate_publish_cache();
+        }
         let subject = message.subject;
         self.record_trace_step(message.traced, |it| {
             it.service_event(AccountId::SYSTEM, subject, subject)

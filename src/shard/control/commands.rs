@@ -53,6 +53,7 @@ impl Engine {
         let before = std::mem::replace(&mut self.options, options);
         // Cached control lines were validated under the old options.
         self.sessions.publishers_mut().for_each(Publisher::invalidate_publish_cache);
+        self.incoming.invalidate_publish_cache();
         conn::route::on_reload(self, &before.routes);
         self.update_jetstream_accounts();
         self.renew_shadows(&before);

@@ -15,17 +15,19 @@ use ring::{Block, Token};
 
 use crate::base::ids::{AccountId, ConnSlot, ShardSet};
 use crate::conn::route::RoutePhase;
-use crate::conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX};
+use crate::conn::{Disconnect, HeaderSupport, INLINE_MESSAGE_MAX, Policy};
 use crate::proto::client::{self, ClientOp, ParseError, Publish, PublishLimits};
 use crate::proto::encode::CRLF;
 use crate::proto::route::{self, RouteOp};
-use crate::routing::mailbox::GroupLists;
+use crate::routing::mailbox::{GroupLists, Run};
 use crate::routing::router::repeat::{PublishTemplate, Repeated};
-use crate::routing::router::{Delivery, Message, names};
+use crate::routing::router::{CachedPublish, Delivery, Message, Origin, names};
 use crate::shard::Engine;
 
 /// The longest control line that is cached.
 const LINE_COMPARED_MAX: usize = 512;
+/// The shortest run from another shard for which caching the recipients pays off.
+const RUN_MESSAGES_MIN: usize = 4;
 
 impl Engine {
     /// Publishes the leading messages of `bytes` that repeat the cached control line, within the
@@ -34,7 +36,7 @@ impl Engine {
         if !self.is_repeated(slot, bytes) {
             return 0;
         }
-        let Some(publisher) = self.sessions.publisher_mut(slot) else { return 0 };
+        let Some(publisher) = self.sessions.publisher(slot) else { return 0 };
         let Some(last) = publisher.last_publish.as_deref() else { return 0 };
         // Large messages have their own blocks, and dropping is decided per message.
         if !last.simple || last.size as usize > INLINE_MESSAGE_MAX || self.router.drop_for_slow {
@@ -48,15 +50,91 @@ impl Engine {
             return 0;
         }
         let repeated = Repeated { last, bytes, count, stride };
-        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
         let (account, messages, size) = (last.account, count as u64, u64::from(last.size));
+        let shards = last.shards;
+        if !shards.is_empty() {
+            let Some(first) = self.first_message(slot, &repeated) else { return 0 };
+            for shard in shards.iter() {
+                let (token, more) = (self.links.token(slot), repeated.bodies().skip(1));
+                self.mail.post_run(shard, token, &first, more);
+            }
+            self.counters.mailbox_out_msgs += messages;
+        } else if last.members.is_empty() && !self.sessions.is_route(slot) {
+            self.counters.unrouted_msgs += messages;
+        }
+        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
         self.budget.spend(messages * last.work);
-        publisher.active_at = self.now;
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.active_at = self.now;
+            publisher.touched_shards |= shards;
+        }
         self.count_in(slot, messages, messages * size);
         self.counters.routed_msgs += messages;
         self.count_out(account, delivered.clients, delivered.clients * size);
         self.count_out_routes(delivered.routes, delivered.routes * size);
+        self.backpressure.note_shards(shards);
         self.pause_if_slow(slot);
+        count * stride
+    }
+
+    /// The first of a connection's repeated messages, as the pipeline would deliver it.
+    fn first_message<'a>(&self, slot: ConnSlot, repeated: &Repeated<'a>) -> Option<Message<'a>> {
+        let PublishTemplate { account, subject, reply, origin } =
+            self.template(slot, repeated.last.account, repeated.bytes)?;
+        let policy = if self.sessions.is_route(slot) { Policy::ROUTE } else { Policy::CLIENT };
+        let (body, principal) = (repeated.bodies().next()?, policy.principal);
+        let (header_len, block, traced) = (None, None, None);
+        Some(Message {
+            account,
+            subject,
+            reply,
+            header_len,
+            body,
+            block,
+            origin,
+            principal,
+            traced,
+        })
+    }
+
+    /// Delivers the leading messages of a run from another shard, within the budget. `message` is
+    /// the first, and `last` caches the recipients of the previous run. Returns the bytes of bodies
+    /// consumed; 0 if the first message needs [`deliver`](Self::deliver).
+    pub(crate) fn deliver_run(
+        &mut self,
+        last: &mut CachedPublish,
+        message: &Message<'_>,
+        run: &Run<'_>,
+    ) -> usize {
+        let Message { account, subject, reply, origin, .. } = *message;
+        let stride = message.body.len();
+        if run.bodies.len() < RUN_MESSAGES_MIN * stride
+            || self.router.drop_for_slow
+            || self.options.trace.is_some()
+            || !message.principal.may_address(account, subject)
+        {
+            return 0;
+        }
+        if !last.is(run.key) {
+            // As on the publisher's shard, the first message has the side effects of a delivery.
+            let size = u32::try_from(stride - CRLF.len()).unwrap_or(u32::MAX);
+            last.remember(run.key, size, account);
+            return 0;
+        }
+        if last.generation != Some(self.router.generation(account)) {
+            let template = PublishTemplate { account, subject, reply, origin };
+            self.router.prepare_repeated(&self.links, last, &template);
+        }
+        if !last.simple {
+            return 0;
+        }
+        let count = (run.bodies.len() / stride).min(self.budget.messages(last.work));
+        let repeated = Repeated { last, bytes: run.bodies, count, stride };
+        let delivered = self.router.publish_repeated(&mut self.links, &repeated);
+        let size = u64::from(last.size);
+        self.budget.spend(count as u64 * last.work);
+        self.count_out(account, delivered.clients, delivered.clients * size);
+        self.count_out_routes(delivered.routes, delivered.routes * size);
         count * stride
     }
 
@@ -88,11 +166,11 @@ impl Engine {
         bytes: &'a [u8],
     ) -> Option<PublishTemplate<'a>> {
         if let Some(client) = self.sessions.get(slot) {
-            let except = (!client.options.echo).then_some(slot);
+            let origin = Origin::Client { slot, echo: client.options.echo };
             return match client::next(bytes, self.options.limits.max_control_line) {
                 client::Step::Op { op: ClientOp::Publish(publish), .. } => {
                     let Publish { subject, reply, .. } = publish;
-                    Some(PublishTemplate { account, subject, reply, except, routed: false })
+                    Some(PublishTemplate { account, subject, reply, origin })
                 }
                 client::Step::Op { .. } | client::Step::Incomplete | client::Step::Failed(_) => {
                     None
@@ -105,7 +183,9 @@ impl Engine {
                 if route.phase == RoutePhase::Registered =>
             {
                 let (subject, reply) = routed.subjects()?;
-                Some(PublishTemplate { account, subject, reply, except: None, routed: true })
+                let leaf_cluster = routed.origin.and_then(|it| self.interest.origins.id_of(it));
+                let origin = Origin::Route { groups: &[], is_redirected: false, leaf_cluster };
+                Some(PublishTemplate { account, subject, reply, origin })
             }
             route::Step::Op { .. } | route::Step::Incomplete | route::Step::Failed(_) => None,
         }

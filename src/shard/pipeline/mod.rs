@@ -220,9 +220,12 @@ impl Engine {
             publisher.active_at = self.now;
             publisher.touched_shards |= shards;
         }
+        self.backpressure.note_shards(shards);
         if sender.policy.has_backpressure {
-            self.backpressure.note_shards(shards);
             self.pause_if_slow(sender.slot);
+            self.pause_if_expensive(sender.slot);
+        } else if !shards.is_empty() {
+            self.pause_if_mailbox_full(sender.slot);
         }
     }
 

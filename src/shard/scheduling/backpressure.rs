@@ -13,7 +13,8 @@
 //! - *All* its recipients in this turn are slow, and at least one is not stalled. It resumes when
 //!   one catches up or closes, or all stall. Other shards report with [`Slow`](ShardMessage::Slow)
 //!   and [`CaughtUp`](ShardMessage::CaughtUp).
-//! - It has filled another shard's mailbox.
+//! - It has filled another shard's mailbox. It resumes when that is half empty. This is the only
+//!   cause that applies to routes.
 //! - The server's pending bytes exceed `max_pending_total`.
 //! - A route or gateway exceeds `cluster.max_pending`, and its account has the largest share;
 //!   see [`full_routes`](super::full_routes).
@@ -38,7 +39,7 @@ use ring::{Time, Token};
 use super::full_routes::FullRoutes;
 use crate::base::close::CloseReason;
 use crate::base::ids::{AccountId, ConnSlot, ShardId, ShardSet};
-use crate::conn::{Disconnect, EngineOptions, PauseReason, Session, Timer};
+use crate::conn::{Disconnect, EngineOptions, PauseReason, Publisher, Session, Timer};
 use crate::routing::mailbox::{MessageSource, ShardMessage};
 use crate::routing::outbound::{
     Closing, Link, LinkTable, OutboundLimits, PendingWatermarks, ReceiveMode,
@@ -226,7 +227,7 @@ impl Engine {
             let publisher = PublisherId { shard: self.mail.shard, token: self.links.token(slot) };
             self.throttle(publisher, account);
         }
-        let Some(client) = self.sessions.get(slot) else { return };
+        let Some(client) = self.sessions.get(slot) else { return self.pause_if_mailbox_full(slot) };
         // Pausing a multiplexed connection for one recipient would stall unrelated publishers.
         let is_multiplexed = client.kind.profile().is_multiplexed;
         let throttled = &self.backpressure.throttled;
@@ -241,6 +242,20 @@ impl Engine {
         }
     }
 
+    /// Pauses a route that has filled a mailbox. Shards always drain their mailboxes, so the route
+    /// waits only for CPU time, as it would for deliveries on its own shard.
+    pub(crate) fn pause_if_mailbox_full(&mut self, slot: ConnSlot) {
+        let full = self.full_mailboxes();
+        if !full.is_empty() {
+            self.pause(slot, PauseReason::FullMailboxes(full));
+        }
+    }
+
+    /// The shards whose mailboxes the current publisher has filled.
+    fn full_mailboxes(&self) -> ShardSet {
+        self.backpressure.reached_shards.iter().filter(|shard| self.mail.is_full(*shard)).collect()
+    }
+
     /// Why the current publisher must pause, if at all.
     fn reason_to_pause(&self, client: &Session) -> Option<PauseReason> {
         let Session { account, slow_shards, .. } = *client;
@@ -249,7 +264,7 @@ impl Engine {
         if load.refused && self.is_over_memory() {
             return Some(PauseReason::FullMemory);
         }
-        let full: ShardSet = shards.iter().filter(|shard| self.mail.is_full(*shard)).collect();
+        let full = self.full_mailboxes();
         if !full.is_empty() {
             return Some(PauseReason::FullMailboxes(full));
         }
@@ -295,6 +310,7 @@ impl Engine {
             | PauseReason::FullRemoteRoutes(..)
             | PauseReason::FullMemory
             | PauseReason::JetStreamBacklog
+            | PauseReason::Cooldown(_)
             | PauseReason::Login
             | PauseReason::Barrier(_)
             | PauseReason::JetStream
@@ -308,8 +324,10 @@ impl Engine {
         if let Some(link) = self.links.at_mut(slot).filter(|_| awaits_low_bandwidth) {
             link.receive_mode = ReceiveMode::LowBandwidth;
         }
+        if let Some(publisher) = self.sessions.publisher_mut(slot) {
+            publisher.pause(reason);
+        }
         if let Some(client) = self.sessions.get_mut(slot) {
-            client.publisher.pause(reason);
             client.stalls += 1;
         }
         self.counters.stalled_clients += 1;
@@ -356,8 +374,8 @@ impl Engine {
     }
 
     fn may_resume(&self, publisher: Token) -> bool {
-        let Some(client) = self.sessions.get(ConnSlot::of(publisher)) else { return true };
-        match client.publisher.pause_reason() {
+        let slot = ConnSlot::of(publisher);
+        match self.sessions.publisher(slot).and_then(Publisher::pause_reason) {
             Some(PauseReason::FullMemory) => !self.is_over_memory(),
             Some(PauseReason::JetStreamBacklog) => {
                 !self.backpressure.throttled.contains(&publisher)
@@ -372,11 +390,14 @@ impl Engine {
                 full.iter().all(|shard| !self.mail.is_full(shard))
             }
             Some(PauseReason::SlowRecipients { slow, shards }) => {
-                self.is_wait_over(slow, client.account)
-                    || !shards.without(client.slow_shards).is_empty()
+                self.sessions.get(slot).is_none_or(|client| {
+                    self.is_wait_over(slow, client.account)
+                        || !shards.without(client.slow_shards).is_empty()
+                })
             }
             Some(
-                PauseReason::Login
+                PauseReason::Cooldown(_)
+                | PauseReason::Login
                 | PauseReason::Barrier(_)
                 | PauseReason::JetStream
                 | PauseReason::ControlPlane,

@@ -4,9 +4,10 @@
 //! connection. Input beyond a session's share stays unparsed, and the session joins the run queue.
 //!
 //! A turn serves small reads in arrival order, each up to a quarter of the budget; then the run
-//! queue; then new bulk input. The latter two get at least half a budget. If the small reads caused
-//! deliveries, the turn flushes them first and leaves the rest to the next turn, which starts
-//! immediately.
+//! queue; then new bulk input. The latter two get at least half a budget. While low-rate
+//! connections are active, a [`BulkLimit`] caps each of these, and teardowns and mailboxes too.
+//! After low-rate input or deliveries, the turn flushes first and leaves the rest to the next turn,
+//! which starts immediately.
 //!
 //! Invariant: a session's operations run in order, and the head of the run queue advances by at
 //! least one operation.
@@ -17,8 +18,10 @@ use ring::{Lease, Token};
 
 use crate::base::ids::ConnSlot;
 use crate::base::work;
-use crate::conn::{Publisher, ReadState};
+use crate::conn::{PauseReason, Publisher, ReadState, Timer};
 use crate::shard::Engine;
+
+use super::bulk_limit::{BulkLimit, SHORT_WORK};
 
 /// The remaining budget of a turn, and the run queue.
 pub(crate) struct Budget {
@@ -38,6 +41,10 @@ pub(crate) struct Budget {
     delivered_before: u64,
     /// The previous turn deferred its bulk work.
     has_yielded: bool,
+    /// A low-rate connection had input in this turn.
+    has_low_rate_input: bool,
+    /// Shortens turns while low-rate connections are active.
+    pub(crate) bulk_limit: BulkLimit,
 }
 
 /// The initial capacity for bulk chunks: the ring's number of bulk buffers.
@@ -56,18 +63,21 @@ impl Budget {
             chunks: Vec::with_capacity(CHUNKS_CAPACITY),
             delivered_before: 0,
             has_yielded: false,
+            has_low_rate_input: false,
+            bulk_limit: BulkLimit::default(),
         }
     }
 
     /// Starts a turn. Returns how many subscriptions teardown may remove first: at least as many as
     /// the previous turn changed, so that teardown keeps up.
-    pub(crate) fn begin_turn(&mut self, work: u64, delivered: u64) -> u64 {
+    pub(crate) fn begin_turn(&mut self, work: u64, bulk_work: u64, delivered: u64) -> u64 {
+        self.has_low_rate_input = false;
         // Simulated shards share a thread.
         work::take_incurred();
         self.delivered_before = delivered;
         let changes = std::mem::take(&mut self.changes);
-        (self.left, self.share) = (work, work / SMALL_READ_DIVISOR);
-        (work / 2).max(changes).max(1).div_ceil(work::CHANGE)
+        (self.left, self.share) = (work, bulk_work.min(work / SMALL_READ_DIVISOR));
+        (bulk_work / 2).max(changes).max(1).div_ceil(work::CHANGE)
     }
 
     /// Whether no session waits for another turn.
@@ -135,11 +145,49 @@ impl Engine {
         self.budget.is_share_used()
     }
 
+    /// The most work that bulk traffic may do in this turn.
+    pub(crate) fn bulk_work(&self) -> u64 {
+        self.budget.bulk_limit.work(self.now, self.options.work_per_turn)
+    }
+
+    /// Records a receive of `len` bytes, from which the connection's rate is judged.
+    pub(crate) fn note_receive(&mut self, token: Token, len: usize) {
+        if self.links.is_live(token)
+            && let Some(publisher) = self.sessions.publisher_mut(ConnSlot::of(token))
+        {
+            self.budget.has_low_rate_input |=
+                self.budget.bulk_limit.note_input(self.now, len, &mut publisher.bulk_until);
+        }
+    }
+
     /// Adds a session to the run queue.
     pub(crate) fn await_turn(&mut self, slot: ConnSlot) {
         if let Some(publisher) = self.sessions.publisher_mut(slot) {
             publisher.state = ReadState::AwaitsTurn;
             self.budget.waiting.push_back(self.links.token(slot));
+        }
+    }
+
+    /// Starts a client's cooldown if matching its last message took more than a short turn.
+    #[inline]
+    pub(crate) fn pause_if_expensive(&mut self, slot: ConnSlot) {
+        let work = self.router.load.excess_work;
+        if work > SHORT_WORK
+            && let Some(client) = self.sessions.get_mut(slot)
+            && !client.is_paused()
+            && !client.kind.profile().is_multiplexed
+            && let Some(until) = self.budget.bulk_limit.start_cooldown(self.now, work)
+        {
+            client.publisher.pause(PauseReason::Cooldown(until));
+            self.timers.schedule(until, self.links.token(slot), Timer::Cooldown);
+        }
+    }
+
+    /// Resumes a client whose cooldown has ended.
+    pub(crate) fn on_cooldown_end(&mut self, slot: ConnSlot) {
+        let reason = self.sessions.publisher(slot).and_then(Publisher::pause_reason);
+        if matches!(reason, Some(PauseReason::Cooldown(until)) if *until <= self.now) {
+            self.resume(slot);
         }
     }
 
@@ -154,7 +202,8 @@ impl Engine {
         let has_bulk = !self.budget.is_empty() || !self.budget.chunks.is_empty();
         let has_long_work =
             has_bulk || self.jetstream_host.has_messages(&self.backpressure.full_routes);
-        let should_yield = has_long_work && !self.budget.has_yielded && self.has_delivered();
+        let is_urgent = self.has_delivered() || (has_bulk && self.budget.has_low_rate_input);
+        let should_yield = has_long_work && !self.budget.has_yielded && is_urgent;
         self.budget.has_yielded = should_yield;
         if should_yield {
             self.defer_bulk();
@@ -178,7 +227,9 @@ impl Engine {
 
     /// Serves the run queue, then this turn's bulk input.
     pub(crate) fn serve_waiting(&mut self) {
-        self.budget.left = self.budget.left.max(self.options.work_per_turn / 2).max(1);
+        let (work, bulk_work) = (self.options.work_per_turn, self.bulk_work());
+        self.budget.left = self.budget.left.max(work / 2).min(bulk_work).max(1);
+        let dirty_before = self.links.dirty_count();
         let mut chunks = std::mem::take(&mut self.budget.chunks);
         let queued = self.budget.waiting.len();
         let all = queued + chunks.len();
@@ -204,7 +255,9 @@ impl Engine {
             }
         }
         self.budget.chunks = chunks;
-        self.budget.share = self.options.work_per_turn / SMALL_READ_DIVISOR;
+        self.budget.share = bulk_work.min(work / SMALL_READ_DIVISOR);
+        self.budget.bulk_limit.note_sockets(all + self.links.dirty_count() - dirty_before);
+        self.budget.bulk_limit.end_turn();
     }
 
     /// Adapts the receive size to what the session's share could process.

@@ -54,7 +54,8 @@ impl Teardowns {
 impl Engine {
     /// Starts the turn's budget and spends its first part on teardowns.
     pub(crate) fn continue_teardowns(&mut self) {
-        let mut limit = self.budget.begin_turn(self.options.work_per_turn, self.counters.out_msgs);
+        let (work, bulk_work) = (self.options.work_per_turn, self.bulk_work());
+        let mut limit = self.budget.begin_turn(work, bulk_work, self.counters.out_msgs);
         while limit > 0
             && let Some(mut teardown) = self.teardowns.0.pop_front()
         {

@@ -11,6 +11,7 @@ mod harness;
 mod history;
 mod node;
 mod plan;
+mod runs;
 mod scenarios;
 mod slow_routes;
 

@@ -8,6 +8,7 @@
 mod client;
 mod oracle;
 mod scenarios;
+mod turns;
 mod workload;
 
 use support::{OnPanic, scaled};

@@ -680,7 +680,9 @@ fn client_is_read_after_bounded_work_for_other_clients() {
         scenario.clients[0].peer.send(format!("{connect}\r\n{own}").as_bytes());
         scenario.wait("subscriptions", |scenario| scenario.subscriptions() == OWN as u64 + 1);
         let before = scenario.server.counters().in_msgs;
-        scenario.clients[0].peer.send("PUB own 0\r\n\r\n".repeat(BULK).as_bytes());
+        // Alternating sizes avoid the fast path, which would match only once.
+        let pair = "PUB own 0\r\n\r\nPUB own 1\r\nx\r\n";
+        scenario.clients[0].peer.send(pair.repeat(BULK / 2).as_bytes());
         scenario.publish(2, "quiet", 16);
         scenario.wait("the message", |scenario| scenario.got(sub) == 1);
         let meanwhile = scenario.server.counters().in_msgs - before;

@@ -389,8 +389,7 @@ fn export_deny_applies_to_repeated_messages() {
             account,
             subject: valid::subject(SUBJECT),
             reply: None,
-            except: None,
-            routed: false,
+            origin: Origin::Client { slot: ConnSlot::at(0), echo: true },
         };
         shard.router.prepare_repeated(&shard.links, &mut last, &template);
         assert!(last.simple);
